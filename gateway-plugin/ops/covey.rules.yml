@@ -84,7 +84,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: no worker is left for a model"
           description: "Every request for this model fails."
-          action: "Start the engines again. If they run, check the network and the discovery of workers. `covey status` names the cause."
+          action: "Start the engines again. If they are running, check the network and the discovery of workers. `covey status` shows the cause."
           runbook: "gateway-plugin/docs/runbook.md#no_worker"
           # The location that most gateways report. As a label, it would create a separate alert for each differing report.
           where: &where >-
@@ -117,7 +117,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }}: the workers of a model are overloaded"
-          description: "Requests wait for long, or miss the SLO twice as often as it allows."
+          description: "Requests are queued for too long, or miss the SLO twice as often as it allows."
           action: "Add workers, or lower the load. `covey status` shows how many workers the traffic needs."
           runbook: "gateway-plugin/docs/runbook.md#overload"
           where: *where
@@ -151,7 +151,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: repeated prompts miss the cache"
           description: "At least 30 % of a model's or a tenant's prompt tokens are being recomputed."
-          action: "`covey status` names the cause. If conversations are evicted, add workers or cache memory. If prompts have an unstable prefix, move the timestamp or ID to their end."
+          action: "`covey status` shows the cause. If conversations are evicted, add workers or cache memory. If prompts have an unstable prefix, move the timestamp or ID to their end."
           runbook: "gateway-plugin/docs/runbook.md#cache_misses"
           where: *where
           since: *since
@@ -163,8 +163,8 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }}: replicas have applied the same ops, but differ"
-          description: "This fails no request, but gateways can select different workers. Repair starts by itself."
-          action: "This is a defect: report it with the output of `covey diff` and both logs. If repair does not end it, restart one of the gateways."
+          description: "No requests fail, but gateways can select different workers. Repair starts by itself."
+          action: "This is a bug: report it with the output of `covey diff` and both logs. If repair does not end it, restart one of the gateways."
           runbook: "gateway-plugin/docs/runbook.md#diverged"
           where: *where
           since: *since
@@ -196,7 +196,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: a gateway has stopped, is stalled, or is cut off"
-          description: "Requests that are sent there can hang or fail. Those of the other gateways are not affected."
+          description: "Requests sent there may hang or fail. Requests to other gateways are not affected."
           action: "Check the process, its CPU and its network; `up` shows whether it responds to Prometheus. To remove a gateway, stop it with SIGTERM and delete it from the targets."
           runbook: "gateway-plugin/docs/runbook.md#gateway_silent"
           where: *where
@@ -209,7 +209,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: two running gateways cannot reach each other"
-          description: "This fails no request. A conversation that moves between gateways can miss its cache."
+          description: "No requests fail. A conversation that moves between gateways may miss the cache."
           action: "Check firewalls and routes between their mesh addresses (UDP)."
           runbook: "gateway-plugin/docs/runbook.md#pair_cut"
           where: *where
@@ -222,8 +222,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: gateways refuse each other"
-          description: "This fails no request. A conversation that moves between gateways can miss its cache."
-          action: "`covey status` names the cause. Give all gateways the same mesh secret, cluster name and hash key, a common wire version, and the right date."
+          description: "No requests fail. A conversation that moves between gateways may miss the cache."
+          action: "`covey status` shows the cause. Give all gateways the same mesh secret, cluster name and hash key, a common wire version, and the right date."
           runbook: "gateway-plugin/docs/runbook.md#refused"
           where: *where
           since: *since
@@ -233,8 +233,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: a gateway cannot join, because the mesh is full"
-          description: "This fails no request. The gateway routes as in a partition, so conversations can miss their cache."
-          action: "Run fewer gateways, or lower the surge of rolling updates. The gateway joins by itself when there is room."
+          description: "No requests fail. The gateway routes as in a partition, so conversations may miss the cache."
+          action: "Run fewer gateways, or lower the surge of rolling updates. The gateway joins automatically when another one leaves."
           runbook: "gateway-plugin/docs/runbook.md#mesh_full"
           where: *where
           since: *since
@@ -246,8 +246,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: a gateway has found no other gateway"
-          description: "This fails no request. A conversation that moves between gateways can miss its cache."
-          action: "Check `--mesh-seeds`, whether these gateways run, and whether their UDP ports can be reached."
+          description: "No requests fail. A conversation that moves between gateways may miss the cache."
+          action: "Check `--mesh-seeds`, whether the seed gateways are running, and whether their UDP ports can be reached."
           runbook: "gateway-plugin/docs/runbook.md#no_seed"
           where: *where
           since: *since
@@ -259,8 +259,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: the discovery of workers fails"
-          description: "The last known workers serve the requests. New workers get none."
-          action: "Check the name of the service, the DNS or Kubernetes API server, and the permissions (RBAC) of the gateway."
+          description: "The last known workers keep serving requests. New workers get none."
+          action: "Check the service name, the DNS or Kubernetes API server, and the gateway's RBAC permissions."
           runbook: "gateway-plugin/docs/runbook.md#discovery_failed"
           where: *where
           since: *since
@@ -270,7 +270,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: the clock of a gateway is wrong"
-          description: "This fails no request. A conversation that moves between gateways can miss its cache."
+          description: "No requests fail. A conversation that moves between gateways may miss the cache."
           action: "Correct the time synchronization (NTP) of the machine. Up to 0.25 s is allowed."
           runbook: "gateway-plugin/docs/runbook.md#wrong_clock"
           where: *where
@@ -284,8 +284,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: a setting differs between gateways"
-          description: "This fails no request. A conversation that moves between gateways can miss its cache."
-          action: "`covey status` names the setting and its values. Set the same value on all gateways."
+          description: "No requests fail. A conversation that moves between gateways may miss the cache."
+          action: "`covey status` shows the setting and its values. Set the same value on all gateways."
           runbook: "gateway-plugin/docs/runbook.md#settings_differ"
           where: *where
           since: *since
@@ -295,8 +295,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: the mesh thread of a gateway does not respond, or was restarted"
-          description: "No request fails. The gateway routes by load until it has a replica again."
-          action: "Check whether its machine lacked CPU time or was suspended. A panic is a defect: report it with the log."
+          description: "No requests fail. The gateway routes by load until it has a replica again."
+          action: "Check whether its machine lacked CPU time or was suspended. A panic is a bug: report it with the log."
           runbook: "gateway-plugin/docs/runbook.md#mesh_thread_stalled"
           where: *where
           since: *since
@@ -309,7 +309,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: workers are down"
-          description: "Requests go to the other workers, which compute their prompts again."
+          description: "Requests go to the other workers, which recompute their prompts."
           action: "Check the process and the log of the engine. If only some gateways see this, check their network."
           runbook: "gateway-plugin/docs/runbook.md#worker_down"
           where: *where
@@ -324,7 +324,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: workers have requests but are making no progress"
           description: "Requests that are there hang. New ones go to the other workers."
-          action: "Check the log of the engine and its GPU, and restart it."
+          action: "Check the engine's log and GPU, and restart it."
           runbook: "gateway-plugin/docs/runbook.md#worker_stalled"
           where: *where
           since: *since
@@ -345,7 +345,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: gateways use the same ID for different workers"
-          description: "This fails no request, but the coverage of these workers is discarded again and again."
+          description: "No requests fail, but the coverage of these workers is repeatedly discarded."
           action: "Give each ID in `--worker` the same address on all gateways."
           runbook: "gateway-plugin/docs/runbook.md#worker_disputed"
           where: *where
@@ -356,7 +356,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: KV events do not match the gateway's tokens"
-          description: "This fails no request. Routing uses placements. Evictions are not seen."
+          description: "No requests fail. Routing falls back to request history, which does not show evictions."
           action: "`covey doctor` shows the evidence and the setting to correct."
           runbook: "gateway-plugin/docs/runbook.md#self_check_failed"
           where: *where
@@ -368,8 +368,8 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: cache hits are predicted wrongly"
-          description: "This fails no request, but some go to workers that do not have their prompt."
+          summary: "{{ $labels.job }}: cache hits are mispredicted"
+          description: "No requests fail, but some go to workers that do not have their prompt cached."
           action: "`covey doctor` shows the evidence and the setting to correct."
           runbook: "gateway-plugin/docs/runbook.md#predictions_wrong"
           where: *where
@@ -382,7 +382,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: no gateway receives the KV events of some workers"
-          description: "This fails no request. Evictions at these workers are only estimated."
+          description: "No requests fail. Evictions at these workers are only estimated."
           action: "Check the setting `events` of the workers, and whether the gateways can reach that port."
           runbook: "gateway-plugin/docs/runbook.md#events_unread"
           where: *where
@@ -395,7 +395,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: a gateway has dropped placements of its own requests"
-          description: "No request fails, but no gateway knows that these prompts are cached."
+          description: "No requests fail, but no gateway knows that these prompts are cached."
           action: "Give the gateway more CPU. Its log shows if the replica has reached a limit instead."
           runbook: "gateway-plugin/docs/runbook.md#placements_lost"
           where: *where
@@ -408,7 +408,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: the replicas do not converge, although all gateways are connected"
-          description: "This fails no request. A conversation that moves between gateways can miss its cache."
+          description: "No requests fail. A conversation that moves between gateways may miss the cache."
           action: "Check the CPU, the network and the log of the gateway. If there is no progress, restart it: it then fetches a new replica."
           runbook: "gateway-plugin/docs/runbook.md#lagging"
           where: *where
@@ -419,8 +419,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: a file with a mesh secret or the hash key needs attention"
-          description: "This fails no request. A gateway that restarts may not start, or may be refused by the others."
-          action: "`covey status` names the problem and its remedy. Do not restart gateways before it is corrected."
+          description: "No requests fail. A gateway that restarts may not start, or may be refused by the others."
+          action: "`covey status` shows the problem and its remedy. Do not restart gateways before it is corrected."
           runbook: "gateway-plugin/docs/runbook.md#secret_files"
           where: *where
           since: *since
@@ -430,7 +430,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: a gateway cannot save its replica, or has ignored the saved one"
-          description: "No request fails. A restart of all gateways loses coverage and drains."
+          description: "No requests fail. A restart of all gateways loses coverage and drains."
           action: "Check the free space and the permissions of state_dir."
           runbook: "gateway-plugin/docs/runbook.md#state_unusable"
           where: *where
@@ -441,7 +441,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: two live gateways have the same name"
-          description: "This fails no request. The dashboard shows only one of the two."
+          description: "No requests fail. The dashboard shows only one of the two."
           action: "Give each gateway its own `--mesh-name`."
           runbook: "gateway-plugin/docs/runbook.md#name_shared"
           where: *where
@@ -452,7 +452,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: gateways have run different versions for six hours"
-          description: "This fails no request."
+          description: "No requests fail."
           action: "Complete the upgrade, or roll it back."
           runbook: "gateway-plugin/docs/runbook.md#versions_differ"
           where: *where
@@ -472,7 +472,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: no gateway responds to Prometheus"
           description: "If the gateways have stopped, every request fails."
-          action: "Start the gateways again. If they run, check the network between Prometheus and their admin ports."
+          action: "Start the gateways again. If they are running, check the network between Prometheus and their admin ports."
           runbook: "gateway-plugin/docs/runbook.md#coveyallgatewaysdown"
 
   # Problems that only appear over several minutes, or when comparing targets. Conditions are evaluated per gateway before they
@@ -574,7 +574,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: KV events of engines are lost repeatedly, or cannot be fetched again"
-          description: "This fails no request. For these workers, predictions also use placements."
+          description: "No requests fail. For these workers, predictions also use placements."
           action: "/feeds on the admin port lists the workers. Check their replay port. Increase the replay buffer and the high-water mark of the engine."
           runbook: "gateway-plugin/docs/runbook.md#coveyfeedsunstable"
       - alert: CoveyFeedConflict
@@ -586,5 +586,5 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: two gateways derived different ops from the same KV events"
           description: "The publisher starts a new generation of the feed."
-          action: "This is a defect: keep the logs of the gateways that read the worker (covey_feed_conflicts_total), and report it."
+          action: "This is a bug: keep the logs of the gateways that read the worker (covey_feed_conflicts_total), and report it."
           runbook: "gateway-plugin/docs/runbook.md#coveyfeedconflict"

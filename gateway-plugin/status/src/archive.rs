@@ -1,8 +1,11 @@
-//! [`Archive`]: the snapshots of the last 20 minutes in at most 16 MB, for any size of the mesh.
+//! [`Archive`] keeps the last 20 minutes of snapshots for the dashboard, in at most 16 MB however large the mesh is.
 //!
-//! Recent snapshots are all stored as JSON. Older ones are compressed, and thinned to a fixed number of bytes per
-//! second. Snapshots in which a verdict or the incidents change have a separate budget. The next snapshot inherits the
-//! events of a removed one, and its JSON has the additional field `merged`: the number of removed snapshots before it.
+//! Every recent snapshot is stored as plain JSON. Older snapshots are compressed and downsampled: a token bucket limits
+//! how many bytes are kept per second. Snapshots in which a verdict or an incident changes draw on a second bucket, so
+//! that the interesting moments survive.
+//!
+//! When a snapshot is dropped, the next one inherits its events. That snapshot's JSON gains a `merged` field, which
+//! counts the snapshots dropped immediately before it.
 
 use std::collections::VecDeque;
 use std::io::{Read as _, Write as _};
@@ -15,60 +18,63 @@ use flate2::write::DeflateEncoder;
 
 use crate::{EventView, MeshSnapshot};
 
-/// Period that the snapshots cover, in milliseconds.
+/// How far back the archive reaches, in milliseconds.
 pub const AGE_MS_MAX: u64 = 20 * 60 * 1_000;
-/// Largest size of all snapshots in bytes.
+/// Maximum total size of the stored snapshots, in bytes.
 pub const BYTES_MAX: usize = 16_000_000;
-/// Largest age and size of the recent snapshots.
+/// Maximum age of an uncompressed snapshot.
 const RECENT_MS_MAX: u64 = 30_000;
+/// Maximum total size of the uncompressed snapshots.
 const RECENT_BYTES_MAX: usize = 3_000_000;
-/// Budget of the older snapshots.
+/// The budget for older snapshots.
 const REGULAR: Budget = Budget::new(7_500, 75_000);
-/// Additional budget of the snapshots in which a verdict or the incidents change.
+/// An extra budget for snapshots in which a verdict or an incident changes.
 const CHANGES: Budget = Budget::new(1_200, 1_500_000);
-/// A snapshot costs at least its JSON divided by this number, because each page that opens must read the JSON of all
-/// snapshots.
+/// The highest compression ratio that a snapshot gets credit for. The uncompressed size matters too, because a browser
+/// parses the whole history when it opens the dashboard.
 const COMPRESSION_MAX: usize = 5;
-/// Smallest cost of a snapshot in bytes. It bounds their number.
+/// The minimum charge for a snapshot, which bounds the number of small snapshots.
 const COST_BYTES_MIN: usize = 3_000;
-/// Largest number of events of a snapshot that has inherited some.
+/// The number of events above which a snapshot starts dropping the ones it inherits.
 const EVENTS_MAX: usize = 512;
-/// A larger distance between two snapshots is a step of the clock, which must not expire the history.
+/// A longer gap between two snapshots is treated as a clock jump, which must not expire the history.
 const STEP_MS_MAX: u64 = 10_000;
-/// Start of the events in the JSON. It cannot occur in a string, where quotes are escaped.
+/// Marks the start of the event list in the JSON. This text cannot occur inside a string, where quotes are escaped.
 const EVENTS_KEY: &str = "\"events\":[";
 
 const _: () = assert!(REGULAR.total() + CHANGES.total() + RECENT_BYTES_MAX + 900_000 <= BYTES_MAX);
 
-/// An encoded snapshot.
+/// A serialized snapshot. The events are stored separately, so that more can be added without serializing it again.
 #[derive(Clone, Debug)]
 pub struct Encoded {
-    /// Number of the snapshot.
+    /// The snapshot's sequence number.
     pub seq: u64,
     t_ms: u64,
-    /// Its JSON with an empty list of events.
+    /// The snapshot's JSON with an empty event list, deflated if `is_compressed` is set.
     body: Bytes,
     is_compressed: bool,
-    /// Position of the events in the JSON.
-    events_at: usize,
+    /// The byte offset in the uncompressed JSON at which the events belong.
+    events_offset: usize,
     events: Vec<EventView>,
-    /// Whether a verdict or the incidents changed in this very snapshot.
+    /// Whether a verdict or an incident changed in this snapshot. Inherited events do not count.
     is_change: bool,
-    /// Number of removed snapshots before it.
+    /// The number of snapshots dropped immediately before this one.
     merged: u64,
 }
 
 impl Encoded {
-    /// Encodes a snapshot, which is unchanged afterwards.
+    /// Serializes a snapshot. The events are taken out temporarily, but the snapshot is unchanged on return.
     pub fn new(snapshot: &mut MeshSnapshot) -> Self {
         let events = std::mem::take(&mut snapshot.events);
         let json = serde_json::to_string(snapshot).expect("plain data serializes");
         snapshot.events.clone_from(&events);
+
+        let key_offset = json.rfind(EVENTS_KEY).expect("a snapshot has events");
         Self {
             seq: snapshot.seq,
             t_ms: snapshot.t_ms,
-            events_at: json.rfind(EVENTS_KEY).expect("a snapshot has events") + EVENTS_KEY.len(),
-            // The copy has the exact size. `BYTES_MAX` does not count spare capacity.
+            events_offset: key_offset + EVENTS_KEY.len(),
+            // Copying drops the string's spare capacity, which `BYTES_MAX` does not account for.
             body: Bytes::copy_from_slice(json.as_bytes()),
             is_compressed: false,
             is_change: events.iter().any(is_change),
@@ -77,52 +83,52 @@ impl Encoded {
         }
     }
 
-    /// Records that `count` snapshots before it were never stored.
+    /// Records that the `count` snapshots before this one were never stored.
     #[must_use]
     pub const fn after_skipped(mut self, count: u64) -> Self {
         self.merged += count;
         self
     }
 
-    /// Returns its JSON between two texts.
-    pub fn json(&self, before: &str, after: &str) -> Bytes {
+    /// Returns the snapshot's complete JSON, framed by `prefix` and `suffix`.
+    pub fn json(&self, prefix: &str, suffix: &str) -> Bytes {
         let mut inflated = Vec::new();
         let body: &[u8] = if self.is_compressed {
-            let read = DeflateDecoder::new(&self.body[..]).read_to_end(&mut inflated);
-            read.expect("this process compressed the bytes");
+            DeflateDecoder::new(&self.body[..])
+                .read_to_end(&mut inflated)
+                .expect("this process compressed the bytes");
             &inflated
         } else {
             &self.body
         };
+
         let events = serde_json::to_vec(&self.events).expect("plain data serializes");
-        let start = match self.merged {
+        let events_without_brackets = &events[1..events.len() - 1];
+
+        // Replace the body's opening brace, so that `merged` can be spliced in as the first field.
+        let opening = match self.merged {
             0 => "{".to_owned(),
             merged => format!("{{\"merged\":{merged},"),
         };
         let parts = [
-            before.as_bytes(),
-            start.as_bytes(),
-            &body[1..self.events_at],
-            &events[1..events.len() - 1],
-            &body[self.events_at..],
-            after.as_bytes(),
+            prefix.as_bytes(),
+            opening.as_bytes(),
+            &body[1..self.events_offset],
+            events_without_brackets,
+            &body[self.events_offset..],
+            suffix.as_bytes(),
         ];
         parts.concat().into()
     }
 
+    /// Estimates the snapshot's memory usage.
     fn bytes(&self) -> usize {
-        let texts = self.events.iter().map(|event| {
-            let gateway = event.gateway.as_ref().map_or(0, String::len);
-            size_of::<EventView>()
-                + gateway
-                + event.kind.len()
-                + event.level.len()
-                + event.text.len()
-        });
-        size_of::<Self>() + self.body.len() + texts.sum::<usize>()
+        let event_bytes: usize = self.events.iter().map(event_bytes).sum();
+        size_of::<Self>() + self.body.len() + event_bytes
     }
 
     fn compress(&mut self) {
+        debug_assert!(!self.is_compressed, "a snapshot is compressed only once");
         let mut encoder = DeflateEncoder::new(Vec::new(), Compression::fast());
         let compressed = encoder
             .write_all(&self.body)
@@ -131,27 +137,31 @@ impl Encoded {
         self.is_compressed = true;
     }
 
-    /// Takes over the events of the removed snapshot before it.
-    fn inherit(&mut self, removed: &Self) {
-        self.merged += removed.merged + 1;
-        self.events = [&removed.events[..], &self.events].concat();
+    /// Takes over the events of the preceding snapshot, which is being dropped.
+    fn inherit(&mut self, dropped: &Self) {
+        self.merged += dropped.merged + 1;
+        self.events = [&dropped.events[..], &self.events].concat();
         if self.events.len() <= EVENTS_MAX {
             return;
         }
+
+        // Trim to half the limit, oldest first. Verdict and incident events are always kept.
         let mut excess = self.events.len() - EVENTS_MAX / 2;
         self.events.retain(|event| {
-            let is_removed = excess > 0 && !is_change(event);
-            excess -= usize::from(is_removed);
-            !is_removed
+            if excess == 0 || is_change(event) {
+                return true;
+            }
+            excess -= 1;
+            false
         });
-        let notice = EventView {
+
+        self.events.push(EventView {
             t_ms: self.t_ms,
             gateway: None,
             kind: "history".to_owned(),
             level: "warn".to_owned(),
-            text: "there were too many events: some are not stored".to_owned(),
-        };
-        self.events.push(notice);
+            text: "there were too many events, so some were dropped".to_owned(),
+        });
         self.events.shrink_to_fit();
     }
 }
@@ -160,12 +170,18 @@ fn is_change(event: &EventView) -> bool {
     matches!(event.kind.as_str(), "verdict" | "incident")
 }
 
-/// A token bucket of bytes. The last snapshot can overdraw it, because its size is only known after compression.
+/// Estimates an event's memory usage.
+fn event_bytes(event: &EventView) -> usize {
+    let gateway_bytes = event.gateway.as_ref().map_or(0, String::len);
+    size_of::<EventView>() + gateway_bytes + event.kind.len() + event.level.len() + event.text.len()
+}
+
+/// A token bucket that counts bytes. One snapshot may overdraw it, because its size is only known after compression.
 #[derive(Clone, Copy, Debug)]
 struct Budget {
     bytes_per_s: u64,
     burst_bytes: u64,
-    /// Time at which the bucket is full again.
+    /// When the bucket will be full again.
     full_at_ms: u64,
 }
 
@@ -178,12 +194,12 @@ impl Budget {
         }
     }
 
-    /// Returns the bytes that it allows in [`AGE_MS_MAX`].
+    /// Returns how many bytes the bucket admits over [`AGE_MS_MAX`].
     const fn total(&self) -> usize {
         (self.burst_bytes + self.bytes_per_s * AGE_MS_MAX / 1_000) as usize
     }
 
-    const fn has_room(&self, now_ms: u64) -> bool {
+    const fn can_spend(&self, now_ms: u64) -> bool {
         self.full_at_ms <= now_ms + self.burst_bytes * 1_000 / self.bytes_per_s
     }
 
@@ -192,17 +208,25 @@ impl Budget {
     }
 }
 
-/// The stored snapshots, in the order of `seq`.
+/// The snapshot history, ordered by sequence number.
 #[derive(Debug)]
 pub struct Archive {
-    /// Snapshots with their times on the clock `now_ms`.
-    older: VecDeque<(u64, Arc<Encoded>)>,
-    recent: VecDeque<(u64, Arc<Encoded>)>,
+    /// Compressed, downsampled snapshots.
+    older: VecDeque<Entry>,
+    /// Uncompressed snapshots, all newer than those in `older`.
+    recent: VecDeque<Entry>,
     older_bytes: usize,
-    /// Time of the last snapshot, without steps of the clock.
+    /// A monotonic clock that advances with the snapshot timestamps, but skips clock jumps.
     now_ms: u64,
     regular: Budget,
     changes: Budget,
+}
+
+#[derive(Debug)]
+struct Entry {
+    /// When the snapshot was added, on the archive's clock.
+    at_ms: u64,
+    snapshot: Arc<Encoded>,
 }
 
 impl Default for Archive {
@@ -219,76 +243,98 @@ impl Default for Archive {
 }
 
 impl Archive {
-    /// Adds the newest snapshot, and thins or removes older ones.
+    /// Appends a snapshot, then downsamples and evicts older ones to stay within the age and size limits.
     pub fn push(&mut self, snapshot: Encoded) {
         let last_ms = self.last().map_or(snapshot.t_ms, |last| last.t_ms);
         self.now_ms += snapshot.t_ms.saturating_sub(last_ms).min(STEP_MS_MAX);
-        self.recent.push_back((self.now_ms, Arc::new(snapshot)));
+        self.recent.push_back(Entry {
+            at_ms: self.now_ms,
+            snapshot: Arc::new(snapshot),
+        });
+
         while self.recent.len() > 1
             && (self.recent_bytes() > RECENT_BYTES_MAX
-                || self.recent[0].0 + RECENT_MS_MAX < self.now_ms)
+                || self.recent[0].at_ms + RECENT_MS_MAX < self.now_ms)
         {
-            self.thin_oldest_recent();
+            self.downsample_oldest_recent();
         }
-        // The oldest snapshot stays until the next one is old enough to cover the period.
-        while self.bytes() > BYTES_MAX
-            || (self.older.get(1)).is_some_and(|(at_ms, _)| at_ms + AGE_MS_MAX <= self.now_ms)
-        {
-            let Some((_, oldest)) = self.older.pop_front() else {
+
+        while self.bytes() > BYTES_MAX || self.has_oldest_expired() {
+            let Some(oldest) = self.older.pop_front() else {
                 break;
             };
-            self.older_bytes -= oldest.bytes();
+            self.older_bytes -= oldest.snapshot.bytes();
         }
     }
 
-    /// Compresses the oldest recent snapshot, or merges it into the next one. There must be a next one.
-    fn thin_oldest_recent(&mut self) {
-        let (at_ms, mut snapshot) = self.recent.pop_front().expect("there are two");
-        let budget = if snapshot.is_change && self.changes.has_room(at_ms) {
+    /// Returns whether the archive would still cover [`AGE_MS_MAX`] without its oldest snapshot.
+    fn has_oldest_expired(&self) -> bool {
+        self.older
+            .get(1)
+            .is_some_and(|second| second.at_ms + AGE_MS_MAX <= self.now_ms)
+    }
+
+    /// Compresses the oldest recent snapshot and moves it to `older` if a budget allows. Otherwise, drops it and hands
+    /// its events to the next snapshot, which must exist.
+    fn downsample_oldest_recent(&mut self) {
+        let Entry {
+            at_ms,
+            mut snapshot,
+        } = self
+            .recent
+            .pop_front()
+            .expect("there are at least two recent snapshots");
+
+        let budget = if snapshot.is_change && self.changes.can_spend(at_ms) {
             &mut self.changes
-        } else if self.regular.has_room(at_ms) {
+        } else if self.regular.can_spend(at_ms) {
             &mut self.regular
         } else {
-            Arc::make_mut(&mut self.recent[0].1).inherit(&snapshot);
+            Arc::make_mut(&mut self.recent[0].snapshot).inherit(&snapshot);
             return;
         };
-        let least = COST_BYTES_MIN.max(snapshot.body.len() / COMPRESSION_MAX);
+
+        let cost_min = COST_BYTES_MIN.max(snapshot.body.len() / COMPRESSION_MAX);
         Arc::make_mut(&mut snapshot).compress();
-        budget.spend(at_ms, snapshot.bytes().max(least));
+        budget.spend(at_ms, snapshot.bytes().max(cost_min));
+
         self.older_bytes += snapshot.bytes();
-        self.older.push_back((at_ms, snapshot));
+        self.older.push_back(Entry { at_ms, snapshot });
     }
 
     fn recent_bytes(&self) -> usize {
-        self.recent.iter().map(|(_, it)| it.bytes()).sum()
+        self.recent.iter().map(|entry| entry.snapshot.bytes()).sum()
     }
 
-    /// Returns the size of all snapshots.
+    /// Returns the total size of the stored snapshots, in bytes.
     pub fn bytes(&self) -> usize {
         self.older_bytes + self.recent_bytes()
     }
 
-    /// Returns the milliseconds between the first and the last snapshot.
+    /// Returns the time between the oldest and the newest snapshot, in milliseconds.
     pub fn covered_ms(&self) -> u64 {
-        let first = self.older.front().or(self.recent.front());
-        first.map_or(0, |(at_ms, _)| self.now_ms - at_ms)
+        let oldest = self.older.front().or(self.recent.front());
+        oldest.map_or(0, |entry| self.now_ms - entry.at_ms)
     }
 
     /// Returns all snapshots, oldest first.
     pub fn all(&self) -> impl Iterator<Item = &Arc<Encoded>> {
-        self.older.iter().chain(&self.recent).map(|(_, it)| it)
+        self.older
+            .iter()
+            .chain(&self.recent)
+            .map(|entry| &entry.snapshot)
     }
 
     /// Returns the newest snapshot.
     pub fn last(&self) -> Option<&Arc<Encoded>> {
-        self.recent.back().map(|(_, last)| last)
+        self.recent.back().map(|entry| &entry.snapshot)
     }
 
-    /// Returns the oldest snapshot after `seq`.
+    /// Returns the oldest snapshot whose sequence number is greater than `seq`.
     pub fn after(&self, seq: u64) -> Option<&Arc<Encoded>> {
-        [&self.older, &self.recent].into_iter().find_map(|part| {
-            let first = part.partition_point(|(_, it)| it.seq <= seq);
-            part.get(first).map(|(_, it)| it)
+        [&self.older, &self.recent].into_iter().find_map(|entries| {
+            let index = entries.partition_point(|entry| entry.snapshot.seq <= seq);
+            entries.get(index).map(|entry| &entry.snapshot)
         })
     }
 }

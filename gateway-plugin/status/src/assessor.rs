@@ -1,4 +1,10 @@
-//! [`Assessor`]: determines the incidents, the two verdicts and the recent results from successive snapshots of the gateways.
+//! [`Assessor`] turns the state of the fleet into incidents and two verdicts.
+//!
+//! For each snapshot, it collects *findings*: problems that are visible right now. A finding that persists becomes an
+//! *incident*. The incidents then determine the *mesh verdict* (are the gateways' replicas in sync?) and the *serving
+//! verdict* (are requests being served?).
+//!
+//! The *viewer* is the gateway that builds the snapshot. The simulator can also build snapshots without a viewer.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +13,8 @@ use covey_mesh::input::RoutingStats;
 use covey_mesh::status::Status;
 
 use super::GatewayView;
-use super::convergence::{difference, difference_of_all};
-use super::findings::failures::{self, Circumstances};
+use super::convergence::{difference, why_mesh_not_in_sync};
+use super::findings::failures::{self, FailureContext};
 use super::findings::links::Links;
 use super::findings::{Finding, replicas, reported, settings};
 use super::incident::Incident;
@@ -22,253 +28,320 @@ use super::traffic::Traffic;
 use super::verdict::{SILENT_MS_MAX, Serving, StableVerdict, Verdict};
 use super::worker::{WorkerState, WorkerView};
 
-/// Milliseconds without a successful request after which failures are an outage. Reports arrive once a second.
+/// When a gateway has no workers, this long without any successful request is an outage. Reports arrive once a second.
 const NO_SUCCESS_MS: u64 = 2_500;
-/// Milliseconds for which the failures of a pool without workers can still arrive in reports.
+/// When there are workers, this long without any successful request is an outage.
+const NO_SUCCESS_WITH_WORKERS_MS: u64 = 4 * NO_SUCCESS_MS;
+/// How long after a pool regains a worker the failures from its outage can still arrive in reports.
 const LATE_FAILURES_MS: u64 = 3_000;
+/// How long to remember that a pool had no workers. This only needs to exceed the window of request results.
+const OUTAGE_RETENTION_MS: u64 = 3_600_000;
 
-/// Status of the gateway that builds the snapshot.
+/// The gateway that builds the snapshot.
 #[derive(Clone, Copy, Debug)]
 pub struct Viewer<'a> {
-    /// The status.
+    /// The latest status from the gateway's mesh thread.
     pub status: &'a Status,
-    /// Its age in milliseconds.
+    /// The age of `status`, in milliseconds.
     pub silent_ms: u64,
-    /// Its present results and problems. They replace those in its own report, which are older.
+    /// The gateway's current results and problems, which override the older copy in its mesh report.
     pub stats: Option<&'a RoutingStats>,
 }
 
-/// What is known at one moment.
+/// Everything that is known about the fleet at one moment.
 pub(super) struct Evidence<'a> {
     pub(super) viewer: Option<Viewer<'a>>,
     pub(super) gateways: &'a [GatewayView],
-    /// Whether the report of each gateway is recent.
-    pub(super) reports: &'a [bool],
+    /// For each of `gateways`, whether its report is fresh.
+    pub(super) has_fresh_report: &'a [bool],
     pub(super) links: &'a Links<'a>,
     pub(super) reporters: &'a [Reporter<'a>],
-    /// Two gateways that have applied the same ops and differ.
+    /// The indices of two gateways whose replicas differ although they applied the same updates.
     pub(super) diverged: Option<(usize, usize)>,
     pub(super) pools: &'a [ModelView],
-    /// Workers whose events no gateway receives.
+    /// The IDs of workers whose KV events no gateway receives.
     pub(super) unread: &'a [String],
-    /// The workers of the viewer, including those without a pool.
+    /// The viewer's workers, including those that are not in a pool yet.
     pub(super) workers: &'a BTreeMap<WorkerId, WorkerView>,
 }
 
 impl Evidence<'_> {
     fn workers_in(&self, state: WorkerState) -> impl Iterator<Item = &WorkerId> {
-        let workers = self.workers.iter();
-        workers.filter_map(move |(id, worker)| (worker.state == Some(state)).then_some(id))
+        self.workers
+            .iter()
+            .filter(move |(_, worker)| worker.state == Some(state))
+            .map(|(id, _)| id)
     }
 }
 
-/// The state between two snapshots.
+/// Tracks incidents and verdicts from one snapshot to the next.
 #[derive(Debug, Default)]
 pub(super) struct Assessor {
-    /// A clock that follows the times of the snapshots, but never goes back.
+    /// A monotonic clock that advances with the snapshot timestamps.
     pub(super) now_ms: u64,
     pub(super) traffic: Traffic,
     pub(super) mesh: StableVerdict<Verdict>,
     pub(super) serving: StableVerdict<Serving>,
     tracker: Tracker,
-    /// Last time at which a pool had no worker, by model; the empty name stands for all.
+    /// When each model last had no usable worker. The empty name stands for all models.
     without_workers_ms: BTreeMap<String, u64>,
 }
 
 impl Assessor {
-    /// Assesses the moment `now_ms`, for which the traffic was updated.
+    /// Updates the incidents and both verdicts. The caller must advance `now_ms` and update `traffic` first.
     pub(super) fn update(&mut self, evidence: &Evidence<'_>) {
-        let difference = match evidence.viewer {
+        let mut out_of_sync = match evidence.viewer {
             Some(viewer) => difference(viewer.status),
-            None => difference_of_all(evidence.gateways),
+            None => why_mesh_not_in_sync(evidence.gateways),
         };
-        let findings = self.findings(evidence, difference.as_deref());
-        // A problem that is not an incident yet still shows that the mesh has not converged.
-        let doubt = findings.iter().find(|it| it.kind.verdict().is_some());
-        let difference = difference.or_else(|| doubt.map(|it| it.text.what.clone()));
-        self.tracker.update(self.now_ms, findings);
-        // A cause replaces its consequences only once it is an incident, so that the list is not empty in between.
-        let incidents = self.tracker.incidents(self.now_ms);
-        let causes: Vec<Finding> = incidents.iter().map(|(it, _)| (*it).clone()).collect();
-        (self.tracker).remove(|finding| causes.iter().any(|cause| cause.explains(finding)));
 
-        let (word, why) = self.mesh_verdict(evidence, difference);
-        self.mesh.update(self.now_ms, word, why);
-        let (word, why) = self.serving_verdict(evidence);
-        self.serving.update(self.now_ms, word, why);
+        let mut findings = reported::findings(evidence.reporters);
+        self.remember_outages(&findings);
+        findings.extend(self.failure_findings(evidence));
+        findings.append(&mut self.traffic.findings);
+        findings.extend(mesh_findings(evidence, out_of_sync.as_deref()));
+
+        // A mesh problem rules out "converged" even before it becomes an incident.
+        if out_of_sync.is_none() {
+            let mesh_problem = findings
+                .iter()
+                .find(|finding| finding.kind.verdict().is_some());
+            out_of_sync = mesh_problem.map(|finding| finding.text.what.clone());
+        }
+
+        self.tracker.update(self.now_ms, findings);
+
+        // A root cause hides its symptoms only once it is an incident itself. Otherwise, the list would briefly be
+        // empty.
+        let causes: Vec<Finding> = self.active_incidents().cloned().collect();
+        self.tracker
+            .remove(|finding| causes.iter().any(|cause| cause.explains(finding)));
+
+        let (verdict, reason) = self.mesh_verdict(evidence, out_of_sync);
+        self.mesh.update(self.now_ms, verdict, reason);
+        let (verdict, reason) = self.serving_verdict(evidence);
+        self.serving.update(self.now_ms, verdict, reason);
     }
 
-    /// Returns the incidents, the worst first. `t_ms` is the time of the snapshot.
+    /// Returns the incidents, worst first, for a snapshot with the timestamp `t_ms`.
     pub(super) fn incidents(&self, t_ms: u64) -> Vec<Incident> {
-        let incidents = self.tracker.incidents(self.now_ms).into_iter();
-        incidents
-            .map(|(finding, for_ms)| finding.incident(t_ms.saturating_sub(for_ms)))
+        self.tracker
+            .incidents(self.now_ms)
+            .into_iter()
+            .map(|(finding, duration_ms)| finding.to_incident(t_ms.saturating_sub(duration_ms)))
             .collect()
     }
 
-    fn findings(&mut self, evidence: &Evidence<'_>, difference: Option<&str>) -> Vec<Finding> {
-        let (now_ms, rows) = (self.now_ms, evidence.gateways);
-        let mut findings = reported::findings(evidence.reporters);
-        for finding in findings
-            .iter()
-            .filter(|it| it.kind == IncidentKind::NoWorker)
-        {
-            (self.without_workers_ms).insert(finding.subject.clone(), now_ms);
+    /// Returns the findings that have become incidents, worst first.
+    fn active_incidents(&self) -> impl DoubleEndedIterator<Item = &Finding> {
+        self.tracker
+            .incidents(self.now_ms)
+            .into_iter()
+            .map(|(finding, _)| finding)
+    }
+
+    /// Records which models have no workers now, so that their failed requests do not raise a second incident later.
+    fn remember_outages(&mut self, findings: &[Finding]) {
+        for finding in findings {
+            if finding.kind == IncidentKind::NoWorker {
+                self.without_workers_ms
+                    .insert(finding.subject.clone(), self.now_ms);
+            }
         }
-        // The window of the results is shorter than an hour.
-        (self.without_workers_ms).retain(|_, at_ms| now_ms - *at_ms < 3_600_000);
-        let explained_ms = |model: &str| {
-            let last = [model, ""].map(|name| self.without_workers_ms.get(name));
-            let last = last.into_iter().flatten().max();
-            last.map_or(0, |at_ms| at_ms + LATE_FAILURES_MS)
-        };
-        let incidents = self.tracker.incidents(now_ms);
-        let is_incident = |model: &str| {
-            (incidents.iter())
-                .any(|(it, _)| it.kind == IncidentKind::RequestsFailing && it.subject == model)
-        };
-        let ejected = evidence.workers_in(WorkerState::Ejected);
-        let ejected: Vec<String> = ejected.map(ToString::to_string).collect();
-        for (pool, window) in &self.traffic.results.pools {
-            let known = Circumstances {
-                from_ms: explained_ms(pool),
-                is_incident: is_incident(pool),
+        self.without_workers_ms
+            .retain(|_, at_ms| self.now_ms - *at_ms < OUTAGE_RETENTION_MS);
+    }
+
+    /// Returns a finding for each pool whose requests keep failing, unless a lack of workers already explains that.
+    fn failure_findings(&self, evidence: &Evidence<'_>) -> Vec<Finding> {
+        let results = &self.traffic.results;
+        let ejected: Vec<String> = evidence
+            .workers_in(WorkerState::Ejected)
+            .map(ToString::to_string)
+            .collect();
+        let already_failing: Vec<&str> = self
+            .active_incidents()
+            .filter(|incident| incident.kind == IncidentKind::RequestsFailing)
+            .map(|incident| incident.subject.as_str())
+            .collect();
+
+        let mut findings = Vec::new();
+        for (pool, window) in &results.pools {
+            let pool_outage_ms = self.without_workers_ms.get(pool.as_str());
+            let total_outage_ms = self.without_workers_ms.get("");
+            let last_outage_ms = pool_outage_ms.max(total_outage_ms);
+
+            let context = FailureContext {
+                ignore_before_ms: last_outage_ms.map_or(0, |at_ms| at_ms + LATE_FAILURES_MS),
+                is_incident: already_failing.contains(&pool.as_str()),
                 ejected: &ejected,
             };
-            findings.extend(failures::finding(
-                &self.traffic.results,
-                pool,
-                window,
-                known,
-            ));
+            findings.extend(failures::finding(results, pool, window, context));
         }
-        findings.append(&mut self.traffic.findings);
-        if let Some(viewer) = evidence.viewer.filter(|it| it.silent_ms > SILENT_MS_MAX) {
-            // All other data about the mesh is from this thread.
-            findings.push(replicas::silent_thread(
-                &viewer.status.name,
-                viewer.silent_ms,
-            ));
-            return findings;
-        }
-        let diverged =
-            |(one, other): (usize, usize)| replicas::diverged(&rows[one].name, &rows[other].name);
-        findings.extend(evidence.diverged.map(diverged));
-        findings.extend(evidence.links.findings());
-        findings.extend(replicas::wrong_clocks(rows, evidence.reports));
-        findings.extend(settings::findings(evidence.reporters));
-        findings.extend(Finding::of_unread(evidence.unread));
-        findings.extend(difference.map(replicas::lagging));
         findings
     }
 
+    /// Returns the mesh verdict and its reason, before hysteresis. `out_of_sync` says why the replicas may differ.
     fn mesh_verdict(
         &self,
         evidence: &Evidence<'_>,
-        difference: Option<String>,
+        out_of_sync: Option<String>,
     ) -> (Verdict, String) {
-        let (reached, _) = evidence.links.counts();
-        let is_silent = |viewer: &Viewer<'_>| {
-            viewer.status.replica_id.is_empty() || viewer.silent_ms > SILENT_MS_MAX
+        // The replica ID is empty until the mesh thread publishes its first status.
+        if let Some(viewer) = evidence.viewer
+            && (viewer.status.replica_id.is_empty() || viewer.silent_ms > SILENT_MS_MAX)
+        {
+            let silence = duration(viewer.silent_ms);
+            let reason = format!("this gateway's mesh thread has not responded for {silence}");
+            return (Verdict::Unknown, reason);
+        }
+
+        // `max_by_key` returns the last of several maxima, so iterate in reverse to get the first.
+        let worst = self
+            .active_incidents()
+            .rev()
+            .filter_map(|incident| Some((incident.kind.verdict()?, incident)))
+            .max_by_key(|(verdict, _)| *verdict);
+        if let Some((verdict, incident)) = worst {
+            return (verdict, incident.text.what.clone());
+        }
+
+        let reachable = evidence.links.reachable_count();
+        if reachable == 0 {
+            return (Verdict::Unknown, "no gateway is running".to_owned());
+        }
+        if let Some(reason) = out_of_sync {
+            return (Verdict::Converging, reason);
+        }
+
+        // Gateways with the same name share one row, so they are counted as one.
+        let shares_name = evidence
+            .viewer
+            .is_some_and(|viewer| viewer.status.shares_name);
+        let reason = match reachable {
+            1 if shares_name => "all other gateways have the same name as this one".to_owned(),
+            1 => "this gateway is alone".to_owned(),
+            _ => format!("{reachable} gateways agree"),
         };
-        if let Some(viewer) = evidence.viewer.filter(is_silent) {
-            let time = duration(viewer.silent_ms);
-            let why = format!("the mesh thread of this gateway has not responded for {time}");
-            return (Verdict::Unknown, why);
-        }
-        let incidents = self.tracker.incidents(self.now_ms).into_iter();
-        let verdicts = incidents.filter_map(|(it, _)| Some((it.kind.verdict()?, it)));
-        // Of equally bad incidents, `max_by_key` returns the last.
-        match (verdicts.rev().max_by_key(|(word, _)| *word), difference) {
-            (Some((word, finding)), _) => (word, finding.text.what.clone()),
-            _ if reached == 0 => (Verdict::Unknown, "no gateway is running".to_owned()),
-            (None, Some(why)) => (Verdict::Converging, why),
-            // Gateways with the same name share one row, and count as one.
-            (None, None)
-                if reached == 1 && evidence.viewer.is_some_and(|it| it.status.shares_name) =>
-            {
-                (
-                    Verdict::Converged,
-                    "all other gateways have the name of this one".to_owned(),
-                )
-            }
-            (None, None) if reached == 1 => {
-                (Verdict::Converged, "this gateway is alone".to_owned())
-            }
-            (None, None) => (Verdict::Converged, format!("{reached} gateways agree")),
-        }
+        (Verdict::Converged, reason)
     }
 
-    /// Returns whether no gateway serves requests. Others can still reach the workers, and only some requests of a
-    /// model can fail.
-    fn all_requests_fail(&self, cause: IncidentKind, reporters: &[Reporter<'_>]) -> bool {
-        let have_failed = |window_ms: u64| {
-            let recent = self.traffic.results.sum(None, window_ms);
-            (recent.judged() > 0).then_some(recent.failed() == recent.judged())
-        };
-        if cause != IncidentKind::NoWorker {
-            return have_failed(4 * NO_SUCCESS_MS).or_else(|| have_failed(MINUTE_MS)) == Some(true);
-        }
-        // The last successes are reported late, so they count only while some gateway still has a worker.
-        let has_no_worker = |reporter: &Reporter<'_>| {
-            (reporter.stats.problems.iter()).any(|problem| problem.kind == cause.name())
-        };
-        reporters.iter().all(has_no_worker) || have_failed(NO_SUCCESS_MS) == Some(true)
-    }
-
+    /// Returns the serving verdict and its reason, before hysteresis.
     fn serving_verdict(&self, evidence: &Evidence<'_>) -> (Serving, String) {
         if evidence.reporters.is_empty() {
             return (Serving::Unknown, "no gateway reports requests".to_owned());
         }
-        let incidents = self.tracker.incidents(self.now_ms).into_iter();
-        let overload = incidents
-            .clone()
-            .find(|(it, _)| it.kind == IncidentKind::Overload);
-        let causes: Vec<&Finding> = incidents
-            .map(|(finding, _)| finding)
-            .filter(|finding| finding.kind <= IncidentKind::RequestsFailing)
+
+        let failures: Vec<&Finding> = self
+            .active_incidents()
+            .filter(|incident| incident.kind.fails_requests())
             .collect();
-        if let Some(worst) = causes.first() {
-            let is_affected = |pool: &ModelView| {
-                (causes.iter()).any(|it| it.subject.is_empty() || it.subject == pool.name)
-            };
-            let is_total = evidence.pools.iter().all(is_affected)
-                && self.all_requests_fail(worst.kind, evidence.reporters);
-            let word = if is_total {
-                Serving::Outage
-            } else {
-                Serving::Failing
-            };
-            return (word, worst.text.what.clone());
+        if let Some(worst) = failures.first() {
+            let affects_all_pools = evidence
+                .pools
+                .iter()
+                .all(|pool| failures.iter().any(|failure| failure.affects(&pool.name)));
+            let verdict =
+                if affects_all_pools && self.all_requests_fail(worst.kind, evidence.reporters) {
+                    Serving::Outage
+                } else {
+                    Serving::Failing
+                };
+            return (verdict, worst.text.what.clone());
         }
-        if let Some((finding, _)) = overload {
-            return (Serving::Slow, finding.text.what.clone());
+
+        let overload = self
+            .active_incidents()
+            .find(|incident| incident.kind == IncidentKind::Overload);
+        match overload {
+            Some(overload) => (Serving::Slow, overload.text.what.clone()),
+            None => self.verdict_from_workers(evidence),
         }
-        // These are no incident while they can be starting, and most have no pool yet. A wrong address must still be
-        // visible.
-        let starting = match evidence.workers_in(WorkerState::Starting).count() {
+    }
+
+    /// Returns the serving verdict when no incident affects it: `Served` if any worker is eligible, or else `Waiting`.
+    fn verdict_from_workers(&self, evidence: &Evidence<'_>) -> (Serving, String) {
+        // A worker that may still be starting raises no incident. Mention it anyway, so that a mistyped address is
+        // noticed.
+        let starting_note = match evidence.workers_in(WorkerState::Starting).count() {
             0 => String::new(),
             count => format!(
-                "; {count} {} not answered yet",
+                "; {count} {} not responded yet",
                 plural(count, "has", "have")
             ),
         };
-        // Not the sums of the pools: a worker with several models is in several.
-        let described = evidence.workers.values().filter(|it| it.pool.is_some());
-        let eligible = described.clone().filter(|it| it.ineligible.is_none());
-        match (eligible.count(), described.count()) {
-            (0, _) => (
-                Serving::Waiting,
-                format!("no worker takes requests: they are starting, drained or asleep{starting}"),
-            ),
-            (eligible, all) => {
-                let key = self.traffic.unserved_key().unwrap_or_default();
-                let take = plural(all, "worker takes", "workers take");
-                (
-                    Serving::Served,
-                    format!("{eligible} of {all} {take} requests{starting}{key}"),
-                )
-            }
+
+        // Adding up the pool sizes would count a worker once for each of its models.
+        let pooled = evidence
+            .workers
+            .values()
+            .filter(|worker| worker.pool.is_some());
+        let total = pooled.clone().count();
+        let eligible = pooled.filter(|worker| worker.ineligible.is_none()).count();
+        if eligible == 0 {
+            let reason = format!(
+                "no worker takes requests: they are starting, drained or asleep{starting_note}"
+            );
+            return (Serving::Waiting, reason);
         }
+
+        let tenant_note = self.traffic.unserved_tenant_note().unwrap_or_default();
+        let workers_take = plural(total, "worker takes", "workers take");
+        let reason =
+            format!("{eligible} of {total} {workers_take} requests{starting_note}{tenant_note}");
+        (Serving::Served, reason)
     }
+
+    /// Returns whether no gateway is serving any request. An incident of the kind `cause` does not prove this by
+    /// itself: other gateways may still reach the workers, or only some of a model's requests may be failing.
+    fn all_requests_fail(&self, cause: IncidentKind, reporters: &[Reporter<'_>]) -> bool {
+        if cause != IncidentKind::NoWorker {
+            // Fall back to the longer window if traffic is too light for the shorter one.
+            return self
+                .all_failed_within(NO_SUCCESS_WITH_WORKERS_MS)
+                .or_else(|| self.all_failed_within(MINUTE_MS))
+                .unwrap_or(false);
+        }
+
+        // The last successes are reported late, so ignore them once every gateway has lost its workers.
+        let no_gateway_has_workers = reporters.iter().all(|reporter| {
+            let problems = &reporter.stats.problems;
+            problems.iter().any(|problem| problem.kind == cause.name())
+        });
+        no_gateway_has_workers || self.all_failed_within(NO_SUCCESS_MS).unwrap_or(false)
+    }
+
+    /// Returns whether every request in the last `window_ms` failed, or `None` if there were no requests.
+    fn all_failed_within(&self, window_ms: u64) -> Option<bool> {
+        let recent = self.traffic.results.sum(None, window_ms);
+        (recent.slo_requests() > 0).then_some(recent.failed() == recent.slo_requests())
+    }
+}
+
+/// Returns the problems with the mesh itself: its replicas, links, clocks, settings and KV event subscriptions.
+fn mesh_findings(evidence: &Evidence<'_>, out_of_sync: Option<&str>) -> Vec<Finding> {
+    // All data about the mesh comes from the mesh thread. If that thread is stalled, nothing else can be trusted.
+    if let Some(viewer) = evidence.viewer
+        && viewer.silent_ms > SILENT_MS_MAX
+    {
+        return vec![replicas::stalled_thread(
+            &viewer.status.name,
+            viewer.silent_ms,
+        )];
+    }
+
+    let gateways = evidence.gateways;
+    let mut findings = Vec::new();
+    if let Some((one, other)) = evidence.diverged {
+        findings.push(replicas::diverged(
+            &gateways[one].name,
+            &gateways[other].name,
+        ));
+    }
+    findings.extend(evidence.links.findings());
+    findings.extend(replicas::wrong_clocks(gateways, evidence.has_fresh_report));
+    findings.extend(settings::findings(evidence.reporters));
+    findings.extend(Finding::unread_events(evidence.unread));
+    findings.extend(out_of_sync.map(replicas::lagging));
+    findings
 }

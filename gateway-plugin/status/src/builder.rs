@@ -1,6 +1,10 @@
-//! Builds the snapshots of a source. Stores data of earlier snapshots for times, trends and events.
+//! [`SnapshotBuilder`] combines the gateways' reports into a [`MeshSnapshot`].
 //!
-//! The caller passes the time.
+//! Every gateway sends its peers a *report* about itself once a second. The *viewer* is the gateway that builds the
+//! snapshot. Its local status is fresher than any report, so it takes precedence. A replica's *lag* is the number of
+//! ops (replicated updates) that it is missing, or how long it has been missing them.
+//!
+//! The builder remembers earlier snapshots to derive durations, trends and events. It never reads a clock.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,7 +14,7 @@ use covey_mesh::summary::{DELAY_BOUNDS_MS, MeshView};
 
 use super::assessor::{Assessor, Evidence, Viewer};
 use super::findings::links::Links;
-use super::groups::{self, Pair};
+use super::groups::{self, Comparison};
 use super::reports::Reporter;
 use super::worker::WorkerView;
 use super::{
@@ -19,45 +23,48 @@ use super::{
     workers,
 };
 
-/// Period in milliseconds over which the decrease of the lag is measured.
+/// The window over which the catch-up rate of a lagging replica is measured.
 const TREND_MS: u64 = 2_000;
 
-/// Input of a snapshot.
+/// The data that a snapshot is built from.
 #[derive(Debug)]
 pub struct SnapshotInput<'a> {
-    /// Time of the snapshot.
+    /// The snapshot's timestamp, in milliseconds.
     pub t_ms: u64,
-    /// Origin of the snapshot.
+    /// Where the snapshot comes from.
     pub source: Source,
-    /// Status of the gateway; `None` in snapshots of the simulator from the reports of all gateways.
+    /// The gateway that builds the snapshot, or `None` for the simulator's global view.
     pub viewer: Option<Viewer<'a>>,
-    /// Reports of the gateways.
+    /// The latest report from each gateway.
     pub view: &'a MeshView,
-    /// Names and replica IDs of stopped gateways (simulator only).
+    /// The name and replica ID of each stopped gateway (simulator only).
+    #[deprecated = "later:gone->stopped"]
     pub gone: &'a [(String, String)],
-    /// Local data about workers.
+    /// The workers as the local router sees them.
     pub workers: &'a BTreeMap<WorkerId, WorkerView>,
-    /// Local data about pools.
+    /// The pools as the local router sees them.
     pub pools: &'a [ModelView],
-    /// Present faults (simulator only).
+    /// The currently injected faults (simulator only).
     pub faults: Vec<FaultView>,
 }
 
-/// Builds the snapshots of one source.
+/// Builds the sequence of snapshots for one gateway or one simulation.
 #[derive(Debug, Default)]
 pub struct SnapshotBuilder {
-    /// Number of the last snapshot.
+    /// The sequence number of the previous snapshot.
     seq: u64,
-    last: Option<MeshSnapshot>,
+    /// The previous snapshot, without worker coverage.
+    previous: Option<MeshSnapshot>,
     assessor: Assessor,
-    restarts: events::Restarts,
+    worker_changes: events::WorkerChanges,
+    /// When the replicas were last known to be in sync.
     converged_ms: Option<u64>,
-    /// Times and values of the largest lag in ops.
-    trend: VecDeque<(u64, u64)>,
+    /// Recent samples of the worst lag as `(t_ms, ops)`, oldest first.
+    lag_samples: VecDeque<(u64, u64)>,
 }
 
 impl SnapshotBuilder {
-    /// Creates a builder whose snapshots follow the one with the number `seq`.
+    /// Creates a builder whose first snapshot has the sequence number `seq + 1`.
     #[must_use]
     pub fn after(seq: u64) -> Self {
         Self {
@@ -66,31 +73,37 @@ impl SnapshotBuilder {
         }
     }
 
-    /// Returns the next snapshot.
+    /// Builds the next snapshot.
     pub fn snapshot(&mut self, input: SnapshotInput<'_>) -> MeshSnapshot {
         let status = input.viewer.map(|viewer| viewer.status);
+        let silent_ms = input.viewer.map_or(0, |viewer| viewer.silent_ms);
+
         let mut gateways = gateways::rows(input.view, status, input.gone);
         gateways::set_links(&mut gateways, input.view, status);
-        let recent: Vec<bool> = gateways
+
+        // Group the gateways whose replicas are in sync with each other.
+        let has_fresh_state: Vec<bool> = gateways
             .iter()
-            .map(|row| is_recent(row, input.viewer.as_ref()))
+            .map(|row| is_state_fresh(row, input.viewer.as_ref()))
             .collect();
-        let known = gateways.clone();
-        let compare = |one: usize, other: usize| compare(&known, one, other, status);
-        let diverged = groups::set_groups(&mut gateways, &recent, compare);
-        let silent_ms = input.viewer.map_or(0, |viewer| viewer.silent_ms);
-        let has_report = |row: &GatewayView| {
-            !row.left && row.age_ms.is_some_and(|ms| ms + silent_ms <= REPORT_MS_MAX)
-        };
-        let reports: Vec<bool> = gateways.iter().map(has_report).collect();
-        let links = Links::new(&gateways, &reports);
-        let last_ms = self.last.as_ref().map_or(input.t_ms, |last| last.t_ms);
-        let reporters = reporters(&input, &gateways, &reports);
-        let Assessor {
-            now_ms, traffic, ..
-        } = &mut self.assessor;
-        *now_ms += input.t_ms.saturating_sub(last_ms);
-        traffic.update(*now_ms, &reporters, input.pools, input.workers);
+        let ungrouped = gateways.clone();
+        let diverged = groups::set_groups(&mut gateways, &has_fresh_state, |one, other| {
+            compare_replicas(&ungrouped, one, other, status)
+        });
+
+        let has_fresh_report: Vec<bool> = gateways
+            .iter()
+            .map(|row| is_report_fresh(row, silent_ms))
+            .collect();
+        let links = Links::new(&gateways, &has_fresh_report);
+        let reporters = reporters(&input, &gateways, &has_fresh_report);
+
+        // Add the newly reported request results, which both the worker rows and the incidents depend on.
+        if let Some(previous) = &self.previous {
+            self.assessor.now_ms += input.t_ms.saturating_sub(previous.t_ms);
+        }
+        let traffic = &mut self.assessor.traffic;
+        traffic.update(self.assessor.now_ms, &reporters, input.pools, input.workers);
         let workers = workers::rows(
             input.view,
             &gateways,
@@ -98,10 +111,11 @@ impl SnapshotBuilder {
             &traffic.workers,
             silent_ms,
         );
+
         self.assessor.update(&Evidence {
             viewer: input.viewer,
             gateways: &gateways,
-            reports: &reports,
+            has_fresh_report: &has_fresh_report,
             links: &links,
             reporters: &reporters,
             diverged,
@@ -109,17 +123,24 @@ impl SnapshotBuilder {
             unread: &workers.unread,
             workers: input.workers,
         });
-        let verdict = self.verdict(&input, &gateways, &recent, &links);
-        let snapshot = self.assemble(input, verdict, gateways, workers);
-        self.with_events(snapshot)
+        let lag = worst_lag(&gateways, &has_fresh_state, status);
+        let verdict = self.verdict_view(input.t_ms, lag, &links);
+
+        let mut snapshot = self.assemble(input, verdict, gateways, workers);
+        if let Some(previous) = &self.previous {
+            snapshot.events.extend(events::between(previous, &snapshot));
+        }
+        self.previous = Some(clone_without_coverage(&mut snapshot));
+        snapshot
     }
 
-    /// Returns the results of all workers at the time of the last snapshot.
+    /// Returns the request results of every worker as of the latest snapshot.
     #[must_use]
     pub fn worker_results(&self) -> WorkerResults {
         self.assessor.traffic.workers.clone()
     }
 
+    /// Puts the finished parts together, and assigns the next sequence number.
     fn assemble(
         &mut self,
         input: SnapshotInput<'_>,
@@ -127,14 +148,12 @@ impl SnapshotBuilder {
         gateways: Vec<GatewayView>,
         workers: workers::Rows,
     ) -> MeshSnapshot {
-        let Assessor {
-            now_ms,
-            traffic,
-            serving,
-            ..
-        } = &self.assessor;
+        let traffic = &self.assessor.traffic;
+        let (tenants, tenants_hidden) = traffic.top_tenants();
+        let serving = &self.assessor.serving;
+        let serving_unchanged_ms = self.assessor.now_ms - serving.word.changed_ms;
+
         self.seq += 1;
-        let (tenants, tenants_hidden) = traffic.keys();
         MeshSnapshot {
             schema: SCHEMA.to_owned(),
             version: VERSION,
@@ -144,7 +163,7 @@ impl SnapshotBuilder {
             serving: ServingView {
                 word: serving.word.value,
                 why: serving.why.clone(),
-                since_ms: input.t_ms.saturating_sub(now_ms - serving.word.changed_ms),
+                since_ms: input.t_ms.saturating_sub(serving_unchanged_ms),
             },
             verdict,
             incidents: self.assessor.incidents(input.t_ms),
@@ -158,169 +177,204 @@ impl SnapshotBuilder {
             feeds: workers.feeds,
             faults: input.faults,
             propagation_bounds_ms: DELAY_BOUNDS_MS.to_vec(),
-            events: self.restarts.since_last(input.workers, input.t_ms),
+            events: self.worker_changes.update(input.workers, input.t_ms),
         }
     }
 
-    fn with_events(&mut self, mut snapshot: MeshSnapshot) -> MeshSnapshot {
-        if let Some(last) = &self.last {
-            snapshot.events.extend(events::between(last, &snapshot));
-        }
-        // The coverage by gateway is most of a snapshot, and causes no events.
-        let coverage = snapshot
-            .workers
-            .iter_mut()
-            .map(|row| std::mem::take(&mut row.coverage));
-        let coverage: Vec<_> = coverage.collect();
-        self.last = Some(snapshot.clone());
-        for (row, by) in snapshot.workers.iter_mut().zip(coverage) {
-            row.coverage = by;
-        }
-        snapshot
-    }
+    /// Returns the assessor's verdict on whether the replicas are in sync, with the numbers that support it.
+    fn verdict_view(&mut self, t_ms: u64, lag: Lag, links: &Links<'_>) -> VerdictView {
+        let stable = &self.assessor.mesh.word;
+        let verdict = stable.value;
+        let unchanged_ms = self.assessor.now_ms - stable.changed_ms;
 
-    fn verdict(
-        &mut self,
-        input: &SnapshotInput<'_>,
-        gateways: &[GatewayView],
-        recent: &[bool],
-        links: &Links<'_>,
-    ) -> VerdictView {
-        let mesh = &self.assessor.mesh.word;
-        let (now, word, for_ms) = (
-            input.t_ms,
-            mesh.value,
-            self.assessor.now_ms - mesh.changed_ms,
-        );
-        let (seen, missing) = links.counts();
-        if word == Verdict::Converged && mesh.is_current() {
-            self.converged_ms = Some(now);
+        // Hysteresis keeps showing "converged" through brief problems, but those moments do not count as in sync.
+        if verdict == Verdict::Converged && stable.is_current() {
+            self.converged_ms = Some(t_ms);
         }
-        let (worst_lag_ops, worst_lag_ms) =
-            largest_lag(gateways, recent, input.viewer.map(|viewer| viewer.status));
-        let eta_ms = self
-            .eta(now, worst_lag_ops)
-            .filter(|_| word == Verdict::Converging);
+
+        // The lag is sampled under every verdict, but the estimate is only shown while converging.
+        let eta_ms = lag.ops.and_then(|ops| self.estimate_catch_up_ms(t_ms, ops));
+        let is_converging = verdict == Verdict::Converging;
+
         VerdictView {
-            word,
+            word: verdict,
             why: self.assessor.mesh.why.clone(),
-            since_ms: now.saturating_sub(for_ms),
+            since_ms: t_ms.saturating_sub(unchanged_ms),
             converged_ms: self.converged_ms,
-            worst_lag_ops,
-            worst_lag_ms,
-            eta_ms,
-            seen: seen as u64,
-            missing: missing as u64,
+            worst_lag_ops: lag.ops,
+            worst_lag_ms: lag.ms,
+            eta_ms: if is_converging { eta_ms } else { None },
+            seen: links.reachable_count() as u64,
+            missing: links.unreachable().count() as u64,
         }
     }
 
-    /// Estimates the milliseconds until no ops are missing, from the present decrease.
-    fn eta(&mut self, now: u64, lag: Option<u64>) -> Option<u64> {
-        let lag = lag?;
-        self.trend.push_back((now, lag));
-        while self
-            .trend
-            .get(1)
-            .is_some_and(|(at, _)| at + TREND_MS <= now)
+    /// Records a lag sample, and extrapolates how long the lag will take to reach zero. Returns `None` if the lag is
+    /// not shrinking.
+    fn estimate_catch_up_ms(&mut self, t_ms: u64, lag_ops: u64) -> Option<u64> {
+        self.lag_samples.push_back((t_ms, lag_ops));
+        // Keep one sample from before the window as the baseline.
+        while let Some((second_ms, _)) = self.lag_samples.get(1)
+            && second_ms + TREND_MS <= t_ms
         {
-            self.trend.pop_front();
+            self.lag_samples.pop_front();
         }
-        let (at, before) = *self.trend.front()?;
-        let (decrease, elapsed) = (before.checked_sub(lag)?, now.checked_sub(at)?);
-        (decrease > 0 && elapsed > 0).then(|| lag.saturating_mul(elapsed) / decrease)
+
+        let (baseline_ms, baseline_ops) = *self.lag_samples.front()?;
+        if baseline_ops <= lag_ops || t_ms <= baseline_ms {
+            return None;
+        }
+        Some(lag_ops.saturating_mul(t_ms - baseline_ms) / (baseline_ops - lag_ops))
     }
 }
 
-/// Returns the results and problems of the gateways whose reports are recent.
+/// Clones a snapshot except for the workers' coverage, which makes up most of its size and never causes an event. The
+/// original is unchanged on return.
+fn clone_without_coverage(snapshot: &mut MeshSnapshot) -> MeshSnapshot {
+    let coverages: Vec<_> = snapshot
+        .workers
+        .iter_mut()
+        .map(|worker| std::mem::take(&mut worker.coverage))
+        .collect();
+    let clone = snapshot.clone();
+
+    for (worker, coverage) in snapshot.workers.iter_mut().zip(coverages) {
+        worker.coverage = coverage;
+    }
+    clone
+}
+
+/// Returns the gateways that have fresh routing statistics (request results, problems and settings).
 fn reporters<'a>(
     input: &SnapshotInput<'a>,
     rows: &'a [GatewayView],
-    reports: &[bool],
+    has_fresh_report: &[bool],
 ) -> Vec<Reporter<'a>> {
-    let of = |(row, is_recent): (&'a GatewayView, &bool)| {
-        let own = input.viewer.filter(|_| row.me).and_then(|it| it.stats);
-        let mut all = input.view.gateways.iter().filter(|_| *is_recent);
-        let report = all.find(|report| report.name.as_str() == row.name);
-        let stats = own.or_else(|| report?.summary.routing.as_ref())?;
-        Some(Reporter {
-            name: &row.name,
-            stats,
-        })
-    };
-    rows.iter().zip(reports).filter_map(of).collect()
+    let viewer_stats = input.viewer.and_then(|viewer| viewer.stats);
+    let reports = &input.view.gateways;
+
+    let mut reporters = Vec::new();
+    for (row, &is_fresh) in rows.iter().zip(has_fresh_report) {
+        let name = row.name.as_str();
+        if row.me
+            && let Some(stats) = viewer_stats
+        {
+            reporters.push(Reporter { name, stats });
+        } else if is_fresh
+            && let Some(report) = reports.iter().find(|report| report.name.as_str() == name)
+            && let Some(stats) = &report.summary.routing
+        {
+            reporters.push(Reporter { name, stats });
+        }
+    }
+    reporters
 }
 
-/// Returns whether the state of a gateway is up to date.
-fn is_recent(row: &GatewayView, viewer: Option<&Viewer<'_>>) -> bool {
+/// Returns whether a gateway's report is recent enough to use. The row's age was measured `silent_ms` ago.
+fn is_report_fresh(row: &GatewayView, silent_ms: u64) -> bool {
+    !row.left
+        && row
+            .age_ms
+            .is_some_and(|age_ms| age_ms + silent_ms <= REPORT_MS_MAX)
+}
+
+/// Returns whether what we know about a gateway's replica is recent enough to compare it with other replicas.
+fn is_state_fresh(row: &GatewayView, viewer: Option<&Viewer<'_>>) -> bool {
+    // In the simulator's global view, every running gateway has a current report.
     let Some(viewer) = viewer else {
         return row.age_ms.is_some();
     };
     if row.me {
         return viewer.silent_ms <= REPORT_MS_MAX;
     }
-    let peer = viewer
-        .status
-        .peers
-        .iter()
-        .find(|peer| peer.name == row.name);
-    peer.is_some_and(|peer| {
-        peer.linked && !peer.left && peer.last_seen_ms.is_some_and(|ms| ms <= LAST_SEEN_MS_MAX)
-    })
+
+    let peers = &viewer.status.peers;
+    let Some(peer) = peers.iter().find(|peer| peer.name == row.name) else {
+        return false;
+    };
+    peer.linked && !peer.left && peer.last_seen_ms.is_some_and(|ms| ms <= LAST_SEEN_MS_MAX)
 }
 
-fn compare(rows: &[GatewayView], one: usize, other: usize, status: Option<&Status>) -> Pair {
-    // For links of the viewer, its status is more recent than the report of the peer.
-    let of_viewer = |from: usize, to: usize| -> Option<LinkView> {
-        let (own, peer) = if rows[from].me {
-            (true, to)
-        } else {
-            (false, from)
-        };
-        let me = rows[from].me || rows[to].me;
-        let peer = status
-            .filter(|_| me)?
-            .peers
-            .iter()
-            .find(|known| known.name == rows[peer].name)?;
-        let lag_ms = if own { peer.lag_ms } else { peer.their_lag_ms };
-        Some(LinkView {
-            lag_ms,
+/// Compares the replicas of the gateways at two indices, taking the lag in both directions into account.
+fn compare_replicas(
+    rows: &[GatewayView],
+    one: usize,
+    other: usize,
+    viewer: Option<&Status>,
+) -> Comparison {
+    let forward = freshest_link(rows, one, other, viewer);
+    let backward = freshest_link(rows, other, one, viewer);
+    groups::compare(
+        &rows[one],
+        &rows[other],
+        [forward.as_ref(), backward.as_ref()],
+    )
+}
+
+/// Returns the link from one gateway to another. If the viewer is at either end, its status is fresher than the
+/// reported link, and is used instead.
+fn freshest_link(
+    rows: &[GatewayView],
+    from: usize,
+    to: usize,
+    viewer: Option<&Status>,
+) -> Option<LinkView> {
+    let is_from_viewer = rows[from].me;
+    let peer_name = &rows[if is_from_viewer { to } else { from }].name;
+
+    if (is_from_viewer || rows[to].me)
+        && let Some(status) = viewer
+        && let Some(peer) = status.peers.iter().find(|peer| peer.name == *peer_name)
+    {
+        return Some(LinkView {
+            lag_ms: if is_from_viewer {
+                peer.lag_ms
+            } else {
+                peer.their_lag_ms
+            },
             linked: peer.linked,
             last_seen_ms: peer.last_seen_ms,
             ..LinkView::default()
-        })
-    };
-    let link = |from: usize, to: usize| {
-        of_viewer(from, to).or(rows[from].links.get(to).copied().flatten())
-    };
-    let (there, back) = (link(one, other), link(other, one));
-    groups::compare(&rows[one], &rows[other], [there.as_ref(), back.as_ref()])
+        });
+    }
+
+    rows[from].links.get(to).copied().flatten()
 }
 
-/// Returns the largest number of ops that a gateway is missing from another one, and the longest time.
-fn largest_lag(
-    rows: &[GatewayView],
-    recent: &[bool],
-    status: Option<&Status>,
-) -> (Option<u64>, Option<u64>) {
-    let links = rows
-        .iter()
-        .zip(recent)
-        .filter(|(_, recent)| **recent)
-        .flat_map(|(row, _)| row.links.iter().flatten());
-    let theirs = status
-        .into_iter()
-        .flat_map(|status| &status.peers)
-        .filter(|peer| peer.linked && !peer.left);
-    let ops = links
-        .clone()
-        .map(|link| link.lag_ops)
-        .chain(theirs.clone().map(|peer| peer.their_lag_ops));
-    let ms = links
-        .map(|link| link.lag_ms)
-        .chain(theirs.map(|peer| peer.their_lag_ms));
-    let alone = (rows.len() == 1).then_some(0);
-    (ops.flatten().max().or(alone), ms.flatten().max().or(alone))
+/// How far one replica is behind another. `None` means unknown.
+#[derive(Clone, Copy)]
+struct Lag {
+    ops: Option<u64>,
+    ms: Option<u64>,
+}
+
+/// Returns the highest lag between any two gateways. The two maxima may come from different pairs.
+fn worst_lag(rows: &[GatewayView], has_fresh_state: &[bool], viewer: Option<&Status>) -> Lag {
+    // A lone gateway cannot lag. In a larger mesh, the lag is unknown until some link reports it.
+    let initial = if rows.len() == 1 { Some(0) } else { None };
+    let mut worst = Lag {
+        ops: initial,
+        ms: initial,
+    };
+
+    for (row, &is_fresh) in rows.iter().zip(has_fresh_state) {
+        if !is_fresh {
+            continue;
+        }
+        for link in row.links.iter().flatten() {
+            worst.ops = worst.ops.max(link.lag_ops);
+            worst.ms = worst.ms.max(link.lag_ms);
+        }
+    }
+
+    // The viewer also knows first-hand how far each peer is behind it.
+    for peer in viewer.into_iter().flat_map(|status| &status.peers) {
+        if peer.linked && !peer.left {
+            worst.ops = worst.ops.max(peer.their_lag_ops);
+            worst.ms = worst.ms.max(peer.their_lag_ms);
+        }
+    }
+    worst
 }
 
 #[cfg(test)]

@@ -1,6 +1,9 @@
-//! The workers, pools and self-checks of one router in full, for `/mesh` and `/doctor`.
+//! Detailed views of a router's workers, pools and self-checks, for the `/mesh` and `/doctor` endpoints.
 //!
-//! They are read for each request, so that a command shows the effect of the previous one.
+//! A *pool* is the set of workers that serve one base model. A worker's *feed* is its stream of KV events, which say
+//! what it has cached. The *self-check* verifies that those events match the tokens that the gateway computes.
+//!
+//! Unlike snapshots, these views are built on every request, so a command always sees the effect of the previous one.
 
 use std::sync::Arc;
 
@@ -14,63 +17,68 @@ use crate::incident::Text;
 use crate::incident_kind::IncidentKind;
 use crate::worker::WorkerView;
 
-/// A worker with its description and the quality of its predictions.
+/// Everything that a gateway knows about a worker, including how well it predicts the worker's cache hits.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct WorkerDetails {
-    /// Its state at this gateway.
+    /// The worker's state as this gateway sees it.
     #[serde(flatten)]
     pub view: WorkerView,
-    /// Its models and adapters. Empty until it has answered; `*` if it reports none.
+    /// The models and adapters served. Empty until the worker responds, and `*` if it reports none.
     pub models: Vec<String>,
-    /// Its context length.
+    /// The maximum context length, if known.
     pub context_tokens: Option<u64>,
-    /// The kind of its engine, such as `vLLM`, or `unknown`.
+    /// The engine's name, such as `vLLM`, or `unknown`.
     pub engine: String,
-    /// Number of requests that it runs at the same time, if it or the settings state it.
+    /// How many requests the worker can run concurrently, if reported or configured.
     pub slots: Option<u32>,
-    /// What the gateway does not know about it, each with the setting or the effect.
+    /// Facts that the gateway lacks about the worker, each with the consequence and any setting that supplies it.
     pub unknown: Vec<String>,
-    /// What operators should know about its kind of engine.
+    /// Notes for operators about this kind of engine.
     pub advice: Vec<String>,
-    /// Boot ID of its last probe.
+    /// Identifies the engine process that responded to the latest probe.
     pub boot_id: Option<String>,
-    /// Whether it gets no new requests: it is not ready, or an operator has drained it.
+    /// Whether the worker gets no new requests because it is not ready or an operator drained it.
     pub drained: bool,
-    /// Whether it has requests and computes nothing.
+    /// Whether the worker has requests but is making no progress.
     pub is_stalled: bool,
-    /// Whether other gateways use its name for another worker.
+    /// Whether other gateways use this worker's name for a different worker.
     pub is_disputed: bool,
-    /// A sentence about each optional probe that fails.
+    /// One sentence for each optional probe that is failing.
     pub failing_probes: Vec<String>,
-    /// Completeness of its KV events.
+    /// How completely KV events describe the worker's cache.
     pub feed: FeedState,
-    /// Whether it has computed prompts for which no events have arrived.
+    /// Whether the worker has prefilled prompts whose KV events have not arrived.
     pub is_feed_late: bool,
-    /// Part of the predicted tokens that this gateway subtracts because of its reports, in percent.
+    /// The percentage by which this gateway discounts predicted cache hits, based on the hits that the worker reports.
     pub lowered_percent: u64,
-    /// Block size by its events.
+    /// The block size according to the worker's KV events.
     pub block_tokens: Option<u32>,
-    /// Its attention groups and memory tiers; `None` if it has one cache, or no events.
+    /// The worker's attention groups and memory tiers. `None` if it has a single cache or publishes no KV events.
     pub lanes: Option<String>,
-    /// Why its events cannot be used, and what to do.
+    /// Why the worker's KV events cannot be used, and how to fix that.
     pub unknown_rule: Option<String>,
-    /// Results of its last requests.
+    /// How predicted and reported cache hits compared for recent requests.
     #[serde(flatten)]
     pub diagnosis: Diagnosis,
-    /// Action that corrects the mismatch; empty without one.
+    /// How to fix the diagnosed mismatch. Empty if there is none.
     pub remedy: String,
 }
 
 impl WorkerDetails {
-    /// Returns the workers of a router in the order of its configuration. [`WorkerView::of_all`] describes `overdue`.
+    /// Describes a router's workers, in configuration order. `overdue` is the sorted list of workers that failed to
+    /// start in time.
     #[must_use]
+    #[deprecated = "later:of_all->list"]
     pub fn of_all(router: &Router, overdue: &[WorkerId]) -> Vec<Self> {
-        let of = |worker: &Arc<Worker>| Self::of(router, worker, overdue);
-        router.roster().workers().map(of).collect()
+        router
+            .roster()
+            .workers()
+            .map(|worker| Self::new(router, worker, overdue))
+            .collect()
     }
 
-    /// Returns its present problems in the sentences of their incidents.
+    /// Describes the worker's current problems in the same words as the corresponding incidents.
     pub fn problems(&self) -> impl Iterator<Item = Text> {
         let stalled = self.is_stalled.then_some(IncidentKind::WorkerStalled);
         let disputed = self.is_disputed.then_some(IncidentKind::WorkerDisputed);
@@ -79,7 +87,8 @@ impl WorkerDetails {
             .filter_map(|kind| kind?.describe(""))
     }
 
-    /// Returns whether an operator has to act. Failing probes do not count, because some engines lack these routes.
+    /// Returns whether an operator needs to act. Failing probes do not count, because some engines lack those
+    /// endpoints.
     #[must_use]
     pub fn needs_attention(&self) -> bool {
         self.view.up == Some(false)
@@ -88,42 +97,60 @@ impl WorkerDetails {
             || self.diagnosis.mismatch.is_some()
     }
 
-    fn of(router: &Router, worker: &Worker, overdue: &[WorkerId]) -> Self {
-        let (feed, diagnosis) = {
+    /// Gathers one worker's details from its probes, its recent requests and the replicated mesh state.
+    fn new(router: &Router, worker: &Worker, overdue: &[WorkerId]) -> Self {
+        let (mut feed, diagnosis) = {
             let detector = worker.detector();
             (detector.feed_state(), detector.diagnose())
         };
-        // Another gateway may read the events of the worker.
-        let stored = router.link().feed(worker.id());
-        let layout = stored.as_ref().and_then(|stored| stored.layout.clone());
-        let feed = match stored {
-            Some(stored) if feed == FeedState::None && stored.is_complete => FeedState::Complete,
-            Some(_) if feed == FeedState::None => FeedState::Partial,
-            Some(_) | None => feed,
-        };
+
+        // Even if this gateway does not subscribe to the worker's KV events, a peer may be replicating them.
+        let replicated_feed = router.link().feed(worker.id());
+        if feed == FeedState::None
+            && let Some(replicated) = &replicated_feed
+        {
+            feed = if replicated.is_complete {
+                FeedState::Complete
+            } else {
+                FeedState::Partial
+            };
+        }
+
+        // Interpreting a cache layout with several attention groups or tiers can require extra settings.
+        let layout = replicated_feed.and_then(|replicated| replicated.layout.clone());
         let description = worker.description();
-        let base = description.base();
-        let settings = base.map(|base| router.config().reuse_settings(base));
-        let unknown = layout.as_ref().and_then(|layout| settings?.lacks(layout));
+        let base_model = description.base();
+        let settings = base_model.map(|model| router.config().reuse_settings(model));
+        let missing_rule = layout.as_ref().and_then(|layout| settings?.lacks(layout));
+
+        // The base model is unknown until the worker responds.
+        let advice = match base_model {
+            Some(_) => engine_advice(description.engine, &diagnosis),
+            None => Vec::new(),
+        };
+        let failing_probes = worker
+            .probe_failures()
+            .into_iter()
+            .filter_map(|(probe, failure)| {
+                Some(probe.describe(&failure.error?, description.engine))
+            })
+            .collect();
+
         Self {
             lanes: layout.map(|layout| layout.to_string()),
-            unknown_rule: unknown.map(|unknown| unknown.advice().to_owned()),
-            view: WorkerView::of(router, worker, overdue),
+            unknown_rule: missing_rule.map(|rule| rule.advice().to_owned()),
+            view: WorkerView::new(router, worker, overdue),
             models: description.models.iter().map(ModelCard::id).collect(),
             context_tokens: description.context_tokens,
             engine: description.engine.name.to_owned(),
             slots: description.slots,
             unknown: unknown_facts(router, worker),
-            advice: base
-                .map(|_| advice(description.engine, &diagnosis))
-                .unwrap_or_default(),
+            advice,
             boot_id: worker.last_report().map(|report| report.boot_id),
             drained: router.eligibility(worker) == Err(Ineligible::Drained),
             is_stalled: worker.health().is_stalled(),
             is_disputed: worker.is_disputed(router.clock().now_us()),
-            failing_probes: (worker.probe_failures().into_iter())
-                .filter_map(|(probe, it)| Some(probe.describe(&it.error?, description.engine)))
-                .collect(),
+            failing_probes,
             feed,
             is_feed_late: feed != FeedState::None && !worker.has_current_events(),
             lowered_percent: worker.lowered_percent().into(),
@@ -134,128 +161,141 @@ impl WorkerDetails {
     }
 }
 
+/// Lists what the gateway does not know about a worker. Each entry completes the sentence "The gateway does not know
+/// …".
 fn unknown_facts(router: &Router, worker: &Worker) -> Vec<String> {
-    // Until the first report, nearly everything is unknown.
+    // Before the first probe, nearly everything is unknown and the list would be noise.
     let Some(report) = worker.last_report() else {
         return Vec::new();
     };
-    let (description, capacity) = (worker.description(), router.config().worker_capacity_tokens);
-    let facts = [
-        (
-            description.context_tokens.is_none(),
-            "its context length, so long prompts are not sent elsewhere: set `context_tokens` of the worker",
-        ),
-        (
-            description.slots.is_none() && report.requests.is_none(),
-            "its slots, so requests wait in the engine and not in the gateway: set `slots` of the worker",
-        ),
-        (
-            capacity.or(report.capacity_tokens).is_none(),
-            "the size of its cache, so evictions are not predicted: set engines.capacity_tokens",
-        ),
-        (
-            report.boot_id == UNTRACKED,
-            "its restarts, so its coverage outlasts them until it expires",
-        ),
-    ];
-    let unknown = facts.into_iter().filter(|(is_unknown, _)| *is_unknown);
-    unknown.map(|(_, text)| text.to_owned()).collect()
+    let description = worker.description();
+    let configured_capacity = router.config().worker_capacity_tokens;
+
+    let mut facts = Vec::new();
+    if description.context_tokens.is_none() {
+        facts.push("its context length, so long prompts are not sent elsewhere: set the worker's `context_tokens`");
+    }
+    if description.slots.is_none() && report.requests.is_none() {
+        facts.push("its slots, so requests queue in the engine instead of the gateway: set the worker's `slots`");
+    }
+    if configured_capacity.is_none() && report.capacity_tokens.is_none() {
+        facts.push("its cache size, so evictions are not predicted: set engines.capacity_tokens");
+    }
+    if report.boot_id == UNTRACKED {
+        facts.push("its restarts, so its coverage stays stale after a restart until it expires");
+    }
+    facts.into_iter().map(str::to_owned).collect()
 }
 
-fn advice(engine: &EngineKind, diagnosis: &Diagnosis) -> Vec<String> {
-    let has_no_report = diagnosis.requests > 0 && diagnosis.reported == 0;
-    let why = engine.advice.cached_tokens;
-    let cached = has_no_report.then(|| format!("it has never reported cached tokens: {why}"));
-    let caveat = engine.advice.caveat.map(str::to_owned);
-    cached.into_iter().chain(caveat).collect()
+/// Returns the notes about an engine that apply to a worker with this diagnosis.
+fn engine_advice(engine: &EngineKind, diagnosis: &Diagnosis) -> Vec<String> {
+    let mut notes = Vec::new();
+    if diagnosis.requests > 0 && diagnosis.reported == 0 {
+        let explanation = engine.advice.cached_tokens;
+        notes.push(format!(
+            "it has never reported cached tokens: {explanation}"
+        ));
+    }
+    notes.extend(engine.advice.caveat.map(str::to_owned));
+    notes
 }
 
-/// The workers that serve one base model.
+/// A pool's size, queue and tokenization settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PoolDetails {
-    /// The base model; `*` for workers that report none.
+    /// The base model, or `*` for workers that report none.
     pub model: String,
-    /// Its adapters and second names.
+    /// The model's adapters and aliases.
     pub other_names: Vec<String>,
-    /// Number of workers.
+    /// The number of workers.
     pub workers: usize,
-    /// Number of workers that can get requests.
+    /// The number of workers that can take requests.
     pub eligible_workers: usize,
-    /// Number of requests that wait at this gateway.
+    /// The number of requests queued at this gateway.
     pub waiting_requests: usize,
-    /// Those of them that need room in a cache. The others need only a slot.
+    /// How many of the queued requests need KV cache headroom. The rest only need a free slot.
     #[serde(default)]
     pub waiting_for_kv_cache: usize,
-    /// Tokens of its live conversations in percent of its caches; `None` if admission does not measure them.
+    /// The percentage of the KV caches that live conversations occupy. `None` if admission control does not measure it.
     #[serde(default)]
     pub working_set_percent: Option<u64>,
-    /// Whether prompts of text can be converted to token ids.
+    /// Whether the gateway has a tokenizer for the model.
     pub tokenizer: bool,
-    /// Block size of lookups in tokens; `None` if unknown.
+    /// The block size used for cache lookups, if known.
     pub block_tokens: Option<u32>,
-    /// Block size in the setting `tokens.block_tokens`.
+    /// The block size configured in `tokens.block_tokens`.
     pub flag: Option<u32>,
-    /// Number of workers that report the block size in their events.
+    /// The number of workers whose KV events report a block size.
     pub learned_from: usize,
-    /// Mean size of 100 tokens in its texts, as learned from the reported usage, in bytes.
+    /// The mean text length of 100 tokens, learned from the usage that workers report.
     pub bytes_per_100_tokens: u64,
 }
 
 impl PoolDetails {
-    /// Returns all pools of a router, sorted by name.
+    /// Describes a router's pools, sorted by name.
     #[must_use]
+    #[deprecated = "later:of_all->list"]
     pub fn of_all(router: &Router) -> Vec<Self> {
-        let roster = router.roster();
-        let of = |pool: &Arc<Pool>| {
-            let cards = roster.models().iter().map(|model| model.card());
-            let others = cards.filter(|card| card.base == *pool.name() && card.name != card.base);
-            let workers = roster.of(pool.workers());
-            let eligible = workers.clone().filter(|it| router.eligibility(it).is_ok());
-            Self {
+        let fleet = router.roster();
+        let mut details = Vec::new();
+
+        for pool in fleet.models().pools() {
+            let cards = fleet.models().iter().map(|model| model.card());
+            let adapters_and_aliases =
+                cards.filter(|card| card.base == *pool.name() && card.name != card.base);
+            let workers = fleet.of(pool.workers());
+            let eligible = workers
+                .clone()
+                .filter(|worker| router.eligibility(worker).is_ok());
+
+            details.push(Self {
                 model: ModelCard::base(pool.name()).id(),
-                other_names: others.map(ModelCard::id).collect(),
+                other_names: adapters_and_aliases.map(ModelCard::id).collect(),
                 workers: pool.workers().len(),
                 eligible_workers: eligible.count(),
                 waiting_requests: pool.waiting(),
                 waiting_for_kv_cache: pool.waiting_for_room(),
                 working_set_percent: router
                     .working_set_share(pool)
-                    .map(|share| (share * 100.0).round() as u64),
+                    .map(|fraction| (fraction * 100.0).round() as u64),
                 tokenizer: pool.tokenizer().is_some(),
                 block_tokens: pool.token_keyspace().map(|keyspace| keyspace.block_units),
                 flag: router.config().tokens.block_tokens,
-                learned_from: workers.filter_map(|it| it.event_block_tokens()).count(),
+                learned_from: workers
+                    .filter_map(|worker| worker.event_block_tokens())
+                    .count(),
                 bytes_per_100_tokens: (pool.bytes_per_token() * 100.0).round() as u64,
-            }
-        };
-        roster.models().pools().map(of).collect()
+            });
+        }
+        details
     }
 }
 
-/// Result of the self-check of KV events for a pool and a kind of request.
+/// The result of the KV event self-check for one pool and one kind of request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SelfCheckView {
-    /// Base model of the pool.
+    /// The pool's base model.
     pub model: String,
-    /// Class of the requests.
+    /// The kind of request that was checked.
     pub kind: String,
     /// `passed` or `failed`.
     pub state: String,
-    /// Number of checks that have passed.
+    /// The number of checks that passed.
     pub passed: u64,
-    /// Number of checks that have failed.
+    /// The number of checks that failed.
     pub failed: u64,
-    /// Likely cause, if the state is `failed`.
+    /// The likely cause, if the state is `failed`.
     pub cause: Option<Mismatch>,
-    /// Observation that shows the cause.
+    /// The observation that points to the cause.
     pub evidence: String,
-    /// Action that corrects it.
+    /// How to fix the cause.
     pub remedy: String,
 }
 
 impl SelfCheckView {
-    /// Returns the results for the kinds of requests that were checked.
+    /// Returns one result for each kind of request that has been checked in a pool.
+    #[deprecated = "later:of_pool->for_pool"]
     pub fn of_pool(pool: &Arc<Pool>) -> impl Iterator<Item = Self> {
         pool.checks().map(|(kind, result)| {
             let cause = result.state.cause();

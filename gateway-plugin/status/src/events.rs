@@ -1,4 +1,8 @@
-//! Events: the differences between two snapshots, as text. They have no delay, unlike incidents.
+//! Builds the dashboard's event log by comparing consecutive snapshots. Unlike incidents, events are not debounced.
+//!
+//! A gateway takes a new *replica ID* whenever it starts over with an empty replica. A worker's *incarnation* counts
+//! its restarts. A *feed* is a worker's stream of KV events, which one gateway normally publishes to the mesh. A
+//! *repair* is an anti-entropy session, in which a gateway fetches missing state from a peer.
 
 use std::collections::BTreeMap;
 
@@ -9,97 +13,104 @@ use covey_mesh::status::Phase;
 use self::Level::{Bad, Info, Warn};
 use crate::text::{list, plural, sync_state};
 use crate::{
-    EventView, GatewayView, Incident, ListedWorker, MeshSnapshot, Serving, Severity, Verdict,
-    WorkerView,
+    EventView, FeedView, GatewayView, ListedWorker, MeshSnapshot, RepairView, Serving, Severity,
+    Verdict, WorkerView,
 };
 
-/// Largest number of events about feeds in one snapshot. Another event has the number of the others.
+/// Maximum number of feed events per snapshot. One extra event counts the rest.
 const FEED_EVENTS_MAX: usize = 8;
-/// Largest number of events about links in one snapshot. A partition of 64 gateways changes 2,048 links.
+/// Maximum number of link events per snapshot. Splitting 64 gateways in half changes 2,048 links.
 const LINK_EVENTS_MAX: usize = 32;
 
-/// Returns the events between two snapshots.
-pub(super) fn between(before: &MeshSnapshot, now: &MeshSnapshot) -> Vec<EventView> {
-    let events = Vec::new();
+/// Returns the events that describe what changed between two snapshots.
+pub(super) fn between(old: &MeshSnapshot, new: &MeshSnapshot) -> Vec<EventView> {
     let mut diff = Diff {
-        before,
-        now,
-        events,
+        old,
+        new,
+        events: Vec::new(),
     };
-    for row in &now.gateways {
-        diff.gateway(row);
+
+    for gateway in &new.gateways {
+        diff.compare_gateway(gateway);
     }
-    diff.bounded("link", LINK_EVENTS_MAX, Diff::links);
-    // After a new replica ID of the viewer, its lists are empty. The gateways and workers have not left.
-    let viewers = [before, now].map(|it| Some(&it.gateways.iter().find(|row| row.me)?.replica_id));
-    if viewers[0] == viewers[1] {
-        diff.unlisted_gateways();
-        diff.workers();
-        diff.bounded("feed", FEED_EVENTS_MAX, Diff::feeds);
+    diff.with_limit("link", LINK_EVENTS_MAX, Diff::compare_links);
+
+    // With a new replica ID, the local gateway starts from empty lists. That does not mean that anything has left.
+    if local_replica_id(old) == local_replica_id(new) {
+        diff.find_unlisted_gateways();
+        diff.compare_workers();
+        diff.with_limit("feed", FEED_EVENTS_MAX, Diff::compare_feeds);
     }
-    diff.faults();
-    diff.incidents();
-    diff.verdicts();
+
+    diff.compare_faults();
+    diff.compare_incidents();
+    diff.compare_verdicts();
     diff.events
 }
 
-/// The incarnations of all workers, including those that no snapshot lists.
+/// Detects added, removed and restarted workers. Snapshots list only some workers, so comparing them is not enough.
 #[derive(Debug, Default)]
-pub(super) struct Restarts(BTreeMap<WorkerId, u64>);
+pub(super) struct WorkerChanges {
+    incarnations: BTreeMap<WorkerId, u64>,
+}
 
-impl Restarts {
-    /// Returns events about the workers that have restarted, were added or were removed since the last call.
-    pub(super) fn since_last(
+impl WorkerChanges {
+    /// Records the current workers. Returns one event for each kind of change since the previous call.
+    pub(super) fn update(
         &mut self,
         workers: &BTreeMap<WorkerId, WorkerView>,
         t_ms: u64,
     ) -> Vec<EventView> {
-        let now = workers.iter().map(|(id, it)| (id.clone(), it.incarnation));
-        // A simulation has no list of workers while no gateway runs.
-        if workers.is_empty()
-            || now
-                .clone()
-                .eq(self.0.iter().map(|(id, it)| (id.clone(), *it)))
-        {
+        let current = workers.iter().map(|(id, worker)| (id, &worker.incarnation));
+        // The list is empty while no gateway is running in a simulation, although no worker was removed.
+        if workers.is_empty() || current.clone().eq(&self.incarnations) {
             return Vec::new();
         }
-        let before = std::mem::replace(&mut self.0, now.collect());
-        // The counter is 0 until the first probe.
-        let restarted = self
-            .0
-            .iter()
-            .filter(|(id, now)| before.get(id).is_some_and(|it| (1..**now).contains(it)));
-        let added = self
-            .0
+        let current = current
+            .map(|(id, incarnation)| (id.clone(), *incarnation))
+            .collect();
+        let previous = std::mem::replace(&mut self.incarnations, current);
+
+        let mut restarted = Vec::new();
+        let mut added = Vec::new();
+        for (id, &incarnation) in &self.incarnations {
+            match previous.get(id) {
+                // The incarnation is 0 until the first probe, so an increase from 0 is not a restart.
+                Some(&old) if old > 0 && old < incarnation => restarted.push(id.to_string()),
+                // The initial workers are not announced.
+                None if !previous.is_empty() => added.push(id.to_string()),
+                _ => {}
+            }
+        }
+        let removed: Vec<String> = previous
             .keys()
-            .filter(|id| !before.is_empty() && !before.contains_key(id));
-        let removed = before.keys().filter(|id| !self.0.contains_key(id));
-        let changes: [(Vec<_>, _, _); 3] = [
-            (
-                restarted.map(|(id, _)| id.to_string()).collect(),
-                Warn,
-                "restarted, with an empty cache",
-            ),
-            (added.map(ToString::to_string).collect(), Info, "added"),
-            (removed.map(ToString::to_string).collect(), Info, "removed"),
+            .filter(|id| !workers.contains_key(id))
+            .map(ToString::to_string)
+            .collect();
+
+        let events = [
+            workers_event(t_ms, Warn, &restarted, "restarted, with an empty cache"),
+            workers_event(t_ms, Info, &added, "added"),
+            workers_event(t_ms, Info, &removed, "removed"),
         ];
-        let events =
-            changes
-                .into_iter()
-                .filter(|(ids, ..)| !ids.is_empty())
-                .map(|(ids, level, change)| EventView {
-                    t_ms,
-                    gateway: None,
-                    kind: "worker".to_owned(),
-                    level: level.to_string(),
-                    text: format!(
-                        "{} {} {change}",
-                        plural(ids.len(), "worker", "workers"),
-                        list(&ids)
-                    ),
-                });
-        events.collect()
+        events.into_iter().flatten().collect()
     }
+}
+
+/// Returns an event such as "workers a, b added", or `None` if `ids` is empty.
+fn workers_event(t_ms: u64, level: Level, ids: &[String], change: &str) -> Option<EventView> {
+    if ids.is_empty() {
+        return None;
+    }
+
+    let noun = plural(ids.len(), "worker", "workers");
+    Some(EventView {
+        t_ms,
+        gateway: None,
+        kind: "worker".to_owned(),
+        level: level.to_string(),
+        text: format!("{noun} {} {change}", list(ids)),
+    })
 }
 
 #[derive(Clone, Copy, strum::Display)]
@@ -110,16 +121,17 @@ enum Level {
     Bad,
 }
 
+/// Two consecutive snapshots, and the events found between them so far.
 struct Diff<'a> {
-    before: &'a MeshSnapshot,
-    now: &'a MeshSnapshot,
+    old: &'a MeshSnapshot,
+    new: &'a MeshSnapshot,
     events: Vec<EventView>,
 }
 
 impl<'a> Diff<'a> {
     fn add(&mut self, gateway: Option<&str>, kind: &str, level: Level, text: String) {
         self.events.push(EventView {
-            t_ms: self.now.t_ms,
+            t_ms: self.new.t_ms,
             gateway: gateway.map(str::to_owned),
             kind: kind.to_owned(),
             level: level.to_string(),
@@ -127,179 +139,209 @@ impl<'a> Diff<'a> {
         });
     }
 
-    /// Keeps the first events that `find` adds, and replaces the others by their number.
-    fn bounded(&mut self, kind: &str, count_max: usize, find: fn(&mut Self)) {
-        let end = self.events.len() + count_max;
-        find(self);
-        if self.events.len() > end {
-            let text = format!("{} other changes of {kind}s", self.events.len() - end);
-            self.events.truncate(end);
+    /// Runs `compare`, keeps the first `count_max` events that it adds, and replaces the rest with a count.
+    fn with_limit(&mut self, kind: &str, count_max: usize, compare: fn(&mut Self)) {
+        let len_max = self.events.len() + count_max;
+        compare(self);
+
+        if self.events.len() > len_max {
+            let text = format!("{} more {kind} changes", self.events.len() - len_max);
+            self.events.truncate(len_max);
             self.add(None, kind, Warn, text);
         }
     }
 
-    fn gateway(&mut self, row: &GatewayView) {
-        let (name, before) = (row.name.as_str(), self.before);
-        let mut add = |kind, level, text| self.add(Some(name), kind, level, text);
-        let Some(old) = before.gateways.iter().find(|old| old.name == name) else {
-            return add("replica_id", Info, format!("{name} joined"));
-        };
-        if old.replica_id != row.replica_id && !old.replica_id.is_empty() {
-            let text = format!("{name} took a new replica ID, {:.8}", row.replica_id);
-            return add("replica_id", Warn, text);
-        }
-        if row.left && !old.left {
-            add("replica_id", Info, format!("{name} shut down"));
-        }
-        if old.age_ms.is_some() && row.age_ms.is_none() {
-            add("replica_id", Warn, format!("{name} stopped"));
-        }
-        // A replica is dirty for a moment in each repair session. If that lasts, the verdict changes.
-        let is_joining = |it: &GatewayView| it.phase == Some(Phase::Joining);
-        if let Some(phase) = row.phase.filter(|_| is_joining(old) != is_joining(row)) {
-            add("phase", Info, format!("{name} is {}", sync_state(phase)));
-        }
-        if let (Some(was), Some(clock)) = (&old.clock, &row.clock)
-            && was != clock
-            && !was.is_empty()
-        {
-            let by = row.clock_ahead_ms.map(|ms| format!(" ({ms:+} ms)"));
-            let text = format!("the clock of {name} is {clock}{}", by.unwrap_or_default());
-            add("clock", if clock == "good" { Info } else { Bad }, text);
-        }
-        let (Some(was), Some(is)) = (&old.repair, &row.repair) else {
+    /// Adds events for changes in a gateway's membership, sync state, clock and repair counters.
+    fn compare_gateway(&mut self, new: &GatewayView) {
+        let name = new.name.as_str();
+        let Some(old) = self.old.gateways.iter().find(|old| old.name == name) else {
+            self.add(Some(name), "replica_id", Info, format!("{name} joined"));
             return;
         };
-        if is.mismatches > was.mismatches {
-            let text = format!("{name} found a replica with the same ops and another digest");
-            add("mismatch", Bad, text);
+        if old.replica_id != new.replica_id && !old.replica_id.is_empty() {
+            let text = format!("{name} took a new replica ID, {:.8}", new.replica_id);
+            self.add(Some(name), "replica_id", Warn, text);
+            return;
         }
-        // Each gateway runs a session once a minute, which normally finds nothing.
-        if let Some(segments @ 1..) = is.segments_new.checked_sub(was.segments_new) {
-            add(
-                "repair",
-                Info,
-                format!("{name} repaired {segments} segments of its replica"),
+
+        if new.left && !old.left {
+            self.add(Some(name), "replica_id", Info, format!("{name} shut down"));
+        }
+        // A row has no report age if there is no report from the gateway.
+        if old.age_ms.is_some() && new.age_ms.is_none() {
+            self.add(Some(name), "replica_id", Warn, format!("{name} stopped"));
+        }
+
+        // Only the start and end of joining are logged, because every repair briefly changes the phase too.
+        let was_joining = old.phase == Some(Phase::Joining);
+        if let Some(phase) = new.phase
+            && (phase == Phase::Joining) != was_joining
+        {
+            let text = format!("{name} is {}", sync_state(phase));
+            self.add(Some(name), "phase", Info, text);
+        }
+
+        if let (Some(old_clock), Some(clock)) = (&old.clock, &new.clock)
+            && old_clock != clock
+            && !old_clock.is_empty()
+        {
+            let offset = new.clock_ahead_ms.map(|ms| format!(" ({ms:+} ms)"));
+            let text = format!(
+                "the clock on {name} is {clock}{}",
+                offset.unwrap_or_default()
             );
+            let level = if clock == "good" { Info } else { Bad };
+            self.add(Some(name), "clock", level, text);
         }
-        if is.aborted > was.aborted {
-            add("repair", Warn, format!("{name} aborted a repair session"));
+
+        if let (Some(old), Some(new)) = (&old.repair, &new.repair) {
+            self.compare_repairs(name, old, new);
         }
     }
 
-    fn unlisted_gateways(&mut self) {
-        for old in &self.before.gateways {
-            if self.now.gateways.iter().all(|row| row.name != old.name) {
+    /// Adds an event for each noteworthy repair counter that increased on the gateway `name`.
+    fn compare_repairs(&mut self, name: &str, old: &RepairView, new: &RepairView) {
+        if new.mismatches > old.mismatches {
+            let text = format!("{name} found a replica with the same ops but a different digest");
+            self.add(Some(name), "mismatch", Bad, text);
+        }
+
+        // Every gateway runs a routine repair once a minute. Only log the ones that changed something.
+        let segments = new.segments_new.saturating_sub(old.segments_new);
+        if segments > 0 {
+            let text = format!("{name} repaired {segments} segments of its replica");
+            self.add(Some(name), "repair", Info, text);
+        }
+
+        if new.aborted > old.aborted {
+            let text = format!("{name} aborted a repair session");
+            self.add(Some(name), "repair", Warn, text);
+        }
+    }
+
+    fn find_unlisted_gateways(&mut self) {
+        for old in &self.old.gateways {
+            if self.new.gateways.iter().all(|new| new.name != old.name) {
                 let text = format!("{} is no longer listed", old.name);
                 self.add(Some(&old.name), "replica_id", Info, text);
             }
         }
     }
 
-    /// Adds lost and restored links between gateways that are in both snapshots.
-    fn links(&mut self) {
-        let (before, now) = (&self.before.gateways, &self.now.gateways);
-        let positions = |(nth, row): (usize, &GatewayView)| {
-            let is_same = |it: &GatewayView| it.name == row.name && it.replica_id == row.replica_id;
-            Some((before.iter().position(is_same)?, nth))
-        };
-        let both: Vec<_> = now.iter().enumerate().filter_map(positions).collect();
-        let is_up = |row: &GatewayView, to: usize| Some((*row.links.get(to)?)?.is_up());
-        for &(old_from, from) in &both {
-            for &(old_to, to) in &both {
-                let (row, other) = (&now[from], &now[to]);
-                let (level, verb) = match (is_up(&before[old_from], old_to), is_up(row, to)) {
-                    (Some(true), Some(false)) if !other.left => (Warn, "lost the connection to"),
+    /// Adds events for lost and restored links between gateways that appear in both snapshots.
+    fn compare_links(&mut self) {
+        // Links are stored by gateway index, and the indices shift when gateways come and go.
+        let mut indices = Vec::new();
+        for (new_index, new) in self.new.gateways.iter().enumerate() {
+            let old_index = self
+                .old
+                .gateways
+                .iter()
+                .position(|old| old.name == new.name && old.replica_id == new.replica_id);
+            if let Some(old_index) = old_index {
+                indices.push((old_index, new_index));
+            }
+        }
+
+        for &(old_from, new_from) in &indices {
+            for &(old_to, new_to) in &indices {
+                let from = &self.new.gateways[new_from];
+                let to = &self.new.gateways[new_to];
+                let was_up = is_link_up(&self.old.gateways[old_from], old_to);
+
+                let (level, verb) = match (was_up, is_link_up(from, new_to)) {
+                    (Some(true), Some(false)) if !to.left => (Warn, "lost the connection to"),
                     (Some(false), Some(true)) => (Info, "is connected to"),
                     _ => continue,
                 };
-                let text = format!("{} {verb} {}", row.name, other.name);
-                self.add(Some(&row.name), "link", level, text);
+                let text = format!("{} {verb} {}", from.name, to.name);
+                self.add(Some(&from.name), "link", level, text);
             }
         }
     }
 
-    /// Returns the old and the new row of each worker that is in both snapshots.
+    /// Returns the old and the new row of each worker that appears in both snapshots.
     fn worker_pairs(&self) -> impl Iterator<Item = [&'a ListedWorker; 2]> + use<'a> {
-        let (before, now) = (&self.before.workers, self.now.workers.iter());
-        now.filter_map(|row| Some([before.iter().find(|it| it.view.id == row.view.id)?, row]))
+        let old_workers = &self.old.workers;
+        self.new.workers.iter().filter_map(|new| {
+            let old = old_workers.iter().find(|old| old.view.id == new.view.id)?;
+            Some([old, new])
+        })
     }
 
-    fn workers(&mut self) {
-        for [old, row] in self.worker_pairs() {
-            let (level, change) = match (old.view.up, row.view.up) {
+    fn compare_workers(&mut self) {
+        for [old, new] in self.worker_pairs() {
+            let (level, change) = match (old.view.up, new.view.up) {
                 (Some(true), Some(false)) => (Warn, "cannot be reached"),
                 (Some(false), Some(true)) => (Info, "can be reached again"),
                 _ => continue,
             };
-            let text = format!("worker {} {change}", row.view.id);
+            let text = format!("worker {} {change}", new.view.id);
             self.add(None, "worker", level, text);
         }
     }
 
-    fn feeds(&mut self) {
-        for [old, row] in self.worker_pairs() {
-            let (id, was, is) = (&row.view.id, old.feed.as_ref(), row.feed.as_ref());
-            let publisher = is.and_then(|feed| single(&feed.publishers));
-            let mut add = |level, text| self.add(publisher, "feed", level, text);
-            match [was, is].map(|feed| feed.map(|feed| feed.state)) {
-                [was, is] if was == is => {}
-                [_, None] => add(Warn, format!("no gateway reads events of {id} now")),
-                [_, Some(FeedHealth::Exact)] => add(Info, format!("the feed of {id} is exact")),
-                [None, Some(is)] => add(Info, format!("the feed of {id} started: {}", is.name())),
-                [Some(was), Some(is)] => {
-                    let (was, is) = (was.name(), is.name());
-                    add(Warn, format!("the feed of {id} changed from {was} to {is}"));
-                }
+    /// Adds events for feeds whose state or publishers changed. Each is attributed to the publisher, if there is just
+    /// one.
+    fn compare_feeds(&mut self) {
+        for [old, new] in self.worker_pairs() {
+            let worker = &new.view.id;
+            let publisher = new
+                .feed
+                .as_ref()
+                .and_then(|feed| only_name(&feed.publishers));
+
+            if let Some((level, text)) =
+                describe_feed_change(worker, old.feed.as_ref(), new.feed.as_ref())
+            {
+                self.add(publisher, "feed", level, text);
             }
-            let Some((was, is)) = was.zip(is) else {
-                continue;
-            };
-            match is.publishers.as_slice() {
-                same if same == was.publishers => {}
-                [] => add(Warn, format!("no gateway publishes the feed of {id}")),
-                [one] => add(Info, format!("{one} publishes the feed of {id}")),
-                all => add(
-                    Warn,
-                    format!(
-                        "{} publish the feed of {id} at the same time",
-                        all.join(", ")
-                    ),
-                ),
+            if let (Some(old), Some(new)) = (&old.feed, &new.feed)
+                && old.publishers != new.publishers
+            {
+                let (level, text) = describe_publishers(worker, &new.publishers);
+                self.add(publisher, "feed", level, text);
             }
         }
     }
 
-    fn faults(&mut self) {
-        let (before, now) = (&self.before.faults, &self.now.faults);
-        for (faults, others, change) in [(now, before, "started"), (before, now, "ended")] {
+    /// Adds events for simulated faults that started or ended.
+    fn compare_faults(&mut self) {
+        let old = &self.old.faults;
+        let new = &self.new.faults;
+        for (faults, others, change) in [(new, old, "started"), (old, new, "ended")] {
             for fault in faults.iter().filter(|fault| !others.contains(fault)) {
                 let text = format!("{} {change}: {}", fault.kind, fault.text);
-                self.add(single(&fault.gateways), "fault", Warn, text);
+                self.add(only_name(&fault.gateways), "fault", Warn, text);
             }
         }
     }
 
-    fn incidents(&mut self) {
-        let (before, now) = (&self.before.incidents, &self.now.incidents);
-        // The text of an incident changes with its numbers.
-        let lacks = |all: &[Incident], one: &Incident| all.iter().all(|it| it.kind != one.kind);
-        for new in now.iter().filter(|it| lacks(before, it)) {
-            let level = match new.severity {
-                Severity::Critical => Bad,
-                Severity::Warning => Warn,
-            };
-            let text = format!("{} ({})", new.what, new.location);
-            self.add(None, "incident", level, text);
+    /// Adds events for incidents that started or ended. Incidents are matched by kind, because their texts contain
+    /// numbers that keep changing.
+    fn compare_incidents(&mut self) {
+        for new in &self.new.incidents {
+            if self.old.incidents.iter().all(|old| old.kind != new.kind) {
+                let level = match new.severity {
+                    Severity::Critical => Bad,
+                    Severity::Warning => Warn,
+                };
+                let text = format!("{} ({})", new.what, new.location);
+                self.add(None, "incident", level, text);
+            }
         }
-        for old in before.iter().filter(|it| lacks(now, it)) {
-            self.add(None, "incident", Info, format!("ended: {}", old.what));
+
+        for old in &self.old.incidents {
+            if self.new.incidents.iter().all(|new| new.kind != old.kind) {
+                self.add(None, "incident", Info, format!("ended: {}", old.what));
+            }
         }
     }
 
-    fn verdicts(&mut self) {
-        let (mesh, serving) = (&self.now.verdict, &self.now.serving);
-        if self.before.verdict.word != mesh.word {
+    /// Adds an event if the verdict on the mesh changed, and another if the verdict on serving requests changed.
+    fn compare_verdicts(&mut self) {
+        let mesh = &self.new.verdict;
+        if self.old.verdict.word != mesh.word {
             let level = match mesh.word {
                 Verdict::Converged => Info,
                 Verdict::Converging | Verdict::Degraded | Verdict::Unknown => Warn,
@@ -308,7 +350,9 @@ impl<'a> Diff<'a> {
             let text = format!("{}: {}", mesh.word.name(), mesh.why);
             self.add(None, "verdict", level, text);
         }
-        if self.before.serving.word != serving.word {
+
+        let serving = &self.new.serving;
+        if self.old.serving.word != serving.word {
             let level = match serving.word {
                 Serving::Served => Info,
                 Serving::Waiting | Serving::Unknown => Warn,
@@ -320,9 +364,67 @@ impl<'a> Diff<'a> {
     }
 }
 
-/// Returns the name if there is exactly one.
-fn single(names: &[String]) -> Option<&str> {
-    (names.len() == 1).then(|| names[0].as_str())
+/// Describes how a feed's state changed, or returns `None` if it did not. `Exact` is the healthy state.
+fn describe_feed_change(
+    worker: &str,
+    old: Option<&FeedView>,
+    new: Option<&FeedView>,
+) -> Option<(Level, String)> {
+    let old_state = old.map(|feed| feed.state);
+    let new_state = new.map(|feed| feed.state);
+    if old_state == new_state {
+        return None;
+    }
+
+    Some(match (old_state, new_state) {
+        (_, None) => (
+            Warn,
+            format!("no gateway is subscribed to {worker}'s KV events"),
+        ),
+        (_, Some(FeedHealth::Exact)) => (Info, format!("{worker}'s feed is exact")),
+        (None, Some(new)) => (Info, format!("{worker}'s feed started: {}", new.name())),
+        (Some(old), Some(new)) => (
+            Warn,
+            format!(
+                "{worker}'s feed changed from {} to {}",
+                old.name(),
+                new.name()
+            ),
+        ),
+    })
+}
+
+/// Says who publishes a worker's feed. Anything other than exactly one publisher is a warning.
+fn describe_publishers(worker: &str, publishers: &[String]) -> (Level, String) {
+    match publishers {
+        [] => (Warn, format!("no gateway publishes {worker}'s feed")),
+        [publisher] => (Info, format!("{publisher} publishes {worker}'s feed")),
+        _ => {
+            let names = publishers.join(", ");
+            (
+                Warn,
+                format!("{names} publish {worker}'s feed at the same time"),
+            )
+        }
+    }
+}
+
+/// Returns the replica ID of the gateway that built the snapshot.
+fn local_replica_id(snapshot: &MeshSnapshot) -> Option<&str> {
+    let local = snapshot.gateways.iter().find(|gateway| gateway.me)?;
+    Some(&local.replica_id)
+}
+
+/// Returns whether the link to the gateway at index `to` is up, or `None` if that is unknown.
+fn is_link_up(from: &GatewayView, to: usize) -> Option<bool> {
+    from.links.get(to)?.map(|link| link.is_up())
+}
+
+fn only_name(names: &[String]) -> Option<&str> {
+    match names {
+        [name] => Some(name),
+        _ => None,
+    }
 }
 
 #[cfg(test)]

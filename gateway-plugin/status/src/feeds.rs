@@ -1,18 +1,24 @@
-//! State of the feeds of workers, from the reports of the gateways that read them.
+//! Derives the state of a worker's *feed* (its stream of KV events) from the gateways' reports.
 //!
-//! Upholds I12: old reports are `stale`, and missing values are `None`.
+//! Among the gateways that subscribe to a worker, the *publisher* replicates the events to the mesh, and a *standby*
+//! fills in if the publisher does not.
+//!
+//! A feed without a fresh report is shown as `stale`. This upholds I12: a displayed value is either current or shown
+//! as unknown.
+
+use std::cmp::Reverse;
 
 use covey_mesh::feed::{FeedHealth, Role};
-use covey_mesh::summary::{Aged, FeedSeen};
+use covey_mesh::summary::FeedSeen;
 
-use super::gateways::natural;
+use super::gateways::natural_sort_key;
 use super::worker_reports::WorkerReports;
 use super::{FeedView, GatewayView};
 
-/// Largest age of a usable report in milliseconds. Gateways send one each second.
+/// Maximum age of a usable feed report. Gateways send one every second.
 pub(super) const FEED_MS_MAX: u64 = 2_000;
 
-/// Report of a gateway that reads the feed.
+/// A gateway that subscribes to the feed, with its latest report.
 struct Subscriber<'a> {
     gateway: &'a str,
     feed: &'a FeedSeen,
@@ -20,95 +26,105 @@ struct Subscriber<'a> {
 }
 
 impl Subscriber<'_> {
-    fn is_recent(&self) -> bool {
+    fn is_fresh(&self) -> bool {
         self.age_ms <= FEED_MS_MAX
     }
 }
 
-/// Returns the feed of a worker; `None` if there are no events of it. The reports are older by `silent_ms` than their
-/// ages.
+/// What a worker has cached according to its KV events.
+#[derive(Clone, Copy)]
+struct StoredBlocks {
+    count: u64,
+    /// Whether the events cover the whole cache.
+    is_complete: bool,
+}
+
+/// Returns a worker's feed, or `None` if no gateway subscribes to it or holds blocks from it. The report ages were
+/// measured `silent_ms` ago.
 pub(super) fn feed(
     worker: &WorkerReports<'_>,
     gateways: &[GatewayView],
     silent_ms: u64,
 ) -> Option<FeedView> {
-    let stored = stored(worker, gateways);
-    let mut subscribers: Vec<Subscriber<'_>> = worker
-        .feeds
-        .iter()
-        .filter_map(|(nth, feed)| subscriber(&gateways[*nth], *feed, silent_ms))
-        .collect();
+    let stored = stored_blocks(worker, gateways);
+    let mut subscribers = subscribers(worker, gateways, silent_ms);
     if subscribers.is_empty() && stored.is_none() {
         return None;
     }
-    // A silent gateway is only listed if no other one reads the feed.
-    if subscribers.iter().any(Subscriber::is_recent) {
-        subscribers.retain(Subscriber::is_recent);
+
+    // List silent subscribers only if there are no others.
+    if subscribers.iter().any(Subscriber::is_fresh) {
+        subscribers.retain(Subscriber::is_fresh);
     }
-    // The most recent report of a publisher is used, or that of a standby.
-    subscribers.sort_by_key(|subscriber| {
+
+    // Prefer a publisher's report to a standby's, and then the newest.
+    let best = subscribers.iter().min_by_key(|subscriber| {
         (
-            std::cmp::Reverse(subscriber.feed.role),
+            Reverse(subscriber.feed.role),
             subscriber.age_ms,
-            natural(subscriber.gateway),
+            natural_sort_key(subscriber.gateway),
         )
     });
-    let of = |role: Role| {
-        let mut names: Vec<String> = subscribers
-            .iter()
-            .filter(|subscriber| subscriber.feed.role == role)
-            .map(|subscriber| subscriber.gateway.to_owned())
-            .collect();
-        names.sort_by_cached_key(|name| natural(name));
-        names
-    };
-    let best = subscribers.first();
-    let known = best
-        .filter(|subscriber| subscriber.is_recent())
+    let fresh_report = best
+        .filter(|subscriber| subscriber.is_fresh())
         .map(|subscriber| &subscriber.feed.report);
+
     Some(FeedView {
-        publishers: of(Role::Publisher),
-        standbys: of(Role::Standby),
-        state: known.map_or(FeedHealth::Stale, |report| report.health),
-        for_ms: known.map(|report| report.since_ms),
-        lag_ms: known.and_then(|report| report.lag_ms),
-        position: known.map(|report| report.position),
-        stored_blocks: stored.map(|(blocks, _)| blocks),
-        is_complete: stored.map(|(_, is_complete)| is_complete),
+        publishers: names_with_role(&subscribers, Role::Publisher),
+        standbys: names_with_role(&subscribers, Role::Standby),
+        state: fresh_report.map_or(FeedHealth::Stale, |report| report.health),
+        for_ms: fresh_report.map(|report| report.since_ms),
+        lag_ms: fresh_report.and_then(|report| report.lag_ms),
+        position: fresh_report.map(|report| report.position),
+        stored_blocks: stored.map(|blocks| blocks.count),
+        is_complete: stored.map(|blocks| blocks.is_complete),
         age_ms: best.map(|subscriber| subscriber.age_ms),
     })
 }
 
-fn subscriber<'a>(
-    gateway: &'a GatewayView,
-    feed: Aged<&'a FeedSeen>,
+/// Returns a worker's publishers and standbys, except for gateways that have left the mesh.
+fn subscribers<'a>(
+    worker: &WorkerReports<'a>,
+    gateways: &'a [GatewayView],
     silent_ms: u64,
-) -> Option<Subscriber<'a>> {
-    let is_reading = !gateway.left && matches!(feed.value.role, Role::Publisher | Role::Standby);
-    is_reading.then_some(Subscriber {
-        gateway: &gateway.name,
-        feed: feed.value,
-        age_ms: feed.age_ms.saturating_add(silent_ms),
-    })
+) -> Vec<Subscriber<'a>> {
+    let mut subscribers = Vec::new();
+    for (index, feed) in &worker.feeds {
+        let gateway = &gateways[*index];
+        if !gateway.left && matches!(feed.value.role, Role::Publisher | Role::Standby) {
+            subscribers.push(Subscriber {
+                gateway: &gateway.name,
+                feed: feed.value,
+                age_ms: feed.age_ms.saturating_add(silent_ms),
+            });
+        }
+    }
+    subscribers
 }
 
-/// Returns the number of blocks by the worker's events, and whether these are all blocks. Prefers the replica of this
-/// gateway, then the most recent report.
-fn stored(worker: &WorkerReports<'_>, gateways: &[GatewayView]) -> Option<(u64, bool)> {
-    let known = worker
-        .coverage
+fn names_with_role(subscribers: &[Subscriber<'_>], role: Role) -> Vec<String> {
+    let mut names: Vec<String> = subscribers
         .iter()
-        .zip(gateways)
-        .filter_map(|(row, gateway)| {
-            let worker = row.filter(|_| !gateway.left)?;
-            Some((
-                (!gateway.me, worker.age_ms),
-                (worker.value.stored?, worker.value.is_complete),
-            ))
-        });
-    known
-        .min_by_key(|(order, _)| *order)
-        .map(|(_, stored)| stored)
+        .filter(|subscriber| subscriber.feed.role == role)
+        .map(|subscriber| subscriber.gateway.to_owned())
+        .collect();
+    names.sort_by_cached_key(|name| natural_sort_key(name));
+    names
+}
+
+/// Returns a worker's block count from the local replica if that has one, or else from the newest peer report.
+fn stored_blocks(worker: &WorkerReports<'_>, gateways: &[GatewayView]) -> Option<StoredBlocks> {
+    let (_, best) = gateways
+        .iter()
+        .zip(&worker.coverage)
+        .filter_map(|(gateway, report)| Some((gateway, report.as_ref()?)))
+        .filter(|(gateway, report)| !gateway.left && report.value.stored.is_some())
+        .min_by_key(|(gateway, report)| (!gateway.me, report.age_ms))?;
+
+    Some(StoredBlocks {
+        count: best.value.stored?,
+        is_complete: best.value.is_complete,
+    })
 }
 
 #[cfg(test)]

@@ -1,5 +1,10 @@
-//! Builds the rows of gateways from their reports and from the status of the viewer, the gateway that builds the
-//! snapshot.
+//! Builds a snapshot's gateway rows.
+//!
+//! There are two sources. Every gateway sends a *report* about itself once a second. The *viewer*, which is the gateway
+//! that builds the snapshot, also has a fresher local *status* that covers itself and its peers.
+//!
+//! Rows are keyed by gateway name. A gateway gets a new *replica ID* when it restarts, and data from its previous
+//! replica ID is discarded.
 
 use std::collections::BTreeMap;
 
@@ -8,20 +13,26 @@ use covey_mesh::summary::{Counters, GatewayReport, MeshView, PeerSeen};
 
 use super::{GatewayView, LinkView, RepairView, ReplicaView, RoutingView, Sent, TrafficView};
 
-/// Returns a sort key that orders `gw-2` before `gw-10`.
-pub(super) fn natural(name: &str) -> (String, u64, String) {
-    let digits = name
-        .bytes()
-        .rev()
-        .take_while(u8::is_ascii_digit)
-        .count()
-        .min(15);
-    let (head, tail) = name.split_at(name.len() - digits);
-    (head.to_owned(), tail.parse().unwrap_or(0), name.to_owned())
+/// Maximum number of trailing digits that are sorted numerically. The limit keeps the number within a `u64`.
+const SUFFIX_DIGITS_MAX: usize = 15;
+
+/// A name's prefix, its numeric suffix, and the whole name as a tie-breaker.
+type NaturalSortKey = (String, u64, String);
+type Rows = BTreeMap<NaturalSortKey, GatewayView>;
+
+/// Returns a key for natural sort order, in which `gw-2` comes before `gw-10`.
+pub(super) fn natural_sort_key(name: &str) -> NaturalSortKey {
+    let digits = name.bytes().rev().take_while(u8::is_ascii_digit).count();
+    let (prefix, suffix) = name.split_at(name.len() - digits.min(SUFFIX_DIGITS_MAX));
+    (
+        prefix.to_owned(),
+        suffix.parse().unwrap_or(0),
+        name.to_owned(),
+    )
 }
 
-/// Returns a row for each gateway in the order of their names. `stopped` contains names and replica IDs of gateways
-/// that do not run.
+/// Returns one row per gateway, sorted by name, without links. `stopped` lists the name and replica ID of each gateway
+/// that the simulator has stopped.
 pub(super) fn rows(
     view: &MeshView,
     viewer: Option<&Status>,
@@ -29,60 +40,77 @@ pub(super) fn rows(
 ) -> Vec<GatewayView> {
     let mut rows = Rows::new();
     for (name, replica_id) in stopped {
-        row(&mut rows, name).replica_id.clone_from(replica_id);
+        row_mut(&mut rows, name).replica_id.clone_from(replica_id);
     }
-    // Old reports do not restore gateways that the viewer has removed from its list.
-    let is_listed = |report: &&GatewayReport| {
+
+    for report in &view.gateways {
         let name = report.name.as_str();
-        viewer.is_none_or(|status| {
+        // A leftover report must not bring back a gateway that the viewer has forgotten.
+        let is_listed = viewer.is_none_or(|status| {
             status.name == name || status.peers.iter().any(|peer| peer.name == name)
-        })
-    };
-    for report in view.gateways.iter().filter(is_listed) {
-        apply_report(row(&mut rows, report.name.as_str()), report);
+        });
+        if is_listed {
+            apply_report(row_mut(&mut rows, name), report);
+        }
     }
+
+    // The viewer's status is applied last, so that it overrides the older reports.
     if let Some(status) = viewer {
         for peer in &status.peers {
-            apply_exchange(row(&mut rows, &peer.name), peer);
+            apply_peer_status(row_mut(&mut rows, &peer.name), peer);
         }
-        apply_status(row(&mut rows, &status.name), status);
+        apply_viewer_status(row_mut(&mut rows, &status.name), status);
     }
     rows.into_values().collect()
 }
 
-type Rows = BTreeMap<(String, u64, String), GatewayView>;
-
-fn row<'a>(rows: &'a mut Rows, name: &str) -> &'a mut GatewayView {
-    rows.entry(natural(name)).or_insert_with(|| GatewayView {
-        name: name.to_owned(),
-        ..GatewayView::default()
-    })
+/// Returns a gateway's report, unless it was sent under a different replica ID than the row's.
+pub(super) fn current_report<'a>(
+    view: &'a MeshView,
+    row: &GatewayView,
+) -> Option<&'a GatewayReport> {
+    view.gateways
+        .iter()
+        .find(|report| report.name.as_str() == row.name)
+        .filter(|report| report.replica_id.to_string() == row.replica_id)
 }
 
+/// Returns the row for a gateway, creating it if necessary.
+fn row_mut<'a>(rows: &'a mut Rows, name: &str) -> &'a mut GatewayView {
+    rows.entry(natural_sort_key(name))
+        .or_insert_with(|| GatewayView {
+            name: name.to_owned(),
+            ..GatewayView::default()
+        })
+}
+
+/// Copies a gateway's reported replica state and counters into its row.
 fn apply_report(row: &mut GatewayView, report: &GatewayReport) {
-    let summary = &report.summary;
     row.replica_id = report.replica_id.to_string();
     row.age_ms = Some(report.age_ms);
+
+    let summary = &report.summary;
     row.phase = Some(summary.phase);
     row.digest.clone_from(&summary.digest);
     row.vector = Some(format!("{:016x}", summary.vector));
     row.clock = Some(summary.clock.name().to_owned());
     row.clock_ahead_ms = summary.clock_ahead_ms;
     row.replica = Some(summary.replica);
-    row.traffic = Some(traffic(&summary.counters));
-    row.repair = Some(repair(&summary.counters));
+
+    row.traffic = Some(traffic_view(&summary.counters));
+    row.repair = Some(repair_view(&summary.counters));
     row.propagation = Some(summary.counters.delays.to_vec());
-    row.routing = summary.routing.as_ref().map(|routing| RoutingView {
-        measured: routing.measured,
-        prompt_tokens: routing.prompt_tokens,
-        predicted_tokens: routing.predicted_tokens,
-        cached_tokens: routing.cached_tokens,
-        in_flight: routing.in_flight,
-        outcomes: routing.outcomes.iter().cloned().collect(),
+    row.routing = summary.routing.as_ref().map(|stats| RoutingView {
+        measured: stats.measured,
+        prompt_tokens: stats.prompt_tokens,
+        predicted_tokens: stats.predicted_tokens,
+        cached_tokens: stats.cached_tokens,
+        in_flight: stats.in_flight,
+        outcomes: stats.outcomes.iter().cloned().collect(),
     });
 }
 
-/// Removes the data of another replica ID.
+/// Sets the row's replica ID, and clears the row if its data belongs to a different one.
 fn set_replica_id(row: &mut GatewayView, replica_id: &str) {
     if row.replica_id != replica_id {
         *row = GatewayView {
@@ -93,8 +121,9 @@ fn set_replica_id(row: &mut GatewayView, replica_id: &str) {
     }
 }
 
-/// An exchange is more recent than a report, and its digest and vector show the same moment.
-fn apply_exchange(row: &mut GatewayView, peer: &PeerStatus) {
+/// Copies what the viewer last heard from a peer into the peer's row. This is fresher than the peer's report, and its
+/// digest and version vector were taken at the same instant.
+fn apply_peer_status(row: &mut GatewayView, peer: &PeerStatus) {
     set_replica_id(row, &peer.replica_id);
     row.left = peer.left;
     if peer.last_seen_ms.is_some() {
@@ -104,10 +133,12 @@ fn apply_exchange(row: &mut GatewayView, peer: &PeerStatus) {
     }
 }
 
-fn apply_status(row: &mut GatewayView, status: &Status) {
+/// Marks a row as the viewer's, and fills it with the current state of the local replica.
+fn apply_viewer_status(row: &mut GatewayView, status: &Status) {
     set_replica_id(row, &status.replica_id);
     row.me = true;
     row.age_ms = Some(0);
+
     row.phase = Some(status.phase);
     row.digest.clone_from(&status.digest);
     row.vector = Some(status.vector.clone());
@@ -125,53 +156,54 @@ fn apply_status(row: &mut GatewayView, status: &Status) {
     });
 }
 
-/// Sets the links between the gateways.
+/// Fills in the link matrix, so that `rows[a].links[b]` is what gateway `a` knows about its link to gateway `b`.
 pub(super) fn set_links(rows: &mut [GatewayView], view: &MeshView, viewer: Option<&Status>) {
-    let names = rows.iter().map(|row| row.name.clone());
-    let positions: BTreeMap<String, usize> = names.zip(0..).collect();
-    let have_left: Vec<bool> = rows.iter().map(|row| row.left).collect();
-    for (own, row) in rows.iter_mut().enumerate() {
-        let report = view
-            .gateways
-            .iter()
-            .find(|report| report.name.as_str() == row.name);
-        // Reports of an older replica ID do not describe this one.
-        let report = report.filter(|report| report.replica_id.to_string() == row.replica_id);
-        let links = |peers: &[PeerSeen]| -> Vec<Option<LinkView>> {
-            let mut links = vec![None; positions.len()];
-            for peer in peers.iter().rev() {
-                if let Some(position) = positions.get(peer.name.as_str()) {
-                    links[*position] = Some(link(peer));
-                }
+    let indices: BTreeMap<String, usize> =
+        rows.iter().map(|row| row.name.clone()).zip(0..).collect();
+    let has_left: Vec<bool> = rows.iter().map(|row| row.left).collect();
+
+    for (from, row) in rows.iter_mut().enumerate() {
+        let report = current_report(view, row);
+        row.links = match viewer {
+            Some(status) if status.name == row.name => {
+                let peers: Vec<PeerSeen> = status.peers.iter().cloned().map(Into::into).collect();
+                links_by_index(&peers, &indices)
             }
-            links
+            _ => links_by_index(report.map_or(&[], |report| &report.summary.peers), &indices),
         };
-        row.links = match viewer.filter(|status| status.name == row.name) {
-            Some(status) => links(
-                &status
-                    .peers
-                    .iter()
-                    .map(|peer| peer.clone().into())
-                    .collect::<Vec<_>>(),
-            ),
-            None => links(report.map_or(&[], |report| &report.summary.peers)),
+
+        // To stay small in a large mesh, a report omits most healthy links and only counts them.
+        let Some(omitted) = report.and_then(|report| report.summary.omitted) else {
+            continue;
         };
-        if let Some(omitted) = report.and_then(|report| report.summary.omitted) {
-            let is_omitted =
-                |nth: &usize| *nth != own && !have_left[*nth] && row.links[*nth].is_none();
-            let others: Vec<usize> = (0..have_left.len()).filter(is_omitted).collect();
-            // Otherwise, the report is about other gateways than those of the snapshot, and the links are unknown (I12).
-            if others.len() == usize::from(omitted.count) {
-                let shared = link(&omitted.row());
-                for nth in others {
-                    row.links[nth] = Some(shared);
-                }
+        let unlisted: Vec<usize> = (0..has_left.len())
+            .filter(|&to| to != from && !has_left[to] && row.links[to].is_none())
+            .collect();
+
+        // If the counts differ, the reporter knows a different set of gateways. Those links then stay unknown rather
+        // than being guessed (I12: a displayed value is either correct or shown as unknown).
+        if unlisted.len() == usize::from(omitted.count) {
+            let healthy_link = link_view(&omitted.row());
+            for to in unlisted {
+                row.links[to] = Some(healthy_link);
             }
         }
     }
 }
 
-fn link(peer: &PeerSeen) -> LinkView {
+/// Arranges a gateway's links by the row index of the peer at the other end.
+fn links_by_index(peers: &[PeerSeen], indices: &BTreeMap<String, usize>) -> Vec<Option<LinkView>> {
+    let mut links = vec![None; indices.len()];
+    // Iterate in reverse, so that the first entry wins if two peers share a name.
+    for peer in peers.iter().rev() {
+        if let Some(&index) = indices.get(peer.name.as_str()) {
+            links[index] = Some(link_view(peer));
+        }
+    }
+    links
+}
+
+fn link_view(peer: &PeerSeen) -> LinkView {
     LinkView {
         linked: peer.linked,
         last_seen_ms: peer.last_seen_ms,
@@ -182,8 +214,8 @@ fn link(peer: &PeerSeen) -> LinkView {
     }
 }
 
-fn traffic(counters: &Counters) -> TrafficView {
-    let [push, control, repair] = [0, 1, 2].map(|class| Sent {
+fn traffic_view(counters: &Counters) -> TrafficView {
+    let [push, control, repair] = std::array::from_fn(|class| Sent {
         frames: counters.frames[class],
         bytes: counters.bytes[class],
     });
@@ -194,7 +226,7 @@ fn traffic(counters: &Counters) -> TrafficView {
     }
 }
 
-fn repair(counters: &Counters) -> RepairView {
+fn repair_view(counters: &Counters) -> RepairView {
     RepairView {
         applied_ops: counters.applied(),
         duplicate_ops: counters.duplicate_ops,

@@ -1,108 +1,123 @@
-//! State groups: gateways with equal replicas, except for ops in flight.
+//! Sorts gateways into *state groups*, whose replicas are in sync with each other. A healthy mesh has one group.
+//!
+//! A replica's version vector lists the ops (updates) that it has applied, and its digest is a hash of its state. Only
+//! *clean* replicas can be compared: those whose version vector describes their state exactly.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use covey_mesh::status::Phase;
 
 use super::convergence::LAG_MS_MAX;
 use super::{GatewayView, LinkView};
 
-/// Result of comparing two replicas.
+/// The result of comparing two replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Pair {
-    /// Equal, except for ops in flight.
-    Same,
-    /// Different, because one is behind, joining or dirty.
-    Other,
-    /// Both are clean with equal vectors, but their digests differ. This is a defect.
+pub(super) enum Comparison {
+    /// The replicas are equal, apart from ops in flight.
+    InSync,
+    /// One replica is behind, joining or being repaired.
+    OutOfSync,
+    /// The replicas applied the same ops, but their digests differ. This indicates a bug.
     Diverged,
 }
 
-/// Compares two gateways. `links` are their links to each other.
+/// Compares two gateways' replicas. `links` holds the link between them as seen from each end.
 pub(super) fn compare(
     one: &GatewayView,
     other: &GatewayView,
     links: [Option<&LinkView>; 2],
-) -> Pair {
-    let both_clean = [one, other]
-        .iter()
-        .all(|gateway| gateway.phase == Some(Phase::Clean));
-    if !both_clean {
-        return Pair::Other;
+) -> Comparison {
+    if one.phase != Some(Phase::Clean) || other.phase != Some(Phase::Clean) {
+        return Comparison::OutOfSync;
     }
-    if one.digest.is_some() && one.digest == other.digest {
-        return Pair::Same;
+    if have_same_digest(one, other) {
+        return Comparison::InSync;
     }
-    if one.vector.is_some()
-        && one.vector == other.vector
-        && one.digest.is_some()
-        && other.digest.is_some()
-    {
-        return Pair::Diverged;
+
+    let have_same_ops = one.vector.is_some() && one.vector == other.vector;
+    if have_same_ops && one.digest.is_some() && other.digest.is_some() {
+        return Comparison::Diverged;
     }
-    // During a partition, the last reported lag is outdated.
-    let recent = |link: Option<&LinkView>| {
-        link.filter(|link| link.is_up())
-            .and_then(|link| link.lag_ms)
-            .is_some_and(|ms| ms < LAG_MS_MAX)
-    };
-    if links.into_iter().all(recent) {
-        Pair::Same
+
+    // The digests are bound to differ while ops are in flight, so go by the lag instead.
+    if links.into_iter().all(|link| link.is_some_and(has_low_lag)) {
+        Comparison::InSync
     } else {
-        Pair::Other
+        Comparison::OutOfSync
     }
 }
 
-/// Sets the groups of all gateways that are `recent`, numbered by size. Returns the first pair that diverged.
+fn have_same_digest(one: &GatewayView, other: &GatewayView) -> bool {
+    one.digest.is_some() && one.digest == other.digest
+}
+
+/// Returns whether a link is keeping up. The lag of a link that is down is outdated, and proves nothing.
+fn has_low_lag(link: &LinkView) -> bool {
+    link.is_up() && link.lag_ms.is_some_and(|ms| ms < LAG_MS_MAX)
+}
+
+/// Assigns a group number to each gateway whose state is fresh. `compare` takes two indices into `gateways`.
+///
+/// Returns the indices of the first pair that has diverged, if any.
 pub(super) fn set_groups(
     gateways: &mut [GatewayView],
-    recent: &[bool],
-    compare: impl Fn(usize, usize) -> Pair,
+    has_fresh_state: &[bool],
+    compare: impl Fn(usize, usize) -> Comparison,
 ) -> Option<(usize, usize)> {
-    let known: Vec<usize> = (0..gateways.len())
-        .filter(|nth| recent[*nth] && gateways[*nth].phase.is_some())
+    let members: Vec<usize> = (0..gateways.len())
+        .filter(|&index| has_fresh_state[index] && gateways[index].phase.is_some())
         .collect();
-    let pairs = || {
-        known.iter().flat_map(|one| {
-            known
-                .iter()
-                .filter(move |other| *other > one)
-                .map(move |other| (*one, *other))
-        })
-    };
-    let diverged = pairs().find(|(one, other)| compare(*one, *other) == Pair::Diverged);
-    let digest = |nth: usize| gateways[nth].digest.as_deref();
-    let mut leader: Vec<usize> = (0..gateways.len()).collect();
-    for (one, other) in pairs() {
-        // Merging visits all gateways, so it must not take place for each pair.
-        if leader[one] == leader[other] {
+    let diverged =
+        pairs(&members).find(|&(one, other)| compare(one, other) == Comparison::Diverged);
+
+    // Union-find (the quick-find variant): each gateway is labelled with the lowest index in its group.
+    let mut labels: Vec<usize> = (0..gateways.len()).collect();
+    for (one, other) in pairs(&members) {
+        let low = labels[one].min(labels[other]);
+        let high = labels[one].max(labels[other]);
+        if low == high {
             continue;
         }
-        // After a divergence, a third replica can be close to both. Only digests count then.
-        let same = match diverged {
-            None => compare(one, other) == Pair::Same,
-            Some(_) => digest(one).is_some() && digest(one) == digest(other),
+
+        // A third replica with a low lag could bridge two diverged ones, so only digests count after a divergence.
+        let is_in_sync = match diverged {
+            None => compare(one, other) == Comparison::InSync,
+            Some(_) => have_same_digest(&gateways[one], &gateways[other]),
         };
-        if same {
-            let (one, other) = (leader[one], leader[other]);
-            let first = one.min(other);
-            leader
-                .iter_mut()
-                .filter(|leader| **leader == one || **leader == other)
-                .for_each(|leader| *leader = first);
+        if is_in_sync {
+            for label in labels.iter_mut().filter(|label| **label == high) {
+                *label = low;
+            }
         }
     }
-    let mut groups: Vec<(usize, usize)> = Vec::new();
-    for nth in &known {
-        match groups.iter_mut().find(|(first, _)| *first == leader[*nth]) {
-            Some((_, size)) => *size += 1,
-            None => groups.push((leader[*nth], 1)),
-        }
-    }
-    groups.sort_by_key(|(first, size)| (std::cmp::Reverse(*size), *first));
-    for nth in known {
-        let group = groups.iter().position(|(first, _)| *first == leader[nth]);
-        gateways[nth].group = group.and_then(|group| u32::try_from(group).ok());
-    }
+
+    number_groups(gateways, &members, &labels);
     diverged
+}
+
+/// Numbers the groups from 0, largest first. Members with the same label form a group, and lower labels win ties.
+fn number_groups(gateways: &mut [GatewayView], members: &[usize], labels: &[usize]) {
+    let mut by_label: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
+    for &member in members {
+        by_label.entry(labels[member]).or_default().push(member);
+    }
+
+    let mut groups: Vec<_> = by_label.into_values().collect();
+    groups.sort_by_key(|group| Reverse(group.len()));
+    for (number, group) in (0..).zip(groups) {
+        for member in group {
+            gateways[member].group = Some(number);
+        }
+    }
+}
+
+/// Returns every unordered pair of members.
+fn pairs(members: &[usize]) -> impl Iterator<Item = (usize, usize)> {
+    members.iter().enumerate().flat_map(|(position, &one)| {
+        let later = &members[position + 1..];
+        later.iter().map(move |&other| (one, other))
+    })
 }
 
 #[cfg(test)]
@@ -176,15 +191,15 @@ mod tests {
         let (near, far) = (link(100), link(LAST_SEEN_MS_MAX + 1));
         assert_eq!(
             compare(&one, &other, [Some(&near), Some(&near)]),
-            Pair::Same
+            Comparison::InSync
         );
         assert_eq!(
             compare(&one, &other, [Some(&near), Some(&far)]),
-            Pair::Other
+            Comparison::OutOfSync
         );
         assert_eq!(
             compare(&one, &one, [Some(&far), Some(&far)]),
-            Pair::Same,
+            Comparison::InSync,
             "equal digests"
         );
     }

@@ -1,8 +1,9 @@
-//! [`Headroom`]: how full the compute and the caches of a pool are, and how many workers its traffic needs.
+//! Estimates the autoscaling signals for a pool: its compute and KV cache utilization, and how many workers it needs.
 //!
-//! A step of decoding has a fixed cost. Prompts and contexts take a share *u* of an engine's time, which stretches the
-//! time per output token by 1 / (1 − *u*). The SLO therefore limits *u*. An error in *u* cancels out as the measured time
-//! approaches that of the SLO, so an autoscaler converges also for other hardware than assumed.
+//! The model is that a decode step has a fixed cost. Prefilling prompts and reading contexts take a fraction *u* of an
+//! engine's time (its *utilization*), which stretches the time per output token (TPOT) by 1 / (1 − *u*). The SLO's TPOT
+//! limit therefore caps *u*. Any error in *u* cancels out as the measured TPOT approaches that limit, so an autoscaler
+//! converges even if the hardware differs from the constants assumed here.
 
 use std::collections::VecDeque;
 
@@ -10,190 +11,239 @@ use covey_router::Slo;
 use serde::{Deserialize, Serialize};
 
 use crate::results::MINUTE_MS;
-use crate::results::counts::{Counts, ratio, share};
+use crate::results::counts::{Counts, fraction};
 use crate::results::view::rounded;
 
-/// Highest share of the compute, and of the caches, at which the peaks of random traffic still fit.
+/// The highest compute utilization that still absorbs the peaks of random traffic.
 const COMPUTE_MAX: f64 = 0.85;
+/// The lowest compute utilization to aim for, even if the SLO would call for less.
+const COMPUTE_MIN: f64 = 0.25;
+/// The highest KV cache utilization that still absorbs the peaks of random traffic.
 const CACHE_MAX: f64 = 0.875;
-/// The time per output token of slow requests, relative to the mean.
-const SPREAD: f64 = 1.2;
-/// Tokens of context that a GPU reads, and prompt tokens that it computes, in the fixed time of a step. These are typical
-/// for dense models (`sim/scenarios/engines.toml`).
+/// The TPOT of the slower requests, relative to the mean.
+const TPOT_SPREAD: f64 = 1.2;
+/// How many context tokens a GPU reads in the fixed time of one step. Typical for dense models (see
+/// `sim/scenarios/engines.toml`).
 const STEP_CONTEXT_TOKENS: f64 = 250_000.0;
+/// How many prompt tokens a GPU prefills in the fixed time of one step.
 const STEP_PROMPT_TOKENS: f64 = 300.0;
-/// Requests outside the SLO in a minute that are no chance.
-const MISSED_MIN: u64 = 10;
-/// Share of the prompt tokens that are computed needlessly, from which this is a problem.
-pub(crate) const WASTED_SHARE_MIN: f64 = 0.3;
-/// Largest factor between the offered and the served traffic. Retries can inflate it without limit.
+/// Fewer SLO misses per minute than this are treated as noise.
+const SLO_MISSES_MIN: u64 = 10;
+/// Needlessly recomputing at least this fraction of the prompt tokens counts as a problem.
+pub(crate) const WASTED_FRACTION_MIN: f64 = 0.3;
+/// How long at least one request per worker must be queued before the pool counts as saturated.
+const BACKLOG_MS: u64 = 10_000;
+/// A queue is steady if it changes by less than this fraction of its length in a minute.
+const STEADY_QUEUE_TOLERANCE: f64 = 0.05;
+/// The lowest ratio of offered to served traffic for a saturated pool, so that such a pool always asks to grow.
+const DEMAND_MIN: f64 = 1.01;
+/// The highest ratio of offered to served traffic. Without a cap, client retries could inflate it indefinitely.
 const DEMAND_MAX: f64 = 4.0;
 
-/// The load of a pool in the last minute.
+/// A pool's utilization over the last minute, and the size that it should be scaled to.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct Headroom {
-    /// Share of the workers' time that prompts and contexts take, or of their slots if that is higher: 0 to 1.
+    /// The fraction of worker time spent on prompts and contexts, or the fraction of slots in use if that is higher.
     pub compute_utilization: f64,
-    /// Share of the caches that live conversations occupy; `None` if their sizes are unknown.
+    /// The fraction of the KV caches that live conversations occupy. `None` if the cache sizes are unknown.
     pub cache_utilization: Option<f64>,
-    /// Workers with which the offered traffic would just meet the SLO. It includes no margin for failures.
+    /// How many workers the offered traffic needs to just meet the SLO, with no margin for failures.
     pub needed_workers: f64,
-    /// The resource that decides this number: `compute` or `cache`.
+    /// The bottleneck that determines `needed_workers`: `compute` or `cache`.
     pub limit: String,
-    /// A slow or failing worker, or else the one whose cache has saved the fewest tokens; `None` if it is the only one.
+    /// The best worker to remove when scaling in: a slow or failing one, or else the one with the fewest cached tokens
+    /// reused. `None` if the pool has only one worker.
     pub cheapest_worker: Option<String>,
 }
 
-/// What a router knows about the load of a pool now.
+/// What the local router currently knows about a pool's resources.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Usage {
     pub(crate) cache_utilization: Option<f64>,
     pub(crate) prefill_tokens_per_s: Option<f64>,
-    /// Requests that one of its engines can run at once.
+    /// How many requests one engine can run concurrently.
     pub(crate) slots: Option<u32>,
 }
 
-/// The state of a pool at one time.
+/// A pool's state at one moment.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sample {
     pub(crate) at_ms: u64,
+    /// The number of workers that can take requests.
     pub(crate) workers: f64,
+    /// The number of requests queued in gateways and engines.
     pub(crate) waiting: f64,
     pub(crate) usage: Usage,
 }
 
-/// The estimator of one pool.
+/// Estimates the [`Headroom`] of one pool.
 #[derive(Debug, Default)]
 pub(crate) struct Estimator {
-    /// Those of the last minute.
+    /// The samples from the last minute, oldest first.
     samples: VecDeque<Sample>,
 }
 
 impl Estimator {
     pub(crate) fn record(&mut self, sample: Sample) {
         self.samples
-            .retain(|it| sample.at_ms - it.at_ms <= MINUTE_MS);
+            .retain(|old| sample.at_ms - old.at_ms <= MINUTE_MS);
         self.samples.push_back(sample);
     }
 
-    /// Returns the headroom from the requests of the last `seconds`; `None` without workers.
-    pub(crate) fn headroom(&self, it: &Counts, seconds: f64, slo: &Slo) -> Option<Headroom> {
-        let now = self.samples.back().filter(|it| it.workers > 0.0)?;
-        let workers = self.mean(|it| Some(it.workers))?;
-        let running = (it.engine_us + it.decoding_us) as f64 / 1e6 / seconds;
-        let active = running.min(workers);
-        let used = used_share(it, seconds * active, now.usage);
-        let (busy, step_ms) = (used * active, (1.0 - used) * it.tpot_ms().unwrap_or(0.0));
-        let slots = now
-            .usage
-            .slots
-            .map_or(0.0, |slots| workers.min(running / f64::from(slots.max(1))));
-        let allowed =
-            (1.0 - SPREAD * step_ms / slo.time_per_output_token_ms).clamp(0.25, COMPUTE_MAX);
-        let caches = self.mean(|it| Some(it.usage.cache_utilization? * it.workers));
-        // Conversations that were evicted would need room, too.
-        let thrashed =
-            share(it.thrashed_tokens, it.explained_tokens).filter(|it| *it >= WASTED_SHARE_MIN);
-        let evicting = thrashed.map_or(0.0, |it| workers * (1.0 + it));
-        let (for_compute, for_caches) = (
-            (busy / allowed).max(slots / COMPUTE_MAX),
-            (caches.unwrap_or(0.0) / CACHE_MAX).max(evicting),
-        );
-        let least = self.least_workers(it, slo, workers, running);
+    /// Estimates the headroom from `counts`, which covers the last `seconds`. Returns `None` if the pool has no
+    /// workers.
+    pub(crate) fn headroom(&self, counts: &Counts, seconds: f64, slo: &Slo) -> Option<Headroom> {
+        let latest = self.samples.back().filter(|sample| sample.workers > 0.0)?;
+        let workers = self.mean(|sample| Some(sample.workers))?;
+
+        // Little's law gives the mean number of running requests. No more workers than that can have been active.
+        let running = (counts.prefill_us + counts.decode_us) as f64 / 1e6 / seconds;
+        let active_workers = running.min(workers);
+
+        // Express the load as a number of fully used workers, once by time and once by request slots.
+        let utilization = compute_utilization(counts, seconds * active_workers, latest.usage);
+        let load_by_time = utilization * active_workers;
+        let load_by_slots = match latest.usage.slots {
+            Some(slots) => workers.min(running / f64::from(slots.max(1))),
+            None => 0.0,
+        };
+
+        // Solve TPOT = step / (1 − u) for the utilization at which the slower requests just meet the SLO.
+        let step_ms = (1.0 - utilization) * counts.tpot_ms().unwrap_or(0.0);
+        let target_utilization = (1.0 - TPOT_SPREAD * step_ms / slo.time_per_output_token_ms)
+            .clamp(COMPUTE_MIN, COMPUTE_MAX);
+        let needed_for_compute =
+            (load_by_time / target_utilization).max(load_by_slots / COMPUTE_MAX);
+
+        // If the caches are thrashing, the evicted conversations need space as well.
+        let full_caches =
+            self.mean(|sample| Some(sample.usage.cache_utilization? * sample.workers));
+        let needed_to_stop_thrashing =
+            match fraction(counts.thrashed_tokens, counts.looked_up_tokens) {
+                Some(thrashed) if thrashed >= WASTED_FRACTION_MIN => workers * (1.0 + thrashed),
+                _ => 0.0,
+            };
+        let needed_for_cache =
+            (full_caches.unwrap_or(0.0) / CACHE_MAX).max(needed_to_stop_thrashing);
+
+        let needed_min = self.needed_under_overload(counts, slo, workers, running);
+        let bottleneck = if needed_for_cache > needed_for_compute {
+            "cache"
+        } else {
+            "compute"
+        };
         Some(Headroom {
-            compute_utilization: rounded(busy.max(slots) / workers),
-            cache_utilization: caches.map(|it| rounded(it / workers)),
-            needed_workers: rounded(for_compute.max(for_caches).max(least)),
-            limit: if for_caches > for_compute {
-                "cache"
-            } else {
-                "compute"
-            }
-            .to_owned(),
+            compute_utilization: rounded(load_by_time.max(load_by_slots) / workers),
+            cache_utilization: full_caches.map(|caches| rounded(caches / workers)),
+            needed_workers: rounded(needed_for_compute.max(needed_for_cache).max(needed_min)),
+            limit: bottleneck.to_owned(),
             cheapest_worker: None,
         })
     }
 
-    /// Returns the workers that a pool needs because it does not serve all requests well.
-    fn least_workers(&self, it: &Counts, slo: &Slo, workers: f64, running: f64) -> f64 {
-        let demand = self.demand(it, running);
-        let missed = it.slow + it.unserved();
+    /// Returns a lower bound on the workers needed if the pool is saturated or missing its SLO, and 0 otherwise.
+    /// `running` is the mean number of running requests.
+    fn needed_under_overload(&self, counts: &Counts, slo: &Slo, workers: f64, running: f64) -> f64 {
+        // A pool with a persistent queue is full, whatever the bottleneck is.
+        let demand = self.demand(counts, running);
         if demand > 1.0 {
-            // A pool with a lasting queue is full, whatever limits it.
-            workers * demand
-        } else if missed >= MISSED_MIN && missed as f64 > (1.0 - slo.share) * it.judged() as f64 {
-            // Requests that time out report no work. That must not make an autoscaler remove workers.
-            workers.min(running)
-        } else {
-            0.0
+            return workers * demand;
         }
+
+        // Requests that time out report no token usage. That must not trick an autoscaler into removing busy workers.
+        let misses = counts.slow + counts.unserved();
+        let error_budget = (1.0 - slo.share) * counts.slo_requests() as f64;
+        if misses >= SLO_MISSES_MIN && misses as f64 > error_budget {
+            return workers.min(running);
+        }
+        0.0
     }
 
-    /// Returns the offered traffic divided by the served one.
-    fn demand(&self, it: &Counts, running: f64) -> f64 {
-        let (first, last) = (self.samples[0], self.samples[self.samples.len() - 1]);
-        let recent = self
+    /// Estimates the ratio of offered to served traffic, which is 1 unless the pool is saturated. There must be at
+    /// least one sample.
+    fn demand(&self, counts: &Counts, running: f64) -> f64 {
+        let oldest = self.samples[0];
+        let latest = self.samples[self.samples.len() - 1];
+
+        let is_saturated = self
             .samples
             .iter()
-            .filter(|it| last.at_ms - it.at_ms <= MINUTE_MS / 6);
-        if recent
-            .map(|it| it.waiting / it.workers.max(1.0))
-            .any(|waiting| waiting < 1.0)
-        {
+            .filter(|sample| latest.at_ms - sample.at_ms <= BACKLOG_MS)
+            .all(|sample| sample.waiting >= sample.workers.max(1.0));
+        if !is_saturated {
             return 1.0;
         }
-        // A request that is not served stands for a whole conversation, whose later turns are not even sent.
-        let unserved = last.waiting - first.waiting + it.unserved() as f64;
-        let of_arrivals = unserved / it.started.max(1) as f64;
-        // A fixed number of clients has a steady queue. Those in it would cause as much load as those that run.
-        let of_clients = last.waiting / running.max(1.0);
-        let is_steady = unserved.abs() < 0.05 * last.waiting;
-        (1.0 + if is_steady {
-            of_clients
+
+        // With open-loop arrivals, the excess either grows the queue or is dropped. Each such request stands for a
+        // whole conversation, because its later turns are never sent.
+        let unserved = latest.waiting - oldest.waiting + counts.unserved() as f64;
+        let open_loop_excess = unserved / counts.conversations.max(1) as f64;
+
+        // With a fixed number of clients (closed loop), the queue is steady. Each waiting client would add as much load
+        // as a running one.
+        let closed_loop_excess = latest.waiting / running.max(1.0);
+
+        let is_queue_steady = unserved.abs() < STEADY_QUEUE_TOLERANCE * latest.waiting;
+        let excess = if is_queue_steady {
+            closed_loop_excess
         } else {
-            of_arrivals.min(of_clients)
-        })
-        .clamp(1.01, DEMAND_MAX)
+            open_loop_excess.min(closed_loop_excess)
+        };
+        (1.0 + excess).clamp(DEMAND_MIN, DEMAND_MAX)
     }
 
-    fn mean(&self, value: impl Fn(&Sample) -> Option<f64>) -> Option<f64> {
-        let (sum, count) = self
-            .samples
-            .iter()
-            .filter_map(value)
-            .fold((0.0, 0.0), |(sum, count), it| (sum + it, count + 1.0));
+    /// Averages a value over the samples that have it.
+    fn mean(&self, read: impl Fn(&Sample) -> Option<f64>) -> Option<f64> {
+        let mut sum = 0.0;
+        let mut count = 0.0;
+        for value in self.samples.iter().filter_map(read) {
+            sum += value;
+            count += 1.0;
+        }
         (count > 0.0).then(|| sum / count)
     }
 }
 
-/// Returns the share that prompts and contexts take of the time in which workers had requests.
-fn used_share(it: &Counts, active_s: f64, usage: Usage) -> f64 {
-    let prompts = it
-        .explained_tokens
-        .max(it.prompt_tokens)
-        .max(it.computed_tokens);
-    let Some(context_tokens) =
-        ratio(prompts + it.output_tokens / 2, it.good + it.slow).filter(|_| active_s > 0.0)
-    else {
+/// Estimates *u*, the fraction of active time spent on prefill and on reading contexts. `active_s` is the time during
+/// which workers had requests, summed over all workers.
+fn compute_utilization(counts: &Counts, active_s: f64, usage: Usage) -> f64 {
+    let completed = counts.good + counts.slow;
+    if completed == 0 || active_s <= 0.0 {
         return 0.0;
-    };
-    let (batch, computed_per_s) = (
-        it.decoding_us as f64 / 1e6 / active_s,
-        it.computed_tokens as f64 / active_s,
-    );
-    let stretch = 1.0 + batch * context_tokens / STEP_CONTEXT_TOKENS;
-    // Only first tokens show how long prompts take.
-    match (
-        usage.prefill_tokens_per_s.filter(|_| it.engine_us > 0),
-        it.tpot_ms(),
-    ) {
-        (Some(rate), _) => 1.0 - (1.0 - computed_per_s / rate).max(0.0) / stretch,
-        (None, Some(ms)) => {
-            1.0 - (stretch + computed_per_s * ms / 1e3 / STEP_PROMPT_TOKENS).recip()
-        }
-        // Without output, as for embeddings, all time is that of prompts. A queue with n requests is busy for n / (1 + n).
-        (None, None) => 1.0 - (1.0 + it.engine_us as f64 / 1e6 / active_s).recip(),
     }
+
+    // Each of these counters may miss some prompt tokens, so the largest is the best estimate. On average, a decoding
+    // request's context is its prompt plus half of its output.
+    let prompt_tokens = counts
+        .looked_up_tokens
+        .max(counts.prompt_tokens)
+        .max(counts.computed_tokens);
+    let context_tokens = (prompt_tokens + counts.output_tokens / 2) as f64 / completed as f64;
+
+    // The length of a decode step, as a multiple of its fixed cost.
+    let batch_size = counts.decode_us as f64 / 1e6 / active_s;
+    let step_length = 1.0 + batch_size * context_tokens / STEP_CONTEXT_TOKENS;
+    let prefilled_per_s = counts.computed_tokens as f64 / active_s;
+
+    // Prefer the measured prefill rate, which is only meaningful if first tokens were observed.
+    if counts.prefill_us > 0
+        && let Some(prefill_rate) = usage.prefill_tokens_per_s
+    {
+        let decode_fraction = (1.0 - prefilled_per_s / prefill_rate).max(0.0);
+        return 1.0 - decode_fraction / step_length;
+    }
+
+    // Otherwise, assume typical hardware and add the prefill work to each step.
+    if let Some(tpot_ms) = counts.tpot_ms() {
+        let prefill_per_step = prefilled_per_s * tpot_ms / 1e3 / STEP_PROMPT_TOKENS;
+        return 1.0 - (step_length + prefill_per_step).recip();
+    }
+
+    // Without output tokens, as with embeddings, all work is prefill. An M/M/1 queue that holds n requests on average
+    // has a utilization of n / (1 + n).
+    let mean_requests = counts.prefill_us as f64 / 1e6 / active_s;
+    1.0 - (1.0 + mean_requests).recip()
 }
 
 #[cfg(test)]
@@ -205,10 +255,10 @@ mod tests {
         Counts {
             requests: 6_000,
             good: 6_000,
-            started: 1_000,
+            conversations: 1_000,
             prompt_tokens: 6_000 * 14_950,
             output_tokens: 600_000,
-            decoding_us: 600_000_000 * token_ms,
+            decode_us: 600_000_000 * token_ms,
             ..Counts::default()
         }
     }
@@ -255,7 +305,7 @@ mod tests {
         let minute = Counts {
             requests: 600,
             abandoned: 600,
-            engine_us: 6_000_000_000,
+            prefill_us: 6_000_000_000,
             ..Counts::default()
         };
         assert_eq!(needed(&minute, |_| 0), 8.0);

@@ -1,40 +1,43 @@
-//! [`Incident`]: one current problem of the mesh. One cause is one incident, however many gateways report it.
+//! An [`Incident`] is an ongoing problem, described for operators. Each cause yields one incident, however many
+//! gateways report it.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Effect of every problem that separates replicas.
-pub(crate) const SEPARATE: &str =
-    "This fails no request. A conversation that moves between these gateways can miss its cache.";
+/// The effect on requests of any problem that keeps replicas out of sync.
+pub(crate) const OUT_OF_SYNC_EFFECT: &str =
+    "No requests fail. A conversation that moves between these gateways may miss the cache.";
 
-/// A current problem.
+/// An ongoing problem.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct Incident {
-    /// Name of its [`IncidentKind`](crate::IncidentKind).
+    /// The name of an [`IncidentKind`](crate::IncidentKind).
     pub kind: String,
-    /// Whether it needs action now.
+    /// How urgent the problem is.
     pub severity: Severity,
-    /// The problem, as a sentence.
+    /// A one-sentence summary.
     pub what: String,
     /// The affected gateways, workers or models.
     #[serde(rename = "where")]
     pub location: String,
-    /// Time of its start, as far as the gateways know it.
+    /// When the problem started, as far as the gateways know.
     pub since_ms: u64,
-    /// Its effect on requests, in sentences.
+    /// How the problem affects requests.
     pub effect: String,
-    /// What the operator should do, in sentences.
+    /// What the operator should do.
     pub action: String,
 }
 
-/// Urgency of an incident, the highest first.
+/// How urgent an incident is. More urgent levels sort first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(rename_all = "lowercase")]
 #[derive(strum::IntoStaticStr)]
 #[strum(serialize_all = "lowercase")]
 pub enum Severity {
-    /// Requests fail, or the mesh is broken.
+    /// Requests are failing, or the mesh is broken.
     Critical,
     /// Requests are served, but with fewer cache hits or less capacity.
     #[default]
@@ -42,19 +45,19 @@ pub enum Severity {
 }
 
 impl Severity {
-    /// Returns the name used in snapshots, metrics and texts.
+    /// Returns the name used in snapshots, metrics and command output.
     #[must_use]
     pub fn name(self) -> &'static str {
         self.into()
     }
 }
 
-/// The sentences of an [`Incident`].
+/// The human-readable description of an [`Incident`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Text {
-    /// The problem, without a full stop.
+    /// A one-sentence summary, without a final full stop.
     pub what: String,
-    /// Its effect on requests.
+    /// How the problem affects requests.
     pub effect: String,
     /// What the operator should do.
     pub action: String,

@@ -1,40 +1,42 @@
-//! [`IncidentKind`]: all kinds of incidents, each with its severity, delay, verdict and sentences.
+//! The catalogue of incidents. Each [`IncidentKind`] has a severity, a debounce delay, and optionally a description and
+//! an effect on the mesh verdict.
 //!
-//! The page, the commands, `/readyz` and the metrics follow this list. To add a kind:
+//! The dashboard, the commands, `/readyz` and the metrics are all driven by this list. To add a kind:
 //! 1. Add an entry to the list below.
-//! 2. Detect the problem. If one gateway can, report it with [`problem`]: in [`crate::own`] if the router shows it,
-//!    or else in `gateway/src/admin/local_report.rs`. If it takes the reports of several gateways, create a `Finding`
-//!    with its sentences in the module `findings`, and leave out `reported` here.
-//! 3. Add its alert and the alert's test in `gateway-plugin/ops`, and its entry in `gateway-plugin/docs/runbook.md`.
+//! 2. Detect the problem. If a single gateway can do so, report it with [`problem`]: in [`crate::own`] if the router
+//! has    the information, or else in `gateway/src/admin/local_report.rs`. If detection needs reports from several
+//! gateways,    create and describe a `Finding` in the `findings` module, and omit `reported` here.
+//! 3. Add an alert and its test in `gateway-plugin/ops`, and an entry in `gateway-plugin/docs/runbook.md`.
 //!
-//! If another incident has the same cause, hide one of them: `Finding::explains`, and `unless` in the alert.
+//! If two incidents share a cause, suppress one of them in `Finding::explains`, and with `unless` in the alert.
 //!
-//! The alert is named `Covey<Kind>`, and the runbook has the order of this file. `make test ARGS=ops::` checks both.
+//! The alert must be named `Covey<Kind>`, and the runbook must follow this file's order. `make test ARGS=ops::` checks
+//! both.
 
 use covey_mesh::input::{Problem, short_text};
 use covey_mesh::limits::{GATEWAYS_MAX, SUMMARY_NAMES_MAX, SUMMARY_TEXT_BYTES_MAX};
 
-use crate::incident::{SEPARATE, Severity, Text};
+use crate::incident::{OUT_OF_SYNC_EFFECT, Severity, Text};
 use crate::reports::Reports;
 use crate::secret_problem::SecretProblem;
-use crate::text::{model, plural};
+use crate::text::{model_phrase, plural};
 use crate::verdict::Verdict;
 
-/// Delay of problems for which health checks, the window of failures or the watchdog have already waited.
+/// The delay for problems that health checks, the failure window or the watchdog have already debounced.
 const CONFIRMED_MS: u64 = 1_000;
-/// The usual delay. Reports of a common cause arrive within this time, so the first text is the right one.
+/// The default delay. All reports about one cause arrive within this time, so the incident is accurate from the start.
 const REPORTED_MS: u64 = 2_000;
-/// Delay of problems that also occur for a moment while gateways start, or reload their settings.
+/// The delay for problems that also appear briefly while gateways start or reload their settings.
 const TRANSIENT_MS: u64 = 4_000;
-/// Delay of problems that a burst of healthy traffic also shows.
+/// The delay for problems that a burst of healthy traffic can mimic.
 const LASTING_MS: u64 = 10_000;
 
 /// Declares the enum together with the [`Definition`] of each variant, so that a kind is described in one place.
 macro_rules! incident_kinds {
     ($($(#[$doc:meta])* $kind:ident = $definition:expr;)*) => {
-        /// Kind of an incident, the worst first.
+        /// The kinds of incident, worst first.
         ///
-        /// Gateways report some kinds to each other as a [`Problem`]. Their docs state what its fields contain.
+        /// Gateways report some kinds to each other as a [`Problem`]. Those variants document its fields.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         #[derive(strum::EnumString, strum::IntoStaticStr, strum::VariantArray)]
         #[strum(serialize_all = "snake_case")]
@@ -47,34 +49,34 @@ macro_rules! incident_kinds {
 }
 
 incident_kinds! {
-    /// A pool has no usable worker, and one has failed. Subject: the model; empty if the gateway has no workers at all.
-    /// Names and count: the failed workers.
+    /// A pool has no usable worker, and at least one has failed. Subject: the model, or empty if the gateway has no
+    /// workers at all. Names and count: the failed workers.
     NoWorker = critical(CONFIRMED_MS).reported(no_worker);
 
-    /// At least 5 % of the requests for a model fail.
+    /// At least 5 % of a model's requests are failing.
     RequestsFailing = critical(CONFIRMED_MS);
 
-    /// Requests for a model wait for long, or miss its SLO twice as often as it allows.
+    /// A model's requests are queued for too long, or miss the SLO twice as often as it allows.
     Overload = critical(LASTING_MS);
 
-    /// Workers take several times as long as the others of their pool.
-    // Delay: its requests have already taken long to end.
+    /// Some workers are several times slower than the rest of their pool.
+    // The delay is short, because slow requests have already taken a long time to finish.
     WorkerSlow = warning(TRANSIENT_MS);
 
-    /// Requests wait, and most of them belong to one of several keys.
+    /// Requests are queued, and one of several tenants accounts for most of them (a noisy neighbour).
     NoisyTenant = warning(LASTING_MS);
 
-    /// Many tokens are computed again, because conversations are evicted or their prompts differ early.
+    /// Many tokens are recomputed, because conversations are evicted or prompts have an unstable prefix.
     CacheMisses = warning(LASTING_MS);
 
-    /// Clean replicas have applied the same ops and differ.
-    // Delay: one observation is proof, and the repair that follows hides it for a while.
+    /// Two replicas differ although they applied the same updates.
+    // There is no delay: one observation is proof, and the repair that follows hides the problem for a while.
     Diverged = critical(0).verdict(Verdict::Diverged);
 
     /// Groups of gateways cannot reach each other.
     Partition = critical(REPORTED_MS).verdict(Verdict::Partitioned);
 
-    /// No gateway receives anything from a gateway.
+    /// None of a gateway's peers hear from it.
     GatewaySilent = warning(REPORTED_MS).verdict(Verdict::Degraded);
 
     /// Two running gateways cannot reach each other.
@@ -84,110 +86,109 @@ incident_kinds! {
     /// other side.
     Refused = warning(REPORTED_MS).verdict(Verdict::Degraded).reported(refused);
 
-    /// The mesh has no room for a gateway.
+    /// A gateway cannot join, because the mesh has reached its maximum size.
     MeshFull = warning(REPORTED_MS).verdict(Verdict::Degraded).reported(|_| Text::new(
         format!("A gateway cannot join: the mesh is full with {GATEWAYS_MAX} gateways"),
-        "This fails no request. The gateway routes as in a partition, so conversations can miss their cache.",
-        "Run fewer gateways, or lower the surge of rolling updates. The gateway joins by itself when there is room.",
+        "No requests fail. The gateway routes as in a partition, so conversations may miss the cache.",
+        "Run fewer gateways, or lower the surge of rolling updates. The gateway joins automatically when another one leaves.",
     ));
-    /// A gateway has seeds, has met no peer, and was not refused.
-    // Delay: the first gateway of a new mesh is alone until the second one has started.
+
+    /// A gateway has seed addresses, but no peer has either accepted or refused it.
+    // The delay is long, because the first gateway in a new mesh is alone until the second one starts.
     NoSeed = warning(15_000).verdict(Verdict::Degraded).reported(|_| Text::new(
         "No other gateway has replied: this one is alone",
-        SEPARATE,
-        "Check `--mesh-seeds` and `--mesh-secret-file`, whether these gateways run, and whether their UDP ports can be reached.",
+        OUT_OF_SYNC_EFFECT,
+        "Check `--mesh-seeds` and `--mesh-secret-file`, whether the seed gateways are running, and whether their UDP ports can be reached.",
     ));
 
-    /// The workers of a service cannot be looked up. Subject: the service. Detail: the error.
+    /// Service discovery is failing. Subject: the service. Detail: the error.
     DiscoveryFailed = warning(TRANSIENT_MS).reported(discovery_failed);
 
-    /// The clock of a gateway is ahead or behind.
+    /// A gateway's clock is ahead of or behind those of its peers.
     WrongClock = warning(REPORTED_MS).verdict(Verdict::Degraded);
 
-    /// Gateways have different values of a setting.
+    /// Gateways disagree on a setting.
     SettingsDiffer = warning(TRANSIENT_MS).verdict(Verdict::Degraded);
 
-    /// The mesh thread does not respond, or was restarted in the last minute. Detail: `stalled` or `panicked`.
+    /// The mesh thread is unresponsive, or was restarted in the last minute. Detail: `stalled` or `panicked`.
     MeshThreadStalled = warning(CONFIRMED_MS).reported(|reports| Text::new(
-        format!("The mesh thread of a gateway {} and was restarted", reports.detail),
-        "No request failed. The gateway routed by load until it had fetched a new replica.",
-        "Check whether its machine lacked CPU time or was suspended. A panic is a defect: report it with the log.",
+        format!("A gateway's mesh thread {} and was restarted", reports.detail),
+        "No requests failed. The gateway routed by load until it had fetched a new replica.",
+        "Check whether its machine lacked CPU time or was suspended. A panic is a bug: report it with the log.",
     ));
 
-    /// Workers that were up cannot be reached, or have not come up within the time for a start. Subject: their model.
-    /// Names and count: the workers.
+    /// Workers became unreachable, or failed to start in time. Subject: their model. Names and count: the workers.
     WorkerDown = warning(REPORTED_MS).reported(|reports| Text::new(
-        format!("{} {} down", reports.workers(), plural(reports.count, "is", "are")),
-        "Requests that were there can hang or fail. New ones go to the other workers, which compute their prompts again.",
-        "Check the process, the log and the address of the engine. If only some gateways see this, check their network.",
+        format!("{} {} down", reports.workers_phrase(), plural(reports.count, "is", "are")),
+        "Requests in flight there may hang or fail. New ones go to the other workers, which recompute their prompts.",
+        "Check the engine's process, log and address. If only some gateways see this, check their network.",
     ));
 
-    /// Workers have requests and compute nothing. Fields as for [`Self::WorkerDown`].
+    /// Workers have requests but make no progress. The fields are as for [`Self::WorkerDown`].
     WorkerStalled = warning(REPORTED_MS).reported(|reports| Text::new(
-        format!("{} stalled: requests make no progress", reports.workers()),
-        "The engine computes nothing, so its requests hang. New ones go to the other workers.",
-        "Check the log of the engine and its GPU, and restart it.",
+        format!("{} stalled: requests make no progress", reports.workers_phrase()),
+        "The engine is not generating tokens, so its requests hang. New ones go to the other workers.",
+        "Check the engine's log and GPU, and restart it.",
     ));
 
-    /// Workers answer 401 to the gateway's own key. Fields as for [`Self::WorkerDown`].
+    /// Workers reject the gateway's API key with status 401. The fields are as for [`Self::WorkerDown`].
     WorkerUnauthorized = warning(REPORTED_MS).reported(|reports| Text::new(
-        format!("The gateway's API key is rejected by {}", reports.workers()),
+        format!("The gateway's API key is rejected by {}", reports.workers_phrase()),
         "Requests go to the other workers. They fail only if none accepts the key.",
-        "Put the key of the engine's `--api-key` into the worker's `api_key_file`, or else into `engines.api_key_file`.",
+        "Put the value of the engine's `--api-key` into the worker's `api_key_file`, or else into `engines.api_key_file`.",
     ));
 
     /// Gateways use one ID for different workers. Names and count: the IDs.
     WorkerDisputed = warning(REPORTED_MS).reported(|_| Text::new(
         "Gateways use the same ID for different workers",
-        "This fails no request, but the coverage of these workers is discarded again and again.",
+        "No requests fail, but the coverage of these workers is repeatedly discarded.",
         "With `--worker NAME=URL`, give each worker the same name on every gateway.",
     ));
 
-    /// The KV events of a pool do not match the gateway's tokens. Subject: the model. Names: the kinds of requests.
+    /// A pool's KV events do not match the gateway's tokens. Subject: the model. Names: the affected kinds of request.
     /// Detail: the remedy.
     SelfCheckFailed = warning(REPORTED_MS).reported(|reports| Text::new(
         format!(
-            "The self-check has failed: the engines' KV events do not match the gateway's tokens (requests: {})",
-            reports.names()
+            "The self-check failed: the engines' KV events do not match the gateway's tokens (requests: {})",
+            reports.name_list()
         ),
-        "This fails no request. Routing uses placements. Evictions are not seen.",
-        with_doctor(reports.detail),
+        "No requests fail. Routing falls back to request history, which does not show evictions.",
+        with_doctor_hint(reports.detail),
     ));
 
-    /// Workers report other cached tokens than predicted. Subject: the model. Names and count: the workers. Detail: the
-    /// remedy.
+    /// The cache hits that workers report disagree with the predictions. Subject: the model. Names and count: the
+    /// workers. Detail: the remedy.
     PredictionsWrong = warning(REPORTED_MS).reported(|reports| Text::new(
-        format!("Cache hits are predicted wrongly for {}", reports.workers()),
-        "This fails no request, but some go to workers that do not have their prompt.",
-        with_doctor(reports.detail),
+        format!("Cache hits are mispredicted for {}", reports.workers_phrase()),
+        "No requests fail, but some go to workers that do not have their prompt cached.",
+        with_doctor_hint(reports.detail),
     ));
 
     /// Workers publish KV events that no gateway receives.
-    // Delay: gateways need some seconds to take over a feed.
+    // The delay gives another gateway time to take over the subscription.
     EventsUnread = warning(10_000);
 
-    /// A gateway has dropped placements of its own requests in the last minute.
+    /// In the last minute, a gateway dropped placements (records of which worker cached a prompt).
     PlacementsLost = warning(REPORTED_MS).reported(|_| Text::new(
-        "A gateway has dropped placements of its own requests",
-        "No request fails, but no gateway knows that these prompts are cached.",
+        "A gateway dropped placements (records of where it sent prompts)",
+        "No requests fail, but no gateway knows that these prompts are cached.",
         "Give the gateway more CPU. Its log shows if the replica has reached a limit instead.",
     ));
 
-    /// A connected gateway has been joining or behind for a long time.
-    // Delay: a new gateway of a large mesh needs some seconds for its replica.
+    /// A connected gateway has been joining or lagging for a long time.
+    // The delay gives a new gateway in a large mesh time to fetch its replica.
     Lagging = warning(30_000);
 
-    /// The secret files of a gateway need attention. Subject: a [`SecretProblem`]. Detail: the error.
+    /// A gateway's secret files need attention. Subject: a [`SecretProblem`]. Detail: the error.
     SecretFiles = warning(TRANSIENT_MS).reported(secret_files);
 
-    /// A gateway cannot save its replica, or has ignored the saved one. Subject: `save` or `restore`. Detail: the
-    /// error.
+    /// A gateway cannot save its replica, or could not restore it. Subject: `save` or `restore`. Detail: the error.
     StateUnusable = warning(TRANSIENT_MS).reported(state_unusable);
 
     /// Two live gateways have the same name.
     NameShared = warning(TRANSIENT_MS).reported(|_| Text::new(
         "Two live gateways have the same name",
-        "This fails no request. The dashboard shows only one of the two.",
+        "No requests fail. The dashboard shows only one of the two.",
         "Give each gateway its own `--mesh-name`.",
     ));
 
@@ -196,36 +197,47 @@ incident_kinds! {
 }
 
 impl IncidentKind {
-    /// Returns the name used in snapshots, metrics and texts.
+    /// Returns the name used in snapshots, metrics and command output.
     #[must_use]
     pub fn name(self) -> &'static str {
         self.into()
     }
 
-    /// Returns the urgency.
+    /// Returns how urgent this kind of incident is.
     #[must_use]
     pub const fn severity(self) -> Severity {
         DEFINITIONS[self as usize].severity
     }
 
-    pub(crate) fn is_of_traffic(self) -> bool {
-        (Self::Overload..=Self::CacheMisses).contains(&self)
+    /// Returns whether this incident means that requests are failing.
+    pub(crate) const fn fails_requests(self) -> bool {
+        matches!(self, Self::NoWorker | Self::RequestsFailing)
     }
 
+    /// Returns whether the symptoms come and go with the traffic.
+    pub(crate) fn varies_with_traffic(self) -> bool {
+        matches!(
+            self,
+            Self::Overload | Self::WorkerSlow | Self::NoisyTenant | Self::CacheMisses
+        )
+    }
+
+    /// Returns how long the problem must persist before it becomes an incident.
     pub(crate) const fn delay_ms(self) -> u64 {
         DEFINITIONS[self as usize].delay_ms
     }
 
+    /// Returns the mesh verdict that this incident implies, if any.
     pub(crate) const fn verdict(self) -> Option<Verdict> {
         DEFINITIONS[self as usize].verdict
     }
 
-    /// Returns `None` for the kinds that gateways do not report.
+    /// Describes a reported problem. Returns `None` for kinds that gateways do not report to each other.
     pub(crate) fn text(self, reports: &Reports<'_>) -> Option<Text> {
         DEFINITIONS[self as usize].text.map(|text| text(reports))
     }
 
-    /// Returns the sentences for one case of the problem, which need not be an incident yet.
+    /// Describes a single occurrence of the problem, which need not be an incident yet.
     pub(crate) fn describe(self, subject: &str) -> Option<Text> {
         self.text(&Reports {
             subject,
@@ -235,29 +247,32 @@ impl IncidentKind {
     }
 }
 
-/// Returns a valid problem that has just started.
+/// Builds a problem for a gateway's report, truncating each field to its wire limit. The duration starts at 0.
 #[must_use]
 pub fn problem(kind: IncidentKind, subject: &str, names: &[String], detail: &str) -> Problem {
-    let shown = names.iter().take(SUMMARY_NAMES_MAX);
-    let mut short = short_text(detail).to_string();
-    // A text that is too long ends with its last whole clause.
-    if detail.len() > SUMMARY_TEXT_BYTES_MAX {
-        short.truncate(short.rfind([',', ';']).unwrap_or(short.len()));
+    // If the detail is too long, cut it at the end of a clause rather than in the middle of a word.
+    let mut short_detail = short_text(detail).to_string();
+    if detail.len() > SUMMARY_TEXT_BYTES_MAX
+        && let Some(clause_end) = short_detail.rfind([',', ';'])
+    {
+        short_detail.truncate(clause_end);
     }
+
+    let first_names = names.iter().take(SUMMARY_NAMES_MAX);
     Problem {
         kind: kind.name().into(),
         subject: short_text(subject),
-        names: shown.map(|name| short_text(name)).collect(),
+        names: first_names.map(|name| short_text(name)).collect(),
         count: u32::try_from(names.len()).unwrap_or(u32::MAX),
-        detail: short,
+        detail: short_detail,
         for_ms: 0,
     }
 }
 
-/// The properties of a kind.
+/// The properties of one incident kind.
 struct Definition {
     severity: Severity,
-    /// Time for which the problem must last before it is an incident.
+    /// How long the problem must persist before it becomes an incident.
     delay_ms: u64,
     verdict: Option<Verdict>,
     text: Option<fn(&Reports<'_>) -> Text>,
@@ -280,88 +295,92 @@ const fn critical(delay_ms: u64) -> Definition {
 }
 
 impl Definition {
-    /// Sets the verdict about the mesh while the incident lasts.
+    /// Sets the mesh verdict that applies while the incident lasts.
     const fn verdict(mut self, verdict: Verdict) -> Self {
         self.verdict = Some(verdict);
         self
     }
 
-    /// Declares that gateways report the kind, and sets its sentences.
+    /// Declares that gateways report this kind to each other, and sets the function that describes it.
     const fn reported(mut self, text: fn(&Reports<'_>) -> Text) -> Self {
         self.text = Some(text);
         self
     }
 }
 
+/// Describes the outage of the model in the subject, or of the whole gateway if the subject is empty.
 fn no_worker(reports: &Reports<'_>) -> Text {
     match reports.subject {
         "" => Text::new(
-            "There is no worker: the pool is empty",
+            "There are no workers: the pool is empty",
             "Every request fails.",
-            "Check the setting `workers`, and whether its services select any pods or addresses.",
+            "Check the `workers` setting, and whether its services select any pods or addresses.",
         ),
         name => Text::new(
             format!(
                 "No worker is left for {}: {} {} down or stalled",
-                model(name),
+                model_phrase(name),
                 reports.count,
                 plural(reports.count, "is", "are")
             ),
-            format!("Every request for {} fails.", model(name)),
-            "Start the engines again, and read their logs. If they run, check the network between gateways and workers.",
+            format!("Every request for {} fails.", model_phrase(name)),
+            "Start the engines again, and read their logs. If they are running, check the network between gateways and workers.",
         ),
     }
 }
 
 fn discovery_failed(reports: &Reports<'_>) -> Text {
-    let (service, error) = (reports.subject, reports.detail);
+    let service = reports.subject;
+    let error = reports.detail;
     Text::new(
-        format!("Discovery of the workers of {service} has failed: {error}"),
-        "The last known workers serve the requests. New workers get none.",
-        "Check the name of the service, the DNS or Kubernetes API server, and the permissions (RBAC) of the gateway.",
+        format!("Worker discovery for {service} failed: {error}"),
+        "The last known workers keep serving requests. New workers get none.",
+        "Check the service name, the DNS or Kubernetes API server, and the gateway's RBAC permissions.",
     )
 }
 
+/// Describes a failure to save or restore the replica, which holds the cache index and operators' changes to workers.
 fn state_unusable(reports: &Reports<'_>) -> Text {
     let detail = reports.detail;
     if reports.subject == "save" {
         Text::new(
             format!("A gateway cannot save its replica: {detail}"),
-            "This fails no request. If all gateways restart, the coverage and the drains since the last save are lost.",
+            "No requests fail. If all gateways restart, cache index updates and drains since the last save are lost.",
             "Check the free space and the permissions of `state_dir`.",
         )
     } else {
         Text::new(
-            format!("A gateway has ignored its saved replica: {detail}"),
-            "This fails no request. If no other gateway had the replica, conversations miss their cache once, and drains are lost.",
-            "Check the drains and the added workers with `covey workers list`. The next save replaces the file.",
+            format!("A gateway ignored its saved replica: {detail}"),
+            "No requests fail. If no other gateway had the replica, conversations miss the cache once, and drains are lost.",
+            "Check drained and manually added workers with `covey workers list`. The next save replaces the file.",
         )
     }
 }
 
 fn secret_files(reports: &Reports<'_>) -> Text {
-    // A later version can report other subjects.
+    // A newer gateway may report a subject that this version does not know.
     let problem = reports.subject.parse().unwrap_or(SecretProblem::Unusable);
     problem.text(reports.detail)
 }
 
+/// Explains why gateways refuse to connect to each other, and how to fix it. The subject identifies the mismatch.
 fn refused(reports: &Reports<'_>) -> Text {
     let (cause, action) = match reports.subject {
         "secret" => (
             "their mesh secrets differ",
-            "Give all gateways the same `--mesh-secret-file`; they read it again by themselves. In a rotation, go back one step.",
+            "Give all gateways the same `--mesh-secret-file`; they reload it automatically. During a rotation, go back one step.",
         ),
         "cluster" => (
             "their cluster names differ",
             "Set the same `mesh.cluster` on all gateways, and restart the one that differs.",
         ),
         "clock" => (
-            "the date of one machine is wrong",
-            "Correct the date and the time synchronization (NTP) of the machines.",
+            "one machine's date is wrong",
+            "Fix the machines' date and time synchronization (NTP).",
         ),
         "hash_key" => (
             "their hash keys differ",
-            "Give all gateways the same `mesh.hash_key_file`, and restart the one that differs. Without this setting, the key is derived from the secret at the start.",
+            "Give all gateways the same `mesh.hash_key_file`, and restart the one that differs. Without this setting, the key is derived from the secret at startup.",
         ),
         "version" => (
             "they have no wire version in common",
@@ -369,19 +388,20 @@ fn refused(reports: &Reports<'_>) -> Text {
         ),
         _ => (
             "the cause is unknown to this version",
-            "Read the logs of the gateways.",
+            "Check the gateway logs.",
         ),
     };
+
     let detail = match reports.detail {
         "" => String::new(),
         detail => format!(" ({detail})"),
     };
     let what = format!("Gateways refuse each other: {cause}{detail}");
-    Text::new(what, SEPARATE, action)
+    Text::new(what, OUT_OF_SYNC_EFFECT, action)
 }
 
-/// Turns a remedy into a sentence, and adds where the evidence is.
-fn with_doctor(remedy: &str) -> String {
+/// Capitalizes a remedy, and appends a pointer to `covey doctor`.
+fn with_doctor_hint(remedy: &str) -> String {
     let mut chars = remedy.trim_end_matches('.').chars();
     let first = chars.next().into_iter().flat_map(char::to_uppercase);
     let sentence: String = first.chain(chars).collect();

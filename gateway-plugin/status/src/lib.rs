@@ -1,7 +1,7 @@
-//! The state of a Covey mesh for operators: snapshots, incidents, their history, and the format of traces.
+//! Observability for a Covey mesh: snapshots, incidents, snapshot history, and the trace file format.
 //!
-//! The crate has no I/O, so gateways and the simulator share it. A gateway builds a [`MeshSnapshot`] from its own
-//! status and the reports of its peers, the simulator from the reports of all gateways.
+//! This crate does no I/O, so the gateway and the simulator can share it. A gateway builds a [`MeshSnapshot`] from its
+//! local status and its peers' reports. The simulator builds one from the reports of all gateways.
 //!
 //! | question | modules |
 //! |---|---|
@@ -30,6 +30,8 @@ mod incident;
 mod incident_kind;
 mod models;
 pub mod own;
+#[cfg(test)]
+mod reference;
 mod reports;
 mod results;
 mod secret_problem;

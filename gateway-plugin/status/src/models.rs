@@ -1,8 +1,6 @@
-//! [`ModelView`]: a pool with its workers, recent results, headroom and cache curve.
+//! A snapshot's rows for models and tenants. Each base model is served by one *pool* of workers.
 
-use std::sync::Arc;
-
-use covey_router::fleet::{CURVE_SIZES, Curve, ModelCard, Pool};
+use covey_router::fleet::{CURVE_SIZES, Curve, ModelCard, Worker};
 use covey_router::{Router, Slo};
 use serde::{Deserialize, Serialize};
 
@@ -10,39 +8,42 @@ use crate::headroom::{Headroom, Usage};
 use crate::results::counts::QueueView;
 use crate::results::view::ResultsView;
 
-/// A pool. Workers, routing mode and curve are those that the viewer knows.
+/// A model and its pool. The worker counts, routing mode and cache curve come from the gateway that built the snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(default)]
 pub struct ModelView {
-    /// The base model; `*` for workers that report none.
+    /// The base model, or `*` for workers that report none.
     pub name: String,
-    /// Number of its workers.
+    /// The number of workers in the pool.
     pub workers: usize,
-    /// Number of them that can get requests.
+    /// The number of workers that can take requests.
     pub eligible_workers: usize,
-    /// `on`, `off` or `shadow`; empty if only other gateways have the pool.
+    /// `on`, `off` or `shadow`. Empty if only other gateways know the pool.
     pub routing_mode: String,
-    /// Results of all gateways.
+    /// Recent request results across all gateways.
     pub results: ResultsView,
-    /// The limits of its goodput.
+    /// The model's service level objective.
+    #[cfg_attr(test, ts(type = "Slo"))]
     pub slo: Slo,
-    /// Requests that wait now, at all gateways and engines.
+    /// The requests currently queued in all gateways and engines.
     pub queue: QueueView,
-    /// `None` while it has no eligible worker, or none of its requests has ended yet.
+    /// The autoscaling signals. `None` if there is no eligible worker, or requests are running but none has finished.
     pub headroom: Option<Headroom>,
-    /// The input of `headroom`.
+    /// The router's input to the `headroom` estimate.
     #[serde(skip)]
     pub usage: Usage,
-    /// `None` until there are enough placements, or if the capacity of the workers is unknown.
+    /// The cache curve. `None` until there is enough traffic, or if the workers' cache sizes are unknown.
     pub curve: Option<CurveView>,
 }
 
-/// The hit ratio that the recent traffic of a pool would have with one pooled LRU cache of several sizes.
+/// A cache curve: the hit rate that a pool's recent traffic would get from one shared LRU cache, at several sizes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct CurveView {
-    /// Capacity of all workers of the pool in tokens.
+    /// The combined cache size of the pool's workers.
     pub capacity_tokens: u64,
-    /// Multiples of the capacity (¼, ½, 1, 2, 4), each with its hit ratio, 0 to 1.
+    /// Pairs of a multiple of the capacity (¼, ½, 1, 2 and 4) and the hit rate at that size, from 0 to 1.
     pub points: Vec<(f64, f64)>,
 }
 
@@ -56,57 +57,74 @@ impl From<Curve> for CurveView {
 }
 
 impl ModelView {
-    /// Returns the pools of a router, without results.
+    /// Describes a router's pools. Results, headroom and gateway queues are left empty: the snapshot builder fills them
+    /// in from all gateways' reports.
     #[must_use]
+    #[deprecated = "later:of_all->list"]
     pub fn of_all(router: &Router) -> Vec<Self> {
-        let roster = router.roster();
-        let of = |pool: &Arc<Pool>| {
-            let workers = roster.of(pool.workers());
-            let eligible: Vec<_> = workers
+        let fleet = router.roster();
+        let mut views = Vec::new();
+
+        for pool in fleet.models().pools() {
+            let eligible: Vec<_> = fleet
+                .of(pool.workers())
                 .filter(|worker| router.eligibility(worker).is_ok())
                 .collect();
-            // A report can be seconds old, and count requests that have ended.
-            let in_flight = eligible
+            let queued_in_engines = eligible
                 .iter()
-                .map(|it| (it, router.link().in_flight(it)))
-                .filter(|(_, requests)| *requests > 0);
-            let waiting = in_flight.filter_map(|(it, requests)| {
-                Some(it.last_report()?.requests?.waiting.min(requests))
-            });
-            let base = roster.models().find(Some(pool.name().as_str()));
-            Self {
+                .map(|worker| engine_queue_length(router, worker))
+                .fold(0, u32::saturating_add);
+            let base_model = fleet.models().find(Some(pool.name().as_str()));
+
+            let usage = Usage {
+                // If the working set of live conversations is not measured, use the tokens that running requests pin.
+                cache_utilization: router
+                    .working_set_share(pool)
+                    .or_else(|| router.pinned_share(pool)),
+                prefill_tokens_per_s: pool.prefill_tokens_per_s(),
+                slots: eligible.iter().filter_map(|worker| worker.slots()).max(),
+            };
+
+            views.push(Self {
                 name: ModelCard::base(pool.name()).id(),
                 workers: pool.workers().len(),
                 eligible_workers: eligible.len(),
                 slo: router.config().slo_of(pool.name()),
                 queue: QueueView {
-                    engines: waiting.fold(0, u32::saturating_add),
+                    engines: queued_in_engines,
                     ..QueueView::default()
                 },
                 headroom: None,
-                usage: Usage {
-                    cache_utilization: router
-                        .working_set_share(pool)
-                        .or_else(|| router.pinned_share(pool)),
-                    prefill_tokens_per_s: pool.prefill_tokens_per_s(),
-                    slots: eligible.iter().filter_map(|it| it.slots()).max(),
-                },
-                routing_mode: base.map_or_else(String::new, |it| it.routing_mode().to_string()),
+                usage,
+                routing_mode: base_model
+                    .map_or_else(String::new, |model| model.routing_mode().to_string()),
                 results: ResultsView::default(),
                 curve: pool.curve(router.clock().now_us()).map(CurveView::from),
-            }
-        };
-        roster.models().pools().map(of).collect()
+            });
+        }
+        views
     }
 }
 
-/// The requests of one API key for one pool.
+/// Returns how many requests are queued inside a worker's engine. The engine's report can be seconds old and include
+/// requests that have since finished, so it is capped at the number in flight.
+fn engine_queue_length(router: &Router, worker: &Worker) -> u32 {
+    let in_flight = router.link().in_flight(worker);
+    if in_flight == 0 {
+        return 0;
+    }
+    let reported = worker.last_report().and_then(|report| report.requests);
+    reported.map_or(0, |requests| requests.waiting.min(in_flight))
+}
+
+/// One tenant's requests for one model.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct TenantView {
-    /// Name of the key.
+    /// The name of the tenant's API key.
     pub name: String,
     /// The base model.
     pub model: String,
-    /// Results of all gateways.
+    /// Recent request results across all gateways.
     pub results: ResultsView,
 }

@@ -1,28 +1,35 @@
-//! What gateways have reported about themselves: by gateway ([`Reporter`]) and by problem ([`Reports`]).
+//! Two views of what gateways report about themselves: per gateway ([`Reporter`]) and per problem ([`Reports`]).
 
 use covey_mesh::input::{Problem, RoutingStats};
 
-use crate::text::{list_of, model, plural};
+use crate::text::{list_with_total, model_phrase, plural};
 
-/// A gateway with a recent report.
+/// A gateway with a fresh report.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reporter<'a> {
     pub(crate) name: &'a str,
     pub(crate) stats: &'a RoutingStats,
 }
 
-/// The reports of all gateways about one kind and subject. [`Problem`] describes the fields.
+/// All gateways' reports of one [`Problem`], merged.
 #[derive(Debug, Default)]
 pub(crate) struct Reports<'a> {
+    /// What the problem is about, such as a model.
     pub(crate) subject: &'a str,
+    /// The gateways that report the problem.
     pub(crate) gateways: Vec<&'a str>,
+    /// The affected items, such as worker IDs. Each report lists only the first few.
     pub(crate) names: Vec<&'a str>,
+    /// The number of affected items, which may exceed the length of `names`.
     pub(crate) count: usize,
+    /// An error message or a remedy, from the report that was added last.
     pub(crate) detail: &'a str,
-    pub(crate) for_ms: u64,
+    /// The longest time for which any gateway has seen the problem.
+    pub(crate) duration_ms: u64,
 }
 
 impl<'a> Reports<'a> {
+    /// Merges in one gateway's report.
     pub(crate) fn add(&mut self, gateway: &'a str, problem: &'a Problem) {
         self.gateways.push(gateway);
         for name in &problem.names {
@@ -30,21 +37,24 @@ impl<'a> Reports<'a> {
                 self.names.push(name);
             }
         }
+
         self.count = self.count.max(self.names.len()).max(problem.count as usize);
-        self.for_ms = self.for_ms.max(problem.for_ms);
-        (self.subject, self.detail) = (&problem.subject, &problem.detail);
+        self.duration_ms = self.duration_ms.max(problem.for_ms);
+        self.subject = &problem.subject;
+        self.detail = &problem.detail;
     }
 
-    pub(crate) fn names(&self) -> String {
-        list_of(&self.names, self.count)
+    /// Returns a phrase such as "w0, w1, w2, w3 and 5 more".
+    pub(crate) fn name_list(&self) -> String {
+        list_with_total(&self.names, self.count)
     }
 
-    /// Returns words such as "2 workers of model m".
-    pub(crate) fn workers(&self) -> String {
+    /// Returns a phrase such as "2 workers of model m".
+    pub(crate) fn workers_phrase(&self) -> String {
         let workers = format!("{} {}", self.count, plural(self.count, "worker", "workers"));
         match self.subject {
             "" | "*" => workers,
-            name => format!("{workers} of {}", model(name)),
+            model => format!("{workers} of {}", model_phrase(model)),
         }
     }
 }

@@ -1,11 +1,16 @@
-//! [`MeshSnapshot`]: the state of all gateways and workers at one moment, for the dashboard and for recordings.
+//! A [`MeshSnapshot`] is the state of all gateways and workers at one moment, as used by the dashboard and recordings.
 //!
-//! Snapshots are JSON objects in the order of `seq`. Unknown values are `null` (I12). Times are milliseconds since
-//! 1970, or since the start of a simulation.
+//! Snapshots are serialized as JSON. Unknown values are `null` (I12: a displayed value is either current or shown as
+//! unknown). Timestamps are milliseconds since the Unix epoch, or since the start of a simulation.
+//!
+//! Each gateway holds a *replica* of the *coverage*, which records the prompt blocks that each worker has cached.
+//! Updates to it are called *ops*. A *feed* is a worker's stream of KV events.
+//!
+//! The dashboard's TypeScript types are generated from these structs. A test fails if they are out of date.
 
 use std::collections::BTreeMap;
 
-/// Sizes of a replica.
+/// A replica's size counters.
 pub use covey_mesh::summary::ReplicaCounts as ReplicaView;
 
 use covey_mesh::feed::FeedHealth;
@@ -18,166 +23,175 @@ use crate::results::view::ResultsView;
 use crate::verdict::{ServingView, Verdict};
 use crate::worker::WorkerView;
 
-/// Name of the schema in each snapshot.
+/// The schema name that every snapshot carries.
 pub const SCHEMA: &str = "covey-mesh-snapshot";
-/// Version of the schema. It increases if a field is removed or changes its meaning, but not for new fields.
+/// The schema version. Increase it when a field is renamed, removed or changes meaning, but not when one is added.
 pub const VERSION: u32 = 5;
-/// Largest number of workers in a snapshot.
+/// Maximum number of workers listed in a snapshot.
 pub const WORKERS_MAX: usize = 64;
-/// Largest age of a usable report in milliseconds. Gateways send one each second.
+/// Maximum age of a usable report. Gateways send one every second.
 pub(crate) const REPORT_MS_MAX: u64 = 2_500;
 
-/// State of the mesh at one moment.
+/// The state of the mesh at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct MeshSnapshot {
-    /// [`SCHEMA`].
+    /// Always [`SCHEMA`].
     pub schema: String,
-    /// [`VERSION`].
+    /// The schema [`VERSION`].
     pub version: u32,
-    /// Number of the snapshot, from 1. It restarts with the gateway.
+    /// The sequence number, which starts again from 1 when the gateway restarts.
     pub seq: u64,
-    /// Time of the snapshot.
+    /// When the snapshot was taken.
     pub t_ms: u64,
-    /// Origin of the snapshot.
+    /// Where the snapshot comes from.
     pub source: Source,
-    /// Whether requests are served.
+    /// Whether requests are being served.
     pub serving: ServingView,
     /// Whether the replicas have converged.
     pub verdict: VerdictView,
-    /// All current problems, the worst first.
+    /// All ongoing problems, worst first.
     pub incidents: Vec<Incident>,
-    /// Recent results of all requests.
+    /// Recent request results across all models and gateways.
     pub results: ResultsView,
-    /// Pools in the order of their names.
+    /// The models, sorted by name.
     pub models: Vec<ModelView>,
-    /// Up to 64 keys, each with one pool: those with the most requests in flight, then those with the most problems.
+    /// Up to 64 rows, one per tenant and model: first the busiest, and then those with the most problems.
     pub tenants: Vec<TenantView>,
-    /// Number of other such pairs that had requests in the last minute.
+    /// The number of tenant rows left out.
     pub tenants_hidden: u64,
-    /// Gateways in the order of their names.
+    /// The gateways, sorted by name.
     pub gateways: Vec<GatewayView>,
-    /// Up to [`WORKERS_MAX`] workers: first those that fail or are slow, then those on which replicas differ, then those that get
-    /// no requests.
+    /// Up to [`WORKERS_MAX`] workers. Failing and slow ones come first, then those that replicas disagree on, and then
+    /// those that take no requests.
     pub workers: Vec<ListedWorker>,
-    /// Number of other workers.
+    /// The number of workers left out.
     pub workers_hidden: u64,
-    /// Number of feeds by state, over all workers.
+    /// The feed states of all workers, including those left out.
     #[serde(default)]
     pub feeds: FeedCounts,
-    /// Events since the last snapshot, oldest first.
+    /// The events since the previous snapshot, oldest first.
     pub events: Vec<EventView>,
-    /// Present faults (simulator only).
+    /// The currently injected faults (simulator only).
     pub faults: Vec<FaultView>,
-    /// Upper bounds of the propagation buckets in milliseconds. The last bucket has none.
+    /// The upper bucket bounds for [`GatewayView::propagation`]. The last bucket is unbounded.
     pub propagation_bounds_ms: Vec<u64>,
 }
 
-/// Origin of a snapshot.
+/// Where a snapshot comes from.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct Source {
     /// `live` or `simulated`.
     pub kind: String,
-    /// Gateway that built the snapshot; `None` if the simulator built it from the reports of all gateways.
+    /// The gateway that built the snapshot, or `None` for the simulator's global view.
     pub viewer: Option<String>,
-    /// Name of the cluster.
+    /// The cluster name.
     pub cluster: String,
-    /// Version of Covey.
+    /// The Covey version.
     pub package_version: String,
-    /// Seed of the simulation.
+    /// The simulation's random seed.
     pub seed: Option<u64>,
 }
 
-/// Verdict about the mesh.
+/// The mesh verdict, with the numbers that support it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct VerdictView {
     /// The verdict.
     pub word: Verdict,
-    /// Its reason, as a sentence.
+    /// A one-sentence reason for the verdict.
     pub why: String,
-    /// Time of the last change of `word`.
+    /// When the verdict last changed.
     pub since_ms: u64,
-    /// Last time at which the replicas were known to be equal; `None` before the first one.
+    /// When the replicas were last known to be in sync, if ever.
     pub converged_ms: Option<u64>,
-    /// Largest number of ops that a gateway is missing from another one; `None` if unknown.
+    /// The most ops that any gateway is missing from any other, if known.
     pub worst_lag_ops: Option<u64>,
-    /// Longest time for which a gateway has been missing ops, in milliseconds.
+    /// The longest time that any gateway has been missing ops.
     pub worst_lag_ms: Option<u64>,
-    /// While converging: estimated milliseconds until no ops are missing; `None` if the lag does not decrease.
+    /// The estimated time to catch up. `None` unless the mesh is converging and the lag is shrinking.
     pub eta_ms: Option<u64>,
-    /// Number of gateways that this one reaches over any links, including itself. For the simulator: the largest such
-    /// group.
+    /// How many gateways this one reaches directly or indirectly, including itself. In the simulator's global view, the
+    /// size of the largest connected group.
     pub seen: u64,
-    /// Number of other gateways, except those that have left.
+    /// How many gateways are unreachable, not counting those that left.
     pub missing: u64,
 }
 
-/// A gateway.
+/// One gateway's state.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct GatewayView {
-    /// Its name.
+    /// The gateway's name.
     pub name: String,
-    /// Its replica ID: 32 hex digits.
+    /// The replica ID, as 32 hex digits. A gateway takes a new one on every start.
     pub replica_id: String,
-    /// Whether it built the snapshot.
+    /// Whether this gateway built the snapshot.
     pub me: bool,
-    /// Whether it shut down gracefully.
+    /// Whether the gateway shut down gracefully.
     pub left: bool,
-    /// Age of its report in milliseconds, and thus of the following fields; `None` without a report.
+    /// The age of the report that the following fields come from. `None` if there is no report.
     pub age_ms: Option<u64>,
-    /// Phase of its replica.
+    /// Whether the replica is `joining`, in sync (`clean`) or syncing (`dirty`).
+    #[cfg_attr(test, ts(type = "Phase | null"))]
     pub phase: Option<Phase>,
-    /// Root digest of its replica: 32 hex digits. Only clean replicas have one.
+    /// A hash of the replica's state, as 32 hex digits. Only clean replicas have one.
     pub digest: Option<String>,
-    /// Hash of its vector: 16 hex digits.
+    /// A hash of the replica's version vector, as 16 hex digits.
     pub vector: Option<String>,
-    /// Number of its state group; 0 is the largest group, `None` means unknown. The replicas of a group are equal,
-    /// except for ops in flight.
+    /// The state group, if known. Replicas in one group are equal apart from ops in flight. Group 0 is the largest.
     pub group: Option<u32>,
-    /// `good`, `ahead` or `behind`.
+    /// The clock's state: `good`, `ahead` or `behind`.
     pub clock: Option<String>,
-    /// Offset of its clock from the median of the gateways, in milliseconds.
+    /// The clock's offset from the median of all gateways.
     pub clock_ahead_ms: Option<i64>,
-    /// Sizes of its replica.
+    /// The replica's size.
+    #[cfg_attr(test, ts(type = "ReplicaView | null"))]
     pub replica: Option<ReplicaView>,
-    /// Traffic sent in its replica ID.
+    /// The mesh traffic sent under the current replica ID.
     pub traffic: Option<TrafficView>,
-    /// Repair sessions and redundant ops in its replica ID.
+    /// The replication counters for the current replica ID.
     pub repair: Option<RepairView>,
-    /// Ops of peers that it applied in its replica ID, by their age at that time: one count per bucket.
+    /// A histogram of propagation delays: how old peers' ops were when this replica applied them.
     pub propagation: Option<Vec<u64>>,
-    /// Results of routing since its process started; `None` without routing.
+    /// The routing counters since the process started. `None` if the gateway does not route requests.
     pub routing: Option<RoutingView>,
-    /// State of its link to each gateway, in the order of `gateways`; `None` for itself and for unknown gateways.
+    /// The link to each gateway, indexed like [`MeshSnapshot::gateways`]. `None` for the gateway itself and for unknown
+    /// links.
+    #[cfg_attr(test, ts(type = "Array<LinkView | null>"))]
     pub links: Vec<Option<LinkView>>,
 }
 
-/// Link from one gateway to another. In JSON: `[linked, last_seen_ms, lag_ops, lag_ms, rtt_us, offset_ms]`.
+/// One gateway's view of its link to a peer. Serialized compactly as `[linked, last_seen_ms, lag_ops, lag_ms, rtt_us,
+/// offset_ms]`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "LinkRow", into = "LinkRow")]
 pub struct LinkView {
-    /// Whether it is connected.
+    /// Whether the two gateways are connected.
     pub linked: bool,
-    /// Milliseconds since its last exchange.
+    /// The time since the peer was last heard from.
     pub last_seen_ms: Option<u64>,
-    /// Ops that the other gateway has applied and this one has not.
+    /// How many ops the peer has applied that this gateway has not.
     pub lag_ops: Option<u64>,
-    /// Milliseconds for which this gateway has been missing ops of the other one.
+    /// How long this gateway has been missing ops that the peer has.
     pub lag_ms: Option<u64>,
-    /// Round-trip time of the last exchange in microseconds.
+    /// The latest round-trip time.
     pub rtt_us: Option<u64>,
-    /// Offset of the other clock in milliseconds, with an error of up to half a round trip.
+    /// The peer's clock offset, accurate to half a round trip.
     pub offset_ms: Option<i64>,
 }
 
 impl LinkView {
-    /// Returns whether it is connected, and has had a recent exchange.
+    /// Returns whether the peer is connected and was heard from recently.
     #[must_use]
     pub fn is_up(&self) -> bool {
         self.linked && self.last_seen_ms.is_some_and(|ms| ms <= LAST_SEEN_MS_MAX)
     }
 }
 
-type LinkRow = (
+/// The serialized form of a [`LinkView`].
+pub(crate) type LinkRow = (
     bool,
     Option<u64>,
     Option<u64>,
@@ -212,55 +226,59 @@ impl From<LinkView> for LinkRow {
     }
 }
 
-/// Traffic of one class.
+/// The amount of traffic sent in one class.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct Sent {
-    /// Frames.
+    /// The number of frames.
     pub frames: u64,
-    /// Bytes.
+    /// The number of bytes.
     pub bytes: u64,
 }
 
-/// Traffic that a gateway sent.
+/// The mesh traffic that a gateway sent, by class.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct TrafficView {
-    /// New ops and load registers.
+    /// New ops and load updates.
     pub push: Sent,
-    /// Exchanges, pulls and their replies, reports.
+    /// Version vector exchanges, pulls and their replies, and reports.
     pub control: Sent,
-    /// Repair sessions.
+    /// Repair (anti-entropy) sessions.
     pub repair: Sent,
 }
 
-/// Repair sessions and redundant ops of a gateway.
+/// A gateway's replication and repair (anti-entropy) counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct RepairView {
-    /// Ops of peers applied.
+    /// Ops received from peers and applied.
     pub applied_ops: u64,
-    /// Ops received that were already applied.
+    /// Ops received that had already been applied.
     pub duplicate_ops: u64,
     /// Logs requested because of a gap.
     pub pulled_logs: u64,
     /// Repair sessions started.
     pub started: u64,
-    /// Sessions completed.
+    /// Repair sessions completed.
     pub done: u64,
-    /// Sessions aborted.
+    /// Repair sessions aborted.
     pub aborted: u64,
-    /// Requests that a donor deferred because it was busy.
+    /// Repair requests that a busy peer deferred.
     pub deferred: u64,
-    /// Segments received in sessions.
+    /// State segments received in repair sessions.
     pub segments: u64,
-    /// Segments of these that changed the replica.
+    /// Received segments that changed the replica.
     pub segments_new: u64,
-    /// Peers with the same ops and another digest. Must be 0.
+    /// How often a peer had the same ops but a different digest. Anything above 0 indicates a bug.
     pub mismatches: u64,
 }
 
-/// Results of routing. Token counts refer to measured requests.
+/// A gateway's routing counters. The token counts cover only the `measured` requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct RoutingView {
-    /// Requests with reported cached tokens.
+    /// Requests for which the worker reported a cached token count.
     pub measured: u64,
     /// Prompt tokens.
     pub prompt_tokens: u64,
@@ -270,68 +288,74 @@ pub struct RoutingView {
     pub cached_tokens: u64,
     /// Requests in flight.
     pub in_flight: u64,
-    /// Decisions about all requests, by outcome.
+    /// The number of routing decisions by outcome, for all requests.
     pub outcomes: BTreeMap<String, u64>,
 }
 
-/// A worker with the reports of all gateways about it.
+/// A worker, together with what all gateways report about it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct ListedWorker {
-    /// Its state at this gateway.
+    /// The worker's state as this gateway sees it.
     #[serde(flatten)]
     pub view: WorkerView,
-    /// Its attempts from all gateways, without their time in the queue; `None` if there were none in the last minute.
+    /// The results of all gateways' attempts on this worker, excluding time in gateway queues. `None` if there were
+    /// none in the last minute.
     pub results: Option<ResultsView>,
-    /// If it is slow: its time for a token, divided by the median of its pool.
+    /// For a slow worker, its time per token as a multiple of the pool's median.
     pub slowness: Option<f64>,
-    /// Whether replicas differ on it.
+    /// Whether replicas disagree on the worker's coverage.
     pub differs: bool,
-    /// Its feed; `None` if there are no events of it.
+    /// The worker's feed, or `None` if no gateway has KV events from it.
     pub feed: Option<FeedView>,
-    /// Its coverage in each replica, in the order of `gateways`.
+    /// The worker's coverage in each replica, indexed like [`MeshSnapshot::gateways`].
+    #[cfg_attr(test, ts(type = "Array<CoverageView | null>"))]
     pub coverage: Vec<Option<CoverageView>>,
 }
 
-/// Feed of a worker: its subscribers and its state.
+/// The state and the subscribers of a worker's feed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct FeedView {
-    /// Gateways that publish its events: normally one.
+    /// The gateways that replicate the events to the mesh. Normally there is one.
     pub publishers: Vec<String>,
-    /// Standbys.
+    /// The gateways that also subscribe, and fill in for the publisher.
     pub standbys: Vec<String>,
-    /// State by the last report of a publisher, or of a standby; `stale` without a recent report.
+    /// The state that a publisher last reported, or else a standby. `stale` if there is no fresh report.
+    #[cfg_attr(test, ts(type = "FeedHealth"))]
     pub state: FeedHealth,
-    /// Milliseconds in this state at the time of the report.
+    /// How long the feed had been in this state when it was reported.
     pub for_ms: Option<u64>,
-    /// Milliseconds between the creation of an event and its reading.
+    /// The delay between the engine emitting an event and the gateway reading it.
     pub lag_ms: Option<u64>,
-    /// Number of the next batch of the engine.
+    /// The sequence number of the next expected event batch.
     pub position: Option<u64>,
-    /// Blocks of the worker by its events.
+    /// How many blocks the worker has cached according to its events.
     pub stored_blocks: Option<u64>,
-    /// Whether these are all its blocks.
+    /// Whether `stored_blocks` covers the whole cache.
     pub is_complete: Option<bool>,
-    /// Age of the report in milliseconds; `None` without subscribers.
+    /// The age of the report, or `None` if there are no subscribers.
     pub age_ms: Option<u64>,
 }
 
-/// Number of workers by the state of their feeds.
+/// The number of workers in each feed state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct FeedCounts {
-    /// The blocks are those of the cache at the last event.
+    /// The replicated blocks match the cache as of the latest event.
     pub exact: u64,
     /// An event is missing and is being fetched.
     pub gap: u64,
     /// Blocks that were cached before the first event are unknown.
     pub bootstrapping: u64,
-    /// There are no recent reports.
+    /// There is no fresh report.
     pub stale: u64,
-    /// There are no events of the worker.
+    /// No gateway has KV events from the worker.
     pub unread: u64,
 }
 
 impl FeedCounts {
-    /// Counts the feed of a worker.
+    /// Counts one worker's feed.
     pub(super) const fn add(&mut self, feed: Option<&FeedView>) {
         let count = match feed {
             None => &mut self.unread,
@@ -346,25 +370,27 @@ impl FeedCounts {
     }
 }
 
-/// Coverage of a worker in one replica. In JSON: `[incarnation, blocks, digest, watermark_ms, newest_ms, age_ms]`.
+/// A worker's coverage in one replica. Serialized compactly as `[incarnation, blocks, digest, watermark_ms, newest_ms,
+/// age_ms]`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "CoverageRow", into = "CoverageRow")]
 pub struct CoverageView {
-    /// Counter of the incarnation.
+    /// A counter that increases whenever the worker restarts.
     pub incarnation: u64,
-    /// Number of blocks.
+    /// The number of cached blocks.
     pub blocks: u64,
-    /// Digest of record and coverage: 16 hex digits.
+    /// A hash of the worker's record and coverage, as 16 hex digits.
     pub digest: String,
-    /// Highest watermark: blocks last used before it are cut. `None` before the first cut.
+    /// Blocks last used before this time are assumed to be evicted. `None` until the first eviction.
     pub watermark_ms: Option<u64>,
-    /// Time of the last placement.
+    /// When a prompt was last placed on the worker.
     pub newest_ms: Option<u64>,
-    /// Age of this report in milliseconds.
+    /// The age of this report.
     pub age_ms: u64,
 }
 
-type CoverageRow = (u64, u64, String, Option<u64>, Option<u64>, u64);
+/// The serialized form of a [`CoverageView`].
+pub(crate) type CoverageRow = (u64, u64, String, Option<u64>, Option<u64>, u64);
 
 impl From<CoverageRow> for CoverageView {
     fn from((incarnation, blocks, digest, watermark_ms, newest_ms, age_ms): CoverageRow) -> Self {
@@ -380,43 +406,45 @@ impl From<CoverageRow> for CoverageView {
 }
 
 impl From<CoverageView> for CoverageRow {
-    fn from(of: CoverageView) -> Self {
+    fn from(coverage: CoverageView) -> Self {
         (
-            of.incarnation,
-            of.blocks,
-            of.digest,
-            of.watermark_ms,
-            of.newest_ms,
-            of.age_ms,
+            coverage.incarnation,
+            coverage.blocks,
+            coverage.digest,
+            coverage.watermark_ms,
+            coverage.newest_ms,
+            coverage.age_ms,
         )
     }
 }
 
-/// An event.
+/// An entry in the event log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct EventView {
-    /// Time of the event.
+    /// When the event was observed.
     pub t_ms: u64,
-    /// The gateway; `None` for the whole mesh.
+    /// The gateway concerned, or `None` for the whole mesh.
     pub gateway: Option<String>,
     /// `verdict`, `incident`, `link`, `phase`, `repair`, `clock`, `replica_id`, `mismatch`, `worker`, `feed` or
     /// `fault`.
     pub kind: String,
     /// `info`, `warn` or `bad`.
     pub level: String,
-    /// Description.
+    /// A human-readable description.
     pub text: String,
 }
 
-/// A fault of the simulation.
+/// A fault that the simulator has injected.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct FaultView {
     /// `partition`, `crash`, `pause`, `clock`, `loss` …
     pub kind: String,
-    /// Affected gateways; empty for all.
+    /// The affected gateways, or empty if all are affected.
     pub gateways: Vec<String>,
-    /// Description.
+    /// A human-readable description.
     pub text: String,
-    /// Start time.
+    /// When the fault started.
     pub since_ms: u64,
 }

@@ -1,149 +1,203 @@
-//! Compares the speeds of the workers of a pool. A worker is slow if it takes much longer without doing more work.
+//! Finds latency outliers among a pool's workers.
+//!
+//! A worker is *slow* if it takes several times as long as the median worker, and a higher load does not explain that.
 
 use crate::results::counts::{Counts, ratio};
 use crate::results::{Results, Window};
 
-/// Factor from which a worker is slow. Generations of GPUs in one pool differ by less.
-const FACTOR_MIN: f64 = 4.0;
-/// Requests from which a worker is compared. A slow one gets few.
+/// The slowdown at which a worker is reported. Different GPU generations in one pool stay below it.
+const SLOWDOWN_MIN: f64 = 4.0;
+/// The minimum sample size per worker. This is low because a slow worker gets few requests.
 const REQUESTS_MIN: u64 = 3;
-/// Shortest time of a slow phase, in microseconds. Less can be the network or a busy gateway.
+/// A phase that is shorter than this is never slow, because the network or a busy gateway could account for it.
 const REQUEST_US_MIN: f64 = 250_000.0;
-/// Prompt tokens that take about as long as the wait for an engine's next step.
-const LATENCY_TOKENS: u64 = 500;
-/// Work of a worker, relative to the median, from which its load can explain its times.
-const BUSY: f64 = 1.25;
+/// The wait for the engine's next step, expressed as the number of prompt tokens that take about as long.
+const OVERHEAD_TOKENS: u64 = 500;
+/// A worker with more than this multiple of the median throughput is considered busy rather than slow.
+const BUSY_FACTOR: f64 = 1.25;
+/// The periods over which a worker's speed may be measured, shortest first.
+const PERIODS_MS: [u64; 3] = [20_000, 40_000, 60_000];
 
-/// A slow worker.
+/// A worker that is much slower than the rest of its pool.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Slow<'a> {
-    pub(crate) worker: &'a str,
-    /// Its time for a token, divided by the median of its pool.
-    pub(crate) factor: f64,
-    /// Its requests that have missed the SLO.
-    pub(crate) missed: u64,
+pub(crate) struct SlowWorker<'a> {
+    pub(crate) id: &'a str,
+    /// The worker's latency as a multiple of the pool's median.
+    pub(crate) slowdown: f64,
+    /// How many requests completed on the worker but missed the SLO.
+    pub(crate) slo_misses: u64,
 }
 
-/// Returns the slow ones among workers of the same role.
-pub(crate) fn slow<'a>(workers: &[(&'a str, &Window)], results: &Results) -> Vec<Slow<'a>> {
-    let recent = |(name, window): &(&'a str, &Window)| {
-        // The shortest window with enough requests, because the many fast ones from before a fault would hide it.
-        let mut sums = [20_000, 40_000, 60_000]
-            .into_iter()
-            .map(|ms| (window.last(results.now_ms, ms), results.stepped_seconds(ms)));
-        let (sum, seconds) = sums.find(|(it, _)| is_comparable(it))?;
-        Some(Speed::of(name, &sum, seconds))
-    };
-    let all: Vec<_> = workers.iter().filter_map(recent).collect();
-    let mut slow = Vec::new();
-    // Decoding comes first, because its time includes no queue.
-    for nth in [1, 0] {
-        let Some(usual_us) = median(all.iter().filter_map(|it| it.phases[nth].token_us)) else {
-            continue;
-        };
-        let factor = |it: &Speed<'_>| it.phases[nth].token_us.map_or(1.0, |us| us / usual_us);
-        let (suspects, others): (Vec<_>, Vec<_>) = all
-            .iter()
-            .filter(|it| it.has_answered)
-            .partition(|it| factor(it) >= FACTOR_MIN);
-        let usual_work =
-            [0, 1].map(|nth| median(others.iter().map(|it| it.phases[nth].tokens_per_s)));
-        for it in suspects {
-            let is_busy = it
-                .phases
-                .iter()
-                .zip(usual_work)
-                .any(|(own, usual)| Some(own.tokens_per_s / BUSY) > usual);
-            if !is_busy && it.phases[nth].request_us >= REQUEST_US_MIN {
-                slow.push(Slow {
-                    worker: it.worker,
-                    factor: factor(it),
-                    missed: it.missed,
-                });
-            }
-        }
-    }
-    slow.extend(unanswering(&all));
-    slow.sort_by_key(|it| it.worker);
-    slow.dedup_by_key(|it| it.worker);
+/// Returns the slow workers, sorted by ID. `workers` holds the ID and recent requests of workers with the same role.
+pub(crate) fn find_slow<'a>(
+    workers: &[(&'a str, &Window)],
+    results: &Results,
+) -> Vec<SlowWorker<'a>> {
+    let speeds: Vec<_> = workers
+        .iter()
+        .filter_map(|(id, window)| Speed::measure(id, window, results))
+        .collect();
+
+    // If a worker is slow in both phases, keep the decode figure, because prefill times include the engine's queue.
+    let mut slow = slow_in_phase(&speeds, |speed| speed.decode);
+    slow.extend(slow_in_phase(&speeds, |speed| speed.prefill));
+    slow.extend(unresponsive(&speeds));
+
+    slow.sort_by_key(|worker| worker.id);
+    slow.dedup_by_key(|worker| worker.id);
     slow
 }
 
-fn is_comparable(it: &Counts) -> bool {
-    let requests = match it.good + it.slow {
-        // If all clients time out, their waits and the tokens until then show the speed.
-        0 if it.output_tokens > 0 => it.requests.saturating_sub(it.broken),
-        0 => it.abandoned,
-        completed => completed,
+/// Returns the workers whose time per token is an outlier in the phase that `phase` selects.
+fn slow_in_phase<'a>(
+    speeds: &[Speed<'a>],
+    phase: fn(&Speed<'a>) -> PhaseSpeed,
+) -> Vec<SlowWorker<'a>> {
+    let Some(median_us) = median(speeds.iter().filter_map(|speed| phase(speed).us_per_token))
+    else {
+        return Vec::new();
     };
-    requests >= REQUESTS_MIN
+    let slowdown = |speed| phase(speed).us_per_token.map_or(1.0, |us| us / median_us);
+    let (suspects, normal): (Vec<_>, Vec<_>) = speeds
+        .iter()
+        .filter(|speed| speed.has_responded)
+        .partition(|speed| slowdown(speed) >= SLOWDOWN_MIN);
+
+    // A suspect is excused if it processes clearly more tokens than the normal workers, in either phase.
+    let (Some(normal_prefill_rate), Some(normal_decode_rate)) = (
+        median(normal.iter().map(|speed| speed.prefill.tokens_per_s)),
+        median(normal.iter().map(|speed| speed.decode.tokens_per_s)),
+    ) else {
+        return Vec::new();
+    };
+
+    let mut slow = Vec::new();
+    for suspect in suspects {
+        let is_busy = suspect.prefill.tokens_per_s / BUSY_FACTOR > normal_prefill_rate
+            || suspect.decode.tokens_per_s / BUSY_FACTOR > normal_decode_rate;
+        if !is_busy && phase(suspect).us_per_request >= REQUEST_US_MIN {
+            slow.push(suspect.to_slow_worker(slowdown(suspect)));
+        }
+    }
+    slow
 }
 
-/// Returns the workers whose clients all leave without a token, long after the other workers would have sent one.
-fn unanswering<'a>(all: &[Speed<'a>]) -> Vec<Slow<'a>> {
-    let (others, suspects): (Vec<_>, Vec<_>) = all.iter().partition(|it| it.has_answered);
-    let usual_ms = median(others.iter().map(|it| it.wait_ms));
-    let usual_work = median(others.iter().map(|it| it.requests_per_s));
-    let usual_duration_ms = median(others.iter().map(|it| it.duration_ms));
-    let slow = |it: &Speed<'a>| {
-        let factor = it.wait_ms / usual_ms?.max(1.0);
-        let is_slow = factor >= FACTOR_MIN && it.requests_per_s / BUSY <= usual_work?;
-        // A non-streaming request gets its first token only at its end.
-        (is_slow && it.wait_ms > usual_duration_ms?).then_some(Slow {
-            worker: it.worker,
-            factor,
-            missed: it.missed,
-        })
+/// Returns the workers whose clients all give up without a token, long after other workers would have sent one.
+fn unresponsive<'a>(speeds: &[Speed<'a>]) -> Vec<SlowWorker<'a>> {
+    let (normal, suspects): (Vec<_>, Vec<_>) = speeds.iter().partition(|speed| speed.has_responded);
+    let (Some(normal_wait_ms), Some(normal_request_rate), Some(normal_duration_ms)) = (
+        median(normal.iter().map(|speed| speed.wait_ms)),
+        median(normal.iter().map(|speed| speed.requests_per_s)),
+        median(normal.iter().map(|speed| speed.duration_ms)),
+    ) else {
+        return Vec::new();
     };
-    suspects.into_iter().filter_map(slow).collect()
+
+    let mut slow = Vec::new();
+    for suspect in suspects {
+        let slowdown = suspect.wait_ms / normal_wait_ms.max(1.0);
+        let is_busy = suspect.requests_per_s / BUSY_FACTOR > normal_request_rate;
+        // A non-streaming client sees nothing until the end, so the wait must also exceed a whole normal request.
+        if slowdown >= SLOWDOWN_MIN && !is_busy && suspect.wait_ms > normal_duration_ms {
+            slow.push(suspect.to_slow_worker(slowdown));
+        }
+    }
+    slow
 }
 
+/// A worker's recent latency and throughput.
 struct Speed<'a> {
-    worker: &'a str,
-    /// Prefill and decoding.
-    phases: [Phase; 2],
-    has_answered: bool,
-    /// Time until the first token of its slowest streams. Without streams, the mean duration of its requests.
+    id: &'a str,
+    prefill: PhaseSpeed,
+    decode: PhaseSpeed,
+    /// Whether the worker completed a request or produced any output.
+    has_responded: bool,
+    /// The 99th percentile of the time to first token, or the mean request duration if that is unknown.
     wait_ms: f64,
+    /// The mean request duration.
     duration_ms: f64,
     requests_per_s: f64,
-    missed: u64,
-}
-
-struct Phase {
-    token_us: Option<f64>,
-    request_us: f64,
-    tokens_per_s: f64,
+    slo_misses: u64,
 }
 
 impl<'a> Speed<'a> {
-    fn of(worker: &'a str, it: &Counts, seconds: f64) -> Self {
-        let phase = |us: u64, tokens: u64| Phase {
-            token_us: ratio(us, tokens).filter(|_| us > 0),
-            request_us: ratio(us, it.requests).unwrap_or(0.0),
-            tokens_per_s: tokens as f64 / seconds,
-        };
-        let prefill = phase(
-            it.engine_us,
-            it.computed_tokens
-                .saturating_add(it.requests.saturating_mul(LATENCY_TOKENS)),
-        );
-        let mean_ms = ratio(it.duration_us(), it.requests).unwrap_or(0.0) / 1e3;
+    /// Measures a worker over the shortest period that has enough requests. In a longer period, the many fast requests
+    /// from before a fault would mask it.
+    fn measure(id: &'a str, window: &Window, results: &Results) -> Option<Self> {
+        for period_ms in PERIODS_MS {
+            let counts = window.sum_last(results.now_ms, period_ms);
+            if sample_size(&counts) >= REQUESTS_MIN {
+                return Some(Self::new(id, &counts, results.stepped_seconds(period_ms)));
+            }
+        }
+        None
+    }
+
+    /// Computes the speed from counters that cover a period of `seconds`.
+    fn new(id: &'a str, counts: &Counts, seconds: f64) -> Self {
+        let requests = counts.requests;
+        let overhead_tokens = requests.saturating_mul(OVERHEAD_TOKENS);
+        let prefill_tokens = counts.computed_tokens.saturating_add(overhead_tokens);
+        let duration_ms = ratio(counts.duration_us(), requests).unwrap_or(0.0) / 1e3;
+
         Self {
-            worker,
-            phases: [prefill, phase(it.decoding_us, it.output_tokens)],
-            has_answered: it.good + it.slow + it.output_tokens > 0,
-            wait_ms: it.first_token.quantile_ms(0.99).unwrap_or(mean_ms),
-            duration_ms: mean_ms,
-            requests_per_s: it.requests as f64 / seconds,
-            missed: it.slow,
+            id,
+            prefill: PhaseSpeed::new(counts.prefill_us, prefill_tokens, requests, seconds),
+            decode: PhaseSpeed::new(counts.decode_us, counts.output_tokens, requests, seconds),
+            has_responded: counts.good + counts.slow > 0 || counts.output_tokens > 0,
+            wait_ms: counts.ttft.quantile_ms(0.99).unwrap_or(duration_ms),
+            duration_ms,
+            requests_per_s: requests as f64 / seconds,
+            slo_misses: counts.slow,
+        }
+    }
+
+    fn to_slow_worker(&self, slowdown: f64) -> SlowWorker<'a> {
+        SlowWorker {
+            id: self.id,
+            slowdown,
+            slo_misses: self.slo_misses,
         }
     }
 }
 
-/// Returns the lower median, so that one of two workers can differ from it.
+/// A worker's latency and throughput in either prefill or decode.
+#[derive(Clone, Copy)]
+struct PhaseSpeed {
+    /// `None` if the phase was not observed.
+    us_per_token: Option<f64>,
+    us_per_request: f64,
+    tokens_per_s: f64,
+}
+
+impl PhaseSpeed {
+    fn new(total_us: u64, tokens: u64, requests: u64, seconds: f64) -> Self {
+        Self {
+            us_per_token: if total_us > 0 {
+                ratio(total_us, tokens)
+            } else {
+                None
+            },
+            us_per_request: ratio(total_us, requests).unwrap_or(0.0),
+            tokens_per_s: tokens as f64 / seconds,
+        }
+    }
+}
+
+/// Returns how many requests say something about a worker's speed.
+fn sample_size(counts: &Counts) -> u64 {
+    match counts.good + counts.slow {
+        // If every client timed out, the partial responses or the waiting times still reveal the speed.
+        0 if counts.output_tokens > 0 => counts.requests.saturating_sub(counts.broken),
+        0 => counts.abandoned,
+        completed => completed,
+    }
+}
+
+/// Returns the lower median, so that the slower of just two workers can still stand out.
 fn median(values: impl Iterator<Item = f64>) -> Option<f64> {
     let mut values: Vec<_> = values.collect();
     values.sort_unstable_by(f64::total_cmp);
-    values.get(values.len().checked_sub(1)? / 2).copied()
+    let last_index = values.len().checked_sub(1)?;
+    Some(values[last_index / 2])
 }

@@ -1,12 +1,12 @@
-//! Parts of sentences for verdicts and incidents.
+//! Formatting helpers for verdicts, incidents and command output.
 
 use covey_mesh::status::Phase;
 
-/// Number of names that a list spells out.
+/// Maximum number of names that a list spells out.
 const NAMES_MAX: usize = 4;
 
-/// Lists the first names of `count` things, and the number of the others.
-pub(super) fn list_of(names: &[impl AsRef<str>], count: usize) -> String {
+/// Formats a list like [`list`], when `names` holds only some of `count` items.
+pub(super) fn list_with_total(names: &[impl AsRef<str>], count: usize) -> String {
     let shown: Vec<&str> = names.iter().take(NAMES_MAX).map(AsRef::as_ref).collect();
     match count.saturating_sub(shown.len()) {
         0 => shown.join(", "),
@@ -14,25 +14,25 @@ pub(super) fn list_of(names: &[impl AsRef<str>], count: usize) -> String {
     }
 }
 
-/// Lists the first names, and the number of the others.
+/// Formats a list of names, abbreviating a long one as in "a, b, c, d and 3 more".
 pub fn list(names: &[impl AsRef<str>]) -> String {
-    list_of(names, names.len())
+    list_with_total(names, names.len())
 }
 
-/// Returns the words for one thing, or those for several.
+/// Picks the singular or plural wording for `count`.
 pub const fn plural<'a>(count: usize, one: &'a str, several: &'a str) -> &'a str {
     if count == 1 { one } else { several }
 }
 
-/// Returns a model as part of a sentence. Workers that report no model serve any, which is written as `*`.
-pub(super) fn model(name: &str) -> String {
+/// Returns "model NAME", or "any model" for the wildcard pool of workers that report no model.
+pub(super) fn model_phrase(name: &str) -> String {
     match name {
         "" | "*" => "any model".to_owned(),
         name => format!("model {name}"),
     }
 }
 
-/// Formats a duration.
+/// Formats milliseconds in a suitable unit, such as "250 ms", "1.5 s" or "3 min".
 pub fn duration(ms: u64) -> String {
     match ms {
         0..1_000 => format!("{ms} ms"),
@@ -43,7 +43,7 @@ pub fn duration(ms: u64) -> String {
     }
 }
 
-/// Returns the name of a phase.
+/// Returns the protocol's name for a replica's phase, as used in JSON and metric labels.
 pub const fn phase_name(phase: Phase) -> &'static str {
     match phase {
         Phase::Joining => "joining",

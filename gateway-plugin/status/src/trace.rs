@@ -1,100 +1,102 @@
-//! [`Line`]: a line of a trace file. The file has a header, the requests in the order of their ends, and a summary.
+//! The trace file format, which records a workload without its text so that it can be replayed.
 //!
-//! Readers ignore unknown fields, and accept a file without its summary.
+//! A trace is a JSON Lines file: a header, the requests in the order that they finished, and a summary. Readers ignore
+//! unknown fields, and accept a file whose summary is missing.
 
 use covey_mesh::inspection::Hex64;
 use serde::{Deserialize, Serialize};
 
-/// Version of the format. It changes if a reader of the previous version would misread a file.
+/// The format version. Increase it whenever an older reader would misinterpret a new file.
 pub const VERSION: u32 = 1;
 
-/// Status of a request whose client has disconnected, as in nginx.
+/// The status recorded when the client disconnected, following nginx's convention.
 pub const CLIENT_CLOSED: u16 = 499;
 
-/// A line of a trace file: a JSON object with one key.
+/// One line of a trace file: a JSON object with a single key.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Line {
     /// The first line.
     CoveyTrace(Header),
-    /// A request that has ended.
+    /// A finished request.
     Request(TracedRequest),
     /// The last line.
     Summary(Summary),
 }
 
-/// The properties of a recording.
+/// A trace's metadata.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Header {
     /// See [`VERSION`].
     pub version: u32,
-    /// Size of a block of text. Prompts of token IDs have the block size of their engines.
+    /// The block size for text prompts. Prompts given as token IDs use their engine's block size.
     pub block_bytes: u32,
-    /// Start of the recording in milliseconds since 1970.
+    /// When recording started, in milliseconds since the Unix epoch.
     pub started_unix_ms: u64,
-    /// Names of the recorded gateways.
+    /// The names of the recorded gateways.
     pub gateways: Vec<String>,
 }
 
-/// A request for generated text. Unknown values are left out.
+/// A text generation request. Unknown values are omitted from the JSON.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct TracedRequest {
-    /// Arrival in microseconds since the start of the recording.
+    /// The arrival time, in microseconds since recording started.
     pub at_us: u64,
-    /// Index of its gateway in the header.
+    /// The receiving gateway, as an index into [`Header::gateways`].
     #[serde(default)]
     pub gateway: usize,
-    /// The base model, if a worker served it at the arrival. Without it, the line has no blocks.
+    /// The base model. `None` if no worker served it when the request arrived, in which case there are no blocks
+    /// either.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub model: Option<String>,
-    /// Hash of its session.
+    /// A hash of the session ID.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub session: Option<Hex64>,
-    /// Hash of its API key.
+    /// A hash that identifies the tenant's API key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client: Option<Hex64>,
-    /// The status as in the access log: 499 if the client has disconnected.
+    /// The HTTP status as it appears in the access log, or [`CLIENT_CLOSED`].
     pub status: u16,
-    /// Length of the prompt.
+    /// The prompt length.
     pub prompt_tokens: u64,
-    /// Length of the response.
+    /// The response length.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub output_tokens: Option<u64>,
-    /// Whether a length is the gateway's estimate, because the worker has not reported it.
+    /// Whether the gateway estimated a length because the worker did not report it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_estimated: bool,
-    /// The part of the prompt that the worker has reported as cached.
+    /// How many prompt tokens the worker reported as cached.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cached_tokens: Option<u64>,
-    /// Time from the arrival to the first token of a stream.
+    /// The time to first token, for a streaming request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttft_us: Option<u64>,
-    /// Length of the prompt in blocks, including the part of its last block.
+    /// The prompt length in blocks, including a fraction for the last, partial block.
     pub prompt_blocks: f64,
-    /// A block of an earlier line. The request starts with the prefix that ends with this block.
+    /// The last block of the prefix that this request shares with an earlier line.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub parent: Option<Hex64>,
-    /// Chained hashes of the whole blocks behind `parent`: those of the prompt, then those of the response if it was
-    /// read.
+    /// The chained hashes of the full blocks after `parent`: first the prompt's, and then the response's if it was
+    /// parsed.
     pub blocks: Vec<Hex64>,
 }
 
 impl TracedRequest {
-    /// Returns whether the gateway or a worker has rejected or failed the request.
+    /// Returns whether the gateway or a worker rejected or failed the request.
     #[must_use]
     pub const fn has_failed(&self) -> bool {
         self.status >= 400 && self.status != CLIENT_CLOSED
     }
 }
 
-/// The requests that a recording lacks.
+/// Accounts for the requests that are missing from a trace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Summary {
-    /// Requests that gateways have dropped, because the recorder was too slow.
+    /// Requests that gateways dropped because the recorder could not keep up.
     pub dropped: u64,
-    /// Requests that had not ended when the file was closed.
+    /// Requests that were still running when the file was closed.
     pub unfinished: u64,
     /// Gateways whose recording ended early.
     pub lost: Vec<String>,

@@ -1,79 +1,99 @@
-//! [`Tracker`]: turns the findings of successive snapshots into incidents, with hysteresis.
+//! [`Tracker`] debounces *findings* (problems seen in a single snapshot) into incidents.
 //!
-//! A finding becomes an incident after the delay of its kind, and the incident ends [`END_MS`] after the last finding.
+//! A finding becomes an incident once it has persisted for the delay that its kind defines. The incident ends after the
+//! finding has been absent for a while. This works like `for` and `keep_firing_for` in a Prometheus alert rule.
 
 use std::collections::BTreeMap;
 
 use super::findings::Finding;
 use super::hysteresis::Hysteresis;
 
-/// Milliseconds for which a problem must be absent before its incident ends.
+/// How long a problem must be absent before its incident ends.
 const END_MS: u64 = 3_000;
-/// The same for problems whose evidence varies with the traffic.
+/// Replaces [`END_MS`] for problems whose symptoms come and go with the traffic.
 const TRAFFIC_END_MS: u64 = 15_000;
 
-/// The problems of the recent snapshots by their keys. Times are those of a clock that never goes back.
+/// Tracks pending and active incidents. All times must come from a monotonic clock.
 #[derive(Debug, Default)]
-pub(super) struct Tracker(BTreeMap<String, Tracked>);
+pub(super) struct Tracker {
+    /// Keyed by [`Finding::dedup_key`].
+    problems: BTreeMap<String, Tracked>,
+}
 
 #[derive(Debug)]
 struct Tracked {
+    /// The most recent finding for this problem.
     finding: Finding,
-    /// Times of the first and of the last snapshot with the finding.
-    first_ms: u64,
-    last_ms: u64,
-    /// Milliseconds for which the problem had lasted before the first of them.
-    earlier_ms: u64,
+    first_seen_ms: u64,
+    last_seen_ms: u64,
+    /// How long the problem had already lasted when it was first seen.
+    initial_duration_ms: u64,
     is_incident: Hysteresis<bool>,
 }
 
 impl Tracker {
-    /// Records the findings of a snapshot.
+    /// Records one snapshot's findings, and starts or ends incidents accordingly.
     pub(super) fn update(&mut self, now_ms: u64, findings: Vec<Finding>) {
         for finding in findings {
-            let tracked = self
-                .0
-                .entry(finding.key.clone())
-                .or_insert_with(|| Tracked {
-                    earlier_ms: finding.for_ms,
-                    finding: finding.clone(),
-                    first_ms: now_ms,
-                    last_ms: now_ms,
-                    is_incident: Hysteresis::default(),
-                });
+            let entry = self.problems.entry(finding.dedup_key.clone());
+            let tracked = entry.or_insert_with(|| Tracked {
+                initial_duration_ms: finding.duration_ms,
+                finding: finding.clone(),
+                first_seen_ms: now_ms,
+                last_seen_ms: now_ms,
+                is_incident: Hysteresis::default(),
+            });
             tracked
                 .is_incident
                 .update(now_ms, true, finding.kind.delay_ms());
-            (tracked.finding, tracked.last_ms) = (finding, now_ms);
+            tracked.finding = finding;
+            tracked.last_seen_ms = now_ms;
         }
-        self.0.retain(|_, tracked| {
-            if tracked.last_ms == now_ms {
+
+        // A problem that is absent from this snapshot is kept only while it is still an incident.
+        self.problems.retain(|_, tracked| {
+            if tracked.last_seen_ms == now_ms {
                 return true;
             }
-            // The problem can have ended right after its last finding.
-            let end_ms = if tracked.finding.kind.is_of_traffic() {
-                TRAFFIC_END_MS
-            } else {
-                END_MS
-            };
-            tracked.is_incident.update(tracked.last_ms, false, end_ms);
-            tracked.is_incident.update(now_ms, false, end_ms);
+            tracked.record_absence(now_ms);
             tracked.is_incident.value
         });
     }
 
-    /// Ends the incidents that a present finding explains, without waiting.
-    pub(super) fn remove(&mut self, is_explained: impl Fn(&Finding) -> bool) {
-        self.0.retain(|_, tracked| !is_explained(&tracked.finding));
+    /// Immediately drops the problems that match `is_symptom`.
+    pub(super) fn remove(&mut self, is_symptom: impl Fn(&Finding) -> bool) {
+        self.problems
+            .retain(|_, tracked| !is_symptom(&tracked.finding));
     }
 
-    /// Returns the incidents with their durations in milliseconds, the worst first.
+    /// Returns the active incidents with their durations in milliseconds, worst first.
     pub(super) fn incidents(&self, now_ms: u64) -> Vec<(&Finding, u64)> {
-        let raised = self.0.values().filter(|tracked| tracked.is_incident.value);
-        let mut incidents: Vec<_> = raised
-            .map(|it| (&it.finding, now_ms - it.first_ms + it.earlier_ms))
+        let mut incidents: Vec<_> = self
+            .problems
+            .values()
+            .filter(|tracked| tracked.is_incident.value)
+            .map(|tracked| (&tracked.finding, tracked.duration_ms(now_ms)))
             .collect();
         incidents.sort_by_key(|(finding, _)| (finding.kind.severity(), finding.kind));
         incidents
+    }
+}
+
+impl Tracked {
+    fn duration_ms(&self, now_ms: u64) -> u64 {
+        now_ms - self.first_seen_ms + self.initial_duration_ms
+    }
+
+    /// Notes that the problem is absent at `now_ms`, and ends the incident if it has been absent for long enough.
+    fn record_absence(&mut self, now_ms: u64) {
+        let end_ms = if self.finding.kind.varies_with_traffic() {
+            TRAFFIC_END_MS
+        } else {
+            END_MS
+        };
+
+        // The problem may have ended right after it was last seen, so the timer starts then.
+        self.is_incident.update(self.last_seen_ms, false, end_ms);
+        self.is_incident.update(now_ms, false, end_ms);
     }
 }

@@ -1,37 +1,38 @@
-//! The two verdicts: whether requests are served, and whether the replicas have converged.
+//! The two top-level health verdicts: whether requests are being served, and whether the replicas have converged.
 //!
-//! Both follow the incidents, which have hysteresis. [`StableVerdict`] also skips the states in between, so that one
-//! fault changes a verdict twice. Upholds I12: a verdict becomes `converged` only with recent exchanges from all peers,
-//! and is `unknown` without data.
+//! Both are derived from incidents, which are already debounced. [`StableVerdict`] also skips brief transitional
+//! states, so that a fault changes a verdict only twice: when it starts and when it ends.
+//!
+//! The verdict is `converged` only if every peer was heard from recently, and `unknown` if there is no data. This
+//! upholds I12: a displayed value is either current or shown as unknown.
 
 use serde::{Deserialize, Serialize};
 
 use crate::hysteresis::Hysteresis;
 
-/// Largest age of a usable status or snapshot in milliseconds.
+/// Maximum age of a usable status or snapshot, in milliseconds.
 pub const SILENT_MS_MAX: u64 = 3_000;
-/// Milliseconds for which a state in between must last before it is shown. After a partition, gateways reconnect within
-/// this time.
-const BETWEEN_MS: u64 = 8_000;
-/// Milliseconds for which some requests must fail before this is the verdict. If all workers have died, that is known
-/// by then.
+/// How long a transitional state must last before it is shown. Gateways reconnect within this time after a partition.
+const TRANSITION_MS: u64 = 8_000;
+/// How long partial failures must last before they are shown. A total outage is recognized within this time.
 const FAILING_MS: u64 = 3_000;
 
-/// Whether the replicas have converged, the best first.
+/// Whether the replicas have converged. Ordered from best to worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(rename_all = "lowercase")]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "lowercase")]
 pub enum Verdict {
-    /// All gateways are connected and clean, and their replicas are equal except for ops in flight.
+    /// All gateways are connected, and their replicas are equal apart from updates in flight.
     Converged,
-    /// All gateways are connected, but one is joining, being repaired, or missing ops.
+    /// All gateways are connected, but one is joining, being repaired, or missing updates.
     Converging,
     /// The mesh works, but a gateway is missing or refused, a clock is wrong, or settings differ.
     Degraded,
     /// Gateways cannot reach each other.
     Partitioned,
-    /// Two clean replicas have applied the same ops and differ. This is a defect.
+    /// Two replicas differ although they applied the same updates. This indicates a bug.
     Diverged,
     /// The state cannot be determined.
     #[default]
@@ -40,24 +41,25 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// Returns the name used in snapshots, metrics and texts.
+    /// Returns the name used in snapshots, metrics and command output.
     #[must_use]
     pub fn name(self) -> &'static str {
         self.into()
     }
 }
 
-/// Whether requests are served, the best first.
+/// Whether requests are being served. Ordered from best to worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(rename_all = "lowercase")]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "lowercase")]
 pub enum Serving {
     /// Workers are available, and fewer than 5 % of the requests fail.
     Served,
-    /// No worker is available and none has failed: they start, are drained or sleep.
+    /// No worker is available, but none has failed: they are all starting, drained or asleep.
     Waiting,
-    /// Requests are served, but they wait for long or miss the SLO.
+    /// Requests are served, but are queued for too long or miss the SLO.
     Slow,
     /// Some requests fail, or some models have no worker.
     Failing,
@@ -70,27 +72,28 @@ pub enum Serving {
 }
 
 impl Serving {
-    /// Returns the name used in snapshots, metrics and texts.
+    /// Returns the name used in snapshots, metrics and command output.
     #[must_use]
     pub fn name(self) -> &'static str {
         self.into()
     }
 }
 
-/// The verdict about requests.
+/// The serving verdict, with its reason.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct ServingView {
     /// The verdict.
     pub word: Serving,
-    /// Its reason, as a sentence.
+    /// A one-sentence reason for the verdict.
     pub why: String,
-    /// Time of the last change of `word`.
+    /// When the verdict last changed.
     pub since_ms: u64,
 }
 
-/// A verdict with rules for its changes.
+/// A verdict whose transitions are debounced.
 pub(super) trait Delayed: Copy + Default + Ord {
-    /// Returns the milliseconds for which the state must differ from `self` before `next` is shown.
+    /// Returns how long the observed state must differ from `self` before `next` is shown.
     fn delay_ms(self, next: Self) -> u64;
 }
 
@@ -98,8 +101,9 @@ impl Delayed for Verdict {
     fn delay_ms(self, next: Self) -> u64 {
         match (self, next) {
             (Self::Unknown, _) | (_, Self::Converged) => 0,
-            (_, Self::Converging) => BETWEEN_MS,
-            _ if next < self => BETWEEN_MS,
+            (_, Self::Converging) => TRANSITION_MS,
+            // A partial improvement is usually just a step on the way to full recovery.
+            _ if next < self => TRANSITION_MS,
             _ => 0,
         }
     }
@@ -109,7 +113,7 @@ impl Delayed for Serving {
     fn delay_ms(self, next: Self) -> u64 {
         match (self, next) {
             (Self::Outage, Self::Failing | Self::Waiting) | (Self::Served, Self::Waiting) => {
-                BETWEEN_MS
+                TRANSITION_MS
             }
             (Self::Served, Self::Failing) => FAILING_MS,
             _ => 0,
@@ -117,7 +121,7 @@ impl Delayed for Serving {
     }
 }
 
-/// A verdict after hysteresis, with the last reason that was given for it.
+/// A debounced verdict, with the latest reason that was given for it.
 #[derive(Debug, Default)]
 pub(super) struct StableVerdict<W> {
     pub(super) word: Hysteresis<W>,
@@ -125,9 +129,10 @@ pub(super) struct StableVerdict<W> {
 }
 
 impl<W: Delayed> StableVerdict<W> {
+    /// Records the observed verdict. While a change is being held back, the previous reason stays too.
     pub(super) fn update(&mut self, now_ms: u64, word: W, why: String) {
-        self.word
-            .update(now_ms, word, self.word.value.delay_ms(word));
+        let delay_ms = self.word.value.delay_ms(word);
+        self.word.update(now_ms, word, delay_ms);
         if self.word.is_current() {
             self.why = why;
         }

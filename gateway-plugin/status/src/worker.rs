@@ -1,10 +1,10 @@
-//! [`WorkerView`]: a worker as the page, the routes and the commands show it.
+//! [`WorkerView`] is the basic description of a worker that the dashboard, the admin endpoints and the commands share.
 //!
-//! A snapshot adds the reports of other gateways ([`ListedWorker`](crate::ListedWorker)). `/mesh` and `/doctor` add
-//! the values that are too large or too costly for each second ([`WorkerDetails`](crate::WorkerDetails)).
+//! Snapshots extend it with other gateways' reports ([`ListedWorker`](crate::ListedWorker)). `/mesh` and `/doctor`
+//! extend it with values that are too large or too expensive to compute every second
+//! ([`WorkerDetails`](crate::WorkerDetails)).
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use covey_crdt::id::WorkerId;
 use covey_router::fleet::{Ineligible, ModelCard, Worker};
@@ -13,53 +13,68 @@ use serde::{Deserialize, Serialize};
 
 /// A worker, as one gateway sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(default)]
 pub struct WorkerView {
-    /// ID in the mesh.
+    /// The worker's ID in the mesh.
     pub id: String,
-    /// `None` if only other gateways list the worker.
+    /// The worker's address, or `None` if only other gateways know the worker.
     pub url: Option<String>,
-    /// Its first base model; `None` until it has answered.
+    /// The worker's primary base model, or `None` until it responds.
     pub pool: Option<String>,
-    /// The part of a request that it computes: `both`, `prefill`, `decode` or `encode`.
+    /// The stage of a request that the worker handles: `both`, `prefill`, `decode` or `encode`.
     pub role: String,
-    /// Counter of its incarnation in this replica. It grows with each restart.
+    /// A counter that increases whenever the worker restarts.
     pub incarnation: u64,
-    /// Whether this gateway can reach it; `None` before the first check.
+    /// Whether this gateway can reach the worker. `None` before the first health check.
     pub up: Option<bool>,
-    /// `None` if only other gateways list the worker.
+    /// The worker's state, or `None` if only other gateways know the worker.
     pub state: Option<WorkerState>,
-    /// Why it gets no requests: the name of an [`Ineligible`]. `None` if it is eligible.
+    /// Why the worker gets no requests, as the name of an [`Ineligible`] variant. `None` if it is eligible.
     pub ineligible: Option<String>,
-    /// Whether this gateway knows the endpoint of its KV events, and needs them.
+    /// Whether this gateway knows the worker's KV event endpoint, and needs the events for routing.
     pub has_events: bool,
-    /// Size of its cache.
+    /// The KV cache size.
     pub capacity_tokens: Option<u64>,
-    /// Source of the capacity: `configured`, `probed` or `mesh`.
+    /// Where the cache size comes from: `configured`, `probed` or `mesh`.
     pub capacity_source: Option<String>,
-    /// Its requests in flight, over all live gateways.
+    /// The requests in flight from all live gateways.
     pub requests: u64,
-    /// Its queued prompt tokens, over all live gateways.
+    /// The prompt tokens awaiting prefill, from all live gateways.
     pub queued_tokens: u64,
 }
 
 impl WorkerView {
-    /// Returns all workers of a router. `overdue` is sorted, and has the workers that have had enough time to start.
+    /// Describes a router's workers, keyed by ID. `overdue` is the sorted list of workers that failed to start in time.
     #[must_use]
+    #[deprecated = "later:of_all->by_id"]
     pub fn of_all(router: &Router, overdue: &[WorkerId]) -> BTreeMap<WorkerId, Self> {
-        let of = |worker: &Arc<Worker>| (worker.id().clone(), Self::of(router, worker, overdue));
-        router.roster().workers().map(of).collect()
+        router
+            .roster()
+            .workers()
+            .map(|worker| (worker.id().clone(), Self::new(router, worker, overdue)))
+            .collect()
     }
 
-    pub(crate) fn of(router: &Router, worker: &Worker, overdue: &[WorkerId]) -> Self {
-        let (spec, description) = (worker.spec(), worker.description());
-        let (eligibility, load) = (router.eligibility(worker), router.link().accounted(worker));
-        let configured = router.config().worker_capacity_tokens;
-        let probed = worker.last_report().and_then(|it| it.capacity_tokens);
-        let source = configured
-            .and(Some("configured"))
-            .or(probed.and(Some("probed")));
+    /// Describes one worker. `overdue` is the sorted list of workers that failed to start in time.
+    pub(crate) fn new(router: &Router, worker: &Worker, overdue: &[WorkerId]) -> Self {
+        let spec = worker.spec();
+        let description = worker.description();
+        let eligibility = router.eligibility(worker);
+        let load = router.link().accounted(worker);
         let is_overdue = overdue.binary_search(worker.id()).is_ok();
+
+        // A configured cache size overrides the one that the engine reports.
+        let configured_capacity = router.config().worker_capacity_tokens;
+        let probed_capacity = worker
+            .last_report()
+            .and_then(|report| report.capacity_tokens);
+        let capacity_source = match (configured_capacity, probed_capacity) {
+            (Some(_), _) => Some("configured"),
+            (None, Some(_)) => Some("probed"),
+            (None, None) => None,
+        };
+
         Self {
             id: worker.id().to_string(),
             url: Some(spec.url.clone()),
@@ -67,19 +82,19 @@ impl WorkerView {
             role: <&str>::from(spec.role).to_owned(),
             incarnation: router.link().incarnation(worker.id()).counter,
             up: worker.health().is_up(),
-            state: Some(WorkerState::of(worker, eligibility, is_overdue)),
+            state: Some(WorkerState::new(worker, eligibility, is_overdue)),
             ineligible: eligibility.err().map(|reason| reason.to_string()),
-            // The caches of the other roles do not affect the selection.
+            // Routing ignores the caches of decode and encode workers.
             has_events: matches!(spec.role, Role::Both | Role::Prefill)
                 && description.events.is_some(),
-            capacity_tokens: configured.or(probed),
-            capacity_source: source.map(str::to_owned),
+            capacity_tokens: configured_capacity.or(probed_capacity),
+            capacity_source: capacity_source.map(str::to_owned),
             requests: router.link().in_flight(worker).into(),
             queued_tokens: load.queued_tokens,
         }
     }
 
-    /// Returns whether its ID, address or state contains `text`, ignoring case.
+    /// Returns whether the worker's ID, address or state contains `text`, ignoring case.
     pub(crate) fn matches(&self, text: &str) -> bool {
         let text = text.trim().to_lowercase();
         let state = self.state.map(WorkerState::name);
@@ -89,46 +104,53 @@ impl WorkerView {
         fields.any(|field| field.to_lowercase().contains(&text))
     }
 
+    /// Returns whether the worker has failed, as opposed to being deliberately out of service.
     pub(crate) fn has_problem(&self) -> bool {
-        self.state.map_or(self.up == Some(false), |state| {
-            use WorkerState::{Down, Ejected, Stalled};
-            matches!(state, Down | Stalled | Ejected)
-        })
+        match self.state {
+            Some(state) => matches!(
+                state,
+                WorkerState::Down | WorkerState::Stalled | WorkerState::Ejected
+            ),
+            None => self.up == Some(false),
+        }
     }
 }
 
-/// Whether a worker gets requests from the viewer, or why not.
+/// Whether a worker gets requests from this gateway, and if not, why.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
 pub enum WorkerState {
-    /// It gets requests.
+    /// The worker gets requests.
     Up,
-    /// It has never passed a health check, and can still be loading its model.
+    /// The worker has never passed a health check, and may still be loading its model.
     Starting,
-    /// It is no longer ready, or an operator has drained or removed it.
+    /// The worker is no longer ready, or an operator drained or removed it.
     Drained,
-    /// Its engine sleeps.
+    /// The engine is in sleep mode.
     Asleep,
-    /// Health checks or connections fail.
+    /// Health checks or connections are failing.
     Down,
-    /// It has requests and computes nothing.
+    /// The worker has requests but is making no progress.
     Stalled,
-    /// It has failed several requests in a row.
+    /// Outlier detection ejected the worker after several consecutive failures.
     Ejected,
 }
 
 impl WorkerState {
-    /// Returns its name in snapshots.
+    /// Returns the name used in snapshots.
     #[must_use]
     pub fn name(self) -> &'static str {
         self.into()
     }
 
-    fn of(worker: &Worker, eligibility: Result<(), Ineligible>, is_overdue: bool) -> Self {
+    /// Maps the router's eligibility decision to a displayed state. A worker that has never been up counts as starting,
+    /// unless `is_overdue` says that its startup grace period has run out.
+    fn new(worker: &Worker, eligibility: Result<(), Ineligible>, is_overdue: bool) -> Self {
         let health = worker.health();
         match eligibility {
-            // A worker that has not started in time is an incident, and its state must agree.
+            // An overdue worker raises a `worker_down` incident, so it must be shown as down too.
             Err(Ineligible::Down) if is_overdue => Self::Down,
             Err(Ineligible::Drained | Ineligible::Down) if !health.was_up() => Self::Starting,
             Err(Ineligible::Drained | Ineligible::Removed) => Self::Drained,

@@ -1,79 +1,91 @@
-//! [`WorkerReports`]: all reports about one worker. The gateways report by gateway, and the rows of a snapshot are by worker.
+//! Regroups the gateways' reports by worker, in one pass and without copying any rows.
 //!
-//! Collecting reads each reported row once and copies none.
+//! For each worker, a gateway may report *coverage* (what its replica says the worker has cached) and a *feed* (the
+//! state of its subscription to the worker's KV events). A worker is identified by a name and a data-parallel rank.
 
 use std::collections::BTreeMap;
 
 use covey_crdt::id::WorkerId;
 use covey_mesh::summary::{Aged, FeedSeen, GatewayReport, Row as _, WorkerSeen};
 
-/// All reports about one worker.
+/// What all gateways report about one worker.
 #[derive(Debug)]
 pub(super) struct WorkerReports<'a> {
     pub(super) name: &'a str,
     pub(super) rank: u16,
-    /// Its coverage in each replica, in the order of the gateways.
+    /// The worker's coverage in each replica, indexed by gateway.
     pub(super) coverage: Vec<Option<Aged<&'a WorkerSeen>>>,
-    /// Positions of the gateways that report its feed, with their reports.
+    /// Pairs of a gateway index and that gateway's report on the worker's feed.
     pub(super) feeds: Vec<(usize, Aged<&'a FeedSeen>)>,
 }
 
-/// Returns the reports about the `known` workers, then those about other workers. `reports` has the order of the
-/// gateways.
+/// Returns one entry per worker: first the `known` workers, and then those that appear only in reports. `reports` is
+/// indexed by gateway.
 pub(super) fn collect<'a>(
     known: impl Iterator<Item = &'a WorkerId>,
     reports: &[Option<&'a GatewayReport>],
 ) -> Vec<WorkerReports<'a>> {
     let mut table = Table {
-        gateways: reports.len(),
+        gateway_count: reports.len(),
         ..Table::default()
     };
     for id in known {
-        table.entry((id.name(), id.rank()));
+        table.get_or_insert((id.name(), id.rank()));
     }
-    for (nth, report) in reports.iter().enumerate() {
+
+    for (gateway, report) in reports.iter().enumerate() {
         let Some(report) = *report else { continue };
         for row in report.workers.rows() {
-            table.entry(row.value.worker()).coverage[nth] = Some(row);
+            table.get_or_insert(row.value.worker()).coverage[gateway] = Some(row);
         }
+
         for mut row in report.feeds.rows() {
+            // A row cannot be fresher than the gateway's latest report.
             row.age_ms = row.age_ms.max(report.age_ms);
-            let feeds = &mut table.entry(row.value.worker()).feeds;
-            feeds.retain(|(gateway, _)| *gateway != nth);
-            feeds.push((nth, row));
+
+            // If the gateway has several rows for this worker, keep the last one.
+            let feeds = &mut table.get_or_insert(row.value.worker()).feeds;
+            feeds.retain(|(reporter, _)| *reporter != gateway);
+            feeds.push((gateway, row));
         }
     }
     table.workers
 }
 
+/// An insertion-ordered map of workers, optimized for sequential access.
 #[derive(Default)]
 struct Table<'a> {
-    gateways: usize,
+    gateway_count: usize,
     workers: Vec<WorkerReports<'a>>,
-    positions: BTreeMap<(&'a str, u16), usize>,
-    /// Position after that of the last entry.
-    next: usize,
+    /// Maps a worker's name and rank to its index in `workers`.
+    indices: BTreeMap<(&'a str, u16), usize>,
+    /// The index after the most recently accessed entry.
+    cursor: usize,
 }
 
 impl<'a> Table<'a> {
-    fn entry(&mut self, (name, rank): (&'a str, u16)) -> &mut WorkerReports<'a> {
-        // All gateways report their workers in the same order, so most rows need no search.
-        let next = self.workers.get(self.next);
-        let position = if next.is_some_and(|next| (next.name, next.rank) == (name, rank)) {
-            self.next
-        } else {
-            let end = self.workers.len();
-            *self.positions.entry((name, rank)).or_insert(end)
+    /// Returns a worker's entry, appending an empty one if the worker is new.
+    fn get_or_insert(&mut self, (name, rank): (&'a str, u16)) -> &mut WorkerReports<'a> {
+        // All gateways list their workers in the same order, so the cursor usually saves the map lookup.
+        let index = match self.workers.get(self.cursor) {
+            Some(next) if next.name == name && next.rank == rank => self.cursor,
+            _ => *self
+                .indices
+                .entry((name, rank))
+                .or_insert(self.workers.len()),
         };
-        if position == self.workers.len() {
+
+        if index == self.workers.len() {
             self.workers.push(WorkerReports {
                 name,
                 rank,
-                coverage: vec![None; self.gateways],
+                coverage: vec![None; self.gateway_count],
                 feeds: Vec::new(),
             });
         }
-        self.next = position + 1;
-        &mut self.workers[position]
+        debug_assert_eq!(self.workers.len(), self.indices.len());
+
+        self.cursor = index + 1;
+        &mut self.workers[index]
     }
 }

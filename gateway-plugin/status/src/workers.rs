@@ -1,14 +1,19 @@
-//! Builds the rows of workers from the reports of all gateways.
+//! Builds a snapshot's worker rows, and searches among all workers.
+//!
+//! A fleet can have thousands of workers, so a snapshot lists only those most likely to need attention. Each row
+//! combines the local router's view with the worker's *coverage* (what each gateway's replica says it has cached) and
+//! its *feed* (its stream of KV events). A *state group* is a set of gateways whose replicas are in sync.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use covey_crdt::id::WorkerId;
 use covey_mesh::feed::FeedHealth;
-use covey_mesh::summary::{Aged, GatewayReport, MeshView, WorkerSeen};
+use covey_mesh::summary::{Aged, MeshView, WorkerSeen};
 use serde::{Deserialize, Serialize};
 
-use super::gateways::natural;
+use super::gateways::{current_report, natural_sort_key};
 use super::worker::{WorkerState, WorkerView};
 use super::worker_reports::{self, WorkerReports};
 use super::{
@@ -16,76 +21,79 @@ use super::{
     feeds,
 };
 
-/// Rows of workers.
+/// The worker-related parts of a snapshot.
 #[derive(Debug)]
 pub(super) struct Rows {
     /// Up to [`WORKERS_MAX`] workers.
     pub(super) shown: Vec<ListedWorker>,
-    /// Number of other workers.
+    /// The number of workers left out.
     pub(super) hidden: u64,
-    /// Feeds of all workers.
+    /// The feed states of all workers, including those left out.
     pub(super) feeds: FeedCounts,
-    /// All workers that are up and publish events that no gateway receives.
+    /// The IDs of all running workers that publish KV events that no gateway receives.
     pub(super) unread: Vec<String>,
 }
 
-/// Result of a search for workers.
+/// The result of a worker search.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct FoundWorkers {
-    /// Names of the gateways, in the order of [`ListedWorker::coverage`].
+    /// The gateway names, in the same order as [`ListedWorker::coverage`].
     pub gateways: Vec<String>,
-    /// Up to [`WORKERS_MAX`] workers: first the one with exactly this ID, then as in a snapshot.
+    /// Up to [`WORKERS_MAX`] matching workers. By default, an exact ID match comes first, and the rest are ordered as
+    /// in a snapshot.
     pub workers: Vec<ListedWorker>,
-    /// Number of all workers that match.
+    /// The total number of matching workers.
     pub matches: u64,
 }
 
-/// The workers that a search returns first.
+/// The sort order of a worker search.
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum WorkerOrder {
-    /// The most requests.
+    /// Highest request rate first.
     Rate,
-    /// The highest share of failures.
+    /// Highest failure rate first.
     Errors,
-    /// The longest median time to first token.
+    /// Highest median time to first token first.
     Ttft,
-    /// The longest time per output token.
+    /// Highest time per output token first.
     Tpot,
-    /// The lowest cached share.
+    /// Lowest cache hit rate first.
     Cached,
 }
 
 impl WorkerOrder {
-    fn value(self, results: &ResultsView) -> Option<f64> {
+    /// Returns the value to sort by, in descending order. The value is never negative.
+    fn sort_value(self, results: &ResultsView) -> Option<f64> {
         match self {
             Self::Rate => Some(results.requests_per_s),
             Self::Errors => results.failed_ratio,
             Self::Ttft => results.ttft_p50_ms,
             Self::Tpot => results.tpot_ms,
-            Self::Cached => results.cache_hit_ratio.map(|it| 1.0 - it),
+            Self::Cached => results.cache_hit_ratio.map(|hit_ratio| 1.0 - hit_ratio),
         }
     }
 }
 
-/// The input of a snapshot about all workers, including those that the snapshot does not list.
+/// The worker data behind a snapshot, retained so that a search can find workers that the snapshot left out.
 #[derive(Debug)]
 pub struct WorkerIndex {
-    /// Reports of the gateways.
+    /// The latest report from each gateway.
     pub view: Arc<MeshView>,
-    /// Local data about workers.
+    /// The workers as the local router sees them.
     pub local: BTreeMap<WorkerId, WorkerView>,
-    /// Results of all gateways.
+    /// Each worker's recent request results across all gateways.
     pub results: WorkerResults,
-    /// Those of them that have not started in time, sorted.
+    /// The sorted IDs of the workers that failed to start in time.
     pub overdue: Vec<WorkerId>,
-    /// Age of `view` in milliseconds.
+    /// The age of `view`, in milliseconds.
     pub silent_ms: u64,
 }
 
 impl WorkerIndex {
-    /// Returns the workers whose ID, address or state contains `text`, ignoring case. `gateways` are those of the
-    /// snapshot.
+    /// Finds the workers whose ID, address or state contains `text`, ignoring case. `gateways` must come from the
+    /// corresponding snapshot.
     #[must_use]
     pub fn search(
         &self,
@@ -93,24 +101,38 @@ impl WorkerIndex {
         text: &str,
         order: Option<WorkerOrder>,
     ) -> FoundWorkers {
-        let mut all = candidates(&self.view, gateways, &self.local, self.silent_ms);
-        all.retain(|it| it.row.view.matches(text));
-        let matches = all.len() as u64;
+        let mut candidates = candidates(&self.view, gateways, &self.local, self.silent_ms);
+        candidates.retain(|candidate| candidate.row.view.matches(text));
+
         FoundWorkers {
             gateways: gateways.iter().map(|row| row.name.clone()).collect(),
-            workers: first_rows(all, text, &self.results, order),
-            matches,
+            matches: candidates.len() as u64,
+            workers: top_rows(candidates, text, &self.results, order),
         }
     }
 }
 
-/// A worker that can be listed. Its row has no coverage yet, because few workers are listed.
+/// A worker that may be listed. Coverage and results are added to its row only if it makes the list.
 struct Candidate<'a> {
     row: ListedWorker,
     reports: WorkerReports<'a>,
 }
 
-/// Returns the rows. `silent_ms` is the age of the view.
+impl Candidate<'_> {
+    fn into_full_row(self, results: &WorkerResults) -> ListedWorker {
+        let stats = results.0.get(&self.row.view.id);
+        let coverage = self.reports.coverage.iter();
+        ListedWorker {
+            coverage: coverage.map(|report| report.map(coverage_view)).collect(),
+            results: stats.map(|stats| stats.results.clone()),
+            slowness: stats.and_then(|stats| stats.slowdown),
+            ..self.row
+        }
+    }
+}
+
+/// Selects the workers that a snapshot lists, and summarizes the feeds of all workers. `silent_ms` is the age of
+/// `view`.
 pub(super) fn rows(
     view: &MeshView,
     gateways: &[GatewayView],
@@ -118,118 +140,138 @@ pub(super) fn rows(
     results: &WorkerResults,
     silent_ms: u64,
 ) -> Rows {
-    let all = candidates(view, gateways, local, silent_ms);
+    let candidates = candidates(view, gateways, local, silent_ms);
+
     let mut feeds = FeedCounts::default();
-    all.iter().for_each(|it| feeds.add(it.row.feed.as_ref()));
-    let unread = all.iter().filter(|Candidate { row, .. }| {
-        let is_stale = (row.feed.as_ref()).is_none_or(|it| it.state == FeedHealth::Stale);
-        row.view.has_events && row.view.up == Some(true) && is_stale
-    });
+    let mut unread = Vec::new();
+    for Candidate { row, .. } in &candidates {
+        let feed = row.feed.as_ref();
+        feeds.add(feed);
+
+        let expects_events = row.view.has_events && row.view.up == Some(true);
+        if expects_events && feed.is_none_or(|feed| feed.state == FeedHealth::Stale) {
+            unread.push(row.view.id.clone());
+        }
+    }
+
     Rows {
-        unread: unread.map(|it| it.row.view.id.clone()).collect(),
-        hidden: all.len().saturating_sub(WORKERS_MAX) as u64,
-        shown: first_rows(all, "", results, None),
+        unread,
+        hidden: candidates.len().saturating_sub(WORKERS_MAX) as u64,
+        shown: top_rows(candidates, "", results, None),
         feeds,
     }
 }
 
+/// Returns a candidate for every worker that the local router or any gateway's report knows.
 fn candidates<'a>(
     view: &'a MeshView,
     gateways: &[GatewayView],
     local: &'a BTreeMap<WorkerId, WorkerView>,
     silent_ms: u64,
 ) -> Vec<Candidate<'a>> {
-    // Reports of an older replica ID do not describe the present one.
-    let of = |gateway: &GatewayView| {
-        let named = view
-            .gateways
-            .iter()
-            .find(|report| report.name.as_str() == gateway.name);
-        named.filter(|report| report.replica_id.to_string() == gateway.replica_id)
-    };
-    let reports: Vec<Option<&GatewayReport>> = gateways.iter().map(of).collect();
-    let has_groups = gateways.iter().any(|row| row.group > Some(0));
-    let candidate = |reports: WorkerReports<'a>| {
-        let id = WorkerId::new(reports.name, reports.rank).ok()?;
-        let mut worker = local.get(&id).cloned().unwrap_or_default();
-        // The mesh also has the load and the capacity of workers that the viewer does not list.
-        let load = view.loads.get(&id).copied().unwrap_or_default();
-        worker.id = id.to_string();
-        (worker.requests, worker.queued_tokens) = (load.requests.into(), load.queued_tokens);
-        if worker.capacity_tokens.is_none() {
-            worker.capacity_tokens = view.capacities.get(&id).copied().flatten();
-            worker.capacity_source = worker.capacity_tokens.map(|_| "mesh".to_owned());
-        }
+    let gateway_reports: Vec<_> = gateways
+        .iter()
+        .map(|gateway| current_report(view, gateway))
+        .collect();
+    // State groups are numbered from 0.
+    let has_several_groups = gateways.iter().any(|gateway| gateway.group > Some(0));
+
+    let mut candidates = Vec::new();
+    for reports in worker_reports::collect(local.keys(), &gateway_reports) {
+        let Ok(id) = WorkerId::new(reports.name, reports.rank) else {
+            continue;
+        };
         let row = ListedWorker {
-            view: worker,
+            view: merged_view(&id, local.get(&id), view),
             feed: feeds::feed(&reports, gateways, silent_ms),
-            differs: has_groups && differs(&reports, gateways),
+            differs: has_several_groups && differs_between_groups(&reports, gateways),
             ..ListedWorker::default()
         };
-        Some(Candidate { row, reports })
-    };
-    let all = worker_reports::collect(local.keys(), &reports);
-    all.into_iter().filter_map(candidate).collect()
+        candidates.push(Candidate { row, reports });
+    }
+    candidates
 }
 
-/// Returns the complete rows of the most important workers. The worker with the ID `first` precedes all others.
-fn first_rows(
-    mut all: Vec<Candidate<'_>>,
-    first: &str,
+/// Adds the replicated load and cache size to the local view of a worker. The mesh has both even for workers that the
+/// local router does not know.
+fn merged_view(id: &WorkerId, local: Option<&WorkerView>, mesh: &MeshView) -> WorkerView {
+    let mut worker = local.cloned().unwrap_or_default();
+    worker.id = id.to_string();
+
+    let load = mesh.loads.get(id).copied().unwrap_or_default();
+    worker.requests = load.requests.into();
+    worker.queued_tokens = load.queued_tokens;
+
+    if worker.capacity_tokens.is_none() {
+        worker.capacity_tokens = mesh.capacities.get(id).copied().flatten();
+        worker.capacity_source = worker.capacity_tokens.is_some().then(|| "mesh".to_owned());
+    }
+    worker
+}
+
+/// Returns full rows for the first [`WORKERS_MAX`] candidates, sorted by `order` if given, then by relevance, and then
+/// by ID.
+fn top_rows(
+    mut candidates: Vec<Candidate<'_>>,
+    search_text: &str,
     results: &WorkerResults,
     order: Option<WorkerOrder>,
 ) -> Vec<ListedWorker> {
-    let of = |row: &ListedWorker| results.0.get(&row.view.id);
-    all.sort_by_cached_key(|Candidate { row, .. }| {
-        let is_up = row.view.state.is_none_or(|state| state == WorkerState::Up);
-        let rank = [
-            row.view.id != first,
-            !row.view.has_problem(),
-            of(row).is_none_or(|(_, slowness)| slowness.is_none()),
-            !row.differs,
-            is_up,
-        ];
-        // The bits of numbers without a sign have their order.
+    candidates.sort_by_cached_key(|Candidate { row, .. }| {
+        let stats = results.0.get(&row.view.id);
+
+        // Floats are not `Ord`, but non-negative ones sort the same way as their bit patterns.
         let value = order
-            .and_then(|order| order.value(&of(row)?.0))
+            .and_then(|order| order.sort_value(&stats?.results))
             .map(f64::to_bits);
-        (std::cmp::Reverse(value), rank, natural(&row.view.id))
+
+        // Reasons to list a worker, most important first.
+        let relevance = [
+            row.view.id == search_text,
+            row.view.has_problem(),
+            stats.is_some_and(|stats| stats.slowdown.is_some()),
+            row.differs,
+            row.view.state.is_some_and(|state| state != WorkerState::Up),
+        ];
+        (
+            Reverse(value),
+            Reverse(relevance),
+            natural_sort_key(&row.view.id),
+        )
     });
-    let complete = |Candidate { row, reports, .. }| ListedWorker {
-        coverage: (reports.coverage.iter())
-            .map(|seen| seen.map(coverage))
-            .collect(),
-        results: of(&row).map(|it| it.0.clone()),
-        slowness: of(&row).and_then(|it| it.1),
-        ..row
-    };
-    all.into_iter().take(WORKERS_MAX).map(complete).collect()
+
+    candidates
+        .into_iter()
+        .take(WORKERS_MAX)
+        .map(|candidate| candidate.into_full_row(results))
+        .collect()
 }
 
-fn coverage(worker: Aged<&WorkerSeen>) -> CoverageView {
+fn coverage_view(report: Aged<&WorkerSeen>) -> CoverageView {
     CoverageView {
-        incarnation: worker.value.incarnation,
-        blocks: worker.value.blocks,
-        digest: format!("{:016x}", worker.value.digest),
-        watermark_ms: worker.value.watermark_ms,
-        newest_ms: worker.value.newest_ms,
-        age_ms: worker.age_ms,
+        incarnation: report.value.incarnation,
+        blocks: report.value.blocks,
+        digest: format!("{:016x}", report.value.digest),
+        watermark_ms: report.value.watermark_ms,
+        newest_ms: report.value.newest_ms,
+        age_ms: report.age_ms,
     }
 }
 
-/// Returns whether replicas of different state groups differ. Within a group, differences result from ops in flight and
-/// from the times of the reports.
-fn differs(worker: &WorkerReports<'_>, gateways: &[GatewayView]) -> bool {
-    let rows = worker.coverage.iter().zip(gateways);
-    let mut known = rows.filter_map(|(row, gateway)| Some(((*row)?.value.digest, gateway.group?)));
-    let Some((digest, group)) = known.next() else {
+/// Returns whether two replicas in different state groups disagree on a worker's coverage. Differences within a group
+/// are harmless: they come from updates in flight, or from reports taken at different times.
+fn differs_between_groups(worker: &WorkerReports<'_>, gateways: &[GatewayView]) -> bool {
+    let mut replicas = worker
+        .coverage
+        .iter()
+        .zip(gateways)
+        .filter_map(|(report, gateway)| Some((report.as_ref()?.value.digest, gateway.group?)));
+    let Some((first_digest, first_group)) = replicas.next() else {
         return false;
     };
-    // If there are two digests and two groups, some pair of replicas differs in both.
-    let (mut has_digests, mut has_groups) = (false, false);
-    known.any(|other| {
-        has_digests |= other.0 != digest;
-        has_groups |= other.1 != group;
-        has_digests && has_groups
-    })
+
+    // There is no need to compare all pairs. Given two distinct digests and two distinct groups, some pair differs in
+    // both.
+    let has_several_digests = replicas.clone().any(|(digest, _)| digest != first_digest);
+    has_several_digests && replicas.any(|(_, group)| group != first_group)
 }

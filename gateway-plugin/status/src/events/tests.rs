@@ -47,31 +47,27 @@ fn changes_of_state_and_publisher_of_a_feed_are_events() {
     assert_eq!(events(exact(), exact()), []);
     assert_eq!(
         events(exact(), feed(&["a"], FeedHealth::Gap)),
-        line(
-            Some("a"),
-            "warn",
-            "the feed of w0 changed from exact to gap"
-        )
+        line(Some("a"), "warn", "w0's feed changed from exact to gap")
     );
     assert_eq!(
         events(feed(&["a"], FeedHealth::Gap), exact()),
-        line(Some("a"), "info", "the feed of w0 is exact")
+        line(Some("a"), "info", "w0's feed is exact")
     );
     assert_eq!(
         events(exact(), None),
-        line(None, "warn", "no gateway reads events of w0 now")
+        line(None, "warn", "no gateway is subscribed to w0's KV events")
     );
     assert_eq!(
         events(exact(), feed(&["b"], FeedHealth::Exact)),
-        line(Some("b"), "info", "b publishes the feed of w0")
+        line(Some("b"), "info", "b publishes w0's feed")
     );
     assert_eq!(
         events(exact(), feed(&[], FeedHealth::Exact)),
-        line(None, "warn", "no gateway publishes the feed of w0")
+        line(None, "warn", "no gateway publishes w0's feed")
     );
     assert_eq!(
         events(exact(), feed(&["a", "b"], FeedHealth::Exact)),
-        line(None, "warn", "a, b publish the feed of w0 at the same time")
+        line(None, "warn", "a, b publish w0's feed at the same time")
     );
 }
 
@@ -81,7 +77,7 @@ fn many_changes_at_once_are_bounded() {
     let events = between(&all(FeedHealth::Exact), &all(FeedHealth::Stale));
     assert_eq!(events.len(), FEED_EVENTS_MAX + 1);
     assert!(events.iter().all(|event| event.kind == "feed"));
-    assert_eq!(events[FEED_EVENTS_MAX].text, "52 other changes of feeds");
+    assert_eq!(events[FEED_EVENTS_MAX].text, "52 more feed changes");
 }
 
 #[test]

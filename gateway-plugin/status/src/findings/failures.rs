@@ -1,141 +1,177 @@
-//! Finds the pools whose requests keep failing.
+//! Detects pools (the workers of one model) whose requests keep failing.
+//!
+//! A request fails in one of three ways: it is *broken* by a worker or gateway error, *shed* under overload, or
+//! *abandoned* by a client that gave up waiting for the first token. The last two are called *unserved*.
 
 use super::Finding;
 use crate::incident::Text;
 use crate::incident_kind::IncidentKind;
-use crate::results::counts::{Counts, share};
+use crate::results::counts::{Counts, fraction};
 use crate::results::{RATE_MS, Results, Window};
-use crate::text::{list, model, plural};
+use crate::text::{list, model_phrase, plural};
 
-/// Share of failed requests that starts an incident. It ends below half of this, so that a steady share does not flap.
-const FAILED_SHARE_MIN: f64 = 0.05;
-/// Milliseconds over which failures must be spread. The streams that break with one worker are no lasting problem.
+/// The failure rate that starts an incident. The incident ends below half this rate, so that it does not flap.
+const FAILURE_RATE_MIN: f64 = 0.05;
+/// Failures must span at least this long. The burst of broken streams when one worker dies is not a lasting problem.
 const FAILING_MS_MIN: u64 = 3_000;
-/// Milliseconds with successes and without failures after which requests no longer count as failing.
+/// A pool must go at least this long without a failure to count as recovered.
 const RECOVERED_MS: u64 = 5_000;
-/// Failures that the successes must have avoided, at the earlier share. By chance, this happens with a probability of
-/// e⁻⁵, below 1 %.
+/// Recovery also takes enough successes that the earlier failure rate would have produced this many failures. The
+/// probability of seeing none by luck is e⁻⁵, or less than 1 %.
 const AVOIDED_FAILURES_MIN: f64 = 5.0;
-/// Abandoned requests in a minute that are more than one person who cancels.
+/// Fewer abandoned requests per minute than this are ignored, because they could be one person cancelling.
 pub(crate) const ABANDONED_MIN: u64 = 8;
-/// Requests of the other keys that show how they are served.
-const WITNESSES_MIN: u64 = 3;
+/// How many requests from other tenants must meet the SLO before those tenants count as well served.
+const OTHER_REQUESTS_MIN: u64 = 3;
 
-/// What else is known about the failures of a pool.
+/// What the caller already knows about a pool's failures.
 #[derive(Clone, Copy)]
-pub(crate) struct Circumstances<'a> {
-    /// Earlier failures belong to another incident.
-    pub(crate) from_ms: u64,
+pub(crate) struct FailureContext<'a> {
+    /// Failures before this time belong to another incident.
+    pub(crate) ignore_before_ms: u64,
+    /// Whether the pool's failures are already an incident.
     pub(crate) is_incident: bool,
-    /// The workers that the viewer has ejected.
+    /// The workers that this gateway's outlier detection has ejected.
     pub(crate) ejected: &'a [String],
 }
 
+/// Returns a finding if the pool has a sustained high failure rate and has not recovered since. `window` holds the
+/// pool's requests from the last minute.
 pub(crate) fn finding(
     results: &Results,
     pool: &str,
     window: &Window,
-    known: Circumstances<'_>,
+    context: FailureContext<'_>,
 ) -> Option<Finding> {
     if window.minute.failed() == 0 {
         return None;
     }
-    // One key must not be able to raise an alarm for the fleet (I14).
-    let worst = results
-        .keys_of(pool)
-        .max_by_key(|(_, it)| it.minute.unserved());
-    let is_one_key = worst.is_some_and(|(key, _)| are_others_served(results, pool, key));
-    let failed = |it: &Counts| match is_one_key {
-        true => it.broken,
-        false if window.minute.abandoned < ABANDONED_MIN => it.broken + it.shed,
-        false => it.failed(),
-    };
-    let (now_ms, failures) = (
-        results.now_ms,
-        window.parts.iter().filter(|(_, it)| failed(it) > 0),
-    );
-    let mut times = failures
-        .map(|(ms, _)| *ms)
-        .filter(|ms| *ms >= known.from_ms);
-    let (first_ms, last_ms) = (times.next()?, times.next_back()?);
-    let offered = |it: &Counts| it.requests.saturating_sub(it.limited);
-    let later = offered(&window.last(now_ms, now_ms - last_ms));
-    // Under light traffic, the short window can be empty.
-    let sum = window.last(
-        now_ms,
-        (now_ms - first_ms + 1).min(RATE_MS + now_ms - last_ms),
-    );
-    // Under light traffic, a few successes in a row are chance.
-    let earlier = share(failed(&sum), offered(&sum).saturating_sub(later))?;
-    // Clients with equal timeouts give up in waves, and keep waiting in between.
-    let is_between_waves = sum.abandoned > 0 && results.queue(pool).gateways > 0;
-    let has_recovered = now_ms - last_ms >= RECOVERED_MS
-        && later as f64 * earlier >= AVOIDED_FAILURES_MIN
-        && !is_between_waves;
-    let share = share(failed(&sum), offered(&sum))?;
-    let share_min = FAILED_SHARE_MIN / if known.is_incident { 2.0 } else { 1.0 };
-    if last_ms - first_ms < FAILING_MS_MIN || has_recovered || share < share_min {
+    let now_ms = results.now_ms;
+    let count_failures = failure_counter(results, pool, window);
+
+    let mut failure_times = window
+        .buckets
+        .iter()
+        .filter(|(at_ms, counts)| count_failures(counts) > 0 && *at_ms >= context.ignore_before_ms)
+        .map(|(at_ms, _)| *at_ms);
+    let first_ms = failure_times.next()?;
+    let last_ms = failure_times.next_back()?;
+    if last_ms - first_ms < FAILING_MS_MIN {
         return None;
     }
-    let text = if failed(&sum) > 2 * (sum.broken + sum.shed) {
-        abandoned(share, sum.queue_us > sum.engine_us / 4)
+
+    // Measure from `RATE_MS` before the last failure, but not from before the first. A window that reached back only
+    // `RATE_MS` from now could be empty under light traffic.
+    let quiet_ms = now_ms - last_ms;
+    let recent = window.sum_last(now_ms, (now_ms - first_ms + 1).min(RATE_MS + quiet_ms));
+    let failures = count_failures(&recent);
+
+    // Under light traffic, a few successes in a row may be luck rather than a recovery.
+    let requests_since_failure = window.sum_last(now_ms, quiet_ms).offered();
+    let earlier_rate = fraction(
+        failures,
+        recent.offered().saturating_sub(requests_since_failure),
+    )?;
+    let avoided_failures = requests_since_failure as f64 * earlier_rate;
+    // Clients with equal timeouts give up in waves. Between two waves, they are still waiting in the queue.
+    let is_between_waves = recent.abandoned > 0 && results.queue(pool).gateways > 0;
+    if quiet_ms >= RECOVERED_MS && avoided_failures >= AVOIDED_FAILURES_MIN && !is_between_waves {
+        return None;
+    }
+
+    let failure_rate = fraction(failures, recent.offered())?;
+    let threshold = if context.is_incident {
+        FAILURE_RATE_MIN / 2.0
     } else {
-        errors(share, &sum.last_error, known.ejected)
+        FAILURE_RATE_MIN
     };
-    Some(
-        Finding::new(IncidentKind::RequestsFailing, pool, model(pool), text)
-            .lasting(now_ms - first_ms),
-    )
-}
+    if failure_rate < threshold {
+        return None;
+    }
 
-/// Returns whether a pool has other keys than this one, and serves them well.
-pub(super) fn are_others_served(results: &Results, pool: &str, key: &str) -> bool {
-    let others = results.keys_of(pool).filter(|(name, _)| *name != key);
-    let it = Counts::sum(others.map(|(_, it)| &it.minute));
-    let judged = it.judged()
-        - if it.abandoned < ABANDONED_MIN {
-            it.abandoned
-        } else {
-            0
-        };
-    it.good >= WITNESSES_MIN && share(it.good, judged) >= Some(1.0 - FAILED_SHARE_MIN)
-}
-
-fn abandoned(share: f64, have_waited: bool) -> Text {
-    Text::new(
-        format!(
-            "{:.0} % of the requests fail: their clients time out before the first token",
-            100.0 * share
-        ),
-        "These clients get no response, and their retries add load.",
-        if have_waited {
-            "Add workers or lower the load: requests wait in the gateways."
-        } else {
-            "Requests wait at the workers. If they fail at one of them, drain it. Otherwise, add workers, or raise the timeouts of the clients."
-        },
-    )
-}
-
-fn errors(share: f64, error: &str, ejected: &[String]) -> Text {
-    // The name of a fault. The gateway's crate defines their list.
-    let action = if error == "no_worker" {
-        // A worker that has failed is another incident.
-        "No worker takes these requests: `covey workers list` shows why. If one has never answered, check its address and whether it still starts. Add or wake those that are drained or asleep.".to_owned()
-    } else if ejected.is_empty() {
-        "Read the errors in the logs of the gateways and of the workers. `covey workers list` shows which workers get requests.".to_owned()
+    let is_mostly_abandoned = failures > 2 * (recent.broken + recent.shed);
+    let text = if is_mostly_abandoned {
+        describe_timeouts(failure_rate, &recent)
     } else {
-        let has = plural(ejected.len(), "it has", "they have");
+        describe_errors(failure_rate, &recent.last_error, context.ejected)
+    };
+    let finding = Finding::new(
+        IncidentKind::RequestsFailing,
+        pool,
+        model_phrase(pool),
+        text,
+    );
+    Some(finding.lasting(now_ms - first_ms))
+}
+
+/// Decides which kinds of failure count against a pool, and returns a function that adds them up.
+fn failure_counter(results: &Results, pool: &str, window: &Window) -> fn(&Counts) -> u64 {
+    let worst_tenant = results
+        .tenants_in(pool)
+        .max_by_key(|(_, window)| window.minute.unserved());
+    let affects_one_tenant =
+        worst_tenant.is_some_and(|(tenant, _)| are_others_served(results, pool, tenant));
+
+    if affects_one_tenant {
+        // A single tenant must not be able to raise a fleet-wide alert (I14, tenant isolation).
+        |counts| counts.broken
+    } else if window.minute.abandoned < ABANDONED_MIN {
+        |counts| counts.broken + counts.shed
+    } else {
+        Counts::failed
+    }
+}
+
+/// Returns whether the pool has tenants besides `tenant`, and nearly all of their requests meet the SLO.
+pub(super) fn are_others_served(results: &Results, pool: &str, tenant: &str) -> bool {
+    let other_tenants = results.tenants_in(pool).filter(|(name, _)| *name != tenant);
+    let others = Counts::sum(other_tenants.map(|(_, window)| &window.minute));
+
+    let mut requests = others.slo_requests();
+    if others.abandoned < ABANDONED_MIN {
+        requests -= others.abandoned;
+    }
+    others.good >= OTHER_REQUESTS_MIN
+        && fraction(others.good, requests).is_some_and(|goodput| goodput >= 1.0 - FAILURE_RATE_MIN)
+}
+
+/// Describes clients that time out. The advice depends on where their requests spend the wait.
+fn describe_timeouts(failure_rate: f64, recent: &Counts) -> Text {
+    let is_queued_at_gateways = recent.queue_us > recent.prefill_us / 4;
+    let action = if is_queued_at_gateways {
+        "Add workers or reduce the load: requests are queueing in the gateways."
+    } else {
+        "Requests are waiting at the workers. If they fail on one worker, drain it. Otherwise, add workers or raise the client timeouts."
+    };
+
+    let percent = 100.0 * failure_rate;
+    Text::new(
+        format!("{percent:.0} % of requests are failing: clients time out before the first token"),
+        "These clients get no response, and their retries add load.",
+        action,
+    )
+}
+
+/// Describes requests that end in an error. The advice points to the ejected workers, if there are any.
+fn describe_errors(failure_rate: f64, last_error: &str, ejected: &[String]) -> Text {
+    // The gateway crate defines the error codes.
+    let action = if last_error == "no_worker" {
+        // Failed workers raise a different incident, so these ones must be starting, drained or asleep.
+        "No worker accepts these requests: `covey workers list` shows why. If a worker has never responded, check its address and whether it is still starting. Add or wake workers that are drained or asleep.".to_owned()
+    } else if ejected.is_empty() {
+        "Look for errors in the gateway and worker logs. `covey workers list` shows which workers get requests.".to_owned()
+    } else {
+        let workers = list(ejected);
+        let they_have = plural(ejected.len(), "it has", "they have");
         format!(
-            "Read the errors in the logs of {}: {has} failed several requests in a row. `covey workers drain` stops further attempts.",
-            list(ejected)
+            "Look for errors in the logs of {workers}: {they_have} failed several requests in a row. `covey workers drain` stops further attempts."
         )
     };
+
+    let percent = 100.0 * failure_rate;
     Text::new(
-        format!(
-            "{:.0} % of the requests fail; the last error was `{error}`",
-            100.0 * share
-        ),
-        "Their clients receive errors. Attempts that succeeded on another worker do not count.",
+        format!("{percent:.0} % of requests are failing; the last error was `{last_error}`"),
+        "Clients receive errors. Requests that succeeded after a failover are not counted.",
         action,
     )
 }

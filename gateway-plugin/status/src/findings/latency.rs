@@ -1,82 +1,136 @@
-//! Finds why the requests of a pool are slow: overload, slow workers, a key that dominates, and prompts that miss.
+//! Diagnoses why requests to a pool (the workers of one model) are slow.
+//!
+//! The possible causes are overload, slow workers, a noisy tenant, and two kinds of avoidable cache miss: *thrashing*,
+//! where conversations are evicted between turns, and *unstable prefixes*, where something like a timestamp near the
+//! start of a prompt keeps the unchanged remainder from hitting the cache.
+
+use std::cmp::Reverse;
 
 use super::Finding;
 use super::failures::are_others_served;
-use crate::headroom::WASTED_SHARE_MIN;
+use crate::headroom::WASTED_FRACTION_MIN;
 use crate::incident::Text;
 use crate::incident_kind::IncidentKind;
 use crate::models::ModelView;
 use crate::results::Results;
-use crate::results::counts::{Counts, share};
+use crate::results::counts::{Counts, fraction};
 use crate::results::view::UnstablePrefix;
-use crate::speeds::Slow;
-use crate::text::{duration, list, model, plural};
+use crate::speeds::SlowWorker;
+use crate::text::{duration, list, model_phrase, plural};
 
-/// Window of the evidence. With a whole minute, earlier good requests would hide a problem for too long.
+/// The window that is examined. Over a full minute, earlier healthy requests would mask a new problem for too long.
 const RECENT_MS: u64 = 30_000;
-/// Requests in that window from which a share counts. A few users of a slow engine do not reach it.
+/// The minimum sample size for a rate. A handful of users on a slow engine stay below it.
 const REQUESTS_MIN: u64 = 10;
-/// Waiting requests from which a small pool has a queue.
+/// The shortest queue that counts as a backlog, however small the pool.
 const WAITING_MIN: usize = 3;
-/// Factor by which the misses exceed those that the SLO allows: its
-/// [burn rate](https://sre.google/workbook/alerting-on-slos/).
+/// A pool is overloaded if, for every this many workers, one queued request has already exceeded the TTFT limit.
+const WORKERS_PER_OVERDUE_REQUEST: usize = 10;
+/// The [burn rate](https://sre.google/workbook/alerting-on-slos/) of the SLO's error budget that counts as overload.
 const BURN_RATE: f64 = 2.0;
-/// A key dominates if it has most of the requests in flight, and this many times as many as the next one.
+/// A noisy tenant has the majority of in-flight requests, and at least this many times as many as the runner-up.
 const DOMINANCE: u64 = 3;
-/// Number of needlessly computed tokens in the window below which they cost an engine less than a second.
+/// Fewer wasted tokens per window than this are ignored, because they cost an engine less than a second.
 const WASTED_TOKENS_MIN: f64 = 10_000.0;
 
-pub(crate) fn findings(results: &Results, pool: &ModelView, slow: &[Slow<'_>]) -> Vec<Finding> {
-    let (name, recent) = (pool.name.as_str(), results.sum(Some(&pool.name), RECENT_MS));
-    let has_queue = pool.eligible_workers > 0
-        && pool.queue.all() as usize >= pool.eligible_workers.max(WAITING_MIN);
-    let is_overdue = pool.queue.overdue as usize >= (pool.eligible_workers / 10).max(WAITING_MIN);
-    // Requests that end for other reasons than a queue, or are slow at a slow worker, have their own incidents.
-    let at_slow_workers = slow.iter().map(|it| it.missed).fold(0, u64::saturating_add);
-    let missed =
-        recent.slow.saturating_sub(at_slow_workers) + u64::from(has_queue) * recent.unserved();
-    // With long responses, few requests end while many wait.
-    let evidence = missed
-        + if missed >= WAITING_MIN as u64 && has_queue {
-            pool.queue.all().into()
-        } else {
-            0
-        };
-    let missed_share = share(missed, recent.judged()).filter(|it| {
-        evidence >= REQUESTS_MIN
-            && *it > (BURN_RATE * (1.0 - pool.slo.share)).min(1.0 - pool.slo.share / 2.0)
-    });
-    let is_overloaded = is_overdue || missed_share.is_some();
-    let dominant = (is_overloaded || has_queue)
-        .then(|| dominant_key(results, name))
-        .flatten();
-    let is_contained = dominant.is_some_and(|(key, _)| are_others_served(results, name, key));
-    let findings = [
-        (is_overloaded && !is_contained).then(|| overload(pool, missed_share)),
-        slow_workers(name, slow),
-        dominant.map(|(key, share)| noisy_tenant(name, key, share, is_contained)),
-        evictions(name, &recent),
-        changed_starts(results, name),
-    ];
-    findings.into_iter().flatten().collect()
+/// Returns every reason for which the pool's requests are currently slow.
+pub(crate) fn findings(
+    results: &Results,
+    pool: &ModelView,
+    slow: &[SlowWorker<'_>],
+) -> Vec<Finding> {
+    let name = pool.name.as_str();
+    let recent = results.sum(Some(name), RECENT_MS);
+
+    let slo_miss_rate = excessive_slo_miss_rate(pool, &recent, slow);
+    let overdue_min = (pool.eligible_workers / WORKERS_PER_OVERDUE_REQUEST).max(WAITING_MIN);
+    let is_overloaded = pool.queue.overdue as usize >= overdue_min || slo_miss_rate.is_some();
+
+    // A heavy tenant is only a problem when there is contention.
+    let dominant = if is_overloaded || has_backlog(pool) {
+        dominant_tenant(results, name)
+    } else {
+        None
+    };
+    // If only that tenant suffers, the pool as a whole is not reported as overloaded.
+    let is_contained = dominant.is_some_and(|(tenant, _)| are_others_served(results, name, tenant));
+
+    let mut findings = Vec::new();
+    if is_overloaded && !is_contained {
+        findings.push(overload(pool, slo_miss_rate));
+    }
+    findings.extend(slow_workers(name, slow));
+    if let Some((tenant, load_fraction)) = dominant {
+        findings.push(noisy_tenant(name, tenant, load_fraction, is_contained));
+    }
+    findings.extend(thrashing(name, &recent));
+    findings.extend(unstable_prefixes(results, name));
+    findings
 }
 
-fn overload(pool: &ModelView, missed_share: Option<f64>) -> Finding {
-    let (waiting, lacks_room) = (
-        pool.queue.all(),
-        pool.queue.for_kv_cache > pool.queue.all() / 2,
-    );
-    let what = match waiting {
-        _ if lacks_room => format!(
-            "Overload: the caches are too small for all conversations, and {waiting} requests wait"
-        ),
-        0 | 1 => "Overload: the workers are too slow for the SLO".to_owned(),
-        _ => format!("Overload: {waiting} requests wait for busy workers"),
+/// Returns whether at least one request per worker is queued.
+fn has_backlog(pool: &ModelView) -> bool {
+    pool.eligible_workers > 0
+        && pool.queue.total() as usize >= pool.eligible_workers.max(WAITING_MIN)
+}
+
+/// Returns the fraction of recent requests that missed the SLO because of load, if it is high enough to report.
+fn excessive_slo_miss_rate(
+    pool: &ModelView,
+    recent: &Counts,
+    slow: &[SlowWorker<'_>],
+) -> Option<f64> {
+    // Misses on slow workers have their own incident, and so do shed or abandoned requests when there is no backlog.
+    let on_slow_workers = slow
+        .iter()
+        .map(|worker| worker.slo_misses)
+        .fold(0, u64::saturating_add);
+    let mut misses = recent.slow.saturating_sub(on_slow_workers);
+    if has_backlog(pool) {
+        misses += recent.unserved();
+    }
+
+    // With long responses, few requests finish while many wait. Let the waiting ones count toward the sample size.
+    let mut sample_size = misses;
+    if misses >= WAITING_MIN as u64 && has_backlog(pool) {
+        sample_size += u64::from(pool.queue.total());
+    }
+    if sample_size < REQUESTS_MIN {
+        return None;
+    }
+
+    // The cap keeps the threshold below 100 % when the SLO target is low.
+    let target = pool.slo.share;
+    let threshold = (BURN_RATE * (1.0 - target)).min(1.0 - target / 2.0);
+    fraction(misses, recent.slo_requests()).filter(|rate| *rate > threshold)
+}
+
+/// Describes an overloaded pool: its bottleneck, the effect on requests, and how many workers it needs.
+fn overload(pool: &ModelView, slo_miss_rate: Option<f64>) -> Finding {
+    let waiting = pool.queue.total();
+    let (what, alternative) = if pool.queue.for_kv_cache > waiting / 2 {
+        (
+            format!(
+                "Overload: the KV caches cannot hold all conversations, and {waiting} requests are waiting"
+            ),
+            "Or give the engines larger caches, for example in host memory.",
+        )
+    } else if waiting <= 1 {
+        (
+            "Overload: the workers are too slow for the SLO".to_owned(),
+            "If the engines are this slow without load, relax the limits in `[slo]` instead.",
+        )
+    } else {
+        (
+            format!("Overload: {waiting} requests are waiting for busy workers"),
+            "Or reduce the load, for example with per-tenant rate limits.",
+        )
     };
-    let effect = match missed_share {
-        Some(share) => format!(
-            "{:.0} % of the requests of the last 30 s have missed the SLO.",
-            100.0 * share
+
+    let effect = match slo_miss_rate {
+        Some(rate) => format!(
+            "{:.0} % of requests missed the SLO in the last 30 s.",
+            100.0 * rate
         ),
         None => format!(
             "{} of them have waited for more than {}.",
@@ -84,161 +138,201 @@ fn overload(pool: &ModelView, missed_share: Option<f64>) -> Finding {
             duration(pool.slo.ttft_ms as u64)
         ),
     };
-    let other = match waiting {
-        _ if lacks_room => "Or give the engines larger caches, for example in host memory.",
-        0 | 1 => "If the engines are this slow without load, raise the limits in `[slo]` instead.",
-        _ => "Or lower the load, for example with limits of keys.",
-    };
+
+    let available = pool.eligible_workers;
     let needed = pool
         .headroom
         .as_ref()
-        .map_or(0, |it| it.needed_workers.ceil() as usize);
-    let action = match pool.eligible_workers {
-        now if needed > now => {
-            format!("Add workers: this traffic needs about {needed}, and has {now}. {other}")
-        }
-        _ => format!("Add workers. {other}"),
+        .map_or(0, |headroom| headroom.needed_workers.ceil() as usize);
+    let action = if needed > available {
+        format!(
+            "Add workers: this traffic needs about {needed}, but the pool has {available}. {alternative}"
+        )
+    } else {
+        format!("Add workers. {alternative}")
     };
+
     Finding::new(
         IncidentKind::Overload,
         &pool.name,
-        model(&pool.name),
+        model_phrase(&pool.name),
         Text::new(what, effect, action),
     )
 }
 
-fn slow_workers(pool: &str, slow: &[Slow<'_>]) -> Option<Finding> {
-    let factor = slow.iter().map(|it| it.factor).reduce(f64::min)?;
-    let (count, names): (_, Vec<_>) = (slow.len(), slow.iter().map(|it| it.worker).collect());
+/// Describes a pool's slow workers, quoting the smallest slowdown among them. Returns `None` if there are none.
+fn slow_workers(pool: &str, slow: &[SlowWorker<'_>]) -> Option<Finding> {
+    let slowdown = slow.iter().map(|worker| worker.slowdown).reduce(f64::min)?;
+    let ids: Vec<_> = slow.iter().map(|worker| worker.id).collect();
+    let count = ids.len();
+
     let text = Text::new(
         format!(
-            "{count} {} {factor:.0} times slower than the others of {}",
+            "{count} {} {slowdown:.0} times slower than the others serving {}",
             plural(count, "worker is", "workers are"),
-            model(pool)
+            model_phrase(pool)
         ),
-        "Requests there take longer, although it has no more work than the others.",
-        "Check its GPU for throttling and other processes, and the settings of its engine. `covey workers drain` takes it out.",
+        "Requests take longer there, although the load is no higher than on other workers.",
+        "Check the GPU for throttling and other processes, and check the engine settings. `covey workers drain` takes a worker out of rotation.",
     );
     Some(Finding::new(
         IncidentKind::WorkerSlow,
         pool,
-        list(&names),
+        list(&ids),
         text,
     ))
 }
 
-/// Returns the key with far more requests in flight than any other, and its share of them.
-fn dominant_key<'a>(results: &'a Results, pool: &'a str) -> Option<(&'a str, f64)> {
-    let mut keys: Vec<_> = results
-        .keys_of(pool)
-        .map(|(key, it)| (it.last(results.now_ms, RECENT_MS).duration_us(), key))
+/// Returns the tenant that has far more requests in flight than any other, along with its fraction of the total.
+fn dominant_tenant<'a>(results: &'a Results, pool: &'a str) -> Option<(&'a str, f64)> {
+    // By Little's law, a tenant's total request duration is proportional to its mean number of requests in flight.
+    let mut loads: Vec<_> = results
+        .tenants_in(pool)
+        .map(|(tenant, window)| {
+            (
+                window.sum_last(results.now_ms, RECENT_MS).duration_us(),
+                tenant,
+            )
+        })
         .collect();
-    keys.sort_unstable();
-    let [.., (next_us, _), (us, key)] = keys[..] else {
+    loads.sort_unstable();
+    let [.., (runner_up_us, _), (top_us, tenant)] = loads[..] else {
         return None;
     };
-    let share = share(us, keys.iter().map(|it| it.0).fold(0, u64::saturating_add))?;
-    (share > 0.5 && us >= DOMINANCE * next_us).then_some((key, share))
+
+    let total_us = loads.iter().map(|(us, _)| *us).fold(0, u64::saturating_add);
+    let load_fraction = fraction(top_us, total_us)?;
+    let dominates = load_fraction > 0.5 && top_us >= DOMINANCE * runner_up_us;
+    dominates.then_some((tenant, load_fraction))
 }
 
-fn noisy_tenant(pool: &str, key: &str, share: f64, is_contained: bool) -> Finding {
+/// Describes a tenant that floods a pool. `is_contained` means that the other tenants still meet the SLO.
+fn noisy_tenant(pool: &str, tenant: &str, load_fraction: f64, is_contained: bool) -> Finding {
+    let percent = 100.0 * load_fraction;
+    let effect = if is_contained {
+        "Its requests are queued. Other tenants are served first, and still meet the SLO."
+    } else {
+        "Its requests are queued. Other tenants are served first, but may still miss the SLO."
+    };
     let text = Text::new(
         format!(
-            "Key {key} floods the workers: it has {:.0} % of the requests that wait or run",
-            100.0 * share
+            "Tenant {tenant} is flooding the workers with {percent:.0} % of all queued and running requests"
         ),
-        if is_contained {
-            "Its requests wait. The other keys go first, and are within the SLO."
-        } else {
-            "Its requests wait. The other keys go first, but can still miss the SLO."
-        },
-        "If this load is not intended, set the key's `max_requests` or `tokens_per_minute`. Otherwise, add workers.",
+        effect,
+        "If this load is unintended, rate-limit the tenant with `max_requests` or `tokens_per_minute`. Otherwise, add workers.",
     );
-    Finding::new(
-        IncidentKind::NoisyTenant,
-        pool,
-        format!("key {key} of {}", model(pool)),
-        text,
-    )
+
+    let location = format!("tenant {tenant} on {}", model_phrase(pool));
+    Finding::new(IncidentKind::NoisyTenant, pool, location, text)
 }
 
-fn evictions(pool: &str, recent: &Counts) -> Option<Finding> {
-    let share = share(recent.thrashed_tokens, recent.explained_tokens)
-        .filter(|it| is_waste(*it, recent))?;
+/// Returns a finding if many prompt tokens are recomputed because active conversations were evicted.
+fn thrashing(pool: &str, recent: &Counts) -> Option<Finding> {
+    let thrashed = fraction(recent.thrashed_tokens, recent.looked_up_tokens)?;
+    if !is_significant_waste(thrashed, recent) {
+        return None;
+    }
+
+    let percent = 100.0 * thrashed;
     let text = Text::new(
-        "The caches are too small: conversations are evicted between their turns",
+        "The KV caches are too small: conversations are evicted between turns",
         format!(
-            "{:.0} % of the prompt tokens of the last 30 s were computed again after a pause of under a minute.",
-            100.0 * share
+            "In the last 30 s, {percent:.0} % of prompt tokens were recomputed after a pause of less than a minute."
         ),
         "Add workers, or give the engines larger caches, for example in host memory. Check that `admission_control` is on.",
     );
     Some(Finding::new(
         IncidentKind::CacheMisses,
         pool,
-        model(pool),
+        model_phrase(pool),
         text,
     ))
 }
 
-/// Finds the keys whose prompts differ early and then repeat. Without keys, it examines the whole pool.
-fn changed_starts(results: &Results, pool: &str) -> Option<Finding> {
-    let whole = results.pools.get(pool).filter(|it| it.minute.changed > 0)?;
-    let unnamed = results
-        .keys_of(pool)
-        .next()
-        .is_none()
-        .then_some(("", whole));
-    let found = results
-        .keys_of(pool)
-        .chain(unnamed)
-        .filter_map(|(key, it)| {
-            // A key with light traffic needs the whole minute.
-            let of = |it: &Counts| UnstablePrefix::of(it).filter(|start| is_waste(start.ratio, it));
-            let start = of(&it.minute).or_else(|| of(&it.last(results.now_ms, RECENT_MS)))?;
-            Some((it.minute.repeated_tokens, key, start))
-        });
-    let mut found: Vec<_> = found.collect();
-    found.sort_by_key(|(tokens, ..)| std::cmp::Reverse(*tokens));
-    let (&(_, key, start), keys) = (
-        found.first()?,
-        found.iter().map(|it| it.1).collect::<Vec<_>>(),
-    );
-    let (whose, location) = match key {
-        "" => ("Prompts".to_owned(), model(pool)),
-        _ => (
-            format!("The prompts of key {key}"),
-            format!(
-                "{} {} of {}",
-                plural(keys.len(), "key", "keys"),
-                list(&keys),
-                model(pool)
-            ),
-        ),
+/// A tenant whose prompts have an unstable prefix.
+struct AffectedTenant<'a> {
+    /// Empty if the gateway has no tenants.
+    name: &'a str,
+    prefix: UnstablePrefix,
+    wasted_tokens: u64,
+}
+
+/// Returns a finding if any tenant loses many cache hits to an unstable prefix.
+fn unstable_prefixes(results: &Results, pool: &str) -> Option<Finding> {
+    let pool_window = results.pools.get(pool)?;
+    if pool_window.minute.unstable_prompts == 0 {
+        return None;
+    }
+
+    // Without tenants, treat the whole pool as one unnamed tenant.
+    let mut tenants: Vec<_> = results.tenants_in(pool).collect();
+    if tenants.is_empty() {
+        tenants.push(("", pool_window));
+    }
+
+    let mut affected = Vec::new();
+    for (name, window) in tenants {
+        // Light traffic needs the full minute to yield enough samples, while the short window reacts sooner.
+        let prefix = costly_unstable_prefix(&window.minute)
+            .or_else(|| costly_unstable_prefix(&window.sum_last(results.now_ms, RECENT_MS)));
+        if let Some(prefix) = prefix {
+            affected.push(AffectedTenant {
+                name,
+                prefix,
+                wasted_tokens: window.minute.repeated_tokens,
+            });
+        }
+    }
+
+    affected.sort_by_key(|tenant| Reverse(tenant.wasted_tokens));
+    describe_unstable_prefixes(pool, &affected)
+}
+
+/// Describes the first of the affected tenants, and lists them all as the location. Returns `None` if there are none.
+fn describe_unstable_prefixes(pool: &str, affected: &[AffectedTenant<'_>]) -> Option<Finding> {
+    let worst = affected.first()?;
+    let (prompts, location) = if worst.name.is_empty() {
+        ("Prompts".to_owned(), model_phrase(pool))
+    } else {
+        let names: Vec<_> = affected.iter().map(|tenant| tenant.name).collect();
+        let noun = plural(names.len(), "tenant", "tenants");
+        (
+            format!("Prompts from tenant {}", worst.name),
+            format!("{noun} {} on {}", list(&names), model_phrase(pool)),
+        )
     };
-    let position = match start.position_tokens {
+
+    // Positions are rounded down to a block boundary, so small ones are too imprecise to quote.
+    let position = match worst.prefix.position_tokens {
         0..64 => "within their first 100 tokens".to_owned(),
         tokens => format!("at about token {tokens}"),
     };
+    let percent = 100.0 * worst.prefix.ratio;
     let text = Text::new(
-        format!("{whose} miss the cache: they differ {position}, and then repeat"),
+        format!("{prompts} miss the cache because of an unstable prefix: they differ {position}"),
         format!(
-            "{:.0} % of their tokens repeat earlier prompts, but a cache ends at the first difference.",
-            100.0 * start.ratio
+            "{percent:.0} % of their tokens repeat earlier prompts, but a prefix cache only matches up to the first difference."
         ),
         "Look for a timestamp or an ID at that position. Remove it, or move it to the end of the prompt.",
     );
-    // Its subject differs from that of the evictions, because a pool can have both.
+
+    // Thrashing raises the same kind of incident, and a pool can have both. A distinct subject keeps them apart.
+    let subject = format!("tenants of {pool}");
     Some(Finding::new(
         IncidentKind::CacheMisses,
-        &format!("keys of {pool}"),
+        &subject,
         location,
         text,
     ))
 }
 
-fn is_waste(share: f64, of: &Counts) -> bool {
-    share >= WASTED_SHARE_MIN
-        && of.requests >= REQUESTS_MIN
-        && share * of.explained_tokens as f64 >= WASTED_TOKENS_MIN
+fn costly_unstable_prefix(counts: &Counts) -> Option<UnstablePrefix> {
+    UnstablePrefix::detect(counts).filter(|prefix| is_significant_waste(prefix.ratio, counts))
+}
+
+/// Returns whether needlessly recomputing this fraction of the prompt tokens is worth an incident.
+fn is_significant_waste(wasted_fraction: f64, counts: &Counts) -> bool {
+    wasted_fraction >= WASTED_FRACTION_MIN
+        && counts.requests >= REQUESTS_MIN
+        && wasted_fraction * counts.looked_up_tokens as f64 >= WASTED_TOKENS_MIN
 }

@@ -1,137 +1,180 @@
-//! Problems of the network, from the graph of the links that the gateways report: partitions, cut pairs and silent
-//! gateways.
+//! Detects network problems in the graph of links that the gateways report.
+//!
+//! There are three: a partition, individual gateways that have gone silent, and a *cut pair* (two gateways that are
+//! both reachable, but not from each other). Gateways are identified by their index in the snapshot. The *viewer* is
+//! the gateway that builds the snapshot, and its row has `me` set. The simulator's global view has no viewer.
 
 use std::collections::BTreeSet;
 
-use super::{Finding, SEPARATE, Text};
+use super::{Finding, OUT_OF_SYNC_EFFECT, Text};
 use crate::incident_kind::IncidentKind;
 use crate::text::{list, plural};
 use crate::{GatewayView, LAST_SEEN_MS_MAX, LinkView, REPORT_MS_MAX};
 
-/// Gateways that fall silent within this many milliseconds have a common cause.
-const TOGETHER_MS: u64 = 2_000;
+/// Gateways that go silent within this time of each other are assumed to share a cause.
+const SIMULTANEOUS_MS: u64 = 2_000;
 
-const CHECK_NETWORK: &str = "Check firewalls and routes between their mesh addresses (UDP). The replicas converge by themselves afterwards.";
+const CHECK_NETWORK: &str = "Check firewalls and routes between their mesh addresses (UDP). The replicas then converge automatically.";
 
-/// The links between the gateways that have not left.
+/// The link graph of the gateways that are still members of the mesh.
 pub(crate) struct Links<'a> {
     rows: &'a [GatewayView],
-    /// Whether the report of each gateway is recent.
-    reports: &'a [bool],
-    /// The gateways that the viewer reaches over any number of links; without a viewer, the largest such group.
-    near: BTreeSet<usize>,
+    /// For each of `rows`, whether its report is fresh.
+    has_fresh_report: &'a [bool],
+    /// The gateways that the viewer reaches, directly or indirectly. Without a viewer, the largest connected group.
+    reachable: BTreeSet<usize>,
 }
 
 impl<'a> Links<'a> {
-    pub(crate) fn new(rows: &'a [GatewayView], reports: &'a [bool]) -> Self {
+    /// Builds the graph, and determines which gateways are reachable.
+    pub(crate) fn new(rows: &'a [GatewayView], has_fresh_report: &'a [bool]) -> Self {
         let mut links = Self {
             rows,
-            reports,
-            near: BTreeSet::new(),
+            has_fresh_report,
+            reachable: BTreeSet::new(),
         };
-        let viewer = rows.iter().position(|row| row.me);
-        for start in (0..rows.len()).filter(|nth| viewer.map_or(reports[*nth], |me| me == *nth)) {
-            if !links.near.contains(&start) {
-                let group = links.reached_from(start);
-                if group.len() > links.near.len() {
-                    links.near = group;
-                }
-            }
-        }
+        links.reachable = match rows.iter().position(|row| row.me) {
+            Some(viewer) => links.reachable_from(viewer),
+            None => links.largest_group(),
+        };
         links
     }
 
-    /// Returns the numbers of the gateways that are reached, and of the others.
-    pub(crate) fn counts(&self) -> (usize, usize) {
-        (self.near.len(), self.far().len())
+    pub(crate) fn reachable_count(&self) -> usize {
+        self.reachable.len()
+    }
+
+    /// Returns the gateways that cannot be reached although they have not left the mesh.
+    pub(crate) fn unreachable(&self) -> impl Iterator<Item = usize> {
+        (0..self.rows.len())
+            .filter(|index| !self.reachable.contains(index) && !self.rows[*index].left)
     }
 
     pub(crate) fn findings(&self) -> impl Iterator<Item = Finding> {
-        self.unreachable().into_iter().chain(self.cut_pairs())
+        self.find_unreachable()
+            .into_iter()
+            .chain(self.find_cut_pairs())
     }
 
+    /// Returns what `from` reports about its link to `to`, unless the report is stale or `to` has left.
     fn link(&self, from: usize, to: usize) -> Option<&LinkView> {
-        let is_known = self.reports[from] && from != to && !self.rows[to].left;
-        self.rows[from].links.get(to)?.as_ref().filter(|_| is_known)
+        if !self.has_fresh_report[from] || from == to || self.rows[to].left {
+            return None;
+        }
+        self.rows[from].links.get(to)?.as_ref()
     }
 
-    /// Returns whether `from` has recently received something from `to`; `None` if it reports nothing about it.
-    fn receives(&self, from: usize, to: usize) -> Option<bool> {
-        let link = self.link(from, to)?;
-        let (ms, age_ms) = (link.last_seen_ms?, self.rows[from].age_ms.unwrap_or(0));
-        Some(link.linked && ms <= LAST_SEEN_MS_MAX && ms + age_ms <= REPORT_MS_MAX)
+    /// Returns whether `listener` is known to have heard from `sender` recently.
+    fn hears(&self, listener: usize, sender: usize) -> bool {
+        let report_age_ms = self.rows[listener].age_ms.unwrap_or(0);
+        self.link(listener, sender).is_some_and(|link| {
+            link.is_up()
+                && link
+                    .last_seen_ms
+                    .is_some_and(|ms| ms + report_age_ms <= REPORT_MS_MAX)
+        })
     }
 
-    fn reached_from(&self, start: usize) -> BTreeSet<usize> {
-        let (mut reached, mut next) = (BTreeSet::from([start]), vec![start]);
-        while let Some(from) = next.pop() {
+    /// Finds the gateways connected to `start`, including itself, by depth-first search.
+    fn reachable_from(&self, start: usize) -> BTreeSet<usize> {
+        let mut reached = BTreeSet::from([start]);
+        let mut stack = vec![start];
+        while let Some(from) = stack.pop() {
             for to in 0..self.rows.len() {
-                if self.receives(from, to) == Some(true) && reached.insert(to) {
-                    next.push(to);
+                if self.hears(from, to) && reached.insert(to) {
+                    stack.push(to);
                 }
             }
         }
         reached
     }
 
-    fn far(&self) -> Vec<usize> {
-        let is_far = |nth: &usize| !self.near.contains(nth) && !self.rows[*nth].left;
-        (0..self.rows.len()).filter(is_far).collect()
+    /// Returns the largest set of gateways that any running gateway reaches.
+    fn largest_group(&self) -> BTreeSet<usize> {
+        let mut largest = BTreeSet::new();
+        for start in 0..self.rows.len() {
+            if self.has_fresh_report[start] && !largest.contains(&start) {
+                let group = self.reachable_from(start);
+                if group.len() > largest.len() {
+                    largest = group;
+                }
+            }
+        }
+        largest
     }
 
     fn names<'n>(&self, gateways: impl IntoIterator<Item = &'n usize>) -> String {
-        let name = |nth: &usize| self.rows[*nth].name.as_str();
-        list(&gateways.into_iter().map(name).collect::<Vec<_>>())
+        let names: Vec<_> = gateways
+            .into_iter()
+            .map(|index| &self.rows[*index].name)
+            .collect();
+        list(&names)
     }
 
-    /// Returns the milliseconds since any reached gateway has received something from a gateway.
+    fn is_any_running(&self, gateways: &[usize]) -> bool {
+        gateways.iter().any(|index| self.has_fresh_report[*index])
+    }
+
+    /// Returns how long ago any reachable gateway last heard from `gateway`, or `None` if none ever has.
     fn silent_ms(&self, gateway: usize) -> Option<u64> {
-        let at = |from: &usize| {
-            let ms = self.link(*from, gateway)?.last_seen_ms?;
-            Some(ms + self.rows[*from].age_ms.unwrap_or(0))
-        };
-        self.near.iter().filter_map(at).min()
+        self.reachable
+            .iter()
+            .filter_map(|&listener| {
+                let last_seen_ms = self.link(listener, gateway)?.last_seen_ms?;
+                Some(last_seen_ms + self.rows[listener].age_ms.unwrap_or(0))
+            })
+            .min()
     }
 
-    fn unreachable(&self) -> Option<Finding> {
-        // A gateway that nobody has ever met is still starting.
-        let with_time = |nth: usize| Some((nth, self.silent_ms(nth)?));
-        let (far, mut times): (Vec<usize>, Vec<u64>) =
-            self.far().into_iter().filter_map(with_time).unzip();
-        times.sort_unstable();
-        let for_ms = *times.last()?;
-        let is_partition = if self.rows.iter().any(|row| row.me) {
-            // A gateway cannot see the other side, but independent failures are rarely simultaneous or so many.
-            let is_simultaneous = times.windows(2).any(|it| it[1] - it[0] <= TOGETHER_MS);
-            is_simultaneous || far.len() >= self.near.len()
+    /// Reports the unreachable gateways, if any, either as a partition or as individual failures.
+    fn find_unreachable(&self) -> Option<Finding> {
+        // Skip gateways that nobody has heard from yet, because they are still starting.
+        let (lost, mut silences_ms): (Vec<usize>, Vec<u64>) = self
+            .unreachable()
+            .filter_map(|index| Some((index, self.silent_ms(index)?)))
+            .unzip();
+        silences_ms.sort_unstable();
+        let longest_silence_ms = *silences_ms.last()?;
+
+        let has_viewer = self.rows.iter().any(|row| row.me);
+        let is_partition = if has_viewer {
+            // The viewer cannot see the other side. But independent failures rarely coincide, or hit half of the mesh.
+            let is_simultaneous = silences_ms
+                .windows(2)
+                .any(|pair| pair[1] - pair[0] <= SIMULTANEOUS_MS);
+            is_simultaneous || lost.len() >= self.reachable.len()
         } else {
-            far.iter().any(|nth| self.reports[*nth])
+            self.is_any_running(&lost)
         };
+
         let mut finding = if is_partition {
-            self.partition(&far)
+            self.describe_partition(&lost)
         } else {
-            self.silent(&far)
+            self.describe_silent(&lost)
         };
-        // While a partition begins or heals, it can look like single silent gateways.
-        "unreachable".clone_into(&mut finding.key);
-        Some(finding.lasting(for_ms))
+        // A partition can look like individual failures as it begins or heals, so both are tracked as one incident.
+        "unreachable".clone_into(&mut finding.dedup_key);
+        Some(finding.lasting(longest_silence_ms))
     }
 
-    fn partition(&self, far: &[usize]) -> Finding {
-        let (count, all) = (far.len(), far.len() + self.near.len());
-        let is_running = far.iter().any(|nth| self.reports[*nth]);
-        let (far, near) = (self.names(far), self.names(&self.near));
-        // In a mesh of two, no third gateway can tell a crash from a partition, and the crash is more likely.
-        let text = if all == 2 && !is_running {
+    /// Describes a partition between the `lost` gateways and the reachable ones.
+    fn describe_partition(&self, lost: &[usize]) -> Finding {
+        let count = lost.len();
+        let total = count + self.reachable.len();
+        let far_side = self.names(lost);
+        let near_side = self.names(&self.reachable);
+
+        // In a mesh of two, there is no third gateway to tell a crash from a partition, and a crash is more likely.
+        let text = if total == 2 && !self.is_any_running(lost) {
             Text::new(
-                format!("{far} cannot be reached: it has stopped, or the mesh is partitioned"),
-                "If it has stopped, requests that are sent there fail. Otherwise, a conversation that changes sides can miss its cache.",
-                format!("If {far} has stopped, start it again. {CHECK_NETWORK}"),
+                format!("{far_side} cannot be reached: it has stopped, or the mesh is partitioned"),
+                "If it has stopped, requests sent to it fail. Otherwise, a conversation that changes sides may miss the cache.",
+                format!("If {far_side} has stopped, start it again. {CHECK_NETWORK}"),
             )
         } else {
             Text::new(
-                format!("The mesh is partitioned: {count} of {all} gateways cannot be reached"),
-                "Each side serves requests with its own coverage. A conversation that changes sides can miss its cache.",
+                format!("The mesh is partitioned: {count} of {total} gateways cannot be reached"),
+                "Each side keeps serving with its own view of the caches. A conversation that changes sides may miss the cache.",
                 format!(
                     "{CHECK_NETWORK} If {} stopped, start {} again.",
                     plural(count, "that gateway has", "these gateways have"),
@@ -139,51 +182,57 @@ impl<'a> Links<'a> {
                 ),
             )
         };
-        let location = format!("{far} on one side; {near} on the other");
+
+        let location = format!("{far_side} on one side; {near_side} on the other");
         Finding::new(IncidentKind::Partition, "", location, text)
     }
 
-    fn silent(&self, far: &[usize]) -> Finding {
-        let names = self.names(far);
+    /// Describes gateways that appear to have failed individually.
+    fn describe_silent(&self, lost: &[usize]) -> Finding {
+        let names = self.names(lost);
+        let verb = plural(lost.len(), "is", "are");
         let text = Text::new(
             format!(
-                "{names} {} not answer any gateway: the process is stalled, has stopped, or is cut off",
-                plural(far.len(), "does", "do")
+                "{names} {verb} not responding to any gateway: the process is stalled, has stopped, or is cut off"
             ),
-            "Requests that are sent there can hang or fail. Those of the other gateways are not affected.",
+            "Requests sent there may hang or fail. Requests to other gateways are not affected.",
             "Check the process, its CPU and its network, and restart it if necessary. A gateway that does not return is forgotten after 15 minutes.",
         );
         Finding::new(IncidentKind::GatewaySilent, "", names, text)
     }
 
-    fn cut_pairs(&self) -> Option<Finding> {
-        let lost_ms = |from: usize, to: usize| {
-            let link = self.link(from, to)?;
-            // Without a connection, the time is that of the last sign from any gateway.
-            let ms = link.last_seen_ms.filter(|_| link.linked);
-            (!link.linked || ms? > LAST_SEEN_MS_MAX).then(|| ms.unwrap_or(0))
-        };
-        let (mut pairs, mut for_ms) = (Vec::new(), 0);
-        for one in &self.near {
-            for other in self.near.range(one + 1..) {
-                if let Some(ms) = lost_ms(*one, *other).max(lost_ms(*other, *one)) {
-                    let (one, other) = (&self.rows[*one].name, &self.rows[*other].name);
-                    pairs.push(format!("{one} ↔ {other}"));
-                    for_ms = for_ms.max(ms);
+    /// Returns how long a link is known to have been down, or `None` if it is up or unknown.
+    fn down_ms(&self, from: usize, to: usize) -> Option<u64> {
+        let link = self.link(from, to)?;
+        if !link.linked {
+            // Without a connection, `last_seen_ms` includes news from other gateways, so it does not date the failure.
+            return Some(0);
+        }
+        link.last_seen_ms.filter(|ms| *ms > LAST_SEEN_MS_MAX)
+    }
+
+    /// Reports the pairs of reachable gateways, if any, whose direct link is down in either direction.
+    fn find_cut_pairs(&self) -> Option<Finding> {
+        let mut pairs = Vec::new();
+        let mut longest_ms = 0;
+        for &one in &self.reachable {
+            for &other in self.reachable.range(one + 1..) {
+                if let Some(down_ms) = self.down_ms(one, other).max(self.down_ms(other, one)) {
+                    pairs.push(format!(
+                        "{} ↔ {}",
+                        self.rows[one].name, self.rows[other].name
+                    ));
+                    longest_ms = longest_ms.max(down_ms);
                 }
             }
         }
+
         let what = match pairs.len() {
             0 => return None,
-            1 => "One pair of gateways is partitioned: both run, but they cannot reach each other"
-                .to_owned(),
-            count => format!(
-                "{count} pairs of gateways are partitioned: all run, but they cannot reach each other"
-            ),
+            1 => "One pair of gateways is partitioned: both are running, but they cannot reach each other".to_owned(),
+            count => format!("{count} pairs of gateways are partitioned: all are running, but they cannot reach each other"),
         };
-        let text = Text::new(what, SEPARATE, CHECK_NETWORK);
-        let mut finding = Finding::new(IncidentKind::PairCut, "", list(&pairs), text);
-        finding.for_ms = for_ms;
-        Some(finding)
+        let text = Text::new(what, OUT_OF_SYNC_EFFECT, CHECK_NETWORK);
+        Some(Finding::new(IncidentKind::PairCut, "", list(&pairs), text).lasting(longest_ms))
     }
 }

@@ -1,8 +1,11 @@
-//! [`Finding`]: a problem that one snapshot shows. [`super::tracker`] decides when it is an incident.
+//! A [`Finding`] is a problem that is visible in one snapshot. [`super::tracker`] turns it into an incident if it
+//! persists.
 //!
-//! [`links`] finds the problems of the network, [`replicas`] those of single gateways, [`settings`] differences between
-//! gateways, and [`reported`] merges what each gateway has found by itself. [`failures`] and [`latency`] judge what
-//! clients experience.
+//! - [`links`] detects network problems.
+//! - [`replicas`] detects problems with individual gateways.
+//! - [`settings`] detects configuration drift between gateways.
+//! - [`reported`] merges the problems that each gateway detected locally.
+//! - [`failures`] and [`latency`] detect problems that clients experience.
 
 pub(super) mod failures;
 pub(super) mod latency;
@@ -11,25 +14,26 @@ pub(super) mod replicas;
 pub(super) mod reported;
 pub(super) mod settings;
 
-use super::incident::{Incident, SEPARATE, Text};
+use super::incident::{Incident, OUT_OF_SYNC_EFFECT, Text};
 use super::incident_kind::IncidentKind;
 use super::reports::Reporter;
 use super::text::{list, plural};
 
-/// Time after which the other gateways read the KV events that a silent one has read, in milliseconds.
-const TAKEN_OVER_MS: u64 = 30_000;
+/// The time within which peers take over a silent gateway's KV event subscriptions.
+const TAKEOVER_MS: u64 = 30_000;
 
-/// A problem in one snapshot.
+/// A problem that is visible in one snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Finding {
     pub(super) kind: IncidentKind,
-    /// Findings with equal keys in successive snapshots are the same problem.
-    pub(super) key: String,
-    /// What it is about, such as a model; can be empty.
+    /// Identifies the same problem across consecutive snapshots.
+    pub(super) dedup_key: String,
+    /// What the problem is about, such as a model or a setting. May be empty.
     pub(super) subject: String,
+    /// The affected gateways, workers or models, for display.
     pub(super) location: String,
-    /// Milliseconds for which it is known to have lasted.
-    pub(super) for_ms: u64,
+    /// How long the problem is known to have lasted.
+    pub(super) duration_ms: u64,
     pub(super) text: Text,
 }
 
@@ -37,75 +41,85 @@ impl Finding {
     fn new(kind: IncidentKind, subject: &str, location: String, text: Text) -> Self {
         Self {
             kind,
-            key: format!("{} {subject}", kind.name()),
+            dedup_key: format!("{} {subject}", kind.name()),
             subject: subject.to_owned(),
             location,
-            for_ms: 0,
+            duration_ms: 0,
             text,
         }
     }
 
-    const fn lasting(mut self, for_ms: u64) -> Self {
-        self.for_ms = for_ms;
+    const fn lasting(mut self, duration_ms: u64) -> Self {
+        self.duration_ms = duration_ms;
         self
     }
 
-    /// Returns whether `other` is only a consequence of this finding.
+    /// Returns whether this finding applies to a model. An empty subject stands for all models.
+    pub(super) fn affects(&self, model: &str) -> bool {
+        self.subject.is_empty() || self.subject == model
+    }
+
+    /// Returns whether `other` is merely a symptom of this finding, and should be hidden. This is the equivalent of an
+    /// inhibition rule in Alertmanager.
     pub(super) fn explains(&self, other: &Self) -> bool {
         use IncidentKind::{
             CacheMisses, DiscoveryFailed, EventsUnread, GatewaySilent, Lagging, MeshFull, NoSeed,
             NoWorker, Overload, PairCut, Partition, PredictionsWrong, Refused, RequestsFailing,
             SelfCheckFailed, SettingsDiffer, WorkerDown, WorkerStalled,
         };
-        let is_same_pool = self.subject == other.subject || self.subject.is_empty();
+
+        let is_same_pool = self.affects(&other.subject);
         match (self.kind, other.kind) {
             (NoWorker, RequestsFailing | Overload | WorkerDown | WorkerStalled) => is_same_pool,
-            // The text of a gateway without any worker names the failed lookup.
+            // When a gateway has no workers at all, that incident already quotes the discovery error.
             (NoWorker, DiscoveryFailed) => self.subject.is_empty(),
+            // A gateway that is denied entry to the mesh looks isolated.
             (Refused, NoSeed) | (MeshFull, NoSeed | Partition | GatewaySilent | PairCut) => true,
-            // A gateway can notice wrong predictions before its own check has failed.
+            // One gateway may notice mispredicted cache hits before its self-check fails like those of its peers.
             (SelfCheckFailed, PredictionsWrong) => self.subject == other.subject,
             // A prompt can be evicted while its request waits in the engine.
             (Overload | CacheMisses, PredictionsWrong) => is_same_pool,
-            // These can last for days, while the linked gateways replicate and read events as usual.
+            // These problems can last for days while the connected gateways replicate and receive KV events as usual.
             (SettingsDiffer, _) | (Refused, EventsUnread) => false,
-            (GatewaySilent, EventsUnread) => self.for_ms < TAKEN_OVER_MS,
-            // Replicas cannot become equal before the mesh works, and the subscribers of a feed can be on the other
-            // side.
+            (GatewaySilent, EventsUnread) => self.duration_ms < TAKEOVER_MS,
+            // Any other mesh problem can keep replicas from converging, or cut off the gateways that receive KV events.
             (kind, Lagging | EventsUnread) => kind.verdict().is_some(),
             _ => false,
         }
     }
 
-    /// Returns the incident.
-    pub(super) fn incident(&self, since_ms: u64) -> Incident {
-        let Text {
-            what,
-            effect,
-            action,
-        } = self.text.clone();
+    /// Converts the finding to an incident that started at `since_ms`.
+    pub(super) fn to_incident(&self, since_ms: u64) -> Incident {
         Incident {
             kind: self.kind.name().to_owned(),
             severity: self.kind.severity(),
-            what,
+            what: self.text.what.clone(),
             location: self.location.clone(),
             since_ms,
-            effect,
-            action,
+            effect: self.text.effect.clone(),
+            action: self.text.action.clone(),
         }
     }
 
-    /// Describes workers whose events no gateway receives; `None` if there are none.
-    pub(super) fn of_unread(workers: &[String]) -> Option<Self> {
+    /// Describes the workers whose KV events no gateway receives. Returns `None` if there are none.
+    pub(super) fn unread_events(workers: &[String]) -> Option<Self> {
+        if workers.is_empty() {
+            return None;
+        }
+
         let count = workers.len();
-        let publish = plural(count, "worker publishes", "workers publish");
+        let workers_publish = plural(count, "worker publishes", "workers publish");
         let text = Text::new(
-            format!("{count} {publish} KV events that no gateway receives"),
-            "This fails no request. Evictions at these workers are only estimated.",
-            "Check the setting `events` of the workers, and whether the gateways can reach that port.",
+            format!("{count} {workers_publish} KV events that no gateway receives"),
+            "No requests fail. Evictions on these workers can only be estimated.",
+            "Check the workers' `events` setting, and whether the gateways can reach that port.",
         );
-        let location = list(workers);
-        (count > 0).then(|| Self::new(IncidentKind::EventsUnread, "", location, text))
+        Some(Self::new(
+            IncidentKind::EventsUnread,
+            "",
+            list(workers),
+            text,
+        ))
     }
 }
 

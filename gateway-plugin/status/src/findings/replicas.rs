@@ -1,66 +1,74 @@
-//! Problems of single replicas: clocks, divergence, lag, and a mesh thread that does not respond.
+//! Describes problems with individual gateways and their replicas of the shared cache index: clock skew, divergence,
+//! replication lag, and a stalled mesh thread (the thread that runs the replication protocol).
 
-use super::{Finding, SEPARATE, Text};
+use super::{Finding, OUT_OF_SYNC_EFFECT, Text};
 use crate::GatewayView;
 use crate::incident_kind::IncidentKind;
 use crate::text::{duration, list};
 
-/// Returns the finding about the gateways with a recent report whose clocks are wrong.
-pub(crate) fn wrong_clocks(rows: &[GatewayView], reports: &[bool]) -> Option<Finding> {
-    let is_wrong = |row: &&GatewayView| matches!(row.clock.as_deref(), Some("ahead" | "behind"));
-    let recent = rows
-        .iter()
-        .zip(reports)
-        .filter(|(_, is_recent)| **is_recent);
-    let wrong: Vec<&GatewayView> = recent.map(|(row, _)| row).filter(is_wrong).collect();
-    let first = wrong.first()?;
-    let offset = first
-        .clock_ahead_ms
-        .map(|ms| duration(ms.unsigned_abs()) + " ");
+/// Returns a finding if any gateway with a fresh report has a skewed clock. The text describes the first such gateway,
+/// and the location lists them all.
+pub(crate) fn wrong_clocks(rows: &[GatewayView], has_fresh_report: &[bool]) -> Option<Finding> {
+    let mut skewed = Vec::new();
+    for (row, &is_fresh) in rows.iter().zip(has_fresh_report) {
+        if is_fresh && matches!(row.clock.as_deref(), Some("ahead" | "behind")) {
+            skewed.push(row);
+        }
+    }
+    let first = skewed.first()?;
+
+    let offset = match first.clock_ahead_ms {
+        Some(ms) => duration(ms.unsigned_abs()) + " ",
+        None => String::new(),
+    };
     let (direction, effect) = match first.clock.as_deref() {
-        Some("ahead") => ("ahead of", "The others do not learn its placements"),
-        _ => ("behind", "It learns the placements of the others late"),
+        Some("ahead") => ("ahead of", "Its peers do not learn where it sends prompts"),
+        _ => ("behind", "It is slow to learn where its peers send prompts"),
     };
     let text = Text::new(
         format!(
-            "The clock of {} is {}{direction} the other gateways",
-            first.name,
-            offset.unwrap_or_default()
+            "The clock on {} is {offset}{direction} the other gateways",
+            first.name
         ),
-        format!("This fails no request. {effect}, so conversations can miss their cache."),
-        "Correct the time synchronization (NTP) of the machine. Up to 0.25 s is allowed.",
+        format!("No requests fail. {effect}, so conversations may miss the cache."),
+        "Fix the machine's time synchronization (NTP). Up to 0.25 s of skew is allowed.",
     );
-    let names: Vec<&str> = wrong.iter().map(|row| row.name.as_str()).collect();
-    let location = list(&names);
-    Some(Finding::new(IncidentKind::WrongClock, "", location, text))
+
+    let names: Vec<&str> = skewed.iter().map(|row| row.name.as_str()).collect();
+    Some(Finding::new(
+        IncidentKind::WrongClock,
+        "",
+        list(&names),
+        text,
+    ))
 }
 
-/// Describes two gateways that have applied the same ops and differ.
+/// Describes two gateways whose replicas differ although they applied the same updates.
 pub(crate) fn diverged(one: &str, other: &str) -> Finding {
     let text = Text::new(
         "Replicas have applied the same updates, but differ",
-        "This fails no request, but these gateways can select different workers for a prompt.",
-        "This is a defect: report it with the output of `covey diff` and both logs. If repair does not end it, restart one of the gateways.",
+        "No requests fail, but these gateways may select different workers for the same prompt.",
+        "This is a bug: report it with the output of `covey diff` and both logs. If automatic repair does not resolve it, restart one of the gateways.",
     );
     Finding::new(IncidentKind::Diverged, "", format!("{one}, {other}"), text)
 }
 
-/// Describes replicas that are not equal. `difference` is the reason.
-pub(crate) fn lagging(difference: &str) -> Finding {
+/// Describes replicas that are out of sync. `reason` says which gateway is affected, and how.
+pub(crate) fn lagging(reason: &str) -> Finding {
     let text = Text::new(
-        "The replicas do not converge, although all gateways are connected",
-        SEPARATE,
-        "Check the CPU, the network and the log of this gateway. If there is no progress, restart it: it then fetches a new replica.",
+        "The replicas are not converging, although all gateways are connected",
+        OUT_OF_SYNC_EFFECT,
+        "Check this gateway's CPU, network and log. If there is no progress, restart it so that it fetches a new replica.",
     );
-    Finding::new(IncidentKind::Lagging, "", difference.to_owned(), text)
+    Finding::new(IncidentKind::Lagging, "", reason.to_owned(), text)
 }
 
-/// Describes the viewer if its mesh thread does not respond.
-pub(crate) fn silent_thread(name: &str, silent_ms: u64) -> Finding {
+/// Describes the local gateway when its mesh thread has not responded for `silent_ms`.
+pub(crate) fn stalled_thread(name: &str, silent_ms: u64) -> Finding {
     let text = Text::new(
-        "The gateway is stalled: its mesh thread does not respond",
-        "It routes requests by load alone, so they miss their cache.",
-        "Check whether the process has CPU time. If it has, this is a defect: keep the log, report it, and restart the gateway.",
+        "The gateway is stalled: its mesh thread is not responding",
+        "It routes by load alone, so requests miss the cache.",
+        "Check whether the process is starved of CPU. If not, this is a bug: save the log, report it, and restart the gateway.",
     );
     Finding::new(IncidentKind::MeshThreadStalled, "", name.to_owned(), text).lasting(silent_ms)
 }

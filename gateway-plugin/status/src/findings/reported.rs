@@ -1,60 +1,85 @@
-//! Merges the problems that gateways have found by themselves: one finding for each kind and subject, however many
-//! report it.
+//! Deduplicates the problems that gateways detect locally and report to their peers.
+//!
+//! Each problem has a kind and a *subject*, such as a model name. All reports with the same kind and subject become one
+//! finding, so a dead worker is one incident rather than one per gateway.
 
 use std::collections::BTreeMap;
 
 use super::Finding;
 use crate::incident_kind::IncidentKind;
 use crate::reports::{Reporter, Reports};
-use crate::text::{list, model, plural};
+use crate::text::{list, model_phrase, plural};
 
-/// Returns the findings. Kinds that this version does not know are left to the gateways that report them.
+/// Returns one finding for each distinct problem that the gateways report.
 pub(crate) fn findings(reporters: &[Reporter<'_>]) -> Vec<Finding> {
-    let mut merged: BTreeMap<(IncidentKind, &str), Reports<'_>> = BTreeMap::new();
+    let problems = group_problems(reporters);
+    let discovery_failure = problems
+        .iter()
+        .find(|((kind, _), _)| *kind == IncidentKind::DiscoveryFailed)
+        .and_then(|((kind, _), reports)| kind.text(reports));
+
+    let mut findings = Vec::new();
+    for (&(kind, subject), reports) in &problems {
+        let Some(mut text) = kind.text(reports) else {
+            continue;
+        };
+
+        if kind == IncidentKind::NoWorker {
+            // An empty subject means that there are no workers at all. Failed discovery is then the likely cause.
+            if subject.is_empty()
+                && let Some(discovery) = &discovery_failure
+            {
+                text.what = format!("There are no workers. {}", discovery.what);
+                text.action.clone_from(&discovery.action);
+            }
+            // If some gateways still have workers, say which ones are affected.
+            if reports.gateways.len() < reporters.len() {
+                let effect = text.effect.trim_end_matches('.');
+                text.effect = format!("{effect} at {}.", list(&reports.gateways));
+            }
+        }
+
+        let location = describe_location(kind, reports, reporters.len());
+        findings.push(Finding::new(kind, subject, location, text).lasting(reports.duration_ms));
+    }
+    findings
+}
+
+/// Groups problems by kind and subject. Unknown kinds, which a newer gateway may report, are skipped.
+fn group_problems<'a>(
+    reporters: &[Reporter<'a>],
+) -> BTreeMap<(IncidentKind, &'a str), Reports<'a>> {
+    let mut grouped: BTreeMap<(IncidentKind, &str), Reports<'_>> = BTreeMap::new();
     for reporter in reporters {
         for problem in &reporter.stats.problems {
             if let Ok(kind) = problem.kind.parse() {
-                let reports = merged.entry((kind, &problem.subject)).or_default();
+                let reports = grouped.entry((kind, &problem.subject)).or_default();
                 reports.add(reporter.name, problem);
             }
         }
     }
-    let mut lookups = merged.iter();
-    let lookup = lookups.find(|((kind, _), _)| *kind == IncidentKind::DiscoveryFailed);
-    let lookup = lookup.and_then(|((kind, _), reports)| kind.text(reports));
-    let finding = |((kind, subject), reports): (&(IncidentKind, &str), &Reports<'_>)| {
-        let mut text = kind.text(reports)?;
-        if let (IncidentKind::NoWorker, "", Some(lookup)) = (*kind, *subject, &lookup) {
-            text.what = format!("There is no worker. {}", lookup.what);
-            text.action.clone_from(&lookup.action);
-        }
-        // The other gateways can still have workers.
-        if *kind == IncidentKind::NoWorker && reports.gateways.len() < reporters.len() {
-            let effect = text.effect.trim_end_matches('.');
-            text.effect = format!("{effect} at {}.", list(&reports.gateways));
-        }
-        let location = location(*kind, reports, reporters.len());
-        Some(Finding::new(*kind, subject, location, text).lasting(reports.for_ms))
-    };
-    merged.iter().filter_map(finding).collect()
+    grouped
 }
 
-fn location(kind: IncidentKind, reports: &Reports<'_>, reporters: usize) -> String {
+/// Says what a problem affects and who reports it, for example "w0, w1, seen from all 4 gateways".
+fn describe_location(kind: IncidentKind, reports: &Reports<'_>, gateway_count: usize) -> String {
     let gateways = match reports.gateways.len() {
-        2 if reporters == 2 => "both gateways".to_owned(),
-        count @ 3.. if count == reporters => format!("all {count} gateways"),
+        2 if gateway_count == 2 => "both gateways".to_owned(),
+        count @ 3.. if count == gateway_count => format!("all {count} gateways"),
         _ => list(&reports.gateways),
     };
+
     if kind == IncidentKind::SelfCheckFailed {
-        format!("{}, at {gateways}", model(reports.subject))
+        format!("{}, at {gateways}", model_phrase(reports.subject))
     } else if reports.names.is_empty() {
         gateways
     } else if kind == IncidentKind::Refused {
-        // Refused gateways are known only by their addresses. They do not report, so "all gateways" would be wrong.
-        let far = plural(reports.count, "the gateway", "the gateways");
-        let (addresses, near) = (reports.names(), list(&reports.gateways));
-        format!("{far} at {addresses} on one side; {near} on the other")
+        // Refused gateways are known only by address and send no reports, so "all gateways" would be misleading.
+        let refused = plural(reports.count, "the gateway", "the gateways");
+        let addresses = reports.name_list();
+        let refusing = list(&reports.gateways);
+        format!("{refused} at {addresses} on one side; {refusing} on the other")
     } else {
-        format!("{}, seen from {gateways}", reports.names())
+        format!("{}, seen from {gateways}", reports.name_list())
     }
 }

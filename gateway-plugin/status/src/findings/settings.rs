@@ -1,100 +1,133 @@
-//! Settings whose values differ between gateways.
+//! Detects configuration drift: settings that should be the same on every gateway, but are not.
+//!
+//! Gateways also report their version and their mesh secrets as if these were settings. A gateway *presents* one secret
+//! to authenticate itself, and may *accept* several from its peers during a rotation.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use super::{Finding, Reporter, SEPARATE, Text};
+use super::{Finding, OUT_OF_SYNC_EFFECT, Reporter, Text};
 use crate::incident_kind::IncidentKind;
 use crate::text::{list, plural};
 
-/// Name under which a gateway reports its version of Covey and its wire versions.
+/// The setting name under which a gateway reports its Covey version and wire versions.
 pub const VERSION_SETTING: &str = "version";
-/// Name under which a gateway reports the fingerprints of its secrets, the presented one first, separated by spaces.
+/// The setting name under which a gateway reports its secrets: space-separated fingerprints, the presented one first.
 pub const SECRETS_SETTING: &str = "secrets";
 
-/// Number of values that a finding spells out.
+/// Maximum number of distinct values that a finding quotes.
 const VALUES_MAX: usize = 3;
 
-/// Returns one finding for each setting with several values. Gateways that do not report a setting are not compared.
+/// Maps each value of a setting to the names of the gateways that use it.
+type GatewaysByValue<'a> = BTreeMap<&'a str, Vec<&'a str>>;
+
+/// Returns a finding for each setting on which gateways disagree. A gateway that omits a setting is not compared.
 pub(crate) fn findings(reporters: &[Reporter<'_>]) -> Vec<Finding> {
-    let mut settings: BTreeMap<&str, BTreeMap<&str, Vec<&str>>> = BTreeMap::new();
+    let mut settings: BTreeMap<&str, GatewaysByValue<'_>> = BTreeMap::new();
     for reporter in reporters {
         for (setting, value) in &reporter.stats.settings {
-            let gateways = settings.entry(setting).or_default().entry(value);
-            gateways.or_default().push(reporter.name);
+            let values = settings.entry(setting).or_default();
+            values.entry(value).or_default().push(reporter.name);
         }
     }
+
+    // Secrets legitimately differ during a rotation, so they have a separate check.
     let secrets = settings.remove(SECRETS_SETTING).unwrap_or_default();
-    let differing = settings.into_iter().filter(|(_, values)| values.len() > 1);
-    differing
-        .map(|(setting, values)| finding(setting, values.into_iter().collect()))
+    settings
+        .into_iter()
+        .filter(|(_, values)| values.len() > 1)
+        .map(|(setting, values)| describe_drift(setting, values))
         .chain(unaccepted_secret(&secrets))
         .collect()
 }
 
-/// Secrets differ in each step of a rotation, but all gateways accept each presented one. `secrets` has the gateways by
-/// their fingerprints.
-fn unaccepted_secret(secrets: &BTreeMap<&str, Vec<&str>>) -> Option<Finding> {
-    secrets.iter().find_map(|(own, presenting)| {
-        let presented = own.split(' ').next()?;
-        let lacks = |theirs: &str| theirs.split(' ').all(|known| known != presented);
+/// Returns a finding if one gateway presents a secret that another does not accept, which happens when a rotation step
+/// is skipped.
+fn unaccepted_secret(secrets: &GatewaysByValue<'_>) -> Option<Finding> {
+    for (fingerprints, presenting) in secrets {
+        let presented = fingerprints.split(' ').next().unwrap_or_default();
         let refusing: Vec<&str> = secrets
             .iter()
-            .filter(|(theirs, _)| lacks(theirs))
+            .filter(|(accepted, _)| accepted.split(' ').all(|secret| secret != presented))
             .flat_map(|(_, gateways)| gateways.iter().copied())
             .collect();
-        (!refusing.is_empty()).then(|| {
-            let (presenting, refusing) = (list(presenting), list(&refusing));
-            let text = Text::new(
-                format!("The secret {presented} of {presenting} is not accepted by {refusing}"),
-                "This fails no request. After a restart or a broken link, these gateways refuse each other.",
-                "Do not restart gateways. Put this secret into one of the `mesh.accepted_secret_files` of all gateways.",
-            );
-            Finding::new(IncidentKind::SettingsDiffer, SECRETS_SETTING, refusing, text)
-        })
-    })
+        if refusing.is_empty() {
+            continue;
+        }
+
+        let presenting = list(presenting);
+        let refusing = list(&refusing);
+        let text = Text::new(
+            format!("The secret {presented} used by {presenting} is not accepted by {refusing}"),
+            "No requests fail. After a restart or a broken link, these gateways will refuse each other.",
+            "Do not restart gateways. Add this secret to `mesh.accepted_secret_files` on every gateway.",
+        );
+        return Some(Finding::new(
+            IncidentKind::SettingsDiffer,
+            SECRETS_SETTING,
+            refusing,
+            text,
+        ));
+    }
+    None
 }
 
-fn finding(setting: &str, mut values: Vec<(&str, Vec<&str>)>) -> Finding {
+/// Describes a setting that has several values. The gateways that deviate from the most common value are the location.
+fn describe_drift(setting: &str, values: GatewaysByValue<'_>) -> Finding {
+    let mut values: Vec<_> = values.into_iter().collect();
     values.sort_by_key(|(_, gateways)| Reverse(gateways.len()));
-    let (common, rare) = values.split_first().expect("there are several values");
-    let has = |(value, gateways): &(&str, Vec<&str>)| {
+    let (most_common, deviating) = values.split_first().expect("there are several values");
+
+    // For example: "gw-2 has 512; gw-0, gw-1 have 256".
+    let mut clauses = Vec::new();
+    for (value, gateways) in deviating.iter().take(VALUES_MAX - 1).chain([most_common]) {
         let verb = plural(gateways.len(), "has", "have");
-        format!("{} {verb} {value}", list(gateways))
-    };
-    let shown = rare.iter().take(VALUES_MAX - 1).chain([common]);
-    let shown = shown.map(has).collect::<Vec<_>>().join("; ");
-    let odd: Vec<&str> = rare.iter().flat_map(|(_, names)| names.clone()).collect();
+        clauses.push(format!("{} {verb} {value}", list(gateways)));
+    }
+    let summary = clauses.join("; ");
+    let outliers: Vec<_> = deviating.iter().flat_map(|(_, names)| names).collect();
+
     if setting == VERSION_SETTING {
         let text = Text::new(
-            format!("Gateways run different versions of Covey: {shown}"),
-            "This fails no request. This is normal during an upgrade.",
+            format!("Gateways run different versions of Covey: {summary}"),
+            "No requests fail. This is normal during an upgrade.",
             "Complete the upgrade, or roll it back.",
         );
-        return Finding::new(IncidentKind::VersionsDiffer, "", list(&odd), text);
+        return Finding::new(IncidentKind::VersionsDiffer, "", list(&outliers), text);
     }
+
+    let name = config_name(setting);
     let text = Text::new(
-        format!("The setting `{setting}` differs between gateways: {shown}"),
-        effect(setting),
-        format!(
-            "Set the same `{setting}` on all gateways, and reload or restart the changed ones."
-        ),
+        format!("The setting `{name}` differs between gateways: {summary}"),
+        effect_of_drift(setting),
+        format!("Set the same `{name}` on all gateways, and reload or restart the changed ones."),
     );
-    Finding::new(IncidentKind::SettingsDiffer, setting, list(&odd), text)
+    Finding::new(IncidentKind::SettingsDiffer, setting, list(&outliers), text)
 }
 
-fn effect(setting: &str) -> &'static str {
+/// Returns a setting's name in the configuration file. Renamed settings keep their original names on the wire, so that
+/// gateways of different versions can still compare them.
+fn config_name(wire_name: &str) -> &str {
+    match wire_name {
+        "admission" => "admission_control",
+        "goodput" => "slo",
+        _ => wire_name,
+    }
+}
+
+/// Explains what happens to requests while gateways disagree on a setting.
+fn effect_of_drift(setting: &str) -> &'static str {
     match setting {
         "block_bytes" => {
-            "This fails no request. Gateways with different block sizes do not find each other's prompts, so the cached share falls."
+            "No requests fail. Gateways with different block sizes cannot match each other's prompts, so the cache hit rate drops."
         }
         "workers" => {
-            "This fails no request. A gateway cannot continue a conversation at a worker that it does not list."
+            "No requests fail. A gateway cannot continue a conversation on a worker that it does not list."
         }
         "keys" => {
-            "Clients can get status 401 or other limits, depending on the gateway that they reach."
+            "Clients may get status 401 or different rate limits, depending on which gateway they reach."
         }
-        _ => SEPARATE,
+        _ => OUT_OF_SYNC_EFFECT,
     }
 }
 

@@ -1,4 +1,4 @@
-//! [`Ended`]: a request that has ended, and what it adds to the results.
+//! Converts a finished request into [`Counts`]: its outcome, its latency breakdown, and its cache hits and misses.
 
 use std::time::Duration;
 
@@ -7,158 +7,236 @@ use covey_router::{Causes, Decision, Slo, Wait, micros};
 
 use crate::results::counts::Counts;
 
-/// Most tokens of a request. A worker that reports any number must not saturate the sums.
+/// Caps a request's token counts, so that a worker that reports absurd numbers cannot saturate the totals.
 const TOKENS_MAX: u64 = 1 << 30;
-/// Wait after which a client that leaves has given up: a timeout of 2 s, less the way to the gateway.
-const PATIENCE: Duration = Duration::from_millis(1_900);
-/// Pause within which a cache should keep a conversation, and the loss that no block size explains.
+/// A client that disconnects after this long without a token has given up rather than cancelled. The value is a 2 s
+/// client timeout, minus an allowance for the network.
+const ABANDONED_AFTER: Duration = Duration::from_millis(1_900);
+/// A cache is thrashing if it evicts a conversation during a pause shorter than this.
 const BRIEF_PAUSE: Duration = Duration::from_secs(60);
+/// Smaller evictions do not count as thrashing, because rounding to blocks could explain them.
 const THRASHED_TOKENS_MIN: u64 = 1_024;
 
-/// How a request has ended for its client.
+/// How a request ended, from the client's point of view.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Fate<'a> {
-    /// It has a complete response.
+    /// The client received a complete response.
     #[default]
     Completed,
-    /// A worker or the gateway has failed, with this error.
+    /// A worker or the gateway failed with this error code.
     Broken(&'a str),
-    /// It was rejected because of an overload, with this error.
+    /// Load shedding rejected the request with this error code.
     Shed(&'a str),
-    /// The client has disconnected.
+    /// The client disconnected.
+    #[deprecated = "later:Left->Disconnected"]
     Left,
-    /// A limit of its key has rejected it.
+    /// The tenant exceeded a rate limit or quota.
+    #[deprecated = "later:Limited->RateLimited"]
     Limited,
-    /// It was invalid.
+    /// The request was invalid.
     Invalid,
 }
 
-/// A request that has ended. Times start with its arrival.
+/// A finished request. All durations are measured from its arrival.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Ended<'a> {
-    /// The decision for the worker that has computed its prompt.
+    /// The routing decision that selected the worker that prefilled the prompt.
     pub decision: Option<&'a Decision>,
-    /// Name of its key; `None` without keys.
+    /// The tenant's name, or `None` if no API keys are configured.
+    #[deprecated = "later:key->tenant"]
     pub key: Option<&'a str>,
-    /// That of its pool.
+    /// The SLO of the requested model.
     pub slo: Slo,
-    /// How it has ended.
+    /// How the request ended.
     pub fate: Fate<'a>,
-    /// Time in the gateway's queue.
+    /// The time spent in the gateway's queue.
     pub waited: Duration,
-    /// Time to the first token of a stream.
+    /// The time to first token (TTFT). Only streaming responses have one.
     pub first_token: Option<Duration>,
-    /// Time to its end.
+    /// The end-to-end duration.
     pub duration: Duration,
-    /// Length of its prompt.
+    /// The prompt length.
     pub prompt_tokens: Option<u64>,
-    /// The part of it that the worker has reported as cached.
+    /// How many prompt tokens the worker reported as cached.
     pub cached_tokens: Option<u64>,
-    /// Length of its response.
+    /// The response length.
     pub output_tokens: Option<u64>,
-    /// Share of its prompt that repeats earlier ones after a difference; `None` if it was not compared.
+    /// The fraction of the prompt that repeats earlier prompts, but only after a difference that defeats the prefix
+    /// cache. `None` if this request was not sampled.
+    #[deprecated = "later:repeated_share->repeated_fraction"]
     pub repeated_share: Option<f64>,
 }
 
 impl Ended<'_> {
+    /// Returns this request's contribution to the totals.
     pub(super) fn counts(&self) -> Counts {
-        let mut it = Counts {
+        let mut counts = Counts {
             requests: 1,
             ..Counts::default()
         };
+        self.count_outcome(&mut counts);
+        self.count_latency(&mut counts);
+        self.count_prompt(&mut counts);
+
+        // In shadow mode, Covey only predicts the cache hits that its choice of worker would have achieved.
+        if let Some(decision) = self.decision
+            && let Some(shadow) = &decision.shadow
+        {
+            counts.shadow_prompt_tokens = decision.prompt_tokens;
+            counts.shadow_selected_tokens = shadow.selected_tokens;
+            counts.shadow_covey_tokens = shadow.predicted_tokens;
+        }
+        counts
+    }
+
+    /// Sets the counter for the request's outcome. Invalid requests and ordinary cancellations have none.
+    fn count_outcome(&self, counts: &mut Counts) {
         match self.fate {
-            Fate::Completed if self.is_within_slo() => it.good = 1,
-            Fate::Completed => it.slow = 1,
-            Fate::Broken(error) => (it.broken, it.last_error) = (1, short_text(error)),
-            Fate::Shed(error) => (it.shed, it.last_error) = (1, short_text(error)),
-            Fate::Left => {
-                it.abandoned = (self.first_token.is_none() && self.duration >= PATIENCE).into()
+            Fate::Completed if self.is_within_slo() => counts.good = 1,
+            Fate::Completed => counts.slow = 1,
+            Fate::Broken(error) => {
+                counts.broken = 1;
+                counts.last_error = short_text(error);
             }
-            Fate::Limited => it.limited = 1,
-            Fate::Invalid => {}
+            Fate::Shed(error) => {
+                counts.shed = 1;
+                counts.last_error = short_text(error);
+            }
+            Fate::Left if self.is_abandoned() => counts.abandoned = 1,
+            Fate::Limited => counts.rate_limited = 1,
+            Fate::Left | Fate::Invalid => {}
         }
-        // Without the abandoned requests, the percentiles would improve in an overload.
-        if let Some(time) = self
-            .first_token
-            .or((it.abandoned > 0).then_some(self.duration))
-        {
-            it.first_token.record(micros(time));
+    }
+
+    /// Returns whether the client gave up waiting for the first token.
+    fn is_abandoned(&self) -> bool {
+        self.fate == Fate::Left && self.first_token.is_none() && self.duration >= ABANDONED_AFTER
+    }
+
+    /// Records the TTFT, and splits the duration into queueing, prefill and decode.
+    fn count_latency(&self, counts: &mut Counts) {
+        if let Some(ttft) = self.first_token {
+            counts.ttft.record(micros(ttft));
+        } else if self.is_abandoned() {
+            // Leaving out abandoned requests would make the percentiles look better under overload.
+            counts.ttft.record(micros(self.duration));
         }
+
         let output_tokens = self.output_tokens.unwrap_or(0).min(TOKENS_MAX);
-        it.output_tokens = output_tokens.saturating_sub(self.first_token.is_some().into());
-        let decoding_from = self.first_token.unwrap_or(if output_tokens > 1 {
-            self.waited
-        } else {
-            self.duration
-        });
-        it.queue_us = micros(self.waited);
-        it.engine_us = micros(decoding_from.saturating_sub(self.waited));
-        it.decoding_us = micros(self.duration.saturating_sub(decoding_from));
-        self.count_prompt(&mut it);
-        if let Some((decision, shadow)) =
-            self.decision.and_then(|it| Some((it, it.shadow.as_ref()?)))
-        {
-            it.shadow_prompt_tokens = decision.prompt_tokens;
-            (it.shadow_selected_tokens, it.shadow_mesh_tokens) =
-                (shadow.selected_tokens, shadow.predicted_tokens);
-        }
-        it
+        let (decode_start, decoded_tokens) = match self.first_token {
+            // The first token belongs to the prefill phase.
+            Some(ttft) => (ttft, output_tokens.saturating_sub(1)),
+            // Without streaming, the phases cannot be told apart. All engine time counts as decode if there was any.
+            None if output_tokens > 1 => (self.waited, output_tokens),
+            None => (self.duration, output_tokens),
+        };
+
+        counts.output_tokens = decoded_tokens;
+        counts.queue_us = micros(self.waited);
+        counts.prefill_us = micros(decode_start.saturating_sub(self.waited));
+        counts.decode_us = micros(self.duration.saturating_sub(decode_start));
     }
 
+    /// Returns whether the request met the SLO's limits on both TTFT and time per output token.
     fn is_within_slo(&self) -> bool {
-        let ms = |time: Duration| time.as_secs_f64() * 1e3;
-        // Operators who allow cold starts expect their wait.
-        let is_cold = self
+        let mut ttft_limit_ms = self.slo.first_token_ms(self.prompt_tokens.unwrap_or(0));
+        // An operator who enables cold starts expects requests to wait for a worker, so that wait is excused.
+        let is_cold_start = self
             .decision
-            .is_some_and(|it| it.waited_for == Some(Wait::Worker));
-        let first_ms = self.slo.first_token_ms(self.prompt_tokens.unwrap_or(0))
-            + f64::from(is_cold) * ms(self.waited);
-        // Images, audio and compressed responses have no known length.
-        let rest_ms = self.output_tokens.map_or(f64::INFINITY, |it| {
-            it as f64 * self.slo.time_per_output_token_ms
-        });
+            .is_some_and(|decision| decision.waited_for == Some(Wait::Worker));
+        if is_cold_start {
+            ttft_limit_ms += millis(self.waited);
+        }
+
+        // Images, audio and compressed responses have no token count, and therefore no decode limit.
+        let decode_limit_ms = match self.output_tokens {
+            Some(tokens) => tokens as f64 * self.slo.time_per_output_token_ms,
+            None => f64::INFINITY,
+        };
+
         match self.first_token {
-            Some(first) => {
-                ms(first) <= first_ms && ms(self.duration.saturating_sub(first)) <= rest_ms
+            Some(ttft) => {
+                millis(ttft) <= ttft_limit_ms
+                    && millis(self.duration.saturating_sub(ttft)) <= decode_limit_ms
             }
-            None => ms(self.waited) <= first_ms && ms(self.duration) <= first_ms + rest_ms,
+            // Without streaming, the TTFT is unknown, but it cannot be shorter than the time in the queue.
+            None => {
+                millis(self.waited) <= ttft_limit_ms
+                    && millis(self.duration) <= ttft_limit_ms + decode_limit_ms
+            }
         }
     }
 
-    fn count_prompt(&self, it: &mut Counts) {
-        let Some(prompt) = self.prompt_tokens.map(|it| it.min(TOKENS_MAX)) else {
+    /// Splits the prompt into cached and computed tokens, using the router's prediction if the worker reported nothing.
+    fn count_prompt(&self, counts: &mut Counts) {
+        let Some(prompt_tokens) = self.prompt_tokens else {
             return;
         };
-        let predicted = self.decision.map_or(0, |it| {
-            prompt * it.chosen.predicted_tokens / it.prompt_tokens.max(1)
+        let prompt_tokens = prompt_tokens.min(TOKENS_MAX);
+
+        // The router may only have estimated the prompt length, so scale its prediction to the actual length.
+        let predicted_tokens = self.decision.map_or(0, |decision| {
+            prompt_tokens * decision.chosen.predicted_tokens / decision.prompt_tokens.max(1)
         });
-        let cached = self.cached_tokens.unwrap_or(predicted).min(prompt);
+        let cached_tokens = self
+            .cached_tokens
+            .unwrap_or(predicted_tokens)
+            .min(prompt_tokens);
+
+        // The cache hit rate is based only on reported numbers.
         if self.cached_tokens.is_some() {
-            (it.prompt_tokens, it.cached_tokens) = (prompt, cached);
+            counts.prompt_tokens = prompt_tokens;
+            counts.cached_tokens = cached_tokens;
         }
-        (it.computed_tokens, it.started) = (prompt - cached, 1);
-        let Some((decision, origin)) = self.decision.and_then(|it| Some((it, it.origin?))) else {
+        counts.computed_tokens = prompt_tokens - cached_tokens;
+
+        // Assume that the request starts a conversation, unless the cache lookup shows otherwise.
+        counts.conversations = 1;
+        self.count_cache_misses(counts, prompt_tokens, cached_tokens);
+    }
+
+    /// Attributes the uncached tokens to their causes. Does nothing unless the router looked the prompt up, and so
+    /// recorded its `origin`: how much of it had been seen before, and how long ago.
+    fn count_cache_misses(&self, counts: &mut Counts, prompt_tokens: u64, cached_tokens: u64) {
+        let Some(decision) = self.decision else {
             return;
         };
-        let causes = Causes::of(origin, decision.prompt_tokens, prompt, cached);
-        it.explained_tokens = prompt;
-        (it.new_tokens, it.evicted_tokens) = (causes.new, causes.evicted);
-        (it.elsewhere_tokens, it.lost_tokens) = (causes.elsewhere, causes.lost);
-        it.started = (origin.is_first_turn
-            || 4 * (prompt - cached) > 3 * prompt.saturating_sub(decision.shared_tokens))
-        .into();
-        // A miss that the gateway has not expected can have many causes, which `covey doctor` tells apart.
-        let is_expected =
+        let Some(origin) = decision.origin else {
+            return;
+        };
+
+        let causes = Causes::of(origin, decision.prompt_tokens, prompt_tokens, cached_tokens);
+        counts.looked_up_tokens = prompt_tokens;
+        counts.new_tokens = causes.new;
+        counts.evicted_tokens = causes.evicted;
+        counts.elsewhere_tokens = causes.elsewhere;
+        counts.lost_tokens = causes.lost;
+
+        // Recomputing over three quarters of a conversation, apart from a shared prefix, counts as starting a new one.
+        let unshared_tokens = prompt_tokens.saturating_sub(decision.shared_tokens);
+        let is_mostly_recomputed = 4 * (prompt_tokens - cached_tokens) > 3 * unshared_tokens;
+        counts.conversations = u64::from(origin.is_first_turn || is_mostly_recomputed);
+
+        // Only misses that the router expected count as thrashing. An unexpected miss has many possible causes, which
+        // `covey doctor` tells apart.
+        let is_expected_miss =
             origin.known_tokens >= decision.prediction.claimed_tokens + THRASHED_TOKENS_MIN;
-        if is_expected && origin.unused_for < BRIEF_PAUSE + self.waited {
-            it.thrashed_tokens = causes.evicted;
+        if is_expected_miss && origin.unused_for < BRIEF_PAUSE + self.waited {
+            counts.thrashed_tokens = causes.evicted;
         }
-        if let Some(share) = self.repeated_share {
-            (it.sampled_tokens, it.repeated_tokens) =
-                (prompt, causes.new.min((share * prompt as f64) as u64));
-            if 4 * it.repeated_tokens > prompt {
-                (it.changed, it.changed_at_tokens) = (1, prompt - causes.new);
+
+        // A prompt has an unstable prefix if over a quarter of it looked new to the cache, but repeats earlier text.
+        if let Some(repeated) = self.repeated_share {
+            counts.sampled_tokens = prompt_tokens;
+            counts.repeated_tokens = causes.new.min((repeated * prompt_tokens as f64) as u64);
+            if 4 * counts.repeated_tokens > prompt_tokens {
+                counts.unstable_prompts = 1;
+                counts.unstable_position_sum = prompt_tokens - causes.new;
             }
         }
     }
+}
+
+fn millis(duration: Duration) -> f64 {
+    duration.as_secs_f64() * 1e3
 }

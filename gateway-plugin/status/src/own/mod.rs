@@ -1,7 +1,6 @@
-//! What a gateway reports about itself to the others: the results of its requests, its settings, and the problems that it
-//! has found.
+//! Builds the report that a gateway sends its peers about itself: request results, settings and detected problems.
 //!
-//! Everything here needs only a router, so the simulator uses it too. All values respect the limits of
+//! This module needs only a router, so the simulator uses it too. All values stay within the size limits of
 //! [`RoutingStats`](covey_mesh::input::RoutingStats).
 
 mod ended;

@@ -1,6 +1,6 @@
-//! [`OwnProblems`]: the list of the problems that a gateway has found by itself, with their durations.
+//! Collects the problems that a gateway can detect by itself, for its report to peers and for `/readyz`.
 //!
-//! The meaning of their fields is defined by [`IncidentKind`].
+//! [`IncidentKind`] documents what a [`Problem`]'s fields mean for each kind.
 
 use std::collections::BTreeMap;
 
@@ -13,93 +13,106 @@ use covey_router::Router;
 use super::workers::WorkerProblems;
 use crate::incident_kind::{IncidentKind, problem};
 
-/// Time for which an event that leaves no state behind is a problem, in microseconds.
+/// How long a one-off event, such as a dropped update, keeps being reported as a problem.
 const RECENT_US: u64 = 60_000_000;
 
-/// The state between two reports.
+/// Detects the local gateway's problems, and tracks how long each has lasted.
 #[derive(Debug, Default)]
 pub struct OwnProblems {
-    /// Start of each current problem on the router's clock, by kind and subject.
+    /// When each current problem started on the router's clock, keyed by kind and subject.
     first_seen_us: BTreeMap<(String, String), u64>,
     workers: WorkerProblems,
     lost_placements: RecentIncrease,
 }
 
 impl OwnProblems {
-    /// Returns the problems of a router together with `others`, the worst first. `expects_workers` is `false` while it
-    /// is normal that the router has no workers.
+    /// Adds the router's problems to those that the caller found, and returns as many as fit in a report, worst first.
+    ///
+    /// Pass `false` for `expects_workers` while it is normal for the router to have no workers.
     pub fn report(
         &mut self,
         router: &Router,
         expects_workers: bool,
-        others: Vec<Problem>,
+        mut problems: Vec<Problem>,
     ) -> Vec<Problem> {
         let now_us = router.clock().now_us();
-        let mut problems = others;
         problems.extend(self.workers.find(router, expects_workers));
-        // The other reasons for dropping a placement are a wrong clock, which is its own incident, and restarts of
-        // workers.
+
+        // A placement records that a worker has cached a prompt. Count only those dropped for lack of capacity: clock
+        // skew raises a separate incident, and drops after a worker restart are expected.
         let lost = router.link().dropped() + router.mesh_events().of("dropped", "limit");
         if self.lost_placements.update(lost, now_us) {
             problems.push(problem(IncidentKind::PlacementsLost, "", &[], ""));
         }
-        let before = std::mem::take(&mut self.first_seen_us);
-        for problem in &mut problems {
-            let key = (problem.kind.to_string(), problem.subject.to_string());
-            let since_us = before.get(&key).copied().unwrap_or(now_us);
-            problem.for_ms = now_us.saturating_sub(since_us) / 1_000;
-            self.first_seen_us.insert(key, since_us);
-        }
+
+        self.set_durations(&mut problems, now_us);
         problems.sort_by_key(|problem| problem.kind.parse::<IncidentKind>().ok());
         problems.truncate(SUMMARY_PROBLEMS_MAX);
         problems
     }
 
-    /// Returns the workers that have never been up and count as down, as of the last report.
+    /// Returns the sorted IDs of the workers that failed to start in time, as of the latest report.
     #[must_use]
     pub fn overdue_workers(&self, router: &Router) -> Vec<WorkerId> {
         self.workers.overdue(router)
     }
+
+    /// Sets how long each problem has lasted, and forgets the problems that have ended.
+    fn set_durations(&mut self, problems: &mut [Problem], now_us: u64) {
+        let previous = std::mem::take(&mut self.first_seen_us);
+        for problem in problems {
+            let key = (problem.kind.to_string(), problem.subject.to_string());
+            let since_us = previous.get(&key).copied().unwrap_or(now_us);
+            problem.for_ms = now_us.saturating_sub(since_us) / 1_000;
+            self.first_seen_us.insert(key, since_us);
+        }
+    }
 }
 
-/// Returns the warnings of `/readyz`. Unlike incidents, they have no delay, and concern only this gateway.
+/// Returns the warnings that `/readyz` prints. Unlike incidents, they appear immediately and cover only this gateway.
 #[must_use]
 pub fn warnings(router: &Router, status: &Status) -> Vec<String> {
-    let (roster, now_us) = (router.roster(), router.clock().now_us());
+    let fleet = router.roster();
+    let now_us = router.clock().now_us();
     let mut warnings = Vec::new();
-    let down = roster.workers().filter(|it| it.health().is_down()).count();
+
+    let down = fleet
+        .workers()
+        .filter(|worker| worker.health().is_down())
+        .count();
     if down > 0 {
-        warnings.push(format!(
-            "{down} of {} workers are down",
-            roster.workers().count()
-        ));
+        let total = fleet.workers().count();
+        warnings.push(format!("{down} of {total} workers are down"));
     }
-    let mut add = |kind: IncidentKind, subject, location: &str| {
-        if let Some(text) = kind.describe(subject) {
-            warnings.push(format!("{} ({location}). {}", text.what, text.action));
-        }
-    };
-    for worker in roster.workers().filter(|it| it.is_disputed(now_us)) {
-        add(IncidentKind::WorkerDisputed, "", &worker.id().to_string());
+
+    // Name conflicts: another gateway uses a worker's ID for a different worker, or has the same name as this one.
+    for worker in fleet.workers().filter(|worker| worker.is_disputed(now_us)) {
+        let id = worker.id().to_string();
+        warnings.extend(warning(IncidentKind::WorkerDisputed, "", &id));
     }
     if status.shares_name {
-        add(IncidentKind::NameShared, "", &status.name);
+        warnings.extend(warning(IncidentKind::NameShared, "", &status.name));
     }
+
+    // If the gateway cannot join the mesh, give only the most specific reason.
     if let Some(cluster) = &status.refused {
-        add(
-            IncidentKind::Refused,
-            "cluster",
-            &format!("the other one is {cluster:?}"),
-        );
+        let location = format!("the other one is {cluster:?}");
+        warnings.extend(warning(IncidentKind::Refused, "cluster", &location));
     } else if status.is_mesh_full {
-        add(IncidentKind::MeshFull, "", &status.name);
+        warnings.extend(warning(IncidentKind::MeshFull, "", &status.name));
     } else if status.has_met_no_peer {
-        add(IncidentKind::NoSeed, "", &status.name);
+        warnings.extend(warning(IncidentKind::NoSeed, "", &status.name));
     }
     warnings
 }
 
-/// Detects whether a counter has increased in the last minute.
+/// Formats a one-line warning in the words of the corresponding incident.
+fn warning(kind: IncidentKind, subject: &str, location: &str) -> Option<String> {
+    let text = kind.describe(subject)?;
+    Some(format!("{} ({location}). {}", text.what, text.action))
+}
+
+/// Detects whether a counter increased in the last minute.
 #[derive(Debug, Default)]
 pub struct RecentIncrease {
     count: u64,
@@ -107,11 +120,13 @@ pub struct RecentIncrease {
 }
 
 impl RecentIncrease {
-    /// Records the present value. Returns whether the counter has increased in the last minute.
+    /// Records the counter's current value, and returns whether it increased in the last minute.
     pub fn update(&mut self, count: u64, now_us: u64) -> bool {
-        if count > std::mem::replace(&mut self.count, count) {
+        if count > self.count {
             self.increased_us = Some(now_us);
         }
+        self.count = count;
+
         self.increased_us
             .is_some_and(|at_us| now_us.saturating_sub(at_us) < RECENT_US)
     }

@@ -1,6 +1,8 @@
-//! [`OwnResults`]: counts the requests of a gateway, and packs the counts into batches for all gateways.
+//! [`OwnResults`] counts the local gateway's requests, and packs the counts into batches for its peers.
 //!
-//! Upholds I9: a batch has a fixed limit. Rows that do not fit keep counting until a later one, so none is lost.
+//! Requests are counted per *subject*: a pool (the workers of one model), a tenant within a pool, or a worker. A batch
+//! has a fixed maximum size (I9: memory and messages are bounded). A subject that does not fit keeps accumulating until
+//! a later batch, so its counts are delayed but not lost.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -16,62 +18,80 @@ use super::ended::Ended;
 use crate::results::SUBJECTS_MAX;
 use crate::results::counts::{Counts, QueueView, Row, Subject};
 
-/// Shortest time between two batches. Reports follow each other after a second.
+/// Minimum time between batches, just under the one-second interval between reports.
 const PERIOD_US: u64 = 900_000;
-/// Batches that are kept. The snapshots of a long simulation are many seconds apart.
-const KEPT: usize = 32;
+/// How many batches are retained. A long simulation takes snapshots many seconds apart, and must not miss a batch.
+const BATCHES_MAX: usize = 32;
+/// How much of a batch the queue rows may use.
+const QUEUE_BYTES_MAX: usize = BATCH_BYTES_MAX / 4;
 
-/// The results that were not sent yet, and the last batches.
+/// The local gateway's unsent request counts, and its most recent batches.
 #[derive(Debug, Default)]
 pub struct OwnResults {
-    /// With the number of the last batch before their first request.
-    unsent: BTreeMap<Subject, (u64, Counts)>,
+    unsent: BTreeMap<Subject, Unsent>,
     batches: VecDeque<Batch>,
+    /// The sequence number of the latest batch.
     seq: u64,
-    next_us: u64,
+    next_batch_us: u64,
+    /// Whether the latest batch reported any queued requests.
     had_queues: bool,
-    /// The pool of the last request, and that of each key.
+    /// The pool that the latest request went to.
     last_pool: Option<SmolStr>,
-    last_pools: BTreeMap<SmolStr, SmolStr>,
+    /// The pool that each tenant's latest request went to.
+    last_pool_by_tenant: BTreeMap<SmolStr, SmolStr>,
+}
+
+/// The counts that a subject has accumulated since it was last sent.
+#[derive(Debug)]
+struct Unsent {
+    /// The sequence number of the latest batch when the first of these requests was counted.
+    since_seq: u64,
+    counts: Counts,
 }
 
 impl OwnResults {
-    /// Counts a request for the pool of a base model, and for its key. `None` stands for a gateway without pools.
+    /// Counts a request toward its pool and its tenant. `pool` is the base model, or `None` if the gateway has no
+    /// pools.
     pub fn count(&mut self, pool: Option<&ModelName>, ended: &Ended<'_>) {
-        let pool = pool.map_or(ANY_MODEL.into(), name_of);
-        if let Some(key) = ended.key.filter(|_| self.last_pools.len() < SUBJECTS_MAX) {
-            self.last_pools.insert(key.into(), pool.clone());
+        let pool = pool.map_or(ANY_MODEL.into(), pool_name);
+        if let Some(tenant) = ended.key
+            && self.last_pool_by_tenant.len() < SUBJECTS_MAX
+        {
+            self.last_pool_by_tenant.insert(tenant.into(), pool.clone());
         }
         self.last_pool = Some(pool.clone());
+
         self.count_for(pool, ended);
     }
 
-    /// Counts a request that was rejected before its model was read. It counts for the pool of its key's previous
-    /// request, so each pool gets its share of an overload.
+    /// Counts a request that was rejected before its model was parsed. The request is attributed to the pool that its
+    /// tenant used last, which spreads the rejections over the pools in proportion to their traffic.
+    #[deprecated = "later:count_unread->count_without_model"]
     pub fn count_unread(&mut self, ended: &Ended<'_>) {
         let pool = ended
             .key
-            .and_then(|key| self.last_pools.get(key))
+            .and_then(|tenant| self.last_pool_by_tenant.get(tenant))
             .or(self.last_pool.as_ref());
         self.count_for(pool.cloned().unwrap_or(ANY_MODEL.into()), ended);
     }
 
-    /// Counts an attempt at a worker. Its times start when it is sent.
+    /// Counts one attempt toward its worker. The durations in `ended` must be measured from when the attempt was sent.
     pub fn count_attempt(&mut self, worker: &WorkerId, ended: &Ended<'_>) {
         let mut counts = ended.counts();
-        if ended.output_tokens.or(ended.prompt_tokens).is_none() {
-            // Its time says nothing about the speed of the worker, and a client can choose it.
-            (counts.engine_us, counts.decoding_us) = (0, 0);
+        if ended.output_tokens.is_none() && ended.prompt_tokens.is_none() {
+            // Without token counts, the duration says nothing about the worker's speed, and a client could inflate it.
+            counts.prefill_us = 0;
+            counts.decode_us = 0;
         }
         self.add(Subject::Worker(worker.to_smolstr()), &counts);
     }
 
-    /// Returns the last batches, after adding one if it is due.
+    /// Packs a new batch if one is due, and returns the retained batches, oldest first.
     pub fn batches(&mut self, router: &Router) -> Vec<Batch> {
         let now_us = router.clock().now_us();
-        if now_us >= self.next_us {
-            self.next_us = now_us + PERIOD_US;
-            self.pack(queues(router));
+        if now_us >= self.next_batch_us {
+            self.next_batch_us = now_us + PERIOD_US;
+            self.pack(queue_rows(router));
         }
         self.last_batches()
     }
@@ -82,86 +102,114 @@ impl OwnResults {
 
     fn count_for(&mut self, pool: SmolStr, ended: &Ended<'_>) {
         let counts = ended.counts();
-        if let Some(key) = ended.key {
-            self.add(Subject::Key(pool.clone(), short_text(key)), &counts);
+        if let Some(tenant) = ended.key {
+            self.add(Subject::Tenant(pool.clone(), short_text(tenant)), &counts);
         }
         self.add(Subject::Pool(pool), &counts);
     }
 
+    /// Adds to a subject's unsent counts. Once the table is full, new tenants and workers are ignored.
     pub(crate) fn add(&mut self, subject: Subject, counts: &Counts) {
-        if self.unsent.len() < SUBJECTS_MAX
+        let is_accepted = self.unsent.len() < SUBJECTS_MAX
             || matches!(subject, Subject::Pool(_))
-            || self.unsent.contains_key(&subject)
-        {
-            self.unsent
-                .entry(subject)
-                .or_insert_with(|| (self.seq, Counts::default()))
-                .1
-                .add(counts);
+            || self.unsent.contains_key(&subject);
+        if !is_accepted {
+            return;
         }
+
+        let unsent = self.unsent.entry(subject).or_insert_with(|| Unsent {
+            since_seq: self.seq,
+            counts: Counts::default(),
+        });
+        unsent.counts.add(counts);
     }
 
+    /// Packs the queue lengths and as many unsent counts as fit into a new batch, unless there is nothing to report.
     pub(crate) fn pack(&mut self, queues: Vec<Row>) {
+        // After the queues drain, one more batch is needed to tell the peers so.
         let had_queues = std::mem::replace(&mut self.had_queues, !queues.is_empty());
         if self.unsent.is_empty() && queues.is_empty() && !had_queues {
             return;
         }
         self.seq += 1;
-        // Pools go first. Then busy subjects are sent often, and the others when they have waited long enough.
-        let urgencies = self.unsent.iter().map(|(subject, (seq, it))| {
-            let (is_pool, age) = (matches!(subject, Subject::Pool(_)), self.seq - seq);
-            (Reverse((is_pool, age * age * it.requests)), subject, it)
-        });
-        let mut order: Vec<_> = urgencies.collect();
-        order.sort_unstable_by_key(|(urgency, ..)| *urgency);
+
         let mut bytes = Vec::new();
-        queues
-            .iter()
-            .for_each(|row| _ = append(&mut bytes, row, BATCH_BYTES_MAX / 4));
-        // Thousands of subjects can wait, so only those that fit are copied.
-        let sent = order.into_iter().map_while(|(_, subject, counts)| {
+        for row in &queues {
+            try_append(&mut bytes, row, QUEUE_BYTES_MAX);
+        }
+
+        let mut sent = Vec::new();
+        for (subject, counts) in self.unsent_by_priority() {
             let row = Row::Ended(subject.clone(), Box::new(counts.clone()));
-            append(&mut bytes, &row, BATCH_BYTES_MAX).then(|| subject.clone())
-        });
-        for subject in sent.collect::<Vec<_>>() {
+            if !try_append(&mut bytes, &row, BATCH_BYTES_MAX) {
+                break;
+            }
+            sent.push(subject.clone());
+        }
+        for subject in sent {
             self.unsent.remove(&subject);
         }
-        self.batches.drain(..self.batches.len() / KEPT);
+
+        if self.batches.len() == BATCHES_MAX {
+            self.batches.pop_front();
+        }
         self.batches.push_back(Batch {
             seq: self.seq,
             bytes: bytes.into(),
         });
     }
+
+    /// Returns the unsent counts in sending order: pools first, and then the busiest subjects. Priority grows
+    /// quadratically with the waiting time (aging), so that quiet subjects do not starve.
+    fn unsent_by_priority(&self) -> impl Iterator<Item = (&Subject, &Counts)> {
+        let mut entries = Vec::with_capacity(self.unsent.len());
+        for (subject, Unsent { since_seq, counts }) in &self.unsent {
+            let is_pool = matches!(subject, Subject::Pool(_));
+            let age = self.seq - since_seq;
+            let priority = (is_pool, age * age * counts.requests);
+            entries.push((Reverse(priority), subject, counts));
+        }
+
+        entries.sort_unstable_by_key(|(priority, ..)| *priority);
+        entries
+            .into_iter()
+            .map(|(_, subject, counts)| (subject, counts))
+    }
 }
 
-/// Appends a row. Returns `false` if it does not fit.
-fn append(bytes: &mut Vec<u8>, row: &Row, bytes_max: usize) -> bool {
-    let before = bytes.len();
-    rmp_serde::encode::write(bytes, row).expect("plain data");
+/// Appends a row unless that would make `bytes` longer than `bytes_max`. Returns whether the row was appended.
+fn try_append(bytes: &mut Vec<u8>, row: &Row, bytes_max: usize) -> bool {
+    let original_len = bytes.len();
+    rmp_serde::encode::write(bytes, row).expect("plain data serializes");
+
     let fits = bytes.len() <= bytes_max;
     if !fits {
-        bytes.truncate(before);
+        bytes.truncate(original_len);
     }
     fits
 }
 
-fn name_of(pool: &ModelName) -> SmolStr {
-    ModelCard::base(pool).id().into()
+fn pool_name(base_model: &ModelName) -> SmolStr {
+    ModelCard::base(base_model).id().into()
 }
 
-fn queues(router: &Router) -> Vec<Row> {
-    let (roster, config, now_us) = (router.roster(), router.config(), router.clock().now_us());
-    let pools = roster.models().pools().filter(|pool| pool.waiting() > 0);
-    let rows = pools.map(|pool| {
-        let limit_us = (config.slo_of(pool.name()).ttft_ms * 1e3) as u64;
+/// Returns a row for each pool that has requests queued at this gateway.
+fn queue_rows(router: &Router) -> Vec<Row> {
+    let fleet = router.roster();
+    let config = router.config();
+    let now_us = router.clock().now_us();
+
+    let mut rows = Vec::new();
+    for pool in fleet.models().pools().filter(|pool| pool.waiting() > 0) {
+        let ttft_limit_us = (config.slo_of(pool.name()).ttft_ms * 1e3) as u64;
         let queue = QueueView {
             gateways: pool.waiting() as u32,
             for_kv_cache: pool.waiting_for_room() as u32,
-            overdue: pool.waiting_since(now_us.saturating_sub(limit_us)) as u32,
-            // Each reader has the reports of the engines.
+            overdue: pool.waiting_since(now_us.saturating_sub(ttft_limit_us)) as u32,
+            // Every gateway already knows the engines' queue lengths, so sending them would count them twice.
             engines: 0,
         };
-        Row::Queue(name_of(pool.name()), queue)
-    });
-    rows.collect()
+        rows.push(Row::Queue(pool_name(pool.name()), queue));
+    }
+    rows
 }

@@ -1,4 +1,5 @@
-//! The settings of a router that all gateways should share, as short texts. They are shown as "gw-2 has VALUE".
+//! Summarizes the router settings that should be the same on every gateway, so that peers can detect configuration
+//! drift. Each value is a short text that completes the sentence "gw-2 has …".
 
 use std::fmt::Display;
 
@@ -7,66 +8,68 @@ use covey_router::fleet::ModelCard;
 use covey_router::{ANY_MODEL, Config, RoutingMode};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Returns the names and values of the settings.
+/// Returns the name and summarized value of each setting. The names are part of the wire format: `admission` and
+/// `goodput` stand for the settings `admission_control` and `[slo]`.
 #[must_use]
 pub fn shared_settings(config: &Config) -> Vec<(&'static str, String)> {
+    let slos = format!("{:?} {:?}", config.slo, config.slo_by_model);
     vec![
-        ("admission", admission(config)),
+        ("admission", admission_control(config)),
         ("block_bytes", config.mesh.block_bytes.to_string()),
-        (
-            "goodput",
-            short_hash(&format!("{:?} {:?}", config.slo, config.slo_by_model)),
-        ),
+        ("goodput", short_hash(&slos)),
         ("policy", config.policy.to_string()),
         ("routing_mode", routing_mode(config)),
         ("tokenizer", tokenizers(config)),
     ]
 }
 
-/// Returns a name such as `#a1b2` for a text that is too long to be shown.
+/// Returns a 16-bit fingerprint such as `#a1b2`, which stands in for a value that is too long to display.
 #[must_use]
 pub fn short_hash(text: &str) -> String {
     format!("#{:04x}", xxh3_64(text.as_bytes()) >> 48)
 }
 
-/// Returns a text such as `on, shadow for m`. A default that is spelled out equals one that is not.
-fn by_model<'a, T: Copy + PartialEq + Display>(
+/// Formats a per-model setting as its default followed by the exceptions, for example `on, shadow for m`. Equivalent
+/// configurations give the same text, whether or not they spell out the default.
+fn format_per_model<'a, T: Copy + PartialEq + Display>(
     values: impl Iterator<Item = (&'a ModelName, T)> + Clone,
-    default: T,
+    built_in_default: T,
 ) -> String {
-    let of_all = values
+    let wildcard = values
         .clone()
         .find(|(model, _)| model.as_str() == ANY_MODEL);
-    let default = of_all.map_or(default, |(_, mode)| mode);
+    let default = wildcard.map_or(built_in_default, |(_, value)| value);
+
     let mut parts = vec![default.to_string()];
-    for (model, mode) in values.filter(|(_, mode)| *mode != default) {
-        parts.push(format!("{mode} for {}", ModelCard::base(model).id()));
+    for (model, value) in values.filter(|(_, value)| *value != default) {
+        parts.push(format!("{value} for {}", ModelCard::base(model).id()));
     }
     parts.join(", ")
 }
 
-fn admission(config: &Config) -> String {
-    let word = |is_on| if is_on { "on" } else { "off" };
-    by_model(
-        config
-            .admission
-            .iter()
-            .map(|(model, is_on)| (model, word(*is_on))),
-        "on",
-    )
+fn admission_control(config: &Config) -> String {
+    let values = config
+        .admission
+        .iter()
+        .map(|(model, is_on)| (model, if *is_on { "on" } else { "off" }));
+    format_per_model(values, "on")
 }
 
 fn routing_mode(config: &Config) -> String {
-    by_model(config.routing_mode.iter(), &RoutingMode::On)
+    format_per_model(config.routing_mode.iter(), &RoutingMode::On)
 }
 
+/// Summarizes the configured tokenizers as their number and a combined fingerprint.
 fn tokenizers(config: &Config) -> String {
-    let all = config.tokens.tokenizers.iter();
-    let all: Vec<String> = all
+    let fingerprints: Vec<String> = config
+        .tokens
+        .tokenizers
+        .iter()
         .map(|(model, tokenizer)| format!("{model} {}", tokenizer.fingerprint()))
         .collect();
-    let hash = short_hash(&all.join("\n"));
-    match all.len() {
+    let hash = short_hash(&fingerprints.join("\n"));
+
+    match fingerprints.len() {
         0 => "none".to_owned(),
         1 => format!("tokenizer {hash}"),
         count => format!("{count} tokenizers ({hash})"),

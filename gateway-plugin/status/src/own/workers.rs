@@ -1,6 +1,6 @@
-//! [`WorkerProblems`]: the problems of the workers and pools of a router.
+//! Detects problems with the local router's workers and pools. A *pool* is the set of workers that serve one model.
 //!
-//! Workers that start, are drained, are not ready, were removed or sleep are never problems.
+//! A worker that is starting, drained, not ready, removed or asleep is in a normal state, and is never reported.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,97 +13,131 @@ use covey_router::{ANY_MODEL, Router};
 
 use crate::incident_kind::{IncidentKind, problem};
 
-/// The state between two reports.
+/// Finds worker problems, allowing each new worker a grace period to start.
 #[derive(Debug, Default)]
 pub(super) struct WorkerProblems {
-    /// The workers that are down and have never been up, with the time on the router's clock at which this was first
-    /// seen.
-    starting_us: BTreeMap<WorkerId, u64>,
+    /// For each worker that has never been up, when it was first seen down on the router's clock.
+    starting_since_us: BTreeMap<WorkerId, u64>,
 }
 
 impl WorkerProblems {
+    /// Returns the current problems. An empty worker list counts as one only if `expects_workers` is set.
     pub(super) fn find(&mut self, router: &Router, expects_workers: bool) -> Vec<Problem> {
-        let (roster, now_us) = (router.roster(), router.clock().now_us());
+        let fleet = router.roster();
+        let now_us = router.clock().now_us();
         self.update_starting(router, now_us);
-        // With cold starts, requests wait for a worker. If none comes, they fail, which is another incident.
+
+        // With cold starts enabled, having no worker is normal, and requests wait for one. If none arrives, the failed
+        // requests raise a different incident.
         let needs_workers = router.config().cold_start_timeout.is_zero();
         let mut problems = Vec::new();
-        if needs_workers && expects_workers && roster.workers().next().is_none() {
+        if needs_workers && expects_workers && fleet.workers().next().is_none() {
             problems.push(problem(IncidentKind::NoWorker, "", &[], ""));
         }
-        let mut is_any_usable = false;
-        for pool in roster.models().pools() {
+
+        let mut is_any_pool_usable = false;
+        for pool in fleet.models().pools() {
             let model = ModelCard::base(pool.name()).id();
-            let workers = roster.of(pool.workers());
-            let all = self.group(router, workers.clone());
-            is_any_usable |= all.is_usable;
-            problems.extend(all.outage(&model).filter(|_| needs_workers));
-            // A worker with several models is one problem, which belongs to its first pool.
-            let own = workers.filter(|worker| worker.description().base() == Some(pool.name()));
-            let group = self.group(router, own);
-            problems.extend(group.failures(&model));
-            problems.extend(self_check(pool, &model).or_else(|| group.predictions(&model)));
+            let workers = fleet.of(pool.workers());
+
+            let whole_pool = self.classify(router, workers.clone());
+            is_any_pool_usable |= whole_pool.has_usable_worker;
+            if needs_workers {
+                problems.extend(whole_pool.outage(&model));
+            }
+
+            // A worker that serves several models is reported only once, under its primary model.
+            let primary_workers =
+                workers.filter(|worker| worker.description().base() == Some(pool.name()));
+            let primary = self.classify(router, primary_workers);
+            problems.extend(primary.failures(&model));
+            problems
+                .extend(failed_self_check(pool, &model).or_else(|| primary.mispredictions(&model)));
         }
-        // A worker that has never answered has no pool. It can belong to any, so it causes an outage only if no pool is
-        // usable.
-        let unknown = (roster.workers()).filter(|worker| roster.pool_of(worker).is_none());
-        let has_outage = (problems.iter()).any(|it| it.kind == IncidentKind::NoWorker.name());
-        let is_needed = needs_workers && !is_any_usable && !has_outage;
-        let unknown = self.group(router, unknown);
-        problems.extend(unknown.outage(ANY_MODEL).filter(|_| is_needed));
-        problems.extend(unknown.failures(ANY_MODEL));
-        let disputed = roster.workers().filter(|worker| worker.is_disputed(now_us));
-        let disputed: Vec<String> = disputed.map(|worker| worker.id().to_string()).collect();
-        problems.extend(of_workers(IncidentKind::WorkerDisputed, "", &disputed));
+
+        // A worker that has never responded could belong to any pool, so it implies an outage only if none is usable.
+        let unassigned_workers = fleet
+            .workers()
+            .filter(|worker| fleet.pool_of(worker).is_none());
+        let unassigned = self.classify(router, unassigned_workers);
+        let has_outage = problems
+            .iter()
+            .any(|problem| problem.kind == IncidentKind::NoWorker.name());
+        if needs_workers && !is_any_pool_usable && !has_outage {
+            problems.extend(unassigned.outage(ANY_MODEL));
+        }
+        problems.extend(unassigned.failures(ANY_MODEL));
+
+        // An ID is disputed if another gateway uses it for a different worker.
+        let disputed: Vec<String> = fleet
+            .workers()
+            .filter(|worker| worker.is_disputed(now_us))
+            .map(|worker| worker.id().to_string())
+            .collect();
+        problems.extend(problem_if_any(IncidentKind::WorkerDisputed, "", &disputed));
         problems
     }
 
+    /// Starts the grace period for new workers that are down, and forgets the workers that came up or were removed.
     fn update_starting(&mut self, router: &Router, now_us: u64) {
-        let before = std::mem::take(&mut self.starting_us);
+        let previous = std::mem::take(&mut self.starting_since_us);
         for worker in router.roster().workers() {
-            // The time of a pod starts when it is ready.
+            // A pod that is not ready counts as drained rather than down, so its grace period starts once it is ready.
             if worker.health().is_down()
                 && !worker.health().was_up()
                 && router.eligibility(worker) == Err(Ineligible::Down)
             {
-                let since_us = before.get(worker.id()).copied().unwrap_or(now_us);
-                self.starting_us.insert(worker.id().clone(), since_us);
+                let since_us = previous.get(worker.id()).copied().unwrap_or(now_us);
+                self.starting_since_us.insert(worker.id().clone(), since_us);
             }
         }
     }
 
-    /// Returns the workers that have never been up, and have had enough time to start.
+    /// Returns the sorted IDs of the workers that did not come up within the grace period.
     pub(super) fn overdue(&self, router: &Router) -> Vec<WorkerId> {
-        let starting = self.starting_us.iter();
-        let overdue =
-            starting.filter(|(_, since_us)| router.clock().since(**since_us) >= ENGINE_START_MAX);
-        overdue.map(|(id, _)| id.clone()).collect()
+        self.starting_since_us
+            .keys()
+            .filter(|id| self.is_overdue(router, id))
+            .cloned()
+            .collect()
     }
 
-    fn has_died(&self, router: &Router, worker: &Worker) -> bool {
-        let is_overdue = |since_us: &u64| router.clock().since(*since_us) >= ENGINE_START_MAX;
-        worker.health().was_up() || self.starting_us.get(worker.id()).is_some_and(is_overdue)
+    fn is_overdue(&self, router: &Router, id: &WorkerId) -> bool {
+        self.starting_since_us
+            .get(id)
+            .is_some_and(|since_us| router.clock().since(*since_us) >= ENGINE_START_MAX)
     }
 
-    fn group<'a>(&self, router: &Router, workers: impl Iterator<Item = &'a Arc<Worker>>) -> Group {
-        let mut group = Group::default();
+    /// Sorts workers by what, if anything, is wrong with them.
+    fn classify<'a>(
+        &self,
+        router: &Router,
+        workers: impl Iterator<Item = &'a Arc<Worker>>,
+    ) -> GroupHealth {
+        let mut group = GroupHealth::default();
         for worker in workers {
-            let name = || worker.id().to_string();
+            let id = worker.id();
             let eligibility = router.eligibility(worker);
             if worker.rejects_key() && matches!(eligibility, Ok(()) | Err(Ineligible::Ejected)) {
-                group.unauthorized.push(name());
+                group.unauthorized.push(id.to_string());
             }
+
             match eligibility {
                 Ok(()) => {
-                    // Prefill workers cannot answer alone.
-                    group.is_usable = group.is_usable || worker.spec().role.generates();
+                    // A prefill-only worker cannot produce a response by itself.
+                    group.has_usable_worker =
+                        group.has_usable_worker || worker.spec().role.generates();
                     if let Some(cause) = worker.recent_mismatch(router.clock().now_us()) {
-                        group.mispredicted.push(name());
-                        group.mismatch.get_or_insert(cause);
+                        group.mispredicted.push(id.to_string());
+                        group.misprediction_cause.get_or_insert(cause);
                     }
                 }
-                Err(Ineligible::Down) if self.has_died(router, worker) => group.down.push(name()),
-                Err(Ineligible::Stalled) => group.stalled.push(name()),
+                Err(Ineligible::Down)
+                    if worker.health().was_up() || self.is_overdue(router, id) =>
+                {
+                    group.down.push(id.to_string())
+                }
+                Err(Ineligible::Stalled) => group.stalled.push(id.to_string()),
                 Err(_) => {}
             }
         }
@@ -111,54 +145,69 @@ impl WorkerProblems {
     }
 }
 
-/// The workers of one pool, or those without a pool.
+/// The health of a group of workers. The lists hold worker IDs.
 #[derive(Default)]
-struct Group {
-    is_usable: bool,
+struct GroupHealth {
+    has_usable_worker: bool,
     down: Vec<String>,
+    /// Workers that have requests but make no progress.
     stalled: Vec<String>,
+    /// Workers that reject the gateway's API key.
     unauthorized: Vec<String>,
+    /// Workers whose reported cache hits disagree with the router's predictions.
     mispredicted: Vec<String>,
-    /// The cause at the first of `mispredicted`.
-    mismatch: Option<Mismatch>,
+    /// The diagnosis for the first worker in `mispredicted`.
+    misprediction_cause: Option<Mismatch>,
 }
 
-impl Group {
-    /// Returns the problem that no worker is usable because some have failed.
+impl GroupHealth {
+    /// Returns a problem if no worker is usable and at least one has failed.
     fn outage(&self, model: &str) -> Option<Problem> {
+        if self.has_usable_worker {
+            return None;
+        }
         let failed = [&self.down[..], &self.stalled[..]].concat();
-        of_workers(IncidentKind::NoWorker, model, &failed).filter(|_| !self.is_usable)
+        problem_if_any(IncidentKind::NoWorker, model, &failed)
     }
 
+    /// Returns one problem for each way in which workers have failed.
     fn failures(&self, model: &str) -> impl Iterator<Item = Problem> + use<> {
         let problems = [
-            of_workers(IncidentKind::WorkerDown, model, &self.down),
-            of_workers(IncidentKind::WorkerStalled, model, &self.stalled),
-            of_workers(IncidentKind::WorkerUnauthorized, model, &self.unauthorized),
+            problem_if_any(IncidentKind::WorkerDown, model, &self.down),
+            problem_if_any(IncidentKind::WorkerStalled, model, &self.stalled),
+            problem_if_any(IncidentKind::WorkerUnauthorized, model, &self.unauthorized),
         ];
         problems.into_iter().flatten()
     }
 
-    fn predictions(&self, model: &str) -> Option<Problem> {
-        let (kind, remedy) = (IncidentKind::PredictionsWrong, self.mismatch?.remedy());
-        Some(problem(kind, model, &self.mispredicted, remedy))
+    fn mispredictions(&self, model: &str) -> Option<Problem> {
+        let remedy = self.misprediction_cause?.remedy();
+        Some(problem(
+            IncidentKind::PredictionsWrong,
+            model,
+            &self.mispredicted,
+            remedy,
+        ))
     }
 }
 
-fn of_workers(kind: IncidentKind, model: &str, workers: &[String]) -> Option<Problem> {
+/// Returns a problem that lists `workers`, or `None` if there are none.
+fn problem_if_any(kind: IncidentKind, model: &str, workers: &[String]) -> Option<Problem> {
     (!workers.is_empty()).then(|| problem(kind, model, workers, ""))
 }
 
-fn self_check(pool: &Pool, model: &str) -> Option<Problem> {
-    let failed = pool
+/// Returns a problem if the pool's KV events do not match the gateway's tokens for some kinds of request.
+fn failed_self_check(pool: &Pool, model: &str) -> Option<Problem> {
+    let (request_kinds, causes): (Vec<String>, Vec<Mismatch>) = pool
         .checks()
-        .filter_map(|(kind, result)| Some((kind.to_string(), result.state.cause()?)));
-    let (kinds, causes): (Vec<String>, Vec<Mismatch>) = failed.unzip();
+        .filter_map(|(kind, result)| Some((kind.to_string(), result.state.cause()?)))
+        .unzip();
+
     let remedy = causes.first()?.remedy();
     Some(problem(
         IncidentKind::SelfCheckFailed,
         model,
-        &kinds,
+        &request_kinds,
         remedy,
     ))
 }

@@ -1,52 +1,57 @@
-//! [`Counts`]: sums over requests. Pools, keys and workers have the same ones, and gateways send them in batches.
+//! The request counters that gateways exchange. The same [`Counts`] are kept for pools, tenants and workers.
+//!
+//! These types are encoded as MessagePack, so their field order and variant names are part of the wire format.
 
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use smol_str::SmolStr;
 
-/// Largest value of a counter. Workers and peers can report any number, and readers add several counters.
+/// Counters saturate at this value, so that adding several cannot overflow whatever a worker or a peer reports.
 const COUNT_MAX: u64 = 1 << 56;
-/// Buckets of a histogram for each doubling. The middle of one is within 4.5 % of its values.
+/// The histogram resolution. Every value is within 4.5 % of its bucket's midpoint.
 const BUCKETS_PER_DOUBLING: f64 = 8.0;
 
-/// What requests are counted for.
+/// What a set of counters belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Subject {
-    /// A base model.
+    /// A pool, identified by its base model.
     Pool(SmolStr),
-    /// A base model and the name of a key.
-    Key(SmolStr, SmolStr),
+    /// One tenant's use of a pool, identified by the base model and the tenant's name.
+    #[serde(rename = "Key")]
+    Tenant(SmolStr, SmolStr),
+    /// A worker, identified by its ID.
     Worker(SmolStr),
 }
 
-/// A batch is a sequence of these in MessagePack.
+/// One entry in a batch. A batch is a plain concatenation of encoded rows.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Row {
-    /// Requests that have ended since the last row of the subject.
+    /// The requests that finished since the subject's previous row.
     Ended(Subject, Box<Counts>),
-    /// The queue of a pool at the gateway. Without a row, it is empty.
+    /// A pool's queue at the sending gateway. Empty queues have no row.
     Queue(SmolStr, QueueView),
 }
 
-/// The requests that wait for a pool now.
+/// How many requests are currently queued for a pool.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct QueueView {
-    /// In the queues of the gateways.
+    /// Requests queued in gateways.
     pub gateways: u32,
-    /// Those of them that need room in a cache.
+    /// Requests in gateway queues that are waiting for KV cache headroom.
     pub for_kv_cache: u32,
-    /// Those of them that have waited longer than the `ttft` of the SLO.
+    /// Requests in gateway queues that have already waited longer than the SLO's `ttft`.
     pub overdue: u32,
-    /// Inside the engines, by their last reports.
+    /// Requests queued inside engines, according to their latest metrics.
     pub engines: u32,
 }
 
 impl QueueView {
-    pub(crate) const fn all(self) -> u32 {
+    pub(crate) const fn total(self) -> u32 {
         self.gateways.saturating_add(self.engines)
     }
 
-    pub(crate) const fn plus(self, other: Self) -> Self {
+    pub(crate) const fn saturating_add(self, other: Self) -> Self {
         Self {
             gateways: self.gateways.saturating_add(other.gateways),
             for_kv_cache: self.for_kv_cache.saturating_add(other.for_kv_cache),
@@ -56,24 +61,25 @@ impl QueueView {
     }
 }
 
+/// Declares [`Counts`] and its `add` method from one list, so that `add` cannot miss a counter.
 macro_rules! counts {
     ($($(#[$doc:meta])* $name:ident,)*) => {
-        /// Sums over requests that have ended. Their order is part of the wire format.
+        /// Totals over a set of finished requests.
         #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
         #[serde(default)]
         pub(crate) struct Counts {
-            /// Cause of the last failure.
+            /// The error code of the latest failure.
             pub(crate) last_error: SmolStr,
-            /// Of streams. An abandoned one counts with the time that its client has waited.
-            pub(crate) first_token: Histogram,
+            /// The time to first token of streaming requests. An abandoned request contributes the time that it waited.
+            pub(crate) ttft: Histogram,
             $($(#[$doc])* pub(crate) $name: u64,)*
         }
 
         impl Counts {
-            /// Adds later requests.
+            /// Adds the counts of more recent requests.
             pub(crate) fn add(&mut self, later: &Self) {
                 $(self.$name = self.$name.saturating_add(later.$name).min(COUNT_MAX);)*
-                self.first_token.add(&later.first_token);
+                self.ttft.merge(&later.ttft);
                 if !later.last_error.is_empty() {
                     self.last_error.clone_from(&later.last_error);
                 }
@@ -83,59 +89,84 @@ macro_rules! counts {
 }
 
 counts! {
+    /// All requests, whatever their outcome.
     requests,
-    /// Completed within the SLO, and outside it.
+    /// Requests that completed within the SLO.
     good,
+    /// Requests that completed, but missed the SLO.
     slow,
-    /// Failed because of a worker or the gateway.
+    /// Requests that failed because of a worker or gateway error.
     broken,
-    /// Rejected because of an overload.
+    /// Requests rejected by load shedding.
     shed,
-    /// Their clients have left after waiting for the first token.
+    /// Requests whose client gave up waiting for the first token.
     abandoned,
-    /// Rejected by the limits of their key.
-    limited,
-    /// Completed requests that start a conversation, or compute most of one again.
-    started,
-    /// The three parts of their durations. Without streaming, the last one includes the second.
+    /// Requests rejected by their tenant's rate limit or quota.
+    rate_limited,
+    /// Requests that started a conversation, or recomputed most of one.
+    conversations,
+
+    /// Time spent in the gateway's queue.
     queue_us,
-    engine_us,
-    decoding_us,
-    /// Output tokens within that last part.
+    /// Time from leaving the gateway's queue to the first token, including any wait inside the engine.
+    prefill_us,
+    /// Time after the first token. For non-streaming requests, this includes the prefill time.
+    decode_us,
+    /// Tokens generated during `decode_us`.
     output_tokens,
-    /// Prompt tokens of the requests for which the worker has reported cached tokens, and these.
+
+    /// Prompt tokens of the requests for which the worker reported a cached token count.
     prompt_tokens,
+    /// Prompt tokens that workers reported as cached.
     cached_tokens,
-    /// Prompt tokens that were not cached, by the report or else by the prediction.
+    /// Prompt tokens that missed the cache, as reported by the worker or else as predicted by the router.
     computed_tokens,
-    /// Prompt tokens of the requests that were looked up, and the causes of the computed ones.
-    explained_tokens,
+
+    /// Prompt tokens of the requests that the router looked up, and whose misses therefore have a known cause.
+    looked_up_tokens,
+    /// Tokens that missed because no earlier request contained them.
     new_tokens,
+    /// Tokens that missed because they had been evicted.
     evicted_tokens,
+    /// Tokens that missed because they were cached on a different worker.
     elsewhere_tokens,
+    /// Tokens that missed because the worker that cached them stopped, restarted or left.
     lost_tokens,
-    /// Evicted tokens of conversations that had paused only briefly.
+    /// Evicted tokens from conversations that had paused only briefly.
     thrashed_tokens,
-    /// Tokens of the prompts that were compared with earlier ones, and those that repeat them after a difference.
+
+    /// Tokens of the prompts that were sampled to detect unstable prefixes.
     sampled_tokens,
+    /// Sampled tokens that repeat earlier prompts, but missed the cache because of a difference before them.
     repeated_tokens,
-    /// Requests of which these are over a quarter, and the positions of their differences.
-    changed,
-    changed_at_tokens,
-    /// In the mode `shadow`: prompt tokens, and the cached ones at the selected workers and at those of the mesh.
+    /// Prompts in which more than a quarter of the tokens are `repeated_tokens`.
+    unstable_prompts,
+    /// The sum of the token positions at which the `unstable_prompts` first differ.
+    unstable_position_sum,
+
+    /// Prompt tokens of the requests routed in shadow mode.
     shadow_prompt_tokens,
+    /// In shadow mode, the predicted cached tokens on the workers that were actually selected.
     shadow_selected_tokens,
-    shadow_mesh_tokens,
+    /// In shadow mode, the predicted cached tokens on the workers that Covey would have selected.
+    shadow_covey_tokens,
 }
 
 impl Counts {
     pub(crate) fn sum<'a>(all: impl IntoIterator<Item = &'a Self>) -> Self {
         let mut sum = Self::default();
-        all.into_iter().for_each(|it| sum.add(it));
+        for counts in all {
+            sum.add(counts);
+        }
         sum
     }
 
-    /// Returns the requests that have failed for lack of capacity.
+    /// Returns the number of requests that passed the rate limits.
+    pub(crate) const fn offered(&self) -> u64 {
+        self.requests.saturating_sub(self.rate_limited)
+    }
+
+    /// Returns the number of requests that failed for lack of capacity.
     pub(crate) const fn unserved(&self) -> u64 {
         self.shed + self.abandoned
     }
@@ -144,58 +175,70 @@ impl Counts {
         self.broken + self.unserved()
     }
 
-    /// Returns the requests to which the SLO applies. The others have ended because of their clients.
-    pub(crate) const fn judged(&self) -> u64 {
+    /// Returns the number of requests that the SLO applies to. Invalid, cancelled and rate-limited ones are excluded.
+    pub(crate) const fn slo_requests(&self) -> u64 {
         self.good + self.slow + self.failed()
     }
 
+    /// Returns the combined end-to-end duration of all requests.
     pub(crate) const fn duration_us(&self) -> u64 {
-        self.queue_us + self.engine_us + self.decoding_us
+        self.queue_us + self.prefill_us + self.decode_us
     }
 
+    /// Returns the mean time per output token, or `None` if there was no output.
     pub(crate) fn tpot_ms(&self) -> Option<f64> {
-        ratio(self.decoding_us, self.output_tokens).map(|us| us / 1e3)
+        ratio(self.decode_us, self.output_tokens).map(|us| us / 1e3)
     }
 }
 
-/// The buckets that are not empty, sorted, with their counts. Most rows have few requests, so an HDR histogram would be
-/// hundreds of times larger.
+/// A sparse latency histogram with logarithmic buckets, stored as sorted `(bucket, count)` pairs. Most rows cover only
+/// a few requests, for which an HDR histogram would be hundreds of times larger.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Histogram(SmallVec<[(u8, u32); 2]>);
 
 impl Histogram {
     pub(crate) fn record(&mut self, us: u64) {
-        self.count(((us as f64).log2() * BUCKETS_PER_DOUBLING).round() as u8, 1);
+        let bucket = ((us as f64).log2() * BUCKETS_PER_DOUBLING).round() as u8;
+        self.increment(bucket, 1);
     }
 
-    fn add(&mut self, other: &Self) {
-        other
-            .0
-            .iter()
-            .for_each(|(bucket, count)| self.count(*bucket, *count));
-    }
-
-    fn count(&mut self, bucket: u8, count: u32) {
-        match self.0.binary_search_by_key(&bucket, |it| it.0) {
-            Ok(at) => self.0[at].1 = self.0[at].1.saturating_add(count),
-            Err(at) => self.0.insert(at, (bucket, count)),
+    fn merge(&mut self, other: &Self) {
+        for &(bucket, count) in &other.0 {
+            self.increment(bucket, count);
         }
     }
 
+    fn increment(&mut self, bucket: u8, count: u32) {
+        match self.0.binary_search_by_key(&bucket, |(bucket, _)| *bucket) {
+            Ok(index) => {
+                let (_, total) = &mut self.0[index];
+                *total = total.saturating_add(count);
+            }
+            Err(index) => self.0.insert(index, (bucket, count)),
+        }
+    }
+
+    /// Returns the midpoint of the bucket that contains a quantile (0 to 1), or `None` if the histogram is empty.
     pub(crate) fn quantile_ms(&self, quantile: f64) -> Option<f64> {
-        let mut rank = quantile * self.0.iter().map(|it| f64::from(it.1)).sum::<f64>();
-        let (bucket, _) = self.0.iter().find(|(_, count)| {
-            rank -= f64::from(*count);
-            rank <= 0.0
-        })?;
-        Some((f64::from(*bucket) / BUCKETS_PER_DOUBLING).exp2() / 1e3)
+        let total: f64 = self.0.iter().map(|(_, count)| f64::from(*count)).sum();
+
+        let mut remaining = quantile * total;
+        for &(bucket, count) in &self.0 {
+            remaining -= f64::from(count);
+            if remaining <= 0.0 {
+                return Some((f64::from(bucket) / BUCKETS_PER_DOUBLING).exp2() / 1e3);
+            }
+        }
+        None
     }
 }
 
-pub(crate) fn ratio(sum: u64, count: u64) -> Option<f64> {
-    (count > 0).then(|| sum as f64 / count as f64)
+/// Divides two counters. Returns `None` if the denominator is 0.
+pub(crate) fn ratio(numerator: u64, denominator: u64) -> Option<f64> {
+    (denominator > 0).then(|| numerator as f64 / denominator as f64)
 }
 
-pub(crate) fn share(part: u64, whole: u64) -> Option<f64> {
+/// Returns `part / whole`, capped at 1, or `None` if `whole` is 0.
+pub(crate) fn fraction(part: u64, whole: u64) -> Option<f64> {
     ratio(part.min(whole), whole)
 }

@@ -1,6 +1,8 @@
-//! [`Results`]: the last minute of the requests of all gateways, by pool, key and worker.
+//! [`Results`] aggregates all gateways' request counts into one-minute sliding windows.
 //!
-//! Gateways send [`counts`] in batches, and each batch is added once. Upholds I9: the number of subjects is bounded.
+//! There is one window per *subject*: a pool (the workers of one model), a tenant within a pool, or a worker. Gateways
+//! send their [`counts`] in numbered batches and repeat recent ones, so batches are deduplicated by sequence number.
+//! Peers supply the subject names, so the number of subjects is capped (I9: memory is bounded).
 
 pub(crate) mod counts;
 pub(crate) mod view;
@@ -15,191 +17,209 @@ use self::counts::{Counts, QueueView, Row, Subject};
 use self::view::ResultsView;
 use super::reports::Reporter;
 
-/// Window for the rate of a pool's requests and errors. It is short, so that an outage shows at once.
+/// The window for a pool's request and failure rates. A short one makes an outage visible quickly.
 pub(crate) const RATE_MS: u64 = 10_000;
-/// Window for all other values. It is long enough for light traffic.
+/// The window for all other values, long enough to be meaningful under light traffic.
 pub(crate) const MINUTE_MS: u64 = 60_000;
-/// Keys and workers can be thousands, so their windows move in steps.
+/// The bucket width for tenants and workers. There can be thousands of them, so their windows slide in coarse steps.
 const STEP_MS: u64 = 10_000;
-/// Number of pools with their own results, and the same for keys and for workers. Peers supply the names.
+/// The time that one batch covers.
+const BATCH_MS: u64 = 1_000;
+/// Maximum number of pools that are tracked separately.
 const POOLS_MAX: usize = 256;
+/// Maximum number of tracked tenants, and of tracked workers.
 pub(crate) const SUBJECTS_MAX: usize = 16_384;
-/// Name of the sum of the pools beyond the limit.
+/// The name under which pools beyond [`POOLS_MAX`] are combined.
 const OTHER_POOLS: &str = "(other)";
+/// Maximum nesting depth in a batch. Unknown fields are skipped recursively, which could otherwise overflow the stack.
+const NESTING_MAX: usize = 16;
 
-/// The requests of one subject in the last minute.
+/// A sliding window over one subject's requests in the last minute.
 #[derive(Debug, Default)]
 pub(crate) struct Window {
-    /// By their time, oldest first.
-    pub(crate) parts: VecDeque<(u64, Counts)>,
+    /// Pairs of a time in milliseconds and the counts received then, oldest first.
+    pub(crate) buckets: VecDeque<(u64, Counts)>,
+    /// The sum of all buckets.
     pub(crate) minute: Counts,
 }
 
 impl Window {
-    /// Returns the sum of the parts that are younger than `age_ms`.
-    pub(crate) fn last(&self, now_ms: u64, age_ms: u64) -> Counts {
-        Counts::sum(
-            self.parts
-                .iter()
-                .filter(|(at_ms, _)| now_ms - at_ms < age_ms)
-                .map(|(_, it)| it),
-        )
+    /// Sums the buckets from the last `period_ms`.
+    pub(crate) fn sum_last(&self, now_ms: u64, period_ms: u64) -> Counts {
+        let recent = self
+            .buckets
+            .iter()
+            .filter(|(at_ms, _)| now_ms - at_ms < period_ms);
+        Counts::sum(recent.map(|(_, counts)| counts))
     }
 
     fn add(&mut self, at_ms: u64, counts: &Counts) {
-        match self
-            .parts
-            .back_mut()
-            .filter(|(last_ms, _)| *last_ms == at_ms)
-        {
-            Some((_, sum)) => sum.add(counts),
-            None => self.parts.push_back((at_ms, Counts::sum([counts]))),
+        match self.buckets.back_mut() {
+            Some((last_ms, sum)) if *last_ms == at_ms => sum.add(counts),
+            // Unlike a clone, `sum` caps the values that the peer sent.
+            _ => self.buckets.push_back((at_ms, Counts::sum([counts]))),
         }
         self.minute.add(counts);
     }
 
-    /// Removes old parts. Returns whether any are left.
+    /// Drops the buckets that are a minute old, and returns whether any remain.
     fn expire(&mut self, now_ms: u64) -> bool {
-        let old = self
-            .parts
+        let expired = self
+            .buckets
             .partition_point(|(at_ms, _)| now_ms - at_ms >= MINUTE_MS);
-        if self.parts.drain(..old).len() > 0 {
-            self.minute = self.last(now_ms, MINUTE_MS);
+        if expired > 0 {
+            self.buckets.drain(..expired);
+            self.minute = self.sum_last(now_ms, MINUTE_MS);
         }
-        !self.parts.is_empty()
+        !self.buckets.is_empty()
     }
 }
 
-/// The windows of all subjects. Times are those of a clock that never goes back.
+/// The sliding windows of all subjects. All times must come from a monotonic clock.
 #[derive(Debug, Default)]
 pub(crate) struct Results {
     pub(crate) now_ms: u64,
     pub(crate) pools: BTreeMap<SmolStr, Window>,
-    /// By pool and name.
-    pub(crate) keys: BTreeMap<(SmolStr, SmolStr), Window>,
+    /// Keyed by pool and tenant name.
+    pub(crate) tenants: BTreeMap<(SmolStr, SmolStr), Window>,
     pub(crate) workers: BTreeMap<SmolStr, Window>,
     gateways: BTreeMap<String, LastBatch>,
-    /// Time of the first report.
+    /// When the first report arrived.
     started_ms: Option<u64>,
 }
 
+/// What is remembered about the latest batch from a gateway.
 #[derive(Debug, Default)]
 struct LastBatch {
     seq: u64,
+    /// When the gateway last had a fresh report.
     reported_ms: u64,
+    /// The gateway's queue for each pool.
     queues: BTreeMap<SmolStr, QueueView>,
 }
 
 impl Results {
-    /// Adds the batches since the previous reports. The first report after a long pause has none: its requests are not recent.
+    /// Adds the batches that are new since the previous call, and slides every window forward to `now_ms`.
     pub(crate) fn update(&mut self, now_ms: u64, reporters: &[Reporter<'_>]) {
+        debug_assert!(now_ms >= self.now_ms, "the clock must be monotonic");
         self.now_ms = now_ms;
-        let mut before = std::mem::take(&mut self.gateways);
-        for Reporter { name, stats } in reporters {
+
+        for reporter in reporters {
             self.started_ms.get_or_insert(now_ms);
-            let seq = stats.batches.last().map_or(0, |it| it.seq);
-            let mut last = match before.remove(*name) {
-                Some(last) if last.seq <= seq => last,
-                // The gateway has restarted.
-                Some(_) => LastBatch::default(),
-                None => LastBatch {
-                    seq,
-                    ..LastBatch::default()
-                },
-            };
-            for batch in &stats.batches {
-                if batch.seq > last.seq {
-                    (last.seq, last.queues) = (batch.seq, self.read(&batch.bytes));
-                }
-            }
-            last.reported_ms = now_ms;
-            self.gateways.insert((*name).to_owned(), last);
+            self.read_report(reporter);
         }
-        // The reports of an overloaded gateway can be late, and matter most.
-        self.gateways.extend(
-            before
-                .into_iter()
-                .filter(|(_, it)| now_ms - it.reported_ms < RATE_MS),
-        );
-        self.pools.retain(|_, it| it.expire(now_ms));
-        self.keys.retain(|_, it| it.expire(now_ms));
-        self.workers.retain(|_, it| it.expire(now_ms));
+
+        // Remember a silent gateway for a while. An overloaded gateway may report late, and its numbers matter most.
+        self.gateways
+            .retain(|_, last| now_ms - last.reported_ms < RATE_MS);
+
+        self.pools.retain(|_, window| window.expire(now_ms));
+        self.tenants.retain(|_, window| window.expire(now_ms));
+        self.workers.retain(|_, window| window.expire(now_ms));
     }
 
-    /// Adds the rows of a batch up to the first one that cannot be read. Returns its queues.
-    fn read(&mut self, bytes: &[u8]) -> BTreeMap<SmolStr, QueueView> {
-        let (mut rows, mut queues) = (
-            rmp_serde::Deserializer::from_read_ref(bytes),
-            BTreeMap::new(),
-        );
-        // Unknown fields are skipped by recursion.
-        rows.set_max_depth(16);
-        while let Ok(row) = Row::deserialize(&mut rows) {
+    /// Adds the batches in a gateway's report that have not been counted yet.
+    fn read_report(&mut self, reporter: &Reporter<'_>) {
+        let batches = &reporter.stats.batches;
+        let newest_seq = batches.last().map_or(0, |batch| batch.seq);
+        let mut last = match self.gateways.remove(reporter.name) {
+            Some(last) if last.seq <= newest_seq => last,
+            // The sequence number went backwards, so the gateway restarted and all its batches are new.
+            Some(_) => LastBatch::default(),
+            // The gateway is new or was silent for a long time. Skip its existing batches, which may be old.
+            None => LastBatch {
+                seq: newest_seq,
+                ..LastBatch::default()
+            },
+        };
+
+        for batch in batches {
+            if batch.seq > last.seq {
+                last.seq = batch.seq;
+                last.queues = self.read_batch(&batch.bytes);
+            }
+        }
+
+        last.reported_ms = self.now_ms;
+        self.gateways.insert(reporter.name.to_owned(), last);
+    }
+
+    /// Adds a batch's counts to the windows, and returns its queues by pool. Stops at the first undecodable row.
+    fn read_batch(&mut self, bytes: &[u8]) -> BTreeMap<SmolStr, QueueView> {
+        let mut decoder = rmp_serde::Deserializer::from_read_ref(bytes);
+        decoder.set_max_depth(NESTING_MAX);
+
+        let mut queues = BTreeMap::new();
+        while let Ok(row) = Row::deserialize(&mut decoder) {
             match row {
                 Row::Ended(subject, counts) => self.add(&subject, *counts),
-                Row::Queue(pool, queue) => _ = queues.insert(pool, queue),
+                Row::Queue(pool, queue) => {
+                    queues.insert(pool, queue);
+                }
             }
         }
         queues
     }
 
+    /// Adds counts to a subject's window. All strings come from a peer, so `short_text` truncates and sanitizes them.
     fn add(&mut self, subject: &Subject, mut counts: Counts) {
         counts.last_error = short_text(&counts.last_error);
-        let step_ms = self.now_ms - self.now_ms % STEP_MS;
-        let (window, at_ms) = match subject {
+        let step_start_ms = self.now_ms - self.now_ms % STEP_MS;
+
+        match subject {
             Subject::Pool(name) => {
-                let has_room = self.pools.len() < POOLS_MAX || self.pools.contains_key(name);
-                let name = short_text(if has_room { name } else { OTHER_POOLS });
-                (bounded(&mut self.pools, name), self.now_ms)
+                let fits = self.pools.len() < POOLS_MAX || self.pools.contains_key(name);
+                let name = short_text(if fits { name } else { OTHER_POOLS });
+                add_bounded(&mut self.pools, name, self.now_ms, &counts);
             }
-            Subject::Key(pool, name) => (
-                bounded(&mut self.keys, (short_text(pool), short_text(name))),
-                step_ms,
-            ),
-            Subject::Worker(name) => (bounded(&mut self.workers, short_text(name)), step_ms),
-        };
-        window.into_iter().for_each(|it| it.add(at_ms, &counts));
+            Subject::Tenant(pool, name) => {
+                let key = (short_text(pool), short_text(name));
+                add_bounded(&mut self.tenants, key, step_start_ms, &counts);
+            }
+            Subject::Worker(id) => {
+                add_bounded(&mut self.workers, short_text(id), step_start_ms, &counts)
+            }
+        }
     }
 
-    /// Returns the requests that wait for a pool at all gateways.
+    /// Returns a pool's queue, summed over all gateways.
     pub(crate) fn queue(&self, pool: &str) -> QueueView {
-        let queues = self
-            .gateways
+        self.gateways
             .values()
-            .filter_map(|it| it.queues.get(pool).copied());
-        queues.fold(QueueView::default(), QueueView::plus)
+            .filter_map(|last| last.queues.get(pool).copied())
+            .fold(QueueView::default(), QueueView::saturating_add)
     }
 
-    /// Returns the keys that use a pool.
-    pub(crate) fn keys_of<'a>(
+    /// Returns the name and window of each tenant that uses a pool.
+    pub(crate) fn tenants_in<'a>(
         &'a self,
         pool: &'a str,
     ) -> impl Iterator<Item = (&'a str, &'a Window)> {
-        let keys = self.keys.range((pool.into(), SmolStr::default())..);
-        keys.take_while(move |((of, _), _)| of == pool)
-            .map(|((_, name), it)| (name.as_str(), it))
+        self.tenants
+            .range((pool.into(), SmolStr::default())..)
+            .take_while(move |((tenant_pool, _), _)| tenant_pool == pool)
+            .map(|((_, name), window)| (name.as_str(), window))
     }
 
-    /// Returns the sum of one pool, or of all, in a window.
-    pub(crate) fn sum(&self, pool: Option<&str>, window_ms: u64) -> Counts {
+    /// Sums the last `period_ms` for one pool, or for all pools if `pool` is `None`.
+    pub(crate) fn sum(&self, pool: Option<&str>, period_ms: u64) -> Counts {
         let mut sum = Counts::default();
-        for (_, it) in self
-            .pools
-            .iter()
-            .filter(|(name, _)| pool.is_none_or(|pool| pool == *name))
-        {
-            match window_ms {
-                MINUTE_MS => sum.add(&it.minute),
-                _ => sum.add(&it.last(self.now_ms, window_ms)),
+        for (name, window) in &self.pools {
+            if pool.is_some_and(|pool| pool != name) {
+                continue;
+            }
+            match period_ms {
+                MINUTE_MS => sum.add(&window.minute),
+                _ => sum.add(&window.sum_last(self.now_ms, period_ms)),
             }
         }
         sum
     }
 
-    /// Returns the results of one pool, or of all.
+    /// Returns the results for one pool, or for all pools if `pool` is `None`.
     pub(crate) fn pool_view(&self, pool: Option<&str>) -> ResultsView {
-        let [short, long] =
-            [RATE_MS, MINUTE_MS].map(|ms| ResultsView::of(&self.sum(pool, ms), self.seconds(ms)));
+        let short = ResultsView::new(&self.sum(pool, RATE_MS), self.observed_seconds(RATE_MS));
+        let long = ResultsView::new(&self.sum(pool, MINUTE_MS), self.observed_seconds(MINUTE_MS));
         ResultsView {
             requests_per_s: short.requests_per_s,
             failed_ratio: short.failed_ratio,
@@ -207,24 +227,27 @@ impl Results {
         }
     }
 
-    /// Returns the results of a key or a worker.
+    /// Returns the results for a tenant's or a worker's window.
     pub(crate) fn view(&self, window: &Window) -> ResultsView {
-        ResultsView::of(&window.minute, self.stepped_seconds(MINUTE_MS))
+        ResultsView::new(&window.minute, self.stepped_seconds(MINUTE_MS))
     }
 
-    /// Returns the time that a window of a key or a worker covers now.
-    pub(crate) fn stepped_seconds(&self, window_ms: u64) -> f64 {
-        // The oldest step starts with the batches of the second before it.
-        self.seconds(window_ms - STEP_MS + self.now_ms % STEP_MS + 1_000)
+    /// Returns how much time the last `period_ms` of a tenant's or a worker's window really cover. The newest bucket is
+    /// only partly filled, and the oldest starts with a batch that covers the second before it.
+    pub(crate) fn stepped_seconds(&self, period_ms: u64) -> f64 {
+        self.observed_seconds(period_ms - STEP_MS + self.now_ms % STEP_MS + BATCH_MS)
     }
 
-    /// Returns the part of a window that was observed.
-    pub(crate) fn seconds(&self, window_ms: u64) -> f64 {
-        (self.now_ms - self.started_ms.unwrap_or(self.now_ms)).clamp(1_000, window_ms) as f64 / 1e3
+    /// Returns `period_ms` in seconds, or the time since the first report if that is shorter, but at least one second.
+    pub(crate) fn observed_seconds(&self, period_ms: u64) -> f64 {
+        let elapsed_ms = self.now_ms - self.started_ms.unwrap_or(self.now_ms);
+        elapsed_ms.clamp(BATCH_MS, period_ms) as f64 / 1e3
     }
 }
 
-fn bounded<K: Ord>(windows: &mut BTreeMap<K, Window>, key: K) -> Option<&mut Window> {
-    (windows.len() < SUBJECTS_MAX || windows.contains_key(&key))
-        .then(|| windows.entry(key).or_default())
+/// Adds counts to the window for `key`, unless that would create more than [`SUBJECTS_MAX`] windows.
+fn add_bounded<K: Ord>(windows: &mut BTreeMap<K, Window>, key: K, at_ms: u64, counts: &Counts) {
+    if windows.len() < SUBJECTS_MAX || windows.contains_key(&key) {
+        windows.entry(key).or_default().add(at_ms, counts);
+    }
 }

@@ -1,143 +1,169 @@
-//! [`ResultsView`]: what the clients of a pool, a key or a worker have experienced.
+//! [`ResultsView`] turns raw request counters into the rates, latencies and cache statistics that operators see.
 
 use serde::{Deserialize, Serialize};
 
-use super::counts::{self, Counts, ratio};
+use super::counts::{Counts, fraction, ratio};
 
-/// Results of the requests that have ended in the last minute, at all gateways. Shares are 0 to 1. A value is `None` if
-/// there were no requests to measure it.
+/// Statistics for the requests of a model, tenant or worker that finished in the last minute, across all gateways.
+///
+/// Ratios range from 0 to 1. A value is `None` if there were no requests to measure it from.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(default)]
 pub struct ResultsView {
-    /// For pools and their sum, this and `failed_ratio` cover only the last 10 s.
+    /// The request rate. For models and the overall total, this and `failed_ratio` cover only the last 10 s.
     pub requests_per_s: f64,
-    /// Requests that have failed without a fault of their client, or were abandoned.
+    /// The fraction of requests that were abandoned, or failed through no fault of the client.
     pub failed_ratio: Option<f64>,
-    /// Requests whose client has left after waiting 2 s or more for the first token.
+    /// The fraction of requests whose client disconnected after waiting at least 2 s for the first token.
     pub abandoned_ratio: Option<f64>,
-    /// Requests that the limits of their key have rejected. They are no failures.
+    /// The fraction of requests rejected by a tenant's rate limit or quota. These do not count as failures.
     pub rate_limited_ratio: Option<f64>,
-    /// Requests within the SLO, of those that have completed or failed.
+    /// The fraction of completed or failed requests that met the SLO.
     pub goodput_ratio: Option<f64>,
-    /// Median time to first token of the streams, within 5 %.
+    /// The median time to first token of streaming requests, accurate to 5 %.
     pub ttft_p50_ms: Option<f64>,
-    /// Its 99th percentile.
+    /// The 99th percentile of the time to first token.
     pub ttft_p99_ms: Option<f64>,
-    /// Mean time per output token.
+    /// The mean time per output token.
     pub tpot_ms: Option<f64>,
-    /// Prompt tokens that workers have reported as cached.
+    /// The cache hit rate: the fraction of prompt tokens that workers reported as cached.
     pub cache_hit_ratio: Option<f64>,
-    /// Mean number of requests that wait or run.
+    /// The mean number of requests that were queued or running.
     pub concurrency: f64,
-    /// Prompt tokens that were not cached.
+    /// Prefill throughput, counting only the prompt tokens that missed the cache.
     pub computed_tokens_per_s: f64,
-    /// Tokens of responses. Of several sequences, one counts.
+    /// Output throughput. If a response has several sequences, only one is counted.
     pub output_tokens_per_s: f64,
-    /// Why prompt tokens were computed.
+    /// Cache misses by cause.
     pub miss_causes: Option<MissCauses>,
-    /// Where the time of a mean request goes.
+    /// The latency breakdown of an average request.
     pub time_ms: Option<PhasesView>,
-    /// Prompts that differ early, and then repeat earlier ones.
+    /// Set if prompts miss the cache because of an unstable prefix.
     pub unstable_prefix: Option<UnstablePrefix>,
-    /// In the mode `shadow`: predicted cached share at the workers that were selected.
+    /// In shadow mode, the predicted cache hit rate on the workers that were actually selected.
     pub shadow_selected_hit_ratio: Option<f64>,
-    /// In the mode `shadow`: predicted cached share at the workers that the mesh would have selected.
+    /// In shadow mode, the predicted cache hit rate on the workers that Covey would have selected.
     pub shadow_covey_hit_ratio: Option<f64>,
 }
 
-/// Shares of the computed prompt tokens. Their sum is 1.
+/// Why prompt tokens missed the cache, as fractions that add up to 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct MissCauses {
-    /// No earlier request had them.
+    /// No earlier request contained the tokens (a compulsory miss).
     pub new: f64,
-    /// A cache has dropped them.
+    /// The tokens had been evicted (a capacity miss).
     pub evicted: f64,
-    /// Another worker had them.
+    /// The tokens were cached on a different worker.
     pub elsewhere: f64,
-    /// Their worker has stopped, restarted or left.
+    /// The worker that cached the tokens had stopped, restarted or left.
     pub lost: f64,
 }
 
-/// The parts of a request's duration, in milliseconds.
+/// A request's latency breakdown, in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct PhasesView {
-    /// In the queue of the gateway.
+    /// Time in the gateway's queue.
     pub queue: f64,
-    /// From then until the engine's first token. Only streams show it.
+    /// Time from leaving the queue to the first token. Only streaming requests reveal this.
     pub first_token: f64,
-    /// The rest.
+    /// Time until the response was complete.
     pub decoding: f64,
 }
 
-/// Text that would be cached if the prompts did not differ before it.
+/// Describes prompts that repeat earlier text, but miss the cache because something before that text keeps changing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct UnstablePrefix {
-    /// Its share of the prompt tokens.
+    /// The fraction of prompt tokens that a stable prefix would have turned into cache hits.
     pub ratio: f64,
-    /// Mean position of the difference, rounded down to blocks.
+    /// The mean position of the first difference, rounded down to a block boundary.
     pub position_tokens: u64,
 }
 
 impl ResultsView {
-    pub(crate) fn of(it: &Counts, seconds: f64) -> Self {
-        let per_s = |count: u64| rounded(count as f64 / seconds);
-        let mean_ms = |us| {
-            Some(rounded(
-                ratio(us, it.requests.saturating_sub(it.limited))? / 1e3,
-            ))
-        };
-        let explained = it.new_tokens + it.evicted_tokens + it.elsewhere_tokens + it.lost_tokens;
-        let cause = |tokens| share(tokens, explained).unwrap_or(0.0);
+    /// Computes the statistics from counters that cover a period of `seconds`.
+    pub(crate) fn new(counts: &Counts, seconds: f64) -> Self {
         Self {
-            requests_per_s: per_s(it.requests),
-            failed_ratio: share(it.failed(), it.requests),
-            abandoned_ratio: share(it.abandoned, it.requests),
-            rate_limited_ratio: share(it.limited, it.requests),
-            goodput_ratio: share(it.good, it.judged()),
-            ttft_p50_ms: it.first_token.quantile_ms(0.5).map(rounded),
-            ttft_p99_ms: it.first_token.quantile_ms(0.99).map(rounded),
-            tpot_ms: it.tpot_ms().map(rounded),
-            cache_hit_ratio: share(it.cached_tokens, it.prompt_tokens),
-            // Little's law.
-            concurrency: rounded(it.duration_us() as f64 / 1e6 / seconds),
-            computed_tokens_per_s: per_s(it.computed_tokens),
-            output_tokens_per_s: per_s(it.output_tokens),
-            miss_causes: (explained > 0).then(|| MissCauses {
-                new: cause(it.new_tokens),
-                evicted: cause(it.evicted_tokens),
-                elsewhere: cause(it.elsewhere_tokens),
-                lost: cause(it.lost_tokens),
-            }),
-            time_ms: mean_ms(it.queue_us).map(|queue| PhasesView {
-                queue,
-                first_token: mean_ms(it.engine_us).unwrap_or(0.0),
-                decoding: mean_ms(it.decoding_us).unwrap_or(0.0),
-            }),
-            unstable_prefix: UnstablePrefix::of(it),
-            shadow_selected_hit_ratio: share(it.shadow_selected_tokens, it.shadow_prompt_tokens),
-            shadow_covey_hit_ratio: share(it.shadow_mesh_tokens, it.shadow_prompt_tokens),
+            requests_per_s: rounded(counts.requests as f64 / seconds),
+            failed_ratio: rounded_fraction(counts.failed(), counts.requests),
+            abandoned_ratio: rounded_fraction(counts.abandoned, counts.requests),
+            rate_limited_ratio: rounded_fraction(counts.rate_limited, counts.requests),
+            goodput_ratio: rounded_fraction(counts.good, counts.slo_requests()),
+            ttft_p50_ms: counts.ttft.quantile_ms(0.5).map(rounded),
+            ttft_p99_ms: counts.ttft.quantile_ms(0.99).map(rounded),
+            tpot_ms: counts.tpot_ms().map(rounded),
+            cache_hit_ratio: rounded_fraction(counts.cached_tokens, counts.prompt_tokens),
+            // By Little's law, the mean concurrency is the total request time divided by the elapsed time.
+            concurrency: rounded(counts.duration_us() as f64 / 1e6 / seconds),
+            computed_tokens_per_s: rounded(counts.computed_tokens as f64 / seconds),
+            output_tokens_per_s: rounded(counts.output_tokens as f64 / seconds),
+            miss_causes: MissCauses::from_counts(counts),
+            time_ms: PhasesView::from_counts(counts),
+            unstable_prefix: UnstablePrefix::detect(counts),
+            shadow_selected_hit_ratio: rounded_fraction(
+                counts.shadow_selected_tokens,
+                counts.shadow_prompt_tokens,
+            ),
+            shadow_covey_hit_ratio: rounded_fraction(
+                counts.shadow_covey_tokens,
+                counts.shadow_prompt_tokens,
+            ),
         }
     }
 }
 
-impl UnstablePrefix {
-    /// Number of such prompts that is no longer chance.
-    const PROMPTS_MIN: u64 = 5;
-
-    pub(crate) fn of(it: &Counts) -> Option<Self> {
-        let share = share(it.repeated_tokens, it.sampled_tokens)?;
-        (it.changed >= Self::PROMPTS_MIN).then(|| Self {
-            ratio: share,
-            position_tokens: it.changed_at_tokens / it.changed,
+impl MissCauses {
+    /// Returns `None` if no miss has a known cause.
+    fn from_counts(counts: &Counts) -> Option<Self> {
+        let total = counts.new_tokens
+            + counts.evicted_tokens
+            + counts.elsewhere_tokens
+            + counts.lost_tokens;
+        Some(Self {
+            new: rounded_fraction(counts.new_tokens, total)?,
+            evicted: rounded_fraction(counts.evicted_tokens, total)?,
+            elsewhere: rounded_fraction(counts.elsewhere_tokens, total)?,
+            lost: rounded_fraction(counts.lost_tokens, total)?,
         })
     }
 }
 
-fn share(part: u64, whole: u64) -> Option<f64> {
-    counts::share(part, whole).map(rounded)
+impl PhasesView {
+    /// Averages over the requests that passed the rate limits. Returns `None` if there were none.
+    fn from_counts(counts: &Counts) -> Option<Self> {
+        let requests = counts.offered();
+        Some(Self {
+            queue: rounded(ratio(counts.queue_us, requests)? / 1e3),
+            first_token: rounded(ratio(counts.prefill_us, requests)? / 1e3),
+            decoding: rounded(ratio(counts.decode_us, requests)? / 1e3),
+        })
+    }
 }
 
-/// Rounds to three decimals. All digits would triple the size of a snapshot.
+impl UnstablePrefix {
+    /// Fewer affected prompts than this could be a coincidence.
+    const PROMPTS_MIN: u64 = 5;
+
+    /// Returns `None` unless enough of the sampled prompts had an unstable prefix.
+    pub(crate) fn detect(counts: &Counts) -> Option<Self> {
+        if counts.unstable_prompts < Self::PROMPTS_MIN {
+            return None;
+        }
+        Some(Self {
+            ratio: rounded_fraction(counts.repeated_tokens, counts.sampled_tokens)?,
+            position_tokens: counts.unstable_position_sum / counts.unstable_prompts,
+        })
+    }
+}
+
+fn rounded_fraction(part: u64, whole: u64) -> Option<f64> {
+    fraction(part, whole).map(rounded)
+}
+
+/// Rounds to three decimal places. Full precision would triple the size of a snapshot.
 pub(crate) fn rounded(value: f64) -> f64 {
     (value * 1e3).round() / 1e3
 }

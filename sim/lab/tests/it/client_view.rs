@@ -102,7 +102,7 @@ async fn a_key_with_a_timestamp_in_its_prompts_is_named_with_the_position() {
         incident = only_incident(&two, "cache_misses") => incident,
         () = load(request) => unreachable!(),
     };
-    assert_eq!(incident.location, format!("key k1 of model {MODEL}"));
+    assert_eq!(incident.location, format!("tenant k1 on model {MODEL}"));
     let snapshot = until_snapshot(&two, "a snapshot", |_| true).await;
     let start = snapshot
         .tenants

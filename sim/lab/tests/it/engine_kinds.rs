@@ -148,7 +148,7 @@ async fn an_unknown_server_gets_cache_routing_and_doctor_lists_what_is_unknown()
         "engine: unknown",
         "unknown: its context length",
         "unknown: its slots",
-        "unknown: the size of its cache",
+        "unknown: its cache size",
     ];
     until_doctor(&gateway, &texts).await;
 }

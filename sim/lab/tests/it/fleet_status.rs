@@ -74,7 +74,10 @@ async fn doctor_names_stalled_workers_and_models_without_workers() {
     let (code, doctor) = run(&gateway, &["doctor"]).await;
     contains(
         &doctor,
-        &["model typo: configured, but no worker", "computes nothing"],
+        &[
+            "model typo: configured, but no worker",
+            "is not generating tokens",
+        ],
     );
     assert!(
         code == Some(1) && !doctor.contains("model a: configured"),

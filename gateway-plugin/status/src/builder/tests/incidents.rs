@@ -24,17 +24,18 @@ struct Rig {
     snapshots: Vec<MeshSnapshot>,
     stats: [RoutingStats; 5],
     results: [OwnResults; 5],
-    /// That of each gateway.
+    /// The queue that every gateway reports.
     queue: Option<QueueView>,
-    /// The second since which the packets between two gateways are lost.
+    /// For each disconnected pair of gateways, the second at which their link was cut.
     cuts: BTreeMap<(usize, usize), u64>,
-    /// Requests and failed requests that each gateway has in a second.
+    /// Each gateway's total and failed requests per second.
     traffic: (u64, u64),
     left: Option<usize>,
     workers: BTreeMap<WorkerId, WorkerView>,
 }
 
 impl Rig {
+    /// Returns a healthy mesh with four workers that has been serving for five seconds.
     fn running() -> Self {
         let mut rig = Self {
             traffic: (10, 0),
@@ -51,6 +52,7 @@ impl Rig {
         self.snapshots.len() as u64
     }
 
+    /// Cuts every link between two sets of gateways.
     fn cut(&mut self, one_side: &[usize], other_side: &[usize]) {
         for (one, other) in one_side
             .iter()
@@ -66,6 +68,7 @@ impl Rig {
         since.map_or(0, |second| (self.second() - second) * 1_000) + 100
     }
 
+    /// Returns the local status of the gateway at index `me`, given the current cuts.
     fn status_of(&self, me: usize) -> Status {
         let peer = |other: usize| PeerStatus {
             name: NAMES[other].to_owned(),
@@ -84,6 +87,7 @@ impl Rig {
         }
     }
 
+    /// Returns a gateway's report as `gw-0` last received it.
     fn report_of(&self, nth: usize) -> GatewayReport {
         let mut report = report(NAMES[nth], nth as u128, &[]);
         let summary = Arc::make_mut(&mut report.summary);
@@ -98,6 +102,7 @@ impl Rig {
         report
     }
 
+    /// Counts one second of traffic on every gateway, and packs it into a batch.
     fn count_requests(&mut self) {
         let (requests, failed) = self.traffic;
         let served = Ended {
@@ -131,6 +136,7 @@ impl Rig {
             .for_each(|_| self.results[gateway].count(ModelName::new("m").ok().as_ref(), ended));
     }
 
+    /// Builds one snapshot per second, and returns the last one.
     fn run(&mut self, seconds: u64) -> &MeshSnapshot {
         let pools = [ModelView {
             name: "m".to_owned(),
@@ -266,7 +272,7 @@ fn lasting_failures_are_an_incident_and_a_burst_is_not() {
     rig.traffic = (10, 2);
     let snapshot = rig.run(9);
     assert_eq!(listed(snapshot), [("requests_failing", "model m")]);
-    let what = "20 % of the requests fail; the last error was `broken`";
+    let what = "20 % of requests are failing; the last error was `broken`";
     assert_eq!(snapshot.serving.why, what);
     assert_eq!(
         rig.heal().0,
@@ -308,7 +314,7 @@ fn a_worker_that_has_never_answered_is_visible_but_no_incident() {
     rig.set_worker("typo", WorkerState::Starting);
     let snapshot = rig.run(9);
     assert_eq!(snapshot.incidents, []);
-    let why = "4 of 4 workers take requests; 1 has not answered yet";
+    let why = "4 of 4 workers take requests; 1 has not responded yet";
     assert_eq!(snapshot.serving.why, why);
 }
 
@@ -368,7 +374,7 @@ fn an_empty_pool_names_the_failed_discovery_and_a_refusal_explains_a_lonely_gate
     assert!(
         snapshot.incidents[0]
             .what
-            .contains("vllm.prod has failed: no such name")
+            .contains("vllm.prod failed: no such name")
     );
     assert_eq!(
         snapshot.serving.word,

@@ -67,7 +67,7 @@ fn an_overload_without_errors_is_an_incident_also_before_a_request_has_ended() {
     ] {
         assert_eq!(state(&snapshot), (Serving::Slow, vec!["overload"]));
         assert!(
-            snapshot.serving.why.contains("700 requests wait"),
+            snapshot.serving.why.contains("700 requests are waiting"),
             "{snapshot:?}"
         );
     }
@@ -116,7 +116,7 @@ fn the_aborts_and_limits_of_one_key_are_an_alarm_only_if_the_others_suffer_too()
     };
     let snapshot = with(stream(Some("b"), 100, 20));
     assert_eq!(state(&snapshot), (Serving::Served, vec![]));
-    assert!(snapshot.serving.why.contains("of key a time out"));
+    assert!(snapshot.serving.why.contains("from tenant a time out"));
     let own = &snapshot.tenants[0].results;
     assert_eq!(
         (own.requests_per_s, own.failed_ratio, own.rate_limited_ratio),
@@ -142,7 +142,7 @@ fn a_key_is_named_only_if_it_has_most_requests_and_they_wait() {
     );
     let snapshot = with(queue(100, 50), 30_000, fast, 2);
     assert_eq!(state(&snapshot), (Serving::Served, vec!["noisy_tenant"]));
-    assert_eq!(snapshot.incidents[0].location, "key batch of model m");
+    assert_eq!(snapshot.incidents[0].location, "tenant batch on model m");
     assert_eq!(
         state(&with(queue(100, 50), 30_000, slow, 2)).1,
         ["overload", "noisy_tenant"]
@@ -280,7 +280,7 @@ fn absurd_batches_of_a_peer_give_a_valid_snapshot() {
         let name = format!("w{}", rig.second() % 4);
         for subject in [
             Subject::Pool("m".into()),
-            Subject::Key("m".into(), (&name).into()),
+            Subject::Tenant("m".into(), (&name).into()),
             Subject::Worker(name.into()),
         ] {
             rig.results[1].add(subject, &huge);
