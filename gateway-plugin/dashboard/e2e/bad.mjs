@@ -90,7 +90,7 @@ test('recordings with extreme values do not stop the page', async () => {
     const odd = {
       'far.jsonl': base.map((of, at) => (at > 10 ? { ...of, t_ms: huge - 100 + at } : of)),
       'large.jsonl': base.map((of) => JSON.parse(JSON.stringify(of), (key, value) => (typeof value === 'number' && !['t_ms', 'seq', 'version', 'group', 'since_ms', 'converged_ms'].includes(key) ? 1e300 : value))),
-      'groups.jsonl': base.map((of) => ({ ...of, gateways: of.gateways.map((gateway) => ({ ...gateway, group: huge, name: '', sees: [] })) })),
+      'groups.jsonl': base.map((of) => ({ ...of, gateways: of.gateways.map((gateway) => ({ ...gateway, group: huge, name: '', links: [] })) })),
       'empty.jsonl': base.map((of) => ({ ...of, gateways: [], workers: [], propagation_bounds_ms: [] })),
       'back.jsonl': [...base, ...recorded({ seconds: 10, seed: 8 })],
     };

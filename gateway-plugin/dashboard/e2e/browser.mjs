@@ -26,7 +26,7 @@ export async function open(browser, url, { width = 1440, height = 900, scheme = 
   return { page, wrong, close: () => context.close() };
 }
 
-export const PAGES = ['overview', 'convergence', 'workers', 'keys', 'requests'];
+export const PAGES = ['overview', 'convergence', 'workers', 'tenants', 'requests'];
 
 /** Selects the tab of a page, and waits until the page is drawn. */
 export async function visit(page, name) {

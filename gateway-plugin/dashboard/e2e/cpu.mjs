@@ -16,8 +16,8 @@ import { ARGS, CHROMIUM, PAGES } from './browser.mjs';
 /** Snapshots that fill the displayed period. */
 const PAST = 180;
 
-test('each page needs at most 5 % of a core with 64 gateways, 2,000 workers and 5,000 keys', { timeout: 180_000 }, async (context) => {
-  const fake = await serve({ gateways: 64, workers: 2000, keys: 5000, models: 32, past: PAST });
+test('each page needs at most 5 % of a core with 64 gateways, 2,000 workers and 5,000 tenants', { timeout: 180_000 }, async (context) => {
+  const fake = await serve({ gateways: 64, workers: 2000, tenants: 5000, models: 32, past: PAST });
   context.after(fake.close);
   const send = launch(context);
   const { targetId } = await send('Target.createTarget', { url: fake.url });

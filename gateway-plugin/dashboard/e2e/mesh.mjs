@@ -8,7 +8,7 @@ import { after, before, test } from 'node:test';
 import { details, launch, open, visit, word } from './browser.mjs';
 import { Fleet, pause } from './fleet.mjs';
 
-const PANELS = ['matrix', 'ribbon', 'propagation', 'cuts', 'traffic', 'clocks', 'effect', 'events'];
+const PANELS = ['matrix', 'ribbon', 'propagation', 'cuts', 'traffic', 'clocks', 'routing', 'events'];
 const SEEN_MS = 2000;
 /** Verdicts have hysteresis: the other gateways must confirm the loss, and it must last for 2 s. The limit is that of all incidents. */
 const VERDICT_MS = 10_000;
@@ -70,7 +70,7 @@ test('every panel has data, and the mesh is converged', async () => {
       await page.locator(`#${panel}`).scrollIntoViewIfNeeded();
       await page.waitForSelector(`#${panel}[data-state="ok"]`, { timeout: 40_000 }).catch(async () => assert.fail(`${panel} has no data: ${await page.locator(`#${panel}`).innerText()}`));
     }
-    await page.waitForFunction(() => /hit \d/.test(document.querySelector('#effect').textContent), undefined, { timeout: 30_000 });
+    await page.waitForFunction(() => /hit \d/.test(document.querySelector('#routing').textContent), undefined, { timeout: 30_000 });
     await visit(page, 'workers');
     await page.locator('#workers tbody button').first().click();
     await page.locator('[data-value="blocks"] dd', { hasText: /^[1-9]/ }).waitFor();

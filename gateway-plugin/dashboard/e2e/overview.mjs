@@ -61,7 +61,7 @@ test('the first screen has the verdicts, four charts, and the aspects of a singl
 
 test('of 30 models, the one that misses its SLO is shown, and any other can be selected', async () => {
   await on({ models: 30 }, SCREEN, async (page) => {
-    assert.match((await texts(page, '.model'))[0], /^Model model-5[\s\S]*62.0\s% within the SLO: too few/);
+    assert.match((await texts(page, '.model'))[0], /^Model model-5[\s\S]*62.0\s% within the SLO: below target/);
     await page.getByRole('button', { name: 'model-30' }).press('Enter');
     assert.deepEqual(await texts(page, '.model h3'), ['Model model-30']);
   });
@@ -80,7 +80,7 @@ test('an outage comes first, and four incidents fit', async () => {
 
 test('shadow mode shows what the mesh would find', async () => {
   await on({ shadow: true }, SCREEN, async (page) => {
-    assert.match((await texts(page, '.shadow'))[0], /Shadow mode: .* would find 78\s% .* instead of 31\s%/);
+    assert.match((await texts(page, '.shadow'))[0], /Shadow mode: .* would have had a 78\s% .* instead of 31\s%/);
   });
 });
 
@@ -110,7 +110,7 @@ test('terms are explained by keyboard and by touch', async () => {
     const tip = page.locator('.tip');
     await page.locator('#verdict h2 .term').focus();
     await page.keyboard.press('Tab');
-    assert.match(await tip.innerText(), /^Requests that ended per second/);
+    assert.match(await tip.innerText(), /^Requests finished per second/);
     await page.keyboard.press('Escape');
     assert.equal(await tip.isVisible(), false);
     await page.locator('#cached .term').tap();

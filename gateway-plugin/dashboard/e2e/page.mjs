@@ -7,7 +7,7 @@ import { recorded } from '../tools/fake-snapshots.mjs';
 import { serve } from '../tools/fake.mjs';
 import { details, launch, open, visit, word } from './browser.mjs';
 
-const PANELS = ['matrix', 'ribbon', 'propagation', 'cuts', 'traffic', 'clocks', 'effect', 'events'];
+const PANELS = ['matrix', 'ribbon', 'propagation', 'cuts', 'traffic', 'clocks', 'routing', 'events'];
 let browser;
 before(async () => { browser = await launch(); });
 after(async () => { await browser?.close(); });
@@ -43,7 +43,7 @@ test('every panel has data, at 2, 8 and 64 gateways, without scrolling sideways'
         await page.locator(`#${panel}`).scrollIntoViewIfNeeded();
         await page.waitForSelector(`#${panel}[data-state="ok"]`, { timeout: 5000 });
       }
-      for (const canvas of ['#matrix .stage canvas', '#ribbon canvas[role=img]', '#propagation canvas', '#cuts canvas', '#clocks canvas', '#traffic canvas', '#effect canvas']) {
+      for (const canvas of ['#matrix .stage canvas', '#ribbon canvas[role=img]', '#propagation canvas', '#cuts canvas', '#clocks canvas', '#traffic canvas', '#routing canvas']) {
         assert.ok((await painted(page, canvas)) >= 2, `${canvas} is drawn at ${gateways} gateways and ${width} px`);
       }
       const [wide, room] = await page.evaluate(() => [document.documentElement.scrollWidth, document.documentElement.clientWidth]);
@@ -249,21 +249,21 @@ test('a mismatch is shown in red and in words', async () => {
     await page.waitForSelector('#cuts .alarm');
     await page.locator('#traffic').scrollIntoViewIfNeeded();
     await page.waitForSelector('#traffic .fact[data-alarm="true"]');
-    assert.match(await text(page, '#cuts .alarm'), /1 mismatch in this window. This is a defect/);
+    assert.match(await text(page, '#cuts .alarm'), /1 mismatch in this window. This is a bug/);
     assert.equal(await page.locator('#traffic .fact[data-alarm="true"]').count(), 1);
   });
 });
 
 test('a panel without data is hidden until it has some', async () => {
   const snapshots = recorded({ seconds: 20 });
-  snapshots.forEach((snapshot) => snapshot.gateways.forEach((gateway) => { gateway.effect = null; }));
+  snapshots.forEach((snapshot) => snapshot.gateways.forEach((gateway) => { gateway.routing = null; }));
   snapshots.slice(0, -1).forEach((snapshot) => { snapshot.models = []; });
   await on({ playback: true, snapshots }, {}, async (page) => {
     assert.equal(await page.locator('#models').isVisible(), false);
     await page.keyboard.press('End');
     await page.waitForSelector('#models[data-state="ok"]');
     await details(page);
-    await page.waitForSelector('#effect[data-state="empty"][hidden]', { state: 'attached' });
+    await page.waitForSelector('#routing[data-state="empty"][hidden]', { state: 'attached' });
   });
 });
 

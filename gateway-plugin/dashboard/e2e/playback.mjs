@@ -53,7 +53,7 @@ test('each panel has data or a reason', async () => {
       await page.locator(`#${panel}`).scrollIntoViewIfNeeded();
       await page.waitForSelector(`#${panel}[data-state="ok"]`, { timeout: 5000 }).catch(async () => assert.fail(`${panel} has no data: ${await page.locator(`#${panel}`).innerText()}`));
     }
-    await page.waitForSelector('#effect:not([data-state="waiting"])', { state: 'attached' });
+    await page.waitForSelector('#routing:not([data-state="waiting"])', { state: 'attached' });
     await visit(page, 'workers');
     await page.waitForSelector('#workers tbody tr');
   });

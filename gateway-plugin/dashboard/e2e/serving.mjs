@@ -22,11 +22,11 @@ const SLOW_WORKER = {
   inject: (fleet) => fleet.slowDown(fleet.workers[2], 10),
 };
 const TIMESTAMP = {
-  incidents: [{ kind: /prompts_miss/, text: /team-b/ }],
+  incidents: [{ kind: /cache_misses/, text: /team-b/ }],
   inject: (_, clients) => { clients[1].hasTimestamp = true; },
 };
 const FLOOD = {
-  incidents: [{ kind: /key_dominates/, text: /team-c/ }],
+  incidents: [{ kind: /noisy_tenant/, text: /team-c/ }],
   tolerated: ['overload'],
   inject: (fleet, clients) => fleet.talk(160, 500, clients[2]),
 };
@@ -47,7 +47,7 @@ const CASES = {
   },
   'small-caches': {
     fleet: { cache_tokens: 12_000, slots: 32 },
-    incidents: [{ kind: /prompts_miss|overload/, text: /cache/ }],
+    incidents: [{ kind: /cache_misses|overload/, text: /cache/ }],
     inject: (fleet, clients) => clients.forEach((client) => fleet.talk(20, 5000, client)),
   },
   'slow-worker': SLOW_WORKER,
@@ -108,7 +108,7 @@ async function save(name, fleet, page) {
 
 /** Checks that the tables have the results of all workers and keys, and that a request of another gateway is explained. */
 async function checkTables(page) {
-  for (const [name, rows] of [['workers', FLEET.workers], ['keys', KEYS.length]]) {
+  for (const [name, rows] of [['workers', FLEET.workers], ['tenants', KEYS.length]]) {
     await visit(page, name);
     assert.equal(await page.locator('td.c-tpot', { hasText: /^\d\d\sms$/ }).count(), rows, await page.locator('table').last().innerText());
   }

@@ -1,4 +1,4 @@
-// Tests of the URLs, and of the pages of workers, keys and requests, in a real Chromium with generated snapshots.
+// Tests of the URLs, and of the pages of workers, tenants and requests, in a real Chromium with generated snapshots.
 import assert from 'node:assert/strict';
 import { after, before, test } from 'node:test';
 
@@ -26,8 +26,8 @@ const shows = (page, selector, hasText) => page.locator(selector, { hasText }).f
 
 test('a change of the page keeps the time, and the back button restores both', async () => {
   await on({ playback: true }, '#/workers?t=30', async (page) => {
-    await visit(page, 'keys');
-    assert.equal(new URL(page.url()).hash, '#/keys?t=30');
+    await visit(page, 'tenants');
+    assert.equal(new URL(page.url()).hash, '#/tenants?t=30');
     const earlier = await page.locator('tbody').innerText();
     await page.keyboard.press('End');
     await shows(page, '.cursor-time', '90.00');
@@ -57,17 +57,17 @@ test('sorting covers the workers that the snapshot lacks', async () => {
   });
 });
 
-test('the key with the lowest cached share shows where its prompts differ', async () => {
-  await on({ keys: 5000 }, '#/keys', async (page) => {
+test('the tenant with the lowest cache hit rate shows where its prompts differ', async () => {
+  await on({ tenants: 5000 }, '#/tenants', async (page) => {
     await page.locator('.c-cached button').press(' ');
     await shows(page, 'tbody tr:first-child', /^support-bot.*evicted.*81\s%, near token 64/);
-    await shows(page, '#keys', '4936 others');
+    await shows(page, '#tenants', '4936 others');
   });
 });
 
 test('pages without data give the reason', async () => {
-  await on({ playback: true, keys: 0, workers: 0 }, '', async (page) => {
-    for (const [name, reason] of [['workers', 'no workers'], ['keys', '[[keys]]'], ['requests', 'needs a live gateway']]) {
+  await on({ playback: true, tenants: 0, workers: 0 }, '', async (page) => {
+    for (const [name, reason] of [['workers', 'no workers'], ['tenants', '[[keys]]'], ['requests', 'needs a live gateway']]) {
       await visit(page, name);
       await shows(page, '.empty', reason);
     }
@@ -95,7 +95,7 @@ test('requests are polled at most every 5 s, and only while they are shown', asy
     page.on('request', (request) => { polls += Number(request.url().includes('api/requests')); });
     await visit(page, 'requests');
     await page.waitForTimeout(1500);
-    await visit(page, 'keys');
+    await visit(page, 'tenants');
     await page.waitForTimeout(5000);
     assert.equal(polls, 1);
   });

@@ -1,112 +1,182 @@
-// The page: header, keys and buttons, scheduling of drawing.
-import { Standing, guard } from './connection';
-import { Cursor, SPEEDS, Window } from './cursor';
+// The application shell. It connects to a snapshot source, handles the header and user input, and schedules redraws.
+//
+// The source is either a gateway's live stream or a recording (playback). Snapshots go into the `Store`, and the
+// `Cursor` selects the one that is displayed.
+import { ConnectionMonitor, onUncaughtError } from './connection';
+import { Cursor, SPEEDS, TimeWindow } from './cursor';
 import { attr, el, setText } from './dom';
-import type { Info, MeshSnapshot } from './snapshot';
-import { moment } from './format';
-import { order } from './order';
+import { moment, pluralize } from './format';
+import { displayOrder } from './order';
 import { Pages } from './pages';
 import type { Scene } from './panel';
 import { readRoute, writeRoute, type Route } from './route';
-import { Live, file, info, recording } from './source';
-import { Store, hold, lost } from './store';
-import { apply, choice, choose, forget, wordClass, type Choice } from './theme';
+import type { Info, MeshSnapshot } from './snapshot';
+import { fetchInfo, fetchRecording, LiveStream, readRecording } from './source';
+import { describeSkipped, Store, storeRecording } from './store';
+import { applyTheme, chooseTheme, invalidateTheme, savedTheme, verdictClass, type ThemeChoice } from './theme';
 import { TimeBar } from './timebar';
 
 const LIVE_SPAN_MS = 180_000;
-const INFO_AGAIN_MS = 2000;
+const INFO_RETRY_MS = 2000;
 const TICK_MS = 250;
-/** Time for which a message about a dropped snapshot is shown. */
+/** Caps the time that one frame advances playback by, so that playback does not jump after a stall. */
+const FRAME_MS_MAX = 250;
+/** How long the notice about an invalid snapshot stays visible. */
 const DROPPED_SHOWN_MS = 10_000;
-/** If its tables are larger, the panels show only every fifth snapshot of a live stream. */
+/** Above this snapshot size, a live stream redraws the panels only every `LARGE_DRAWN_EVERY` snapshots. */
 const LARGE_BYTES = 200_000;
 const LARGE_DRAWN_EVERY = 5;
 
 export function start(root: HTMLElement): void {
   const app = new App(root);
-  guard(globalThis, (why) => app.failed(why));
+  onUncaughtError(globalThis, (why) => app.onCrash(why));
   app.begin();
 }
 
-/** Returns the verdict about requests if they are slow or fail, and else that about the mesh. */
-function worstWord({ serving, verdict }: Pick<MeshSnapshot, 'serving' | 'verdict'>): string {
+/** Returns the serving verdict if requests are slow or failing, and the mesh verdict otherwise. */
+function headlineVerdict({ serving, verdict }: Pick<MeshSnapshot, 'serving' | 'verdict'>): string {
   return ['slow', 'failing', 'outage'].includes(serving.word) ? serving.word : verdict.word;
 }
 
-/** Returns whether only the verdicts and incidents are drawn for this snapshot. This keeps a large live fleet below 5 % of a core. */
+/** Returns whether to redraw only the verdicts and incidents, which keeps a large fleet below 5 % of a CPU core. */
 function skipsPanels({ cursor, connection, entry, snapshot }: Scene): boolean {
-  return cursor.live && connection.kind === 'live' && entry.tables.length > LARGE_BYTES && snapshot.seq % LARGE_DRAWN_EVERY !== 0;
+  return (
+    cursor.live &&
+    connection.kind === 'live' &&
+    entry.tables.length > LARGE_BYTES &&
+    snapshot.seq % LARGE_DRAWN_EVERY !== 0
+  );
 }
 
 class App {
   private readonly store = new Store();
   private readonly cursor = new Cursor(this.store);
-  private readonly window = new Window();
-  private readonly seek = (t_ms: number): void => this.act(() => { this.cursor.playing = false; this.cursor.seek(t_ms); });
-  private readonly pages = new Pages(this.seek, () => this.request());
-  private readonly bar: TimeBar;
+  private readonly window = new TimeWindow();
+  private readonly seek = (t_ms: number): void =>
+    this.moveCursor(() => {
+      this.cursor.playing = false;
+      this.cursor.seek(t_ms);
+    });
+  private readonly pages = new Pages(this.seek, () => this.scheduleDraw());
+  private readonly timeBar: TimeBar;
   private readonly title = el('span', { class: 'label' });
   private readonly status = el('span', { class: 'status', role: 'status' }, 'connecting');
   private readonly nowChip = el('span', { class: 'now-chip', hidden: true });
   private readonly banner = el('p', { class: 'banner', role: 'alert', hidden: true });
-  private readonly back = el('button', { type: 'button', hidden: true }, 'back to live');
-  private readonly standing = new Standing(performance.now());
-  /** Messages about the stream, and other messages. */
-  private trouble = '';
+  private readonly reloadButton = el('button', { type: 'button', hidden: true }, 'back to live');
+  private readonly monitor = new ConnectionMonitor(performance.now());
+  /** The banner shows this message about the connection, followed by `notice`. */
+  private connectionMessage = '';
   private notice = '';
   private noticeUntil = Infinity;
   private droppedSnapshots = 0;
   private info: Info | null = null;
-  private live: Live | null = null;
-  private drawn = '';
-  private asked = false;
-  private played_at = 0;
+  private stream: LiveStream | null = null;
+  /** Identifies what the panels last drew. An empty key forces a redraw. */
+  private drawnKey = '';
+  private isDrawScheduled = false;
+  private lastFrame_ms = 0;
 
   constructor(private readonly root: HTMLElement) {
-    this.bar = new TimeBar({
-      toggle: () => this.toggle(), step: (by) => this.act(() => this.cursor.step(by)), event: (direction) => this.act(() => this.cursor.stepEvent(direction)),
-      home: () => this.act(() => this.cursor.home()), end: () => this.act(() => this.cursor.end(this.isLive())), live: () => this.act(() => this.cursor.follow()),
-      seekIndex: (index) => this.act(() => { const entry = this.store.entries[index]; if (entry) { this.cursor.playing = false; if (index === this.store.entries.length - 1 && this.isLive()) this.cursor.follow(); else this.cursor.seek(entry.t_ms); } }),
-      speed: (value) => { this.cursor.speed = value; }, span: (ms) => this.act(() => { this.window.span_ms = ms; this.window.to_ms = -1; }),
+    this.timeBar = new TimeBar({
+      toggle: () => this.togglePlayback(),
+      step: (count) => this.moveCursor(() => this.cursor.step(count)),
+      stepEvent: (direction) => this.moveCursor(() => this.cursor.stepEvent(direction)),
+      home: () => this.moveCursor(() => this.cursor.home()),
+      end: () => this.moveCursor(() => this.cursor.end(this.isLive())),
+      live: () => this.moveCursor(() => this.cursor.follow()),
+      seekIndex: (index) => this.moveCursor(() => this.seekIndex(index)),
+      setSpeed: (speed) => {
+        this.cursor.speed = speed;
+      },
+      setSpan: (span_ms) => this.moveCursor(() => this.window.resize(span_ms)),
     });
-    this.layout();
-    this.keys();
-    this.drops();
+
+    this.buildLayout();
+    document.addEventListener('keydown', (event) => this.onKey(event));
+    globalThis.addEventListener('hashchange', () => this.navigate());
+    this.acceptDroppedFiles();
+  }
+
+  /** Moves the cursor to a snapshot. Selecting the newest one of a live stream resumes following the stream. */
+  private seekIndex(index: number): void {
+    const entry = this.store.entries[index];
+    if (!entry) return;
+
+    this.cursor.playing = false;
+    if (entry === this.store.last() && this.isLive()) this.cursor.follow();
+    else this.cursor.seek(entry.t_ms);
   }
 
   private isLive(): boolean {
-    return this.standing.connection.kind !== 'playback';
+    return this.monitor.connection.kind !== 'playback';
   }
 
-  private layout(): void {
-    const theme = el('select', { 'aria-label': 'Colours: auto, light or dark', title: 'Colours', class: 'theme' }, ...(['auto', 'light', 'dark'] as Choice[]).map((name) => el('option', { value: name, selected: name === choice() }, name)));
-    theme.addEventListener('change', () => { choose(theme.value as Choice); this.again(); });
-    apply(choice());
-    matchMedia('(prefers-color-scheme: dark)').addEventListener('change', () => { forget(); this.again(); });
-    const open = el('input', { type: 'file', accept: '.jsonl,.json,.ndjson,.log,text/plain,application/json', class: 'sr', id: 'open-file', 'aria-label': 'Open a recording' });
-    open.addEventListener('change', () => { const chosen = open.files?.[0]; if (chosen) void this.openFile(chosen); open.value = ''; });
-    this.back.addEventListener('click', () => location.reload());
-    const brand = el('h1', {}, 'Covey', el('span', { class: 'sr' }, ': state of the mesh'));
-    const header = el('header', { class: 'top' }, brand, this.pages.nav, this.title, this.nowChip, this.status, this.back, theme);
-    const skip = el('button', { type: 'button', class: 'skip' }, 'skip to the content');
-    skip.addEventListener('click', () => this.pages.root.focus());
-    const footer = el('footer', {},
-      el('p', {}, 'Keyboard: ← → snapshot, shift ← → event, Home, End, space play, [ ] speed, L live. To record: curl HOST:9080/api/recording > FILE'),
-      el('label', { class: 'open', for: 'open-file' }, 'open recording'), open, el('a', { href: 'plain' }, 'plain page'));
-    this.root.append(skip, header, this.bar.root, this.banner, this.pages.root, footer);
+  /** Creates the header and footer, and shows the page that the URL selects. */
+  private buildLayout(): void {
+    const skipLink = el('button', { type: 'button', class: 'skip' }, 'skip to content');
+    skipLink.addEventListener('click', () => this.pages.root.focus());
+
+    const brand = el('h1', {}, 'Covey', el('span', { class: 'sr' }, ': mesh status'));
+    const header = el('header', { class: 'top' }, brand, this.pages.nav, this.title, this.nowChip, this.status);
+    header.append(this.reloadButton, this.createThemePicker());
+    this.reloadButton.addEventListener('click', () => location.reload());
+
+    this.root.append(skipLink, header, this.timeBar.root, this.banner, this.pages.root, this.createFooter());
     this.pages.show(readRoute(location.hash).page);
-    this.watchSight();
+    this.watchViewport();
   }
 
-  /** Draws again if the width changes, or if the tab becomes visible. */
-  private watchSight(): void {
+  /** Applies the saved theme, and returns its picker. Canvases do not follow CSS, so every change redraws them. */
+  private createThemePicker(): HTMLElement {
+    applyTheme(savedTheme());
+    matchMedia('(prefers-color-scheme: dark)').addEventListener('change', () => {
+      invalidateTheme();
+      this.redrawAll();
+    });
+
+    const choices: ThemeChoice[] = ['auto', 'light', 'dark'];
+    const picker = el('select', { 'aria-label': 'Theme: auto, light or dark', title: 'Theme', class: 'theme' });
+    picker.append(...choices.map((name) => el('option', { value: name, selected: name === savedTheme() }, name)));
+    picker.addEventListener('change', () => {
+      chooseTheme(picker.value as ThemeChoice);
+      this.redrawAll();
+    });
+    return picker;
+  }
+
+  /** Creates the footer, with the keyboard help and a file picker for recordings. */
+  private createFooter(): HTMLElement {
+    const fileInput = el('input', {
+      type: 'file',
+      accept: '.jsonl,.json,.ndjson,.log,text/plain,application/json',
+      class: 'sr',
+      id: 'open-file',
+      'aria-label': 'Open a recording',
+    });
+    fileInput.addEventListener('change', () => {
+      const file = fileInput.files?.[0];
+      if (file) void this.openFile(file);
+      // Clear the selection, so that choosing the same file again fires another event.
+      fileInput.value = '';
+    });
+
+    const help =
+      'Keyboard: ← → snapshot, shift ← → event, Home, End, space play, [ ] speed, L live. ' +
+      'To record: curl HOST:9080/api/recording > FILE';
+    const openLabel = el('label', { class: 'open', for: 'open-file' }, 'open recording');
+    return el('footer', {}, el('p', {}, help), openLabel, fileInput, el('a', { href: 'plain' }, 'plain page'));
+  }
+
+  /** Redraws when the width changes or the browser tab becomes visible. */
+  private watchViewport(): void {
     let width = 0;
     new ResizeObserver(() => {
       if (this.root.clientWidth === width) return;
       width = this.root.clientWidth;
-      this.again();
+      this.redrawAll();
     }).observe(this.root);
-    document.addEventListener('visibilitychange', () => this.request());
+    document.addEventListener('visibilitychange', () => this.scheduleDraw());
   }
 
   begin(): void {
@@ -114,176 +184,221 @@ class App {
     void this.connect();
   }
 
+  /** Asks the server whether it offers a live stream or a recording, and loads that. Retries until it responds. */
   private async connect(): Promise<void> {
-    const found = await info();
+    const info = await fetchInfo();
+
+    // The user may have opened a recording in the meantime.
     if (!this.isLive()) return;
-    if (typeof found === 'string') {
-      this.standing.waiting(`The gateway does not respond (${found}). Trying again.`);
-      this.request();
-      setTimeout(() => void this.connect(), INFO_AGAIN_MS);
+    if (typeof info === 'string') {
+      this.monitor.waiting(`The gateway is not responding (${info}). Retrying.`);
+      this.scheduleDraw();
+      setTimeout(() => void this.connect(), INFO_RETRY_MS);
       return;
     }
-    this.info = found;
-    if (found.mode === 'playback') {
-      this.standing.waiting('Loading the recording.');
-      this.request();
-      this.load(await recording(), found.label);
+
+    this.info = info;
+    if (info.mode === 'playback') {
+      this.monitor.waiting('Loading the recording.');
+      this.scheduleDraw();
+      this.loadRecording(await fetchRecording(), info.label);
       return;
     }
-    this.standing.waiting(`Connected to ${found.label}; waiting for its first snapshot.`);
+
+    this.monitor.waiting(`Connected to ${info.label}; waiting for its first snapshot.`);
     this.window.span_ms = LIVE_SPAN_MS;
-    this.bar.showSpan(LIVE_SPAN_MS);
-    this.live = new Live({ snapshot: (snapshot, json) => this.snapshot(snapshot, json), dropped: (why) => this.dropped(why), broken: (why) => this.broken(why) });
-    this.live.start();
-    this.request();
+    this.timeBar.showSpan(LIVE_SPAN_MS);
+    this.stream = new LiveStream({
+      snapshot: (snapshot, json) => this.onSnapshot(snapshot, json),
+      dropped: (why) => this.onInvalidSnapshot(why),
+      broken: (why) => this.onDisconnect(why),
+    });
+    this.stream.start();
+    this.scheduleDraw();
   }
 
-  private snapshot(snapshot: MeshSnapshot, json: string): void {
+  private onSnapshot(snapshot: MeshSnapshot, json: string): void {
     const wasEmpty = this.store.entries.length === 0;
     this.store.push(snapshot, json);
-    this.standing.snapshot(performance.now());
-    if (wasEmpty) this.restoreLink();
-    this.request();
+    this.monitor.onSnapshot(performance.now());
+    if (wasEmpty) this.seekToUrl();
+    this.scheduleDraw();
   }
 
-  private dropped(why: string): void {
+  private onInvalidSnapshot(why: string): void {
     this.droppedSnapshots += 1;
-    this.notify(`This page cannot read snapshots of the gateway: ${this.droppedSnapshots} snapshot${this.droppedSnapshots === 1 ? '' : 's'} dropped so far: ${why}.`, performance.now() + DROPPED_SHOWN_MS);
+    const dropped = `${this.droppedSnapshots} ${pluralize(this.droppedSnapshots, 'snapshot')}`;
+    const message = `This page cannot read the gateway's snapshots: ${dropped} dropped so far: ${why}.`;
+    this.notify(message, performance.now() + DROPPED_SHOWN_MS);
   }
 
-  private broken(why: string): void {
-    this.standing.broken(why, performance.now(), this.store.entries.length > 0);
-    this.request();
+  private onDisconnect(why: string): void {
+    this.monitor.onDisconnect(why, performance.now(), this.store.entries.length > 0);
+    this.scheduleDraw();
   }
 
-  /** Shows that the page has failed. Changes as little as possible, because any part may be broken. */
-  failed(why: string): void {
-    if (this.standing.isOver()) return;
-    this.standing.failed(why, performance.now());
-    this.live?.stop();
+  /** Shows that the page itself has crashed. This touches as little as possible, because any part may be broken. */
+  onCrash(why: string): void {
+    if (this.monitor.hasCrashed()) return;
+    this.monitor.onCrash(why, performance.now());
+    this.stream?.stop();
     this.cursor.playing = false;
+
     attr(this.root, 'data-connection', 'broken');
     attr(this.status, 'data-kind', 'broken');
     setText(this.status, 'broken: reload');
     document.title = 'broken · Covey';
     this.nowChip.hidden = true;
-    this.back.hidden = false;
-    setText(this.back, 'reload');
-    this.pages.failed(why, this.standing.connection);
-    this.bar.failed();
+    this.reloadButton.hidden = false;
+    setText(this.reloadButton, 'reload');
+
+    this.pages.showCrash(why, this.monitor.connection);
+    this.timeBar.showCrash();
   }
 
-  private async openFile(of: File): Promise<void> {
-    this.load(await file(of), of.name);
+  private async openFile(file: File): Promise<void> {
+    this.loadRecording(await readRecording(file), file.name);
   }
 
-  /** The recording is read completely before it replaces the present snapshots. */
-  private load(snapshots: MeshSnapshot[] | string, label: string): void {
-    if (this.standing.isOver()) return;
-    const held = typeof snapshots === 'string' ? snapshots : hold(snapshots);
-    if (typeof held === 'string') {
-      this.notify(`${label} cannot be shown: ${held}.`);
+  /** Switches to playback. If `snapshots` is an error message or cannot be processed, the current data stays. */
+  private loadRecording(snapshots: MeshSnapshot[] | string, label: string): void {
+    if (this.monitor.hasCrashed()) return;
+    const recording = typeof snapshots === 'string' ? snapshots : storeRecording(snapshots);
+    if (typeof recording === 'string') {
+      this.notify(`${label} cannot be shown: ${recording}.`);
       return;
     }
-    this.live?.stop();
-    this.back.hidden = this.info?.mode !== 'live';
-    this.standing.playback();
-    this.info = { mode: 'playback', label, package_version: held.first()?.snapshot.source.package_version ?? '' };
-    this.store.adopt(held);
-    this.trouble = '';
-    this.notify(lost(snapshots.length, held));
+    this.stream?.stop();
+    this.reloadButton.hidden = this.info?.mode !== 'live';
+    this.monitor.playback();
+    this.info = { mode: 'playback', label, package_version: recording.first()?.snapshot.source.package_version ?? '' };
+
+    this.store.adopt(recording);
+    this.connectionMessage = '';
+    this.notify(describeSkipped(snapshots.length, recording));
+
+    // Show the whole recording, starting at the beginning unless the URL has a time.
     this.window.span_ms = null;
-    this.bar.showSpan(null);
+    this.timeBar.showSpan(null);
     this.cursor.live = false;
     this.cursor.start();
-    this.restoreLink();
-    this.request();
+    this.seekToUrl();
+    this.scheduleDraw();
   }
 
-  /** Shows a message until the next one, or until a time. */
+  /** Shows a notice until it is replaced, or until `until_ms` on the `performance.now()` clock. */
   private notify(text: string, until_ms = Infinity): void {
-    [this.notice, this.noticeUntil] = [text, until_ms];
+    this.notice = text;
+    this.noticeUntil = until_ms;
     this.showMessages();
   }
 
   private showMessages(): void {
-    const text = [this.trouble, this.notice].filter((part) => part !== '').join(' ');
+    const text = [this.connectionMessage, this.notice].filter((part) => part !== '').join(' ');
     this.banner.hidden = text === '';
     setText(this.banner, text);
   }
 
-  private restoreLink(): void {
+  private seekToUrl(): void {
     const { time } = readRoute(location.hash);
     if (time) this.cursor.seek('t_s' in time ? this.store.origin_ms() + time.t_s * 1000 : time.at_ms);
   }
 
-  /** Follows a changed URL. If it has no time, the cursor stays. */
+  /** Handles a URL change. If the URL has no time, the cursor stays where it is. */
   private navigate(): void {
     this.pages.show(readRoute(location.hash).page);
-    this.act(() => this.restoreLink());
+    this.moveCursor(() => this.seekToUrl());
   }
 
-  private writeLink(): void {
+  /** Writes the cursor position to the URL, so that the current view can be shared. */
+  private updateUrl(): void {
     let time: Route['time'] = null;
     if (!this.isLive()) time = { t_s: Math.round(this.cursor.t_ms() - this.store.origin_ms()) / 1000 };
     else if (!this.cursor.live) time = { at_ms: Math.round(this.cursor.t_ms()) };
+
     const hash = writeRoute({ page: readRoute(location.hash).page, time });
-    if (location.hash !== hash) history.replaceState(null, '', hash === '' ? location.pathname + location.search : hash);
+    if (location.hash !== hash)
+      history.replaceState(null, '', hash === '' ? location.pathname + location.search : hash);
   }
 
-  private act(what: () => void): void {
+  /** Runs a user action that changes the displayed time, and then updates the page and the URL. */
+  private moveCursor(action: () => void): void {
     if (this.store.entries.length === 0) return;
-    what();
-    this.again();
-    if (!this.cursor.playing) this.writeLink();
+    action();
+    this.redrawAll();
+    if (!this.cursor.playing) this.updateUrl();
   }
 
-  private toggle(): void {
-    this.act(() => {
+  private togglePlayback(): void {
+    this.moveCursor(() => {
       if (this.cursor.playing || (this.cursor.live && this.isLive())) this.cursor.pause();
       else {
         this.cursor.play();
-        this.played_at = performance.now();
+        this.lastFrame_ms = performance.now();
       }
     });
   }
 
-  private keys(): void {
-    document.addEventListener('keydown', (event) => {
-      const on = event.target instanceof HTMLElement ? event.target : document.body;
-      if (event.ctrlKey || event.metaKey || event.altKey || on.closest('input[type=search], select, textarea')) return;
-      // Arrow keys scroll a table that is wider than the window.
-      if (on.matches('.scroll') && on.scrollWidth > on.clientWidth) return;
-      const onSlider = on instanceof HTMLInputElement;
-      const isPress = on.closest('button, summary, a, label') !== null;
-      const doing: Record<string, (() => void) | undefined> = {
-        ArrowLeft: event.shiftKey ? () => this.cursor.stepEvent(-1) : onSlider ? undefined : () => this.cursor.step(-1),
-        ArrowRight: event.shiftKey ? () => this.cursor.stepEvent(1) : onSlider ? undefined : () => this.cursor.step(1),
-        Home: () => this.cursor.home(), End: () => this.cursor.end(this.isLive()),
-        l: () => { if (this.isLive()) this.cursor.follow(); },
-        '[': () => this.faster(-1), ']': () => this.faster(1),
-      };
-      const what = doing[event.key];
-      if (what) {
-        event.preventDefault();
-        this.act(what);
-      } else if (event.key === ' ' && !isPress) {
-        event.preventDefault();
-        this.toggle();
+  /** Handles the global keyboard shortcuts, unless the focused element needs the key itself. */
+  private onKey(event: KeyboardEvent): void {
+    const target = event.target instanceof HTMLElement ? event.target : document.body;
+    if (event.ctrlKey || event.metaKey || event.altKey) return;
+    if (target.closest('input[type=search], select, textarea')) return;
+    // Arrow keys scroll a table that is wider than the window.
+    if (target.matches('.scroll') && target.scrollWidth > target.clientWidth) return;
+
+    const action = this.shortcut(event);
+    if (action) {
+      event.preventDefault();
+      this.moveCursor(action);
+    } else if (event.key === ' ' && !target.closest('button, summary, a, label')) {
+      event.preventDefault();
+      this.togglePlayback();
+    }
+  }
+
+  /** Returns the cursor action that a key is bound to, if any. */
+  private shortcut({ key, shiftKey, target }: KeyboardEvent): (() => void) | null {
+    switch (key) {
+      case 'ArrowLeft':
+      case 'ArrowRight': {
+        const direction = key === 'ArrowLeft' ? -1 : 1;
+        if (shiftKey) return () => this.cursor.stepEvent(direction);
+        // The time slider handles plain arrow keys natively.
+        return target instanceof HTMLInputElement ? null : () => this.cursor.step(direction);
       }
+      case 'Home':
+        return () => this.cursor.home();
+      case 'End':
+        return () => this.cursor.end(this.isLive());
+      case 'l':
+        return () => {
+          if (this.isLive()) this.cursor.follow();
+        };
+      case '[':
+        return () => this.changeSpeed(-1);
+      case ']':
+        return () => this.changeSpeed(1);
+      default:
+        return null;
+    }
+  }
+
+  private changeSpeed(step: 1 | -1): void {
+    const index = SPEEDS.findIndex((speed) => speed === this.cursor.speed);
+    this.cursor.speed = SPEEDS[Math.max(0, Math.min(SPEEDS.length - 1, index + step))] ?? 1;
+    this.timeBar.showSpeed(this.cursor.speed);
+  }
+
+  private acceptDroppedFiles(): void {
+    document.addEventListener('dragover', (event) => {
+      event.preventDefault();
+      this.root.dataset['drop'] = 'true';
     });
-    globalThis.addEventListener('hashchange', () => this.navigate());
-  }
+    document.addEventListener('dragleave', (event) => {
+      if (!event.relatedTarget) delete this.root.dataset['drop'];
+    });
 
-  private faster(by: 1 | -1): void {
-    const at = SPEEDS.findIndex((speed) => speed === this.cursor.speed);
-    this.cursor.speed = SPEEDS[Math.max(0, Math.min(SPEEDS.length - 1, at + by))] ?? 1;
-    this.bar.showSpeed(this.cursor.speed);
-  }
-
-  private drops(): void {
-    document.addEventListener('dragover', (event) => { event.preventDefault(); this.root.dataset['drop'] = 'true'; });
-    document.addEventListener('dragleave', (event) => { if (!event.relatedTarget) delete this.root.dataset['drop']; });
     document.addEventListener('drop', (event) => {
       event.preventDefault();
       delete this.root.dataset['drop'];
@@ -292,40 +407,54 @@ class App {
     });
   }
 
-  /** Updates ages, and detects that snapshots are missing. */
+  /** Runs periodically to detect a silent stream, expire the notice, and refresh the age of stale data. */
   private tick(): void {
-    if (this.standing.isOver()) return;
-    if (this.standing.tick(performance.now())) this.request();
+    if (this.monitor.hasCrashed()) return;
+    if (this.monitor.tick(performance.now())) this.scheduleDraw();
     if (performance.now() > this.noticeUntil) this.notify('');
-    if (this.standing.connection.kind === 'broken') this.request();
+    if (this.monitor.connection.kind === 'broken') this.scheduleDraw();
   }
 
-  private again(): void {
-    this.drawn = '';
-    this.request();
+  private redrawAll(): void {
+    this.drawnKey = '';
+    this.scheduleDraw();
   }
 
-  private request(): void {
-    if (this.asked || document.hidden || this.standing.isOver()) return;
-    this.asked = true;
-    requestAnimationFrame(() => { this.asked = false; this.draw(); });
+  /** Schedules one draw for the next animation frame, unless the tab is hidden. */
+  private scheduleDraw(): void {
+    if (this.isDrawScheduled || document.hidden || this.monitor.hasCrashed()) return;
+    this.isDrawScheduled = true;
+    requestAnimationFrame(() => {
+      this.isDrawScheduled = false;
+      this.draw();
+    });
   }
 
+  /** Gathers everything that the panels need to draw the snapshot at the cursor. Returns `null` if there is none. */
   private scene(): Scene | null {
     const entry = this.store.entries[this.cursor.index()];
     if (!entry) return null;
     const snapshot = this.store.unpack(entry);
     return {
-      store: this.store, cursor: this.cursor, window: this.window, entry, snapshot, order: order(snapshot.gateways),
-      simulated: snapshot.source.kind === 'simulated', connection: this.standing.connection, quiet_ms: this.standing.quiet_ms(performance.now()),
+      store: this.store,
+      cursor: this.cursor,
+      window: this.window,
+      entry,
+      snapshot,
+      order: displayOrder(snapshot.gateways),
+      simulated: snapshot.source.kind === 'simulated',
+      connection: this.monitor.connection,
+      quiet_ms: this.monitor.quiet_ms(performance.now()),
     };
   }
 
+  /** Draws one frame. During playback, this also advances the cursor and schedules the next frame. */
   private draw(): void {
-    if (this.standing.isOver()) return;
-    const { connection } = this.standing;
-    this.advance();
+    if (this.monitor.hasCrashed()) return;
+    const { connection } = this.monitor;
+    this.advancePlayback();
     this.window.update(this.store, this.cursor);
+
     const scene = this.scene();
     attr(this.root, 'data-connection', connection.kind);
     if (!scene) {
@@ -334,38 +463,77 @@ class App {
       setText(this.status, 'waiting');
       return;
     }
-    const made = `${this.store.version} ${scene.entry.snapshot.seq} ${scene.entry.t_ms} ${scene.window.from_ms} ${scene.window.to_ms} ${connection.kind} ${this.cursor.live}`;
-    const isNew = made !== this.drawn && (this.drawn === '' || !skipsPanels(scene));
-    if (isNew) this.drawn = made;
-    this.head(scene);
-    this.bar.draw(scene);
+
+    // Repainting the panels is expensive, so skip it if only the cursor line moved.
+    const key = [
+      this.store.version,
+      scene.entry.snapshot.seq,
+      scene.entry.t_ms,
+      scene.window.from_ms,
+      scene.window.to_ms,
+      connection.kind,
+      this.cursor.live,
+    ].join();
+    const isNew = key !== this.drawnKey && (this.drawnKey === '' || !skipsPanels(scene));
+    if (isNew) this.drawnKey = key;
+
+    this.drawHeader(scene);
+    this.timeBar.draw(scene);
     this.pages.draw(scene, isNew);
-    if (this.cursor.playing) this.request();
+    if (this.cursor.playing) this.scheduleDraw();
   }
 
-  private advance(): void {
+  private advancePlayback(): void {
     if (!this.cursor.playing) return;
     const now = performance.now();
-    this.cursor.tick(Math.min(250, now - this.played_at), this.isLive());
-    this.played_at = now;
-    if (!this.cursor.playing) this.writeLink();
+    this.cursor.tick(Math.min(FRAME_MS_MAX, now - this.lastFrame_ms), this.isLive());
+    this.lastFrame_ms = now;
+    if (!this.cursor.playing) this.updateUrl();
   }
 
-  private head({ snapshot, entry, connection, quiet_ms, cursor, simulated, store }: Scene): void {
-    const { source } = snapshot;
-    const label = this.info?.label ?? source.viewer ?? '';
-    setText(this.title, connection.kind === 'playback' ? `playback of ${label}${source.cluster && !simulated ? `, cluster ${source.cluster}` : ''}` : `cluster ${source.cluster}, reported by ${source.viewer ?? 'all gateways'}`);
-    document.title = `${connection.kind === 'broken' ? 'disconnected' : worstWord(snapshot)} · Covey · ${label}`;
-    const broken = connection.kind === 'broken';
-    setText(this.status, broken ? 'disconnected' : connection.kind === 'playback' ? 'playback' : 'live');
+  /** Updates the source label, the tab title, the connection status and the banner. */
+  private drawHeader(scene: Scene): void {
+    const { snapshot, connection, quiet_ms, simulated } = scene;
+    const { cluster, viewer } = snapshot.source;
+    const label = this.info?.label ?? viewer ?? '';
+    const isBroken = connection.kind === 'broken';
+
+    if (connection.kind === 'playback') {
+      const clusterNote = cluster && !simulated ? `, cluster ${cluster}` : '';
+      setText(this.title, `playback of ${label}${clusterNote}`);
+      setText(this.status, 'playback');
+    } else {
+      setText(this.title, `cluster ${cluster}, reported by ${viewer ?? 'all gateways'}`);
+      setText(this.status, isBroken ? 'disconnected' : 'live');
+    }
     attr(this.status, 'data-kind', connection.kind);
-    this.trouble = broken ? `Disconnected (${connection.why}), last snapshot ${Math.floor(quiet_ms / 1000)} s ago. The panels show its state.` : '';
+    document.title = `${isBroken ? 'disconnected' : headlineVerdict(snapshot)} · Covey · ${label}`;
+
+    const quiet_s = Math.floor(quiet_ms / 1000);
+    this.connectionMessage = isBroken
+      ? `Disconnected (${connection.why}), last snapshot ${quiet_s} s ago. The panels show that snapshot.`
+      : '';
     this.showMessages();
-    const last = store.last()?.snapshot;
-    const isPast = !cursor.live && connection.kind !== 'playback' && last !== undefined;
+    this.drawNowChip(scene);
+  }
+
+  /** Keeps the current verdict visible while the user looks at an earlier moment of a live stream. */
+  private drawNowChip({ snapshot, entry, connection, cursor, simulated, store }: Scene): void {
+    const newest = store.last()?.snapshot;
+    const isPast = !cursor.live && connection.kind !== 'playback' && newest !== undefined;
     this.nowChip.hidden = !isPast;
     if (!isPast) return;
-    attr(this.nowChip, 'data-word', broken ? 'unknown' : wordClass(worstWord(last)));
-    setText(this.nowChip, broken ? 'now: unknown' : `now: ${worstWord(last)} · the cursor is at ${moment(cursor.t_ms() - (entry.t_ms - snapshot.t_ms), simulated)}`);
+
+    if (connection.kind === 'broken') {
+      attr(this.nowChip, 'data-word', 'unknown');
+      setText(this.nowChip, 'now: unknown');
+      return;
+    }
+
+    // The cursor's timeline runs ahead of the gateway's clock if that clock was ever set back.
+    const gatewayTime_ms = cursor.t_ms() - (entry.t_ms - snapshot.t_ms);
+    const verdict = headlineVerdict(newest);
+    attr(this.nowChip, 'data-word', verdictClass(verdict));
+    setText(this.nowChip, `now: ${verdict} · the cursor is at ${moment(gatewayTime_ms, simulated)}`);
   }
 }

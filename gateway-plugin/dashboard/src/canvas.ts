@@ -1,4 +1,4 @@
-// Canvases with the resolution of the screen, and common shapes.
+// Canvas helpers: high-DPI sizing, fill patterns and text truncation.
 import { groupColour, theme } from './theme';
 
 export interface Surface {
@@ -8,16 +8,18 @@ export interface Surface {
   height: number;
 }
 
-/** Sizes a canvas to its box and clears it. */
+/** Resizes and clears a canvas. The returned context draws in CSS pixels, at the screen's full resolution. */
 export function surface(canvas: HTMLCanvasElement, width: number, height: number): Surface {
   const scale = Math.max(1, window.devicePixelRatio || 1);
-  const [w, h] = [Math.max(1, Math.round(width * scale)), Math.max(1, Math.round(height * scale))];
-  if (canvas.width !== w || canvas.height !== h) {
-    canvas.width = w;
-    canvas.height = h;
+  const deviceWidth = Math.max(1, Math.round(width * scale));
+  const deviceHeight = Math.max(1, Math.round(height * scale));
+  if (canvas.width !== deviceWidth || canvas.height !== deviceHeight) {
+    canvas.width = deviceWidth;
+    canvas.height = deviceHeight;
   }
   canvas.style.width = `${width}px`;
   canvas.style.height = `${height}px`;
+
   const context = canvas.getContext('2d');
   if (!context) throw new Error('this browser does not support 2D canvases');
   context.setTransform(scale, 0, 0, scale, 0, 0);
@@ -32,25 +34,33 @@ export function font(size: number, weight = 400): string {
 
 const patterns = new Map<string, CanvasPattern | string>();
 
-function tile(key: string, size: number, draw: (context: CanvasRenderingContext2D) => void): CanvasPattern | string {
+/** Returns a repeating pattern of the square tile that `draw` paints. Falls back to a solid colour. */
+function cachedPattern(
+  key: string,
+  size: number,
+  draw: (context: CanvasRenderingContext2D) => void,
+): CanvasPattern | string {
   const scale = Math.max(1, window.devicePixelRatio || 1);
-  const full = `${key} ${size} ${scale} ${theme().dark}`;
-  const kept = patterns.get(full);
-  if (kept) return kept;
+  const cacheKey = `${key} ${size} ${scale} ${theme().dark}`;
+  const cached = patterns.get(cacheKey);
+  if (cached) return cached;
+
   const canvas = document.createElement('canvas');
   canvas.width = canvas.height = Math.round(size * scale);
   const context = canvas.getContext('2d');
   if (!context) return theme().faint;
   context.scale(canvas.width / size, canvas.width / size);
   draw(context);
+
+  // The tile was drawn in device pixels, so scale it back to CSS pixels.
   const pattern = context.createPattern(canvas, 'repeat');
   pattern?.setTransform(new DOMMatrix().scale(size / canvas.width));
-  const made = pattern ?? theme().faint;
-  patterns.set(full, made);
-  return made;
+  const fill = pattern ?? theme().faint;
+  patterns.set(cacheKey, fill);
+  return fill;
 }
 
-function strokes(context: CanvasRenderingContext2D, lines: [number, number, number, number][]): void {
+function strokeLines(context: CanvasRenderingContext2D, lines: [number, number, number, number][]): void {
   context.beginPath();
   for (const [x0, y0, x1, y1] of lines) {
     context.moveTo(x0, y0);
@@ -59,37 +69,69 @@ function strokes(context: CanvasRenderingContext2D, lines: [number, number, numb
   context.stroke();
 }
 
-/** Returns the pattern for unknown values. */
+/** Returns the hatching that marks unknown values. */
 export function hatch(): CanvasPattern | string {
-  return tile('hatch', 6, (context) => {
+  return cachedPattern('hatch', 6, (context) => {
     context.strokeStyle = theme().faint;
     context.lineWidth = 1;
-    strokes(context, [[-1, 7, 7, -1], [-1, 1, 1, -1], [5, 7, 7, 5]]);
+    strokeLines(context, [
+      [-1, 7, 7, -1],
+      [-1, 1, 1, -1],
+      [5, 7, 7, 5],
+    ]);
   });
 }
 
-/** Returns the fill of a state group. All groups except the first have a pattern. */
+/** Textures for an 8 × 8 tile: rising diagonals, dots, falling diagonals, horizontal lines and vertical lines. */
+const TEXTURES: ((context: CanvasRenderingContext2D) => void)[] = [
+  (context) =>
+    strokeLines(context, [
+      [-1, 9, 9, -1],
+      [-1, 1, 1, -1],
+      [7, 9, 9, 7],
+    ]),
+  (context) => {
+    context.fillRect(1, 1, 2, 2);
+    context.fillRect(5, 5, 2, 2);
+  },
+  (context) =>
+    strokeLines(context, [
+      [-1, -1, 9, 9],
+      [-1, 7, 1, 9],
+      [7, -1, 9, 1],
+    ]),
+  (context) =>
+    strokeLines(context, [
+      [0, 2, 8, 2],
+      [0, 6, 8, 6],
+    ]),
+  (context) =>
+    strokeLines(context, [
+      [2, 0, 2, 8],
+      [6, 0, 6, 8],
+    ]),
+];
+
+/** Returns the fill for a group of in-sync gateways. All groups but the first are textured, for colour-blind users. */
 export function groupFill(group: number): CanvasPattern | string {
   const colour = groupColour(group);
   if (group === 0) return colour;
-  return tile(`group ${group}`, 8, (context) => {
+
+  return cachedPattern(`group ${group}`, 8, (context) => {
     context.fillStyle = colour;
     context.fillRect(0, 0, 8, 8);
     context.strokeStyle = context.fillStyle = theme().dark ? 'rgb(0 0 0 / .38)' : 'rgb(255 255 255 / .55)';
     context.lineWidth = 1.4;
-    const kind = (group - 1) % 5;
-    if (kind === 0) strokes(context, [[-1, 9, 9, -1], [-1, 1, 1, -1], [7, 9, 9, 7]]);
-    else if (kind === 1) [[2, 2], [6, 6]].forEach(([x = 0, y = 0]) => context.fillRect(x - 1, y - 1, 2, 2));
-    else if (kind === 2) strokes(context, [[-1, -1, 9, 9], [-1, 7, 1, 9], [7, -1, 9, 1]]);
-    else if (kind === 3) strokes(context, [[0, 2, 8, 2], [0, 6, 8, 6]]);
-    else strokes(context, [[2, 0, 2, 8], [6, 0, 6, 8]]);
+    TEXTURES[(group - 1) % TEXTURES.length]?.(context);
   });
 }
 
-/** Shortens a text to a width. */
-export function fit(context: CanvasRenderingContext2D, text: string, width: number): string {
+/** Truncates text with an ellipsis so that it fits a width. The length is found by binary search. */
+export function ellipsize(context: CanvasRenderingContext2D, text: string, width: number): string {
   if (context.measureText(text).width <= width) return text;
-  let [low, high] = [0, text.length];
+
+  let low = 0;
+  let high = text.length;
   while (low < high) {
     const middle = (low + high + 1) >> 1;
     if (context.measureText(`${text.slice(0, middle)}…`).width <= width) low = middle;

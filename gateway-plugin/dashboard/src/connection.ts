@@ -1,9 +1,9 @@
-// State of the page's connection: waiting, live, broken or playback; handling of unexpected errors.
+// Tracks the connection state (waiting, live, broken or playback), and catches unexpected errors.
 //
-// A stream is only live while valid snapshots arrive. After an error of the page itself, the state is `broken` with `reload` and does not
-// change any more, because panels may be incomplete.
+// A stream counts as live only while valid snapshots keep arriving. If the page itself crashes, the state becomes
+// `broken` with `reload` set and stays that way, because the panels may be half drawn.
 
-/** Time without valid snapshots after which a stream is broken. There is one snapshot per second. */
+/** A stream counts as broken after this long without a valid snapshot. Gateways send one every second. */
 export const QUIET_MS = 3000;
 
 export type Connection =
@@ -12,8 +12,8 @@ export type Connection =
   | { kind: 'broken'; since: number; why: string; reload: boolean }
   | { kind: 'playback' };
 
-export class Standing {
-  private at: Connection = { kind: 'waiting', why: 'Connecting.' };
+export class ConnectionMonitor {
+  private state: Connection = { kind: 'waiting', why: 'Connecting.' };
   private last_seen_ms: number;
 
   constructor(now_ms: number) {
@@ -21,70 +21,72 @@ export class Standing {
   }
 
   get connection(): Connection {
-    return this.at;
+    return this.state;
   }
 
-  isOver(): boolean {
-    return this.at.kind === 'broken' && this.at.reload;
+  hasCrashed(): boolean {
+    return this.state.kind === 'broken' && this.state.reload;
   }
 
-  /** Milliseconds since the last valid snapshot; 0 in playback. */
+  /** Returns the time since the last valid snapshot, or 0 during playback. */
   quiet_ms(now_ms: number): number {
-    return this.at.kind === 'playback' ? 0 : Math.max(0, now_ms - this.last_seen_ms);
+    return this.state.kind === 'playback' ? 0 : Math.max(0, now_ms - this.last_seen_ms);
   }
 
   waiting(why: string): void {
-    this.to({ kind: 'waiting', why });
+    this.transition({ kind: 'waiting', why });
   }
 
-  /** A valid snapshot has arrived. */
-  snapshot(now_ms: number): void {
-    if (this.isOver()) return;
+  /** Records that a valid snapshot arrived. */
+  onSnapshot(now_ms: number): void {
+    if (this.hasCrashed()) return;
     this.last_seen_ms = now_ms;
-    this.to({ kind: 'live' });
+    this.transition({ kind: 'live' });
   }
 
   playback(): void {
-    this.to({ kind: 'playback' });
+    this.transition({ kind: 'playback' });
   }
 
-  /** The stream has ended or could not be opened. */
-  broken(why: string, now_ms: number, hasSnapshots: boolean): void {
-    if (this.at.kind === 'broken' || this.at.kind === 'playback') return;
-    if (hasSnapshots) this.to({ kind: 'broken', since: now_ms, why, reload: false });
-    else this.to({ kind: 'waiting', why: `No snapshot yet: ${why}. Trying again.` });
+  /** Records that the stream ended or could not be opened. */
+  onDisconnect(why: string, now_ms: number, hasSnapshots: boolean): void {
+    if (this.state.kind === 'broken' || this.state.kind === 'playback') return;
+    if (hasSnapshots) this.transition({ kind: 'broken', since: now_ms, why, reload: false });
+    else this.transition({ kind: 'waiting', why: `No snapshot yet: ${why}. Retrying.` });
   }
 
-  /** Returns whether the stream is broken since the last call. */
+  /** Marks a silent stream as broken. Returns whether the state changed. */
   tick(now_ms: number): boolean {
-    if (this.at.kind !== 'live' || now_ms - this.last_seen_ms < QUIET_MS) return false;
-    this.broken(`no valid snapshot for ${QUIET_MS / 1000} s`, now_ms, true);
+    if (this.state.kind !== 'live' || now_ms - this.last_seen_ms < QUIET_MS) return false;
+    this.onDisconnect(`no valid snapshot for ${QUIET_MS / 1000} s`, now_ms, true);
     return true;
   }
 
-  /** The page itself has failed. */
-  failed(why: string, now_ms: number): void {
-    if (!this.isOver()) this.at = { kind: 'broken', since: now_ms, why, reload: true };
+  /** Records that the page itself crashed. */
+  onCrash(why: string, now_ms: number): void {
+    if (!this.hasCrashed()) this.state = { kind: 'broken', since: now_ms, why, reload: true };
   }
 
-  private to(next: Connection): void {
-    if (!this.isOver()) this.at = next;
+  private transition(next: Connection): void {
+    if (!this.hasCrashed()) this.state = next;
   }
 }
 
-/** Calls `failed` for each uncaught error and unhandled rejection. */
-export function guard(on: EventTarget, failed: (why: string) => void): void {
-  on.addEventListener('error', (event) => {
+/** Calls `handler` for every uncaught error and unhandled promise rejection. */
+export function onUncaughtError(target: EventTarget, handler: (why: string) => void): void {
+  target.addEventListener('error', (event) => {
     const { message, error } = event as Partial<ErrorEvent>;
-    // The browser only postpones notifications to the next snapshot.
+    // This error is harmless: the browser merely defers some notifications to the next frame.
     if (message?.startsWith('ResizeObserver loop')) return;
-    failed(reason(error ?? message));
+    handler(errorMessage(error ?? message));
   });
-  on.addEventListener('unhandledrejection', (event) => failed(reason((event as Partial<PromiseRejectionEvent>).reason)));
+  target.addEventListener('unhandledrejection', (event) =>
+    handler(errorMessage((event as Partial<PromiseRejectionEvent>).reason)),
+  );
 }
 
-/** Returns the message of an error. */
-export function reason(thrown: unknown): string {
-  const text = thrown instanceof Error ? thrown.message : typeof thrown === 'string' ? thrown : '';
-  return text === '' ? 'an error without a message' : text.slice(0, 200);
+/** Returns a short message for any thrown value. */
+export function errorMessage(thrown: unknown): string {
+  const message = thrown instanceof Error ? thrown.message : thrown;
+  return typeof message === 'string' && message !== '' ? message.slice(0, 200) : 'an error without a message';
 }

@@ -1,25 +1,33 @@
-// Computes values from a snapshot and earlier ones: rates, differences of counters, lanes of the ribbon, cuts, mismatches.
+// Derives the values that need more than one snapshot, such as rates and counter increases.
 //
-// The numbers of a gateway have the age of its report, so rates refer to the time between reports, not between snapshots. The counters of
-// traffic, repair and propagation start at 0 in each replica ID. The counters of routing results start at 0 with the process; a decrease
-// shows that it was restarted.
-import type { CoverageView, EffectView, GatewayView, MeshSnapshot, Phase, RepairView, TrafficView } from './snapshot';
+// A gateway's numbers are as old as its latest report, so rates use the time between reports, not between snapshots.
+// Mesh counters reset when a gateway takes a new replica ID. Routing counters reset only when its process restarts.
+//
+// A worker's "coverage" is the set of blocks that a replica believes it has cached. When the cache is full, the replica
+// makes a "cut": it raises the worker's "watermark", and drops all blocks last used before that time. Replicas that
+// have applied the same updates must have the same watermarks, so any difference is reported as a "mismatch".
+import { pluralize } from './format';
+import { sum } from './series';
+import type { CoverageView, GatewayView, MeshSnapshot, Phase, RepairView, RoutingView, TrafficView } from './snapshot';
+import { COVERAGE, LINK } from './snapshot';
 
-export const CLASSES = ['push', 'control', 'repair'] as const;
-export type Class = (typeof CLASSES)[number];
+export const TRAFFIC_CLASSES = ['push', 'control', 'repair'] as const;
+export type TrafficClass = (typeof TRAFFIC_CLASSES)[number];
 
-/** State of a gateway's lane of the ribbon at one moment. */
+/** A gateway's replica state at one moment, for its lane in the state timeline. */
 export interface Lane {
   name: string;
   group: number | null;
   phase: Phase | null;
   left: boolean;
   repairing: boolean;
-  /** Largest number of ops that it is missing from another gateway; `null` if unknown. */
+  /** The most updates that the gateway is missing from any peer, or `null` if unknown. */
   lag: number | null;
 }
 
-/** Cuts since the last snapshot. A list of all pairs of gateway and worker would be too large to store for an hour. */
+/**
+ * Summarizes the cuts since the previous snapshot. Every gateway and worker pair would be too much to keep for an hour.
+ */
 export interface Cuts {
   count: number;
   gateways: string[];
@@ -36,140 +44,184 @@ export interface Rate {
   frames: number;
 }
 
+/** The values derived for one snapshot. `null` means unknown. */
 export interface Derived {
   lanes: Map<string, Lane>;
-  /** Ops applied since the last snapshot, by age; `null` if unknown. */
+  /** A histogram of the propagation delays of the updates applied since the previous snapshot. */
   propagation: number[] | null;
-  /** Traffic per second by class, over all gateways with reports; `null` without reports. */
-  traffic: Record<Class, Rate> | null;
+  /** Mesh traffic per second, summed over all reporting gateways. */
+  traffic: Record<TrafficClass, Rate> | null;
+  /** Updates applied since the previous snapshot. */
   applied: number | null;
+  /** Duplicate updates received since the previous snapshot. */
   duplicate: number | null;
+  /** Updates that were received but cannot be applied yet. */
   held: number | null;
   cuts: Cuts;
-  /** Milliseconds since the last use of the most recent block that was cut, over all workers. */
-  frontier_ms: number | null;
+  /** How long ago the youngest evicted block was last used, across all workers. */
+  eviction_age_ms: number | null;
   mismatches: Mismatch[];
-  /** Increase since the last snapshot. */
-  effect: EffectView | null;
-  requests_balance: number | null;
-  queued_balance: number | null;
-  /** Waiting requests of all models; `null` without models. */
+  /** The increase in the routing counters since the previous snapshot. */
+  routing: RoutingView | null;
+  requests_imbalance: number | null;
+  queued_imbalance: number | null;
+  /** The queued requests across all models. */
   queue: { gateways: number; engines: number } | null;
 }
 
 interface Sample {
-  /** Time of the report, in displayed time. */
+  /** When the report was made, on the store's timeline. */
   at_ms: number;
   traffic: TrafficView;
 }
 
-/** Last report of a gateway, for differences. */
-interface Known {
+/** A gateway's most recent counters, which the next increases are computed from. */
+interface LastReport {
   replica_id: string;
-  /** Its traffic counters of the last `RATE_MS`, oldest first. */
+  /** The traffic samples that cover the last `RATE_MS`, oldest first. */
   traffic: Sample[];
   repair: RepairView | null;
   propagation: number[] | null;
-  effect: EffectView | null;
+  routing: RoutingView | null;
 }
 
-/** Different watermarks are only a mismatch after this time, because reports have different ages. */
-const STAYS_MS = 5000;
-/** Reports with a smaller distance are the same report. */
-const SAME_SUMMARY_MS = 100;
-/** Period of the rates of traffic. Counters can be a second older than their report, so rates of single seconds jump between 0 and twice the rate. */
+/** Watermarks must differ for this long to count as a mismatch, because reports are taken at different times. */
+const MISMATCH_DELAY_MS = 5000;
+/** Two reports this close together are treated as the same report. */
+const SAME_REPORT_MS = 100;
+/**
+ * The window for traffic rates. Counters can be a second older than their report, so one-second rates would alternate
+ * between zero and double the true rate.
+ */
 const RATE_MS = 10_000;
-const NO_TRAFFIC: TrafficView = { push: { frames: 0, bytes: 0 }, control: { frames: 0, bytes: 0 }, repair: { frames: 0, bytes: 0 } };
+const NO_TRAFFIC: TrafficView = {
+  push: { frames: 0, bytes: 0 },
+  control: { frames: 0, bytes: 0 },
+  repair: { frames: 0, bytes: 0 },
+};
 
-/** Returns the increase of a counter, or its value after a restart. */
-export function grown(before: number, now: number, sameReplicaId: boolean): number {
+/** Returns how much a counter grew. After a reset, that is its whole value. */
+export function counterIncrease(before: number, now: number, sameReplicaId: boolean): number {
   return sameReplicaId && now >= before ? now - before : now;
 }
 
-/** Returns the increase of buckets, or their values after a restart. */
-export function grownBuckets(before: number[], now: number[], sameReplicaId: boolean): number[] {
-  const whole = sameReplicaId && before.length === now.length && now.every((count, at) => count >= (before[at] ?? 0));
-  return whole ? now.map((count, at) => count - (before[at] ?? 0)) : [...now];
+/** Returns how much each histogram bucket grew. After a reset, that is its whole value. */
+export function bucketIncreases(before: number[], now: number[], sameReplicaId: boolean): number[] {
+  const isContinuous =
+    sameReplicaId && before.length === now.length && now.every((count, index) => count >= (before[index] ?? 0));
+  return isContinuous ? now.map((count, index) => count - (before[index] ?? 0)) : [...now];
 }
 
-/** Returns the ratio of the largest value to the mean; `null` for fewer than two values. */
-export function balance(values: number[]): number | null {
-  const sum = values.reduce((total, value) => total + value, 0);
-  return values.length > 1 && sum > 0 ? Math.max(...values) / (sum / values.length) : null;
+/** Returns the peak-to-mean ratio, or `null` if there are fewer than two values or all are zero. */
+export function imbalance(values: number[]): number | null {
+  const total = sum(values);
+  return values.length > 1 && total > 0 ? Math.max(...values) / (total / values.length) : null;
 }
 
-/** Computes values that depend on earlier snapshots. Each stream of snapshots has its own. */
+/** Derives values from consecutive snapshots. Use one instance per snapshot sequence. */
 export class Deriver {
-  private known = new Map<string, Known>();
-  /** Last known coverage by worker and gateway. */
+  private lastReports = new Map<string, LastReport>();
+  /** The last known coverage, keyed by worker ID and then by gateway name. */
   private coverage = new Map<string, Map<string, CoverageView>>();
-  /** Different watermarks at equal vectors: start time, and whether they were reported. */
-  private differ = new Map<string, { since_ms: number; reported: boolean }>();
+  /** The current watermark differences, with when each began and whether it has been reported. */
+  private openMismatches = new Map<string, { since_ms: number; reported: boolean }>();
 
-  /** `t_ms` never decreases, even if the clock of the viewer is set back. */
+  /** Processes the next snapshot. `t_ms` must never decrease, even if the gateway's clock is set back. */
   next(snapshot: MeshSnapshot, t_ms = snapshot.t_ms): Derived {
-    const out: Derived = {
+    const derived: Derived = {
       lanes: new Map(snapshot.gateways.map((gateway) => [gateway.name, lane(gateway)])),
-      propagation: null, traffic: null, applied: null, duplicate: null,
+      propagation: null,
+      traffic: null,
+      applied: null,
+      duplicate: null,
       held: heldOps(snapshot),
-      cuts: this.cuts(snapshot),
-      frontier_ms: frontier(snapshot),
-      mismatches: this.mismatches(snapshot, t_ms),
-      effect: null,
+      cuts: this.findCuts(snapshot),
+      eviction_age_ms: evictionAge(snapshot),
+      mismatches: this.findMismatches(snapshot, t_ms),
+      routing: null,
       queue: queue(snapshot),
-      ...balances(snapshot),
+      ...imbalances(snapshot),
     };
-    for (const gateway of snapshot.gateways) this.gateway(t_ms, gateway, out);
-    return out;
+
+    for (const gateway of snapshot.gateways) this.addGateway(t_ms, gateway, derived);
+    return derived;
   }
 
-  private gateway(t_ms: number, gateway: GatewayView, out: Derived): void {
+  /** Adds one gateway's counter increases and traffic rates to `derived`, and remembers its counters. */
+  private addGateway(t_ms: number, gateway: GatewayView, derived: Derived): void {
     if (gateway.age_ms === null) return;
-    const before = this.known.get(gateway.name);
-    const sameReplicaId = before?.replica_id === gateway.replica_id;
-    const now: Known = {
-      replica_id: gateway.replica_id, traffic: before?.traffic ?? [], repair: gateway.repair ?? before?.repair ?? null,
-      propagation: gateway.propagation ?? before?.propagation ?? null, effect: gateway.effect ?? before?.effect ?? null,
-    };
-    if (before) this.differences(gateway, before, sameReplicaId, out);
+
+    const previous = this.lastReports.get(gateway.name);
+    const sameReplicaId = previous?.replica_id === gateway.replica_id;
+    if (previous) this.addIncreases(gateway, previous, sameReplicaId, derived);
+
+    let samples = previous?.traffic ?? [];
     if (gateway.traffic) {
-      now.traffic = withSample(now.traffic, { at_ms: t_ms - gateway.age_ms, traffic: gateway.traffic }, sameReplicaId);
-      // The last rate of a silent gateway is not its present one.
-      const found = gateway.age_ms < RATE_MS ? rates(now.traffic) : null;
-      if (found) out.traffic = plus(out.traffic, found);
+      samples = withSample(samples, { at_ms: t_ms - gateway.age_ms, traffic: gateway.traffic }, sameReplicaId);
+      // A silent gateway's last known rate says nothing about its current one.
+      const currentRates = gateway.age_ms < RATE_MS ? rates(samples) : null;
+      if (currentRates) derived.traffic = addRates(derived.traffic, currentRates);
     }
-    this.known.set(gateway.name, now);
+
+    this.lastReports.set(gateway.name, {
+      replica_id: gateway.replica_id,
+      traffic: samples,
+      repair: gateway.repair ?? previous?.repair ?? null,
+      propagation: gateway.propagation ?? previous?.propagation ?? null,
+      routing: gateway.routing ?? previous?.routing ?? null,
+    });
   }
 
-  private differences(gateway: GatewayView, before: Known, sameReplicaId: boolean, out: Derived): void {
-    const { repair, propagation, effect } = gateway;
-    if (repair && before.repair) {
-      out.applied = (out.applied ?? 0) + grown(before.repair.applied_ops, repair.applied_ops, sameReplicaId);
-      out.duplicate = (out.duplicate ?? 0) + grown(before.repair.duplicate_ops, repair.duplicate_ops, sameReplicaId);
-      const more = grown(before.repair.mismatches, repair.mismatches, sameReplicaId);
-      if (more > 0) out.mismatches.push({ gateway: gateway.name, text: `${more} mismatch${more > 1 ? 'es' : ''} found by ${gateway.name}: equal clean vectors, different digests` });
+  /** Adds to `derived` how much a gateway's counters grew since its previous report. */
+  private addIncreases(gateway: GatewayView, previous: LastReport, sameReplicaId: boolean, derived: Derived): void {
+    const { name, repair, propagation, routing } = gateway;
+
+    if (repair && previous.repair) {
+      const applied = counterIncrease(previous.repair.applied_ops, repair.applied_ops, sameReplicaId);
+      const duplicates = counterIncrease(previous.repair.duplicate_ops, repair.duplicate_ops, sameReplicaId);
+      derived.applied = (derived.applied ?? 0) + applied;
+      derived.duplicate = (derived.duplicate ?? 0) + duplicates;
+
+      const mismatches = counterIncrease(previous.repair.mismatches, repair.mismatches, sameReplicaId);
+      if (mismatches > 0) {
+        const noun = pluralize(mismatches, 'mismatch', 'mismatches');
+        const text = `${mismatches} ${noun} found by ${name}: same updates, different digests`;
+        derived.mismatches.push({ gateway: name, text });
+      }
     }
-    if (propagation && before.propagation) {
-      const more = grownBuckets(before.propagation, propagation, sameReplicaId);
-      out.propagation = more.map((count, at) => count + (out.propagation?.[at] ?? 0));
+
+    if (propagation && previous.propagation) {
+      const increases = bucketIncreases(previous.propagation, propagation, sameReplicaId);
+      derived.propagation = increases.map((count, bucket) => count + (derived.propagation?.[bucket] ?? 0));
     }
-    if (effect && before.effect) out.effect = plusEffect(out.effect, grownEffect(before.effect, effect));
-    else if (effect) out.effect = plusEffect(out.effect, { ...NO_EFFECT, in_flight: effect.in_flight });
+
+    if (routing) {
+      // Without earlier counters, only the in-flight gauge is known.
+      const increase = previous.routing
+        ? routingIncrease(previous.routing, routing)
+        : { ...NO_ROUTING, in_flight: routing.in_flight };
+      derived.routing = addRouting(derived.routing, increase);
+    }
   }
 
-  private cuts(snapshot: MeshSnapshot): Cuts {
-    const [gateways, workers] = [new Set<string>(), new Set<string>()];
+  /** Finds the watermarks that rose since the previous snapshot, and remembers the new ones. */
+  private findCuts(snapshot: MeshSnapshot): Cuts {
+    const gateways = new Set<string>();
+    const workers = new Set<string>();
     let count = 0;
-    // Workers that are no longer listed are forgotten, so that memory is bounded.
+
+    // Forget the workers that are no longer listed, so that memory stays bounded.
     this.coverage = new Map(snapshot.workers.map(({ id }) => [id, this.coverage.get(id) ?? new Map()]));
     for (const worker of snapshot.workers) {
       const known = this.coverage.get(worker.id);
-      worker.by.forEach((coverage, at) => {
-        const name = snapshot.gateways[at]?.name;
+      worker.coverage.forEach((coverage, index) => {
+        const name = snapshot.gateways[index]?.name;
         if (!coverage || name === undefined) return;
+
         const before = known?.get(name);
         known?.set(name, coverage);
         if (!before || !isCut(before, coverage)) return;
+
         count += 1;
         gateways.add(name);
         workers.add(worker.id);
@@ -178,20 +230,26 @@ export class Deriver {
     return { count, gateways: [...gateways], workers: [...workers] };
   }
 
-  /** Returns different watermarks at equal vectors. Each is returned once until it disappears. */
-  private mismatches(snapshot: MeshSnapshot, t_ms: number): Mismatch[] {
+  /** Returns the newly confirmed mismatches. Each is reported only once for as long as it lasts. */
+  private findMismatches(snapshot: MeshSnapshot, t_ms: number): Mismatch[] {
     const found: Mismatch[] = [];
-    const now: typeof this.differ = new Map();
+    const stillOpen: typeof this.openMismatches = new Map();
     for (const { worker, one, other, watermarks } of watermarkMismatches(snapshot)) {
       const key = `${worker}\n${one}\n${other}\n${watermarks.join()}`;
-      const known = this.differ.get(key) ?? { since_ms: t_ms, reported: false };
-      now.set(key, known);
-      // The reports in a snapshot of a gateway have different ages, so the difference must last.
-      if (known.reported || (snapshot.source.viewer !== null && t_ms - known.since_ms < STAYS_MS)) continue;
-      known.reported = true;
-      found.push({ gateway: other, text: `${one} and ${other} have equal clean vectors and cut ${worker} differently` });
+      const mismatch = this.openMismatches.get(key) ?? { since_ms: t_ms, reported: false };
+      stillOpen.set(key, mismatch);
+
+      // Only the simulator's global view (no viewer) sees all replicas at the same instant, and needs no delay.
+      if (mismatch.reported || (snapshot.source.viewer !== null && t_ms - mismatch.since_ms < MISMATCH_DELAY_MS))
+        continue;
+      mismatch.reported = true;
+      found.push({
+        gateway: other,
+        text: `${one} and ${other} applied the same updates but evicted differently on ${worker}`,
+      });
     }
-    this.differ = now;
+
+    this.openMismatches = stillOpen;
     return found;
   }
 }
@@ -203,111 +261,152 @@ export interface WatermarkMismatch {
   watermarks: [number | null, number | null];
 }
 
-/** Returns clean replicas with equal vectors and different watermarks in the same incarnation. */
+/** Finds pairs of replicas that applied the same updates (equal version vectors), but disagree on a watermark. */
 export function watermarkMismatches(snapshot: MeshSnapshot): WatermarkMismatch[] {
-  const found: WatermarkMismatch[] = [];
-  const clean = snapshot.gateways.map((gateway, at) => ({ ...gateway, at })).filter(({ phase, vector, left }) => phase === 'clean' && vector !== null && !left);
+  const mismatches: WatermarkMismatch[] = [];
   for (const worker of snapshot.workers) {
-    const first = new Map<string, { name: string; coverage: CoverageView }>();
-    for (const { name, vector, at } of clean) {
-      const coverage = worker.by[at];
-      if (!coverage || vector === null) continue;
-      const seen = first.get(vector);
-      if (!seen) first.set(vector, { name, coverage });
-      else if (seen.coverage[0] === coverage[0] && seen.coverage[3] !== coverage[3]) found.push({ worker: worker.id, one: seen.name, other: name, watermarks: [seen.coverage[3], coverage[3]] });
-    }
+    const firstByVector = new Map<string, { name: string; coverage: CoverageView }>();
+
+    snapshot.gateways.forEach(({ name, vector, phase, left }, index) => {
+      // A version vector describes a replica exactly only in the `clean` phase.
+      const coverage = worker.coverage[index];
+      if (!coverage || vector === null || phase !== 'clean' || left) return;
+
+      const first = firstByVector.get(vector);
+      if (!first) {
+        firstByVector.set(vector, { name, coverage });
+        return;
+      }
+
+      const expected = first.coverage[COVERAGE.watermark_ms];
+      const actual = coverage[COVERAGE.watermark_ms];
+      if (isSameIncarnation(first.coverage, coverage) && expected !== actual) {
+        mismatches.push({ worker: worker.id, one: first.name, other: name, watermarks: [expected, actual] });
+      }
+    });
   }
-  return found;
+  return mismatches;
 }
 
-/** Returns whether the watermark rose within one incarnation. */
+/** Returns whether two reports describe the same cache, with no worker restart in between. */
+function isSameIncarnation(one: CoverageView, other: CoverageView): boolean {
+  return one[COVERAGE.incarnation] === other[COVERAGE.incarnation];
+}
+
 function isCut(before: CoverageView, now: CoverageView): boolean {
-  return before[0] === now[0] && (now[3] ?? -1) > (before[3] ?? -1);
+  return isSameIncarnation(before, now) && (now[COVERAGE.watermark_ms] ?? -1) > (before[COVERAGE.watermark_ms] ?? -1);
 }
 
 function lane(gateway: GatewayView): Lane {
-  const lags = gateway.sees.map((cell) => cell?.[2] ?? null).filter((lag): lag is number => lag !== null);
+  const lags = gateway.links.map((link) => link?.[LINK.lag_ops] ?? null).filter((lag) => lag !== null);
   return {
-    name: gateway.name, group: gateway.group, phase: gateway.phase, left: gateway.left,
+    name: gateway.name,
+    group: gateway.group,
+    phase: gateway.phase,
+    left: gateway.left,
     repairing: gateway.replica?.repairing ?? false,
     lag: lags.length > 0 ? Math.max(...lags) : null,
   };
 }
 
 function queue({ models }: MeshSnapshot): Derived['queue'] {
-  const sum = (place: 'gateways' | 'engines'): number => models.reduce((total, model) => total + model.queue[place], 0);
-  return models.length === 0 ? null : { gateways: sum('gateways'), engines: sum('engines') };
-}
-
-function heldOps(snapshot: MeshSnapshot): number | null {
-  const held = snapshot.gateways.flatMap((gateway) => (gateway.replica ? [gateway.replica.ops_held] : []));
-  return held.length > 0 ? held.reduce((sum, value) => sum + value, 0) : null;
-}
-
-function frontier(snapshot: MeshSnapshot): number | null {
-  let latest_ms = -1;
-  for (const { by } of snapshot.workers) {
-    for (const coverage of by) latest_ms = Math.max(latest_ms, coverage?.[3] ?? -1);
-  }
-  return latest_ms < 0 ? null : Math.max(0, snapshot.t_ms - latest_ms);
-}
-
-function balances(snapshot: MeshSnapshot): Pick<Derived, 'requests_balance' | 'queued_balance'> {
-  const up = snapshot.workers.filter((worker) => worker.up !== false);
+  if (models.length === 0) return null;
   return {
-    requests_balance: balance(up.map((worker) => worker.requests)),
-    queued_balance: balance(up.map((worker) => worker.queued_tokens)),
+    gateways: sum(models.map((model) => model.queue.gateways)),
+    engines: sum(models.map((model) => model.queue.engines)),
   };
 }
 
-/** Adds a sample, unless it repeats the last one, and removes those that the period of the rates does not need. */
+function heldOps(snapshot: MeshSnapshot): number | null {
+  const held = snapshot.gateways.flatMap((gateway) => gateway.replica?.ops_held ?? []);
+  return held.length > 0 ? sum(held) : null;
+}
+
+/** Returns the age of the newest watermark, or `null` if nothing has been evicted. */
+function evictionAge(snapshot: MeshSnapshot): number | null {
+  let newest_ms = -1;
+  for (const worker of snapshot.workers) {
+    for (const coverage of worker.coverage) newest_ms = Math.max(newest_ms, coverage?.[COVERAGE.watermark_ms] ?? -1);
+  }
+  return newest_ms < 0 ? null : Math.max(0, snapshot.t_ms - newest_ms);
+}
+
+function imbalances(snapshot: MeshSnapshot): Pick<Derived, 'requests_imbalance' | 'queued_imbalance'> {
+  const up = snapshot.workers.filter((worker) => worker.up !== false);
+  return {
+    requests_imbalance: imbalance(up.map((worker) => worker.requests)),
+    queued_imbalance: imbalance(up.map((worker) => worker.queued_tokens)),
+  };
+}
+
+/** Appends a sample unless it repeats the previous one, and drops the samples that the rate window no longer needs. */
 function withSample(samples: Sample[], next: Sample, sameReplicaId: boolean): Sample[] {
   const last = samples[samples.length - 1];
   if (!last) return [next];
-  // A new replica ID has counted from 0, at some time after the last report.
+
+  // Under a new replica ID, the counters restarted from zero at some point after the previous report.
   if (!sameReplicaId) return [{ at_ms: last.at_ms, traffic: NO_TRAFFIC }, next];
+
   const elapsed_ms = next.at_ms - last.at_ms;
-  const isUnchanged = CLASSES.every((name) => next.traffic[name].bytes === last.traffic[name].bytes);
-  if (elapsed_ms < SAME_SUMMARY_MS || (isUnchanged && elapsed_ms < RATE_MS / 2)) return samples;
+  const isUnchanged = TRAFFIC_CLASSES.every((name) => next.traffic[name].bytes === last.traffic[name].bytes);
+  if (elapsed_ms < SAME_REPORT_MS || (isUnchanged && elapsed_ms < RATE_MS / 2)) return samples;
+
+  // Keep one sample from before the window as the baseline.
   const all = [...samples, next];
   return all.slice(Math.max(0, all.findIndex(({ at_ms }) => at_ms > next.at_ms - RATE_MS) - 1));
 }
 
-function rates(samples: Sample[]): Record<Class, Rate> | null {
-  const [first, last] = [samples[0], samples[samples.length - 1]];
+/** Returns the per-second rates between the first and the last sample, or `null` if there are fewer than two. */
+function rates(samples: Sample[]): Record<TrafficClass, Rate> | null {
+  const first = samples[0];
+  const last = samples.at(-1);
   if (!first || !last || first === last) return null;
-  const seconds = Math.max(last.at_ms - first.at_ms, SAME_SUMMARY_MS) / 1000;
-  const rate = (name: Class): Rate => ({
-    bytes: grown(first.traffic[name].bytes, last.traffic[name].bytes, true) / seconds,
-    frames: grown(first.traffic[name].frames, last.traffic[name].frames, true) / seconds,
+
+  const seconds = Math.max(last.at_ms - first.at_ms, SAME_REPORT_MS) / 1000;
+  const rate = (name: TrafficClass): Rate => ({
+    bytes: counterIncrease(first.traffic[name].bytes, last.traffic[name].bytes, true) / seconds,
+    frames: counterIncrease(first.traffic[name].frames, last.traffic[name].frames, true) / seconds,
   });
   return { push: rate('push'), control: rate('control'), repair: rate('repair') };
 }
 
-function plus(sum: Record<Class, Rate> | null, more: Record<Class, Rate>): Record<Class, Rate> {
-  const add = (name: Class): Rate => ({ bytes: (sum?.[name].bytes ?? 0) + more[name].bytes, frames: (sum?.[name].frames ?? 0) + more[name].frames });
+function addRates(
+  total: Record<TrafficClass, Rate> | null,
+  more: Record<TrafficClass, Rate>,
+): Record<TrafficClass, Rate> {
+  const add = (name: TrafficClass): Rate => ({
+    bytes: (total?.[name].bytes ?? 0) + more[name].bytes,
+    frames: (total?.[name].frames ?? 0) + more[name].frames,
+  });
   return { push: add('push'), control: add('control'), repair: add('repair') };
 }
 
-/** Counters of routing results, without outcomes. */
-const SUMS = ['measured', 'prompt_tokens', 'predicted_tokens', 'cached_tokens'] as const;
-const NO_EFFECT: EffectView = { measured: 0, prompt_tokens: 0, predicted_tokens: 0, cached_tokens: 0, in_flight: 0, outcomes: {} };
+/** The cumulative routing counters, apart from the outcomes. */
+const ROUTING_COUNTERS = ['measured', 'prompt_tokens', 'predicted_tokens', 'cached_tokens'] as const;
+const NO_ROUTING: RoutingView = {
+  measured: 0,
+  prompt_tokens: 0,
+  predicted_tokens: 0,
+  cached_tokens: 0,
+  in_flight: 0,
+  outcomes: {},
+};
 
-/** Returns the increase of routing results, or their values after a restart of the process. */
-export function grownEffect(before: EffectView, now: EffectView): EffectView {
-  const names = [...new Set([...Object.keys(before.outcomes), ...Object.keys(now.outcomes)])];
-  const restarted = SUMS.some((sum) => now[sum] < before[sum]) || names.some((name) => (now.outcomes[name] ?? 0) < (before.outcomes[name] ?? 0));
-  const from = restarted ? NO_EFFECT : before;
-  const more = (sum: (typeof SUMS)[number]): number => now[sum] - from[sum];
-  return {
-    measured: more('measured'), prompt_tokens: more('prompt_tokens'), predicted_tokens: more('predicted_tokens'), cached_tokens: more('cached_tokens'),
-    in_flight: now.in_flight,
-    outcomes: Object.fromEntries(Object.entries(now.outcomes).map(([name, count]) => [name, count - (from.outcomes[name] ?? 0)])),
-  };
+/** Returns how much the routing counters grew. If any decreased, the process restarted, and all count from zero. */
+function routingIncrease(before: RoutingView, now: RoutingView): RoutingView {
+  const hasRestarted =
+    ROUTING_COUNTERS.some((name) => now[name] < before[name]) ||
+    Object.entries(before.outcomes).some(([name, count]) => (now.outcomes[name] ?? 0) < count);
+  const baseline = hasRestarted ? NO_ROUTING : before;
+
+  const outcomes = Object.entries(now.outcomes).map(([name, count]) => [name, count - (baseline.outcomes[name] ?? 0)]);
+  const increase = { ...NO_ROUTING, in_flight: now.in_flight, outcomes: Object.fromEntries(outcomes) };
+  for (const name of ROUTING_COUNTERS) increase[name] = now[name] - baseline[name];
+  return increase;
 }
 
-function plusEffect(sum: EffectView | null, more: EffectView): EffectView {
-  const total = { ...(sum ?? NO_EFFECT), outcomes: { ...(sum?.outcomes ?? {}) } };
+function addRouting(base: RoutingView | null, more: RoutingView): RoutingView {
+  const total = { ...(base ?? NO_ROUTING), outcomes: { ...(base?.outcomes ?? {}) } };
   total.measured += more.measured;
   total.prompt_tokens += more.prompt_tokens;
   total.predicted_tokens += more.predicted_tokens;

@@ -1,8 +1,8 @@
-// Converts faults to periods, and arranges them in lanes.
+// Turns the simulator's injected faults into time periods, and stacks overlapping periods in lanes for drawing.
 import type { FaultView } from './snapshot';
 import type { Entry } from './store';
 
-export interface Stretch {
+export interface FaultPeriod {
   kind: string;
   text: string;
   from_ms: number;
@@ -10,34 +10,44 @@ export interface Stretch {
   lane: number;
 }
 
-/** Returns the periods of all faults. */
-export function stretches(entries: Entry[], lanesMax = 8): Stretch[] {
-  const open = new Map<string, Stretch>();
-  const found: Stretch[] = [];
-  const name = (fault: FaultView): string => `${fault.kind}\n${fault.gateways.join()}\n${fault.since_ms}\n${fault.text}`;
+/** Returns the period during which each fault was active, sorted by start time. */
+export function faultPeriods(entries: Entry[], lanesMax = 8): FaultPeriod[] {
+  const active = new Map<string, FaultPeriod>();
+  const periods: FaultPeriod[] = [];
+
   for (const { snapshot, t_ms } of entries) {
-    const now = new Set(snapshot.faults.map(name));
-    for (const [key, stretch] of open) {
-      if (now.has(key)) continue;
-      stretch.to_ms = t_ms;
-      open.delete(key);
+    // A period extends to the first snapshot that no longer lists its fault.
+    const currentKeys = new Set(snapshot.faults.map(faultKey));
+    for (const [key, period] of active) {
+      period.to_ms = t_ms;
+      if (!currentKeys.has(key)) active.delete(key);
     }
+
     for (const fault of snapshot.faults) {
-      const key = name(fault);
-      const known = open.get(key);
-      if (known) known.to_ms = t_ms;
-      else {
-        const made = { kind: fault.kind, text: fault.text || fault.kind, from_ms: Math.min(fault.since_ms + t_ms - snapshot.t_ms, t_ms), to_ms: t_ms, lane: 0 };
-        open.set(key, made);
-        found.push(made);
-      }
+      if (active.has(faultKey(fault))) continue;
+      // Convert the start time from the snapshot's clock to the store's timeline.
+      const from_ms = Math.min(fault.since_ms + t_ms - snapshot.t_ms, t_ms);
+      const period = { kind: fault.kind, text: fault.text || fault.kind, from_ms, to_ms: t_ms, lane: 0 };
+      active.set(faultKey(fault), period);
+      periods.push(period);
     }
   }
-  const ends: number[] = [];
-  for (const stretch of found.sort((a, b) => a.from_ms - b.from_ms)) {
-    const free = ends.findIndex((end) => end <= stretch.from_ms);
-    stretch.lane = free >= 0 ? free : Math.min(ends.length, lanesMax - 1);
-    ends[stretch.lane] = Math.max(ends[stretch.lane] ?? 0, stretch.to_ms);
+
+  periods.sort((a, b) => a.from_ms - b.from_ms);
+  assignLanes(periods, lanesMax);
+  return periods;
+}
+
+/** Puts each period into the first free lane (greedy interval partitioning). Any overflow goes into the last lane. */
+function assignLanes(periods: FaultPeriod[], lanesMax: number): void {
+  const laneEnds: number[] = [];
+  for (const period of periods) {
+    const freeLane = laneEnds.findIndex((end_ms) => end_ms <= period.from_ms);
+    period.lane = freeLane >= 0 ? freeLane : Math.min(laneEnds.length, lanesMax - 1);
+    laneEnds[period.lane] = Math.max(laneEnds[period.lane] ?? 0, period.to_ms);
   }
-  return found;
+}
+
+function faultKey(fault: FaultView): string {
+  return `${fault.kind}\n${fault.gateways.join()}\n${fault.since_ms}\n${fault.text}`;
 }

@@ -1,109 +1,137 @@
-// Explanations of the terms on the page. A term is a button, so that its explanation can be opened by keyboard, touch and mouse.
+// Tooltips that explain the dashboard's terms. Each term is a button, so that it works with keyboard, touch and mouse.
 import { el } from './dom';
 
 export const TERMS = {
   // Requests.
-  serving: 'Served: workers are available, and few requests fail. Waiting: all workers start, are drained or sleep. Slow: requests wait or miss the SLO. Failing: some requests fail. Outage: all fail.',
-  requests: 'Requests that ended per second, over all gateways. A request has also failed if its client left after 2 s or more without a first token.',
-  'first token': 'TTFT: the time from the arrival of a streaming request to its first token. Half of the requests are faster than p50, 99 % faster than p99.',
-  'cached share': 'Share of the prompt tokens that workers found in their KV cache, and did not compute again.',
-  queue: 'Requests that wait in a gateway for a slot or for room in a cache, and requests that wait inside an engine.',
-  goodput: 'Share of the requests that completed within the service level objective (SLO) of their model. The table [slo] of the configuration sets it.',
-  phases: 'Mean time of a request in the queue of its gateway, then until the engine sends the first token, then until the last token.',
-  computed: 'Why prompt tokens were not cached. New: no worker had them. Evicted: a full cache dropped them. Elsewhere: another worker had them. Lost: their worker restarted or left.',
-  'changed start': 'Prompt tokens that repeat earlier prompts, but miss because the prompts differ before them, for example in a timestamp. Move the changing part to the end.',
-  headroom: 'How much of its compute and its caches the pool uses, and how many workers its present traffic needs.',
-  shadow: 'In shadow mode, the mesh does not route. It predicts the cached share at the worker that it would have selected, and at the worker that was selected.',
-  'cache curve': 'An estimate of how the cached share would change with less or more cache memory, if the pool had one common cache.',
-  accuracy: 'Cached tokens that workers reported, divided by those that the gateways predicted.',
-  'in flight': 'Requests that have started and not ended, over all live gateways.',
-  imbalance: 'Load of the busiest worker divided by the mean of all workers. 1× is an even load.',
-  outcome: 'The result of looking up the prompt of a request. Hit: the selected worker has a part of it. Miss: only another worker has. None: no worker has. Sticky: a session selected the worker. The others name a reason for routing by load.',
+  serving:
+    'Served: workers are available and few requests fail. Waiting: all workers are starting, drained or asleep. Slow: requests are queueing or missing the SLO. Failing: some requests fail. Outage: all requests fail.',
+  requests:
+    'Requests finished per second, across all gateways. A request also counts as failed if its client disconnects after waiting 2 s or more for the first token.',
+  ttft: 'Time to first token (TTFT), measured from the arrival of a streaming request. Half of all requests are faster than p50, and 99 % are faster than p99.',
+  'cache hit rate':
+    'The fraction of prompt tokens that workers found in their KV cache, and did not have to recompute.',
+  queue:
+    'Requests queued in a gateway until a worker has a free slot or KV cache headroom, and requests queued inside an engine.',
+  goodput:
+    "The fraction of requests that completed within their model's service level objective (SLO). Configure the SLO under [slo].",
+  latency: 'The mean time that a request spends in the gateway queue, waiting for the first token, and decoding.',
+  'cache misses':
+    'Why prompt tokens missed the cache. New: no worker had seen them. Evicted: a full cache dropped them. Elsewhere: a different worker had them. Lost: their worker restarted or left.',
+  'unstable prefix':
+    'Prompt tokens that repeat earlier prompts, but miss the cache because something before them keeps changing, such as a timestamp. Move the changing part to the end.',
+  headroom:
+    "The pool's compute and KV cache utilization, and how many workers the current traffic needs. Use this for autoscaling.",
+  shadow:
+    'In shadow mode, Covey does not route by cache contents. It predicts the cache hit rate for the worker that it would have selected, and for the one that was selected.',
+  'cache curve':
+    'An estimate of how the cache hit rate would change with more or less cache memory, treating the pool as one shared cache.',
+  accuracy: 'The cached tokens that workers reported, divided by the cached tokens that gateways predicted.',
+  'in flight': 'Requests that have started but not finished, across all live gateways.',
+  imbalance: "The busiest worker's load divided by the mean load. 1× means perfectly balanced.",
+  outcome:
+    "The result of a request's cache lookup. Hit: the selected worker has part of the prompt. Miss: only another worker does. None: no worker does. Sticky: the session ID selected the worker. The remaining outcomes are reasons for routing by load alone.",
+
   // Convergence.
-  mesh: 'The gateways and their links. Each gateway has a replica of what the workers have cached. The mesh has converged if all replicas are equal, except for updates in flight.',
-  replica: 'The copy of the shared state that one gateway has: which worker has cached which prompts.',
-  update: 'One change of the shared state, such as "this worker now has this prompt". The protocol calls it an op.',
-  lag: 'The updates that one gateway has applied and another one has not, and for how long they have been missing.',
-  connected: 'Gateways that the reporting gateway reaches, directly or through others. Gateways that have shut down are not counted.',
-  'state group': 'Gateways with equal replicas. They have the same letter and colour. A is the largest group.',
-  clean: 'A replica is clean unless its gateway is joining the mesh or being repaired.',
+  mesh: 'The gateways and the links between them. Each gateway keeps a replica of what the workers have cached. The mesh has converged when all replicas are in sync, apart from updates in flight.',
+  replica: "One gateway's copy of the shared state, which records which worker has cached which prompts.",
+  update:
+    'A single change to the shared state, such as "this worker now has this prompt". The protocol calls it an op.',
+  lag: 'Replication lag: how many updates one gateway is behind another, and for how long.',
+  connected:
+    'The gateways that this gateway can reach, directly or through others. Gateways that have shut down are not counted.',
+  'state group': 'Gateways whose replicas are in sync share a letter and a colour. A is the largest group.',
+
   // Workers.
-  coverage: 'The blocks that a worker has cached, as far as a replica knows.',
-  block: 'A piece of a prompt with a fixed size. Prefixes are compared block by block.',
-  cut: 'When the cache of a worker is full, all replicas remove its least recently used blocks, as the worker does.',
-  watermark: 'Blocks that have not been used for this time are no longer counted as cached.',
-  incarnation: 'Number of the present cache of a worker. It increases when the worker restarts or clears its cache.',
-  feed: 'The KV events of a worker: its reports of stored and evicted blocks. One gateway reads them for the whole mesh.',
-  owner: 'The gateway that reads the KV events of a worker and passes them on.',
-  standby: 'The gateway that takes over the KV events if their owner fails.',
-  capacity: 'Size of the KV cache of a worker in tokens.',
-  queued: 'Prompt tokens that wait at a worker, over all live gateways.',
+  coverage: 'The blocks that a worker has cached, according to a replica.',
+  block: 'A fixed-size piece of a prompt. Prefixes are matched block by block.',
+  eviction:
+    "When a worker's cache is full, every replica drops that worker's least recently used blocks, just as the worker does.",
+  watermark: 'Blocks that go unused for this long are assumed to be evicted.',
+  incarnation: 'A counter that increases whenever the worker restarts or clears its cache.',
+  feed: "A worker's notifications about the blocks that it stores and evicts. One gateway publishes them to the whole mesh.",
+  publisher: "The gateway that subscribes to a worker's KV events and forwards them to its peers.",
+  standby: 'The gateway that takes over the KV events if the publisher fails.',
+  capacity: "The worker's KV cache size, in tokens.",
+  queued: 'Prompt tokens awaiting prefill on the worker, from all live gateways.',
+
   // Protocol.
-  push: 'Traffic with new updates and the load of workers.',
-  control: 'Traffic with which gateways compare their replicas and report their status.',
-  repair: 'Traffic and sessions in which a new or outdated replica copies the state of another gateway.',
-  useful: 'Share of the received updates that were new, over 10 s. The others arrived twice.',
-  waiting: 'Updates that were received and cannot be applied yet: they wait for earlier updates or for the clock.',
-  postponed: 'Repairs that had to wait, because the other gateway was already repairing a replica.',
-  segment: 'A part of a replica that is copied in a repair. It is new if it changed the replica.',
-  refetched: 'Requests for updates that were lost on the way.',
-  mismatch: 'Two replicas have applied the same updates and differ. This is a defect of Covey, and must be 0.',
+  push: 'Traffic that carries new updates and worker load.',
+  control: 'Traffic that gateways use to compare replicas and report their status.',
+  repair: 'Anti-entropy: a new or outdated replica copies the state that it lacks from a peer.',
+  useful: 'The fraction of updates received in the last 10 s that were new rather than duplicates.',
+  waiting:
+    'Updates that were received but cannot be applied yet, because earlier updates are missing or their timestamps are in the future.',
+  postponed: 'Repairs that had to wait because the peer was busy repairing another replica.',
+  segment: 'A piece of a replica that is copied during a repair. A segment is new if it changed the receiving replica.',
+  refetched: 'Requests to resend updates that were lost in transit.',
+  mismatch: 'Two replicas differ although they applied the same updates. Anything above 0 indicates a bug in Covey.',
 } as const;
 
 export type Term = keyof typeof TERMS;
 
-/** Distance of an explanation from its term and from the edges of the window, in pixels. */
+/** The gap between a tooltip and its term or the window edges, in pixels. */
 const MARGIN = 8;
 
-let tip: HTMLElement | null = null;
-let shown: HTMLElement | null = null;
+let tooltip: HTMLElement | null = null;
+/** The button whose tooltip is open. */
+let anchor: HTMLElement | null = null;
 
-/** Returns `label` as a button that shows the explanation of a term. */
+/** Creates a label whose tooltip explains a glossary term. */
 export function explain(term: Term, label: string = term): HTMLButtonElement {
-  return explained(label, TERMS[term]);
+  return withTooltip(label, TERMS[term]);
 }
 
-/** Returns `label` as a button that shows a text. */
-export function explained(label: string, text: string): HTMLButtonElement {
+/** Creates a label that shows `text` as a tooltip on click, focus or hover. */
+export function withTooltip(label: string, text: string): HTMLButtonElement {
   const button = el('button', { type: 'button', class: 'term', 'aria-description': text }, label);
   const open = (): void => show(button, text);
   button.addEventListener('click', open);
   button.addEventListener('focus', open);
   button.addEventListener('blur', hide);
-  // A finger leaves the button when it is lifted, so only a mouse opens and closes by its position.
-  button.addEventListener('pointerenter', ({ pointerType }) => { if (pointerType === 'mouse') open(); });
-  button.addEventListener('pointerleave', ({ pointerType }) => { if (pointerType === 'mouse') hide(); });
+
+  // Hover applies only to a mouse. Lifting a finger also fires `pointerleave`, which would close the tooltip.
+  button.addEventListener('pointerenter', ({ pointerType }) => {
+    if (pointerType === 'mouse') open();
+  });
+  button.addEventListener('pointerleave', ({ pointerType }) => {
+    if (pointerType === 'mouse') hide();
+  });
   return button;
 }
 
 function show(button: HTMLElement, text: string): void {
-  tip ??= createTip();
-  shown = button;
-  tip.textContent = text;
-  tip.hidden = false;
-  place();
+  tooltip ??= createTooltip();
+  anchor = button;
+  tooltip.textContent = text;
+  tooltip.hidden = false;
+  position();
 }
 
 function hide(): void {
-  shown = null;
-  if (tip) tip.hidden = true;
+  anchor = null;
+  if (tooltip) tooltip.hidden = true;
 }
 
-/** Puts the explanation below its term, or above it at the end of the window. */
-function place(): void {
-  if (!tip || !shown) return;
-  const { left, top, bottom } = shown.getBoundingClientRect();
+/** Positions the tooltip below its term, or above it if there is no space below. */
+function position(): void {
+  if (!tooltip || !anchor) return;
+  const { left, top, bottom } = anchor.getBoundingClientRect();
   const { clientWidth, clientHeight } = document.documentElement;
-  const fitsBelow = bottom + tip.offsetHeight + 2 * MARGIN <= clientHeight;
-  tip.style.left = `${Math.max(MARGIN, Math.min(left, clientWidth - tip.offsetWidth - MARGIN))}px`;
-  tip.style.top = `${fitsBelow ? bottom + MARGIN : top - tip.offsetHeight - MARGIN}px`;
+  const fitsBelow = bottom + tooltip.offsetHeight + 2 * MARGIN <= clientHeight;
+  tooltip.style.left = `${Math.max(MARGIN, Math.min(left, clientWidth - tooltip.offsetWidth - MARGIN))}px`;
+  tooltip.style.top = `${fitsBelow ? bottom + MARGIN : top - tooltip.offsetHeight - MARGIN}px`;
 }
 
-function createTip(): HTMLElement {
-  const made = el('div', { class: 'tip', role: 'tooltip' });
-  document.body.append(made);
-  document.addEventListener('keydown', ({ key }) => { if (key === 'Escape') hide(); });
-  document.addEventListener('pointerdown', ({ target }) => { if (target !== shown) hide(); });
-  document.addEventListener('scroll', place, { capture: true, passive: true });
-  return made;
+/** Creates the single tooltip element that all terms share. Escape or a click elsewhere closes it. */
+function createTooltip(): HTMLElement {
+  const element = el('div', { class: 'tip', role: 'tooltip' });
+  document.body.append(element);
+  document.addEventListener('keydown', ({ key }) => {
+    if (key === 'Escape') hide();
+  });
+  document.addEventListener('pointerdown', ({ target }) => {
+    if (target !== anchor) hide();
+  });
+  document.addEventListener('scroll', position, { capture: true, passive: true });
+  return element;
 }

@@ -1,4 +1,4 @@
-// Lines over time, drawn by uPlot with the scale and colours of the page.
+// A time series line chart. Wraps uPlot, and applies the dashboard's shared time axis and theme.
 import uPlot from 'uplot';
 
 import { font } from './canvas';
@@ -6,11 +6,11 @@ import { el } from './dom';
 import { moment, ticks } from './format';
 import type { Scene } from './panel';
 import { theme } from './theme';
-import { AXIS, RIGHT, TICK_PX, fits, gutter } from './timepanel';
+import { AXIS_PX, RIGHT_MARGIN_PX, TICK_PX, gutter, labelFits } from './timepanel';
 
 export interface LineSpec {
   label: string;
-  /** Index of its colour in the theme. */
+  /** An index into the theme's series colours. */
   colour: number;
   dash?: number[];
   fill?: boolean;
@@ -19,14 +19,14 @@ export interface LineSpec {
 export interface PlotSpec {
   lines: LineSpec[];
   height: number;
-  /** Whether it has labels below it. */
-  axis: boolean;
-  /** Formats the labels on the left. */
-  value(value: number): string;
-  /** Fixed upper limit. */
+  /** Whether to label the time axis. In a stack of charts, only the bottom one does. */
+  hasTimeAxis: boolean;
+  /** Formats a y-axis label. */
+  formatTick(value: number): string;
+  /** A fixed maximum for the y axis. */
   max?: number;
-  /** Smallest upper limit. */
-  least?: number;
+  /** The y axis reaches at least this value, and grows with the data. */
+  softMax?: number;
   /** Draws over the lines, in CSS pixels. */
   overlay?(context: CanvasRenderingContext2D): void;
 }
@@ -36,72 +36,110 @@ type Values = (number | null)[];
 export class LinePlot {
   readonly root = el('div', { class: 'lines' });
   private plot: uPlot | null = null;
-  private made = '';
+  /** Identifies the theme and layout that `plot` was created with. */
+  private styleKey = '';
   private scene: Scene | null = null;
 
   constructor(private readonly spec: PlotSpec) {}
 
-  /** Draws a list of values for each line. `times` are in milliseconds. */
+  /** Draws one series of values per line. `times` are in milliseconds, and `null` values leave gaps. */
   draw(scene: Scene, width: number, times: number[], values: Values[]): void {
     this.scene = scene;
-    const height = this.spec.height + (this.spec.axis ? AXIS : 0);
-    const key = `${theme().dark} ${theme().ink} ${window.devicePixelRatio} ${gutter(width)}`;
-    if (!this.plot || this.made !== key) {
+    const height = this.spec.height + (this.spec.hasTimeAxis ? AXIS_PX : 0);
+
+    // uPlot fixes its options at construction, so a style change needs a new instance.
+    const styleKey = `${theme().dark} ${theme().ink} ${window.devicePixelRatio} ${gutter(width)}`;
+    if (!this.plot || this.styleKey !== styleKey) {
       this.plot?.destroy();
       this.plot = new uPlot(this.options(width, height), [times, ...values] as uPlot.AlignedData, this.root);
-      this.made = key;
+      this.styleKey = styleKey;
     } else {
       if (this.plot.width !== width || this.plot.height !== height) this.plot.setSize({ width, height });
       this.plot.setData([times, ...values] as uPlot.AlignedData, false);
     }
+
     const { from_ms, to_ms } = scene.window;
     this.plot.batch(() => {
       this.plot?.setScale('x', { min: from_ms, max: to_ms });
-      this.plot?.setScale('y', { min: 0, max: this.top(values) });
+      this.plot?.setScale('y', { min: 0, max: this.yMax(values) });
     });
   }
 
-  private overlay({ ctx }: uPlot): void {
+  private drawOverlay({ ctx }: uPlot): void {
     ctx.save();
     ctx.scale(uPlot.pxRatio, uPlot.pxRatio);
     this.spec.overlay?.(ctx);
     ctx.restore();
   }
 
-  private top(values: Values[]): number {
+  /** Returns the top of the y axis, with a little space above the highest value. */
+  private yMax(values: Values[]): number {
     if (this.spec.max !== undefined) return this.spec.max;
-    let most = this.spec.least ?? 0;
-    for (const list of values) for (const value of list) if (value !== null && value > most) most = value;
-    return most > 0 ? most * 1.12 : 1;
+    let highest = this.spec.softMax ?? 0;
+    for (const series of values) for (const value of series) if (value !== null && value > highest) highest = value;
+    return highest > 0 ? highest * 1.12 : 1;
   }
 
+  /**
+   * Returns the uPlot options. The built-in legend, cursor and auto-scaling are off, because the panels provide them.
+   */
   private options(width: number, height: number): uPlot.Options {
-    const colours = theme();
     const { spec } = this;
-    const grid = { stroke: colours.line, width: 1 };
-    const lines = spec.lines.map((line): uPlot.Series => {
-      const stroke = colours.series[line.colour] ?? colours.ink;
-      return { label: line.label, stroke, width: 1.75, spanGaps: false, points: { show: false }, ...(line.dash ? { dash: line.dash } : {}), ...(line.fill ? { fill: stroke.replace(')', ' / .1)').replace(/rgb\((\d+), (\d+), (\d+)/, 'rgb($1 $2 $3') } : {}) };
-    });
+    const axisStyle = {
+      font: font(11),
+      stroke: theme().muted,
+      grid: { stroke: theme().line, width: 1 },
+      ticks: { show: false },
+    };
+    const timeAxis: uPlot.Axis = {
+      ...axisStyle,
+      show: true,
+      size: spec.hasTimeAxis ? AXIS_PX : 0,
+      gap: 5,
+      splits: timeTicks,
+      values: (plot, times) => times.map((t_ms) => this.timeLabel(plot, t_ms)),
+    };
+    const valueAxis: uPlot.Axis = {
+      ...axisStyle,
+      size: gutter(width),
+      gap: 4,
+      space: 26,
+      values: (_, values) => values.map((value) => spec.formatTick(value)),
+    };
+
     return {
-      width, height, pxAlign: 1,
-      hooks: { draw: [(plot) => this.overlay(plot)] },
-      padding: [spec.overlay ? 14 : 6, RIGHT, spec.axis ? 0 : 4, 0],
+      width,
+      height,
+      pxAlign: 1,
+      hooks: { draw: [(plot) => this.drawOverlay(plot)] },
+      padding: [spec.overlay ? 14 : 6, RIGHT_MARGIN_PX, spec.hasTimeAxis ? 0 : 4, 0],
       legend: { show: false },
       cursor: { show: false },
       scales: { x: { time: false, auto: false }, y: { auto: false, range: (_, min, max) => [min, max] } },
-      series: [{}, ...lines],
-      axes: [
-        {
-          show: true, size: spec.axis ? AXIS : 0, gap: 5, font: font(11), stroke: colours.muted, grid, ticks: { show: false },
-          splits: (plot) => ticks(plot.scales['x']?.min ?? 0, plot.scales['x']?.max ?? 1, plot.width - gutter(plot.width) - RIGHT, TICK_PX, 0),
-          values: (plot, splits) => (spec.axis ? splits.map((t) => (fits(plot.valToPos(t, 'x') + gutter(plot.width), gutter(plot.width), plot.width - RIGHT) ? moment(t, this.scene?.simulated ?? false, false) : '')) : splits.map(() => '')),
-        },
-        {
-          size: gutter(width), gap: 4, font: font(11), stroke: colours.muted, grid, ticks: { show: false }, space: 26,
-          values: (_, splits) => splits.map((value) => spec.value(value)),
-        },
-      ],
+      // The first series is the x values.
+      series: [{}, ...spec.lines.map(seriesOptions)],
+      axes: [timeAxis, valueAxis],
     };
   }
+
+  /** Returns the label for a time tick, or an empty string if it would stick out of the chart. */
+  private timeLabel(plot: uPlot, t_ms: number): string {
+    if (!this.spec.hasTimeAxis) return '';
+    const left = gutter(plot.width);
+    if (!labelFits(plot.valToPos(t_ms, 'x') + left, left, plot.width - RIGHT_MARGIN_PX)) return '';
+    return moment(t_ms, this.scene?.simulated ?? false, false);
+  }
+}
+
+function timeTicks({ scales, width }: uPlot): number[] {
+  return ticks(scales['x']?.min ?? 0, scales['x']?.max ?? 1, width - gutter(width) - RIGHT_MARGIN_PX, TICK_PX, 0);
+}
+
+function seriesOptions(line: LineSpec): uPlot.Series {
+  const stroke = theme().series[line.colour] ?? theme().ink;
+  const series: uPlot.Series = { label: line.label, stroke, width: 1.75, spanGaps: false, points: { show: false } };
+  if (line.dash) series.dash = line.dash;
+  // The area below the line gets the line's colour at 10 % opacity.
+  if (line.fill) series.fill = stroke.replace(/rgb\((\d+), (\d+), (\d+)\)/, 'rgb($1 $2 $3 / .1)');
+  return series;
 }

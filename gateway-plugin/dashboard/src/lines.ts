@@ -1,58 +1,75 @@
-// The rows and columns of the matrix. In a large mesh, gateways in the same condition share one, so that the exceptions stand out.
+// Assigns gateways to the "lines" (rows and columns) of the replication lag matrix. In a large mesh, gateways in the
+// same condition share a line, so that the exceptions stand out.
 import { STALE_MS, isCurrent } from './order';
 import type { MeshSnapshot } from './snapshot';
+import { LINK } from './snapshot';
 
-/** Largest number of lines of a grouped matrix. Their numbers are still legible on a phone. */
+/** The most lines that a grouped matrix has. At this size, its numbers are still legible on a phone. */
 export const LINES_MAX = 12;
 
-/** Positions in `snapshot.gateways`; at least one. */
+/** A non-empty list of indices into `snapshot.gateways`. */
 export type Line = number[];
 
-/** Returns the lines in the order of drawing. Gateways share one if they have the same state group and the same broken links. */
+/** Returns the lines in drawing order. Gateways share a line if they are in sync and have the same broken links. */
 export function groupLines(snapshot: MeshSnapshot, order: number[]): Line[] {
-  if (order.length <= LINES_MAX) return order.map((at) => [at]);
-  const state = (at: number): string => (snapshot.gateways[at]?.left ? 'left' : String(snapshot.gateways[at]?.group));
-  const links = (at: number): string => (isSilent(snapshot, at) ? 'silent' : order.filter((to) => isBroken(snapshot, at, to)).join());
-  const exact = groupBy(order, (at) => `${state(at)} ${links(at)}`);
+  if (order.length <= LINES_MAX) return order.map((index) => [index]);
+
+  const stateKey = (index: number): string =>
+    snapshot.gateways[index]?.left ? 'left' : String(snapshot.gateways[index]?.group);
+  const brokenLinksKey = (index: number): string =>
+    isSilent(snapshot, index) ? 'silent' : order.filter((to) => isBroken(snapshot, index, to)).join();
+  const exact = groupBy(order, (index) => `${stateKey(index)} ${brokenLinksKey(index)}`);
   if (exact.length <= LINES_MAX) return exact;
-  const coarse = groupBy(order, state);
+
+  // If there are still too many lines, ignore the links. As a last resort, merge the overflow into one line.
+  const coarse = groupBy(order, stateKey);
   return coarse.length <= LINES_MAX ? coarse : [...coarse.slice(0, LINES_MAX - 1), coarse.slice(LINES_MAX - 1).flat()];
 }
 
-/** Returns the pair that a cell shows: the worst link from its row to its column. A healthy cell of the diagonal shows one gateway. */
+/**
+ * Returns the pair of gateways that represents a cell: a broken link if there is one, and otherwise the link with the
+ * highest lag. A healthy cell on the diagonal pairs its first gateway with itself.
+ */
 export function worstPair(snapshot: MeshSnapshot, rows: Line, columns: Line): [number, number] {
+  const isDiagonal = rows === columns;
   let worst: [number, number] = [rows[0] ?? 0, columns[0] ?? 0];
-  let most = -1;
+  let worstScore = -1;
+
   for (const row of rows) {
     for (const column of columns) {
       const broken = isBroken(snapshot, row, column);
-      if (rows === columns && (!broken || isSilent(snapshot, row))) continue;
-      const badness = (broken ? Number.MAX_SAFE_INTEGER / 2 : 0) + (snapshot.gateways[row]?.sees[column]?.[2] ?? 0);
-      if (badness > most) [worst, most] = [[row, column], badness];
+      if (isDiagonal && (!broken || isSilent(snapshot, row))) continue;
+
+      const lag = snapshot.gateways[row]?.links[column]?.[LINK.lag_ops] ?? 0;
+      const score = (broken ? Number.MAX_SAFE_INTEGER / 2 : 0) + lag;
+      if (score > worstScore) {
+        worst = [row, column];
+        worstScore = score;
+      }
     }
   }
   return worst;
 }
 
-/** Returns the name of its first gateway, and the number of the others. */
+/** Returns a label such as "gw-1 +5": the first gateway's name, and how many others share the line. */
 export function lineName(snapshot: MeshSnapshot, line: Line): string {
   const name = snapshot.gateways[line[0] ?? 0]?.name ?? '';
   return line.length > 1 ? `${name} +${line.length - 1}` : name;
 }
 
-function isSilent({ gateways }: MeshSnapshot, at: number): boolean {
-  return gateways[at]?.left === true || (gateways[at]?.age_ms ?? Infinity) > STALE_MS;
+function isSilent({ gateways }: MeshSnapshot, index: number): boolean {
+  return gateways[index]?.left === true || (gateways[index]?.age_ms ?? Infinity) > STALE_MS;
 }
 
 function isBroken({ gateways }: MeshSnapshot, row: number, column: number): boolean {
-  return row !== column && !gateways[column]?.left && !isCurrent(gateways[row], gateways[row]?.sees[column]);
+  return row !== column && !gateways[column]?.left && !isCurrent(gateways[row], gateways[row]?.links[column]);
 }
 
-function groupBy(order: number[], keyOf: (at: number) => string): Line[] {
+function groupBy(order: number[], keyOf: (index: number) => string): Line[] {
   const lines = new Map<string, Line>();
-  for (const at of order) {
-    const key = keyOf(at);
-    lines.set(key, [...(lines.get(key) ?? []), at]);
+  for (const index of order) {
+    const key = keyOf(index);
+    lines.set(key, [...(lines.get(key) ?? []), index]);
   }
   return [...lines.values()];
 }

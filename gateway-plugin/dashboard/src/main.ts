@@ -1,4 +1,4 @@
-// The dashboard. It is redrawn after a new snapshot or a movement of the cursor, and not while it is hidden.
+// The dashboard's entry point. The page redraws when a snapshot arrives or the cursor moves, but never while hidden.
 import 'uplot/dist/uPlot.min.css';
 import './style.css';
 import './table.css';

@@ -1,20 +1,20 @@
-// The five pages and their tabs. Only the panels of the present page are drawn, and only near the window.
+// The five pages and their tabs. To save CPU, only the current page's panels are drawn, and only near the viewport.
 import type { Connection } from './connection';
 import { attr, el, setText } from './dom';
 import { CHARTS, Chart } from './overview/chart';
 import { Incidents } from './overview/incidents';
 import { Models } from './overview/models';
-import { Verdicts, failed } from './overview/verdicts';
+import { Verdicts, crashMessage } from './overview/verdicts';
 import type { Panel, Scene } from './panel';
 import { Clocks } from './panels/clocks';
 import { Cuts } from './panels/cuts';
-import { Effect } from './panels/effect';
 import { Events } from './panels/events';
-import { Keys } from './panels/keys';
 import { Matrix } from './panels/matrix';
 import { Propagation } from './panels/propagation';
 import { Requests } from './panels/requests';
 import { Ribbon } from './panels/ribbon';
+import { Routing } from './panels/routing';
+import { Tenants } from './panels/tenants';
 import { Traffic } from './panels/traffic';
 import { Workers } from './panels/workers';
 import { PAGES, type PageName } from './route';
@@ -25,24 +25,30 @@ export class Pages {
   private readonly incidents = new Incidents();
   private readonly panels: Panel[] = [];
   private readonly content: Record<PageName, HTMLElement[]>;
-  private readonly count = el('span', { class: 'count', title: 'Incidents', hidden: true });
-  private readonly tabs = PAGES.map((name) => el('a', { href: `#/${name}` }, name, name === 'overview' ? this.count : null));
+  private readonly incidentBadge = el('span', { class: 'count', title: 'Incidents', hidden: true });
+  private readonly tabs = PAGES.map((name) =>
+    el('a', { href: `#/${name}` }, name, name === 'overview' ? this.incidentBadge : null),
+  );
   private readonly page = el('div', { class: 'page' });
   readonly nav = el('nav', { class: 'tabs', 'aria-label': 'Pages' }, ...this.tabs);
   readonly root = el('main', { tabindex: -1 }, this.verdicts.root, this.page);
-  /** Panels were just revealed, and their visibility is not known yet. */
+  /** Set when panels have just been revealed, before the browser reports which of them are in view. */
   private isRevealed = false;
 
-  /** `request` schedules a call of `draw`. */
-  constructor(seek: Seek, private readonly request: () => void) {
-    const events = this.add(new Events(seek));
-    const charts = el('div', { class: 'charts' }, ...CHARTS.map((spec) => this.add(new Chart(spec, seek))));
+  /** Creates all panels. `seek` moves the time cursor, and `scheduleDraw` requests a call to `draw`. */
+  constructor(
+    seek: Seek,
+    private readonly scheduleDraw: () => void,
+  ) {
+    const events = this.register(new Events(seek));
+    const charts = el('div', { class: 'charts' }, ...CHARTS.map((spec) => this.register(new Chart(spec, seek))));
+
     this.content = {
-      overview: [this.incidents.root, charts, this.add(new Models()), events],
-      convergence: [...this.convergence(seek), events],
-      workers: [this.add(new Workers())],
-      keys: [this.add(new Keys())],
-      requests: [this.add(new Requests())],
+      overview: [this.incidents.root, charts, this.register(new Models()), events],
+      convergence: [...this.buildConvergencePage(seek), events],
+      workers: [this.register(new Workers())],
+      tenants: [this.register(new Tenants())],
+      requests: [this.register(new Requests())],
     };
   }
 
@@ -50,7 +56,7 @@ export class Pages {
     if (this.root.dataset['page'] === name) return;
     this.root.dataset['page'] = name;
     this.page.replaceChildren(...this.content[name]);
-    this.tabs.forEach((tab, at) => attr(tab, 'aria-current', PAGES[at] === name ? 'page' : null));
+    this.tabs.forEach((tab, index) => attr(tab, 'aria-current', PAGES[index] === name ? 'page' : null));
     this.reveal();
   }
 
@@ -59,54 +65,75 @@ export class Pages {
     for (const panel of this.panels) panel.waiting(why);
   }
 
-  /** The page has failed. */
-  failed(why: string, connection: Connection): void {
-    this.verdicts.waiting(failed(why));
-    this.incidents.root.hidden = this.count.hidden = true;
-    for (const panel of this.panels) panel.mark(connection, 0);
+  /** Marks everything as unreliable after the page has crashed. */
+  showCrash(why: string, connection: Connection): void {
+    this.verdicts.waiting(crashMessage(why));
+    this.incidents.root.hidden = this.incidentBadge.hidden = true;
+    for (const panel of this.panels) panel.showState(connection, 0);
   }
 
-  /** `isNew`: more has changed than the position of the cursor between two snapshots. */
+  /** Draws the current page. If `isNew` is false, up-to-date panels only move their cursor line. */
   draw(scene: Scene, isNew: boolean): void {
     const { incidents } = scene.snapshot;
     this.verdicts.draw(scene);
-    attr(this.count, 'hidden', incidents.length === 0 ? '' : null);
-    attr(this.count, 'data-word', incidents.some(({ severity }) => severity === 'critical') ? 'critical' : 'warning');
-    setText(this.count, String(incidents.length));
+
+    attr(this.incidentBadge, 'hidden', incidents.length === 0 ? '' : null);
+    attr(
+      this.incidentBadge,
+      'data-word',
+      incidents.some(({ severity }) => severity === 'critical') ? 'critical' : 'warning',
+    );
+    setText(this.incidentBadge, String(incidents.length));
     if (this.incidents.root.isConnected) this.incidents.draw(scene);
+
     for (const panel of this.panels) {
       if (!panel.root.isConnected || panel.root.closest('details:not([open])')) continue;
-      if (isNew) panel.due = true;
-      // A hidden panel never becomes visible by scrolling, so it must look for new data.
-      if (this.isRevealed || (panel.due && (panel.visible || panel.root.hidden))) panel.draw(scene);
-      else if (panel.visible) panel.move(scene);
-      panel.mark(scene.connection, scene.quiet_ms);
+      if (isNew) panel.needsRedraw = true;
+
+      // A panel that hid itself for lack of data never scrolls into view, so it must keep checking for data.
+      if (this.isRevealed || (panel.needsRedraw && (panel.visible || panel.root.hidden))) panel.draw(scene);
+      else if (panel.visible) panel.moveCursor(scene);
+      panel.showState(scene.connection, scene.quiet_ms);
     }
     this.isRevealed = false;
   }
 
   private reveal(): void {
     this.isRevealed = true;
-    this.request();
+    this.scheduleDraw();
   }
 
-  private add(panel: Panel): HTMLElement {
+  /** Starts tracking whether a panel is near the viewport, and returns its element. */
+  private register(panel: Panel): HTMLElement {
     this.panels.push(panel);
-    const sight = new IntersectionObserver((changes) => {
-      panel.visible = changes.at(-1)?.isIntersecting ?? true;
-      if (panel.visible && panel.due) this.request();
-    }, { rootMargin: '500px' });
-    sight.observe(panel.root);
+    const observer = new IntersectionObserver(
+      (changes) => {
+        panel.visible = changes.at(-1)?.isIntersecting ?? true;
+        if (panel.visible && panel.needsRedraw) this.scheduleDraw();
+      },
+      { rootMargin: '500px' },
+    );
+    observer.observe(panel.root);
     return panel.root;
   }
 
-  /** Returns the panels about convergence, and the details, which are closed at first. */
-  private convergence(seek: Seek): HTMLElement[] {
-    const column = (...panels: Panel[]): HTMLElement => el('div', { class: 'column' }, ...panels.map((panel) => this.add(panel)));
+  /** Creates the convergence panels, followed by the protocol details, which start out collapsed. */
+  private buildConvergencePage(seek: Seek): HTMLElement[] {
+    const column = (...panels: Panel[]): HTMLElement =>
+      el('div', { class: 'column' }, ...panels.map((panel) => this.register(panel)));
     const main = el('div', { class: 'panels' }, column(new Matrix()), column(new Ribbon(seek), new Propagation(seek)));
-    const details = el('details', { id: 'details' },
+
+    const details = el(
+      'details',
+      { id: 'details' },
       el('summary', {}, 'Protocol details', el('span', {}, 'predictions, clocks, evictions, repair and traffic')),
-      el('div', { class: 'panels' }, column(new Effect(seek), new Clocks()), column(new Cuts(seek), new Traffic(seek))));
+      el(
+        'div',
+        { class: 'panels' },
+        column(new Routing(seek), new Clocks()),
+        column(new Cuts(seek), new Traffic(seek)),
+      ),
+    );
     details.addEventListener('toggle', () => this.reveal());
     return [main, details];
   }

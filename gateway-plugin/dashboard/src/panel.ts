@@ -1,24 +1,24 @@
-// A panel: heading, state, legend and body. The scene contains the data for drawing.
+// The base class for all panels. It provides the heading, the legend, and the waiting, empty and disconnected states.
 import type { Connection } from './connection';
-import type { Cursor, Window } from './cursor';
+import type { Cursor, TimeWindow } from './cursor';
 import { attr, el, setRich, setText } from './dom';
-import { explained } from './glossary';
+import { withTooltip } from './glossary';
 import type { MeshSnapshot } from './snapshot';
 import type { Entry, Store } from './store';
 
-/** Data for drawing. */
+/** Everything that a panel needs to draw one frame. */
 export interface Scene {
   store: Store;
   cursor: Cursor;
-  window: Window;
-  /** Entry at the cursor. */
+  window: TimeWindow;
+  /** The store entry at the cursor. */
   entry: Entry;
   snapshot: MeshSnapshot;
-  /** Positions in `snapshot.gateways` in the order of drawing. */
+  /** The indices of `snapshot.gateways`, in display order. */
   order: number[];
   simulated: boolean;
   connection: Connection;
-  /** Milliseconds since the last snapshot; 0 in playback. */
+  /** The time since the last snapshot arrived, or 0 during playback. */
   quiet_ms: number;
 }
 
@@ -29,45 +29,66 @@ export abstract class Panel {
   protected readonly body = el('div', { class: 'body' });
   private readonly badge = el('span', { class: 'badge', hidden: true });
   private readonly empty = el('p', { class: 'empty' }, 'Waiting for the first snapshot.');
+  /** Whether the panel is in or near the viewport. */
   visible = true;
-  /** It was changed while it was not visible. */
-  due = true;
-  /** Without data, it shows the reason instead of being hidden. */
-  protected staysIfEmpty = false;
+  /** Whether the data changed since the panel was last drawn. */
+  needsRedraw = true;
+  /** Whether the panel explains why it has no data, instead of hiding itself. */
+  protected showsWhenEmpty = false;
 
-  constructor(readonly id: string, title: string, hint: string) {
-    this.head = el('header', {}, el('h2', { id: `${id}-title` }, explained(title, hint)), this.badge, this.legend);
-    this.root = el('section', { class: 'panel', id, 'aria-labelledby': `${id}-title`, 'data-state': 'waiting' }, this.head, this.empty, this.body);
+  constructor(
+    readonly id: string,
+    title: string,
+    hint: string,
+  ) {
+    this.head = el('header', {}, el('h2', { id: `${id}-title` }, withTooltip(title, hint)), this.badge, this.legend);
+    this.root = el(
+      'section',
+      { class: 'panel', id, 'aria-labelledby': `${id}-title`, 'data-state': 'waiting' },
+      this.head,
+      this.empty,
+      this.body,
+    );
     this.body.hidden = true;
   }
 
-  /** Draws the panel. Returns a sentence if there is no data; the panel is then hidden. */
+  /** Draws the panel's content and returns `null`, or returns a message that explains why there is no data. */
   protected abstract paint(scene: Scene): string | null;
 
-  /** Updates the position of the cursor. */
-  move(_scene: Scene): void {}
+  /** Updates only the cursor position, which is much cheaper than `draw`. */
+  moveCursor(_scene: Scene): void {}
 
+  /** Paints the panel, and switches between its content and its empty state. */
   draw(scene: Scene): void {
-    this.due = false;
-    // The width of the body is only available if it is visible.
+    this.needsRedraw = false;
+    // Unhide the panel first, because a hidden element has no width to paint into.
     this.root.hidden = this.body.hidden = false;
-    const nothing = this.paint(scene);
-    // A panel stays while it is in use, and while the cursor is at a snapshot whose tables were removed, so that the page does not jump.
-    this.root.hidden = nothing !== null && !this.staysIfEmpty && scene.entry.tables !== '' && !this.root.contains(document.activeElement);
-    this.body.hidden = nothing !== null;
-    this.empty.hidden = nothing === null;
-    if (nothing !== null) setRich(this.empty, nothing);
-    this.mark(scene.connection, scene.quiet_ms, nothing !== null);
-    this.move(scene);
+    const emptyMessage = this.paint(scene);
+    const isEmpty = emptyMessage !== null;
+
+    // To keep the layout from jumping, do not hide a panel that has the focus, or one that is empty only because the
+    // store discarded an old snapshot's details.
+    const mustStay = this.showsWhenEmpty || scene.entry.tables === '' || this.root.contains(document.activeElement);
+    this.root.hidden = isEmpty && !mustStay;
+    this.body.hidden = isEmpty;
+    this.empty.hidden = !isEmpty;
+    if (isEmpty) setRich(this.empty, emptyMessage);
+
+    this.showState(scene.connection, scene.quiet_ms, isEmpty);
+    this.moveCursor(scene);
   }
 
-  /** Shows the state of the data: waiting, current, empty or disconnected. */
-  mark(connection: Connection, quiet_ms: number, isEmpty = this.root.dataset['empty'] === 'true'): void {
+  /** Sets the state that the style sheet uses. While disconnected, also shows how old the data is. */
+  showState(connection: Connection, quiet_ms: number, isEmpty = this.root.dataset['empty'] === 'true'): void {
+    const isBroken = connection.kind === 'broken';
+    let state = isEmpty ? 'empty' : 'ok';
+    if (isBroken) state = 'disconnected';
+    else if (connection.kind === 'waiting') state = 'waiting';
+
     this.root.dataset['empty'] = String(isEmpty);
-    const broken = connection.kind === 'broken';
-    attr(this.root, 'data-state', broken ? 'disconnected' : connection.kind === 'waiting' ? 'waiting' : isEmpty ? 'empty' : 'ok');
-    this.badge.hidden = !broken;
-    if (broken) setText(this.badge, `${Math.floor(quiet_ms / 1000)} s old`);
+    attr(this.root, 'data-state', state);
+    this.badge.hidden = !isBroken;
+    if (isBroken) setText(this.badge, `${Math.floor(quiet_ms / 1000)} s old`);
   }
 
   waiting(why: string): void {

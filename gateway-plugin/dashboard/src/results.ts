@@ -1,25 +1,39 @@
-// The results of requests as columns, for the tables of models, workers and keys.
+// The request statistics columns that the model, worker and tenant tables share.
 import { duration, percent, rate } from './format';
 import type { ResultsView } from './snapshot';
 import { numeric, type Column } from './table';
 
-/** Share of failed requests that gateways report as an incident. */
-const FAILED_SHARE_MIN = 0.05;
+/** The failure rate at which gateways raise an incident. */
+const FAILURE_RATE_MIN = 0.05;
 
-export const CAUSES = ['new', 'evicted', 'elsewhere', 'lost'] as const;
+export const MISS_CAUSES = ['new', 'evicted', 'elsewhere', 'lost'] as const;
 
 type Row = { results: ResultsView | null };
 
-/** Returns the common columns. `rateWindow` is the window of the rate and the errors. */
+/** Returns the shared columns. `rateWindow` labels the period that the request and error rates cover. */
 export function resultColumns(rateWindow = '1 min'): Column<Row>[] {
-  const of = (value: (results: ResultsView) => number | null, format: typeof rate) => numeric<Row>(({ results }) => results && value(results), format);
-  const isAlarm = ({ results }: Row): boolean => (results?.failed_share ?? 0) >= FAILED_SHARE_MIN;
+  const statistic = (value: (results: ResultsView) => number | null, format: typeof rate) =>
+    numeric<Row>(({ results }) => results && value(results), format);
+  const isAlarm = ({ results }: Row): boolean => (results?.failed_ratio ?? 0) >= FAILURE_RATE_MIN;
+
   return [
-    { name: 'rate', label: 'Requests', note: rateWindow, ...of((results) => results.requests_per_s, rate) },
-    { name: 'errors', label: 'Errors', note: rateWindow, isAlarm, ...of((results) => results.failed_share, percent) },
-    { name: 'ttft', label: 'TTFT', note: 'p50, 1 min', ...of((results) => results.first_token_p50_ms, duration) },
-    { name: 'p99', label: 'TTFT', note: 'p99, 1 min', ...of((results) => results.first_token_p99_ms, duration) },
-    { name: 'tpot', label: 'Per token', note: 'output, 1 min', ...of((results) => results.output_token_ms, duration) },
-    { name: 'cached', label: 'Cached', note: '1 min', lowestFirst: true, ...of((results) => results.cached_share, percent) },
+    { name: 'rate', label: 'Requests', note: rateWindow, ...statistic((results) => results.requests_per_s, rate) },
+    {
+      name: 'errors',
+      label: 'Errors',
+      note: rateWindow,
+      isAlarm,
+      ...statistic((results) => results.failed_ratio, percent),
+    },
+    { name: 'ttft', label: 'TTFT', note: 'p50, 1 min', ...statistic((results) => results.ttft_p50_ms, duration) },
+    { name: 'p99', label: 'TTFT', note: 'p99, 1 min', ...statistic((results) => results.ttft_p99_ms, duration) },
+    { name: 'tpot', label: 'TPOT', note: 'mean, 1 min', ...statistic((results) => results.tpot_ms, duration) },
+    {
+      name: 'cached',
+      label: 'Hit rate',
+      note: 'cache, 1 min',
+      lowestFirst: true,
+      ...statistic((results) => results.cache_hit_ratio, percent),
+    },
   ];
 }

@@ -1,18 +1,19 @@
-// The fragment of the URL: a page, a time, or both, as in `#/workers`, `#t=12.5` and `#/workers?t=12.5`.
+// Reads and writes the URL fragment, which holds a page, a time or both: `#/workers`, `#t=12.5` or `#/workers?t=12.5`.
 
-export const PAGES = ['overview', 'convergence', 'workers', 'keys', 'requests'] as const;
+export const PAGES = ['overview', 'convergence', 'workers', 'tenants', 'requests'] as const;
 export type PageName = (typeof PAGES)[number];
 
 export interface Route {
   page: PageName;
-  /** Seconds from the start of a recording, or milliseconds since 1970. */
+  /** Seconds since the start of a recording, or a Unix timestamp for a live stream. */
   time: { t_s: number } | { at_ms: number } | null;
 }
 
-/** Parses a fragment. An unknown page is the overview. */
+/** Parses a fragment. An unknown page falls back to the overview. */
 export function readRoute(hash: string): Route {
   const name = /^#\/(\w+)/.exec(hash)?.[1];
   const page = PAGES.find((known) => known === name) ?? 'overview';
+
   const match = /[#?&](t|at)=(-?\d+(?:\.\d+)?)$/.exec(hash);
   if (!match) return { page, time: null };
   const value = Number(match[2]);

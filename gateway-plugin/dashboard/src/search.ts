@@ -1,71 +1,83 @@
-// Search and ranking of workers. A snapshot lists at most 64 workers, so the page asks a live gateway about the others.
-import { parseFoundWorkers, type FoundWorkers, type MeshSnapshot, type WorkerView } from './snapshot';
+// Worker search and ranking. A snapshot lists at most 64 workers, so the rest must be queried from a live gateway.
+import { parseFoundWorkers, type FoundWorkers, type ListedWorker, type MeshSnapshot } from './snapshot';
 import { get } from './source';
 
-/** Number of snapshots after which a query is repeated. A response is as large as half a snapshot. */
+/** A query is refreshed only once per this many snapshots, because a response is half the size of a snapshot. */
 const REFRESH_SNAPSHOTS = 5;
 
-export interface Found {
-  workers: WorkerView[];
-  /** Number of the workers that match, including those that are not listed. */
+export interface SearchResult {
+  workers: ListedWorker[];
+  /** The total number of matches, including those that are not listed. */
   matches: number;
-  /** Number of the workers that could not be searched. */
+  /** The number of workers that could not be searched. */
   unsearched: number;
 }
 
-/** Returns the state of a worker. Recordings of older gateways only tell whether it can be reached. */
-export function stateOf({ state, up }: WorkerView): string {
+/** Returns a worker's state, falling back to its reachability if the gateway reports no state. */
+export function stateOf({ state, up }: ListedWorker): string {
   return state ?? (up === null ? 'unknown' : up ? 'up' : 'down');
 }
 
-/** Searches the IDs, addresses and states of the workers in a snapshot, as the gateway does for all. */
-export function searchSnapshot(snapshot: MeshSnapshot, text: string): Found {
-  const wanted = text.toLowerCase();
-  const workers = snapshot.workers.filter((worker) => [worker.id, worker.url ?? '', stateOf(worker)].some((field) => field.toLowerCase().includes(wanted)));
+/** Searches a snapshot's workers by ID, address and state, like the gateway does. An exact ID match comes first. */
+export function searchSnapshot(snapshot: MeshSnapshot, text: string): SearchResult {
+  const needle = text.toLowerCase();
+  const workers = snapshot.workers.filter((worker) =>
+    [worker.id, worker.url ?? '', stateOf(worker)].some((field) => field.toLowerCase().includes(needle)),
+  );
   workers.sort((a, b) => Number(b.id === text) - Number(a.id === text));
   return { workers, matches: workers.length, unsearched: snapshot.workers_hidden };
 }
 
-/** Converts a response to the order of the gateways in a snapshot, which can be of another moment. */
-export function aligned({ gateways, workers, matches }: FoundWorkers, snapshot: MeshSnapshot): Found {
-  const places = snapshot.gateways.map(({ name }) => gateways.indexOf(name));
-  return { workers: workers.map((worker) => ({ ...worker, by: places.map((at) => worker.by[at] ?? null) })), matches, unsearched: 0 };
+/** Reorders a response's per-gateway data to match a snapshot, whose gateway list may be slightly different. */
+export function alignToSnapshot({ gateways, workers, matches }: FoundWorkers, snapshot: MeshSnapshot): SearchResult {
+  const indices = snapshot.gateways.map(({ name }) => gateways.indexOf(name));
+  return {
+    workers: workers.map((worker) => ({ ...worker, coverage: indices.map((index) => worker.coverage[index] ?? null) })),
+    matches,
+    unsearched: 0,
+  };
 }
 
-/** Searches at the gateway: one request at a time, and only while the result is shown. */
+/** Queries the gateway, with at most one request in flight, and only while results are being displayed. */
 export class LiveSearch {
   private response: { query: string; found: FoundWorkers | null } | null = null;
   private query = '';
-  private asked = '';
+  private requestedKey = '';
   private isBusy = false;
 
-  constructor(private readonly changed: () => void) {}
+  constructor(private readonly onResponse: () => void) {}
 
-  /** Returns the last result for this text. Until the gateway responds, and if it fails, this is the result in the snapshot. */
-  find(snapshot: MeshSnapshot, text: string, sort: string | null): Found {
+  /**
+   * Returns the latest result, and starts a new query if one is due. Falls back to searching the snapshot until the
+   * gateway responds, or if the query fails.
+   */
+  find(snapshot: MeshSnapshot, text: string, sort: string | null): SearchResult {
     this.query = `search=${encodeURIComponent(text)}${sort ? `&sort=${sort}` : ''}`;
     const key = `${Math.floor(snapshot.seq / REFRESH_SNAPSHOTS)} ${this.query}`;
-    if (!this.isBusy && key !== this.asked) {
-      this.asked = key;
-      void this.ask(this.query);
+    if (!this.isBusy && key !== this.requestedKey) {
+      this.requestedKey = key;
+      void this.fetchResults(this.query);
     }
-    return this.response?.query === this.query && this.response.found ? aligned(this.response.found, snapshot) : searchSnapshot(snapshot, text);
+
+    return this.response?.query === this.query && this.response.found
+      ? alignToSnapshot(this.response.found, snapshot)
+      : searchSnapshot(snapshot, text);
   }
 
-  /** Returns whether the first response to the last query is still to come. */
+  /** Returns whether the current query is still awaiting its first response. */
   isWaiting(): boolean {
     return this.isBusy && this.response?.query !== this.query;
   }
 
-  private async ask(query: string): Promise<void> {
+  private async fetchResults(query: string): Promise<void> {
     this.isBusy = true;
     try {
-      const answer = await get(`api/workers?${query}`);
-      this.response = { query, found: answer.ok ? parseFoundWorkers(await answer.json()) : null };
+      const response = await get(`api/workers?${query}`);
+      this.response = { query, found: response.ok ? parseFoundWorkers(await response.json()) : null };
     } catch {
       this.response = { query, found: null };
     }
     this.isBusy = false;
-    this.changed();
+    this.onResponse();
   }
 }

@@ -1,56 +1,69 @@
-// Sources of snapshots: the stream of a gateway, a recording from the server, a file. Also the queries for single requests.
+// Loads snapshots from a gateway's live stream, a served recording or a local file, and queries individual requests.
+// On failure, these functions return an error message instead of throwing.
 //
-// The page reopens the stream itself instead of the browser. It thus detects an interruption at once, and requests the missed snapshots.
-import { QUIET_MS, reason } from './connection';
-import { parseSnapshot, parseFoundRequests, parseInfo, parseRecording, type FoundRequests, type Info, type MeshSnapshot } from './snapshot';
+// The live stream uses server-sent events, but not the browser's automatic reconnection. Reconnecting manually lets the
+// page report an interruption immediately, and ask for the snapshots that it missed.
+import { QUIET_MS, errorMessage } from './connection';
+import {
+  parseFoundRequests,
+  parseInfo,
+  parseRecording,
+  parseSnapshot,
+  type FoundRequests,
+  type Info,
+  type MeshSnapshot,
+} from './snapshot';
 
-const AGAIN_MS = [500, 1000, 2000, 4000];
-const OPEN_MAX_MS = 8000;
+/** The delays between reconnection attempts (exponential backoff). */
+const BACKOFF_MS = [500, 1000, 2000, 4000];
+/** A stream that stays silent for this long is reopened. */
+const SILENCE_MS_MAX = 8000;
 const QUERY_TIMEOUT_MS = 4500;
 
+/** Receives the output of a live stream. */
 export interface Sink {
   snapshot(snapshot: MeshSnapshot, json: string): void;
-  /** A snapshot was invalid and is ignored. */
+  /** Called when an invalid snapshot is ignored. */
   dropped(why: string): void;
-  /** The stream has ended or could not be opened. */
+  /** Called when the stream ends, goes silent or cannot be opened. */
   broken(why: string): void;
 }
 
-export async function info(signal?: AbortSignal): Promise<Info | string> {
+export async function fetchInfo(signal?: AbortSignal): Promise<Info | string> {
   try {
-    const answer = await fetch('api/info', { cache: 'no-store', ...(signal ? { signal } : {}) });
-    if (!answer.ok) return `api/info: status ${answer.status}`;
-    return parseInfo(await answer.json());
+    const response = await fetch('api/info', { cache: 'no-store', ...(signal ? { signal } : {}) });
+    if (!response.ok) return `api/info: status ${response.status}`;
+    return parseInfo(await response.json());
   } catch {
     return 'no response';
   }
 }
 
-export async function recording(): Promise<MeshSnapshot[] | string> {
+export async function fetchRecording(): Promise<MeshSnapshot[] | string> {
   try {
-    const answer = await fetch('api/recording', { cache: 'no-store' });
-    return answer.ok ? parseRecording(await answer.text()) : `api/recording: status ${answer.status}`;
+    const response = await fetch('api/recording', { cache: 'no-store' });
+    return response.ok ? parseRecording(await response.text()) : `api/recording: status ${response.status}`;
   } catch {
     return 'no response';
   }
 }
 
-/** Returns the `recent` or `slow` requests of all gateways, or the reason of a failure. */
-export async function requests(order: string): Promise<FoundRequests | string> {
+/** Fetches the `recent` or `slow` requests from all gateways. */
+export async function fetchRequests(order: string): Promise<FoundRequests | string> {
   try {
-    const answer = await get(`api/requests?order=${order}`);
-    return answer.ok ? parseFoundRequests(await answer.json()) : `status ${answer.status}`;
+    const response = await get(`api/requests?order=${order}`);
+    return response.ok ? parseFoundRequests(await response.json()) : `status ${response.status}`;
   } catch {
     return 'no response';
   }
 }
 
-/** Returns the output of `covey explain`, or the reason why there is none. */
-export async function explanation(id: string): Promise<string> {
+/** Fetches the output of `covey explain` for a request. */
+export async function fetchExplanation(id: string): Promise<string> {
   try {
     return await (await get(`api/requests/${encodeURIComponent(id)}`)).text();
   } catch {
-    return 'The gateway does not respond.';
+    return 'The gateway is not responding.';
   }
 }
 
@@ -58,38 +71,41 @@ export function get(path: string): Promise<Response> {
   return fetch(path, { cache: 'no-store', signal: AbortSignal.timeout(QUERY_TIMEOUT_MS) });
 }
 
-export class Live {
+export class LiveStream {
   private stream: EventSource | null = null;
-  private timer: ReturnType<typeof setTimeout> | undefined;
-  private watch: ReturnType<typeof setInterval> | undefined;
+  private reconnectTimer: ReturnType<typeof setTimeout> | undefined;
+  private watchdog: ReturnType<typeof setInterval> | undefined;
   private failures = 0;
-  private after = 0;
-  private received = 0;
-  private opened = 0;
+  private lastSeq = 0;
+  private received_ms = 0;
+  private opened_ms = 0;
   private stopped = false;
 
   constructor(private readonly sink: Sink) {}
 
   start(): void {
     void this.open();
-    this.watch = setInterval(() => this.look(), 250);
+    this.watchdog = setInterval(() => this.checkSilence(), 250);
   }
 
   stop(): void {
     this.stopped = true;
-    clearTimeout(this.timer);
-    clearInterval(this.watch);
+    clearTimeout(this.reconnectTimer);
+    clearInterval(this.watchdog);
     this.stream?.close();
     this.stream = null;
   }
 
+  /** Opens the stream, resuming after the last snapshot received, and forwards each snapshot to the sink. */
   private async open(): Promise<void> {
     this.stream?.close();
-    if (this.after > 0) this.after = await this.known();
+    if (this.lastSeq > 0) this.lastSeq = await this.resumeSeq();
     if (this.stopped) return;
-    this.opened = performance.now();
-    const stream = new EventSource(`api/snapshots?after=${this.after}`);
+
+    this.opened_ms = performance.now();
+    const stream = new EventSource(`api/snapshots?after=${this.lastSeq}`);
     this.stream = stream;
+
     stream.addEventListener('snapshot', (event) => {
       const json = String((event as MessageEvent).data);
       const snapshot = parseSnapshot(json);
@@ -97,47 +113,53 @@ export class Live {
         this.sink.dropped(snapshot);
         return;
       }
-      this.received = performance.now();
+
+      this.received_ms = performance.now();
       this.failures = 0;
-      this.after = snapshot.seq;
+      this.lastSeq = snapshot.seq;
       this.sink.snapshot(snapshot, json);
     });
-    stream.addEventListener('error', () => this.fail('the stream ended'));
+    stream.addEventListener('error', () => this.reconnect('the stream ended'));
   }
 
-  /** Returns the number of the last snapshot, or 0 if the source has restarted: its numbers start at 1 again. */
-  private async known(): Promise<number> {
+  /** Returns the sequence number to resume after. This is 0 if the gateway restarted, because its numbering did too. */
+  private async resumeSeq(): Promise<number> {
     try {
       const snapshot = parseSnapshot(await (await fetch('api/snapshot', { cache: 'no-store' })).text());
-      return typeof snapshot === 'string' || snapshot.seq >= this.after ? this.after : 0;
+      return typeof snapshot === 'string' || snapshot.seq >= this.lastSeq ? this.lastSeq : 0;
     } catch {
-      return this.after;
+      return this.lastSeq;
     }
   }
 
-  private fail(why: string): void {
+  /** Closes the stream, and schedules another attempt. */
+  private reconnect(why: string): void {
     this.stream?.close();
     this.stream = null;
     this.sink.broken(why);
-    clearTimeout(this.timer);
-    this.timer = setTimeout(() => void this.open(), AGAIN_MS[Math.min(this.failures, AGAIN_MS.length - 1)]);
+    clearTimeout(this.reconnectTimer);
+    this.reconnectTimer = setTimeout(
+      () => void this.open(),
+      BACKOFF_MS[Math.min(this.failures, BACKOFF_MS.length - 1)],
+    );
     this.failures += 1;
   }
 
-  /** Detects an open stream without snapshots. */
-  private look(): void {
-    const now = performance.now();
-    if (!this.stream || now - Math.max(this.received, this.opened) < QUIET_MS) return;
+  /** Reports an open stream that has stopped delivering snapshots, and eventually reopens it. */
+  private checkSilence(): void {
+    const silent_ms = performance.now() - Math.max(this.received_ms, this.opened_ms);
+    if (!this.stream || silent_ms < QUIET_MS) return;
+
     this.sink.broken('the stream is silent');
-    if (now - Math.max(this.received, this.opened) > OPEN_MAX_MS) this.fail('the stream is silent');
+    if (silent_ms > SILENCE_MS_MAX) this.reconnect('the stream is silent');
   }
 }
 
 /** Reads a recording from a file. */
-export async function file(of: File): Promise<MeshSnapshot[] | string> {
+export async function readRecording(file: File): Promise<MeshSnapshot[] | string> {
   try {
-    return parseRecording(await of.text());
+    return parseRecording(await file.text());
   } catch (thrown) {
-    return `the file cannot be read (${reason(thrown)})`;
+    return `the file cannot be read (${errorMessage(thrown)})`;
   }
 }

@@ -1,58 +1,64 @@
-// Stores the last snapshots, up to one hour, in the order of their arrival.
+// Keeps up to an hour of snapshots, in order of arrival.
 //
-// Each snapshot has a displayed time, which never decreases. It is the time of the snapshot until the clock of the viewer is set back. After
-// that, it is later by the size of this step, and an event describes the step.
+// Entries are placed on a monotonic timeline. It matches the snapshot timestamps until the gateway's clock is set back,
+// and runs ahead of them by that amount from then on.
 //
-// Tables are stored as JSON. As millions of objects, they would cost the garbage collector up to a tenth of a core.
-// In large meshes, most older snapshots lose their tables, so that memory is bounded. The data for the ribbon and the lines remains.
-import { reason } from './connection';
+// A snapshot's "tables" (its gateways, workers, tenants and models) are kept as JSON text. As millions of objects, they
+// would cost the garbage collector up to a tenth of a CPU core. To bound memory in a large mesh, older snapshots lose
+// their tables, except for periodic "keyframes". The derived values that the charts need are always kept.
+import { errorMessage } from './connection';
 import { Deriver, type Derived } from './derive';
 import type { EventView, MeshSnapshot } from './snapshot';
 
 export const SNAPSHOTS_MAX = 3600;
-/** Largest length of the tables of all snapshots. Those of a large fleet take about 0.5 MB each. */
+/** The size limit for all tables together. In a large fleet, one snapshot's tables take about 0.5 MB. */
 export const BYTES_MAX = 120_000_000;
-/** Period for which tables are stored, in seconds. If they do not fit, older snapshots keep theirs only every `SPARED_MS`. */
+/** How far back tables should be available. Keyframes are used only if this many snapshots would not fit. */
 const PERIOD_S = 1200;
-export const SPARED_MS = 10_000;
-/** Share of the bytes for these older snapshots. */
-const SPARED_SHARE = 0.6;
-/** A larger distance between live snapshots is a gap. */
+/** The interval between keyframes. */
+export const KEYFRAME_MS = 10_000;
+/** The fraction of the size limit that keyframes may use. */
+const KEYFRAME_FRACTION = 0.6;
+/** A longer pause between live snapshots is drawn as a gap. */
 export const GAP_MS = 3500;
 
-type Tables = Pick<MeshSnapshot, 'gateways' | 'workers' | 'keys' | 'models'>;
-const NO_TABLES: Tables = { gateways: [], workers: [], keys: [], models: [] };
+type Tables = Pick<MeshSnapshot, 'gateways' | 'workers' | 'tenants' | 'models'>;
+const NO_TABLES: Tables = { gateways: [], workers: [], tenants: [], models: [] };
 
 export interface Entry {
-  /** `Store.unpack` adds the tables. */
+  /** The snapshot without its tables. `Store.unpack` restores them. */
   snapshot: Omit<MeshSnapshot, keyof Tables>;
-  /** Displayed time. */
+  /** The position on the monotonic timeline. */
   t_ms: number;
   source: string;
-  /** Identifies snapshot and source, so that no snapshot is stored twice. */
+  /** Identifies the snapshot and its source, for deduplication. */
   key: string;
   derived: Derived;
-  /** There is a gap before this snapshot. */
+  /** Whether snapshots are missing before this one. */
   gap: boolean;
-  /** JSON; empty if the tables were removed. */
+  /** The tables as JSON, or an empty string if they were dropped. */
   tables: string;
 }
 
-export type Pushed = 'added' | 'repeated' | 'restarted' | 'stepped';
+/** How a snapshot relates to the previous one. `stepped` means that the source's clock was set back. */
+export type PushResult = 'added' | 'repeated' | 'restarted' | 'stepped';
 
 export class Store {
   entries: Entry[] = [];
-  /** Number of changes, for detecting outdated drawings. */
+  /** Increases on every change, so that callers can tell when to redraw. */
   version = 0;
+  /** How many old snapshots have been evicted. */
   dropped = 0;
   private bytes = 0;
+  /** Caches the most recently unpacked snapshot. */
   private unpacked: { entry: Entry; snapshot: MeshSnapshot } | null = null;
-  private thinned = 0;
-  /** The entries before `thinned` that have their tables. */
-  private spared: Entry[] = [];
+  /** How many of the oldest entries have either lost their tables or become keyframes. */
+  private thinnedCount = 0;
+  /** The thinned entries that kept their tables, oldest first. */
+  private keyframes: Entry[] = [];
   private deriver = new Deriver();
   private keys = new Set<string>();
-  /** Difference between displayed time and the clock of the viewer. */
+  /** How far the timeline runs ahead of the source's clock. */
   private ahead_ms = 0;
 
   constructor(
@@ -60,46 +66,60 @@ export class Store {
     private readonly bytesMax = BYTES_MAX,
   ) {}
 
-  /** `json` is the received text of the snapshot, which saves serializing it again. */
-  push(of: MeshSnapshot, json?: string): Pushed {
-    const before = this.last();
-    const source = viewerReplicaId(of);
-    const key = `${of.seq} ${of.t_ms} ${source}`;
-    const pushed = before ? this.follows(before, of, key) : 'added';
-    if (pushed === 'repeated') return pushed;
-    const back_ms = before ? Math.max(0, before.snapshot.t_ms - of.t_ms) : 0;
-    const ahead_ms = before && back_ms > 0 ? before.t_ms + 1 - of.t_ms : this.ahead_ms;
-    const news = ownEvents(of, pushed === 'restarted', back_ms);
-    const snapshot = news.length > 0 ? { ...of, events: [...news, ...of.events] } : of;
-    const t_ms = of.t_ms + ahead_ms;
-    const gap = pushed === 'restarted' || (before !== undefined && t_ms - before.t_ms > GAP_MS * (1 + (of.merged ?? 0)) && snapshot.source.kind !== 'simulated');
-    const { gateways, workers, keys, models, ...rest } = snapshot;
-    const tables = json ?? JSON.stringify({ gateways, workers, keys, models });
+  /** Appends a snapshot, unless it is a duplicate. Passing its original `json` avoids serializing the tables again. */
+  push(received: MeshSnapshot, json?: string): PushResult {
+    const previous = this.last();
+    const source = sourceId(received);
+    const key = `${received.seq} ${received.t_ms} ${source}`;
+    const result = previous ? this.classify(previous, received, key) : 'added';
+    if (result === 'repeated') return result;
+
+    // If the source's clock went backwards, continue the timeline just after the previous entry.
+    const back_ms = previous ? Math.max(0, previous.snapshot.t_ms - received.t_ms) : 0;
+    const ahead_ms = previous && back_ms > 0 ? previous.t_ms + 1 - received.t_ms : this.ahead_ms;
+    const t_ms = received.t_ms + ahead_ms;
+
+    const notices = streamEvents(received, result === 'restarted', back_ms);
+    const snapshot = notices.length > 0 ? { ...received, events: [...notices, ...received.events] } : received;
+
+    // Long intervals are normal in a simulation, and where the gateway merged snapshots to downsample its history.
+    const isLate = previous !== undefined && t_ms - previous.t_ms > GAP_MS * (1 + (received.merged ?? 0));
+    const gap = result === 'restarted' || (isLate && snapshot.source.kind !== 'simulated');
+
+    const { gateways, workers, tenants, models, ...withoutTables } = snapshot;
+    const tables = json ?? JSON.stringify({ gateways, workers, tenants, models });
     const derived = this.deriver.next(snapshot, t_ms);
+    const entry = { snapshot: withoutTables, t_ms, source, key, derived, gap, tables };
+
     this.ahead_ms = ahead_ms;
-    const entry = { snapshot: rest, t_ms, source, key, derived, gap, tables };
     this.entries.push(entry);
     this.unpacked = { entry, snapshot };
     this.keys.add(key);
     this.bytes += tables.length;
-    this.trim();
     this.version += 1;
-    return pushed;
+
+    this.evictOldest();
+    this.thinTables();
+    return result;
   }
 
-  /** Compares a snapshot with the last one. After a restart of the source, the numbers start at 1 in another replica ID. */
-  private follows({ snapshot: last, source }: Entry, of: MeshSnapshot, key: string): Pushed {
+  /** Determines how a snapshot relates to the previous entry. Sequence numbers start over when the source restarts. */
+  private classify(previous: Entry, next: MeshSnapshot, key: string): PushResult {
     if (this.keys.has(key)) return 'repeated';
-    if (of.seq <= last.seq) return viewerReplicaId(of) === source && of.t_ms <= last.t_ms ? 'repeated' : 'restarted';
-    return of.t_ms < last.t_ms ? 'stepped' : 'added';
+
+    if (next.seq <= previous.snapshot.seq) {
+      const isReplay = sourceId(next) === previous.source && next.t_ms <= previous.snapshot.t_ms;
+      return isReplay ? 'repeated' : 'restarted';
+    }
+    return next.t_ms < previous.snapshot.t_ms ? 'stepped' : 'added';
   }
 
-  /** Replaces the content by that of another store. */
+  /** Replaces this store's contents with another's. */
   adopt(other: Store): void {
     this.entries = other.entries;
     this.bytes = other.bytes;
-    this.thinned = other.thinned;
-    this.spared = other.spared;
+    this.thinnedCount = other.thinnedCount;
+    this.keyframes = other.keyframes;
     this.dropped = other.dropped;
     this.deriver = other.deriver;
     this.keys = other.keys;
@@ -107,10 +127,11 @@ export class Store {
     this.version += 1;
   }
 
-  /** Returns the whole snapshot of an entry. Removed tables are empty. */
+  /** Returns an entry's full snapshot. Its tables are empty if they were dropped. */
   unpack(entry: Entry): MeshSnapshot {
     if (!entry.tables) return { ...entry.snapshot, ...NO_TABLES };
-    if (this.unpacked?.entry !== entry) this.unpacked = { entry, snapshot: { ...(JSON.parse(entry.tables) as Tables), ...entry.snapshot } };
+    if (this.unpacked?.entry !== entry)
+      this.unpacked = { entry, snapshot: { ...(JSON.parse(entry.tables) as Tables), ...entry.snapshot } };
     return this.unpacked.snapshot;
   }
 
@@ -122,9 +143,12 @@ export class Store {
     return this.entries[0];
   }
 
-  /** Returns the last entry at or before `t_ms`, or the first one; -1 if the store is empty. */
-  at(t_ms: number): number {
-    let [low, high] = [0, this.entries.length];
+  /**
+   * Finds the last entry at or before `t_ms` by binary search. Returns 0 if all are later, and -1 if there are none.
+   */
+  indexAt(t_ms: number): number {
+    let low = 0;
+    let high = this.entries.length;
     while (low < high) {
       const middle = (low + high) >> 1;
       if ((this.entries[middle]?.t_ms ?? Infinity) <= t_ms) low = middle + 1;
@@ -133,79 +157,109 @@ export class Store {
     return this.entries.length === 0 ? -1 : Math.max(0, low - 1);
   }
 
-  /** Returns the range [first, end) of the entries of a period. */
+  /** Returns the index range [first, end) of the entries that cover a time range. */
   range(from_ms: number, to_ms: number): [number, number] {
     if (this.entries.length === 0) return [0, 0];
-    return [Math.max(0, this.at(from_ms)), this.at(to_ms) + 1];
+    return [this.indexAt(from_ms), this.indexAt(to_ms) + 1];
+  }
+
+  /** Returns the entries that cover a time range. */
+  entriesBetween(from_ms: number, to_ms: number): Entry[] {
+    return this.entries.slice(...this.range(from_ms, to_ms));
+  }
+
+  /** Returns the entries that cover a time range, plus the next one so that a chart reaches its right edge. */
+  entriesToDraw(from_ms: number, to_ms: number): Entry[] {
+    const [first, end] = this.range(from_ms, to_ms);
+    return this.entries.slice(first, end + 1);
   }
 
   events(): { event: EventView; index: number }[] {
     return this.entries.flatMap(({ snapshot }, index) => snapshot.events.map((event) => ({ event, index })));
   }
 
-  /** Start of the displayed time: that of the simulation, or the first snapshot. */
+  /** Returns the zero point for relative times: the start of the simulation, or else the first snapshot. */
   origin_ms(): number {
     const first = this.first();
     return first && first.snapshot.source.kind !== 'simulated' ? first.t_ms : 0;
   }
 
-  private trim(): void {
-    while (this.entries.length > this.snapshotsMax) {
-      const gone = this.entries.shift();
-      this.bytes -= gone?.tables.length ?? 0;
-      if (gone === this.spared[0]) this.spared.shift();
-      if (gone) this.keys.delete(gone.key);
-      this.thinned = Math.max(0, this.thinned - 1);
-      this.dropped += 1;
+  /** Enforces the limit on the number of entries. */
+  private evictOldest(): void {
+    const excess = Math.max(0, this.entries.length - this.snapshotsMax);
+    for (const evicted of this.entries.splice(0, excess)) {
+      this.bytes -= evicted.tables.length;
+      this.keys.delete(evicted.key);
+      if (evicted === this.keyframes[0]) this.keyframes.shift();
     }
-    while (this.bytes > this.bytesMax && this.thinned < this.entries.length - 1) {
-      const entry = this.entries[this.thinned];
-      this.thinned += 1;
+    this.thinnedCount = Math.max(0, this.thinnedCount - excess);
+    this.dropped += excess;
+  }
+
+  /** Enforces the size limit by dropping tables, oldest first. Keyframes and the newest entry keep theirs. */
+  private thinTables(): void {
+    while (this.bytes > this.bytesMax && this.thinnedCount < this.entries.length - 1) {
+      const entry = this.entries[this.thinnedCount];
+      this.thinnedCount += 1;
       if (!entry) continue;
+
       const bytes = entry.tables.length;
-      const last = this.spared[this.spared.length - 1];
-      if (bytes * PERIOD_S > BYTES_MAX && (!last || entry.t_ms - last.t_ms >= SPARED_MS)) this.spared.push(entry);
-      else this.thin(entry);
-      while (this.spared.length * bytes > this.bytesMax * SPARED_SHARE) this.thin(this.spared.shift());
+      const lastKeyframe = this.keyframes.at(-1);
+      const needsKeyframes = bytes * PERIOD_S > BYTES_MAX;
+      const isKeyframeDue = !lastKeyframe || entry.t_ms - lastKeyframe.t_ms >= KEYFRAME_MS;
+      if (needsKeyframes && isKeyframeDue) this.keyframes.push(entry);
+      else this.dropTables(entry);
+
+      // Keyframes have a budget too. Their total size is estimated from this entry's.
+      while (this.keyframes.length * bytes > this.bytesMax * KEYFRAME_FRACTION) this.dropTables(this.keyframes.shift());
     }
   }
 
-  private thin(entry: Entry | undefined): void {
+  private dropTables(entry: Entry | undefined): void {
     if (!entry) return;
     this.bytes -= entry.tables.length;
     entry.tables = '';
   }
 }
 
-/** Identifies the source: a gateway and its replica ID, or the seed of a simulation. */
-function viewerReplicaId(snapshot: MeshSnapshot): string {
+/** Identifies one run of a source: a gateway with its replica ID, or a simulation's seed. */
+function sourceId(snapshot: MeshSnapshot): string {
   return `${snapshot.source.viewer ?? ''} ${snapshot.source.seed ?? ''} ${snapshot.gateways.find(({ me }) => me)?.replica_id ?? ''}`;
 }
 
-/** Returns events about the sequence of snapshots. */
-function ownEvents({ t_ms, source: { viewer } }: MeshSnapshot, restarted: boolean, back_ms: number): EventView[] {
+/** Creates log events for a source that restarted, or whose clock was set back by `back_ms`. */
+function streamEvents({ t_ms, source: { viewer } }: MeshSnapshot, restarted: boolean, back_ms: number): EventView[] {
   const events: EventView[] = [];
-  if (restarted) events.push({ t_ms, gateway: viewer, kind: 'replica_id', level: 'warn', text: 'the source of the snapshots has restarted' });
-  if (back_ms > 0) events.push({ t_ms, gateway: viewer, kind: 'clock', level: 'warn', text: `the clock of the viewer stepped back by ${back_ms / 1000} s; the displayed time continues` });
+  if (restarted)
+    events.push({ t_ms, gateway: viewer, kind: 'replica_id', level: 'warn', text: 'the snapshot source restarted' });
+  if (back_ms > 0)
+    events.push({
+      t_ms,
+      gateway: viewer,
+      kind: 'clock',
+      level: 'warn',
+      text: `the gateway clock stepped back by ${back_ms / 1000} s; the displayed time continues`,
+    });
   return events;
 }
 
-/** Returns a message about the snapshots of a recording that were not stored. */
-export function lost(snapshots: number, { entries, dropped }: Store): string {
-  const twice = snapshots - entries.length - dropped;
+/** Says how many of a recording's snapshots were left out, and why. Returns an empty string if none were. */
+export function describeSkipped(snapshots: number, { entries, dropped }: Store): string {
+  const duplicates = snapshots - entries.length - dropped;
   const texts: string[] = [];
-  if (dropped > 0) texts.push(`The recording has more than ${entries.length} snapshots: its first ${dropped} are left out.`);
-  if (twice > 0) texts.push(`Repeated snapshots are left out: ${twice}.`);
+  if (dropped > 0)
+    texts.push(`The recording has more than ${entries.length} snapshots: its first ${dropped} are left out.`);
+  if (duplicates > 0) texts.push(`Repeated snapshots are left out: ${duplicates}.`);
   return texts.join(' ');
 }
 
-/** Stores all snapshots of a recording. Returns the reason if this is not possible. */
-export function hold(snapshots: MeshSnapshot[]): Store | string {
-  const held = new Store();
+/** Loads a recording into a new store. Returns an error message if a snapshot cannot be processed. */
+export function storeRecording(snapshots: MeshSnapshot[]): Store | string {
+  const store = new Store();
   try {
-    for (const snapshot of snapshots) held.push(snapshot);
+    for (const snapshot of snapshots) store.push(snapshot);
   } catch (thrown) {
-    return `snapshot ${held.entries.length + held.dropped + 1} cannot be processed (${reason(thrown)})`;
+    return `snapshot ${store.entries.length + store.dropped + 1} cannot be processed (${errorMessage(thrown)})`;
   }
-  return held;
+  return store;
 }

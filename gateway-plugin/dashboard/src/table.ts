@@ -1,17 +1,17 @@
-// A sortable table. Rows keep their elements between snapshots, so that the focus and selected text stay.
+// A sortable table. Row elements are reused between snapshots, which preserves the focus and any text selection.
 import { attr, el, setText } from './dom';
-import { explained } from './glossary';
+import { withTooltip } from './glossary';
 
 export interface Column<Row> {
   name: string;
   label: string;
-  /** Unit and window, below the label. */
+  /** The unit and time window, shown below the label. */
   note?: string;
   hint?: string;
   text(row: Row): string;
-  /** Makes the column numeric. Other columns are sorted by their text. */
+  /** The numeric sort value. Columns without one are sorted by their text. */
   value?(row: Row): number | null;
-  /** Low values are the bad ones, so they come first. */
+  /** Sort in ascending order on the first click, because low values are the bad ones. */
   lowestFirst?: boolean;
   isAlarm?(row: Row): boolean;
 }
@@ -23,17 +23,17 @@ export interface Sort<Row> {
 
 export interface TableSpec<Row> {
   label: string;
-  /** The first column names the row. */
+  /** The first column is the row header. */
   columns: Column<Row>[];
   id(row: Row): string;
-  /** Makes the name of each row a button. */
-  select?(row: Row): void;
-  sorted?(): void;
+  /** If set, each row header is a button that calls this function. */
+  onSelect?(row: Row): void;
+  onSort?(): void;
 }
 
-interface Line {
+interface RowElements {
   root: HTMLElement;
-  /** The elements that contain the texts. */
+  /** The elements that hold each column's text. */
   cells: HTMLElement[];
 }
 
@@ -41,78 +41,91 @@ const COLLATOR = new Intl.Collator('en', { numeric: true });
 
 export class Table<Row> {
   readonly root: HTMLElement;
-  /** `null` keeps the given order. */
+  /** The current sort order, or `null` to keep the caller's order. */
   sort: Sort<Row> | null = null;
   private readonly headers: HTMLElement[];
   private readonly body = el('tbody');
-  private readonly lines = new Map<string, Line>();
+  private readonly elements = new Map<string, RowElements>();
   private rows = new Map<string, Row>();
 
   constructor(private readonly spec: TableSpec<Row>) {
-    this.headers = spec.columns.map((column) => this.header(column));
+    this.headers = spec.columns.map((column) => this.createHeader(column));
     const table = el('table', { class: 'data' }, el('thead', {}, el('tr', {}, ...this.headers)), this.body);
     this.root = el('div', { class: 'scroll', role: 'region', 'aria-label': spec.label, tabindex: 0 }, table);
   }
 
+  /** Updates the table to show `rows`, matching them to the existing elements by ID. */
   draw(rows: Row[]): void {
     const focused = document.activeElement;
     this.root.hidden = rows.length === 0;
     this.rows = new Map(sorted(rows, this.sort).map((row) => [this.spec.id(row), row]));
-    for (const [id, { root }] of this.lines) {
+
+    for (const [id, { root }] of this.elements) {
       if (this.rows.has(id)) continue;
       root.remove();
-      this.lines.delete(id);
+      this.elements.delete(id);
     }
+
+    // Walk the DOM and the sorted rows together, moving only the rows that are out of place.
     let next = this.body.firstChild;
     for (const [id, row] of this.rows) {
-      const line = this.lines.get(id) ?? this.line(id);
-      this.fill(line, row);
-      if (line.root === next) next = next.nextSibling;
-      else this.body.insertBefore(line.root, next);
+      const elements = this.elements.get(id) ?? this.createRow(id);
+      this.fill(elements, row);
+      if (elements.root === next) next = next.nextSibling;
+      else this.body.insertBefore(elements.root, next);
     }
-    // Moving or removing a row takes the focus from it.
-    if (focused instanceof HTMLElement && focused !== document.activeElement) (focused.isConnected ? focused : this.root).focus({ preventScroll: true });
+
+    // A row loses the focus when it is moved or removed, so restore it.
+    if (focused instanceof HTMLElement && focused !== document.activeElement)
+      (focused.isConnected ? focused : this.root).focus({ preventScroll: true });
   }
 
-  /** Marks the row whose details are shown. */
-  mark(selected: string | null): void {
-    for (const [id, { root }] of this.lines) attr(root, 'aria-current', id === selected ? 'true' : null);
+  /** Highlights the row whose details are open. */
+  highlight(selected: string | null): void {
+    for (const [id, { root }] of this.elements) attr(root, 'aria-current', id === selected ? 'true' : null);
   }
 
-  /** Returns the button of the marked row. */
-  marked(): HTMLElement | null {
+  /** Returns the highlighted row's button, so that the focus can return to it. */
+  highlightedButton(): HTMLElement | null {
     return this.body.querySelector('[aria-current] button');
   }
 
-  private header(column: Column<Row>): HTMLElement {
-    const button = column.hint ? explained(column.label, column.hint) : el('button', { type: 'button' }, column.label);
-    const header = el('th', { scope: 'col', class: classes(column) }, button, el('small', {}, column.note));
+  /** Creates a column header that sorts the table when clicked. */
+  private createHeader(column: Column<Row>): HTMLElement {
+    const button = column.hint
+      ? withTooltip(column.label, column.hint)
+      : el('button', { type: 'button' }, column.label);
+    const header = el('th', { scope: 'col', class: cssClasses(column) }, button, el('small', {}, column.note));
     button.addEventListener('click', () => {
+      // A second click reverses the order. By default, text starts ascending and numbers descending.
       const ascending = this.sort?.column === column ? !this.sort.ascending : (column.lowestFirst ?? !column.value);
       this.sort = { column, ascending };
+
       for (const other of this.headers) attr(other, 'aria-sort', null);
       attr(header, 'aria-sort', ascending ? 'ascending' : 'descending');
       this.draw([...this.rows.values()]);
-      this.spec.sorted?.();
+      this.spec.onSort?.();
     });
     return header;
   }
 
-  private line(id: string): Line {
-    const name = this.spec.select ? el('button', { type: 'button' }) : el('span');
+  /** Creates and registers the empty elements for a row. */
+  private createRow(id: string): RowElements {
+    const name = this.spec.onSelect ? el('button', { type: 'button' }) : el('span');
     name.addEventListener('click', () => {
       const row = this.rows.get(id);
-      if (row) this.spec.select?.(row);
+      if (row) this.spec.onSelect?.(row);
     });
-    const cells = this.spec.columns.slice(1).map((column) => el('td', { class: classes(column) }));
-    const line = { root: el('tr', {}, el('th', { scope: 'row' }, name), ...cells), cells: [name, ...cells] };
-    this.lines.set(id, line);
-    return line;
+
+    const cells = this.spec.columns.slice(1).map((column) => el('td', { class: cssClasses(column) }));
+    const elements = { root: el('tr', {}, el('th', { scope: 'row' }, name), ...cells), cells: [name, ...cells] };
+    this.elements.set(id, elements);
+    return elements;
   }
 
-  private fill({ cells }: Line, row: Row): void {
-    this.spec.columns.forEach((column, at) => {
-      const cell = cells[at];
+  private fill({ cells }: RowElements, row: Row): void {
+    this.spec.columns.forEach((column, index) => {
+      const cell = cells[index];
       if (!cell) return;
       setText(cell, column.text(row));
       if (column.isAlarm) attr(cell, 'data-alarm', column.isAlarm(row) ? 'true' : null);
@@ -120,8 +133,11 @@ export class Table<Row> {
   }
 }
 
-/** Returns the parts of a column that shows a number. */
-export function numeric<Row>(value: (row: Row) => number | null, format: (value: number | null) => string): Pick<Column<Row>, 'value' | 'text'> {
+/** Builds the `value` and `text` functions for a numeric column. */
+export function numeric<Row>(
+  value: (row: Row) => number | null,
+  format: (value: number | null) => string,
+): Pick<Column<Row>, 'value' | 'text'> {
   return { value, text: (row) => format(value(row)) };
 }
 
@@ -132,11 +148,13 @@ export function sorted<Row>(rows: Row[], sort: Sort<Row> | null): Row[] {
   const sign = sort.ascending ? 1 : -1;
   return rows.toSorted((one, other) => {
     if (!value) return sign * COLLATOR.compare(text(one), text(other));
-    const [a, b] = [value(one), value(other)];
+
+    const a = value(one);
+    const b = value(other);
     return a === null || b === null ? Number(a === null) - Number(b === null) : sign * (a - b);
   });
 }
 
-function classes<Row>({ name, value }: Column<Row>): string {
+function cssClasses<Row>({ name, value }: Column<Row>): string {
   return value ? `c-${name} number` : `c-${name}`;
 }

@@ -1,9 +1,9 @@
-// Reads the colours of the style sheet for canvases.
+// Makes the style sheet's colours available to canvases, and stores the user's choice of light or dark mode.
 //
-// State groups have colours of the Okabe-Ito palette, and a letter and a pattern, so that the meaning does not depend on colour alone.
-// Amounts have one hue (missing ops) or the cividis palette (propagation).
+// Groups of in-sync gateways use the colour-blind-safe Okabe–Ito palette. Quantities use either a single-hue ramp (for
+// replication lag) or the cividis palette (for heat maps).
 
-export type Choice = 'auto' | 'light' | 'dark';
+export type ThemeChoice = 'auto' | 'light' | 'dark';
 
 export interface Theme {
   dark: boolean;
@@ -23,74 +23,110 @@ export interface Theme {
 
 type Rgb = [number, number, number];
 
-const KEY = 'covey-theme';
-const LACK: Record<'light' | 'dark', Rgb[]> = {
-  light: [[237, 243, 250], [190, 214, 238], [112, 164, 214], [37, 99, 168], [9, 43, 92]],
-  dark: [[27, 37, 50], [30, 66, 112], [44, 110, 178], [106, 169, 232], [205, 230, 255]],
+const STORAGE_KEY = 'covey-theme';
+const LAG_RAMP: Record<'light' | 'dark', Rgb[]> = {
+  light: [
+    [237, 243, 250],
+    [190, 214, 238],
+    [112, 164, 214],
+    [37, 99, 168],
+    [9, 43, 92],
+  ],
+  dark: [
+    [27, 37, 50],
+    [30, 66, 112],
+    [44, 110, 178],
+    [106, 169, 232],
+    [205, 230, 255],
+  ],
 };
-const CIVIDIS: Rgb[] = [[0, 34, 78], [53, 69, 108], [102, 105, 112], [148, 142, 119], [200, 184, 102], [254, 232, 56]];
-/** Okabe–Ito without black. */
-const GROUPS: [string, string][] = [
-  ['#0072b2', '#56a6dc'], ['#e69f00', '#e69f00'], ['#009e73', '#1fb58b'], ['#cc79a7', '#d98fb8'],
-  ['#d55e00', '#ee7a2b'], ['#56b4e9', '#7cc8f2'], ['#f0e442', '#f0e442'],
+const CIVIDIS: Rgb[] = [
+  [0, 34, 78],
+  [53, 69, 108],
+  [102, 105, 112],
+  [148, 142, 119],
+  [200, 184, 102],
+  [254, 232, 56],
+];
+/** The Okabe–Ito palette without black, as pairs for light and dark mode. */
+const GROUP_COLOURS: [string, string][] = [
+  ['#0072b2', '#56a6dc'],
+  ['#e69f00', '#e69f00'],
+  ['#009e73', '#1fb58b'],
+  ['#cc79a7', '#d98fb8'],
+  ['#d55e00', '#ee7a2b'],
+  ['#56b4e9', '#7cc8f2'],
+  ['#f0e442', '#f0e442'],
 ];
 
-let current: Theme | null = null;
+let cached: Theme | null = null;
 
-export function choice(): Choice {
+export function savedTheme(): ThemeChoice {
   try {
-    const kept = localStorage.getItem(KEY);
-    return kept === 'light' || kept === 'dark' ? kept : 'auto';
+    const saved = localStorage.getItem(STORAGE_KEY);
+    return saved === 'light' || saved === 'dark' ? saved : 'auto';
   } catch {
     return 'auto';
   }
 }
 
-export function choose(next: Choice): void {
+/** Saves and applies the user's choice. */
+export function chooseTheme(choice: ThemeChoice): void {
   try {
-    if (next === 'auto') localStorage.removeItem(KEY);
-    else localStorage.setItem(KEY, next);
+    if (choice === 'auto') localStorage.removeItem(STORAGE_KEY);
+    else localStorage.setItem(STORAGE_KEY, choice);
   } catch {
     // Without storage, the choice applies until the page is reloaded.
   }
-  apply(next);
+  applyTheme(choice);
 }
 
-export function apply(next: Choice): void {
-  if (next === 'auto') delete document.documentElement.dataset['theme'];
-  else document.documentElement.dataset['theme'] = next;
-  current = null;
+export function applyTheme(choice: ThemeChoice): void {
+  if (choice === 'auto') delete document.documentElement.dataset['theme'];
+  else document.documentElement.dataset['theme'] = choice;
+  cached = null;
 }
 
-export function forget(): void {
-  current = null;
+export function invalidateTheme(): void {
+  cached = null;
 }
 
 export function theme(): Theme {
-  current ??= read();
-  return current;
+  cached ??= readTheme();
+  return cached;
 }
 
-function read(): Theme {
+/** Resolves the CSS colour variables to RGB values, by applying each one to a temporary element. */
+function readTheme(): Theme {
   const probe = document.createElement('span');
   document.body.append(probe);
   const colour = (name: string): string => {
     probe.style.color = `var(--${name})`;
     return getComputedStyle(probe).color;
   };
+
   const panel = colour('panel');
-  const found: Theme = {
-    dark: luminance(parse(panel)) < 0.3,
-    ink: colour('ink'), muted: colour('muted'), faint: colour('faint'), line: colour('line'), panel, inset: colour('inset'),
-    accent: colour('accent'), bad: colour('bad'), warn: colour('warn'), good: colour('good'),
+  const resolved: Theme = {
+    dark: luminance(parseRgb(panel)) < 0.3,
+    ink: colour('ink'),
+    muted: colour('muted'),
+    faint: colour('faint'),
+    line: colour('line'),
+    panel,
+    inset: colour('inset'),
+    accent: colour('accent'),
+    bad: colour('bad'),
+    warn: colour('warn'),
+    good: colour('good'),
     series: [1, 2, 3, 4, 5].map((number) => colour(`series-${number}`)),
     font: getComputedStyle(document.body).fontFamily,
   };
+
   probe.remove();
-  return found;
+  return resolved;
 }
 
-function parse(colour: string): Rgb {
+function parseRgb(colour: string): Rgb {
   const [r = 0, g = 0, b = 0] = (colour.match(/[\d.]+/g) ?? []).map(Number);
   return [r, g, b];
 }
@@ -99,40 +135,53 @@ function luminance([r, g, b]: Rgb): number {
   return (0.2126 * r + 0.7152 * g + 0.0722 * b) / 255;
 }
 
-function ramp(stops: Rgb[], part: number): Rgb {
-  const at = Math.max(0, Math.min(1, part)) * (stops.length - 1);
-  const low = Math.min(stops.length - 2, Math.floor(at));
-  const [a, b] = [stops[low] ?? [0, 0, 0], stops[low + 1] ?? [0, 0, 0]];
-  return [0, 1, 2].map((channel) => Math.round((a[channel] ?? 0) + ((b[channel] ?? 0) - (a[channel] ?? 0)) * (at - low))) as Rgb;
+/** Interpolates linearly between evenly spaced colour stops. `fraction` ranges from 0 to 1. */
+function ramp(stops: Rgb[], fraction: number): Rgb {
+  const position = Math.max(0, Math.min(1, fraction)) * (stops.length - 1);
+  const index = Math.min(stops.length - 2, Math.floor(position));
+  const from = stops[index] ?? [0, 0, 0];
+  const to = stops[index + 1] ?? [0, 0, 0];
+  return from.map((start, channel) => Math.round(start + ((to[channel] ?? 0) - start) * (position - index))) as Rgb;
 }
 
 const css = ([r, g, b]: Rgb): string => `rgb(${r} ${g} ${b})`;
 
-/** Returns the colour for missing ops on a logarithmic scale, and a legible text colour. */
-export function lackColour(ops: number, most: number): { fill: string; text: string } {
+/** Returns the fill for a lag of `ops` updates on a logarithmic scale, and a text colour that is legible on it. */
+export function lagColour(ops: number, opsMax: number): { fill: string; text: string } {
   const { dark } = theme();
-  const rgb = ramp(LACK[dark ? 'dark' : 'light'], Math.log1p(ops) / Math.log1p(Math.max(10, most)));
+  const rgb = ramp(LAG_RAMP[dark ? 'dark' : 'light'], Math.log1p(ops) / Math.log1p(Math.max(10, opsMax)));
   return { fill: css(rgb), text: luminance(rgb) > 0.5 ? '#0b1522' : '#ffffff' };
 }
 
-/** Returns the colour for a share from 0 to 1. */
-export function heatColour(part: number): string {
-  return css(ramp(CIVIDIS, theme().dark ? part : 1 - part));
+/** Returns the heat map colour for an intensity from 0 to 1. */
+export function heatColour(fraction: number): string {
+  return css(ramp(CIVIDIS, theme().dark ? fraction : 1 - fraction));
 }
 
 export function groupColour(group: number): string {
-  const pair = GROUPS[group % GROUPS.length] ?? ['#888', '#888'];
+  const pair = GROUP_COLOURS[group % GROUP_COLOURS.length] ?? ['#888', '#888'];
   return pair[theme().dark ? 1 : 0];
 }
 
-/** A … Z, then A1 … */
+/** Returns a group's label: A to Z, then A1 to Z1, and so on. */
 export function groupLetter(group: number): string {
   return String.fromCharCode(65 + (group % 26)) + (group >= 26 ? String(Math.floor(group / 26)) : '');
 }
 
-const WORDS = new Set(['converged', 'converging', 'degraded', 'diverged', 'partitioned', 'served', 'waiting', 'slow', 'failing', 'outage']);
+const KNOWN_VERDICTS = new Set([
+  'converged',
+  'converging',
+  'degraded',
+  'diverged',
+  'partitioned',
+  'served',
+  'waiting',
+  'slow',
+  'failing',
+  'outage',
+]);
 
-/** Returns the verdict, or `unknown` for a verdict of a newer version. */
-export function wordClass(word: string): string {
-  return WORDS.has(word) ? word : 'unknown';
+/** Returns a verdict's name in the style sheet. A verdict from a newer gateway version is styled as `unknown`. */
+export function verdictClass(word: string): string {
+  return KNOWN_VERDICTS.has(word) ? word : 'unknown';
 }

@@ -1,21 +1,23 @@
-// Panels with a time axis. They have the same scale and cursor line, and a click moves the cursor.
+// The base class for panels with a time axis. They share one scale and cursor line, and dragging moves the cursor.
 import { font } from './canvas';
 import { el } from './dom';
 import { moment, ticks } from './format';
 import { Panel, type Scene } from './panel';
 import { theme } from './theme';
 
-export const AXIS = 20;
-export const RIGHT = 10;
-/** Smallest distance between the labels of the time axis. */
+/** The height of the time axis labels. */
+export const AXIS_PX = 20;
+export const RIGHT_MARGIN_PX = 10;
+/** The minimum distance between time axis labels. */
 export const TICK_PX = 58;
 
-/** Width of the labels on the left. */
+/** Returns the width reserved for labels to the left of a chart. */
 export function gutter(width: number): number {
   return width < 480 ? 62 : 88;
 }
 
-export interface Scale {
+/** Maps the visible time range to x coordinates between `left` and `right`. */
+export interface TimeScale {
   left: number;
   right: number;
   from_ms: number;
@@ -23,64 +25,80 @@ export interface Scale {
   x(t_ms: number): number;
 }
 
-export function scale(scene: Scene, width: number): Scale {
-  const [left, right] = [gutter(width), width - RIGHT];
+export function timeScale(scene: Scene, width: number): TimeScale {
+  const left = gutter(width);
+  const right = width - RIGHT_MARGIN_PX;
   const { from_ms, to_ms } = scene.window;
-  const per = (right - left) / Math.max(1, to_ms - from_ms);
-  return { left, right, from_ms, to_ms, x: (t) => left + (t - from_ms) * per };
+  const pxPerMs = (right - left) / Math.max(1, to_ms - from_ms);
+  return { left, right, from_ms, to_ms, x: (t_ms) => left + (t_ms - from_ms) * pxPerMs };
 }
 
 export type Seek = (t_ms: number) => void;
 
 export abstract class TimePanel extends Panel {
-  /** Contains the drawings with a time axis. */
+  /** The container for the panel's charts, which the cursor line spans. */
   protected readonly plot = el('div', { class: 'plot' });
-  private readonly line = el('div', { class: 'cursor-line', 'aria-hidden': 'true' });
-  private last: Scene | null = null;
+  private readonly cursorLine = el('div', { class: 'cursor-line', 'aria-hidden': 'true' });
+  private lastScene: Scene | null = null;
 
-  constructor(id: string, title: string, hint: string, seek: Seek) {
+  constructor(
+    id: string,
+    title: string,
+    hint: string,
+    private readonly seek: Seek,
+  ) {
     super(id, title, hint);
-    this.plot.append(this.line);
+    this.plot.append(this.cursorLine);
     this.body.append(this.plot);
-    const go = (event: PointerEvent): void => {
-      if (!this.last) return;
-      const box = this.plot.getBoundingClientRect();
-      const { left, right, from_ms, to_ms } = scale(this.last, box.width);
-      const part = (event.clientX - box.left - left) / (right - left);
-      seek(from_ms + Math.max(0, Math.min(1, part)) * (to_ms - from_ms));
-    };
+
+    // Capture the pointer, so that a drag continues outside the chart.
     this.plot.addEventListener('pointerdown', (event) => {
       if (event.button !== 0) return;
       this.plot.setPointerCapture(event.pointerId);
-      go(event);
+      this.seekToPointer(event);
     });
     this.plot.addEventListener('pointermove', (event) => {
-      if (this.plot.hasPointerCapture(event.pointerId)) go(event);
+      if (this.plot.hasPointerCapture(event.pointerId)) this.seekToPointer(event);
     });
+  }
+
+  private seekToPointer(event: PointerEvent): void {
+    if (!this.lastScene) return;
+    const box = this.plot.getBoundingClientRect();
+    const { left, right, from_ms, to_ms } = timeScale(this.lastScene, box.width);
+    const fraction = (event.clientX - box.left - left) / (right - left);
+    this.seek(from_ms + Math.max(0, Math.min(1, fraction)) * (to_ms - from_ms));
   }
 
   override draw(scene: Scene): void {
-    this.last = scene;
+    this.lastScene = scene;
     super.draw(scene);
   }
 
-  override move(scene: Scene): void {
-    this.last = scene;
+  override moveCursor(scene: Scene): void {
+    this.lastScene = scene;
     const width = this.plot.clientWidth;
-    const x = scale(scene, width).x(scene.cursor.t_ms());
-    this.line.style.transform = `translateX(${Math.round(x)}px)`;
-    this.line.hidden = width === 0 || x < gutter(width) - 1 || x > width - RIGHT + 1;
-    this.line.dataset['live'] = String(scene.cursor.live);
+    const x = timeScale(scene, width).x(scene.cursor.t_ms());
+    this.cursorLine.style.transform = `translateX(${Math.round(x)}px)`;
+    this.cursorLine.hidden = width === 0 || x < gutter(width) - 1 || x > width - RIGHT_MARGIN_PX + 1;
+    this.cursorLine.dataset['live'] = String(scene.cursor.live);
   }
 }
 
-/** Returns whether a label at `x` fits into the plot. */
-export function fits(x: number, left: number, right: number): boolean {
+/** Returns whether a time label centred at `x` stays within the chart. */
+export function labelFits(x: number, left: number, right: number): boolean {
   return x >= left + 24 && x <= right - 18;
 }
 
-/** Draws grid lines at round times, and optionally the labels of the axis. */
-export function timeGrid(context: CanvasRenderingContext2D, scene: Scene, at: Scale, top: number, bottom: number, labels: boolean): void {
+/** Draws vertical grid lines at round times, optionally with labels below them. */
+export function drawTimeGrid(
+  context: CanvasRenderingContext2D,
+  scene: Scene,
+  scale: TimeScale,
+  top: number,
+  bottom: number,
+  withLabels: boolean,
+): void {
   const colours = theme();
   context.save();
   context.strokeStyle = colours.line;
@@ -88,13 +106,15 @@ export function timeGrid(context: CanvasRenderingContext2D, scene: Scene, at: Sc
   context.font = font(11);
   context.textAlign = 'center';
   context.lineWidth = 1;
-  for (const t of ticks(at.from_ms, at.to_ms, at.right - at.left, TICK_PX, 0)) {
-    const x = Math.round(at.x(t)) + 0.5;
+
+  for (const t_ms of ticks(scale.from_ms, scale.to_ms, scale.right - scale.left, TICK_PX, 0)) {
+    const x = Math.round(scale.x(t_ms)) + 0.5;
     context.beginPath();
     context.moveTo(x, top);
     context.lineTo(x, bottom);
     context.stroke();
-    if (labels && fits(x, at.left, at.right)) context.fillText(moment(t, scene.simulated, false), x, bottom + AXIS / 2 + 1);
+    if (withLabels && labelFits(x, scale.left, scale.right))
+      context.fillText(moment(t_ms, scene.simulated, false), x, bottom + AXIS_PX / 2 + 1);
   }
   context.restore();
 }

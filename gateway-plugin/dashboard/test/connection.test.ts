@@ -1,46 +1,46 @@
 import { afterEach, beforeEach, describe, expect, it, vi } from 'vitest';
 
-import { QUIET_MS, Standing, guard, reason } from '../src/connection';
+import { QUIET_MS, ConnectionMonitor, onUncaughtError, errorMessage } from '../src/connection';
 import type { MeshSnapshot } from '../src/snapshot';
-import { standing } from '../src/overview/verdicts';
-import { Live } from '../src/source';
-import { Store, hold, lost } from '../src/store';
+import { displayedVerdict } from '../src/overview/verdicts';
+import { LiveStream } from '../src/source';
+import { Store, storeRecording, describeSkipped } from '../src/store';
 import { snapshot } from './made';
 
 describe('the connection', () => {
   it('is live only while valid snapshots arrive', () => {
-    const of = new Standing(0);
-    of.snapshot(1000);
+    const of = new ConnectionMonitor(0);
+    of.onSnapshot(1000);
     expect([of.tick(1000 + QUIET_MS - 1), of.connection.kind]).toEqual([false, 'live']);
     expect([of.tick(1000 + QUIET_MS), of.connection.kind]).toEqual([true, 'broken']);
-    of.snapshot(5000);
+    of.onSnapshot(5000);
     expect(of.connection.kind).toBe('live');
     expect(of.quiet_ms(5400)).toBe(400);
   });
   it('is waiting, not broken, before the first snapshot', () => {
-    const of = new Standing(0);
-    of.broken('no response', 10, false);
+    const of = new ConnectionMonitor(0);
+    of.onDisconnect('no response', 10, false);
     expect(of.connection).toMatchObject({ kind: 'waiting', why: expect.stringContaining('no response') });
   });
   it('in playback does not depend on the stream', () => {
-    const of = new Standing(0);
+    const of = new ConnectionMonitor(0);
     of.playback();
-    of.broken('the stream ended', 10, true);
+    of.onDisconnect('the stream ended', 10, true);
     expect([of.connection.kind, of.quiet_ms(99_999), of.tick(99_999)]).toEqual(['playback', 0, false]);
   });
   it('stays broken after a failure of the page', () => {
     for (const first of ['live', 'playback', 'waiting'] as const) {
-      const of = new Standing(0);
-      if (first === 'live') of.snapshot(1);
+      const of = new ConnectionMonitor(0);
+      if (first === 'live') of.onSnapshot(1);
       if (first === 'playback') of.playback();
-      of.failed('x is undefined', 2);
-      of.snapshot(3);
+      of.onCrash('x is undefined', 2);
+      of.onSnapshot(3);
       of.playback();
       of.waiting('again');
-      of.broken('the stream ended', 4, true);
-      of.failed('another', 5);
+      of.onDisconnect('the stream ended', 4, true);
+      of.onCrash('another', 5);
       expect(of.connection, first).toEqual({ kind: 'broken', since: 2, why: 'x is undefined', reload: true });
-      expect(of.isOver()).toBe(true);
+      expect(of.hasCrashed()).toBe(true);
     }
   });
 });
@@ -49,19 +49,19 @@ describe('the verdict', () => {
   const { verdict } = snapshot(1, 1000);
   it('is unknown after the stream has ended, except for earlier snapshots', () => {
     const broken = { kind: 'broken', since: 0, why: 'x', reload: false } as const;
-    expect(standing(verdict, { kind: 'live' }, false, 0).word).toBe('converged');
-    expect(standing(verdict, broken, false, 4000).word).toBe('unknown');
-    expect(standing(verdict, broken, true, 4000).word).toBe('converged');
+    expect(displayedVerdict(verdict, { kind: 'live' }, false, 0).word).toBe('converged');
+    expect(displayedVerdict(verdict, broken, false, 4000).word).toBe('unknown');
+    expect(displayedVerdict(verdict, broken, true, 4000).word).toBe('converged');
   });
   it('is unknown after a failure of the page', () => {
-    for (const isPast of [true, false]) expect(standing(verdict, { kind: 'broken', since: 0, why: 'x', reload: true }, isPast, 0)).toMatchObject({ word: 'unknown', why: expect.stringContaining('Reload') });
+    for (const isPast of [true, false]) expect(displayedVerdict(verdict, { kind: 'broken', since: 0, why: 'x', reload: true }, isPast, 0)).toMatchObject({ word: 'unknown', why: expect.stringContaining('Reload') });
   });
 });
 
 describe('the guard', () => {
   const reported = (event: Event, more: object): string[] => {
     const [target, reasons] = [new EventTarget(), [] as string[]];
-    guard(target, (why) => reasons.push(why));
+    onUncaughtError(target, (why) => reasons.push(why));
     target.dispatchEvent(Object.assign(event, more));
     return reasons;
   };
@@ -75,14 +75,14 @@ describe('the guard', () => {
     expect(reported(new Event('error'), { message: 'ResizeObserver loop completed with undelivered notifications.' })).toEqual([]);
   });
   it('shortens messages', () => {
-    expect([reason('why'), reason({}), reason(new Error('x'.repeat(900))).length]).toEqual(['why', 'an error without a message', 200]);
+    expect([errorMessage('why'), errorMessage({}), errorMessage(new Error('x'.repeat(900))).length]).toEqual(['why', 'an error without a message', 200]);
   });
 });
 
 describe('a recording', () => {
   it('is stored completely or not at all', () => {
-    expect((hold([snapshot(1, 1000), snapshot(2, 2000)]) as Store).entries).toHaveLength(2);
-    expect(hold([snapshot(1, 1000), { ...snapshot(2, 2000), gateways: [null] } as unknown as MeshSnapshot])).toMatch(/^snapshot 2 cannot be processed/);
+    expect((storeRecording([snapshot(1, 1000), snapshot(2, 2000)]) as Store).entries).toHaveLength(2);
+    expect(storeRecording([snapshot(1, 1000), { ...snapshot(2, 2000), gateways: [null] } as unknown as MeshSnapshot])).toMatch(/^snapshot 2 cannot be processed/);
   });
 });
 
@@ -90,12 +90,12 @@ describe('snapshots of a recording that are not stored', () => {
   it('are reported', () => {
     const of = (seed: number, seq: number): MeshSnapshot => ({ ...snapshot(seq, seq * 500, undefined, undefined, { kind: 'simulated' }), source: { ...snapshot(1, 1).source, kind: 'simulated', viewer: null, seed } });
     const two = [of(1, 1), of(1, 2), of(2, 1), of(2, 2)];
-    expect(lost(4, hold(two) as Store)).toBe('');
-    expect((hold(two) as Store).entries.map(({ t_ms }) => t_ms)).toEqual([500, 1000, 1001, 1501]);
-    expect(lost(5, hold([of(1, 1), of(1, 2), of(1, 2), of(1, 1), of(1, 3)]) as Store)).toContain('left out: 2.');
+    expect(describeSkipped(4, storeRecording(two) as Store)).toBe('');
+    expect((storeRecording(two) as Store).entries.map(({ t_ms }) => t_ms)).toEqual([500, 1000, 1001, 1501]);
+    expect(describeSkipped(5, storeRecording([of(1, 1), of(1, 2), of(1, 2), of(1, 1), of(1, 3)]) as Store)).toContain('left out: 2.');
     const short = new Store(2);
     two.forEach((one) => short.push(one));
-    expect(lost(4, short)).toContain('its first 2 are left out');
+    expect(describeSkipped(4, short)).toContain('its first 2 are left out');
   });
 });
 
@@ -116,11 +116,11 @@ describe('a stream', () => {
 
   it('reports and ignores invalid snapshots', async () => {
     const reported: string[] = [];
-    const of = new Standing(performance.now());
-    const live = new Live({
-      snapshot: ({ seq }) => { of.snapshot(performance.now()); reported.push(`snapshot ${seq}`); },
+    const of = new ConnectionMonitor(performance.now());
+    const live = new LiveStream({
+      snapshot: ({ seq }) => { of.onSnapshot(performance.now()); reported.push(`snapshot ${seq}`); },
       dropped: (why) => reported.push(why),
-      broken: (why) => { of.broken(why, performance.now(), true); reported.push(why); },
+      broken: (why) => { of.onDisconnect(why, performance.now(), true); reported.push(why); },
     });
     live.start();
     await vi.advanceTimersByTimeAsync(0);

@@ -1,22 +1,22 @@
 import { describe, expect, it } from 'vitest';
 
-import { Deriver, balance, watermarkMismatches, grown, grownBuckets } from '../src/derive';
-import type { EffectView } from '../src/snapshot';
+import { Deriver, imbalance, watermarkMismatches, counterIncrease, bucketIncreases } from '../src/derive';
+import type { RoutingView } from '../src/snapshot';
 import { coverage, snapshot, gateway, worker } from './made';
 
 describe('counters', () => {
   it('grow by their difference within a replica ID', () => {
-    expect(grown(10, 14, true)).toBe(4);
-    expect(grown(10, 10, true)).toBe(0);
+    expect(counterIncrease(10, 14, true)).toBe(4);
+    expect(counterIncrease(10, 10, true)).toBe(0);
   });
   it('restart at 0 in another replica ID', () => {
-    expect(grown(10, 3, true)).toBe(3);
-    expect(grown(10, 14, false)).toBe(14);
+    expect(counterIncrease(10, 3, true)).toBe(3);
+    expect(counterIncrease(10, 14, false)).toBe(14);
   });
   it('of buckets restart together', () => {
-    expect(grownBuckets([1, 5, 0], [2, 5, 3], true)).toEqual([1, 0, 3]);
-    expect(grownBuckets([1, 5, 0], [9, 4, 0], true)).toEqual([9, 4, 0]);
-    expect(grownBuckets([1, 5], [2, 6], false)).toEqual([2, 6]);
+    expect(bucketIncreases([1, 5, 0], [2, 5, 3], true)).toEqual([1, 0, 3]);
+    expect(bucketIncreases([1, 5, 0], [9, 4, 0], true)).toEqual([9, 4, 0]);
+    expect(bucketIncreases([1, 5], [2, 6], false)).toEqual([2, 6]);
   });
 });
 
@@ -73,10 +73,10 @@ describe('rates', () => {
 });
 
 describe('router effect', () => {
-  const effect = (measured: number, hit: number, more: Record<string, number> = {}): EffectView => ({ measured, prompt_tokens: measured * 100, predicted_tokens: measured * 60, cached_tokens: measured * 50, in_flight: 2, outcomes: { hit, ...more } });
-  const increases = (...steps: [replica_id: string, EffectView][]): (EffectView | null)[] => {
+  const effect = (measured: number, hit: number, more: Record<string, number> = {}): RoutingView => ({ measured, prompt_tokens: measured * 100, predicted_tokens: measured * 60, cached_tokens: measured * 50, in_flight: 2, outcomes: { hit, ...more } });
+  const increases = (...steps: [replica_id: string, RoutingView][]): (RoutingView | null)[] => {
     const deriver = new Deriver();
-    return steps.map(([replica_id, of], at) => deriver.next(snapshot(at + 1, (at + 1) * 1000, [gateway('a', { replica_id, effect: of })])).effect);
+    return steps.map(([replica_id, of], at) => deriver.next(snapshot(at + 1, (at + 1) * 1000, [gateway('a', { replica_id, routing: of })])).routing);
   };
   it('continues in a new replica ID of the process', () => {
     const [, second, third] = increases(['x', effect(1000, 700)], ['y', effect(1004, 703, { miss: 1 })], ['z', effect(1004, 703, { miss: 1 })]);
@@ -107,8 +107,8 @@ describe('cuts', () => {
     expect(deriver.next(at(2, [300, 300], 2)).cuts.count).toBe(0);
   });
   it('have the age of the most recent cut block', () => {
-    expect(new Deriver().next(at(5, [1500, 4200])).frontier_ms).toBe(800);
-    expect(new Deriver().next(at(5, [null, null])).frontier_ms).toBeNull();
+    expect(new Deriver().next(at(5, [1500, 4200])).eviction_age_ms).toBe(800);
+    expect(new Deriver().next(at(5, [null, null])).eviction_age_ms).toBeNull();
   });
 });
 
@@ -145,8 +145,8 @@ describe('mismatches', () => {
 });
 
 it('balances the largest against the mean', () => {
-  expect(balance([4, 0])).toBe(2);
-  expect(balance([3, 3, 3])).toBe(1);
-  expect(balance([0, 0])).toBeNull();
-  expect(balance([5])).toBeNull();
+  expect(imbalance([4, 0])).toBe(2);
+  expect(imbalance([3, 3, 3])).toBe(1);
+  expect(imbalance([0, 0])).toBeNull();
+  expect(imbalance([5])).toBeNull();
 });

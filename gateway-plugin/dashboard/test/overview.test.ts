@@ -1,7 +1,7 @@
 import { describe, expect, it } from 'vitest';
 
 import { Cursor } from '../src/cursor';
-import { ASPECTS, headroom, missesSlo, whatIf } from '../src/overview/aspects';
+import { ASPECTS, headroom, missesSlo, cacheSizing } from '../src/overview/aspects';
 import { connected } from '../src/overview/verdicts';
 import { bars } from '../src/panels/clocks';
 import { parseSnapshot } from '../src/snapshot';
@@ -10,22 +10,22 @@ import { model, results, snapshot } from './made';
 
 describe('a model', () => {
   const withCurve = (ratios: number[]) => model({ curve: { capacity_tokens: 1, points: ratios.map((ratio, at) => [2 ** (at - 2), ratio]) } });
-  const needing = (needed_workers: number) => model({ headroom: { compute_share: 0.5, cache_share: null, needed_workers, limit: 'compute', cheapest_worker: 'w7' } });
+  const needing = (needed_workers: number) => model({ headroom: { compute_utilization: 0.5, cache_utilization: null, needed_workers, limit: 'compute', cheapest_worker: 'w7' } });
 
   it('shows no second hit ratio in its cache curve', () => {
     const texts = ['−36 points', '−16 points', '+11 points', '+14 points'].map((text) => ({ text }));
-    expect(whatIf(withCurve([0.4, 0.6, 0.76, 0.87, 0.9]))).toMatchObject({ bars: texts, note: 'More memory would add hits.' });
-    expect(whatIf(withCurve([0.7, 0.8, 0.9, 0.9, 0.92]))).toMatchObject({ note: 'More memory would not pay.' });
+    expect(cacheSizing(withCurve([0.4, 0.6, 0.76, 0.87, 0.9]))).toMatchObject({ bars: texts, note: 'More memory would add hits.' });
+    expect(cacheSizing(withCurve([0.7, 0.8, 0.9, 0.9, 0.92]))).toMatchObject({ note: 'More memory would not help.' });
   });
   it('rounds the needed workers up, and names none to remove if it has too few', () => {
     expect(headroom(needing(4.1))).toMatchObject({ value: '5', isAlarm: true });
     expect([4.1, 2].map((needed) => JSON.stringify(headroom(needing(needed))).includes('w7'))).toEqual([false, true]);
   });
   it('misses its SLO only with a known goodput', () => {
-    expect([0.89, 0.9, null].map((goodput_share) => missesSlo(model({ results: results({ goodput_share }) })))).toEqual([true, false, false]);
+    expect([0.89, 0.9, null].map((goodput_ratio) => missesSlo(model({ results: results({ goodput_ratio }) })))).toEqual([true, false, false]);
   });
   it('does not show unknown values as 0', () => {
-    for (const aspect of ASPECTS.map(({ of }) => of(model()))) expect(typeof aspect === 'string' || aspect.value === '–').toBe(true);
+    for (const aspect of ASPECTS.map(({ compute: of }) => of(model()))) expect(typeof aspect === 'string' || aspect.value === '–').toBe(true);
   });
 });
 

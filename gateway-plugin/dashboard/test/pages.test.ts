@@ -1,7 +1,7 @@
 // Routes and tables.
 import { expect, it } from 'vitest';
 
-import { withLoad } from '../src/panels/keys';
+import { withLoad } from '../src/panels/tenants';
 import { readRoute, writeRoute, type Route } from '../src/route';
 import { parseFoundRequests } from '../src/snapshot';
 import { numeric, sorted } from '../src/table';
@@ -10,7 +10,7 @@ import { model, results } from './made';
 it.each<[string, Route]>([
   ['', { page: 'overview', time: null }],
   ['#t=12.5', { page: 'overview', time: { t_s: 12.5 } }],
-  ['#/keys', { page: 'keys', time: null }],
+  ['#/tenants', { page: 'tenants', time: null }],
   ['#/workers?at=1700000000000', { page: 'workers', time: { at_ms: 1_700_000_000_000 } }],
 ])('the fragment "%s" is read and written', (hash, route) => {
   expect([readRoute(hash), writeRoute(route)]).toEqual([route, hash]);
@@ -29,10 +29,10 @@ it('names are sorted by their numbers', () => {
   expect(sorted(['w10', 'w2'], { column: { name: '', label: '', text: String }, ascending: true })).toEqual(['w2', 'w10']);
 });
 
-it('the share of the load counts keys that are not listed', () => {
-  const keys = ['m', 'unlisted'].map((name) => ({ name: 'k', model: name, results: results({ concurrency: 2 }) }));
+it('the load fraction counts tenants that are not listed', () => {
+  const tenants = ['m', 'unlisted'].map((name) => ({ name: 'k', model: name, results: results({ concurrency: 2 }) }));
   const models = [model({ results: results({ concurrency: 8 }) })];
-  expect(withLoad({ keys, models }).map(({ load_share }) => load_share)).toEqual([0.25, null]);
+  expect(withLoad({ tenants, models }).map(({ load_fraction }) => load_fraction)).toEqual([0.25, null]);
 });
 
 it('an invalid list of requests is rejected', () => {

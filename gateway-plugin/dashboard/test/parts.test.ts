@@ -2,12 +2,12 @@ import { describe, expect, it } from 'vitest';
 
 import { quantile } from '../src/buckets';
 import { bytes, count, duration, moment, percent, signed, ticks, tiny, TICKS_MAX } from '../src/format';
-import { feedWords } from '../src/feeds';
+import { describeFeed } from '../src/feeds';
 import { parseSnapshot, parseInfo, parseRecording, type FeedView, type MeshSnapshot } from '../src/snapshot';
-import { isCurrent, isUnreachable, link, order } from '../src/order';
+import { isCurrent, isUnreachable, linkState, displayOrder } from '../src/order';
 import { estimates } from '../src/panels/clocks';
-import { isWanted } from '../src/panels/events';
-import { runs } from '../src/panels/ribbon';
+import { matchesFilter } from '../src/panels/events';
+import { laneRuns } from '../src/panels/ribbon';
 import { Store } from '../src/store';
 import { cell, coverage, event, snapshot, gateway, worker } from './made';
 // @ts-expect-error a plain module without types
@@ -16,12 +16,12 @@ import { recorded } from '../tools/fake-snapshots.mjs';
 describe('quantiles', () => {
   const bounds = [1, 10, 100];
   it('lie within their bucket', () => {
-    expect(quantile(bounds, [0, 10, 0, 0], 0.5)).toEqual({ ms: 5.5, open: false, at: 1.5 });
+    expect(quantile(bounds, [0, 10, 0, 0], 0.5)).toEqual({ ms: 5.5, isLowerBound: false, position: 1.5 });
     expect(quantile(bounds, [4, 0, 0, 0], 0.5)?.ms).toBe(0.5);
     expect(quantile(bounds, [98, 0, 2, 0], 0.99)?.ms).toBe(55);
   });
   it('above the last bound have a lower bound', () => {
-    expect(quantile(bounds, [0, 0, 0, 5], 0.5)).toMatchObject({ ms: 100, open: true });
+    expect(quantile(bounds, [0, 0, 0, 5], 0.5)).toMatchObject({ ms: 100, isLowerBound: true });
   });
   it('without values are null', () => {
     expect(quantile(bounds, [0, 0, 0, 0], 0.5)).toBeNull();
@@ -32,40 +32,40 @@ describe('quantiles', () => {
 describe('the order', () => {
   it('has groups by size, then unknown gateways, then those that left', () => {
     const list = [gateway('gw-10'), gateway('gw-2', { group: 1 }), gateway('gw-9'), gateway('gw-1', { group: null }), gateway('gw-3', { left: true }), gateway('gw-4', { group: 1 })];
-    expect(order(list).map((at) => list[at]?.name)).toEqual(['gw-9', 'gw-10', 'gw-2', 'gw-4', 'gw-1', 'gw-3']);
+    expect(displayOrder(list).map((at) => list[at]?.name)).toEqual(['gw-9', 'gw-10', 'gw-2', 'gw-4', 'gw-1', 'gw-3']);
   });
 });
 
 describe('feeds', () => {
   const feed: FeedView = { publishers: ['gw-1'], standbys: [], state: 'exact', for_ms: 4000, lag_ms: 3, position: 9, stored_blocks: 40, is_complete: false, age_ms: 300 };
   it('have a shape and a name', () => {
-    expect(feedWords(feed)).toEqual({ state: '● exact', owner: 'gw-1', standby: 'none', lag: duration(3), mark: 'exact', about: `exact for ${duration(4000)}, 40 blocks or more by its events, batch 9, reported ${duration(300)} ago` });
-    const shapes = ['exact', 'gap', 'bootstrapping', 'stale'].map((state) => feedWords({ ...feed, state }).state);
+    expect(describeFeed(feed)).toEqual({ state: '● exact', owner: 'gw-1', standby: 'none', lag: duration(3), mark: 'exact', about: `exact for ${duration(4000)}, 40 blocks or more cached, batch 9, reported ${duration(300)} ago` });
+    const shapes = (['exact', 'gap', 'bootstrapping', 'stale'] as const).map((state) => describeFeed({ ...feed, state }).state);
     expect(new Set(shapes.map((text) => text[0])).size).toBe(4);
     expect(shapes.map((text) => text.slice(2))).toEqual(['exact', 'gap', 'bootstrapping', 'stale']);
   });
   it('list all owners', () => {
-    expect(feedWords({ ...feed, publishers: ['a', 'b'] }).owner).toBe('a, b');
-    expect(feedWords({ ...feed, publishers: [], state: 'stale', for_ms: null, lag_ms: null, position: null, stored_blocks: null, age_ms: null })).toMatchObject({ owner: 'none', lag: '–', about: 'stale, without a subscriber' });
+    expect(describeFeed({ ...feed, publishers: ['a', 'b'] }).owner).toBe('a, b');
+    expect(describeFeed({ ...feed, publishers: [], state: 'stale', for_ms: null, lag_ms: null, position: null, stored_blocks: null, age_ms: null })).toMatchObject({ owner: 'none', lag: '–', about: 'stale, without a subscriber' });
   });
   it('without a subscriber or with a new state are unknown', () => {
-    expect([null, undefined].map((none) => feedWords(none).mark)).toEqual(['unknown', 'unknown']);
-    expect([feedWords({ ...feed, state: 'splendid' }).state, feedWords({ ...feed, state: 'toString' }).state]).toEqual(['– unknown', '– unknown']);
+    expect([null, undefined].map((none) => describeFeed(none).mark)).toEqual(['unknown', 'unknown']);
+    expect([describeFeed({ ...feed, state: 'splendid' as FeedView['state'] }).state, describeFeed({ ...feed, state: 'toString' as FeedView['state'] }).state]).toEqual(['– unknown', '– unknown']);
   });
   it('are checked and optional', () => {
     const line = (of: unknown): string => JSON.stringify(snapshot(1, 0, undefined, [{ ...worker('w', []), ...(of as object) }]));
-    expect([line({}), line({ feed: null }), line({ feed })].map((text) => typeof parseSnapshot(text))).toEqual(['object', 'object', 'object']);
+    expect([line({ feed: undefined }), line({ feed: null }), line({ feed })].map((text) => typeof parseSnapshot(text))).toEqual(['object', 'object', 'object']);
     expect(parseSnapshot(line({ feed: { ...feed, publishers: 'a' } }))).toContain('workers[0].feed.publishers is not a list');
   });
 });
 
 describe('links', () => {
-  const two = (there: boolean, back: boolean, age_ms = 0): ReturnType<typeof snapshot> => snapshot(1, 0, [gateway('a', { sees: [null, cell(there)] }), gateway('b', { age_ms, sees: [cell(back), null] })]);
+  const two = (there: boolean, back: boolean, age_ms = 0): ReturnType<typeof snapshot> => snapshot(1, 0, [gateway('a', { links: [null, cell(there)] }), gateway('b', { age_ms, links: [cell(back), null] })]);
   it('are two-way, one-way, or none', () => {
-    expect(link(two(true, true), 0, 1)).toBe('both');
-    expect(link(two(true, false), 0, 1)).toBe('out');
-    expect(link(two(true, false), 1, 0)).toBe('in');
-    expect(link(two(false, false), 0, 1)).toBe('none');
+    expect(linkState(two(true, true), 0, 1)).toBe('both');
+    expect(linkState(two(true, false), 0, 1)).toBe('out');
+    expect(linkState(two(true, false), 1, 0)).toBe('in');
+    expect(linkState(two(false, false), 0, 1)).toBe('none');
   });
   it('are unreachable without recent exchanges', () => {
     expect([isUnreachable([true, 1300, 0, 0, 1, 1]), isUnreachable([true, 900, 0, 0, 1, 1]), isUnreachable([false, 1300, 0, 0, 1, 1]), isUnreachable(null)]).toEqual([true, false, false, false]);
@@ -74,8 +74,8 @@ describe('links', () => {
     expect([isCurrent(gateway('a'), cell(true)), isCurrent(gateway('a'), cell(false)), isCurrent(gateway('a', { age_ms: 9000 }), cell(true)), isCurrent(gateway('a', { age_ms: null }), cell(true)), isCurrent(gateway('a'), [true, 5000, 0, 0, 1, 1])]).toEqual([true, false, false, false, false]);
   });
   it('are unknown without recent reports of both sides', () => {
-    expect(link(two(true, false, 60_000), 0, 1)).toBe('unknown');
-    expect(link(snapshot(1, 0, [gateway('a', { sees: [null, cell(true)] }), gateway('b', { sees: [null, null] })]), 0, 1)).toBe('unknown');
+    expect(linkState(two(true, false, 60_000), 0, 1)).toBe('unknown');
+    expect(linkState(snapshot(1, 0, [gateway('a', { links: [null, cell(true)] }), gateway('b', { links: [null, null] })]), 0, 1)).toBe('unknown');
   });
 });
 
@@ -83,14 +83,14 @@ describe('the ribbon', () => {
   it('joins equal periods and is interrupted by gaps', () => {
     const store = new Store();
     [[1000, 0], [2000, 0], [3000, 1], [20_000, 1]].forEach(([t = 0, group = 0], at) => store.push(snapshot(at + 1, t, [gateway('a', { group })])));
-    expect(runs(store.entries, 'a').map(({ from_ms, to_ms, lane }) => [from_ms, to_ms, lane?.group])).toEqual([[1000, 3000, 0], [3000, 4000, 1], [20_000, 22_000, 1]]);
-    expect(runs(store.entries, 'b').every(({ lane }) => lane === null)).toBe(true);
+    expect(laneRuns(store.entries, 'a').map(({ from_ms, to_ms, lane }) => [from_ms, to_ms, lane?.group])).toEqual([[1000, 3000, 0], [3000, 4000, 1], [20_000, 22_000, 1]]);
+    expect(laneRuns(store.entries, 'b').every(({ lane }) => lane === null)).toBe(true);
   });
 });
 
 describe('clocks', () => {
   it('are converted to offsets from the median', () => {
-    const of = snapshot(1, 0, [gateway('a', { clock_ahead_ms: -2, sees: [null, [true, 0, 0, 0, 800, 5]] }), gateway('b', { sees: [[true, 0, 0, 0, 800, -5], null] })]);
+    const of = snapshot(1, 0, [gateway('a', { clock_ahead_ms: -2, links: [null, [true, 0, 0, 0, 800, 5]] }), gateway('b', { links: [[true, 0, 0, 0, 800, -5], null] })]);
     expect(estimates(of, 1)).toEqual([{ from: 'a', ms: 3, half_ms: 0.4 }]);
     expect(estimates(of, 0)).toEqual([]);
   });
@@ -99,9 +99,9 @@ describe('clocks', () => {
 describe('events', () => {
   it('are found by all words, and by level', () => {
     const of = event('no recent exchange', { gateway: 'gw-4', kind: 'link', level: 'warn' });
-    expect(isWanted(of, 'gw-4 exchange', 'all')).toBe(true);
-    expect(isWanted(of, 'gw-4 clock', 'all')).toBe(false);
-    expect([isWanted(of, '', 'warn'), isWanted(of, '', 'bad')]).toEqual([true, false]);
+    expect(matchesFilter(of, 'gw-4 exchange', 'all')).toBe(true);
+    expect(matchesFilter(of, 'gw-4 clock', 'all')).toBe(false);
+    expect([matchesFilter(of, '', 'warn'), matchesFilter(of, '', 'bad')]).toEqual([true, false]);
   });
 });
 
@@ -110,7 +110,7 @@ describe('snapshots', () => {
   it('are refused with a reason', () => {
     expect(parseSnapshot('{')).toBe('not JSON');
     expect(parseSnapshot('{"schema":"x"}')).toContain('schema x');
-    expect(parseSnapshot(line.replace('"version":4', '"version":9'))).toContain('version 9');
+    expect(parseSnapshot(line.replace('"version":5', '"version":9'))).toContain('version 9');
     expect(parseSnapshot(line.replace('"faults":[],', ''))).toContain('missing');
   });
   it('of a recording have one line each, and only the last one may be incomplete', () => {
@@ -122,7 +122,7 @@ describe('snapshots', () => {
   it('are checked completely, and errors have a position', () => {
     const whole = snapshot(1, 1000, [gateway('a', {
       traffic: { push: { frames: 1, bytes: 1 }, control: { frames: 1, bytes: 1 }, repair: { frames: 1, bytes: 1 } },
-      effect: { measured: 1, prompt_tokens: 1, predicted_tokens: 1, cached_tokens: 1, in_flight: 0, outcomes: { hit: 1 } }, propagation: [1, 2], sees: [null, cell(true)],
+      routing: { measured: 1, prompt_tokens: 1, predicted_tokens: 1, cached_tokens: 1, in_flight: 0, outcomes: { hit: 1 } }, propagation: [1, 2], links: [null, cell(true)],
     })], [worker('w', [null, coverage()])], { events: [event('x')], faults: [{ kind: 'cut', gateways: ['a'], text: 'cut', since_ms: 0 }] });
     expect(parseSnapshot(JSON.stringify(whole))).toEqual(whole);
     const broken = (where: string, value: unknown): MeshSnapshot | string => {
@@ -135,12 +135,12 @@ describe('snapshots', () => {
     const places: [string, unknown, string][] = [
       ['gateways', [null], 'gateways[0] is not an object'], ['gateways', {}, 'gateways is not a list'], ['workers', [7], 'workers[0] is not an object'],
       ['events', [null], 'events[0] is not an object'], ['events.0.text', 3, 'events[0].text is not text'], ['faults', ['x'], 'faults[0] is not an object'], ['faults.0.gateways', null, 'faults[0].gateways is not a list'],
-      ['gateways.0.name', undefined, 'gateways[0].name is missing'], ['gateways.0.sees', null, 'gateways[0].sees is not a list'], ['gateways.0.sees.1', {}, 'gateways[0].sees[1] is not a row'],
-      ['gateways.0.sees.1', [true, 1], 'gateways[0].sees[1][2] is missing'], ['gateways.0.sees.1.2', 'many', 'gateways[0].sees[1][2] is not a finite number'],
+      ['gateways.0.name', undefined, 'gateways[0].name is missing'], ['gateways.0.links', null, 'gateways[0].links is not a list'], ['gateways.0.links.1', {}, 'gateways[0].links[1] is not a row'],
+      ['gateways.0.links.1', [true, 1], 'gateways[0].links[1][2] is missing'], ['gateways.0.links.1.2', 'many', 'gateways[0].links[1][2] is not a finite number'],
       ['gateways.0.group', 0.5, 'gateways[0].group is not a whole number'], ['gateways.0.age_ms', -1, 'gateways[0].age_ms is not a finite number from 0'], ['gateways.0.traffic', {}, 'gateways[0].traffic.push is missing'],
       ['gateways.0.traffic.push.bytes', 'INFINITE', 'gateways[0].traffic.push.bytes is not a finite number'], ['gateways.0.propagation.1', null, 'gateways[0].propagation[1] is not a finite number'],
-      ['gateways.0.effect.outcomes', [], 'gateways[0].effect.outcomes is not an object'], ['gateways.0.effect.outcomes.hit', '1', 'gateways[0].effect.outcomes.hit is not a finite number'],
-      ['workers.0.by', 'none', 'workers[0].by is not a list'], ['workers.0.by.1', 5, 'workers[0].by[1] is not a row'], ['workers.0.by.1.2', 5, 'workers[0].by[1][2] is not text'],
+      ['gateways.0.routing.outcomes', [], 'gateways[0].routing.outcomes is not an object'], ['gateways.0.routing.outcomes.hit', '1', 'gateways[0].routing.outcomes.hit is not a finite number'],
+      ['workers.0.coverage', 'none', 'workers[0].coverage is not a list'], ['workers.0.coverage.1', 5, 'workers[0].coverage[1] is not a row'], ['workers.0.coverage.1.2', 5, 'workers[0].coverage[1][2] is not text'],
       ['verdict', [], 'verdict is not an object'], ['verdict.word', null, 'verdict.word is not text'], ['source', 'me', 'source is not an object'], ['propagation_bounds_ms', [null], 'propagation_bounds_ms[0] is not a finite number'],
     ];
     for (const [where, value, why] of places) expect(broken(where, value), where).toContain(why);

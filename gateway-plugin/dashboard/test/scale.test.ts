@@ -2,19 +2,19 @@
 import { describe, expect, test } from 'vitest';
 
 import { LINES_MAX, groupLines, lineName, worstPair } from '../src/lines';
-import { order } from '../src/order';
-import { aligned, searchSnapshot } from '../src/search';
+import { displayOrder } from '../src/order';
+import { alignToSnapshot, searchSnapshot } from '../src/search';
 import type { MeshSnapshot } from '../src/snapshot';
-import { BYTES_MAX, SPARED_MS, Store } from '../src/store';
+import { BYTES_MAX, KEYFRAME_MS, Store } from '../src/store';
 import { cell, coverage, gateway, model, results, snapshot, worker } from './made';
 
 const ALL = Array.from({ length: 64 }, (_, at) => at);
 
 function mesh(isLinked: (from: number, to: number) => boolean, group: (at: number) => number = () => 0): MeshSnapshot {
-  return snapshot(1, 0, ALL.map((at) => gateway(`gw-${at}`, { group: group(at), sees: ALL.map((to) => (to === at ? null : cell(isLinked(at, to), at === 9 && to === 7 ? 5 : 0))) })));
+  return snapshot(1, 0, ALL.map((at) => gateway(`gw-${at}`, { group: group(at), links: ALL.map((to) => (to === at ? null : cell(isLinked(at, to), at === 9 && to === 7 ? 5 : 0))) })));
 }
 
-const linesOf = (of: MeshSnapshot): number[][] => groupLines(of, order(of.gateways));
+const linesOf = (of: MeshSnapshot): number[][] => groupLines(of, displayOrder(of.gateways));
 const names = (of: MeshSnapshot): string[] => linesOf(of).map((line) => lineName(of, line));
 
 describe('the matrix of 64 gateways', () => {
@@ -49,7 +49,7 @@ describe('the search', () => {
   });
 
   test('assigns the coverage in a response by the names of the gateways', () => {
-    expect(aligned({ gateways: ['b'], workers: [worker('w', [coverage()])], matches: 1 }, of).workers[0]?.by).toEqual([null, coverage()]);
+    expect(alignToSnapshot({ gateways: ['b'], workers: [worker('w', [coverage()])], matches: 1 }, of).workers[0]?.coverage).toEqual([null, coverage()]);
   });
 });
 
@@ -64,10 +64,10 @@ describe('the store', () => {
 
   test('bounds the results of an hour, and keeps the data of the charts', () => {
     const store = new Store();
-    const keys = ALL.map((at) => ({ name: `k${at}`, model: 'm', results: results() }));
+    const tenants = ALL.map((at) => ({ name: `k${at}`, model: 'm', results: results() }));
     const workers = ALL.map((at) => worker(`w${at}`, [], { results: results() }));
-    const models = ALL.slice(32).map(() => model({ queue: { gateways: 2, for_room: 0, overdue: 0, engines: 1 } }));
-    for (let second = 1; second <= 3700; second += 1) store.push({ ...snapshot(second, second * 1000), keys, workers, models });
+    const models = ALL.slice(32).map(() => model({ queue: { gateways: 2, for_kv_cache: 0, overdue: 0, engines: 1 } }));
+    for (let second = 1; second <= 3700; second += 1) store.push({ ...snapshot(second, second * 1000), tenants, workers, models });
     expect(storedBytes(store)).toBeLessThanOrEqual(BYTES_MAX);
     expect(store.entries.find(({ tables }) => !tables)?.derived.queue).toEqual({ gateways: 64, engines: 32 });
   });
@@ -79,6 +79,6 @@ describe('the store', () => {
     const whole = store.entries.filter(({ tables }) => tables);
     expect(storedBytes(store)).toBeLessThanOrEqual(BYTES_MAX);
     expect(whole[0]?.t_ms).toBeLessThanOrEqual(300_000);
-    expect(Math.max(...whole.slice(1).map(({ t_ms }, at) => t_ms - (whole[at]?.t_ms ?? 0)))).toBe(SPARED_MS);
+    expect(Math.max(...whole.slice(1).map(({ t_ms }, at) => t_ms - (whole[at]?.t_ms ?? 0)))).toBe(KEYFRAME_MS);
   }, 60_000);
 });

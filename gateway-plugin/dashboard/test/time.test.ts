@@ -1,8 +1,8 @@
 import { describe, expect, it } from 'vitest';
 
-import { Cursor, Window } from '../src/cursor';
-import { stretches } from '../src/faults';
-import { points, trailingRatio } from '../src/series';
+import { Cursor, TimeWindow } from '../src/cursor';
+import { faultPeriods } from '../src/faults';
+import { timePoints, trailingRatio } from '../src/series';
 import { Store } from '../src/store';
 import { event, snapshot, gateway, worker, coverage } from './made';
 
@@ -34,8 +34,8 @@ describe('the store', () => {
     expect(store.entries.map(({ snapshot: { seq } }) => seq)).toEqual(Array.from({ length: 102 }, (_, at) => at + 1));
     expect(store.entries.slice(-3).map(({ t_ms }) => t_ms)).toEqual([149_000, 149_001, 150_001]);
     expect(store.entries.slice(-3).map(({ snapshot: { t_ms } }) => t_ms)).toEqual([149_000, 90_000, 91_000]);
-    expect(store.events().map(({ event: { kind, text }, index }) => [kind, text, index])).toEqual([['clock', 'the clock of the viewer stepped back by 59 s; the displayed time continues', 100], ['other', 'x', 100]]);
-    expect([store.at(149_000), store.at(149_001), store.at(150_500)]).toEqual([99, 100, 101]);
+    expect(store.events().map(({ event: { kind, text }, index }) => [kind, text, index])).toEqual([['clock', 'the gateway clock stepped back by 59 s; the displayed time continues', 100], ['other', 'x', 100]]);
+    expect([store.indexAt(149_000), store.indexAt(149_001), store.indexAt(150_500)]).toEqual([99, 100, 101]);
     expect(store.push(snapshot(102, 91_000))).toBe('repeated');
     const cursor = new Cursor(store);
     cursor.home();
@@ -66,8 +66,8 @@ describe('the store', () => {
     store.push(snapshot(2, 20_000, [gateway('a', { traffic: traffic(1000) })]));
     store.push(snapshot(3, 21_000, [gateway('a', { traffic: traffic(3000) })], [], fault(20_500)));
     expect(store.last()?.derived.traffic?.push.bytes).toBeCloseTo(2000, -1);
-    expect(stretches(store.entries).map(({ from_ms, to_ms }) => [from_ms, to_ms])).toEqual([[60_501, 61_001]]);
-    expect(points(store, 0, 99_000).map(({ t_ms }) => t_ms)).toEqual([60_000, 60_001, 61_001]);
+    expect(faultPeriods(store.entries).map(({ from_ms, to_ms }) => [from_ms, to_ms])).toEqual([[60_501, 61_001]]);
+    expect(timePoints(store, 0, 99_000).map(({ t_ms }) => t_ms)).toEqual([60_000, 60_001, 61_001]);
   });
   it('can be replaced', () => {
     const [store, other] = [held([1000, 2000, 3000]), held([500, 100])];
@@ -85,12 +85,12 @@ describe('the store', () => {
   });
   it('finds the last entry at or before a time', () => {
     const store = held([1000, 2000, 3000]);
-    expect([500, 1000, 2999, 3000, 9000].map((t) => store.at(t))).toEqual([0, 0, 1, 2, 2]);
-    expect(new Store().at(5)).toBe(-1);
+    expect([500, 1000, 2999, 3000, 9000].map((t) => store.indexAt(t))).toEqual([0, 0, 1, 2, 2]);
+    expect(new Store().indexAt(5)).toBe(-1);
   });
   it('removes old tables of large meshes, but not the lanes', () => {
-    const store = new Store(100, 2500);
-    const gateways = () => [gateway('a', { sees: [null, [true, 1, 5, 1, 1, 1]] }), gateway('b', { sees: [null, null] })];
+    const store = new Store(100, 3000);
+    const gateways = () => [gateway('a', { links: [null, [true, 1, 5, 1, 1, 1]] }), gateway('b', { links: [null, null] })];
     for (let seq = 1; seq <= 5; seq += 1) store.push(snapshot(seq, seq * 1000, gateways(), [worker('w', [coverage(), coverage()])]));
     expect(store.entries.map(({ tables }) => !tables)).toEqual([true, true, false, false, false]);
     expect(store.entries[0]?.derived.lanes.get('a')?.lag).toBe(5);
@@ -156,13 +156,13 @@ describe('the cursor', () => {
 describe('the window', () => {
   const long = (): Store => held(Array.from({ length: 600 }, (_, at) => at * 1000));
   it('ends with the last snapshot if the cursor follows it', () => {
-    const [store, window] = [long(), new Window()];
+    const [store, window] = [long(), new TimeWindow()];
     window.span_ms = 60_000;
     window.update(store, new Cursor(store));
     expect([window.from_ms, window.to_ms]).toEqual([539_000, 599_000]);
   });
   it('moves only if the cursor leaves it', () => {
-    const [store, window] = [long(), new Window()];
+    const [store, window] = [long(), new TimeWindow()];
     const cursor = new Cursor(store);
     window.span_ms = 60_000;
     window.update(store, cursor);
@@ -175,7 +175,7 @@ describe('the window', () => {
     expect([window.from_ms, window.to_ms]).toEqual([70_000, 130_000]);
   });
   it('is filled by a short recording', () => {
-    const [store, window] = [held([0, 40_000]), new Window()];
+    const [store, window] = [held([0, 40_000]), new TimeWindow()];
     window.span_ms = 600_000;
     window.update(store, new Cursor(store));
     expect([window.from_ms, window.to_ms]).toEqual([0, 40_000]);
@@ -184,11 +184,11 @@ describe('the window', () => {
 
 describe('lines', () => {
   it('are interrupted by gaps', () => {
-    const list = points(held([1000, 2000, 9000]), 0, 10_000);
+    const list = timePoints(held([1000, 2000, 9000]), 0, 10_000);
     expect(list.map(({ entry }) => entry !== null)).toEqual([true, true, false, true]);
   });
   it('of shares refer to a recent period', () => {
-    const list = points(held([1000, 2000, 3000]), 0, 4000);
+    const list = timePoints(held([1000, 2000, 3000]), 0, 4000);
     const part = [1, 0, 3];
     let [a, b] = [0, 0];
     const ratio = trailingRatio(list, 2000, () => part[a++ % 3] ?? 0, () => [2, 0, 4][b++ % 3] ?? 0);
@@ -202,7 +202,7 @@ describe('faults', () => {
   it('have one lane each while they overlap', () => {
     const fault = (kind: string, since_ms: number) => ({ kind, gateways: ['a'], text: kind, since_ms });
     const on: Record<number, ReturnType<typeof fault>[]> = { 1000: [fault('cut', 800)], 2000: [fault('cut', 800), fault('loss', 2000)], 3000: [fault('loss', 2000)], 5000: [fault('cut', 5000)] };
-    const found = stretches(held([0, 1000, 2000, 3000, 4000, 5000], (time) => ({ faults: on[time] ?? [], kind: 'simulated' })).entries);
+    const found = faultPeriods(held([0, 1000, 2000, 3000, 4000, 5000], (time) => ({ faults: on[time] ?? [], kind: 'simulated' })).entries);
     expect(found.map(({ kind, from_ms, to_ms, lane }) => [kind, from_ms, to_ms, lane])).toEqual([['cut', 800, 3000, 0], ['loss', 2000, 4000, 1], ['cut', 5000, 5000, 0]]);
   });
 });

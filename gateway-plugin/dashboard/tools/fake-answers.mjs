@@ -1,4 +1,4 @@
-// Generates the parts of a snapshot about serving: its verdict, incidents, results, models and keys. Also generates single requests.
+// Generates the parts of a snapshot about serving: its verdict, incidents, results, models and tenants. Also generates single requests.
 
 const NAMES = ['qwen3-32b', 'meta-llama/Llama-3.3-70B-Instruct', 'gpt-oss-120b'];
 const MULTIPLES = [0.25, 0.5, 1, 2, 4];
@@ -6,11 +6,11 @@ const MULTIPLES = [0.25, 0.5, 1, 2, 4];
 const CURVES = [[0.41, 0.6, 0.76, 0.87, 0.9], [0.7, 0.86, 0.91, 0.91, 0.92]];
 const KEYS = ['agents', 'support-bot', 'search'];
 const ROWS_MAX = 64;
-const SEPARATE = 'This fails no request. A conversation that moves between these gateways can miss its cache.';
+const SEPARATE = 'No requests fail. A conversation that moves between these gateways may miss the cache.';
 
 /** Returns these parts for the present state of a `FakeMesh`. */
 export function answers(mesh) {
-  const { models, keys, outage } = mesh.story;
+  const { models, tenants, outage } = mesh.story;
   const serving = outage ? { word: 'outage', why: 'every request fails: no worker is left' } : { word: 'served', why: `${mesh.workers.length} workers are available` };
   const pools = Array.from({ length: models }, (_, at) => model(mesh, at));
   const requests_per_s = pools.reduce((sum, { results: of }) => sum + of.requests_per_s, 0);
@@ -19,8 +19,8 @@ export function answers(mesh) {
     incidents: incidents(mesh),
     results: { ...results(mesh, 0), requests_per_s },
     models: pools,
-    keys: Array.from({ length: Math.min(keys, ROWS_MAX) }, (_, at) => key(mesh, at)),
-    keys_hidden: Math.max(0, keys - ROWS_MAX),
+    tenants: Array.from({ length: Math.min(tenants, ROWS_MAX) }, (_, at) => tenant(mesh, at)),
+    tenants_hidden: Math.max(0, tenants - ROWS_MAX),
   };
 }
 
@@ -30,12 +30,12 @@ export function results({ t, story: { shadow, outage } }, at) {
   const requests_per_s = (42 + 5 * wave) / (at + 1);
   return {
     requests_per_s, concurrency: 3 * requests_per_s, computed_tokens_per_s: 410 * requests_per_s, output_tokens_per_s: 120 * requests_per_s,
-    failed_share: outage ? 1 : 0, abandoned_share: 0, limited_share: 0, goodput_share: outage ? 0 : at === 4 ? 0.62 : 0.98 + 0.01 * wave,
-    first_token_p50_ms: 184 + 20 * wave + 50 * at, first_token_p99_ms: 820 + 90 * wave + 90 * at, output_token_ms: 22 + 2 * wave,
-    cached_share: CURVES[at % CURVES.length][2] + 0.02 * wave,
-    computed: { new: 0.7 + 0.05 * wave, evicted: 0.24 - 0.05 * wave, elsewhere: 0.06, lost: 0 },
+    failed_ratio: outage ? 1 : 0, abandoned_ratio: 0, rate_limited_ratio: 0, goodput_ratio: outage ? 0 : at === 4 ? 0.62 : 0.98 + 0.01 * wave,
+    ttft_p50_ms: 184 + 20 * wave + 50 * at, ttft_p99_ms: 820 + 90 * wave + 90 * at, tpot_ms: 22 + 2 * wave,
+    cache_hit_ratio: CURVES[at % CURVES.length][2] + 0.02 * wave,
+    miss_causes: { new: 0.7 + 0.05 * wave, evicted: 0.24 - 0.05 * wave, elsewhere: 0.06, lost: 0 },
     time_ms: { queue: 40 + 30 * wave, first_token: 210 + 20 * wave, decoding: 2600 + 100 * wave },
-    changed_start: null, shadow_selected_share: shadow ? 0.31 : null, shadow_mesh_share: shadow ? 0.78 : null,
+    unstable_prefix: null, shadow_selected_hit_ratio: shadow ? 0.31 : null, shadow_covey_hit_ratio: shadow ? 0.78 : null,
   };
 }
 
@@ -46,15 +46,15 @@ function model(mesh, at) {
   const waiting = Math.max(0, Math.round(6 * Math.sin(mesh.t / 7000)));
   return {
     name: modelName(at), workers, eligible_workers: mesh.story.outage ? 0 : workers, routing_mode: mesh.story.shadow ? 'shadow' : 'on', results: results(mesh, at),
-    slo: { ttft_ms: 10_000, ttft_per_1000_tokens_ms: 500, time_per_output_token_ms: 500, share: 0.9 },
-    queue: { gateways: waiting, for_room: 0, overdue: 0, engines: Math.min(2, waiting) },
-    headroom: { compute_share: 0.52, cache_share: 0.7, needed_workers: 0.7 * workers, limit: 'cache', cheapest_worker: 'w3' },
+    slo: { ttft_ms: 10_000, ttft_per_1000_tokens_ms: 500, tpot_ms: 500, target: 0.9 },
+    queue: { gateways: waiting, for_kv_cache: 0, overdue: 0, engines: Math.min(2, waiting) },
+    headroom: { compute_utilization: 0.52, cache_utilization: 0.7, needed_workers: 0.7 * workers, limit: 'cache', cheapest_worker: 'w3' },
     curve: { capacity_tokens: 180_000 * workers, points: MULTIPLES.map((multiple, nth) => [multiple, CURVES[at % CURVES.length][nth]]) },
   };
 }
 
-function key(mesh, at) {
-  const timestamp = at === 1 ? { cached_share: 0.002, changed_start: { share: 0.81, position_tokens: 64 } } : {};
+function tenant(mesh, at) {
+  const timestamp = at === 1 ? { cache_hit_ratio: 0.002, unstable_prefix: { ratio: 0.81, position_tokens: 64 } } : {};
   return { name: KEYS[at] ?? `team-${at + 1}`, model: modelName(at % mesh.story.models), results: { ...results(mesh, 2 * at + 1), ...timestamp } };
 }
 

@@ -19,8 +19,8 @@ const sent = () => ({ frames: 0, bytes: 0 });
 
 /** A simulated mesh. */
 export class FakeMesh {
-  constructor({ gateways = 4, workers = 6, seed = 7, simulated = false, start_ms = 0, models = 1, keys = 3, shadow = false, outage = false } = {}) {
-    this.story = { models, keys, shadow, outage };
+  constructor({ gateways = 4, workers = 6, seed = 7, simulated = false, start_ms = 0, models = 1, tenants = 3, shadow = false, outage = false } = {}) {
+    this.story = { models, tenants, shadow, outage };
     this.next = random(seed);
     this.seed = seed;
     this.simulated = simulated;
@@ -43,7 +43,7 @@ export class FakeMesh {
       name: `gw-${at + 1}`, replica_id: hex(this.next, 32), known: Array(this.n ?? 0).fill(0), last_seen: 0, traffic: { push: sent(), control: sent(), repair: sent() },
       repair: { applied_ops: 0, duplicate_ops: 0, pulled_logs: 0, started: 0, done: 0, aborted: 0, deferred: 0, segments: 0, segments_new: 0, mismatches: 0 },
       propagation: Array(BOUNDS.length + 1).fill(0), phase: 'clean', down: false,
-      effect: { measured: 0, prompt_tokens: 0, predicted_tokens: 0, cached_tokens: 0, in_flight: 0, outcomes: { hit: 0, miss: 0, none: 0, too_short: 0 } },
+      routing: { measured: 0, prompt_tokens: 0, predicted_tokens: 0, cached_tokens: 0, in_flight: 0, outcomes: { hit: 0, miss: 0, none: 0, too_short: 0 } },
     };
   }
 
@@ -110,13 +110,13 @@ export class FakeMesh {
       worker.blocks = Math.min(700, worker.blocks + Math.round(18 * this.next() * (ms / 1000)));
       if (this.t > 12_000 && this.next() < 0.12) worker.watermark = this.t - 9000 - Math.round(3000 * this.next());
     }
-    for (const { effect } of this.pieces) {
+    for (const { routing } of this.pieces) {
       const prompt = Math.round(1500 * this.next() * (ms / 1000));
       const share = 0.62 + 0.2 * Math.sin(this.t / 20_000);
-      effect.measured += 1; effect.prompt_tokens += prompt;
-      effect.predicted_tokens += Math.round(prompt * share); effect.cached_tokens += Math.round(prompt * (share - 0.03 * this.next()));
-      effect.in_flight = Math.floor(this.next() * 4);
-      effect.outcomes[this.next() < 0.7 ? 'hit' : this.next() < 0.5 ? 'miss' : this.next() < 0.7 ? 'none' : 'too_short'] += 1;
+      routing.measured += 1; routing.prompt_tokens += prompt;
+      routing.predicted_tokens += Math.round(prompt * share); routing.cached_tokens += Math.round(prompt * (share - 0.03 * this.next()));
+      routing.in_flight = Math.floor(this.next() * 4);
+      routing.outcomes[this.next() < 0.7 ? 'hit' : this.next() < 0.5 ? 'miss' : this.next() < 0.7 ? 'none' : 'too_short'] += 1;
     }
   }
 
@@ -151,7 +151,7 @@ export class FakeMesh {
     if (this.simulated && this.t >= 30_000 && this.t < 52_000) faults.push({ kind: 'loss', gateways: [], text: 'loss 5 % everywhere', since_ms: 30_000 });
     if (this.simulated && this.t >= 55_000 && this.t < 58_000) faults.push({ kind: 'crash', gateways: ['gw-2'], text: 'crash: gw-2', since_ms: 55_000 });
     return {
-      schema: 'covey-mesh-snapshot', version: 4, seq: this.seq, t_ms,
+      schema: 'covey-mesh-snapshot', version: 5, seq: this.seq, t_ms,
       source: { kind: this.simulated ? 'simulated' : 'live', viewer, cluster: 'demo', package_version: '0.1.0', seed: this.simulated ? this.seed : null },
       ...answers(this), verdict, gateways, workers: this.workers.slice(0, 64).map((worker, at) => this.worker(worker, at)), workers_hidden: Math.max(0, this.workers.length - 64), events, faults, propagation_bounds_ms: BOUNDS,
     };
@@ -165,8 +165,8 @@ export class FakeMesh {
       phase: piece.phase, digest: piece.phase === 'clean' ? `${lone ? 'b' : 'a'}${String(this.t).padStart(31, '0')}` : null, vector: (this.t + (lone ? 1e6 : 0)).toString(16).padStart(16, '0'),
       group: piece.phase === 'joining' || old ? null : lone || this.lagsMuch(at) ? 1 : 0, clock: 'good', clock_ahead_ms: Math.round((at - this.n / 2) * 0.8),
       replica: { ops_applied: piece.known.reduce((a, b) => a + b, 0), ops_held: lone ? 0 : Math.floor(this.next() * 3), replica_ids: this.n, workers: this.workers.length, holders: this.workers.length, blocks: 3000, log_bytes: 120_000, repairing: piece.phase === 'joining' },
-      traffic: structuredClone(piece.traffic), repair: { ...piece.repair }, propagation: [...piece.propagation], effect: structuredClone(piece.effect),
-      sees: this.pieces.map((_, column) => (column === at ? null : old ? null : [this.isCut(column) === lone, this.isCut(column) === lone ? Math.round(240 * this.next()) : this.t - 20_000, this.lag(at, column), this.lag(at, column) === 0 ? 0 : 15, Math.round(300 + 500 * this.next()), Math.round((column - at) * 0.8)])),
+      traffic: structuredClone(piece.traffic), repair: { ...piece.repair }, propagation: [...piece.propagation], routing: structuredClone(piece.routing),
+      links: this.pieces.map((_, column) => (column === at ? null : old ? null : [this.isCut(column) === lone, this.isCut(column) === lone ? Math.round(240 * this.next()) : this.t - 20_000, this.lag(at, column), this.lag(at, column) === 0 ? 0 : 15, Math.round(300 + 500 * this.next()), Math.round((column - at) * 0.8)])),
     };
   }
 
@@ -190,7 +190,7 @@ export class FakeMesh {
       id: worker.id, url: `http://10.0.0.${at + 10}:8000`, up: true, capacity_tokens: at === 5 ? null : 180_000, capacity_source: at === 5 ? null : 'probed',
       requests: Math.floor(this.next() * 6), queued_tokens: Math.floor(this.next() * 4000), differs, feed: at === 5 ? null : this.feed(worker, at),
       results: at === 5 ? null : results(this, at), slowness: at === 4 ? 9.6 : null,
-      by: this.pieces.map((piece, row) => (piece.phase === 'joining' || this.isCut(row) ? null : [1, worker.blocks - (differs && row === 1 ? 40 : 0), differs && row === 1 ? 'b'.repeat(16) : 'a'.repeat(16), worker.watermark === null ? null : this.start_ms + worker.watermark, this.start_ms + worker.newest - Math.round(this.next() * 20), 0])),
+      coverage: this.pieces.map((piece, row) => (piece.phase === 'joining' || this.isCut(row) ? null : [1, worker.blocks - (differs && row === 1 ? 40 : 0), differs && row === 1 ? 'b'.repeat(16) : 'a'.repeat(16), worker.watermark === null ? null : this.start_ms + worker.watermark, this.start_ms + worker.newest - Math.round(this.next() * 20), 0])),
     };
   }
 }

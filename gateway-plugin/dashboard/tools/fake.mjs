@@ -1,5 +1,5 @@
 // Serves generated snapshots like a gateway, or with `--playback` like `covey-sim play`. Options: `--gateways N`, `--workers N`, `--port N`,
-// `--seed N`, `--models N`, `--keys N`, `--shadow`, `--outage`.
+// `--seed N`, `--models N`, `--tenants N`, `--shadow`, `--outage`.
 import { readFileSync, existsSync } from 'node:fs';
 import { createServer } from 'node:http';
 import { extname, join, normalize } from 'node:path';
@@ -22,10 +22,10 @@ function asset(path, answer) {
 
 const RANKS = {
   rate: (of) => of.requests_per_s,
-  errors: (of) => of.failed_share,
-  ttft: (of) => of.first_token_p50_ms,
-  tpot: (of) => of.output_token_ms,
-  cached: (of) => -of.cached_share,
+  errors: (of) => of.failed_ratio,
+  ttft: (of) => of.ttft_p50_ms,
+  tpot: (of) => of.tpot_ms,
+  cached: (of) => -of.cache_hit_ratio,
 };
 
 function findWorkers(mesh, query) {
@@ -83,7 +83,7 @@ export function serve({ playback = false, port = 0, gateways = 4, workers = 6, s
 if (import.meta.url === pathToFileURL(process.argv[1]).href) {
   const [flag, number] = [{ type: 'boolean' }, { type: 'string' }];
   const { values } = parseArgs({
-    options: { playback: flag, shadow: flag, outage: flag, port: number, gateways: number, workers: number, seed: number, models: number, keys: number },
+    options: { playback: flag, shadow: flag, outage: flag, port: number, gateways: number, workers: number, seed: number, models: number, tenants: number },
   });
   const options = Object.entries(values).map(([name, value]) => [name, value === true || Number(value)]);
   const { url } = await serve({ port: 9099, ...Object.fromEntries(options) });

@@ -47,7 +47,7 @@ try {
   await pause(65_000);
   await shot(browser, admin, 'light', { selector: '[data-aspect="cache curve"] li' });
   await shot(browser, `${admin}#/convergence`, 'convergence');
-  for (const name of ['workers', 'keys', 'requests']) await shot(browser, `${admin}#/${name}`, name, { height: 560 });
+  for (const name of ['workers', 'tenants', 'requests']) await shot(browser, `${admin}#/${name}`, name, { height: 560 });
   await shot(browser, admin, 'dark', { scheme: 'dark' });
   await shot(browser, admin, 'narrow', { width: 390, height: 844, scale: 2 });
   await fleet.stop();

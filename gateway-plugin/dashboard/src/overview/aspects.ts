@@ -1,19 +1,24 @@
-// The five aspects of a model as text and bars: goodput, time, computed tokens, headroom and cache size.
-import { count, duration, percent, wholePercent } from '../format';
+// Computes the five summary tiles ("aspects") for a model: goodput, latency, cache misses, headroom and cache sizing.
+import { count, duration, percent, pluralize, wholePercent } from '../format';
 import type { Term } from '../glossary';
-import { CAUSES } from '../results';
+import { MISS_CAUSES } from '../results';
 import type { ModelView, ResultsView } from '../snapshot';
 
-/** Smallest difference that counts, in points. The curve is an estimate with an error of up to 2 points. */
+/** The smallest gain worth reporting, in percentage points. The estimate can be off by up to 2 points. */
 const POINTS_MIN = 3;
 const FRACTIONS: Record<number, string> = { 0.25: '¼', 0.5: '½' };
-const CAUSE_LABELS = { new: 'New content', evicted: 'Evicted', elsewhere: 'At another worker', lost: 'Lost with a worker' };
+const CAUSE_LABELS = {
+  new: 'New content',
+  evicted: 'Evicted',
+  elsewhere: 'On another worker',
+  lost: 'Lost with a worker',
+};
 
 export interface Bar {
   label: string;
   text: string;
-  /** Length from 0 to 1. Without it, only the text is shown. */
-  share?: number;
+  /** The bar's length, from 0 to 1. If it is omitted, only the text is shown. */
+  fraction?: number;
 }
 
 export interface Aspect {
@@ -28,90 +33,143 @@ export interface AspectSpec {
   term: Term;
   title: string;
   window: string;
-  /** Returns a sentence if there is no data. */
-  of(model: ModelView): Aspect | string;
+  /** Returns the tile's content, or a message if there is no data. */
+  compute(model: ModelView): Aspect | string;
 }
 
 export const ASPECTS: AspectSpec[] = [
-  { term: 'goodput', title: 'Goodput', window: 'ended requests, last minute', of: goodput },
-  { term: 'phases', title: 'Where the time goes', window: 'mean of ended requests, last minute', of: phases },
-  { term: 'computed', title: 'Why tokens were computed', window: 'last minute', of: computed },
-  { term: 'headroom', title: 'Headroom', window: 'at the present traffic', of: headroom },
-  { term: 'cache curve', title: 'What if caches were resized', window: 'cached share, about the last 20 min', of: whatIf },
+  { term: 'goodput', title: 'Goodput', window: 'finished requests, last minute', compute: goodput },
+  { term: 'latency', title: 'Latency breakdown', window: 'mean per request, last minute', compute: latency },
+  { term: 'cache misses', title: 'Cache misses by cause', window: 'last minute', compute: cacheMisses },
+  { term: 'headroom', title: 'Headroom', window: 'at the current load', compute: headroom },
+  { term: 'cache curve', title: 'Cache sizing', window: 'hit rate, about the last 20 min', compute: cacheSizing },
 ];
 
 export function missesSlo({ results, slo }: ModelView): boolean {
-  return results.goodput_share !== null && results.goodput_share < slo.share;
+  return results.goodput_ratio !== null && results.goodput_ratio < slo.target;
 }
 
 export function lacksWorkers(model: ModelView): boolean {
   return (model.headroom?.needed_workers ?? 0) > model.eligible_workers;
 }
 
+/** Shows the fraction of requests that meet the SLO, along with the SLO's limits. */
 function goodput(model: ModelView): Aspect {
   const { results, slo } = model;
   const isAlarm = missesSlo(model);
   const bars = [
-    { label: 'Target', text: `${count(slo.share * 100)} % of requests` },
-    { label: 'First token', text: `≤ ${duration(slo.ttft_ms)}` },
+    { label: 'Target', text: `${count(slo.target * 100)} % of requests` },
+    { label: 'TTFT', text: `≤ ${duration(slo.ttft_ms)}` },
     { label: 'per 1,000 prompt tokens', text: `+ ${duration(slo.ttft_per_1000_tokens_ms)}` },
-    { label: 'Each output token', text: `≤ ${duration(slo.time_per_output_token_ms)}` },
+    { label: 'TPOT', text: `≤ ${duration(slo.tpot_ms)}` },
   ];
-  const note = results.abandoned_share ? `Clients abandoned ${percent(results.abandoned_share)} before the first token.` : '';
-  return { value: percent(results.goodput_share), unit: isAlarm ? 'within the SLO: too few' : 'within the SLO', isAlarm, bars, note };
+
+  const note = results.abandoned_ratio
+    ? `Clients abandoned ${percent(results.abandoned_ratio)} before the first token.`
+    : '';
+  return {
+    value: percent(results.goodput_ratio),
+    unit: isAlarm ? 'within the SLO: below target' : 'within the SLO',
+    isAlarm,
+    bars,
+    note,
+  };
 }
 
-function phases({ results: { time_ms }, queue }: ModelView): Aspect | string {
+/** Splits the mean request duration into queueing, time to first token and decoding. */
+function latency({ results: { time_ms }, queue }: ModelView): Aspect | string {
   if (!time_ms) return 'No request has completed.';
+
   const total_ms = time_ms.queue + time_ms.first_token + time_ms.decoding;
-  const bar = (label: string, ms: number): Bar => ({ label, text: duration(Math.round(ms)), share: ms && ms / total_ms });
-  const bars = [bar('Gateway queue', time_ms.queue), bar('Engine, first token', time_ms.first_token), bar('Decoding', time_ms.decoding)];
-  const note = queue.for_room > 0 ? `Requests that wait for room in a cache now: ${count(queue.for_room)}.` : '';
+  const bar = (label: string, ms: number): Bar => ({
+    label,
+    text: duration(Math.round(ms)),
+    fraction: ms && ms / total_ms,
+  });
+  const bars = [
+    bar('Gateway queue', time_ms.queue),
+    bar('Engine, first token', time_ms.first_token),
+    bar('Decoding', time_ms.decoding),
+  ];
+
+  const note = queue.for_kv_cache > 0 ? `Requests waiting for KV cache headroom: ${count(queue.for_kv_cache)}.` : '';
   return { value: duration(total_ms), unit: 'per request', bars, note };
 }
 
-function computed({ results: { computed: shares, computed_tokens_per_s, changed_start: start } }: ModelView): Aspect | string {
-  if (!shares) return 'No computed tokens were measured.';
-  const bars = CAUSES.map((cause) => shareBar(CAUSE_LABELS[cause], shares[cause]));
-  const note = start ? `${wholePercent(start.share)} of the prompt tokens miss because prompts differ near token ${count(start.position_tokens)}.` : '';
+/** Shows the rate of uncached prompt tokens, broken down by cause. */
+function cacheMisses({ results }: ModelView): Aspect | string {
+  const { miss_causes, computed_tokens_per_s, unstable_prefix: prefix } = results;
+  if (!miss_causes) return 'No cache misses were measured.';
+
+  const bars = MISS_CAUSES.map((cause) => fractionBar(CAUSE_LABELS[cause], miss_causes[cause]));
+  const note = prefix
+    ? `Unstable prefix near token ${count(prefix.position_tokens)}: ${wholePercent(prefix.ratio)} of tokens miss.`
+    : '';
   return { value: count(Math.round(computed_tokens_per_s)), unit: 'prompt tokens/s', bars, note };
 }
 
+/** Compares the workers needed with those available, and suggests one to remove if there are enough. */
 export function headroom(model: ModelView): Aspect | string {
   if (!model.headroom) return 'Not measured yet.';
-  const { compute_share, cache_share, needed_workers, limit, cheapest_worker } = model.headroom;
+
+  const { compute_utilization, cache_utilization, needed_workers, limit, cheapest_worker } = model.headroom;
   const needed = Math.ceil(needed_workers);
-  const bars = [shareBar('Compute in use', compute_share), shareBar('Caches in use', cache_share), { label: 'Limited by', text: limit }];
+  const bars = [
+    fractionBar('Compute in use', compute_utilization),
+    fractionBar('KV cache in use', cache_utilization),
+    { label: 'Limited by', text: limit },
+  ];
+
   const isAlarm = lacksWorkers(model);
   if (cheapest_worker !== null && !isAlarm) bars.push({ label: 'Cheapest to remove', text: cheapest_worker });
-  return { value: count(needed), unit: `worker${needed === 1 ? '' : 's'} needed, ${count(model.eligible_workers)} available`, isAlarm, bars };
+  return {
+    value: count(needed),
+    unit: `${pluralize(needed, 'worker')} needed, ${count(model.eligible_workers)} available`,
+    isAlarm,
+    bars,
+  };
 }
 
-/** Returns the curve relative to the present size. Its absolute ratio has another window than the cached share, and would contradict it. */
-export function whatIf({ curve }: ModelView): Aspect | string {
-  const present = curve?.points.find(([multiple]) => multiple === 1)?.[1];
-  if (!curve || present === undefined) return 'Not estimated yet: it needs more traffic, and caches of a known size.';
-  const points = (ratio: number): number => Math.round((ratio - present) * 100);
-  const bars = curve.points.filter(([multiple]) => multiple !== 1).map(([multiple, ratio]) => ({
-    label: `${FRACTIONS[multiple] ?? multiple}× memory`,
-    text: change(points(ratio)),
-    share: ratio,
-  }));
-  const pays = curve.points.some(([, ratio]) => points(ratio) >= POINTS_MIN);
-  return { value: count(curve.capacity_tokens), unit: 'tokens of cache now', bars, note: `More memory would ${pays ? 'add hits' : 'not pay'}.` };
+/**
+ * Shows how the hit rate would change with other cache sizes. Only the differences are printed: the curve covers a
+ * longer window than the measured hit rate, so its absolute values would seem to contradict it.
+ */
+export function cacheSizing({ curve }: ModelView): Aspect | string {
+  const currentRate = curve?.points.find(([multiple]) => multiple === 1)?.[1];
+  if (!curve || currentRate === undefined) return 'No estimate yet: this needs more traffic and known cache sizes.';
+
+  const gain = (ratio: number): number => Math.round((ratio - currentRate) * 100);
+  const bars = curve.points
+    .filter(([multiple]) => multiple !== 1)
+    .map(([multiple, ratio]) => ({
+      label: `${FRACTIONS[multiple] ?? multiple}× memory`,
+      text: formatGain(gain(ratio)),
+      fraction: ratio,
+    }));
+
+  const wouldHelp = curve.points.some(([, ratio]) => gain(ratio) >= POINTS_MIN);
+  return {
+    value: count(curve.capacity_tokens),
+    unit: 'tokens of cache now',
+    bars,
+    note: `More memory would ${wouldHelp ? 'add hits' : 'not help'}.`,
+  };
 }
 
-/** Returns what routing by the mesh would change; `null` outside shadow mode. */
-export function shadow({ shadow_selected_share: selected, shadow_mesh_share: mesh }: ResultsView): string | null {
-  if (selected === null || mesh === null) return null;
-  return `routing by the mesh would find ${wholePercent(mesh)} of the prompt tokens of the last minute cached, instead of ${wholePercent(selected)}.`;
+/** Describes how cache-aware routing would change the hit rate. Returns `null` outside shadow mode. */
+export function describeShadowMode({
+  shadow_selected_hit_ratio: selected,
+  shadow_covey_hit_ratio: covey,
+}: ResultsView): string | null {
+  if (selected === null || covey === null) return null;
+  return `Covey would have had a ${wholePercent(covey)} cache hit rate in the last minute, instead of ${wholePercent(selected)}.`;
 }
 
-function change(points: number): string {
+function formatGain(points: number): string {
   const size = Math.abs(points);
-  return size === 0 ? 'no change' : `${points < 0 ? '−' : '+'}${size} point${size === 1 ? '' : 's'}`;
+  return size === 0 ? 'no change' : `${points < 0 ? '−' : '+'}${size} ${pluralize(size, 'point')}`;
 }
 
-function shareBar(label: string, share: number | null): Bar {
-  return { label, text: wholePercent(share), share: share ?? undefined };
+function fractionBar(label: string, fraction: number | null): Bar {
+  return { label, text: wholePercent(fraction), fraction: fraction ?? undefined };
 }

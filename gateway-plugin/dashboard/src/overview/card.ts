@@ -1,7 +1,7 @@
-// The card of a verdict: a question, its answer in a word, the reason, and some numbers.
-import { attr, el, setRich, setText, svg, type Fact } from '../dom';
+// A verdict card: a question, a one-word answer, the reason, and optional supporting numbers.
+import { attr, el, factList, setRich, setText, svg, type Fact } from '../dom';
 
-/** Each answer has a shape, so that it does not depend on colour. */
+/** SVG paths for the icons. Every answer has a distinct shape, so that its meaning does not depend on colour. */
 const SHAPES = {
   check: 'M5 12.5l4.5 4.5L19 7.5',
   arrow: 'M4 12h14M13 6.5l5.5 5.5-5.5 5.5',
@@ -14,14 +14,23 @@ const SHAPES = {
   question: 'M8.5 9a3.5 3.5 0 1 1 5 3.2c-1 .5-1.5 1.1-1.5 2.3M12 18.3v.5',
 };
 
-const SHAPE_OF: Record<string, keyof typeof SHAPES> = {
-  served: 'check', waiting: 'pause', slow: 'clock', failing: 'alert', outage: 'cross',
-  converged: 'check', converging: 'arrow', degraded: 'alert', diverged: 'unequal', partitioned: 'split',
-  critical: 'cross', warning: 'alert',
+const SHAPE_BY_WORD: Record<string, keyof typeof SHAPES> = {
+  served: 'check',
+  waiting: 'pause',
+  slow: 'clock',
+  failing: 'alert',
+  outage: 'cross',
+  converged: 'check',
+  converging: 'arrow',
+  degraded: 'alert',
+  diverged: 'unequal',
+  partitioned: 'split',
+  critical: 'cross',
+  warning: 'alert',
 };
 
 export interface Answer {
-  /** Selects colour and shape. */
+  /** The verdict, which selects the colour and the icon. */
   word: string;
   text: string;
   why: string;
@@ -29,9 +38,10 @@ export interface Answer {
 
 export const unknown = (why: string): Answer => ({ word: 'unknown', text: 'Unknown', why });
 
-/** Returns the round icon of a verdict or severity. */
+/** Creates the round icon for a verdict or a severity. Unrecognized words get a question mark. */
 export function icon(word: string): HTMLElement {
-  const path = svg('path', { d: SHAPES[Object.hasOwn(SHAPE_OF, word) ? (SHAPE_OF[word] ?? 'question') : 'question'] });
+  const shape = Object.hasOwn(SHAPE_BY_WORD, word) ? SHAPE_BY_WORD[word] : undefined;
+  const path = svg('path', { d: SHAPES[shape ?? 'question'] });
   return el('span', { class: 'icon', 'aria-hidden': 'true' }, svg('svg', { viewBox: '0 0 24 24' }, path));
 }
 
@@ -43,23 +53,28 @@ export class Card {
   private readonly past = el('span', { class: 'past', hidden: true });
 
   constructor(id: string, question: HTMLElement, facts: Fact[] = []) {
-    this.root = el('section', { id, class: 'card', 'aria-labelledby': `${id}-title`, 'data-word': 'unknown' },
+    this.root = el(
+      'section',
+      { id, class: 'card', 'aria-labelledby': `${id}-title`, 'data-word': 'unknown' },
       el('header', {}, el('h2', { id: `${id}-title` }, question), this.past),
       el('p', { class: 'answer', role: 'status' }, this.icon, this.word),
       this.why,
-      el('dl', { class: 'facts' }, ...facts.map(({ root }) => root)));
+      factList({ class: 'facts' }, facts),
+    );
   }
 
-  /** `past` is the time of an earlier snapshot of a live stream. */
+  /** Displays an answer. `past` is the formatted time if the user is looking at an earlier moment of a live stream. */
   show({ word, text, why }: Answer, past: string | null = null): void {
     if (this.root.dataset['word'] !== word) {
       const next = icon(word);
       this.icon.replaceWith(next);
       this.icon = next;
     }
+
     attr(this.root, 'data-word', word);
     setText(this.word, text);
     setRich(this.why, why);
+
     attr(this.root, 'data-past', past === null ? null : 'true');
     this.past.hidden = past === null;
     setText(this.past, past === null ? '' : `at ${past}, in the past`);

@@ -1,133 +1,195 @@
-// Propagation: age of ops when other gateways applied them, over time, with median and 99th percentile.
+// A heat map of propagation delay: how long updates took to reach the other gateways. Time runs along the x axis, and
+// each row is one histogram bucket. Lines show the median and the 99th percentile.
 import { addCounts, quantile, type Quantile } from '../buckets';
 import { font, surface } from '../canvas';
-import { el, fact, setText } from '../dom';
+import { el, fact, factList, setText } from '../dom';
 import { count, duration } from '../format';
 import { explain } from '../glossary';
+import { legendKey } from '../legend';
 import type { Scene } from '../panel';
-import { trailing } from '../series';
+import { sum, trailingEntries } from '../series';
 import type { Entry } from '../store';
 import { heatColour, theme } from '../theme';
-import { AXIS, TimePanel, scale, timeGrid, type Scale, type Seek } from '../timepanel';
-import { key } from './matrix';
+import { AXIS_PX, drawTimeGrid, TimePanel, timeScale, type Seek, type TimeScale } from '../timepanel';
 
 const HEIGHT = 176;
-/** Minimum width of a column. */
+/** Snapshots are merged until a column is at least this wide. */
 const COLUMN_PX = 6;
-/** Period before the cursor for the quantiles in the heading. */
-const LAST_MS = 10_000;
+/** A quantile line is not drawn across a wider gap in the data. */
+const LINE_GAP_PX = 40;
+/** The figures in the heading cover this period before the cursor. */
+const SUMMARY_MS = 10_000;
 
+/** A histogram, and the horizontal pixel range that it covers. */
 interface Column {
   x0: number;
   x1: number;
   counts: number[];
 }
 
+interface QuantileLine {
+  q: number;
+  /** An index into the theme's series colours. */
+  colour: number;
+  dash: number[];
+}
+
+const MEDIAN_LINE: QuantileLine = { q: 0.5, colour: 3, dash: [] };
+const P99_LINE: QuantileLine = { q: 0.99, colour: 4, dash: [4, 3] };
+
 export class Propagation extends TimePanel {
   private readonly canvas = el('canvas', { role: 'img', 'aria-label': 'Propagation over time' });
   private readonly facts = { p50: fact(''), p99: fact(''), ops: fact(explain('update', 'updates')) };
 
   constructor(seek: Seek) {
-    super('propagation', 'Propagation', 'The time that updates need to reach the other gateways. The colour shows their number. The median and the 99th percentile (p99) in the heading refer to the 10 s before the cursor.', seek);
-    this.facts.p50.root.firstElementChild?.append(key('series-4', 'median'));
-    this.facts.p99.root.firstElementChild?.append(key('series-5-dashed', 'p99'));
-    this.legend.append(el('dl', { class: 'inline-facts' }, ...Object.values(this.facts).map(({ root }) => root)));
+    super(
+      'propagation',
+      'Propagation',
+      'How long updates take to reach the other gateways. The colour shows the number of updates. ' +
+        'The median and p99 in the heading cover the 10 s before the cursor.',
+      seek,
+    );
+
+    this.facts.p50.root.firstElementChild?.append(legendKey('series-4', 'median'));
+    this.facts.p99.root.firstElementChild?.append(legendKey('series-5-dashed', 'p99'));
+    this.legend.append(factList({ class: 'inline-facts' }, Object.values(this.facts)));
     this.plot.prepend(this.canvas);
   }
 
+  /** Draws the heat map for the visible time range, and updates the figures in the heading. */
   protected paint(scene: Scene): string | null {
     const { store, window, snapshot, cursor } = scene;
     const width = this.plot.clientWidth;
     if (width === 0) return null;
-    const [first, end] = store.range(window.from_ms, window.to_ms);
-    const entries = store.entries.slice(first, end + 1);
+
+    const entries = store.entriesToDraw(window.from_ms, window.to_ms);
     const bounds = snapshot.propagation_bounds_ms;
-    if (!entries.some(({ derived }) => (derived.propagation ?? []).some((ops) => ops > 0))) return 'No updates of other gateways were applied in this period.';
-    const at = scale(scene, width);
-    const { context } = surface(this.canvas, width, HEIGHT + AXIS);
-    const columns = this.columns(entries, at);
-    const buckets = bounds.length + 1;
-    const most = Math.max(1, ...columns.flatMap(({ counts }) => counts));
-    timeGrid(context, scene, at, 0, HEIGHT, true);
+    if (!entries.some(({ derived }) => (derived.propagation ?? []).some((updates) => updates > 0)))
+      return 'No updates from other gateways were applied in this period.';
+
+    const scale = timeScale(scene, width);
+    const { context } = surface(this.canvas, width, HEIGHT + AXIS_PX);
+    const columns = this.buildColumns(entries, scale);
+    const bucketCount = bounds.length + 1;
+    const countMax = Math.max(1, ...columns.flatMap(({ counts }) => counts));
+
+    drawTimeGrid(context, scene, scale, 0, HEIGHT, true);
     context.fillStyle = theme().inset;
-    context.fillRect(at.left, 0, at.right - at.left, HEIGHT);
-    this.cells(context, columns, buckets, most);
-    this.rows(context, bounds, at);
-    this.quantileLine(context, columns, bounds, 0.5, 3, []);
-    this.quantileLine(context, columns, bounds, 0.99, 4, [4, 3]);
-    this.now(trailing(store, cursor.t_ms(), LAST_MS), bounds);
+    context.fillRect(scale.left, 0, scale.right - scale.left, HEIGHT);
+    this.drawCells(context, columns, bucketCount, countMax);
+    this.drawBucketLabels(context, bounds, scale);
+    this.drawQuantile(context, columns, bounds, MEDIAN_LINE);
+    this.drawQuantile(context, columns, bounds, P99_LINE);
+
+    this.showSummary(trailingEntries(store, cursor.t_ms(), SUMMARY_MS), bounds);
     return null;
   }
 
-  private columns(entries: Entry[], at: Scale): Column[] {
-    const found: Column[] = [];
-    entries.forEach(({ derived, gap, t_ms }, place) => {
-      const before = entries[place - 1];
-      if (!derived.propagation || !before) return;
-      const [from, x1] = [at.x(gap ? t_ms - 1000 : before.t_ms), at.x(t_ms)];
-      if (x1 <= at.left || from >= at.right) return;
-      const last = found[found.length - 1];
-      if (last && last.x1 - last.x0 < COLUMN_PX && from - last.x1 < 1) {
+  /** Turns each snapshot's histogram into a column, and merges adjacent columns that would be too narrow to see. */
+  private buildColumns(entries: Entry[], scale: TimeScale): Column[] {
+    const columns: Column[] = [];
+    for (const [index, { derived, gap, t_ms }] of entries.entries()) {
+      const previous = entries[index - 1];
+      if (!derived.propagation || !previous) continue;
+
+      // A histogram covers the time since the previous snapshot. After a gap, it is drawn one second wide.
+      const x0 = scale.x(gap ? t_ms - 1000 : previous.t_ms);
+      const x1 = scale.x(t_ms);
+      if (x1 <= scale.left || x0 >= scale.right) continue;
+
+      const last = columns.at(-1);
+      if (last && last.x1 - last.x0 < COLUMN_PX && x0 - last.x1 < 1) {
         last.x1 = x1;
         last.counts = addCounts(last.counts, derived.propagation);
-      } else found.push({ x0: Math.max(at.left, from), x1: Math.min(at.right, x1), counts: [...derived.propagation] });
-    });
-    return found;
+      } else {
+        columns.push({ x0: Math.max(scale.left, x0), x1: Math.min(scale.right, x1), counts: [...derived.propagation] });
+      }
+    }
+    return columns;
   }
 
-  private cells(context: CanvasRenderingContext2D, columns: Column[], buckets: number, most: number): void {
-    const tall = HEIGHT / buckets;
+  /**
+   * Colours each non-empty bucket on a logarithmic scale, with a minimum intensity that keeps single updates visible.
+   */
+  private drawCells(context: CanvasRenderingContext2D, columns: Column[], bucketCount: number, countMax: number): void {
+    const rowHeight = HEIGHT / bucketCount;
     for (const { x0, x1, counts } of columns) {
-      counts.forEach((ops, bucket) => {
-        if (ops === 0) return;
-        context.fillStyle = heatColour(0.12 + 0.88 * (Math.log1p(ops) / Math.log1p(most)));
-        context.fillRect(x0, HEIGHT - (bucket + 1) * tall + 0.5, Math.max(1, x1 - x0 + 0.4), Math.max(1, tall - 1));
+      counts.forEach((updates, bucket) => {
+        if (updates === 0) return;
+        context.fillStyle = heatColour(0.12 + 0.88 * (Math.log1p(updates) / Math.log1p(countMax)));
+        context.fillRect(
+          x0,
+          HEIGHT - (bucket + 1) * rowHeight + 0.5,
+          Math.max(1, x1 - x0 + 0.4),
+          Math.max(1, rowHeight - 1),
+        );
       });
     }
   }
 
-  private rows(context: CanvasRenderingContext2D, bounds: number[], at: Scale): void {
-    const tall = HEIGHT / (bounds.length + 1);
-    const every = Math.max(1, Math.ceil(13 / tall));
+  /** Labels the buckets' upper bounds, skipping labels that would overlap or be clipped. */
+  private drawBucketLabels(context: CanvasRenderingContext2D, bounds: number[], scale: TimeScale): void {
+    const rowHeight = HEIGHT / (bounds.length + 1);
+    const stride = Math.max(1, Math.ceil(13 / rowHeight));
     context.font = font(11);
     context.textAlign = 'right';
     context.fillStyle = theme().muted;
-    bounds.forEach((bound, place) => {
-      if (place % every === 0 && HEIGHT - (place + 1) * tall > 6) context.fillText(duration(bound), at.left - 6, HEIGHT - (place + 1) * tall);
+
+    bounds.forEach((bound, bucket) => {
+      if (bucket % stride === 0 && HEIGHT - (bucket + 1) * rowHeight > 6)
+        context.fillText(duration(bound), scale.left - 6, HEIGHT - (bucket + 1) * rowHeight);
     });
   }
 
-  private quantileLine(context: CanvasRenderingContext2D, columns: Column[], bounds: number[], q: number, series: number, dash: number[]): void {
-    const tall = HEIGHT / (bounds.length + 1);
+  /** Draws a line through one quantile of every column. */
+  private drawQuantile(
+    context: CanvasRenderingContext2D,
+    columns: Column[],
+    bounds: number[],
+    line: QuantileLine,
+  ): void {
+    const rowHeight = HEIGHT / (bounds.length + 1);
     const path = new Path2D();
-    let [last, isOpen] = [-Infinity, false];
+    let previousEnd = -Infinity;
     for (const { x0, x1, counts } of columns) {
-      const found = quantile(bounds, counts, q);
-      if (!found) continue;
-      const [x, y] = [(x0 + x1) / 2, HEIGHT - found.at * tall];
-      if (isOpen && x0 - last < 40) path.lineTo(x, y);
+      const value = quantile(bounds, counts, line.q);
+      if (!value) continue;
+
+      const x = (x0 + x1) / 2;
+      const y = HEIGHT - value.position * rowHeight;
+      if (x0 - previousEnd < LINE_GAP_PX) path.lineTo(x, y);
       else path.moveTo(x, y);
-      [last, isOpen] = [x1, true];
+      previousEnd = x1;
     }
+
+    // A halo in the background colour keeps the line visible over the heat map.
     context.lineJoin = 'round';
     context.strokeStyle = theme().panel;
     context.lineWidth = 3;
-    context.setLineDash([]);
     context.stroke(path);
-    context.setLineDash(dash);
-    context.strokeStyle = theme().series[series] ?? theme().ink;
+
+    context.setLineDash(line.dash);
+    context.strokeStyle = theme().series[line.colour] ?? theme().ink;
     context.lineWidth = 1.6;
     context.stroke(path);
     context.setLineDash([]);
   }
 
-  private now(entries: Entry[], bounds: number[]): void {
-    const counts = entries.reduce<number[]>((sum, { derived }) => addCounts(sum, derived.propagation), []);
-    const read = (found: Quantile | null): string => (!found ? '–' : found.open ? `> ${duration(found.ms)}` : `${duration(found.ms < 10 ? Math.round(found.ms * 10) / 10 : found.ms)}`);
-    setText(this.facts.p50.value, read(quantile(bounds, counts, 0.5)));
-    setText(this.facts.p99.value, read(quantile(bounds, counts, 0.99)));
-    const ops = counts.reduce((sum, value) => sum + value, 0);
-    setText(this.facts.ops.value, `${count(ops)} in 10 s`);
-    this.canvas.setAttribute('aria-label', `Propagation over time. Up to the cursor: median ${this.facts.p50.value.textContent}, 99th percentile ${this.facts.p99.value.textContent}`);
+  /** Shows the median, the 99th percentile and the number of updates in `entries`. */
+  private showSummary(entries: Entry[], bounds: number[]): void {
+    const counts = entries.reduce<number[]>((total, { derived }) => addCounts(total, derived.propagation), []);
+    const p50 = formatQuantile(quantile(bounds, counts, 0.5));
+    const p99 = formatQuantile(quantile(bounds, counts, 0.99));
+
+    setText(this.facts.p50.value, p50);
+    setText(this.facts.p99.value, p99);
+    setText(this.facts.ops.value, `${count(sum(counts))} in 10 s`);
+    this.canvas.setAttribute('aria-label', `Propagation over time. At the cursor: median ${p50}, p99 ${p99}`);
   }
+}
+
+function formatQuantile(value: Quantile | null): string {
+  if (!value) return '–';
+  if (value.isLowerBound) return `> ${duration(value.ms)}`;
+  return duration(value.ms < 10 ? Math.round(value.ms * 10) / 10 : value.ms);
 }

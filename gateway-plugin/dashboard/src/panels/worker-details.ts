@@ -1,33 +1,41 @@
-// The details of one worker: all its values, and its coverage in each replica.
+// The detail view for one worker, including its "coverage": the blocks that each gateway's replica believes it has
+// cached. Replicas that agree have the same digest. Blocks last used before the "watermark" are evicted.
 import { hatch, surface } from '../canvas';
 import { TextTable, attr, el, setText } from '../dom';
-import { feedWords } from '../feeds';
+import { describeFeed } from '../feeds';
 import { count, duration } from '../format';
-import { explain, explained } from '../glossary';
+import { explain, withTooltip } from '../glossary';
+import { legendKey } from '../legend';
 import type { Scene } from '../panel';
 import { stateOf } from '../search';
-import type { CoverageView, MeshSnapshot, WorkerView } from '../snapshot';
+import type { CoverageView, ListedWorker, MeshSnapshot } from '../snapshot';
+import { COVERAGE } from '../snapshot';
 import { theme } from '../theme';
-import { key } from './matrix';
 
+/** The maximum width of the coverage bar chart. */
 const BARS_PX = 300;
 
-/** The name and explanation of each value. */
+/** Creates the label for each value, most of them with a tooltip. */
 const LABELS = {
   address: () => 'Address',
-  state: () => explained('State', 'Up: it gets requests. Starting, drained and asleep are intended. Down: health checks fail. Stalled: it has requests and computes nothing. Ejected: it has failed several requests in a row.'),
+  state: () =>
+    withTooltip(
+      'State',
+      'Up: receiving requests. Starting, drained and asleep are normal states. Down: failing health checks. ' +
+        'Stalled: has requests but makes no progress. Ejected: removed by outlier detection after consecutive failures.',
+    ),
   blocks: () => explain('block', 'Blocks'),
   replicas: () => explain('replica', 'Replicas'),
-  lag: () => explained('Lag', 'Time between the newest blocks of this worker in the replicas, as last reported.'),
+  lag: () => withTooltip('Lag', "How far apart the replicas' newest blocks for this worker are, as last reported."),
   feed: () => explain('feed', 'KV events'),
-  about: () => 'Last report of events',
-  owner: () => explain('owner', 'Read by'),
+  about: () => 'Last event report',
+  owner: () => explain('publisher', 'Publisher'),
   standby: () => explain('standby', 'Standby'),
-  feedlag: () => explained('Event delay', 'Time between the creation of a KV event and its reading.'),
+  feedlag: () => withTooltip('Event delay', 'The time from the engine emitting a KV event to a gateway reading it.'),
   incarnation: () => explain('incarnation', 'Incarnation'),
-  watermark: () => explain('watermark', 'Cut after'),
-  cut: () => explain('cut', 'Last cut'),
-  computed: () => 'Computed, last minute',
+  watermark: () => explain('watermark', 'Evicted after'),
+  cut: () => explain('eviction', 'Last eviction'),
+  computed: () => 'Prefill, last minute',
   output: () => 'Output, last minute',
   capacity: () => explain('capacity', 'Capacity'),
   queued: () => explain('queued', 'Queued'),
@@ -37,15 +45,26 @@ export class WorkerDetails {
   private readonly title = el('h3', { id: 'worker-title' });
   private readonly list = el('dl');
   private readonly values = new Map<string, HTMLElement>();
-  private readonly table = new TextTable('Coverage in each replica', () => this.replicas());
-  private readonly button = el('button', { type: 'button' }, 'Close');
+  private readonly table = new TextTable('Coverage in each replica', () => this.coverageTable());
+  private readonly closeButton = el('button', { type: 'button' }, 'Close');
   private readonly bars = el('canvas', { role: 'img' });
-  private readonly coverage = el('div', { class: 'legend' },
-    explain('coverage', 'Coverage'), this.bars, key('bar', 'blocks by gateway'), key('bar-differs', 'differs'), key('hatched', 'unknown'));
+  private readonly coverage = el(
+    'div',
+    { class: 'legend' },
+    explain('coverage', 'Coverage'),
+    this.bars,
+    legendKey('bar', 'blocks by gateway'),
+    legendKey('bar-differs', 'differs'),
+    legendKey('hatched', 'unknown'),
+  );
   private readonly content = el('div', {}, this.list, this.coverage, this.table.root);
-  readonly root = el('section', { class: 'selection worker-details', tabindex: -1, 'aria-labelledby': 'worker-title', hidden: true },
-    el('header', {}, this.title, this.button), this.content);
-  private shown: [WorkerView, MeshSnapshot] | null = null;
+  readonly root = el(
+    'section',
+    { class: 'selection worker-details', tabindex: -1, 'aria-labelledby': 'worker-title', hidden: true },
+    el('header', {}, this.title, this.closeButton),
+    this.content,
+  );
+  private shown: [ListedWorker, MeshSnapshot] | null = null;
 
   constructor(close: () => void) {
     for (const [name, label] of Object.entries(LABELS)) {
@@ -53,21 +72,25 @@ export class WorkerDetails {
       this.values.set(name, value);
       this.list.append(el('div', { 'data-value': name }, el('dt', {}, label()), value));
     }
-    this.button.addEventListener('click', close);
-    this.root.addEventListener('keydown', (event) => { if (event.key === 'Escape') close(); });
+
+    this.closeButton.addEventListener('click', close);
+    this.root.addEventListener('keydown', (event) => {
+      if (event.key === 'Escape') close();
+    });
   }
 
-  /** Shows a worker. Values without a text are hidden. */
-  show(worker: WorkerView, scene: Scene): void {
-    const texts: Record<string, string | null> = values(worker, scene);
+  /** Displays a worker, hiding the values that do not apply to it. */
+  show(worker: ListedWorker, scene: Scene): void {
+    const texts: Record<string, string | null> = formatValues(worker, scene);
     this.shown = [worker, scene.snapshot];
     this.root.hidden = this.content.hidden = false;
     setText(this.title, worker.id);
+
     for (const [name, value] of this.values) {
       setText(value, texts[name] ?? '');
       if (value.parentElement) value.parentElement.hidden = texts[name] === null;
     }
-    drawBars(this.bars, worker, scene);
+    drawCoverageBars(this.bars, worker, scene);
     this.table.draw();
   }
 
@@ -76,72 +99,117 @@ export class WorkerDetails {
     setText(this.title, `${id} is not listed at this moment`);
   }
 
-  private replicas(): { head: string[]; rows: string[][] } {
+  /** Returns the accessible text version of the coverage bars. */
+  private coverageTable(): { head: string[]; rows: string[][] } {
     if (!this.shown) return { head: [], rows: [] };
     const [worker, snapshot] = this.shown;
-    const rows = snapshot.gateways.map(({ name }, at) => {
-      const coverage = worker.by[at];
-      return coverage ? [name, count(coverage[1]), coverage[2].slice(0, 8), duration(coverage[5])] : [name, 'unknown', '–', '–'];
+
+    const rows = snapshot.gateways.map(({ name }, index) => {
+      const coverage = worker.coverage[index];
+      if (!coverage) return [name, 'unknown', '–', '–'];
+      const [, blocks, digest, , , age_ms] = coverage;
+      return [name, count(blocks), digest.slice(0, 8), duration(age_ms)];
     });
-    return { head: ['gateway', 'blocks', 'checksum', 'age of report'], rows };
+    return { head: ['gateway', 'blocks', 'checksum', 'report age'], rows };
   }
 }
 
-/** Returns the values of a worker as text; `null` for those that do not apply to it. */
-function values(worker: WorkerView, { snapshot, store, entry: { t_ms } }: Scene): Record<keyof typeof LABELS, string | null> {
-  const { known, common, most } = replicas(worker, snapshot);
-  const watermarks = known.flatMap(([, , , watermark]) => watermark ?? []);
-  const newest = known.flatMap(([, , , , at]) => at ?? []);
-  const incarnations = [...new Set(known.map(([incarnation]) => incarnation))].sort((a, b) => b - a);
-  const cutAt = store.entries.findLast((entry) => entry.t_ms <= t_ms && entry.derived.cuts.workers.includes(worker.id))?.t_ms;
-  const feed = worker.feed ? feedWords(worker.feed) : null;
+/** Formats each of a worker's values. `null` means that the value does not apply. */
+function formatValues(worker: ListedWorker, scene: Scene): Record<keyof typeof LABELS, string | null> {
+  const summary = summarizeCoverage(worker, scene.snapshot);
+  const { reports, blocksMax } = summary;
+  const watermarks = reports.flatMap((coverage) => coverage[COVERAGE.watermark_ms] ?? []);
+  const newestTimes = reports.flatMap((coverage) => coverage[COVERAGE.newest_ms] ?? []);
+  const incarnations = [...new Set(reports.map((coverage) => coverage[COVERAGE.incarnation]))].sort((a, b) => b - a);
+
+  const hasEvicted = watermarks.length > 0;
+  const evictionAge_ms = Math.max(0, scene.snapshot.t_ms - Math.max(...watermarks));
+  const feed = worker.feed ? describeFeed(worker.feed) : null;
+  const capacitySource = worker.capacity_source ? `, ${worker.capacity_source}` : '';
+
   return {
     address: worker.url ?? 'not configured on this gateway',
     state: stateOf(worker),
-    blocks: known.length === 0 ? '–' : count(most),
-    replicas: agreement(known, common, worker.differs),
-    lag: newest.length < 2 ? null : spread(newest),
-    feed: feed?.state ?? null, about: feed?.about ?? null, owner: feed?.owner ?? null, standby: feed?.standby ?? null, feedlag: feed?.lag ?? null,
+    blocks: reports.length === 0 ? '–' : count(blocksMax),
+    replicas: describeAgreement(summary, worker.differs),
+    lag: newestTimes.length < 2 ? null : spread(newestTimes),
+    feed: feed?.state ?? null,
+    about: feed?.about ?? null,
+    owner: feed?.owner ?? null,
+    standby: feed?.standby ?? null,
+    feedlag: feed?.lag ?? null,
     incarnation: incarnations.length === 0 ? null : incarnations.join(' / '),
-    watermark: watermarks.length === 0 ? null : `${duration(Math.max(0, snapshot.t_ms - Math.max(...watermarks)))} without use`,
-    cut: cutAt === undefined || watermarks.length === 0 ? null : `${duration(Math.max(0, t_ms - cutAt))} ago`,
-    capacity: worker.capacity_tokens === null ? 'unknown' : `${count(worker.capacity_tokens)} tokens${worker.capacity_source ? `, ${worker.capacity_source}` : ''}`,
+    watermark: hasEvicted ? `${duration(evictionAge_ms)} without use` : null,
+    cut: hasEvicted ? lastEviction(worker, scene) : null,
+    capacity: worker.capacity_tokens === null ? 'unknown' : `${count(worker.capacity_tokens)} tokens${capacitySource}`,
     computed: worker.results && `${count(worker.results.computed_tokens_per_s)} tokens/s`,
     output: worker.results && `${count(worker.results.output_tokens_per_s)} tokens/s`,
     queued: `${count(worker.queued_tokens)} tokens`,
   };
 }
 
-function drawBars(canvas: HTMLCanvasElement, worker: WorkerView, { snapshot, order }: Scene): void {
-  const shown = order.filter((at) => !snapshot.gateways[at]?.left);
-  const { common, most } = replicas(worker, snapshot);
-  const wide = Math.max(0.5, Math.min(18, BARS_PX / Math.max(1, shown.length)));
-  const [width, height] = [Math.ceil(wide * shown.length), 24];
-  const { context } = surface(canvas, width, height);
-  const colours = theme();
-  shown.forEach((at, place) => {
-    const coverage = worker.by[at] ?? null;
-    const [x, w] = [place * wide, Math.max(1, wide - (wide > 4 ? 2 : 0.5))];
-    context.fillStyle = coverage ? colours.line : hatch();
-    context.fillRect(x, coverage ? height - 1 : 2, w, coverage ? 1 : height - 2);
-    if (!coverage) return;
-    const tall = most > 0 ? Math.max(coverage[1] > 0 ? 2 : 0, (coverage[1] / most) * (height - 2)) : 0;
-    const differs = worker.differs && common !== null && coverage[2] !== common;
-    context.fillStyle = differs ? colours.bad : colours.accent;
-    context.fillRect(x, height - tall, w, tall);
-    if (differs) {
-      context.fillStyle = colours.panel;
-      for (let y = height - tall + 2; y < height; y += 4) context.fillRect(x, y, w, 1.2);
-    }
-  });
-  attr(canvas, 'aria-label', shown.map((at) => `${snapshot.gateways[at]?.name}: ${worker.by[at] ? `${worker.by[at]?.[1]} blocks` : 'unknown'}`).join(', '));
-  attr(canvas, 'title', canvas.getAttribute('aria-label'));
+/** Says how long before the cursor a replica last evicted any of the worker's blocks, if the history shows that. */
+function lastEviction({ id }: ListedWorker, { store, entry }: Scene): string | null {
+  const eviction = store.entries.findLast(
+    ({ t_ms, derived }) => t_ms <= entry.t_ms && derived.cuts.workers.includes(id),
+  );
+  return eviction ? `${duration(entry.t_ms - eviction.t_ms)} ago` : null;
 }
 
-/** Returns the coverage of a worker at the gateways that have not left, its most common digest, and its largest number of blocks. */
-function replicas(worker: WorkerView, snapshot: MeshSnapshot): { known: CoverageView[]; common: string | null; most: number } {
-  const known = worker.by.filter((coverage, at): coverage is CoverageView => coverage !== null && !snapshot.gateways[at]?.left);
-  return { known, common: mostCommon(known.map(([, , digest]) => digest)), most: Math.max(0, ...known.map(([, blocks]) => blocks)) };
+/** Draws one bar per gateway for the worker's block count. Replicas that disagree with the rest are striped red. */
+function drawCoverageBars(canvas: HTMLCanvasElement, worker: ListedWorker, { snapshot, order }: Scene): void {
+  const members = order.filter((index) => !snapshot.gateways[index]?.left);
+  const { commonDigest, blocksMax } = summarizeCoverage(worker, snapshot);
+  const pitch = Math.max(0.5, Math.min(18, BARS_PX / Math.max(1, members.length)));
+  const barWidth = Math.max(1, pitch - (pitch > 4 ? 2 : 0.5));
+  const { context, height } = surface(canvas, Math.ceil(pitch * members.length), 24);
+  const colours = theme();
+  const labels: string[] = [];
+
+  for (const [position, index] of members.entries()) {
+    const x = position * pitch;
+    const coverage = worker.coverage[index];
+    labels.push(`${snapshot.gateways[index]?.name}: ${coverage ? `${coverage[COVERAGE.blocks]} blocks` : 'unknown'}`);
+    if (!coverage) {
+      context.fillStyle = hatch();
+      context.fillRect(x, 2, barWidth, height - 2);
+      continue;
+    }
+
+    // A baseline marks the gateway's position even if its bar is empty.
+    context.fillStyle = colours.line;
+    context.fillRect(x, height - 1, barWidth, 1);
+
+    const [, blocks, digest] = coverage;
+    const barHeight = blocks > 0 ? Math.max(2, (blocks / blocksMax) * (height - 2)) : 0;
+    const disagrees = worker.differs && digest !== commonDigest;
+    context.fillStyle = disagrees ? colours.bad : colours.accent;
+    context.fillRect(x, height - barHeight, barWidth, barHeight);
+    if (disagrees) {
+      context.fillStyle = colours.panel;
+      for (let y = height - barHeight + 2; y < height; y += 4) context.fillRect(x, y, barWidth, 1.2);
+    }
+  }
+
+  attr(canvas, 'aria-label', labels.join(', '));
+  attr(canvas, 'title', labels.join(', '));
+}
+
+interface CoverageSummary {
+  /** The known coverage from each gateway that is still in the mesh. */
+  reports: CoverageView[];
+  /** The digest that the most replicas have. */
+  commonDigest: string | null;
+  blocksMax: number;
+}
+
+function summarizeCoverage(worker: ListedWorker, { gateways }: MeshSnapshot): CoverageSummary {
+  const reports = worker.coverage.filter((_, index) => !gateways[index]?.left).filter((coverage) => coverage !== null);
+  return {
+    reports,
+    commonDigest: mostCommon(reports.map((coverage) => coverage[COVERAGE.digest])),
+    blocksMax: Math.max(0, ...reports.map((coverage) => coverage[COVERAGE.blocks])),
+  };
 }
 
 function mostCommon(digests: string[]): string | null {
@@ -150,11 +218,14 @@ function mostCommon(digests: string[]): string | null {
   return [...counts].sort(([, a], [, b]) => b - a)[0]?.[0] ?? null;
 }
 
-function agreement(known: CoverageView[], common: string | null, differs: boolean): string {
-  if (known.length === 0) return 'no report';
-  const same = known.filter(([, , digest]) => digest === common).length;
-  if (same === known.length) return known.length === 1 ? '1 report' : `${known.length} equal`;
-  return differs ? `${same} of ${known.length} equal` : `${same} of ${known.length}, in flight`;
+/** Says how many replicas agree. Unless the gateway set `differs`, any disagreement is due to updates in flight. */
+function describeAgreement({ reports, commonDigest }: CoverageSummary, differs: boolean): string {
+  const total = reports.length;
+  if (total === 0) return 'no report';
+
+  const agreeing = reports.filter((coverage) => coverage[COVERAGE.digest] === commonDigest).length;
+  if (agreeing === total) return total === 1 ? '1 report' : `${total} in sync`;
+  return differs ? `${agreeing} of ${total} in sync` : `${agreeing} of ${total}, updates in flight`;
 }
 
 function spread(newest: number[]): string {
