@@ -4,8 +4,8 @@
 //! The dashboard, the commands, `/readyz` and the metrics are all driven by this list. To add a kind:
 //! 1. Add an entry to the list below.
 //! 2. Detect the problem. If a single gateway can do so, report it with [`problem`]: in [`crate::own`] if the router
-//! has    the information, or else in `gateway/src/admin/local_report.rs`. If detection needs reports from several
-//! gateways,    create and describe a `Finding` in the `findings` module, and omit `reported` here.
+//!    has the information, or else in `gateway/src/admin/local_report.rs`. If detection needs reports from several
+//!    gateways, create and describe a `Finding` in the `findings` module, and omit `reported` here.
 //! 3. Add an alert and its test in `gateway-plugin/ops`, and an entry in `gateway-plugin/docs/runbook.md`.
 //!
 //! If two incidents share a cause, suppress one of them in `Finding::explains`, and with `unless` in the alert.
