@@ -1,13 +1,15 @@
-//! The simulator: one world in virtual time.
+//! A deterministic discrete-event simulator for a fleet of gateways and inference workers.
 //!
-//! A [`scenario`] describes a fleet, its [`workload`] and its faults. The [`world`] runs it with the real node and the
-//! real router of each gateway, on the clock and the network of the [`kernel`], in front of models of an
-//! [engine](covey_engine). [`check`] draws scenarios from seeds and checks the invariants. [`compare`] runs one
-//! scenario with several routing methods.
+//! A [`scenario`] describes a fleet, its [`workload`] and its faults. The [`world`] runs the scenario with each
+//! gateway's real mesh node and router, in front of [simulated engines](covey_engine). The [`kernel`] provides virtual
+//! time and the network.
+//!
+//! The simulator has two uses: [`check`] tests the protocol's invariants in random scenarios, and [`compare`]
+//! benchmarks routing methods against each other.
 
 use mimalloc::MiMalloc;
 
-/// The system's allocator takes a quarter of the time of a swarm.
+/// With the system allocator, randomized testing spends a quarter of its time allocating.
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 

@@ -1,24 +1,29 @@
-//! [`ActiveBlocks`]: the blocks of the prompts in flight at one worker, as Dynamo's router counts them (`ActiveSequences`).
+//! Tracks the prompt blocks that are in flight at one worker, like `ActiveSequences` in Dynamo's router.
+//!
+//! A *chain* is a prompt's list of block IDs. Each ID identifies the whole prefix up to its block.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 
-/// The number of requests with each block. A block that requests share is one block.
+/// Reference counts by block ID. A block that several requests share counts as one active block.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ActiveBlocks(HashMap<u64, u32>);
 
 impl ActiveBlocks {
-    /// Returns the number of blocks that there would be with one more prompt.
+    /// Returns how many distinct blocks would be active after adding `chain`.
     pub(super) fn len_with(&self, chain: &[u64]) -> usize {
-        self.0.len() + chain.len() - chain.partition_point(|block| self.0.contains_key(block))
+        let already_active = chain.partition_point(|block| self.0.contains_key(block));
+        self.0.len() + chain.len() - already_active
     }
 
+    /// Records that a request with this prompt started.
     pub(super) fn add(&mut self, chain: &[u64]) {
         for block in chain {
             *self.0.entry(*block).or_default() += 1;
         }
     }
 
+    /// Records that a request with this prompt ended.
     pub(super) fn remove(&mut self, chain: &[u64]) {
         for block in chain {
             if let Entry::Occupied(mut requests) = self.0.entry(*block) {

@@ -1,7 +1,8 @@
-//! [`Convergence`]: measures the time from the end of a fault until the mesh has recovered from it.
+//! Measures how long the mesh takes to converge after a fault ends.
 //!
-//! Under load, replicas are never equal, because new ops are always in transit. The mesh has therefore converged when
-//! all running gateways are clean and have applied everything that any of them had at the end of the fault.
+//! Under load, replicas are never equal, because new operations are always in transit. The mesh therefore counts as
+//! converged once every running gateway has applied everything that any gateway knew when the fault ended, and is
+//! *clean*, which means that its version vector describes its state exactly.
 
 use std::collections::BTreeMap;
 
@@ -30,14 +31,19 @@ impl Convergence {
         }
     }
 
+    /// Checks whether the mesh has converged. The first call after the fault determines the state to reach.
     pub(super) fn observe(&mut self, world: &World) {
-        // The events that end the fault occur exactly at its end, so they have run only after that time.
+        // The events that end the fault are scheduled at `end_us`, so they may still be pending at that instant.
         if self.took_us.is_some() || world.now_us() <= self.end_us {
             return;
         }
+
         let nodes = || world.running().map(|(_, node, _)| node);
-        let target = self.target.get_or_insert_with(|| Target::of(nodes()));
-        if nodes().next().is_some() && nodes().all(|node| target.is_reached_by(node)) {
+        let target = self
+            .target
+            .get_or_insert_with(|| Target::from_nodes(nodes()));
+        let is_any_running = nodes().next().is_some();
+        if is_any_running && nodes().all(|node| target.is_reached_by(node)) {
             self.took_us = Some(world.now_us() - self.end_us);
         }
     }
@@ -48,40 +54,55 @@ impl Convergence {
     }
 }
 
-/// The join of the version vectors of several gateways.
+/// The state that all gateways must reach: the element-wise maximum of their version vectors.
 #[derive(Debug, Default)]
 struct Target {
+    /// The highest sequence number in each gateway's operation log.
     logs: BTreeMap<ReplicaId, u64>,
+    /// The latest position in each worker's KV event feed.
     feeds: BTreeMap<WorkerId, StoredKey>,
 }
 
 impl Target {
-    fn of<'a>(nodes: impl Iterator<Item = &'a Node>) -> Self {
+    /// Takes the element-wise maximum of the nodes' version vectors.
+    fn from_nodes<'a>(nodes: impl Iterator<Item = &'a Node>) -> Self {
         let mut target = Self::default();
         for vector in nodes.map(Node::vector) {
             for (replica_id, seq) in vector.replica_ids() {
-                let most = target.logs.entry(replica_id).or_default();
-                *most = seq.max(*most);
+                let highest = target.logs.entry(replica_id).or_default();
+                *highest = seq.max(*highest);
             }
-            for (worker, key) in vector.feeds() {
-                if target.feeds.get(worker).is_none_or(|most| most < key) {
-                    target.feeds.insert(worker.clone(), key.clone());
+
+            for (worker, position) in vector.feeds() {
+                if target
+                    .feeds
+                    .get(worker)
+                    .is_none_or(|latest| latest < position)
+                {
+                    target.feeds.insert(worker.clone(), position.clone());
                 }
             }
         }
         target
     }
 
+    /// Returns whether the node is clean and has caught up with every log and feed.
     fn is_reached_by(&self, node: &Node) -> bool {
+        if node.phase() != Phase::Clean {
+            return false;
+        }
+
+        // A version vector no longer tracks the replica IDs at or below its watermark.
         let vector = node.vector();
-        let has_log = |(replica_id, seq): (&ReplicaId, &u64)| {
+        let has_all_logs = self.logs.iter().all(|(replica_id, seq)| {
             *replica_id <= vector.watermark() || vector.seq(*replica_id) >= *seq
-        };
-        let is_reached = |(worker, key): &(&WorkerId, &StoredKey)| {
-            self.feeds.get(*worker).is_some_and(|most| *key >= most)
-        };
-        node.phase() == Phase::Clean
-            && self.logs.iter().all(has_log)
-            && vector.feeds().filter(is_reached).count() == self.feeds.len()
+        });
+
+        let caught_up_feeds = vector.feeds().filter(|(worker, position)| {
+            self.feeds
+                .get(*worker)
+                .is_some_and(|latest| *position >= latest)
+        });
+        has_all_logs && caught_up_feeds.count() == self.feeds.len()
     }
 }

@@ -1,274 +1,353 @@
-//! [`History`]: the gauges of a run for each second. They tell whether it has reached a steady state.
+//! Samples a run's gauges once per virtual second, and detects when the run reaches a steady state.
 //!
-//! A test for trends alone ends a warm-up too early, because a large cache gains hits more slowly than they vary. So
-//! the causes of a drift are tested, too: sessions that are still young, and caches that can still gain hits.
+//! A trend test alone would end the warm-up too early, because a large cache's hit rate rises more slowly than it
+//! fluctuates. The causes of drift are therefore tested too: sessions that are still young, and caches that are still
+//! filling. The tests look at the *recent window*, which is the second half of the time since the first request.
+//!
+//! Throughout this file, `served` is the record of all requests so far, in arrival order.
 
 use std::ops::Range;
 
-use super::results::{Unsettled, is_good};
+use super::results::{Unsettled, meets_slo};
 use super::statistics::ratio;
-use crate::scenario::file::GoodputLimits;
+use crate::scenario::file::SloKeys;
 use crate::scenario::{Plan, WorkerGroup, WorkerRole};
 use crate::workload::{Arrivals, Traffic};
 use crate::world::{GroupGauges, Served, WorkloadGauges, World};
 
-/// Bounds of an automatic warm-up in seconds. Its second half is tested, and must have the full load.
+/// Minimum and maximum length of an automatic warm-up. The minimum keeps the load ramp out of the recent window.
 const WARMUP_S: Range<usize> = 60..4 * 3_600;
-/// Most requests of an automatic warm-up for each worker. It bounds the real time.
+/// Maximum number of warm-up requests per worker, which bounds the wall-clock time of a run.
 const WARMUP_REQUESTS_MAX: usize = 20_000;
-/// A cache is full when its engine has computed this multiple of its size. Workers do not fill at the same speed.
-const FILLS: f64 = 1.25;
-/// Caches that are not full have settled if they can gain at most this share of the prompt tokens.
-const GAIN_MAX: f64 = 0.005;
-/// Evictions also change what a router knows. So the warm-up waits this long for them, in seconds.
+/// Caches count as full once the engines have computed this multiple of their size. The margin allows for workers that
+/// fill at different speeds.
+const FILL_FACTOR: f64 = 1.25;
+/// Caches that are not full count as warm if their hit rate can rise by at most this much.
+const HIT_RATE_GAIN_MAX: f64 = 0.005;
+/// How long the warm-up waits for evictions to begin, because evictions also change what a router knows.
 const EVICTIONS_WAIT_S: usize = 600;
-/// The ages of sessions have settled when this multiple of the live ones has ended.
-const GENERATIONS: usize = 2;
-/// A growing queue is an overload if it holds the arrivals of this many seconds, and the caches are full.
+/// Session ages count as steady once the ended sessions outnumber the live ones by this factor.
+const SESSION_TURNOVER: usize = 2;
+/// With warm caches, a growing queue counts as overload once it holds this many seconds of arrivals.
 const OVERLOAD_S: f64 = 5.0;
-/// The same while caches still fill. They could end the overload, but no client would have waited.
+/// The overload threshold for cold caches. Warm caches might still drain such a queue, but no client waits this long.
 const COLD_OVERLOAD_S: f64 = 120.0;
 
-/// The gauges of each workload and group. The index of a reading is its virtual time in seconds.
+/// A time series of the gauges of each workload and worker group.
 pub(super) struct History {
     traffic: Vec<Traffic>,
     groups: Vec<WorkerGroup>,
-    /// The second of the first request.
-    start: usize,
-    readings: Vec<(Vec<WorkloadGauges>, Vec<GroupGauges>)>,
+    first_request_s: usize,
+    /// Indexed by virtual time in seconds.
+    samples: Vec<GaugeSample>,
+}
+
+/// All gauges at one instant.
+struct GaugeSample {
+    workloads: Vec<WorkloadGauges>,
+    groups: Vec<GroupGauges>,
 }
 
 impl History {
     pub(super) fn new(plan: &Plan) -> Self {
+        let first_request_ms = plan.serving.as_ref().map_or(0, |serving| serving.from_ms);
         Self {
             traffic: plan.traffic(),
             groups: plan.groups(),
-            start: plan
-                .serving
-                .as_ref()
-                .map_or(0, |it| it.from_ms as usize / 1_000),
-            readings: Vec::new(),
+            first_request_s: first_request_ms as usize / 1_000,
+            samples: Vec::new(),
         }
     }
 
-    /// Takes a reading if one is due, and returns whether it has.
+    /// Samples the gauges if a new second has begun. Returns whether a sample was taken.
     pub(super) fn observe(&mut self, world: &World) -> bool {
-        let is_due = world.now_us() >= self.readings.len() as u64 * 1_000_000;
+        let is_due = world.now_us() >= self.samples.len() as u64 * 1_000_000;
         if is_due {
-            self.readings
-                .push((world.workload_gauges(), world.group_gauges()));
+            self.samples.push(GaugeSample {
+                workloads: world.workload_gauges(),
+                groups: world.group_gauges(),
+            });
         }
         is_due
     }
 
-    /// Returns the second of the last reading.
-    pub(super) const fn now(&self) -> usize {
-        self.readings.len() - 1
+    /// Returns the time of the latest sample.
+    const fn now_s(&self) -> usize {
+        self.samples.len() - 1
     }
 
-    /// Returns whether it is time to test an automatic warm-up.
+    /// Returns whether it is time to test for a steady state.
     pub(super) fn is_test_due(&self, served: &[Served]) -> bool {
-        if self.is_at_limit(served) {
+        if self.is_at_warmup_limit(served) {
             return true;
         }
-        let seconds = self.now().saturating_sub(self.start);
-        // A test reads the recent requests, so it gets rarer while they get more.
-        seconds >= WARMUP_S.start
-            && seconds.is_multiple_of(5 << (seconds / 100).checked_ilog2().unwrap_or(0))
+
+        // Each test scans the recent window, so the interval doubles whenever the window does.
+        let elapsed_s = self.now_s().saturating_sub(self.first_request_s);
+        let doublings = (elapsed_s / 100).checked_ilog2().unwrap_or(0);
+        elapsed_s >= WARMUP_S.start && elapsed_s.is_multiple_of(5 << doublings)
     }
 
-    /// Returns for each workload whether it misses the SLO by far, and does not improve.
-    pub(super) fn hopeless(&self, served: &[Served], limits: &GoodputLimits) -> Vec<bool> {
-        let of_workload = |(workload, traffic): (usize, &Traffic)| {
-            let recent = arrived(served, &self.recent(), workload);
-            let ended = || {
-                recent
-                    .iter()
-                    .filter(|it| it.completed_us.is_some() || it.has_failed())
-            };
-            let good = ended().filter(|it| is_good(it, limits)).count() as f64;
-            // A trace can have a bad minute.
-            traffic.trace().is_none()
-                && good + (ended().count() as f64).sqrt() * 3.0
-                    < limits.share.0 / 2.0 * ended().count() as f64
-                && self.are_caches_full(traffic, &recent)
-                && self
-                    .trend_per_s(workload, self.recent(), served)
-                    .is_none_or(|per_s| per_s > 0.0)
-        };
-        self.traffic.iter().enumerate().map(of_workload).collect()
+    /// Returns [`Self::is_hopeless`] for each workload.
+    pub(super) fn hopeless(&self, served: &[Served], slo: &SloKeys) -> Vec<bool> {
+        (0..self.traffic.len())
+            .map(|workload| self.is_hopeless(workload, served, slo))
+            .collect()
     }
 
-    fn is_at_limit(&self, served: &[Served]) -> bool {
+    /// Returns whether a workload reaches less than half of its SLO target and shows no sign of improving.
+    fn is_hopeless(&self, workload: usize, served: &[Served], slo: &SloKeys) -> bool {
+        // A trace's load varies, so one bad minute proves nothing.
+        let traffic = &self.traffic[workload];
+        if traffic.trace().is_some() {
+            return false;
+        }
+
+        let recent = arrivals_in(served, &self.recent_window_s(), workload);
+        let ended = recent
+            .iter()
+            .filter(|request| request.completed_us.is_some() || request.has_failed());
+        let ended_count = ended.clone().count() as f64;
+        let within_slo = ended.filter(|request| meets_slo(request, slo)).count() as f64;
+        let noise_margin = ended_count.sqrt() * 3.0;
+        let is_far_below_target = within_slo + noise_margin < slo.target.0 / 2.0 * ended_count;
+
+        is_far_below_target
+            && self.are_caches_warm(traffic, &recent)
+            && self
+                .in_flight_trend_per_s(workload, self.recent_window_s(), served)
+                .is_none_or(|growth| growth > 0.0)
+    }
+
+    /// Returns whether the warm-up has used up its time or its request budget.
+    fn is_at_warmup_limit(&self, served: &[Served]) -> bool {
         let workers: usize = self.groups.iter().map(|group| group.workers).sum();
-        self.now() >= self.start + WARMUP_S.end || served.len() >= WARMUP_REQUESTS_MAX * workers
+        self.now_s() >= self.first_request_s + WARMUP_S.end
+            || served.len() >= WARMUP_REQUESTS_MAX * workers
     }
 
     /// Returns the second half of the time since the first request.
-    fn recent(&self) -> Range<usize> {
-        self.start.min(self.now()).midpoint(self.now())..self.now()
+    fn recent_window_s(&self) -> Range<usize> {
+        let now_s = self.now_s();
+        self.first_request_s.min(now_s).midpoint(now_s)..now_s
     }
 
-    /// Returns whether an automatic warm-up ends now.
+    /// Returns whether an automatic warm-up should end. Overloaded workloads never settle, so they do not prolong it.
     pub(super) fn is_warm(&self, served: &[Served]) -> bool {
-        self.is_at_limit(served)
-            || self
-                .unsettled(served)
-                .iter()
-                .all(|it| matches!(it, None | Some(Unsettled::Overload)))
+        if self.is_at_warmup_limit(served) {
+            return true;
+        }
+        self.unsettled(served)
+            .iter()
+            .all(|reason| matches!(reason, None | Some(Unsettled::Overload)))
     }
 
-    /// Returns for each workload what has not settled so far.
+    /// Returns [`Self::unsettled_reason`] for each workload.
     pub(super) fn unsettled(&self, served: &[Served]) -> Vec<Option<Unsettled>> {
-        let seconds = self.recent();
-        let of_workload = |(workload, traffic): (usize, &Traffic)| {
-            let (recent, gauges) = (
-                arrived(served, &seconds, workload),
-                self.readings[self.now()].0[workload],
-            );
-            if traffic.factor_at(0) == 0.0 {
-                return None;
-            }
-            let are_caches_full = self.are_caches_full(traffic, &recent);
-            if let Some(per_s) = self.trend_per_s(workload, seconds.clone(), served) {
-                let waited_s = (gauges.waiting * seconds.len()) as f64 / recent.len() as f64;
-                let is_overload = per_s > 0.0
-                    && is_open(traffic)
-                    && waited_s
-                        > if are_caches_full {
-                            OVERLOAD_S
-                        } else {
-                            COLD_OVERLOAD_S
-                        };
-                Some(if is_overload {
-                    Unsettled::Overload
-                } else {
-                    Unsettled::Queue
-                })
-            } else if !are_caches_full || has_drift(&recent) {
-                Some(Unsettled::Caches)
-            } else {
-                (gauges.sessions_ended < GENERATIONS * gauges.sessions_live)
-                    .then_some(Unsettled::Sessions)
-            }
-        };
-        self.traffic.iter().enumerate().map(of_workload).collect()
+        (0..self.traffic.len())
+            .map(|workload| self.unsettled_reason(workload, served))
+            .collect()
     }
 
-    /// Returns whether the caches of a workload are full, or would gain nothing from being full.
-    fn are_caches_full(&self, traffic: &Traffic, recent: &[&Served]) -> bool {
-        let (mut computed, mut device, mut largest) = (0.0, 0.0, 0.0);
-        for (group, gauges) in self.groups.iter().zip(&self.readings[self.now()].1) {
-            if group.model == traffic.client.model {
-                computed += gauges.computed_tokens as f64;
-                // A decode worker that receives its prompts has no hits to gain.
-                let holders = if group.role == WorkerRole::Decode {
-                    0.0
-                } else {
-                    gauges.running as f64
-                };
-                device += holders * group.cache_tokens as f64;
-                largest += holders
-                    * group.largest_tier_tokens(Traffic::block_tokens(&self.traffic)) as f64;
+    /// Returns why a workload has not reached a steady state, or `None` if it has.
+    fn unsettled_reason(&self, workload: usize, served: &[Served]) -> Option<Unsettled> {
+        // A workload that starts at zero load has nothing to warm up.
+        let traffic = &self.traffic[workload];
+        if traffic.factor_at(0) == 0.0 {
+            return None;
+        }
+
+        let window_s = self.recent_window_s();
+        let recent = arrivals_in(served, &window_s, workload);
+        let gauges = self.samples[self.now_s()].workloads[workload];
+        let are_caches_warm = self.are_caches_warm(traffic, &recent);
+
+        if let Some(growth) = self.in_flight_trend_per_s(workload, window_s.clone(), served) {
+            // Little's law: the queueing delay is the queue length divided by the arrival rate.
+            let delay_s = (gauges.waiting * window_s.len()) as f64 / recent.len() as f64;
+            let delay_s_max = if are_caches_warm {
+                OVERLOAD_S
+            } else {
+                COLD_OVERLOAD_S
+            };
+            if growth > 0.0 && is_open_loop(traffic) && delay_s > delay_s_max {
+                return Some(Unsettled::Overload);
+            }
+            return Some(Unsettled::Queue);
+        }
+
+        if !are_caches_warm || is_hit_rate_drifting(&recent) {
+            return Some(Unsettled::Caches);
+        }
+        if gauges.sessions_ended < SESSION_TURNOVER * gauges.sessions_live {
+            return Some(Unsettled::Sessions);
+        }
+        None
+    }
+
+    /// Returns whether the caches that serve a workload are full, or would gain almost no hits from filling further.
+    fn are_caches_warm(&self, traffic: &Traffic, recent: &[&Served]) -> bool {
+        let block_tokens = Traffic::block_tokens(&self.traffic);
+        let mut computed_tokens = 0.0;
+        let mut gpu_capacity = 0.0;
+        let mut largest_tier_capacity = 0.0;
+        for (group, gauges) in self.groups.iter().zip(&self.samples[self.now_s()].groups) {
+            if group.model != traffic.client.model {
+                continue;
+            }
+            computed_tokens += gauges.computed_tokens as f64;
+
+            // Decode workers receive their prompts from prefill workers, so their caches add no hits.
+            if group.role != WorkerRole::Decode {
+                let workers = gauges.running as f64;
+                gpu_capacity += workers * group.cache_tokens as f64;
+                largest_tier_capacity += workers * group.largest_tier_tokens(block_tokens) as f64;
             }
         }
-        // Until a cache evicts, time can add only hits of prefixes that several sessions share.
-        let gain = share(recent, |it| {
-            it.shared_tokens.saturating_sub(it.cached_tokens)
+        if computed_tokens >= FILL_FACTOR * largest_tier_capacity {
+            return true;
+        }
+
+        // Until a cache starts evicting, the only misses that time can remove are those on shared prefixes.
+        let possible_gain = fraction_of_prompt_tokens(recent, |request| {
+            request.shared_tokens.saturating_sub(request.cached_tokens)
         });
-        let has_waited = computed >= FILLS * device || self.now() >= self.start + EVICTIONS_WAIT_S;
-        computed >= FILLS * largest || (has_waited && gain.is_none_or(|gain| gain <= GAIN_MAX))
+        let waited_for_evictions = computed_tokens >= FILL_FACTOR * gpu_capacity
+            || self.now_s() >= self.first_request_s + EVICTIONS_WAIT_S;
+        waited_for_evictions && possible_gain.is_none_or(|gain| gain <= HIT_RATE_GAIN_MAX)
     }
 
-    /// Returns by how many requests per second those in flight change in a time, if that is more than chance.
-    pub(super) fn trend_per_s(
+    /// Returns how fast a workload's in-flight request count changes during a window, in requests per second.
+    ///
+    /// The trend is estimated from the mean of each third of the window. Returns `None` if the window is too short, the
+    /// change could be noise, or the trend does not continue into the last third.
+    pub(super) fn in_flight_trend_per_s(
         &self,
         workload: usize,
-        seconds: Range<usize>,
+        window_s: Range<usize>,
         served: &[Served],
     ) -> Option<f64> {
-        let readings = self.readings.get(seconds.clone())?;
-        let third = Some(readings.len() / 3).filter(|third| *third >= 3)?;
-        let mean = |part: usize| {
-            let part = readings[readings.len() - (3 - part) * third..]
+        let samples = self.samples.get(window_s.clone())?;
+        let third_s = samples.len() / 3;
+        if third_s < 3 {
+            return None;
+        }
+
+        let samples = &samples[samples.len() - 3 * third_s..];
+        let [first, middle, last] = [0, 1, 2].map(|index| {
+            let third = &samples[index * third_s..(index + 1) * third_s];
+            let in_flight = third
                 .iter()
-                .take(third);
-            part.map(|(it, _)| it[workload].in_flight as f64)
-                .sum::<f64>()
-                / third as f64
-        };
-        let [first, second, last] = [0, 1, 2].map(mean);
-        let per_s = (last - first) / (2 * third) as f64;
-        // A steady number of independent requests varies by its square root. A queue near its limit varies more, but
-        // not by a noticeable part of the arrivals.
-        let is_significant = (last - first).abs() > 4.0 * (first.min(last) + 1.0).sqrt()
-            && per_s.abs() * seconds.len() as f64
-                > 0.01 * arrived(served, &seconds, workload).len() as f64;
-        (is_significant && (last - second) * per_s > 0.0).then_some(per_s)
+                .map(|sample| sample.workloads[workload].in_flight as f64);
+            in_flight.sum::<f64>() / third_s as f64
+        });
+        let slope_per_s = (last - first) / (2 * third_s) as f64;
+
+        // A steady count of independent requests fluctuates by about its square root (Poisson noise).
+        let noise = (first.min(last) + 1.0).sqrt();
+        if (last - first).abs() <= 4.0 * noise {
+            return None;
+        }
+
+        // A queue near saturation fluctuates more, so the change must also exceed 1 % of the arrivals.
+        let arrivals = arrivals_in(served, &window_s, workload).len() as f64;
+        let is_significant = slope_per_s.abs() * window_s.len() as f64 > 0.01 * arrivals;
+        let is_ongoing = (last - middle) * slope_per_s > 0.0;
+        (is_significant && is_ongoing).then_some(slope_per_s)
     }
 
-    /// Returns the share of its time that a running worker spent on work, in one group or in all.
-    pub(super) fn utilization(&self, times_us: &[Range<u64>], group: Option<usize>) -> Option<f64> {
-        let (mut work_us, mut running_s) = (0, 0);
-        for [(_, before), (_, after)] in times_us
-            .iter()
-            .flat_map(|it| self.during(it).array_windows())
-        {
-            for nth in group.map_or(0..self.groups.len(), |nth| nth..nth + 1) {
-                work_us += after[nth].work_us - before[nth].work_us;
-                running_s += after[nth].running;
+    /// Returns the fraction of time that running workers were busy. A `group` of `None` selects all groups.
+    pub(super) fn utilization(
+        &self,
+        windows_us: &[Range<u64>],
+        group: Option<usize>,
+    ) -> Option<f64> {
+        let groups = group.map_or(0..self.groups.len(), |index| index..index + 1);
+        let mut busy_us = 0;
+        let mut worker_seconds = 0;
+        for window_us in windows_us {
+            for [before, after] in self.samples_in(window_us).array_windows() {
+                for group in groups.clone() {
+                    busy_us += after.groups[group].work_us - before.groups[group].work_us;
+                    worker_seconds += after.groups[group].running;
+                }
             }
         }
-        // A step counts when it starts.
-        ratio(work_us as f64 / 1e6, running_s as f64).map(|share| share.min(1.0))
+
+        // An engine step is counted in full when it starts, which can push the ratio above 1.
+        ratio(busy_us as f64 / 1e6, worker_seconds as f64).map(|utilization| utilization.min(1.0))
     }
 
-    /// Returns the mean number of requests without a first token, in one workload or in all.
-    pub(super) fn waiting(&self, times_us: &[Range<u64>], workload: Option<usize>) -> Option<f64> {
-        let readings = || times_us.iter().flat_map(|it| self.during(it));
-        let workloads = workload.map_or(0..self.traffic.len(), |nth| nth..nth + 1);
-        let waiting = readings()
-            .flat_map(|(all, _)| &all[workloads.clone()])
-            .map(|it| it.waiting);
-        ratio(waiting.sum::<usize>() as f64, readings().count() as f64)
+    /// Returns the mean number of requests waiting for a first token. A `workload` of `None` selects all workloads.
+    pub(super) fn waiting(
+        &self,
+        windows_us: &[Range<u64>],
+        workload: Option<usize>,
+    ) -> Option<f64> {
+        let workloads = workload.map_or(0..self.traffic.len(), |index| index..index + 1);
+        let samples = windows_us
+            .iter()
+            .flat_map(|window_us| self.samples_in(window_us));
+
+        let waiting: usize = samples
+            .clone()
+            .flat_map(|sample| &sample.workloads[workloads.clone()])
+            .map(|gauges| gauges.waiting)
+            .sum();
+        ratio(waiting as f64, samples.count() as f64)
     }
 
-    fn during(&self, time_us: &Range<u64>) -> &[(Vec<WorkloadGauges>, Vec<GroupGauges>)] {
-        let second = |us: u64| ((us / 1_000_000) as usize).min(self.now());
-        &self.readings[second(time_us.start)..=second(time_us.end)]
+    /// Returns the samples in a window, including those at both ends.
+    fn samples_in(&self, window_us: &Range<u64>) -> &[GaugeSample] {
+        let index_at = |at_us: u64| ((at_us / 1_000_000) as usize).min(self.now_s());
+        &self.samples[index_at(window_us.start)..=index_at(window_us.end)]
     }
 }
 
-/// Returns whether sessions start however slow the fleet is. In a closed loop, the queue has a bound.
-pub(super) const fn is_open(traffic: &Traffic) -> bool {
+/// Returns whether sessions keep arriving no matter how slow the fleet is. In a closed loop, the client count bounds
+/// the queue.
+pub(super) const fn is_open_loop(traffic: &Traffic) -> bool {
     !matches!(traffic.arrivals, Arrivals::Clients { .. })
 }
 
-fn arrived<'a>(served: &'a [Served], seconds: &Range<usize>, workload: usize) -> Vec<&'a Served> {
-    let index =
-        |second: usize| served.partition_point(|it| it.arrived_us < second as u64 * 1_000_000);
-    served[index(seconds.start)..index(seconds.end)]
+/// Returns a workload's requests that arrived during a window.
+fn arrivals_in<'a>(
+    served: &'a [Served],
+    window_s: &Range<usize>,
+    workload: usize,
+) -> Vec<&'a Served> {
+    let index_at = |at_s: usize| {
+        served.partition_point(|request| request.arrived_us < at_s as u64 * 1_000_000)
+    };
+    served[index_at(window_s.start)..index_at(window_s.end)]
         .iter()
-        .filter(|it| it.workload == workload)
+        .filter(|request| request.workload == workload)
         .collect()
 }
 
-/// Returns some tokens of the answered requests as a share of their prompts.
-fn share(requests: &[&Served], tokens: impl Fn(&Served) -> u32) -> Option<f64> {
-    let answered = || requests.iter().filter(|it| it.first_token_us.is_some());
-    ratio(
-        answered().map(|it| f64::from(tokens(it))).sum(),
-        answered().map(|it| f64::from(it.prompt_tokens)).sum(),
-    )
+/// Divides the sum of `tokens` by the sum of prompt tokens, over the requests that produced a first token.
+fn fraction_of_prompt_tokens(requests: &[&Served], tokens: impl Fn(&Served) -> u32) -> Option<f64> {
+    let mut selected_tokens = 0.0;
+    let mut prompt_tokens = 0.0;
+    for request in requests {
+        if request.first_token_us.is_some() {
+            selected_tokens += f64::from(tokens(request));
+            prompt_tokens += f64::from(request.prompt_tokens);
+        }
+    }
+    ratio(selected_tokens, prompt_tokens)
 }
 
-/// Returns whether the cached shares of the two halves differ by more than chance.
-fn has_drift(requests: &[&Served]) -> bool {
+/// Returns whether the cache hit rate differs significantly between the first and second half of the requests.
+fn is_hit_rate_drifting(requests: &[&Served]) -> bool {
     let (early, late) = requests.split_at(requests.len() / 2);
-    let [early_share, late_share] = [early, late].map(|half| share(half, |it| it.cached_tokens));
-    // That is about three standard errors, if each request hits completely or not at all.
-    let chance = 2.0 / (late.len() as f64).sqrt();
-    early_share
-        .zip(late_share)
-        .is_some_and(|(early, late)| (early - late).abs() > chance)
+    let hit_rates =
+        [early, late].map(|half| fraction_of_prompt_tokens(half, |request| request.cached_tokens));
+    let [Some(early_rate), Some(late_rate)] = hit_rates else {
+        return false;
+    };
+
+    // The margin is about three standard errors if each request is either a full hit or a full miss.
+    let noise_margin = 2.0 / (late.len() as f64).sqrt();
+    (early_rate - late_rate).abs() > noise_margin
 }

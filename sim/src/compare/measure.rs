@@ -1,8 +1,12 @@
-//! Runs one plan of a comparison, and divides its requests into the calm time and the faults.
+//! Runs a scenario with one routing method and seed, and reports results for the periods with and without faults.
 //!
-//! A request belongs to the period in which it arrives. A failed request belongs to the period in which it fails,
-//! because a fault also ends requests that arrived before it. The [`CALM_MS`] after a fault are not calm time, and
-//! their failures count for the fault. Of several faults at one time, a failure counts for the one that caused it.
+//! A run consists of a warm-up and a *measurement window*. A request belongs to the period in which it arrives. A
+//! failed request belongs to the period in which it fails instead, because a fault also breaks requests that arrived
+//! earlier.
+//!
+//! A fault's *impact window* is the fault itself plus up to [`CALM_MS`] of recovery. Failures in that window count
+//! against the fault. The time outside all impact windows is *fault-free*, and the fault-free time at the end of the
+//! run is the *tail*.
 
 use std::ops::Range;
 use std::slice;
@@ -10,7 +14,7 @@ use std::slice;
 use covey_mesh::node::Node;
 
 use super::convergence::Convergence;
-use super::history::{History, is_open};
+use super::history::{History, is_open_loop};
 use super::results::{
     FaultResults, GatewayCost, GroupResults, Period, Results, Sample, Unsettled, WorkloadResults,
 };
@@ -19,58 +23,72 @@ use crate::scenario::file::{CALM_MS, FaultWindow, Scenario, seconds};
 use crate::workload::{Arrivals, Traffic};
 use crate::world::{Served, World};
 
-/// Virtual time between two observations of the gateways, in microseconds. It is the resolution of the time to
-/// converge.
+/// Virtual time between observations of the gateways, and therefore the resolution of convergence times.
 const TICK_US: u64 = 10_000;
-/// Most parts into which the measured time is divided for charts, and the requests that a part should have.
-const PARTS_MAX: usize = 120;
-const PART_REQUESTS: usize = 200;
-/// Shortest time after the last fault that shows whether the fleet has recovered, in microseconds.
+/// Charts divide the measurement window into time buckets with about this many requests each.
+const REQUESTS_PER_BUCKET: usize = 200;
+const BUCKETS_MIN: usize = 10;
+const BUCKETS_MAX: usize = 120;
+/// The shortest tail that shows whether the fleet has recovered.
 const TAIL_US_MIN: u64 = 20_000_000;
-/// In a steady state, requests arrive for up to this time after the measured ones, in milliseconds. Otherwise, the last
-/// responses would have the engines to themselves.
+/// How long requests keep arriving after a steady-state measurement. Without them, the last measured requests would
+/// have the engines to themselves.
 const COOLDOWN_MS: u64 = 60_000;
-/// Resident memory of a busy gateway without coverage, in bytes.
+/// The SLO attainment at which a fleet counts as keeping up with a constant load.
+const KEEPING_UP_ATTAINMENT: f64 = 0.995;
+/// Resident memory of a busy gateway with an empty replica.
 ///
-/// This and [`BYTES_PER_LOG_BYTE`] are fitted to two real gateways. With 70,000 to 200,000 blocks and 0.7 to 2.5 MB of
-/// retained ops, they had 40 to 53 MiB, and the estimate was within 2 MiB of that.
+/// This constant and [`BYTES_PER_LOG_BYTE`] are fitted to two real gateways. With 70,000 to 200,000 blocks and 0.7 to
+/// 2.5 MB of retained operations, they used 40 to 53 MiB, and the estimate was accurate to 2 MiB.
 const BASE_BYTES: u64 = 35 << 20;
-/// Bytes of the replica and the index for each block of each worker (the rows `fleet_rss*` in `docs/index-cost.md`).
+/// Replica and index memory per cached block (see the `fleet_rss*` rows in `docs/index-cost.md`).
 const BYTES_PER_BLOCK: u64 = 12;
-/// Memory of retained ops for each of their encoded bytes.
+/// Memory per encoded byte in the operation logs.
 const BYTES_PER_LOG_BYTE: u64 = 6;
 
-/// A run with the values that cannot be read from the world at its end.
+/// A run stopped early because it violated an invariant. This is a bug in Covey or in the simulator.
+#[derive(Debug, thiserror::Error)]
+#[error("{invariant} is violated: {details}")]
+pub struct InvariantError {
+    invariant: String,
+    details: String,
+}
+
+/// A simulation that has finished its warm-up.
 pub(super) struct Run<'a> {
     scenario: &'a Scenario,
     world: World,
     history: History,
-    /// Length of the automatic warm-up. The following times include it.
+    /// How much the automatic warm-up delayed the scenario's schedule. The times below include this shift.
     shift_ms: u64,
     measured_us: Range<u64>,
     faults: Vec<FaultWindow>,
-    /// The state of each workload at the end of the warm-up.
+    /// For each workload, what had not yet settled when the warm-up ended.
     unsettled: Vec<Option<Unsettled>>,
 }
 
 impl<'a> Run<'a> {
-    /// Runs the warm-up of a plan. `on_tick` sees the world every 10 virtual milliseconds. Returns `None` if
-    /// `gives_up` says so. It learns for each workload whether that is far from meeting the SLO.
+    /// Simulates the warm-up, calling `on_tick` every 10 virtual milliseconds.
+    ///
+    /// During an automatic warm-up, `should_abort` periodically receives one flag per workload, which is set if that
+    /// workload has no hope of meeting the SLO. Returns `None` if the callback aborts the run.
     pub(super) fn warm_up(
         scenario: &'a Scenario,
         plan: Plan,
         on_tick: &mut dyn FnMut(&World),
-        gives_up: &dyn Fn(&[bool]) -> bool,
+        should_abort: &dyn Fn(&[bool]) -> bool,
     ) -> Option<Self> {
-        let (mut history, mut world) = (
-            History::new(&plan),
-            World::measuring(plan, scenario.settles),
-        );
+        let is_automatic = scenario.settles;
+        let mut history = History::new(&plan);
+        let mut world = World::measuring(plan, is_automatic);
+
         let mut shift_ms = 0;
         while tick(&mut world) {
             on_tick(&world);
-            if history.observe(&world) && scenario.settles && history.is_test_due(world.served()) {
-                if gives_up(&history.hopeless(world.served(), &scenario.limits)) {
+
+            let took_sample = history.observe(&world);
+            if took_sample && is_automatic && history.is_test_due(world.served()) {
+                if should_abort(&history.hopeless(world.served(), &scenario.slo)) {
                     return None;
                 }
                 if history.is_warm(world.served()) {
@@ -78,314 +96,370 @@ impl<'a> Run<'a> {
                     break;
                 }
             }
-            if !scenario.settles && world.now_us() >= scenario.measured_ms.start * 1_000 {
+            if !is_automatic && world.now_us() >= scenario.measured_ms.start * 1_000 {
                 break;
             }
         }
-        let shifted = |ms: &Range<u64>| ms.start + shift_ms..ms.end + shift_ms;
-        let fault = |it: &FaultWindow| FaultWindow {
-            during_ms: shifted(&it.during_ms),
-            ..it.clone()
-        };
+
+        let shifted = |window_ms: &Range<u64>| window_ms.start + shift_ms..window_ms.end + shift_ms;
+        let mut faults = scenario.faults.clone();
+        for fault in &mut faults {
+            fault.during_ms = shifted(&fault.during_ms);
+        }
+
         Some(Self {
             scenario,
             shift_ms,
             measured_us: to_us(&shifted(&scenario.measured_ms)),
-            faults: scenario.faults.iter().map(fault).collect(),
+            faults,
             unsettled: history.unsettled(world.served()),
             history,
             world,
         })
     }
 
-    /// Runs the measured time. The error is a bug in Covey or in the simulator.
-    pub(super) fn finish(mut self, on_tick: &mut dyn FnMut(&World)) -> Result<Results, String> {
-        let mut convergences: Vec<_> = self
-            .faults
-            .iter()
-            .map(|it| Convergence::new(it.during_ms.end * 1_000))
-            .collect();
+    /// Simulates the rest of the run and returns its results, including the mesh's cost and convergence times.
+    pub(super) fn finish(
+        mut self,
+        on_tick: &mut dyn FnMut(&World),
+    ) -> Result<Results, InvariantError> {
         let serving = self
             .world
             .plan()
             .serving
             .clone()
             .expect("a comparison has requests");
-        let (mut bytes, mut memory) = (
-            self.world.outcome().bytes..self.world.outcome().bytes,
-            BASE_BYTES,
-        );
+        let mut convergences: Vec<_> = self
+            .faults
+            .iter()
+            .map(|fault| Convergence::new(fault.during_ms.end * 1_000))
+            .collect();
+        let warmup_bytes = self.world.outcome().bytes;
+        let mut sent_bytes = 0;
+        let mut peak_memory_bytes = BASE_BYTES;
+
         while tick(&mut self.world) {
             let world = &self.world;
             on_tick(world);
-            convergences.iter_mut().for_each(|it| it.observe(world));
+            for convergence in &mut convergences {
+                convergence.observe(world);
+            }
+
+            // A finite workload is measured until its last session ends.
             if serving.runs_to_end {
                 self.measured_us.end = self.measured_us.end.max(world.now_us() + TICK_US);
             }
             if world.now_us() <= self.measured_us.end {
-                bytes.end = world.outcome().bytes;
+                sent_bytes = world.outcome().bytes - warmup_bytes;
             }
-            if self.history.observe(world) {
-                memory = world
-                    .running()
-                    .map(|(_, node, _)| memory_bytes(node))
-                    .fold(memory, u64::max);
+
+            let took_sample = self.history.observe(world);
+            if took_sample {
+                for (_, node, _) in world.running() {
+                    peak_memory_bytes = peak_memory_bytes.max(memory_bytes(node));
+                }
                 if self.scenario.settles && self.has_all_results() {
                     break;
                 }
             }
         }
+
         if let Some(violation) = self.world.outcome().violations.first() {
-            return Err(format!(
-                "{} is violated: {}",
-                violation.invariant, violation.what
-            ));
+            return Err(InvariantError {
+                invariant: violation.invariant.to_string(),
+                details: violation.what.clone(),
+            });
         }
+
         let mut results = self.results();
         if serving.method.has_mesh() {
             for (fault, convergence) in results.faults.iter_mut().zip(&convergences) {
                 fault.converge_s = convergence.took_s();
             }
+            let gateways = self.world.plan().nodes as f64;
             results.gateway = Some(GatewayCost {
-                sent_bytes_per_s: (bytes.end - bytes.start) as f64
-                    / self.world.plan().nodes as f64
-                    / results.measured_s,
-                memory_estimate_bytes: memory as f64,
+                sent_bytes_per_s: sent_bytes as f64 / gateways / results.measured_s,
+                memory_estimate_bytes: peak_memory_bytes as f64,
             });
         }
         Ok(results)
     }
 
-    /// Returns whether all measured requests have ended.
+    /// Returns whether the measurement window is over and all its requests have ended.
     fn has_all_results(&self) -> bool {
-        let is_open = |it: &Served| {
-            it.arrived_us < self.measured_us.end && it.completed_us.is_none() && !it.has_failed()
-        };
-        self.world.now_us() >= self.measured_us.end
-            && !self.world.served().iter().rev().any(is_open)
+        if self.world.now_us() < self.measured_us.end {
+            return false;
+        }
+
+        let newest_first = self.world.served().iter().rev();
+        newest_first
+            .filter(|request| request.arrived_us < self.measured_us.end)
+            .all(|request| request.completed_us.is_some() || request.has_failed())
     }
 
-    /// Returns the calm time at the end, unless it is too short to tell anything.
+    /// Returns the fault-free window at the end of the run, unless it is too short to be meaningful.
     fn tail_us(&self) -> Option<Range<u64>> {
-        self.calm_us()
-            .pop()
-            .filter(|it| it.end == u64::MAX && it.start + TAIL_US_MIN <= self.measured_us.end)
+        let last = self.fault_free_us().pop()?;
+        let reaches_end = last.end == u64::MAX;
+        (reaches_end && last.start + TAIL_US_MIN <= self.measured_us.end).then_some(last)
     }
 
+    /// Aggregates the results by period, workload and worker group. [`Self::finish`] adds the mesh's results.
     fn results(&self) -> Results {
         let plan = self.world.plan();
-        let groups = plan
-            .groups()
-            .into_iter()
-            .enumerate()
-            .map(|(nth, group)| GroupResults {
-                name: group.name,
-                workers: group.workers,
-                utilization: self
-                    .history
-                    .utilization(slice::from_ref(&self.measured_us), Some(nth)),
-            });
-        let faults = self
+        let whole = self.whole_period(None);
+
+        let first_fault_us = self
             .faults
             .iter()
-            .enumerate()
-            .map(|(nth, fault)| FaultResults {
-                name: fault.name.clone(),
-                converge_s: None,
-                during: self.fault(nth),
+            .map(|fault| fault.during_ms.start * 1_000)
+            .min();
+        let before_faults_us = self.measured_us.start..first_fault_us.unwrap_or(u64::MAX);
+        let after_faults_us = if self.faults.is_empty() {
+            None
+        } else {
+            self.tail_us()
+        };
+
+        let mut groups = Vec::new();
+        for (index, group) in plan.groups().into_iter().enumerate() {
+            let utilization = self
+                .history
+                .utilization(slice::from_ref(&self.measured_us), Some(index));
+            groups.push(GroupResults {
+                name: group.name,
+                workers: group.workers,
+                utilization,
             });
-        let whole = self.period(&calm_us(&self.measured_us, &[]), None);
-        let starts_us = self.faults.iter().map(|it| it.during_ms.start * 1_000);
-        let before_us = self.measured_us.start..starts_us.min().unwrap_or(u64::MAX);
+        }
+
         Results {
             whole,
-            calm: self.period(&self.calm_us(), None),
-            before_faults: self.period(&[before_us], None),
-            after_faults: self
-                .tail_us()
-                .filter(|_| !self.faults.is_empty())
-                .map(|it| self.period(&[it], None)),
-            faults: faults.collect(),
+            fault_free: self.period(&self.fault_free_us(), None),
+            before_faults: self.period(&[before_faults_us], None),
+            after_faults: after_faults_us.map(|window_us| self.period(&[window_us], None)),
+            faults: (0..self.faults.len())
+                .map(|index| self.fault_results(index))
+                .collect(),
             workloads: plan
                 .traffic()
                 .iter()
                 .enumerate()
-                .map(|(nth, it)| self.workload(nth, it))
+                .map(|(index, traffic)| self.workload_results(index, traffic))
                 .collect(),
-            groups: groups.collect(),
+            groups,
             warmup_s: seconds(self.measured_us.start / 1_000),
             measured_s: (self.measured_us.end - self.measured_us.start) as f64 / 1e6,
-            over_time: self.over_time(whole.requests as usize),
+            over_time: self.time_series(whole.requests as usize),
             gateway: None,
         }
     }
 
-    fn workload(&self, nth: usize, traffic: &Traffic) -> WorkloadResults {
-        let (calm_us, whole) = (
-            self.calm_us(),
-            self.period(&calm_us(&self.measured_us, &[]), Some(nth)),
-        );
-        // For the SLO, a time has all its failures, whichever fault has caused them.
-        let during = |(fault, aftermath_us): (&FaultWindow, Range<u64>)| {
-            self.period_with(&[to_us(&fault.during_ms)], Some(nth), &|_, at_us| {
-                aftermath_us.contains(&at_us)
-            })
+    /// Aggregates one workload's results, including its worst SLO attainment in any period.
+    fn workload_results(&self, workload: usize, traffic: &Traffic) -> WorkloadResults {
+        let whole = self.whole_period(Some(workload));
+        let fault_free = self.period(&self.fault_free_us(), Some(workload));
+
+        // The SLO counts every failure in a fault's impact window, even if an overlapping fault caused it.
+        let mut periods = Vec::new();
+        for (fault, impact_us) in self.faults.iter().zip(impact_windows_us(&self.faults)) {
+            let counts_failure = |_: &Served, at_us| impact_us.contains(&at_us);
+            periods.push(self.period_with_failures(
+                &[to_us(&fault.during_ms)],
+                Some(workload),
+                &counts_failure,
+            ));
+        }
+        periods.extend([fault_free, whole]);
+        if let Some(tail_us) = self.tail_us() {
+            periods.push(self.period(&[tail_us], Some(workload)));
+        }
+
+        let is_overloaded = self.unsettled[workload] == Some(Unsettled::Overload);
+        let can_queue_grow =
+            is_open_loop(traffic) && (is_overloaded || !self.keeps_up(traffic, &whole));
+        let queue_growth_per_s = if can_queue_grow {
+            self.queue_growth_per_s(workload, &fault_free)
+        } else {
+            None
         };
-        let mut periods: Vec<_> = self
-            .faults
-            .iter()
-            .zip(aftermaths_us(&self.faults))
-            .map(during)
-            .collect();
-        let calm = self.period(&calm_us, Some(nth));
-        periods.extend([calm, whole]);
-        periods.extend(self.tail_us().map(|it| self.period(&[it], Some(nth))));
-        let second = |us: u64| (us / 1_000_000) as usize;
-        let from = match self.unsettled[nth] {
-            Some(Unsettled::Overload) => Some(second(self.measured_us.start) / 2),
-            // A fault lets the queue grow, too. Without a calm end, only a fleet that already failed before is overloaded.
-            _ if self.tail_us().is_none()
-                && calm.goodput_share < Some(self.scenario.limits.share.0) =>
-            {
-                Some(second(self.measured_us.start))
-            }
-            _ => self.tail_us().map(|it| second(it.start)),
-        };
-        // The queue of a trace shrinks after its last arrival.
-        let to = second((self.scenario.measured_ms.end + self.shift_ms) * 1_000);
-        // If the load rises, the requests in flight do so, too. That is a queue only if they suffer.
-        let varies = matches!(traffic.arrivals, Arrivals::Recorded { .. })
-            || self
-                .world
-                .plan()
-                .traffic()
-                .iter()
-                .any(|it| !it.load.is_empty());
-        let is_served = whole.goodput_share
-            >= Some(if varies {
-                self.scenario.limits.share.0
-            } else {
-                0.995
-            });
-        let from = from.filter(|_| {
-            is_open(traffic) && (!is_served || self.unsettled[nth] == Some(Unsettled::Overload))
-        });
+
         WorkloadResults {
             name: traffic.name.clone(),
             model: traffic.client.model.clone(),
-            unsettled: self.unsettled[nth],
-            queue_growth_per_s: from.and_then(|from| {
-                self.history
-                    .trend_per_s(nth, from..to, self.world.served())
-                    .filter(|per_s| *per_s > 0.0)
-            }),
-            goodput_share_min: periods
+            unsettled: self.unsettled[workload],
+            queue_growth_per_s,
+            slo_attainment_min: periods
                 .iter()
-                .filter_map(|it| it.goodput_share)
+                .filter_map(|period| period.slo_attainment)
                 .min_by(f64::total_cmp),
             whole,
         }
     }
 
-    /// Returns equal parts of the measured time, each with its middle in the seconds of the file.
-    fn over_time(&self, requests: usize) -> Vec<(f64, Period)> {
+    /// Returns whether a workload's SLO attainment is high enough to rule out a growing queue.
+    fn keeps_up(&self, traffic: &Traffic, whole: &Period) -> bool {
+        let is_replay = matches!(traffic.arrivals, Arrivals::Recorded { .. });
+        let workloads = self.world.plan().traffic();
+        let load_varies = is_replay || workloads.iter().any(|workload| !workload.load.is_empty());
+
+        // A rising load naturally puts more requests in flight. That only indicates a queue if the SLO is missed.
+        let required = if load_varies {
+            self.scenario.slo.target.0
+        } else {
+            KEEPING_UP_ATTAINMENT
+        };
+        whole.slo_attainment >= Some(required)
+    }
+
+    /// Returns how fast a workload's queue was still growing at the end, or `None` if it was not growing.
+    fn queue_growth_per_s(&self, workload: usize, fault_free: &Period) -> Option<f64> {
+        let to_seconds = |at_us: u64| (at_us / 1_000_000) as usize;
+
+        let from_s = if self.unsettled[workload] == Some(Unsettled::Overload) {
+            // Include the second half of the warm-up, where the overload was detected.
+            to_seconds(self.measured_us.start) / 2
+        } else if let Some(tail_us) = self.tail_us() {
+            to_seconds(tail_us.start)
+        } else if fault_free.slo_attainment < Some(self.scenario.slo.target.0) {
+            to_seconds(self.measured_us.start)
+        } else {
+            // The fleet met the SLO without faults, so any growth is due to a fault rather than overload.
+            return None;
+        };
+
+        // Stop at the scheduled end, because a trace's queue drains after its last arrival.
+        let to_s = to_seconds((self.scenario.measured_ms.end + self.shift_ms) * 1_000);
+        self.history
+            .in_flight_trend_per_s(workload, from_s..to_s, self.world.served())
+            .filter(|growth| *growth > 0.0)
+    }
+
+    /// Divides the measurement window into equal buckets. Returns each bucket's midpoint, in seconds on the scenario
+    /// file's timeline, and its results.
+    fn time_series(&self, requests: usize) -> Vec<(f64, Period)> {
         let Range { start, end } = self.measured_us;
-        let parts = (requests / PART_REQUESTS).clamp(10, PARTS_MAX) as u64;
-        let at_us = |part: u64| start + (end - start) * part / parts;
-        let part = |part| {
-            let time_us = at_us(part)..at_us(part + 1);
-            (
-                seconds(time_us.start.midpoint(time_us.end) / 1_000 - self.shift_ms),
-                self.period(&[time_us], None),
-            )
+        let buckets = (requests / REQUESTS_PER_BUCKET).clamp(BUCKETS_MIN, BUCKETS_MAX) as u64;
+        let boundary_us = |bucket: u64| start + (end - start) * bucket / buckets;
+
+        let mut series = Vec::new();
+        for bucket in 0..buckets {
+            let window_us = boundary_us(bucket)..boundary_us(bucket + 1);
+            let midpoint_ms = window_us.start.midpoint(window_us.end) / 1_000 - self.shift_ms;
+            series.push((seconds(midpoint_ms), self.period(&[window_us], None)));
+        }
+        series
+    }
+
+    fn fault_free_us(&self) -> Vec<Range<u64>> {
+        subtract_windows(&self.measured_us, &impact_windows_us(&self.faults))
+    }
+
+    /// Aggregates the requests during one fault.
+    ///
+    /// When faults overlap, a failure is blamed on the fault that stopped the request's gateway or worker. If none did,
+    /// the failure counts against all of them.
+    fn fault_results(&self, index: usize) -> FaultResults {
+        let impacts_us = impact_windows_us(&self.faults);
+        let counts_failure = |request: &Served, at_us| {
+            let is_active = |fault: usize| impacts_us[fault].contains(&at_us);
+            let is_cause =
+                |fault: usize| is_active(fault) && stops_request(&self.faults[fault], request);
+            is_cause(index) || (is_active(index) && !(0..self.faults.len()).any(is_cause))
         };
-        (0..parts).map(part).collect()
+
+        let fault = &self.faults[index];
+        FaultResults {
+            name: fault.name.clone(),
+            converge_s: None,
+            during: self.period_with_failures(&[to_us(&fault.during_ms)], None, &counts_failure),
+        }
     }
 
-    fn calm_us(&self) -> Vec<Range<u64>> {
-        calm_us(&self.measured_us, &aftermaths_us(&self.faults))
+    /// Aggregates all requests after the warm-up.
+    fn whole_period(&self, workload: Option<usize>) -> Period {
+        self.period(&subtract_windows(&self.measured_us, &[]), workload)
     }
 
-    fn fault(&self, nth: usize) -> Period {
-        let aftermaths_us = aftermaths_us(&self.faults);
-        let has_failure = |request: &Served, at_us| {
-            let is_cause = |nth: usize| {
-                aftermaths_us[nth].contains(&at_us)
-                    && request
-                        .broken_by
-                        .is_some_and(|it| self.faults[nth].stops.contains(&it))
-            };
-            is_cause(nth)
-                || (aftermaths_us[nth].contains(&at_us) && !(0..self.faults.len()).any(is_cause))
-        };
-        self.period_with(&[to_us(&self.faults[nth].during_ms)], None, &has_failure)
+    /// Aggregates the requests that belong to the given windows. A `workload` of `None` selects all workloads.
+    fn period(&self, windows_us: &[Range<u64>], workload: Option<usize>) -> Period {
+        self.period_with_failures(windows_us, workload, &|_, at_us| {
+            contains(windows_us, at_us)
+        })
     }
 
-    fn period(&self, times_us: &[Range<u64>], workload: Option<usize>) -> Period {
-        self.period_with(times_us, workload, &|_, at_us| contains(times_us, at_us))
-    }
-
-    /// Returns the results of one workload or of all. `has_failure` tells whether a failure at some time counts.
-    fn period_with(
+    /// Like [`Self::period`], but `counts_failure` decides which failed requests to include, given their failure time.
+    fn period_with_failures(
         &self,
-        times_us: &[Range<u64>],
+        windows_us: &[Range<u64>],
         workload: Option<usize>,
-        has_failure: &dyn Fn(&Served, u64) -> bool,
+        counts_failure: &dyn Fn(&Served, u64) -> bool,
     ) -> Period {
-        let times_us: Vec<_> = times_us
+        let windows_us: Vec<_> = windows_us
             .iter()
-            .map(|it| it.start..it.end.min(self.measured_us.end))
+            .map(|window| window.start..window.end.min(self.measured_us.end))
             .collect();
-        let all = || {
-            self.world
-                .served()
-                .iter()
-                .filter(|it| workload.is_none_or(|nth| it.workload == nth))
-        };
-        let belongs = |request: &&Served| match request.failed_at_us {
-            // Otherwise, the failures would be those of a longer time than the other requests.
-            Some(at_us) => {
-                (request.arrived_us >= self.measured_us.start || request.broken_by.is_some())
-                    && request.arrived_us <= self.measured_us.end
-                    && has_failure(request, at_us)
-            }
-            None => contains(&times_us, request.arrived_us),
-        };
-        let sample = Sample {
-            requests: all().filter(belongs).collect(),
-            completed: all()
-                .filter(|it| {
-                    it.completed_us
-                        .is_some_and(|us| contains(&times_us, it.arrived_us + us))
-                })
-                .collect(),
-            utilization: self
-                .history
-                .utilization(&times_us, None)
-                .filter(|_| workload.is_none()),
-            waiting: self.history.waiting(&times_us, workload),
-            seconds: times_us.iter().map(|it| it.end - it.start).sum::<u64>() as f64 / 1e6,
+        let length_us: u64 = windows_us
+            .iter()
+            .map(|window| window.end - window.start)
+            .sum();
+        let mut sample = Sample {
+            waiting: self.history.waiting(&windows_us, workload),
+            seconds: length_us as f64 / 1e6,
             end_us: self.world.now_us(),
+            ..Sample::default()
         };
-        Period::new(&sample, &self.scenario.limits, self.world.plan().workers)
+
+        // Workloads share their workers, so utilization is only known for all workloads together.
+        if workload.is_none() {
+            sample.utilization = self.history.utilization(&windows_us, None);
+        }
+
+        for request in self.world.served() {
+            if workload.is_some_and(|selected| request.workload != selected) {
+                continue;
+            }
+
+            let belongs_to_period = match request.failed_at_us {
+                Some(at_us) => self.is_failure_measured(request) && counts_failure(request, at_us),
+                None => contains(&windows_us, request.arrived_us),
+            };
+            if belongs_to_period {
+                sample.requests.push(request);
+            }
+            if let Some(latency_us) = request.completed_us
+                && contains(&windows_us, request.arrived_us + latency_us)
+            {
+                sample.completed.push(request);
+            }
+        }
+
+        Period::new(&sample, &self.scenario.slo, self.world.plan().workers)
+    }
+
+    /// Returns whether a failed request counts at all. Failures must come from the same arrival window as successes, or
+    /// the error rate would be inflated. The exception is an earlier request that a fault broke.
+    fn is_failure_measured(&self, request: &Served) -> bool {
+        (request.arrived_us >= self.measured_us.start || request.broken_by.is_some())
+            && request.arrived_us <= self.measured_us.end
     }
 }
 
-/// Runs a plan of a scenario. `on_tick` sees the world every 10 virtual milliseconds.
+/// Runs one of a scenario's plans, calling `on_tick` every 10 virtual milliseconds.
 ///
 /// # Errors
-/// If the run has ended early because of a bug in Covey or in the simulator.
+/// Fails if the run violates an invariant.
 pub fn measure(
     scenario: &Scenario,
     plan: Plan,
     mut on_tick: impl FnMut(&World),
-) -> Result<Results, String> {
+) -> Result<Results, InvariantError> {
     Run::warm_up(scenario, plan, &mut on_tick, &|_| false)
-        .expect("it never gives up")
+        .expect("the callback never aborts the run")
         .finish(&mut on_tick)
 }
 
-/// Runs a world until its next tick. Returns `false` if it has ended.
+/// Advances the world to its next tick. Returns `false` if the run has ended.
 fn tick(world: &mut World) -> bool {
     let due_us = (world.now_us() / TICK_US + 1) * TICK_US;
     while world.now_us() < due_us {
@@ -396,29 +470,47 @@ fn tick(world: &mut World) -> bool {
     true
 }
 
-/// Returns the time of each fault together with the time in which the fleet recovers from it.
-fn aftermaths_us(faults: &[FaultWindow]) -> Vec<Range<u64>> {
-    let aftermath = |fault: &FaultWindow| {
-        let Range { start, end } = fault.during_ms;
-        let starts = faults.iter().map(|other| other.during_ms.start);
-        let next = starts.filter(|next| *next >= end);
-        to_us(&(start..next.fold(end + CALM_MS, u64::min)))
-    };
-    faults.iter().map(aftermath).collect()
+/// Returns whether a fault stops the gateway or worker whose loss broke a request.
+fn stops_request(fault: &FaultWindow, request: &Served) -> bool {
+    request
+        .broken_by
+        .is_some_and(|process| fault.stops.contains(&process))
 }
 
-/// Returns the measured time without the disturbed times. The last part has no end, because requests can end after the
-/// last arrival.
-fn calm_us(measured_us: &Range<u64>, disturbed_us: &[Range<u64>]) -> Vec<Range<u64>> {
-    let mut disturbed_us = disturbed_us.to_vec();
-    disturbed_us.sort_by_key(|range| range.start);
-    let (mut calm, mut from_us) = (Vec::new(), measured_us.start);
-    for range in disturbed_us {
-        calm.extend((from_us < range.start).then_some(from_us..range.start));
-        from_us = from_us.max(range.end);
+/// Returns each fault's impact window. The recovery time is cut short when another fault starts.
+fn impact_windows_us(faults: &[FaultWindow]) -> Vec<Range<u64>> {
+    let mut windows_us = Vec::new();
+    for fault in faults {
+        let Range { start, end } = fault.during_ms;
+        let later_starts_ms = faults
+            .iter()
+            .map(|other| other.during_ms.start)
+            .filter(|other_start| *other_start >= end);
+        let recovered_ms = later_starts_ms.fold(end + CALM_MS, u64::min);
+        windows_us.push(to_us(&(start..recovered_ms)));
     }
-    calm.extend((from_us < measured_us.end).then_some(from_us..u64::MAX));
-    calm
+    windows_us
+}
+
+/// Returns the parts of `measured_us` outside the excluded windows. A part that reaches the end is extended to
+/// `u64::MAX`, because requests can still fail after the last arrival.
+fn subtract_windows(measured_us: &Range<u64>, excluded_us: &[Range<u64>]) -> Vec<Range<u64>> {
+    let mut excluded_us = excluded_us.to_vec();
+    excluded_us.sort_by_key(|window| window.start);
+
+    let mut remaining = Vec::new();
+    let mut from_us = measured_us.start;
+    for excluded in excluded_us {
+        if from_us < excluded.start {
+            remaining.push(from_us..excluded.start);
+        }
+        from_us = from_us.max(excluded.end);
+    }
+
+    if from_us < measured_us.end {
+        remaining.push(from_us..u64::MAX);
+    }
+    remaining
 }
 
 fn contains(ranges_us: &[Range<u64>], at_us: u64) -> bool {
@@ -429,7 +521,7 @@ const fn to_us(range_ms: &Range<u64>) -> Range<u64> {
     range_ms.start * 1_000..range_ms.end * 1_000
 }
 
-/// Estimates the resident memory of a gateway from counts, so that it does not depend on the machine.
+/// Estimates a gateway's resident memory from counts, so that the result does not depend on the machine.
 fn memory_bytes(node: &Node) -> u64 {
     let counts = node.replica().counts();
     BASE_BYTES

@@ -1,4 +1,4 @@
-//! [`Method`]: the ways to route that a scenario can compare.
+//! The routing methods that a scenario can compare: configurations of Covey, and baselines from other projects.
 
 use std::fmt;
 
@@ -12,38 +12,38 @@ use serde::{Deserialize, Serialize};
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum Method {
-    /// Covey with the mesh
+    /// Covey with its default settings
     #[default]
-    Mesh,
-    /// Covey with the mesh and the KV events of the engines
-    MeshEvents,
-    /// Covey with the mesh, but new conversations do not wait for room in the caches
+    Covey,
+    /// Covey, also using the engines' KV events
+    CoveyEvents,
+    /// Covey without admission control: new conversations do not wait for KV cache headroom
     NoAdmission,
     /// Covey without the mesh: each gateway knows only its own requests
     NoMesh,
-    /// Least connections for a new session, which then stays at its worker. All balancers share the table, as in HAProxy
+    /// Least connections with session affinity. All load balancers share one stick table, as in HAProxy
     StickTable,
-    /// Covey's fallback without a mesh: a hash of the prefix, and the load that the workers report
+    /// Covey's fallback when the mesh is unavailable: prefix hashing, combined with the load that workers report
     Hash,
-    /// Covey's policy `sticky`: one worker for each session
+    /// Covey's `sticky` policy, which pins each session to one worker
     Sticky,
-    /// Covey's policy `least-load`, with the mesh
+    /// Covey's `least-load` policy, with the mesh
     LeastLoad,
-    /// Covey's policy `round-robin`
+    /// Covey's `round-robin` policy
     RoundRobin,
-    /// The rule of LMetric, with exact state
+    /// LMetric's algorithm, with exact worker state
     Lmetric,
-    /// The rule of SMetric, with exact state
+    /// SMetric's algorithm, with exact worker state
     Smetric,
-    /// The rule of llm-d, with exact state
+    /// llm-d's algorithm, with exact worker state
     LlmD,
-    /// The rule of llm-d, with an index in each gateway and llm-d's peer syncer
+    /// llm-d's algorithm, with a prefix index in each gateway and llm-d's peer syncer
     LlmDSyncer,
-    /// The rule of Dynamo, with exact state
+    /// Dynamo's algorithm, with exact worker state
     Dynamo,
-    /// The rule of SMG, with exact state
+    /// SMG's algorithm, with exact worker state
     Smg,
-    /// The rule of DualMap, with exact state
+    /// DualMap's algorithm, with exact worker state
     Dualmap,
 }
 
@@ -53,15 +53,15 @@ impl Method {
     pub const fn has_mesh(self) -> bool {
         matches!(
             self,
-            Self::Mesh | Self::MeshEvents | Self::NoAdmission | Self::LeastLoad
+            Self::Covey | Self::CoveyEvents | Self::NoAdmission | Self::LeastLoad
         )
     }
 
-    /// Returns the policy of Covey's routers; `None` for a rival.
+    /// Returns the policy for Covey's router, or `None` for a baseline that selects workers with another algorithm.
     #[must_use]
     pub const fn policy(self) -> Option<Policy> {
         match self {
-            Self::Mesh | Self::MeshEvents | Self::NoAdmission | Self::NoMesh | Self::Hash => {
+            Self::Covey | Self::CoveyEvents | Self::NoAdmission | Self::NoMesh | Self::Hash => {
                 Some(Policy::CacheAware)
             }
             Self::Sticky => Some(Policy::Sticky),

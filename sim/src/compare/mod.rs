@@ -1,13 +1,13 @@
-//! Comparisons: one scenario with several routing methods, their results, and the fleet that each needs.
+//! Benchmarks routing methods against each other in one scenario, and finds the fleet size that each method needs.
 
 mod active_blocks;
+mod baseline;
 mod convergence;
 mod history;
 mod measure;
 mod method;
 mod prefix_lru;
 mod results;
-mod rival;
 mod rules;
 mod run;
 mod search;
@@ -15,14 +15,14 @@ mod sizing;
 mod statistics;
 mod workload_swarm;
 
-pub use measure::measure;
+pub(crate) use baseline::{Candidate, Rival};
+pub use measure::{InvariantError, measure};
 pub use method::Method;
 pub use prefix_lru::PrefixLru;
 pub use results::{
     FaultResults, GatewayCost, GroupResults, Period, Results, Unsettled, WorkloadResults,
 };
-pub(crate) use rival::{Candidate, Rival};
-pub use run::{Comparison, MethodResults, SeedResults, compare};
-pub use sizing::{Fit, Goal, Sizing, Trial, size};
+pub use run::{Comparison, MethodResults, RunError, SeedResults, compare};
+pub use sizing::{Fit, Goal, Sizing, SizingError, Trial, size};
 pub use statistics::deviation;
-pub use workload_swarm::{Contest, contest};
+pub use workload_swarm::{Contest, ContestError, contest};

@@ -1,8 +1,10 @@
-//! [`PrefixLru`]: the most recent blocks of prompts, up to a capacity. It is the index of llm-d and the demo's upper bound, and no engine.
+//! An LRU set of prompt blocks. It models llm-d's prefix index, and gives the demo an upper bound for cache hits.
+//!
+//! A *chain* is a prompt's list of block IDs. Simulated engines use the more detailed cache in [`covey_engine`].
 
 use covey_engine::Recency;
 
-/// A set of block IDs. The end of a chain is evicted before its start, so the set contains every prefix of its chains.
+/// A bounded set of block IDs. Chains are evicted from the end, so a block's whole prefix is always present.
 #[derive(Clone, Debug)]
 pub struct PrefixLru {
     blocks_max: usize,
@@ -18,17 +20,17 @@ impl PrefixLru {
         }
     }
 
-    /// Returns the number of blocks that it has from the root of a chain on.
+    /// Returns how many leading blocks of `chain` are in the set.
     pub fn depth(&self, chain: &[u64]) -> usize {
         chain.partition_point(|block| self.blocks.contains(block))
     }
 
-    /// Makes the blocks of a chain the most recent ones.
+    /// Marks a chain as most recently used, and evicts the oldest blocks if the set is over capacity.
     pub fn touch(&mut self, chain: &[u64]) {
-        chain
-            .iter()
-            .rev()
-            .for_each(|block| _ = self.blocks.touch(*block));
+        for block in chain.iter().rev() {
+            _ = self.blocks.touch(*block);
+        }
+
         while self.blocks.len() > self.blocks_max {
             self.blocks.pop_oldest();
         }

@@ -1,98 +1,85 @@
-//! [`Results`]: what the clients saw in one run, and the means of several runs.
+//! The metrics that clients observed in a run, and their means over several seeds.
+//!
+//! The SLO limits each request's time to first token (TTFT) and time per output token (TPOT). *Goodput* is the rate of
+//! requests that meet both limits, and *SLO attainment* is their fraction of all requests. The field names in this file
+//! are also the field names in `--json` output.
 
 use serde::Serialize;
 
 use super::statistics::{mean, percentile, ratio};
-use crate::scenario::file::{GoodputLimits, Metric, Scenario, Unit};
+use crate::scenario::file::{Metric, Scenario, SloKeys, Unit};
 use crate::world::Served;
 
-/// Results of one method.
+/// The results of one run, or the mean of several runs with the same routing method.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Results {
     /// All requests after the warm-up.
     pub whole: Period,
-    /// The time without faults.
-    pub calm: Period,
-    /// Its part before the first fault.
+    /// The time outside faults and their recovery.
+    pub fault_free: Period,
+    /// The time before the first fault.
     pub before_faults: Period,
-    /// Its part after the last fault, if there is one that lasts at least 20 s.
+    /// The fault-free time after the last fault, if it lasts at least 20 s.
     pub after_faults: Option<Period>,
-    /// The faults in the order of the file.
+    /// Results per fault, in file order.
     pub faults: Vec<FaultResults>,
-    /// The workloads in the order of the file.
+    /// Results per workload, in file order.
     pub workloads: Vec<WorkloadResults>,
-    /// The groups that have workers.
+    /// Results per worker group, omitting empty groups.
     pub groups: Vec<GroupResults>,
-    /// Length of the warm-up in seconds.
+    /// Warm-up duration in seconds.
     pub warmup_s: f64,
-    /// Length of the measured time in seconds.
+    /// Measurement duration in seconds.
     pub measured_s: f64,
-    /// Equal parts of the measured time. A mean has none.
+    /// A time series for charts: each time bucket's midpoint in seconds, and its results. Empty in a mean.
     #[serde(skip)]
     pub over_time: Vec<(f64, Period)>,
-    /// Costs of the mesh; `None` for methods without it.
+    /// The mesh's overhead, or `None` for methods without a mesh.
     pub gateway: Option<GatewayCost>,
 }
 
 impl Results {
-    /// Returns the means of at least one run of the same scenario.
+    /// Averages runs of the same scenario. `runs` must not be empty.
     pub(super) fn mean(runs: &[&Self]) -> Self {
-        let period = |of: &dyn Fn(&Self) -> Period| {
-            Period::mean(&runs.iter().map(|run| of(run)).collect::<Vec<_>>())
-        };
-        let fault = |(nth, first): (usize, &FaultResults)| FaultResults {
-            name: first.name.clone(),
-            converge_s: mean_of_all(runs, |run| run.faults[nth].converge_s),
-            during: period(&|run| run.faults[nth].during),
-        };
-        let mean = |of: &dyn Fn(&Self) -> Option<f64>| mean(runs.iter().filter_map(|run| of(run)));
-        let workload = |(nth, first): (usize, &WorkloadResults)| WorkloadResults {
-            unsettled: runs
-                .iter()
-                .filter_map(|run| run.workloads[nth].unsettled)
-                .max(),
-            queue_growth_per_s: mean(&|run| run.workloads[nth].queue_growth_per_s),
-            goodput_share_min: mean(&|run| run.workloads[nth].goodput_share_min),
-            whole: period(&|run| run.workloads[nth].whole),
-            ..first.clone()
-        };
-        let group = |(nth, first): (usize, &GroupResults)| GroupResults {
-            utilization: mean(&|run| run.groups[nth].utilization),
-            ..first.clone()
-        };
-        let sent = mean_of_all(runs, |run| Some(run.gateway?.sent_bytes_per_s));
-        let memory = mean_of_all(runs, |run| Some(run.gateway?.memory_estimate_bytes));
+        let first = runs[0];
+        let after_faults = first
+            .after_faults
+            .is_some()
+            .then(|| mean_period(runs, |run| run.after_faults.unwrap_or_default()));
+
         Self {
-            whole: period(&|run| run.whole),
-            calm: period(&|run| run.calm),
-            before_faults: period(&|run| run.before_faults),
-            after_faults: runs[0]
-                .after_faults
-                .map(|_| period(&|run| run.after_faults.unwrap_or_default())),
-            faults: runs[0].faults.iter().enumerate().map(fault).collect(),
-            workloads: runs[0].workloads.iter().enumerate().map(workload).collect(),
-            groups: runs[0].groups.iter().enumerate().map(group).collect(),
-            warmup_s: mean(&|run| Some(run.warmup_s)).unwrap_or_default(),
-            measured_s: mean(&|run| Some(run.measured_s)).unwrap_or_default(),
+            whole: mean_period(runs, |run| run.whole),
+            fault_free: mean_period(runs, |run| run.fault_free),
+            before_faults: mean_period(runs, |run| run.before_faults),
+            after_faults,
+            faults: (0..first.faults.len())
+                .map(|index| mean_fault(runs, index))
+                .collect(),
+            workloads: (0..first.workloads.len())
+                .map(|index| mean_workload(runs, index))
+                .collect(),
+            groups: (0..first.groups.len())
+                .map(|index| mean_group(runs, index))
+                .collect(),
+            warmup_s: mean(runs.iter().map(|run| run.warmup_s)).unwrap_or_default(),
+            measured_s: mean(runs.iter().map(|run| run.measured_s)).unwrap_or_default(),
             over_time: Vec::new(),
-            gateway: sent
-                .zip(memory)
-                .map(|(sent_bytes_per_s, memory_estimate_bytes)| GatewayCost {
-                    sent_bytes_per_s,
-                    memory_estimate_bytes,
-                }),
+            gateway: mean_gateway_cost(runs),
         }
     }
 
-    /// Returns the longest time to converge in seconds: 0 without faults, and `None` if the mesh did not converge after
-    /// one.
+    /// Returns the longest convergence time in seconds, or 0 if there were no faults. Returns `None` if the mesh failed
+    /// to converge after some fault.
     #[must_use]
     pub fn converge_s_max(&self) -> Option<f64> {
-        let mut times = self.faults.iter().map(|fault| fault.converge_s);
-        times.try_fold(0.0, |most: f64, time| Some(most.max(time?)))
+        let mut longest_s: f64 = 0.0;
+        for fault in &self.faults {
+            longest_s = longest_s.max(fault.converge_s?);
+        }
+        Some(longest_s)
     }
 
-    /// Returns a result of the whole run in a unit; `None` if nothing was measured.
+    /// Returns a metric for the whole run in the given unit, or `None` if it was not measured.
     pub(super) fn value(&self, metric: Metric, unit: Unit) -> Option<f64> {
         if metric == Metric::Converge {
             self.converge_s_max()
@@ -105,61 +92,61 @@ impl Results {
 /// Results of one workload.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct WorkloadResults {
-    /// Its name.
+    /// The workload's name.
     pub name: String,
-    /// Its model.
+    /// The model that the workload requests.
     pub model: String,
-    /// What had not settled at the end of the warm-up. A mean has the worst of its runs.
+    /// What had not settled when the warm-up ended. A mean reports the worst case among its runs.
     pub unsettled: Option<Unsettled>,
-    /// Requests per second by which its queue still grew at the end. A mean has only the runs in which it did.
+    /// How fast the queue was still growing at the end, in requests per second. A mean covers only the runs in which
+    /// the queue grew.
     pub queue_growth_per_s: Option<f64>,
-    /// Lowest goodput of the calm time, of each fault, and of the time after the last one.
-    pub goodput_share_min: Option<f64>,
-    /// Its requests after the warm-up.
+    /// The lowest SLO attainment in any period: overall, without faults, during each fault, or after the last one.
+    pub slo_attainment_min: Option<f64>,
+    /// The workload's requests after the warm-up.
     #[serde(flatten)]
     pub whole: Period,
 }
 
 impl WorkloadResults {
-    /// Returns whether it is steady, and meets the goodput and the expected latencies; `None` without requests.
+    /// Returns whether the workload reaches the SLO target in every period, has a stable queue, and meets the
+    /// scenario's latency expectations. Returns `None` if the workload had no requests.
     #[must_use]
     pub fn meets_slo(&self, scenario: &Scenario) -> Option<bool> {
-        let mut expectations = scenario
+        let reaches_target = self.slo_attainment_min? >= scenario.slo.target.0;
+        let meets_expectations = scenario
             .expectations
             .iter()
-            .filter(|it| it.is_part_of_slo());
-        Some(
-            self.goodput_share_min? >= scenario.limits.share.0
-                && self.queue_growth_per_s.is_none()
-                && expectations.all(|it| {
-                    self.whole
-                        .value(it.metric, it.unit)
-                        .is_none_or(|value| it.is_met_by(value))
-                }),
-        )
+            .filter(|expectation| expectation.is_part_of_slo())
+            .all(|expectation| {
+                let measured = self.whole.value(expectation.metric, expectation.unit);
+                measured.is_none_or(|value| expectation.is_met_by(value))
+            });
+
+        Some(reaches_target && self.queue_growth_per_s.is_none() && meets_expectations)
     }
 }
 
-/// Why a workload is not in a steady state.
+/// Why a workload is not in a steady state, from least to most severe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Unsettled {
-    /// Its caches still gain or lose hits.
+    /// The cache hit rate is still changing.
     Caches,
-    /// Its sessions are younger than they will be.
+    /// Too few sessions have ended, so contexts have not reached their usual lengths.
     Sessions,
-    /// Its requests in flight still grow or shrink.
+    /// The number of in-flight requests is still changing.
     Queue,
-    /// They grow, and a longer warm-up would not change that.
+    /// The queue keeps growing, and a longer warm-up would not help.
     Overload,
 }
 
-/// Results of one group of workers.
+/// Results of one worker group.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct GroupResults {
-    /// Its name.
+    /// The group's name.
     pub name: String,
-    /// Number of its workers.
+    /// Number of workers in the group.
     pub workers: usize,
     /// See [`Period::utilization`].
     pub utilization: Option<f64>,
@@ -168,30 +155,29 @@ pub struct GroupResults {
 /// Results of one fault.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct FaultResults {
-    /// Its kind and targets.
+    /// The fault's kind and targets, such as `kill w0..2`.
     pub name: String,
-    /// Seconds from its end until the mesh has converged; `None` without a mesh, or if the run ended first.
+    /// Seconds from the end of the fault until the mesh converged. `None` without a mesh, or if the run ended first.
     pub converge_s: Option<f64>,
     /// The requests during the fault.
     #[serde(flatten)]
     pub during: Period,
 }
 
-/// Costs of the mesh for one gateway.
+/// The mesh's overhead per gateway.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct GatewayCost {
-    /// Mean traffic to all peers, without the headers of QUIC.
+    /// Mean outgoing traffic to all peers, excluding QUIC headers.
     pub sent_bytes_per_s: f64,
-    /// Largest resident memory, estimated from the sizes of the replica and the logs. Requests in flight are not
-    /// included.
+    /// Peak resident memory, estimated from the replica and log sizes. Excludes in-flight requests.
     pub memory_estimate_bytes: f64,
 }
 
-/// The requests of a period.
+/// The raw data from which a [`Period`] is computed.
 #[derive(Default)]
 pub(super) struct Sample<'a> {
     pub(super) requests: Vec<&'a Served>,
-    /// The requests whose responses ended in it.
+    /// The requests that completed during the period, regardless of when they arrived.
     pub(super) completed: Vec<&'a Served>,
     pub(super) utilization: Option<f64>,
     pub(super) waiting: Option<f64>,
@@ -201,209 +187,265 @@ pub(super) struct Sample<'a> {
     pub(super) end_us: u64,
 }
 
-/// Results of a part of a run. Counts are fractional in means. A value is `None` if no request contributes to it.
+/// Metrics for part of a run. Counts can be fractional in a mean. A metric is `None` if no request contributes to it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct Period {
-    /// Requests that arrived, or that failed in this time.
+    /// Number of requests. Failed requests are counted when they fail, and all others when they arrive.
     pub requests: f64,
     /// Requests whose clients received an error.
     pub errors: f64,
-    /// Requests that still waited or ran at the end of the run.
+    /// Requests that were still queued or running when the run ended.
     pub unfinished: f64,
-    /// Share of the prompt tokens that engines found in their caches.
-    pub cached: Option<f64>,
-    /// The same without the first request of each session.
-    pub cached_followups: Option<f64>,
-    /// Mean time to first token. An unfinished request without a token counts with its wait until the end of the run.
+    /// Cached prompt tokens divided by all prompt tokens.
+    pub cache_hit_rate: Option<f64>,
+    /// The cache hit rate, excluding each session's first request.
+    pub followup_cache_hit_rate: Option<f64>,
+    /// Mean TTFT. A request that never received a token contributes its wait until the end of the run.
     pub ttft_mean_s: Option<f64>,
-    /// Median time to first token.
+    /// Median TTFT.
     pub ttft_median_s: Option<f64>,
-    /// 99th percentile of the time to first token.
+    /// 99th percentile TTFT.
     pub ttft_p99_s: Option<f64>,
-    /// Longest time to first token.
+    /// Maximum TTFT.
     pub ttft_max_s: Option<f64>,
-    /// Median over responses of the mean time between their tokens.
-    pub time_per_output_token_median_s: Option<f64>,
-    /// 99th percentile of the same.
-    pub time_per_output_token_p99_s: Option<f64>,
-    /// Requests that completed, but missed the limit of the time per output token.
-    pub slow_outputs: f64,
-    /// Further attempts of clients after a timeout or an error.
+    /// Median TPOT. A response's TPOT is the mean time between its tokens.
+    pub tpot_median_s: Option<f64>,
+    /// 99th percentile TPOT.
+    pub tpot_p99_s: Option<f64>,
+    /// Requests that completed but exceeded the TPOT limit.
+    pub tpot_violations: f64,
+    /// Client retries after a timeout or an error.
     pub retries: f64,
-    /// Responses per second that ended in this time, whenever their requests arrived.
+    /// Responses completed per second, regardless of when their requests arrived.
     pub throughput_per_s: Option<f64>,
-    /// Their output tokens per second.
+    /// Output tokens per second in the completed responses.
     pub output_tokens_per_s: Option<f64>,
-    /// Share of its time that a running worker spent on prompts and on reading contexts.
+    /// Fraction of time that running workers spent on prefill and on reading contexts for decoding.
     pub utilization: Option<f64>,
-    /// Mean number of requests that had no first token yet.
+    /// Mean number of requests waiting for their first token.
     pub waiting: Option<f64>,
-    /// Requests per second that completed within the limits.
+    /// Requests per second that met the SLO.
     pub goodput_per_s: Option<f64>,
-    /// The same as a share of all requests.
-    pub goodput_share: Option<f64>,
-    /// Requests of the busiest worker, divided by the mean of all workers.
+    /// Fraction of requests that met the SLO.
+    pub slo_attainment: Option<f64>,
+    /// The busiest worker's request count divided by the mean across workers.
     pub balance_requests: Option<f64>,
-    /// The same for the prompt tokens that workers computed.
+    /// The busiest worker's computed prompt tokens divided by the mean across workers.
     pub balance_computed_tokens: Option<f64>,
 }
 
 impl Period {
-    pub(super) fn new(sample: &Sample<'_>, limits: &GoodputLimits, workers: usize) -> Self {
-        let all = || sample.requests.iter().copied();
-        // A failed request can have received its first token before this period.
-        let unfailed = || all().filter(|request| !request.has_failed());
-        let answered = || unfailed().filter(|request| request.first_token_us.is_some());
-        let is_unfinished =
-            |request: &Served| !request.has_failed() && request.completed_us.is_none();
-        let ttfts_s = sorted_s(unfailed().filter_map(|request| {
-            let waited_us = is_unfinished(request).then(|| sample.end_us - request.arrived_us);
-            request.first_token_us.or(waited_us)
-        }));
-        let per_token_s = sorted_s(all().filter_map(time_per_output_token_us));
-        let good = all().filter(|request| is_good(request, limits)).count() as f64;
-        let requests = sample.requests.len() as f64;
-        let computed =
-            |request: &Served| request.prompt_tokens.saturating_sub(request.cached_tokens);
+    /// Computes the metrics for a sample of requests. `workers` is the fleet size.
+    pub(super) fn new(sample: &Sample<'_>, slo: &SloKeys, workers: usize) -> Self {
+        let requests = || sample.requests.iter().copied();
+        // TTFT and cache metrics exclude failed requests, whose first token may predate this period.
+        let not_failed = || requests().filter(|request| !request.has_failed());
+        let prefilled = || not_failed().filter(|request| request.first_token_us.is_some());
+
+        let ttfts_s =
+            sorted_seconds(not_failed().filter_map(|request| ttft_us(request, sample.end_us)));
+        let tpots_s = sorted_seconds(requests().filter_map(tpot_us));
+        let request_count = sample.requests.len() as f64;
+        let within_slo = requests().filter(|request| meets_slo(request, slo)).count() as f64;
+        let output_tokens: u64 = sample
+            .completed
+            .iter()
+            .map(|request| u64::from(request.output_tokens))
+            .sum();
+
         Self {
-            requests,
-            errors: all().filter(|request| request.has_failed()).count() as f64,
-            unfinished: all().filter(|request| is_unfinished(request)).count() as f64,
-            cached: cached_share(answered()),
-            cached_followups: cached_share(answered().filter(|request| request.is_followup)),
+            requests: request_count,
+            errors: requests().filter(|request| request.has_failed()).count() as f64,
+            unfinished: not_failed()
+                .filter(|request| request.completed_us.is_none())
+                .count() as f64,
+            cache_hit_rate: cache_hit_rate(prefilled()),
+            followup_cache_hit_rate: cache_hit_rate(
+                prefilled().filter(|request| request.is_followup),
+            ),
             ttft_mean_s: ratio(ttfts_s.iter().sum(), ttfts_s.len() as f64),
             ttft_median_s: percentile(&ttfts_s, 50),
             ttft_p99_s: percentile(&ttfts_s, 99),
             ttft_max_s: ttfts_s.last().copied(),
-            time_per_output_token_median_s: percentile(&per_token_s, 50),
-            time_per_output_token_p99_s: percentile(&per_token_s, 99),
-            slow_outputs: all()
-                .filter(|it| time_per_output_token_us(it) > Some(limits.time_per_output_token.us))
+            tpot_median_s: percentile(&tpots_s, 50),
+            tpot_p99_s: percentile(&tpots_s, 99),
+            tpot_violations: requests()
+                .filter(|request| tpot_us(request) > Some(slo.tpot.us))
                 .count() as f64,
-            retries: all().map(|request| u64::from(request.retries)).sum::<u64>() as f64,
+            retries: requests()
+                .map(|request| u64::from(request.retries))
+                .sum::<u64>() as f64,
             throughput_per_s: ratio(sample.completed.len() as f64, sample.seconds),
-            output_tokens_per_s: ratio(
-                sample
-                    .completed
-                    .iter()
-                    .map(|it| u64::from(it.output_tokens))
-                    .sum::<u64>() as f64,
-                sample.seconds,
-            ),
+            output_tokens_per_s: ratio(output_tokens as f64, sample.seconds),
             utilization: sample.utilization,
             waiting: sample.waiting,
-            goodput_per_s: ratio(good, sample.seconds),
-            goodput_share: ratio(good, requests),
-            balance_requests: balance(all(), workers, |_| 1),
-            balance_computed_tokens: balance(answered(), workers, computed),
+            goodput_per_s: ratio(within_slo, sample.seconds),
+            slo_attainment: ratio(within_slo, request_count),
+            balance_requests: peak_to_mean_load(requests(), workers, |_| 1),
+            balance_computed_tokens: peak_to_mean_load(prefilled(), workers, |request| {
+                request.prompt_tokens.saturating_sub(request.cached_tokens)
+            }),
         }
     }
 
+    /// Returns a metric in the given unit, or `None` if it was not measured. Unfinished requests count as errors.
     pub(super) fn value(&self, metric: Metric, unit: Unit) -> Option<f64> {
-        let lost = self.errors + self.unfinished;
+        let errors = self.errors + self.unfinished;
+
         match (metric, unit) {
-            (Metric::Cached, _) => self.cached,
-            (Metric::CachedFollowups, _) => self.cached_followups,
+            (Metric::CacheHitRate, _) => self.cache_hit_rate,
+            (Metric::FollowupCacheHitRate, _) => self.followup_cache_hit_rate,
             (Metric::TtftMedian, _) => self.ttft_median_s,
             (Metric::TtftMean, _) => self.ttft_mean_s,
             (Metric::TtftP99, _) => self.ttft_p99_s,
-            (Metric::Errors, Unit::Share) => ratio(lost, self.requests),
+            (Metric::Errors, Unit::Fraction) => ratio(errors, self.requests),
             // A run without requests must not meet `errors = "== 0"`.
-            (Metric::Errors, _) => (self.requests > 0.0).then_some(lost),
+            (Metric::Errors, _) => (self.requests > 0.0).then_some(errors),
             (Metric::Throughput, _) => self.throughput_per_s,
-            (Metric::TimePerOutputToken, _) => self.time_per_output_token_median_s,
-            (Metric::Goodput, Unit::Share) => self.goodput_share,
+            (Metric::Tpot, _) => self.tpot_median_s,
+            (Metric::Goodput, Unit::Fraction) => self.slo_attainment,
             (Metric::Goodput, _) => self.goodput_per_s,
             (Metric::Balance, _) => self.balance_requests,
             (Metric::Converge | Metric::Protocol(_), _) => None,
         }
     }
 
+    /// Averages each metric over the runs that have a value for it.
     fn mean(runs: &[Self]) -> Self {
-        let mean = |of: fn(&Self) -> Option<f64>| mean(runs.iter().filter_map(of));
-        let count = |of: fn(&Self) -> f64| runs.iter().map(of).sum::<f64>() / runs.len() as f64;
+        let mean = |field: fn(&Self) -> Option<f64>| mean(runs.iter().filter_map(field));
+        let count =
+            |field: fn(&Self) -> f64| runs.iter().map(field).sum::<f64>() / runs.len() as f64;
+
         Self {
             requests: count(|run| run.requests),
             errors: count(|run| run.errors),
             unfinished: count(|run| run.unfinished),
-            cached: mean(|run| run.cached),
-            cached_followups: mean(|run| run.cached_followups),
+            cache_hit_rate: mean(|run| run.cache_hit_rate),
+            followup_cache_hit_rate: mean(|run| run.followup_cache_hit_rate),
             ttft_mean_s: mean(|run| run.ttft_mean_s),
             ttft_median_s: mean(|run| run.ttft_median_s),
             ttft_p99_s: mean(|run| run.ttft_p99_s),
             ttft_max_s: mean(|run| run.ttft_max_s),
-            time_per_output_token_median_s: mean(|run| run.time_per_output_token_median_s),
-            time_per_output_token_p99_s: mean(|run| run.time_per_output_token_p99_s),
-            slow_outputs: count(|run| run.slow_outputs),
+            tpot_median_s: mean(|run| run.tpot_median_s),
+            tpot_p99_s: mean(|run| run.tpot_p99_s),
+            tpot_violations: count(|run| run.tpot_violations),
             retries: count(|run| run.retries),
             throughput_per_s: mean(|run| run.throughput_per_s),
             output_tokens_per_s: mean(|run| run.output_tokens_per_s),
             utilization: mean(|run| run.utilization),
             waiting: mean(|run| run.waiting),
             goodput_per_s: mean(|run| run.goodput_per_s),
-            goodput_share: mean(|run| run.goodput_share),
+            slo_attainment: mean(|run| run.slo_attainment),
             balance_requests: mean(|run| run.balance_requests),
             balance_computed_tokens: mean(|run| run.balance_computed_tokens),
         }
     }
 }
 
-/// Returns whether a request has completed within the limits.
-pub(super) fn is_good(request: &Served, limits: &GoodputLimits) -> bool {
-    let for_prompt_us = limits
-        .ttft_per_1000_tokens
-        .us
-        .saturating_mul(u64::from(request.prompt_tokens))
-        / 1_000;
+/// Returns whether a request completed within the SLO's TTFT and TPOT limits.
+pub(super) fn meets_slo(request: &Served, slo: &SloKeys) -> bool {
+    let prompt_tokens = u64::from(request.prompt_tokens);
+    let prefill_allowance_us = slo.ttft_per_1000_tokens.us.saturating_mul(prompt_tokens) / 1_000;
+
     request.completed_us.is_some()
         && request
             .first_token_us
-            .is_some_and(|us| us <= limits.ttft.us + for_prompt_us)
-        && time_per_output_token_us(request).is_none_or(|us| us <= limits.time_per_output_token.us)
+            .is_some_and(|ttft_us| ttft_us <= slo.ttft.us + prefill_allowance_us)
+        && tpot_us(request).is_none_or(|tpot_us| tpot_us <= slo.tpot.us)
 }
 
-/// Returns the mean time between the tokens of a complete response that has at least two.
-fn time_per_output_token_us(request: &Served) -> Option<u64> {
+/// Returns a request's TTFT. If the request was still waiting when the run ended, returns its wait so far.
+fn ttft_us(request: &Served, run_end_us: u64) -> Option<u64> {
+    if request.first_token_us.is_none() && request.completed_us.is_none() {
+        return Some(run_end_us - request.arrived_us);
+    }
+    request.first_token_us
+}
+
+/// Returns the mean time between output tokens, or `None` if the response is incomplete or has only one token.
+fn tpot_us(request: &Served) -> Option<u64> {
     let decoding_us = request
         .completed_us?
         .saturating_sub(request.first_token_us?);
     decoding_us.checked_div(u64::from(request.output_tokens.saturating_sub(1)))
 }
 
-fn cached_share<'a>(requests: impl Iterator<Item = &'a Served>) -> Option<f64> {
-    let (mut cached, mut all) = (0.0, 0.0);
+fn cache_hit_rate<'a>(requests: impl Iterator<Item = &'a Served>) -> Option<f64> {
+    let mut cached_tokens = 0.0;
+    let mut prompt_tokens = 0.0;
     for request in requests {
-        cached += f64::from(request.cached_tokens);
-        all += f64::from(request.prompt_tokens);
+        cached_tokens += f64::from(request.cached_tokens);
+        prompt_tokens += f64::from(request.prompt_tokens);
     }
-    ratio(cached, all)
+    ratio(cached_tokens, prompt_tokens)
 }
 
-/// Returns the load of the busiest worker, divided by the mean load.
-fn balance<'a>(
+/// Returns the busiest worker's load divided by the mean load, where `request_load` weighs each request.
+fn peak_to_mean_load<'a>(
     requests: impl Iterator<Item = &'a Served>,
     workers: usize,
-    load: impl Fn(&Served) -> u32,
+    request_load: impl Fn(&Served) -> u32,
 ) -> Option<f64> {
     let mut loads = vec![0.0; workers];
     for request in requests {
-        if let Some(sum) = request.worker.and_then(|worker| loads.get_mut(worker)) {
-            *sum += f64::from(load(request));
+        if let Some(load) = request.worker.and_then(|worker| loads.get_mut(worker)) {
+            *load += f64::from(request_load(request));
         }
     }
-    let most = loads.iter().copied().fold(0.0, f64::max);
-    ratio(most * workers as f64, loads.iter().sum())
+
+    let peak = loads.iter().copied().fold(0.0, f64::max);
+    ratio(peak * workers as f64, loads.iter().sum())
 }
 
-fn sorted_s(times_us: impl Iterator<Item = u64>) -> Vec<f64> {
+fn sorted_seconds(times_us: impl Iterator<Item = u64>) -> Vec<f64> {
     let mut times_us: Vec<u64> = times_us.collect();
     times_us.sort_unstable();
     times_us.into_iter().map(|us| us as f64 / 1e6).collect()
 }
 
-/// Returns the mean of a value, or `None` if one run does not have it.
-fn mean_of_all(runs: &[&Results], of: impl Fn(&Results) -> Option<f64>) -> Option<f64> {
-    let sum: Option<f64> = runs.iter().map(|run| of(run)).sum();
+fn mean_period(runs: &[&Results], select: impl Fn(&Results) -> Period) -> Period {
+    let periods: Vec<_> = runs.iter().map(|run| select(run)).collect();
+    Period::mean(&periods)
+}
+
+fn mean_fault(runs: &[&Results], index: usize) -> FaultResults {
+    FaultResults {
+        name: runs[0].faults[index].name.clone(),
+        converge_s: mean_if_complete(runs, |run| run.faults[index].converge_s),
+        during: mean_period(runs, |run| run.faults[index].during),
+    }
+}
+
+fn mean_workload(runs: &[&Results], index: usize) -> WorkloadResults {
+    let per_run = || runs.iter().map(|run| &run.workloads[index]);
+    WorkloadResults {
+        unsettled: per_run().filter_map(|workload| workload.unsettled).max(),
+        queue_growth_per_s: mean(per_run().filter_map(|workload| workload.queue_growth_per_s)),
+        slo_attainment_min: mean(per_run().filter_map(|workload| workload.slo_attainment_min)),
+        whole: mean_period(runs, |run| run.workloads[index].whole),
+        ..runs[0].workloads[index].clone()
+    }
+}
+
+fn mean_group(runs: &[&Results], index: usize) -> GroupResults {
+    GroupResults {
+        utilization: mean(runs.iter().filter_map(|run| run.groups[index].utilization)),
+        ..runs[0].groups[index].clone()
+    }
+}
+
+fn mean_gateway_cost(runs: &[&Results]) -> Option<GatewayCost> {
+    Some(GatewayCost {
+        sent_bytes_per_s: mean_if_complete(runs, |run| Some(run.gateway?.sent_bytes_per_s))?,
+        memory_estimate_bytes: mean_if_complete(runs, |run| {
+            Some(run.gateway?.memory_estimate_bytes)
+        })?,
+    })
+}
+
+/// Returns the mean of a value, or `None` if any run lacks it.
+fn mean_if_complete(runs: &[&Results], select: impl Fn(&Results) -> Option<f64>) -> Option<f64> {
+    let sum: Option<f64> = runs.iter().map(|run| select(run)).sum();
     ratio(sum?, runs.len() as f64)
 }
 
@@ -443,18 +485,21 @@ mod tests {
             end_us: 9_000_000,
             ..Sample::default()
         };
-        let period = Period::new(&sample, &GoodputLimits::default(), 5);
+        let period = Period::new(&sample, &SloKeys::default(), 5);
         assert_eq!(
-            (period.goodput_per_s, period.goodput_share),
+            (period.goodput_per_s, period.slo_attainment),
             (Some(0.5), Some(0.2))
         );
-        assert_eq!((period.unfinished, period.cached), (1.0, Some(0.25)));
+        assert_eq!(
+            (period.unfinished, period.cache_hit_rate),
+            (1.0, Some(0.25))
+        );
         assert_eq!(
             (period.ttft_median_s, period.ttft_p99_s),
             (Some(1.125), Some(9.0))
         );
         assert_eq!(
-            (period.balance_requests, period.cached_followups),
+            (period.balance_requests, period.followup_cache_hit_rate),
             (Some(4.0), None)
         );
     }

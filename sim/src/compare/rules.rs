@@ -1,7 +1,8 @@
-//! The routing rules of other projects, restated from their publications and sources with their best documented settings.
+//! Other projects' routing algorithms, reimplemented from their papers and source code with their best documented
+//! settings.
 //!
-//! A rule is a pure function of the request and the state of all workers. Where a source leaves a choice between equal
-//! workers, the one with the lower load is selected.
+//! Each algorithm is a pure function of the request and the workers' state. Where the source leaves a tie unresolved,
+//! the less loaded worker wins.
 
 use std::cmp::Reverse;
 
@@ -10,53 +11,53 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::Method;
 use covey_engine::Backlog;
 
-/// A rule.
+/// A baseline's routing algorithm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rule {
-    /// The worker of the session, or else the fewest requests.
+    /// Session affinity, with least connections for new sessions.
     StickTable,
-    /// The lowest product of the tokens to compute and the requests.
+    /// Minimizes the product of pending prefill tokens and request count.
     LMetric,
-    /// The least load for a first turn. Later turns go to the deepest holder, unless it would miss the limit for the
-    /// first token.
+    /// Balances first turns by load. Follow-ups go to the longest prefix match, unless that would miss the TTFT limit.
     SMetric,
-    /// The fewest tokens in flight among the workers that have most of the prompt.
+    /// Minimizes in-flight tokens among the workers that have most of the prompt cached.
     LlmD,
-    /// The worker of the session, or else the lowest sum of the tokens to compute and the distinct blocks of all
-    /// requests.
+    /// Session affinity, falling back to the lowest sum of pending prefill tokens and active blocks.
     Dynamo,
-    /// The deepest holder if it has enough of the prompt and is not overloaded.
+    /// Picks the longest prefix match if it is long enough and its worker is not overloaded.
     Smg,
-    /// One of the two workers that the prefix names.
+    /// Power of two choices, where hashing the prefix determines the two workers.
     DualMap,
 }
 
-/// A request.
+/// What the algorithms know about a request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Query {
     pub(super) prompt_tokens: u64,
-    /// `None` if the workload has no sessions.
+    /// Whether the request continues a session, or `None` if the workload has no sessions.
     pub(super) is_followup: Option<bool>,
-    /// Identifies a prefix that few requests share.
+    /// DualMap's hash key: the ID of a prefix that few requests share.
     pub(super) prefix_key: u64,
-    /// The worker that had the previous request of its session.
+    /// The worker that served the session's previous request.
     pub(super) pinned: Option<usize>,
 }
 
-/// What a worker has of a prompt, and its load.
+/// A worker's load, and how much of the request's prompt it has cached.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct WorkerState {
     pub(super) worker: usize,
+    /// Prompt tokens cached in GPU memory.
     pub(super) device_tokens: u64,
+    /// Additional prompt tokens cached in host memory.
     pub(super) host_tokens: u64,
-    /// Tokens in the distinct blocks of its prompts and of this one. Only Dynamo counts them.
+    /// Tokens in the distinct blocks of all in-flight prompts, including this one. Only tracked for Dynamo.
     pub(super) active_tokens: u64,
     pub(super) backlog: Backlog,
-    /// Requests in its queue.
+    /// Requests in the engine's queue.
     pub(super) waiting: usize,
-    /// Share of its cache that running requests hold.
+    /// Fraction of the KV cache that running requests occupy.
     pub(super) kv_use: f64,
-    /// Time in which it computes a token of this prompt.
+    /// Prefill time per token of this prompt, in seconds.
     pub(super) token_s: f64,
 }
 
@@ -65,23 +66,24 @@ impl WorkerState {
         self.device_tokens + self.host_tokens
     }
 
-    /// Returns the tokens that the worker computes until the first token of a request.
-    const fn tokens_until(&self, query: &Query) -> u64 {
+    /// Returns how many tokens the worker must prefill before this request produces its first token.
+    const fn pending_tokens(&self, query: &Query) -> u64 {
         self.backlog.queued_tokens + query.prompt_tokens.saturating_sub(self.cached_tokens())
     }
 
+    /// Returns a sort key that orders workers by request count, then by queued tokens.
     const fn load(&self) -> (u32, u64) {
         (self.backlog.requests, self.backlog.queued_tokens)
     }
 
-    fn seconds(&self, tokens: u64) -> f64 {
+    fn prefill_s(&self, tokens: u64) -> f64 {
         tokens as f64 * self.token_s
     }
 }
 
 impl Rule {
-    /// Returns the rule of a rival.
-    pub(super) const fn of(method: Method) -> Option<Self> {
+    /// Returns a baseline method's algorithm, or `None` if the method uses Covey's router.
+    pub(super) const fn for_method(method: Method) -> Option<Self> {
         match method {
             Method::StickTable => Some(Self::StickTable),
             Method::Lmetric => Some(Self::LMetric),
@@ -90,8 +92,8 @@ impl Rule {
             Method::Dynamo => Some(Self::Dynamo),
             Method::Smg => Some(Self::Smg),
             Method::Dualmap => Some(Self::DualMap),
-            Method::Mesh
-            | Method::MeshEvents
+            Method::Covey
+            | Method::CoveyEvents
             | Method::NoAdmission
             | Method::NoMesh
             | Method::Hash
@@ -101,27 +103,14 @@ impl Rule {
         }
     }
 
-    /// Returns the number of the selected worker; `None` if there is none.
+    /// Returns the selected worker's number, or `None` if `workers` is empty.
     pub(super) fn select(self, query: &Query, workers: &[WorkerState]) -> Option<usize> {
-        let pinned = workers.iter().find(|it| Some(it.worker) == query.pinned);
         let selected = match self {
-            Self::StickTable => {
-                pinned.or_else(|| workers.iter().min_by_key(|it| it.backlog.requests))
-            }
-            Self::LMetric => workers
-                .iter()
-                .min_by_key(|it| it.tokens_until(query) * (u64::from(it.backlog.requests) + 1)),
+            Self::StickTable => stick_table(query, workers),
+            Self::LMetric => lmetric(query, workers),
             Self::SMetric => smetric(query, workers),
             Self::LlmD => llm_d(query, workers),
-            // This is the soft session affinity, with `--active-decode-blocks-threshold 0.9`.
-            Self::Dynamo if pinned.is_some_and(|it| it.kv_use <= 0.9) => pinned,
-            Self::Dynamo => workers.iter().min_by_key(|it| {
-                // A token in host memory counts as three quarters of a cached one.
-                (
-                    it.kv_use > 0.9,
-                    it.tokens_until(query) + it.host_tokens / 4 + it.active_tokens,
-                )
-            }),
+            Self::Dynamo => dynamo(query, workers),
             Self::Smg => smg(query, workers),
             Self::DualMap => dual_map(query, workers),
         };
@@ -129,89 +118,156 @@ impl Rule {
     }
 }
 
-fn deepest(workers: &[WorkerState]) -> Option<&WorkerState> {
+fn pinned_worker<'a>(query: &Query, workers: &'a [WorkerState]) -> Option<&'a WorkerState> {
     workers
         .iter()
-        .min_by_key(|it| (Reverse(it.cached_tokens()), it.load()))
+        .find(|state| Some(state.worker) == query.pinned)
 }
 
-fn smetric<'a>(query: &Query, workers: &'a [WorkerState]) -> Option<&'a WorkerState> {
-    let holder = deepest(workers)?;
-    // SMetric reads the turn from the messages. Without sessions, a prefix that most workers lack stands for a later
-    // turn.
-    let is_followup = query.is_followup.unwrap_or_else(|| {
-        let equal = workers
-            .iter()
-            .filter(|it| it.cached_tokens() == holder.cached_tokens());
-        2 * equal.count() < workers.len()
-    });
-    let limit_s = 1.0 + 0.0625 * query.prompt_tokens as f64 / 1_000.0;
-    if is_followup {
-        let is_in_time = holder.seconds(holder.tokens_until(query)) <= limit_s;
-        // A late turn goes to the worker that is fastest. The least load could be slower than the holder.
-        let fastest = workers.iter().min_by_key(|it| it.tokens_until(query));
-        return if is_in_time { Some(holder) } else { fastest };
-    }
-    workers
-        .iter()
-        .min_by_key(|it| it.backlog.queued_tokens + it.backlog.context_tokens)
+fn stick_table<'a>(query: &Query, workers: &'a [WorkerState]) -> Option<&'a WorkerState> {
+    pinned_worker(query, workers)
+        .or_else(|| workers.iter().min_by_key(|worker| worker.backlog.requests))
 }
 
-fn llm_d<'a>(query: &Query, workers: &'a [WorkerState]) -> Option<&'a WorkerState> {
-    // The tokens in flight are the uncached ones of waiting prompts, with those of this request.
-    let in_flight = |it: &&WorkerState| (it.tokens_until(query), it.backlog.requests);
-    let shortest_queue = workers.iter().map(|it| it.backlog.queued_tokens).min()?;
-    let holders = workers
-        .iter()
-        .filter(|it| 5 * it.cached_tokens() >= 4 * query.prompt_tokens);
-    holders
-        .min_by_key(in_flight)
-        .filter(|holder| holder.seconds(holder.backlog.queued_tokens - shortest_queue) <= 18.0)
-        .or_else(|| workers.iter().min_by_key(in_flight))
-}
-
-/// Follows `policies/cache_aware.rs` and `worker/overload.rs` of SMG 1.13.
-fn smg<'a>(query: &Query, workers: &'a [WorkerState]) -> Option<&'a WorkerState> {
-    let usable = || {
-        workers
-            .iter()
-            .filter(|it| it.waiting < 8 && it.kv_use < 0.8)
-    };
-    let Some(longest) = usable().map(WorkerState::cached_tokens).max() else {
-        return workers.iter().min_by_key(|it| it.load());
-    };
-    let mean = usable()
-        .map(|it| f64::from(it.backlog.requests))
-        .sum::<f64>()
-        / usable().count() as f64;
-    let requests_max = (1.5 * mean).max(mean + (2.0 * mean.sqrt()).ceil().clamp(4.0, 64.0));
-    let is_hit = 10 * longest > 3 * query.prompt_tokens;
-    usable().min_by_key(|it| {
-        let is_holder = is_hit
-            && it.cached_tokens() == longest
-            && f64::from(it.backlog.requests) <= requests_max;
-        (!is_holder, it.load())
+fn lmetric<'a>(query: &Query, workers: &'a [WorkerState]) -> Option<&'a WorkerState> {
+    workers.iter().min_by_key(|worker| {
+        worker.pending_tokens(query) * (u64::from(worker.backlog.requests) + 1)
     })
 }
 
+/// Routes first turns by load, and follow-ups to the longest prefix match if that worker can meet the TTFT limit.
+fn smetric<'a>(query: &Query, workers: &'a [WorkerState]) -> Option<&'a WorkerState> {
+    const TTFT_BASE_S: f64 = 1.0;
+    const TTFT_PER_1000_TOKENS_S: f64 = 0.0625;
+
+    let best_match = workers
+        .iter()
+        .min_by_key(|worker| (Reverse(worker.cached_tokens()), worker.load()))?;
+
+    // SMetric reads the turn number from the messages. If the workload has no sessions, treat a request as a follow-up
+    // when only a minority of the workers has its prefix.
+    let is_followup = query.is_followup.unwrap_or_else(|| {
+        let equal_matches = workers
+            .iter()
+            .filter(|worker| worker.cached_tokens() == best_match.cached_tokens());
+        2 * equal_matches.count() < workers.len()
+    });
+    if !is_followup {
+        return workers
+            .iter()
+            .min_by_key(|worker| worker.backlog.queued_tokens + worker.backlog.context_tokens);
+    }
+
+    let ttft_limit_s = TTFT_BASE_S + TTFT_PER_1000_TOKENS_S * query.prompt_tokens as f64 / 1_000.0;
+    if best_match.prefill_s(best_match.pending_tokens(query)) <= ttft_limit_s {
+        return Some(best_match);
+    }
+
+    // Fall back to the earliest first token. The least loaded worker could be even slower than the best match.
+    workers
+        .iter()
+        .min_by_key(|worker| worker.pending_tokens(query))
+}
+
+/// Prefers workers that have at least 80 % of the prompt cached, unless their queue is much longer than the shortest.
+fn llm_d<'a>(query: &Query, workers: &'a [WorkerState]) -> Option<&'a WorkerState> {
+    const EXTRA_WAIT_S_MAX: f64 = 18.0;
+
+    // llm-d's in-flight tokens are the uncached tokens of all waiting prompts, including this one.
+    let in_flight = |worker: &&WorkerState| (worker.pending_tokens(query), worker.backlog.requests);
+    let shortest_queue = workers
+        .iter()
+        .map(|worker| worker.backlog.queued_tokens)
+        .min()?;
+
+    let best_match = workers
+        .iter()
+        .filter(|worker| 5 * worker.cached_tokens() >= 4 * query.prompt_tokens)
+        .min_by_key(in_flight);
+    if let Some(worker) = best_match
+        && worker.prefill_s(worker.backlog.queued_tokens - shortest_queue) <= EXTRA_WAIT_S_MAX
+    {
+        return Some(worker);
+    }
+
+    workers.iter().min_by_key(in_flight)
+}
+
+/// Applies soft session affinity: a session stays on its worker until that worker's KV cache is nearly full.
+fn dynamo<'a>(query: &Query, workers: &'a [WorkerState]) -> Option<&'a WorkerState> {
+    /// Dynamo's `--active-decode-blocks-threshold`.
+    const KV_USE_MAX: f64 = 0.9;
+
+    if let Some(pinned) = pinned_worker(query, workers)
+        && pinned.kv_use <= KV_USE_MAX
+    {
+        return Some(pinned);
+    }
+
+    workers.iter().min_by_key(|worker| {
+        let is_busy = worker.kv_use > KV_USE_MAX;
+        // A hit in host memory is worth three quarters of a GPU hit, so a quarter is added back as cost.
+        let cost = worker.pending_tokens(query) + worker.host_tokens / 4 + worker.active_tokens;
+        (is_busy, cost)
+    })
+}
+
+/// Picks the longest prefix match if it covers over 30 % of the prompt and that worker's load is not far above the
+/// mean. Otherwise, picks the least loaded worker. Overloaded workers are only used as a last resort.
+///
+/// Follows `policies/cache_aware.rs` and `worker/overload.rs` in SMG 1.13.
+fn smg<'a>(query: &Query, workers: &'a [WorkerState]) -> Option<&'a WorkerState> {
+    const OVERLOAD_WAITING: usize = 8;
+    const OVERLOAD_KV_USE: f64 = 0.8;
+
+    let usable = workers
+        .iter()
+        .filter(|worker| worker.waiting < OVERLOAD_WAITING && worker.kv_use < OVERLOAD_KV_USE);
+    let Some(longest_match) = usable.clone().map(WorkerState::cached_tokens).max() else {
+        return workers.iter().min_by_key(|worker| worker.load());
+    };
+
+    // A worker loses its cache affinity when it exceeds the mean by both a relative and an absolute margin.
+    let total_requests: f64 = usable
+        .clone()
+        .map(|worker| f64::from(worker.backlog.requests))
+        .sum();
+    let mean_requests = total_requests / usable.clone().count() as f64;
+    let absolute_margin = (2.0 * mean_requests.sqrt()).ceil().clamp(4.0, 64.0);
+    let requests_max = (1.5 * mean_requests).max(mean_requests + absolute_margin);
+
+    let is_hit = 10 * longest_match > 3 * query.prompt_tokens;
+    usable.min_by_key(|worker| {
+        let is_preferred = is_hit
+            && worker.cached_tokens() == longest_match
+            && f64::from(worker.backlog.requests) <= requests_max;
+        (!is_preferred, worker.load())
+    })
+}
+
+/// Hashes the prefix to two workers. Picks the better cache match, or the faster worker if that match is too slow.
 fn dual_map<'a>(query: &Query, workers: &'a [WorkerState]) -> Option<&'a WorkerState> {
-    // Rendezvous hashing stands for DualMap's two rings. With both, a prefix keeps its workers when others stop.
+    const TTFT_LIMIT_S: f64 = 5.0;
+
+    // Rendezvous hashing replaces DualMap's two hash rings. Both keep a prefix on its workers when other workers stop.
     let mut by_hash: Vec<_> = workers.iter().collect();
-    by_hash.sort_by_cached_key(|it| {
-        xxh3_64_with_seed(&(it.worker as u64).to_le_bytes(), query.prefix_key)
+    by_hash.sort_by_cached_key(|state| {
+        xxh3_64_with_seed(&(state.worker as u64).to_le_bytes(), query.prefix_key)
     });
     let pair = by_hash.iter().take(2).copied();
-    let holder = pair.clone().min_by_key(|it| {
+
+    let best_match = pair.clone().min_by_key(|worker| {
         (
-            Reverse(it.cached_tokens()),
-            it.backlog.queued_tokens,
-            it.backlog.requests,
+            Reverse(worker.cached_tokens()),
+            worker.backlog.queued_tokens,
+            worker.backlog.requests,
         )
     })?;
-    if holder.seconds(holder.tokens_until(query)) <= 5.0 {
-        return Some(holder);
+    if best_match.prefill_s(best_match.pending_tokens(query)) <= TTFT_LIMIT_S {
+        return Some(best_match);
     }
-    pair.min_by_key(|it| it.tokens_until(query))
+
+    pair.min_by_key(|worker| worker.pending_tokens(query))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! [`compare`]: runs a scenario with each method and seed, in parallel. The order of the runs does not change a result.
+//! Runs a scenario with every routing method and seed, in parallel. Results do not depend on the execution order.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -7,7 +7,7 @@ use rayon::prelude::*;
 use serde::Serialize;
 
 use super::Method;
-use super::measure::measure;
+use super::measure::{InvariantError, measure};
 use super::results::Results;
 use crate::scenario::file::{Scenario, Verdict};
 use crate::world::World;
@@ -15,9 +15,9 @@ use crate::world::World;
 /// All results of a scenario.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Comparison {
-    /// The methods in the order of the file.
+    /// Results per method, in file order.
     pub methods: Vec<MethodResults>,
-    /// The expectations, for the mean of the first method.
+    /// Whether the first method's mean results meet each expectation.
     pub expectations: Vec<Verdict>,
 }
 
@@ -26,9 +26,9 @@ pub struct Comparison {
 pub struct MethodResults {
     /// The method.
     pub method: Method,
-    /// Means of its runs.
+    /// The mean over all runs.
     pub mean: Results,
-    /// Its runs in the order of their seeds.
+    /// The individual runs, in seed order.
     pub runs: Vec<SeedResults>,
 }
 
@@ -42,65 +42,80 @@ impl MethodResults {
 /// One run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct SeedResults {
-    /// Its seed.
+    /// The run's seed.
     pub seed: u64,
-    /// Its results.
+    /// The run's results.
     #[serde(flatten)]
     pub results: Results,
 }
 
-/// Runs a scenario. `on_tick` sees each run every 10 virtual milliseconds, with its number. Run 0 has the first method
-/// and seed.
+/// An invariant violation, together with the method and seed that reproduce it.
+#[derive(Debug, thiserror::Error)]
+#[error("{method} with seed {seed}: {violation}")]
+pub struct RunError {
+    pub(super) method: Method,
+    pub(super) seed: u64,
+    pub(super) violation: InvariantError,
+}
+
+/// Runs a scenario with every method and seed, and evaluates its expectations.
+///
+/// Each run calls `on_tick` with its index every 10 virtual milliseconds. Run 0 uses the first method and seed.
 ///
 /// # Errors
-/// If a run has ended early because of a bug in Covey or in the simulator.
+/// Fails if a run violates an invariant.
 pub fn compare(
     scenario: &Scenario,
     on_tick: &(dyn Fn(usize, &World) + Sync),
-) -> Result<Comparison, String> {
-    let mut runs = run_all(scenario, on_tick).into_iter();
+) -> Result<Comparison, RunError> {
+    let mut all_runs = run_all(scenario, on_tick).into_iter();
     let mut methods = Vec::new();
-    for method in scenario.methods.iter().copied() {
-        let runs: Vec<SeedResults> = runs
+    for &method in &scenario.methods {
+        let runs = all_runs
             .by_ref()
             .take(scenario.seeds as usize)
             .collect::<Result<_, _>>()?;
         methods.push(MethodResults::new(method, runs));
     }
-    let expectations = scenario.expectations.iter().map(|expectation| {
+
+    let verdicts = scenario.expectations.iter().map(|expectation| {
         let result = methods[0].mean.value(expectation.metric, expectation.unit);
         expectation.judge(result)
     });
     Ok(Comparison {
-        expectations: expectations.collect(),
+        expectations: verdicts.collect(),
         methods,
     })
 }
 
-/// Returns the runs by method, and then by seed.
+/// Simulates all runs in parallel. The results are ordered by method, then by seed.
 fn run_all(
     scenario: &Scenario,
     on_tick: &(dyn Fn(usize, &World) + Sync),
-) -> Vec<Result<SeedResults, String>> {
+) -> Vec<Result<SeedResults, RunError>> {
     let seeds = scenario.seeds as usize;
-    let method_of = |run: usize| scenario.methods[run / seeds];
-    let mut order: Vec<usize> = (0..scenario.methods.len() * seeds).collect();
-    // With a mesh, each gateway applies the ops of all others. If these runs started last, the other cores would be
-    // idle at the end.
-    order.sort_by_key(|run| {
-        Reverse((
-            method_of(*run) == Method::MeshEvents,
-            method_of(*run).has_mesh(),
-        ))
+
+    // Start the slowest runs first, so that no cores sit idle at the end. Runs with a mesh are slow because every
+    // gateway applies every other gateway's operations.
+    let mut start_order: Vec<usize> = (0..scenario.methods.len() * seeds).collect();
+    start_order.sort_by_key(|run| {
+        let method = scenario.methods[run / seeds];
+        Reverse((method == Method::CoveyEvents, method.has_mesh()))
     });
-    // Unlike a parallel iterator of the list, the bridge starts the runs in this order.
-    let done = order.into_iter().par_bridge().map(|run| {
-        let plan = scenario.plan_of(method_of(run), (run % seeds) as u64);
+
+    // Unlike `into_par_iter`, `par_bridge` starts the items in order.
+    let finished = start_order.into_iter().par_bridge().map(|run| {
+        let method = scenario.methods[run / seeds];
+        let plan = scenario.plan_of(method, (run % seeds) as u64);
         let seed = plan.seed;
         let results = measure(scenario, plan, |world| on_tick(run, world))
             .map(|results| SeedResults { seed, results })
-            .map_err(|why| format!("{} with seed {seed}: {why}", method_of(run)));
+            .map_err(|violation| RunError {
+                method,
+                seed,
+                violation,
+            });
         (run, results)
     });
-    done.collect::<BTreeMap<_, _>>().into_values().collect()
+    finished.collect::<BTreeMap<_, _>>().into_values().collect()
 }

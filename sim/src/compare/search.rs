@@ -1,14 +1,16 @@
-//! [`Search`]: finds the lowest level that passes a test, if higher levels pass more easily.
+//! Finds the lowest integer *level* that passes a test, assuming that all higher levels pass too.
 
 use std::ops::RangeInclusive;
 
-/// An exponential search from a guess, followed by a bisection.
+/// An exponential search outwards from a guess, followed by a binary search. The caller runs the tests.
 #[derive(Clone, Debug)]
 pub(super) struct Search {
     levels: RangeInclusive<i64>,
     guess: i64,
     step: i64,
+    /// The highest level that failed.
     failed: Option<i64>,
+    /// The lowest level that passed.
     passed: Option<i64>,
 }
 
@@ -24,14 +26,16 @@ impl Search {
         }
     }
 
-    /// Returns a search that tests the present level again, and no lower one.
+    /// Returns a search that retests the current level, and only moves up from there.
     pub(super) fn upwards(&self) -> Self {
         Self::new(self.level()..=*self.levels.end(), self.level(), 1)
     }
 
-    /// Returns the level to test; `None` at the end.
+    /// Returns the next level to test, or `None` if the search is complete.
     pub(super) fn next(&self) -> Option<i64> {
-        let (lowest, highest) = (*self.levels.start(), *self.levels.end());
+        let lowest = *self.levels.start();
+        let highest = *self.levels.end();
+
         match (self.failed, self.passed) {
             (None, None) => Some(self.guess),
             (Some(failed), None) => (failed < highest).then(|| highest.min(failed + self.step)),
@@ -40,25 +44,26 @@ impl Search {
         }
     }
 
-    /// Records the result for [`Self::next`].
-    pub(super) fn record(&mut self, has_passed: bool) {
+    /// Records the test result for the level that [`Self::next`] returned.
+    pub(super) fn record(&mut self, passed: bool) {
         let Some(level) = self.next() else { return };
         if level != self.guess {
             self.step *= 2;
         }
-        *if has_passed {
-            &mut self.passed
+
+        if passed {
+            self.passed = Some(level);
         } else {
-            &mut self.failed
-        } = Some(level);
+            self.failed = Some(level);
+        }
     }
 
-    /// Returns the lowest level that has passed.
+    /// Returns the lowest level that passed.
     pub(super) const fn passed(&self) -> Option<i64> {
         self.passed
     }
 
-    /// Returns the level to test, or else the result, or else the highest level.
+    /// Returns the next level to test. A complete search returns its result, or the highest level if none passed.
     pub(super) fn level(&self) -> i64 {
         self.next().or(self.passed).unwrap_or(*self.levels.end())
     }

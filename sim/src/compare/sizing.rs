@@ -1,7 +1,10 @@
-//! [`size`]: finds the fewest workers, or the highest load, at which each method meets the SLO of a file.
+//! Capacity planning: finds the fewest workers, or the highest load, at which each routing method meets the SLO.
 //!
-//! The first seed finds the limit roughly, and all seeds then settle it. The pools of different models hardly affect
-//! each other, so one run tests a size for each of them.
+//! Each quantity to search for is a [`Dimension`]: either the load, or the size of one *pool* (the workers that serve a
+//! model). Its candidate values are numbered as *levels*, where a higher level makes the SLO easier to meet. Pools
+//! barely affect each other, so one simulation tests a level for every pool simultaneously.
+//!
+//! A search with one seed finds the approximate threshold, and a search with all seeds refines it.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -10,90 +13,130 @@ use rayon::prelude::*;
 use serde::Serialize;
 
 use super::Method;
-use super::measure::Run;
+use super::measure::{InvariantError, Run, measure};
 use super::results::{Results, WorkloadResults};
 use super::run::{MethodResults, SeedResults};
 use super::search::Search;
 use super::statistics::{deviation, mean};
-use crate::scenario::file::{Description, Scenario, WORKERS_MAX};
+use crate::scenario::file::{Description, FileError, Scenario, WORKERS_MAX};
+use crate::workload::Traffic;
 
-/// Ratio of two neighbouring loads.
+/// The ratio between adjacent load levels.
 const LOAD_STEP: f64 = 1.01;
-/// The loads from 100 times that of the file to a hundredth of it.
+/// Load levels from 100 times the configured load down to a hundredth of it.
 const LOAD_LEVELS: RangeInclusive<i64> = -463..=463;
-/// A pool grows to at most this multiple of its size in the file, or to [`POOL_WORKERS`].
+/// A pool can grow to this multiple of its configured size.
 const GROWTH_MAX: usize = 8;
-const POOL_WORKERS: usize = 128;
-/// A number of workers must meet the SLO by this many standard deviations, so that it does with other seeds, too.
-const DEVIATIONS: f64 = 2.0;
+/// A small pool can grow to this size regardless of [`GROWTH_MAX`].
+const SMALL_POOL_WORKERS_MAX: usize = 128;
+/// A fleet must exceed the SLO target by this many standard deviations, so that the result holds for other seeds.
+const MARGIN_DEVIATIONS: f64 = 2.0;
+/// The expected relative error when a search starts from the configured value.
+const CONFIGURED_GUESS_ERROR: f64 = 0.2;
+/// The expected relative error when a search starts from a baseline's result.
+const BASELINE_GUESS_ERROR: f64 = 0.04;
 
-/// What is searched for.
+/// What to search for.
 #[derive(Clone, Copy, Debug)]
 pub enum Goal<'a> {
-    /// The fewest workers. Only the groups with these names change; all of them if there is none.
+    /// The fewest workers. Only the named groups are resized, or all groups if the list is empty.
     Workers(&'a [String]),
     /// The highest load.
     Load,
 }
 
-/// How a fleet relates to the SLO.
+/// How reliably a fleet meets the SLO.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Fit {
-    /// It misses it with every seed.
+    /// The fleet misses the SLO with every seed.
     Misses,
-    /// It depends on the seed.
+    /// The outcome depends on the seed.
     Borderline,
-    /// It meets it with every seed.
+    /// The fleet meets the SLO reliably.
     Meets,
 }
 
-/// The answer for one method.
+/// The search result for one method.
 #[derive(Clone, Debug, Serialize)]
 pub struct Sizing {
     /// Whether the SLO is met. If not, the other fields describe the largest fleet or the lowest load that was tried.
     pub is_met: bool,
-    /// Number of all workers.
+    /// Total number of workers.
     pub workers: usize,
-    /// The load as a multiple of that in the file.
+    /// The load as a multiple of the configured load.
     pub load: f64,
-    /// The best fit with one worker fewer in a pool; `None` if no pool can be smaller, or the load was searched for.
+    /// The best fit that any pool reaches with one worker fewer. `None` in a load search, or if no pool can shrink.
     pub one_fewer: Option<Fit>,
-    /// What was tried, in the order of the workers or the load.
+    /// The sizes or loads that were tried, in ascending order.
     pub trials: Vec<Trial>,
-    /// The runs of the answer.
+    /// The runs at the final size and load.
     #[serde(flatten)]
     pub results: MethodResults,
-    /// The scenario of the answer.
+    /// The scenario with the final size and load.
     #[serde(skip)]
     pub scenario: Scenario,
 }
 
-/// One size of a pool, or one load.
+/// A pool size or load that the search tried.
 #[derive(Clone, Debug, Serialize)]
 pub struct Trial {
-    /// The model of the pool; `None` for the whole fleet.
+    /// The pool's model. Only set if several pools are sized.
     pub model: Option<String>,
-    /// Number of the workers that change, or the multiple of the load.
+    /// The number of workers in the resized groups, or the load multiplier.
     pub value: f64,
-    /// Mean over the seeds of the lowest goodput of a workload and a period; 0 if the warm-up was far from the SLO.
-    pub goodput_share_min: f64,
+    /// The lowest SLO attainment in any workload and period, averaged over the seeds. Aborted runs count as 0.
+    pub slo_attainment_min: f64,
 }
 
-/// A number that is searched for. Its levels meet the SLO more easily as they rise.
+/// Why a capacity search failed. Except for [`Self::Invariant`], the user must correct the scenario or the goal.
+#[derive(Debug, thiserror::Error)]
+pub enum SizingError {
+    /// The scenario file is invalid.
+    #[error(transparent)]
+    File(#[from] FileError),
+    /// The scenario checks invariants instead of measuring requests.
+    #[error("a file with `check = true` measures no requests; remove that key")]
+    CheckedScenario,
+    /// The goal refers to a group that does not exist, is empty, or receives no requests.
+    #[error("--group {0}: write the `name` of a [[group]] that has workers and a workload")]
+    UnusableGroup(String),
+    /// The scenario becomes invalid at a size or load that the search tried.
+    #[error("with {workers} workers and {load:.2} times the load: {error}")]
+    Resized {
+        /// Total number of workers.
+        workers: usize,
+        /// The load multiplier.
+        load: f64,
+        /// The validation error.
+        error: FileError,
+    },
+    /// The measurement window contains no requests.
+    #[error(
+        "no request arrives after the warm-up; raise the load or `duration`, or shorten `warmup`"
+    )]
+    NoRequests,
+    /// A run found a bug in Covey or in the simulator.
+    #[error(transparent)]
+    Invariant(#[from] InvariantError),
+}
+
+/// A quantity to search for: one pool's size, or the load.
 struct Dimension {
-    /// The model whose workloads decide; `None` for all.
+    /// The model whose workloads must meet the SLO, or `None` for all models.
     model: Option<String>,
-    /// The groups that share the level as their workers. Without any, the level stands for the load.
+    /// Indices of the groups to resize. The level is their total worker count. Empty in a load search.
     groups: Vec<usize>,
     levels: RangeInclusive<i64>,
-    /// The level of the file.
-    stated: i64,
+    /// The level that corresponds to the scenario file.
+    configured_level: i64,
 }
 
-/// The runs of one method by their levels, in the order of their seeds. `None` is a run that was given up as hopeless.
-type Runs = BTreeMap<Vec<i64>, Vec<Option<Results>>>;
+/// One method's memoized runs. A key has one level per dimension, and a value has one result per seed. `None` marks a
+/// run that was aborted because it had no hope of meeting the SLO.
+type RunCache = BTreeMap<Vec<i64>, Vec<Option<Results>>>;
 
+/// The inputs that the searches for all methods share.
 struct Sizer<'a> {
     description: &'a Description,
     scenario: Scenario,
@@ -101,26 +144,27 @@ struct Sizer<'a> {
     on_run: &'a (dyn Fn(Method, &Scenario) + Sync),
 }
 
-/// Returns the answer for each method of a file. `on_run` sees the start of each run.
+/// Runs a capacity search for each method in a scenario file. `on_run` is called whenever a trial run starts.
 ///
 /// # Errors
-/// If the file or the goal is invalid, or a run has ended early because of a bug.
+/// Fails if the file or the goal is invalid, or if a run violates an invariant.
 pub fn size(
     description: &Description,
     goal: Goal<'_>,
     on_run: &(dyn Fn(Method, &Scenario) + Sync),
-) -> Result<Vec<Sizing>, String> {
-    let scenario = description.scenario().map_err(|why| why.to_string())?;
+) -> Result<Vec<Sizing>, SizingError> {
+    let scenario = description.scenario()?;
     if scenario.is_checked {
-        return Err("a file with `check = true` measures no requests; remove that key".to_owned());
+        return Err(SizingError::CheckedScenario);
     }
+
     let dimensions = match goal {
-        Goal::Workers(names) => pools(description, &scenario, names)?,
+        Goal::Workers(group_names) => pool_dimensions(description, &scenario, group_names)?,
         Goal::Load => vec![Dimension {
             model: None,
             groups: Vec::new(),
             levels: LOAD_LEVELS,
-            stated: 0,
+            configured_level: 0,
         }],
     };
     let sizer = Sizer {
@@ -129,83 +173,94 @@ pub fn size(
         dimensions,
         on_run,
     };
-    // Rules without gateways run several times faster. Their answers are the first guesses for the other methods.
-    let starts: Vec<_> = sizer
-        .dimensions
+
+    // Baselines simulate several times faster than Covey's gateways, so two of them provide the initial guesses.
+    let (stick_table, lmetric) = rayon::join(
+        || sizer.initial_guess(Method::StickTable),
+        || sizer.initial_guess(Method::Lmetric),
+    );
+    let stick_table = stick_table?;
+    let lmetric = lmetric?;
+    let best_of_both: Vec<_> = stick_table
         .iter()
-        .map(|it| it.search(it.stated, 0.2))
+        .zip(&lmetric)
+        .map(|(left, right)| *left.min(right))
         .collect();
-    let guess = |method| sizer.search(method, &mut Runs::new(), starts.clone(), 1);
-    let (by_session, by_prefix) =
-        rayon::join(|| guess(Method::StickTable), || guess(Method::Lmetric));
-    let (by_session, by_prefix) = (by_session?, by_prefix?);
-    let better = |(one, other): (&Search, &Search)| {
-        std::cmp::min_by_key(one, other, |it| it.level()).clone()
-    };
-    let best: Vec<_> = by_session.iter().zip(&by_prefix).map(better).collect();
-    let size = |method: &Method| match (method, method.has_mesh()) {
-        (_, true) => sizer.size(*method, &best),
-        (Method::StickTable, _) => sizer.size(*method, &by_session),
-        _ => sizer.size(*method, &by_prefix),
-    };
-    sizer
-        .scenario
-        .methods
-        .par_iter()
-        .with_max_len(1)
-        .map(size)
+
+    let methods = sizer.scenario.methods.par_iter().with_max_len(1);
+    methods
+        .map(|&method| {
+            let guess = if method.has_mesh() {
+                &best_of_both
+            } else if method == Method::StickTable {
+                &stick_table
+            } else {
+                &lmetric
+            };
+            sizer.size(method, guess)
+        })
         .collect()
 }
 
-/// Returns a dimension for each model that has a workload and a group that may change.
-fn pools(
+/// Returns a dimension for each model that has a workload and a resizable group. If `group_names` is not empty, only
+/// those groups are resizable.
+fn pool_dimensions(
     description: &Description,
     scenario: &Scenario,
-    names: &[String],
-) -> Result<Vec<Dimension>, String> {
-    let (all, mut dimensions) = (description.groups(), Vec::<Dimension>::new());
-    let traffic = scenario.plan.traffic();
-    for (nth, group) in all.iter().enumerate() {
-        let is_used = group.workers > 0 && traffic.iter().any(|it| it.client.model == group.model);
-        if is_used && (names.is_empty() || names.contains(&group.name)) {
-            let model = Some(group.model.clone());
-            match dimensions.iter_mut().find(|it| it.model == model) {
-                Some(dimension) => dimension.groups.push(nth),
-                None => dimensions.push(Dimension {
-                    model,
-                    groups: vec![nth],
-                    levels: 0..=0,
-                    stated: 0,
-                }),
-            }
+    group_names: &[String],
+) -> Result<Vec<Dimension>, SizingError> {
+    let groups = description.groups();
+    let workloads = scenario.plan.traffic();
+
+    let mut pools = Vec::<Dimension>::new();
+    for (index, group) in groups.iter().enumerate() {
+        let has_workload = workloads
+            .iter()
+            .any(|workload| workload.client.model == group.model);
+        let is_selected = group_names.is_empty() || group_names.contains(&group.name);
+        if group.workers == 0 || !has_workload || !is_selected {
+            continue;
+        }
+
+        let model = Some(group.model.clone());
+        match pools.iter_mut().find(|pool| pool.model == model) {
+            Some(pool) => pool.groups.push(index),
+            None => pools.push(Dimension {
+                model,
+                groups: vec![index],
+                levels: 0..=0,
+                configured_level: 0,
+            }),
         }
     }
-    let changed = || dimensions.iter().flat_map(|it| &it.groups);
-    if let Some(name) = names
-        .iter()
-        .find(|name| !changed().any(|nth| all[*nth].name == **name))
-    {
-        return Err(format!(
-            "--group {name}: write the `name` of a [[group]] that has workers and a workload"
-        ));
+
+    for name in group_names {
+        let mut resizable = pools.iter().flat_map(|pool| &pool.groups);
+        if !resizable.any(|index| groups[*index].name == *name) {
+            return Err(SizingError::UnusableGroup(name.clone()));
+        }
     }
-    let room = (WORKERS_MAX - scenario.plan.workers) / dimensions.len();
-    for dimension in &mut dimensions {
-        let stated: usize = dimension.groups.iter().map(|nth| all[*nth].workers).sum();
-        let most = (GROWTH_MAX * stated).max(POOL_WORKERS).min(stated + room);
-        (dimension.levels, dimension.stated) =
-            (dimension.groups.len() as i64..=most as i64, stated as i64);
+
+    // Every group keeps at least one worker, and all pools together must stay within the simulator's limit.
+    let spare_workers_per_pool = (WORKERS_MAX - scenario.plan.workers) / pools.len();
+    for pool in &mut pools {
+        let configured: usize = pool.groups.iter().map(|index| groups[*index].workers).sum();
+        let largest = (GROWTH_MAX * configured)
+            .max(SMALL_POOL_WORKERS_MAX)
+            .min(configured + spare_workers_per_pool);
+        pool.levels = pool.groups.len() as i64..=largest as i64;
+        pool.configured_level = configured as i64;
     }
-    Ok(dimensions)
+    Ok(pools)
 }
 
 impl Dimension {
-    /// Starts a search at a guess whose relative error is about `error`.
-    fn search(&self, guess: i64, error: f64) -> Search {
+    /// Starts a search at `guess`, with a first step that matches the guess's expected error.
+    fn start_search(&self, guess: i64, relative_error: f64) -> Search {
         let step = if self.is_load() {
-            error / (LOAD_STEP - 1.0)
+            relative_error / (LOAD_STEP - 1.0)
         } else {
-            error * guess as f64
+            relative_error * guess as f64
         };
         Search::new(self.levels.clone(), guess, (step.round() as i64).max(1))
     }
@@ -214,6 +269,7 @@ impl Dimension {
         self.groups.is_empty()
     }
 
+    /// Converts a level to a load multiplier or a worker count.
     fn value(&self, level: i64) -> f64 {
         if self.is_load() {
             LOAD_STEP.powi(-level as i32)
@@ -222,190 +278,249 @@ impl Dimension {
         }
     }
 
-    fn has(&self, model: &str) -> bool {
-        self.model.as_ref().is_none_or(|own| own == model)
+    fn affects(&self, model: &str) -> bool {
+        self.model
+            .as_ref()
+            .is_none_or(|pool_model| pool_model == model)
     }
 
     fn workloads<'a>(&'a self, run: &'a Results) -> impl Iterator<Item = &'a WorkloadResults> {
-        run.workloads.iter().filter(|it| self.has(&it.model))
+        run.workloads
+            .iter()
+            .filter(|workload| self.affects(&workload.model))
     }
 
-    /// Returns the lowest goodput of each run. A run without requests proves nothing, and has none.
-    fn goodputs(&self, runs: &[Option<Results>]) -> Vec<f64> {
-        let lowest = |run| {
-            self.workloads(run)
-                .filter_map(|it| it.goodput_share_min)
-                .reduce(f64::min)
-        };
+    /// Returns each run's lowest SLO attainment. Aborted runs and runs without requests count as 0.
+    fn slo_attainments(&self, runs: &[Option<Results>]) -> Vec<f64> {
         runs.iter()
-            .map(|run| run.as_ref().and_then(lowest).unwrap_or(0.0))
+            .map(|run| {
+                self.workloads(run.as_ref()?)
+                    .filter_map(|workload| workload.slo_attainment_min)
+                    .reduce(f64::min)
+            })
+            .map(Option::unwrap_or_default)
             .collect()
     }
 }
 
 impl Sizer<'_> {
-    fn size(&self, method: Method, guesses: &[Search]) -> Result<Sizing, String> {
-        let (mut runs, seeds) = (Runs::new(), self.scenario.seeds);
-        let from = |earlier: &[Search], error| {
-            self.dimensions
-                .iter()
-                .zip(earlier)
-                .map(|(it, search)| it.search(search.level(), error))
-                .collect()
-        };
-        let rough = self.search(method, &mut runs, from(guesses, 0.04), 1)?;
-        let mut exact = self.search(method, &mut runs, from(&rough, 0.0), seeds)?;
-        // The pools share their warm-up, so a size that has passed can fail next to the final sizes of the others.
-        loop {
-            let again = self.search(
-                method,
-                &mut runs,
-                exact.iter().map(Search::upwards).collect(),
-                seeds,
-            )?;
-            if std::mem::replace(&mut exact, again)
-                .iter()
-                .map(Search::level)
-                .eq(exact.iter().map(Search::level))
-            {
-                break;
-            }
-        }
-        let levels: Vec<_> = exact.iter().map(Search::level).collect();
-        let one_fewer = self.one_fewer(method, &mut runs, &levels)?;
+    /// Estimates the levels that a method needs, using one seed and starting from the configured values.
+    fn initial_guess(&self, method: Method) -> Result<Vec<i64>, SizingError> {
+        let configured: Vec<_> = self
+            .dimensions
+            .iter()
+            .map(|dimension| dimension.configured_level)
+            .collect();
+        let mut searches = self.start_searches(&configured, CONFIGURED_GUESS_ERROR);
+        self.complete_searches(method, &mut RunCache::new(), &mut searches, 1)?;
+        Ok(current_levels(&searches))
+    }
+
+    /// Finds the levels that one method needs, and assembles its report.
+    fn size(&self, method: Method, guess: &[i64]) -> Result<Sizing, SizingError> {
+        let mut cache = RunCache::new();
+        let searches = self.refine_guess(method, &mut cache, guess)?;
+        let levels = current_levels(&searches);
+        let one_fewer = self.fit_with_one_fewer(method, &mut cache, &levels)?;
+
         let scenario = self.scenario_at(&levels)?;
-        let answer = (0..seeds).into_par_iter().map(|nth| {
-            let plan = scenario.plan_of(method, nth);
-            let seed = plan.seed;
-            let known = runs
-                .get(&levels)
-                .and_then(|all| all.get(nth as usize)?.clone());
-            let results = known.map_or_else(|| super::measure(&scenario, plan, |_| ()), Ok)?;
-            Ok(SeedResults { seed, results })
-        });
-        let results = MethodResults::new(method, answer.collect::<Result<_, String>>()?);
+        let known_runs = cache.get(&levels).map_or(&[][..], Vec::as_slice);
+        let results = self.final_results(method, &scenario, known_runs)?;
         if results.mean.whole.requests == 0.0 && !self.dimensions[0].is_load() {
-            return Err("no request arrives after the warm-up; raise the load or `duration`, or shorten `warmup`".to_owned());
+            return Err(SizingError::NoRequests);
         }
-        let mut unchanged = results.mean.workloads.iter().filter(|it| {
-            !self
+
+        // Workloads on pools that were not resized must meet the SLO too.
+        let fixed_pools_meet_slo = results.mean.workloads.iter().all(|workload| {
+            let was_searched = self
                 .dimensions
                 .iter()
-                .any(|dimension| dimension.has(&it.model))
+                .any(|dimension| dimension.affects(&workload.model));
+            was_searched || workload.meets_slo(&scenario) != Some(false)
         });
+
         Ok(Sizing {
-            is_met: exact.iter().all(|search| search.passed().is_some())
-                && unchanged.all(|it| it.meets_slo(&scenario) != Some(false)),
+            is_met: searches.iter().all(|search| search.passed().is_some()) && fixed_pools_meet_slo,
             workers: scenario.plan.workers,
             load: self.load_at(&levels),
             one_fewer,
-            trials: self.trials(&runs),
+            trials: self.trials(&cache),
             results,
             scenario,
         })
     }
 
-    fn search(
+    /// Searches from `guess` with one seed, then with all seeds. Returns the completed search for each dimension.
+    fn refine_guess(
         &self,
         method: Method,
-        runs: &mut Runs,
-        mut searches: Vec<Search>,
+        cache: &mut RunCache,
+        guess: &[i64],
+    ) -> Result<Vec<Search>, SizingError> {
+        let mut rough = self.start_searches(guess, BASELINE_GUESS_ERROR);
+        self.complete_searches(method, cache, &mut rough, 1)?;
+
+        let seeds = self.scenario.seeds;
+        let mut searches = self.start_searches(&current_levels(&rough), 0.0);
+        self.complete_searches(method, cache, &mut searches, seeds)?;
+
+        // Pools share one warm-up, so a size that passed earlier can fail alongside the other pools' final sizes.
+        // Retest the combination until no pool has to grow.
+        loop {
+            let previous_levels = current_levels(&searches);
+            searches = searches.iter().map(Search::upwards).collect();
+            self.complete_searches(method, cache, &mut searches, seeds)?;
+            if current_levels(&searches) == previous_levels {
+                return Ok(searches);
+            }
+        }
+    }
+
+    fn start_searches(&self, guess: &[i64], relative_error: f64) -> Vec<Search> {
+        self.dimensions
+            .iter()
+            .zip(guess)
+            .map(|(dimension, level)| dimension.start_search(*level, relative_error))
+            .collect()
+    }
+
+    /// Advances the searches for all dimensions in lockstep until each one is complete.
+    fn complete_searches(
+        &self,
+        method: Method,
+        cache: &mut RunCache,
+        searches: &mut [Search],
         seeds: u64,
-    ) -> Result<Vec<Search>, String> {
+    ) -> Result<(), SizingError> {
         while searches.iter().any(|search| search.next().is_some()) {
-            let levels: Vec<_> = searches.iter().map(Search::level).collect();
-            let runs = self.run(method, runs, &levels, seeds)?;
-            for (dimension, search) in self.dimensions.iter().zip(&mut searches) {
+            let runs = self.simulate(method, cache, &current_levels(searches), seeds)?;
+            for (dimension, search) in self.dimensions.iter().zip(searches.iter_mut()) {
                 search.record(self.fit(dimension, runs) == Fit::Meets);
             }
         }
-        Ok(searches)
+        Ok(())
     }
 
-    fn one_fewer(
+    /// Returns complete results for every seed. Runs that are missing from `known_runs` or were aborted are simulated
+    /// in full.
+    fn final_results(
         &self,
         method: Method,
-        runs: &mut Runs,
+        scenario: &Scenario,
+        known_runs: &[Option<Results>],
+    ) -> Result<MethodResults, InvariantError> {
+        let runs = (0..self.scenario.seeds).into_par_iter().map(|seed_index| {
+            let plan = scenario.plan_of(method, seed_index);
+            let seed = plan.seed;
+            let results = match known_runs.get(seed_index as usize) {
+                Some(Some(results)) => results.clone(),
+                _ => measure(scenario, plan, |_| ())?,
+            };
+            Ok(SeedResults { seed, results })
+        });
+
+        let runs = runs.collect::<Result<_, InvariantError>>()?;
+        Ok(MethodResults::new(method, runs))
+    }
+
+    /// Removes one worker from each pool that can shrink, and returns the best fit among those pools.
+    fn fit_with_one_fewer(
+        &self,
+        method: Method,
+        cache: &mut RunCache,
         levels: &[i64],
-    ) -> Result<Option<Fit>, String> {
-        let all = || self.dimensions.iter().zip(levels);
-        let can_shrink =
-            |(it, level): &(&Dimension, &i64)| !it.is_load() && *level > it.levels.start();
-        let fewer: Vec<_> = all()
-            .map(|pair| pair.1 - i64::from(can_shrink(&pair)))
-            .collect();
-        let runs = self.run(method, runs, &fewer, self.scenario.seeds)?;
-        // The search has seen this size fail, possibly next to other sizes of the other pools.
-        Ok(all()
-            .filter(can_shrink)
-            .map(|(it, _)| self.fit(it, runs).min(Fit::Borderline))
-            .max())
+    ) -> Result<Option<Fit>, SizingError> {
+        let mut smaller_levels = levels.to_vec();
+        let mut shrunk_pools = Vec::new();
+        for (dimension, level) in self.dimensions.iter().zip(&mut smaller_levels) {
+            if !dimension.is_load() && *level > *dimension.levels.start() {
+                *level -= 1;
+                shrunk_pools.push(dimension);
+            }
+        }
+        let runs = self.simulate(method, cache, &smaller_levels, self.scenario.seeds)?;
+
+        // The search already saw this size fail, perhaps while other pools had different sizes, so it is borderline at
+        // best.
+        let fits = shrunk_pools
+            .into_iter()
+            .map(|pool| self.fit(pool, runs).min(Fit::Borderline));
+        Ok(fits.max())
     }
 
-    /// Returns the runs of the first seeds at these levels. Only those are simulated that are not known.
-    fn run<'r>(
+    /// Returns one result per seed at the given levels, simulating the runs that are not cached.
+    fn simulate<'cache>(
         &self,
         method: Method,
-        runs: &'r mut Runs,
+        cache: &'cache mut RunCache,
         levels: &[i64],
         seeds: u64,
-    ) -> Result<&'r [Option<Results>], String> {
-        let (scenario, known) = (
-            self.scenario_at(levels)?,
-            runs.entry(levels.to_vec()).or_default(),
-        );
-        let traffic = scenario.plan.traffic();
-        let more = (known.len() as u64..seeds).into_par_iter().map(|nth| {
-            (self.on_run)(method, &scenario);
-            let gives_up = |hopeless: &[bool]| {
-                let is_lost = |dimension: &Dimension| {
-                    traffic
-                        .iter()
-                        .zip(hopeless)
-                        .any(|(it, is_hopeless)| *is_hopeless && dimension.has(&it.client.model))
-                };
-                self.dimensions.iter().all(is_lost)
-            };
-            let run = Run::warm_up(
-                &scenario,
-                scenario.plan_of(method, nth),
-                &mut |_| (),
-                &gives_up,
-            );
-            run.map(|run| run.finish(&mut |_| ())).transpose()
-        });
-        known.extend(more.collect::<Result<Vec<_>, _>>()?);
-        Ok(&known[..seeds as usize])
+    ) -> Result<&'cache [Option<Results>], SizingError> {
+        let scenario = self.scenario_at(levels)?;
+        let workloads = scenario.plan.traffic();
+        let should_abort =
+            |hopeless: &[bool]| self.is_every_dimension_hopeless(&workloads, hopeless);
+
+        let runs = cache.entry(levels.to_vec()).or_default();
+        let new_runs = (runs.len() as u64..seeds)
+            .into_par_iter()
+            .map(|seed_index| {
+                (self.on_run)(method, &scenario);
+                let plan = scenario.plan_of(method, seed_index);
+                let warmed_up = Run::warm_up(&scenario, plan, &mut |_| (), &should_abort);
+                warmed_up.map(|run| run.finish(&mut |_| ())).transpose()
+            });
+        runs.extend(new_runs.collect::<Result<Vec<_>, _>>()?);
+
+        Ok(&runs[..seeds as usize])
     }
 
+    /// Returns whether every dimension has a workload that cannot meet the SLO. `hopeless` has one flag per workload.
+    fn is_every_dimension_hopeless(&self, workloads: &[Traffic], hopeless: &[bool]) -> bool {
+        self.dimensions.iter().all(|dimension| {
+            workloads
+                .iter()
+                .zip(hopeless)
+                .any(|(workload, is_hopeless)| {
+                    *is_hopeless && dimension.affects(&workload.client.model)
+                })
+        })
+    }
+
+    /// Judges how reliably a dimension's workloads meet the SLO, given one run per seed.
     fn fit(&self, dimension: &Dimension, runs: &[Option<Results>]) -> Fit {
-        let (goodputs, target) = (dimension.goodputs(runs), self.scenario.limits.share.0);
-        let is_sound = |run: &Option<Results>| {
-            run.as_ref().is_some_and(|run| {
-                dimension
-                    .workloads(run)
-                    .all(|it| it.meets_slo(&self.scenario) != Some(false))
-            })
-        };
-        let met = runs
-            .iter()
-            .zip(&goodputs)
-            .filter(|(run, goodput)| is_sound(run) && **goodput >= target)
-            .count();
-        let mean = mean(goodputs.iter().copied()).unwrap_or_default();
-        let margin = DEVIATIONS * deviation(&goodputs).unwrap_or_default();
-        // A capacity is an estimate and no promise. The median does not fall with more seeds, as the minimum would.
-        if (dimension.is_load() && 2 * met > runs.len())
-            || (met == runs.len() && mean - margin >= target)
-        {
+        let target = self.scenario.slo.target.0;
+        let attainments = dimension.slo_attainments(runs);
+
+        let mut passed = 0;
+        for (run, attainment) in runs.iter().zip(&attainments) {
+            let Some(run) = run else { continue };
+            let has_miss = dimension
+                .workloads(run)
+                .any(|workload| workload.meets_slo(&self.scenario) == Some(false));
+            if !has_miss && *attainment >= target {
+                passed += 1;
+            }
+        }
+
+        // The maximum load is an estimate rather than a guarantee, so a majority of the seeds is enough. Requiring all
+        // of them would lower the result as seeds are added.
+        if dimension.is_load() && 2 * passed > runs.len() {
+            return Fit::Meets;
+        }
+
+        let mean = mean(attainments.iter().copied()).unwrap_or_default();
+        let margin = MARGIN_DEVIATIONS * deviation(&attainments).unwrap_or_default();
+        if passed == runs.len() && mean - margin >= target {
             Fit::Meets
-        } else if met > 0 || (mean..=mean + margin).contains(&target) {
+        } else if passed > 0 || (mean..=mean + margin).contains(&target) {
             Fit::Borderline
         } else {
             Fit::Misses
         }
     }
 
+    /// Returns the load multiplier at the given levels. A load search has exactly one dimension.
     fn load_at(&self, levels: &[i64]) -> f64 {
         let first = &self.dimensions[0];
         if first.is_load() {
@@ -415,65 +530,83 @@ impl Sizer<'_> {
         }
     }
 
-    fn scenario_at(&self, levels: &[i64]) -> Result<Scenario, String> {
-        let stated: Vec<_> = self
+    /// Builds the scenario with the pool sizes or the load that `levels` represents.
+    fn scenario_at(&self, levels: &[i64]) -> Result<Scenario, SizingError> {
+        let mut workers: Vec<_> = self
             .description
             .groups()
             .iter()
             .map(|group| group.workers)
             .collect();
-        let mut workers = stated.clone();
-        for (dimension, level) in self
-            .dimensions
-            .iter()
-            .zip(levels)
-            .filter(|(it, _)| !it.is_load())
-        {
-            dimension.groups.iter().for_each(|nth| workers[*nth] = 1);
-            // Sainte-Laguë's method keeps the proportions, and no group shrinks while the pool grows.
-            for _ in dimension.groups.len()..*level as usize {
-                let claim = |nth: &&usize| (stated[**nth] << 20) / (2 * workers[**nth] + 1);
-                let next = *dimension
-                    .groups
-                    .iter()
-                    .max_by_key(claim)
-                    .expect("a pool has a group");
-                workers[next] += 1;
+        for (dimension, level) in self.dimensions.iter().zip(levels) {
+            if !dimension.is_load() {
+                apportion_workers(&mut workers, &dimension.groups, *level as usize);
             }
         }
+
         let load = self.load_at(levels);
+        let load_override = self.dimensions[0].is_load().then_some(load);
         self.description
-            .resized(&workers, self.dimensions[0].is_load().then_some(load))
-            .map_err(|why| {
-                format!(
-                    "with {} workers and {load:.2} times the load: {why}",
-                    workers.iter().sum::<usize>()
-                )
+            .resized(&workers, load_override)
+            .map_err(|error| SizingError::Resized {
+                workers: workers.iter().sum(),
+                load,
+                error,
             })
     }
 
-    fn trials(&self, runs: &Runs) -> Vec<Trial> {
+    /// Summarizes the cached runs as one trial per dimension and level.
+    fn trials(&self, cache: &RunCache) -> Vec<Trial> {
         let mut trials = Vec::new();
-        for (nth, dimension) in self.dimensions.iter().enumerate() {
-            let mut goodputs = BTreeMap::<i64, Vec<f64>>::new();
-            for (levels, runs) in runs {
-                goodputs
-                    .entry(levels[nth])
+        for (index, dimension) in self.dimensions.iter().enumerate() {
+            let mut attainments_by_level = BTreeMap::<i64, Vec<f64>>::new();
+            for (levels, runs) in cache {
+                attainments_by_level
+                    .entry(levels[index])
                     .or_default()
-                    .extend(dimension.goodputs(runs));
+                    .extend(dimension.slo_attainments(runs));
             }
-            trials.extend(goodputs.into_iter().map(|(level, goodputs)| {
-                Trial {
-                    model: dimension
-                        .model
-                        .clone()
-                        .filter(|_| self.dimensions.len() > 1),
+
+            let model = if self.dimensions.len() > 1 {
+                dimension.model.as_ref()
+            } else {
+                None
+            };
+            for (level, attainments) in attainments_by_level {
+                trials.push(Trial {
+                    model: model.cloned(),
                     value: dimension.value(level),
-                    goodput_share_min: mean(goodputs.into_iter()).unwrap_or_default(),
-                }
-            }));
+                    slo_attainment_min: mean(attainments.into_iter()).unwrap_or_default(),
+                });
+            }
         }
-        trials.sort_by(|one, other| one.value.total_cmp(&other.value));
+
+        trials.sort_by(|left, right| left.value.total_cmp(&right.value));
         trials
+    }
+}
+
+fn current_levels(searches: &[Search]) -> Vec<i64> {
+    searches.iter().map(Search::level).collect()
+}
+
+/// Resizes the given groups to `total` workers, with at least one in each. `workers` holds every group's size.
+///
+/// The Sainte-Laguë method preserves the groups' proportions, and never shrinks a group when the total grows.
+fn apportion_workers(workers: &mut [usize], groups: &[usize], total: usize) {
+    const FIXED_POINT_BITS: u32 = 20;
+
+    let weights = workers.to_vec();
+    for &group in groups {
+        workers[group] = 1;
+    }
+
+    for _ in groups.len()..total {
+        let most_underserved = groups
+            .iter()
+            .copied()
+            .max_by_key(|&group| (weights[group] << FIXED_POINT_BITS) / (2 * workers[group] + 1))
+            .expect("a pool has a group");
+        workers[most_underserved] += 1;
     }
 }

@@ -1,4 +1,4 @@
-//! Ratios, means and percentiles. Each is `None` if it has no input.
+//! Ratios, means and percentiles. Each function returns `None` if it has too little data.
 
 pub(super) fn ratio(part: f64, whole: f64) -> Option<f64> {
     (whole > 0.0).then(|| part / whole)
@@ -9,7 +9,7 @@ pub(super) fn mean(values: impl Iterator<Item = f64>) -> Option<f64> {
     ratio(sum, count)
 }
 
-/// Returns the standard deviation of a sample of at least two values.
+/// Returns the sample standard deviation, which requires at least two values.
 #[must_use]
 pub fn deviation(values: &[f64]) -> Option<f64> {
     let mean = mean(values.iter().copied())?;
@@ -17,7 +17,7 @@ pub fn deviation(values: &[f64]) -> Option<f64> {
     ratio(squares, values.len() as f64 - 1.0).map(f64::sqrt)
 }
 
-/// Returns a percentile by the nearest rank.
+/// Returns a percentile using the nearest-rank method.
 pub(super) fn percentile(sorted: &[f64], percent: usize) -> Option<f64> {
     let rank = (sorted.len() * percent).div_ceil(100);
     sorted.get(rank.checked_sub(1)?).copied()

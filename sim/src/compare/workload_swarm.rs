@@ -1,244 +1,320 @@
-//! The workload swarm: draws a fleet, its traffic and a load from a seed, and tests whether a simple method beats Covey.
+//! Randomized performance testing: generates a fleet and a workload from a seed, and checks whether a simple load
+//! balancing method beats Covey.
 //!
-//! A seed becomes the text of a scenario file, so each loss can be saved and run again.
+//! Each seed is rendered as a scenario file, so any loss can be saved and reproduced. The results also test invariant
+//! I13: enabling KV events must not lower the cache hit rate by more than 1 %.
 
 use std::fmt::Write as _;
+use std::ops::RangeInclusive;
 use std::path::Path;
 
 use serde::Serialize;
 
 use super::search::Search;
-use super::{Method, Period, measure};
+use super::{Method, Period, Results, RunError, measure};
 use crate::kernel::Random;
-use crate::scenario::file::{Overrides, Scenario};
+use crate::scenario::file::{FileError, Overrides, Scenario};
 
-/// The methods that need no coverage.
-const SIMPLE: [Method; 4] = [
+/// The methods that route without knowing cache contents.
+const SIMPLE_METHODS: [Method; 4] = [
     Method::RoundRobin,
     Method::LeastLoad,
     Method::Hash,
     Method::StickTable,
 ];
-/// Requests in the measured time.
+/// The number of requests to measure per run.
 const REQUESTS: f64 = 1_500.0;
-/// Ratio between two rates that the search for the capacity tries, and its bounds in such steps from its guess.
+/// The ratio between adjacent session rates in the capacity search.
 const RATE_STEP: f64 = 1.1;
-const RATE_STEPS: std::ops::RangeInclusive<i64> = -12..=24;
-/// Goodput that Covey may lack. Near the capacity, chance decides more.
-const GOODPUT_MARGIN: f64 = 0.05;
-const GOODPUT_MARGIN_NEAR_CAPACITY: f64 = 0.1;
-/// Factor by which its median time per output token may be longer, below the capacity.
-const TIME_PER_TOKEN_FACTOR: f64 = 1.2;
-/// Part of the cached share that must remain with KV events (I13). It is about the mean of all seeds.
-const EVENTS_FACTOR: f64 = 0.99;
+/// How many steps the capacity search can move from its guess. Positive steps lower the rate.
+const RATE_STEPS: RangeInclusive<i64> = -12..=24;
+/// How far Covey's SLO attainment may fall below the best simple method's.
+const ATTAINMENT_MARGIN: f64 = 0.05;
+/// Relative loads at which results are noisy enough to need a wider margin.
+const NEAR_CAPACITY: RangeInclusive<f64> = 0.8..=1.2;
+const ATTAINMENT_MARGIN_NEAR_CAPACITY: f64 = 0.1;
+/// Below capacity, Covey's median TPOT may exceed the best simple method's by this factor.
+const TPOT_FACTOR_MAX: f64 = 1.2;
+/// The fraction of the cache hit rate that must remain with KV events, averaged over all seeds (I13).
+const EVENTS_RATIO_MIN: f64 = 0.99;
 
-/// The result of one seed.
+/// The results of Covey and the simple methods in one random scenario.
 #[derive(Clone, Debug, Serialize)]
 pub struct Contest {
-    /// The seed.
+    /// The seed that generated the scenario.
     pub seed: u64,
-    /// The load as a share of the capacity with a stick table.
+    /// The load relative to the fleet's capacity with a stick table.
     pub load: f64,
-    /// Text of its scenario file.
+    /// The scenario as TOML.
     pub scenario: String,
-    /// Results of Covey with its defaults.
-    pub mesh: Period,
-    /// The same with KV events.
-    pub mesh_events: Period,
-    /// Results of the simple methods.
+    /// Covey's results with default settings.
+    pub covey: Period,
+    /// Covey's results with KV events.
+    pub covey_events: Period,
+    /// The simple methods' results.
     pub simple: Vec<(Method, Period)>,
 }
 
+/// Why a random scenario could not be run. Both cases are bugs in Covey or in the simulator.
+#[derive(Debug, thiserror::Error)]
+pub enum ContestError {
+    /// The generated scenario is invalid.
+    #[error(transparent)]
+    Scenario(#[from] FileError),
+    /// A run violated an invariant.
+    #[error(transparent)]
+    Run(#[from] RunError),
+}
+
 impl Contest {
-    /// Returns the simple method with the highest goodput, and that goodput.
+    /// Returns the simple method with the highest SLO attainment, together with that attainment.
     #[must_use]
     pub fn best_simple(&self) -> (Method, f64) {
-        let goodputs = self
-            .simple
+        self.simple
             .iter()
-            .map(|(method, it)| (*method, it.goodput_share.unwrap_or_default()));
-        goodputs
-            .max_by(|one, other| one.1.total_cmp(&other.1))
+            .map(|(method, results)| (*method, results.slo_attainment.unwrap_or_default()))
+            .max_by(|(_, left), (_, right)| left.total_cmp(right))
             .unwrap_or_default()
     }
 
-    /// Describes how Covey has lost, if it has.
+    /// Describes how a simple method beat Covey, or returns `None` if none did.
     #[must_use]
     pub fn loss(&self) -> Option<String> {
-        let ((best, goodput), own) = (
-            self.best_simple(),
-            self.mesh.goodput_share.unwrap_or_default(),
-        );
-        let margin = if (0.8..=1.2).contains(&self.load) {
-            GOODPUT_MARGIN_NEAR_CAPACITY
-        } else {
-            GOODPUT_MARGIN
-        };
-        if own < goodput - margin {
-            return Some(format!(
-                "goodput {:.1} %, but {:.1} % with {best}",
-                own * 100.0,
-                goodput * 100.0
-            ));
-        }
-        let own_s = self
-            .mesh
-            .time_per_output_token_median_s
-            .filter(|_| self.load < 1.0)?;
-        let times = self
-            .simple
-            .iter()
-            .filter_map(|(method, it)| Some((method, it.time_per_output_token_median_s?)));
-        let (best, best_s) = times.min_by(|one, other| one.1.total_cmp(&other.1))?;
-        (own_s > TIME_PER_TOKEN_FACTOR * best_s).then(|| {
-            format!(
-                "{:.1} ms per output token, but {:.1} ms with {best}",
-                own_s * 1e3,
-                best_s * 1e3
-            )
-        })
+        self.goodput_loss().or_else(|| self.tpot_loss())
     }
 
-    /// Returns the mean cached share with KV events divided by that without them, and whether that upholds I13.
+    /// Describes the gap if a simple method served clearly more requests within the SLO.
+    fn goodput_loss(&self) -> Option<String> {
+        let covey = self.covey.slo_attainment.unwrap_or_default();
+        let (method, best) = self.best_simple();
+        let margin = if NEAR_CAPACITY.contains(&self.load) {
+            ATTAINMENT_MARGIN_NEAR_CAPACITY
+        } else {
+            ATTAINMENT_MARGIN
+        };
+        if covey >= best - margin {
+            return None;
+        }
+
+        Some(format!(
+            "goodput {:.1} %, but {:.1} % with {method}",
+            covey * 100.0,
+            best * 100.0
+        ))
+    }
+
+    /// Describes the gap if a simple method had a clearly lower median TPOT. Only applies below capacity.
+    fn tpot_loss(&self) -> Option<String> {
+        if self.load >= 1.0 {
+            return None;
+        }
+
+        let covey_s = self.covey.tpot_median_s?;
+        let (method, best_s) = self
+            .simple
+            .iter()
+            .filter_map(|(method, results)| Some((method, results.tpot_median_s?)))
+            .min_by(|(_, left), (_, right)| left.total_cmp(right))?;
+        if covey_s <= TPOT_FACTOR_MAX * best_s {
+            return None;
+        }
+
+        Some(format!(
+            "{:.1} ms per output token, but {:.1} ms with {method}",
+            covey_s * 1e3,
+            best_s * 1e3
+        ))
+    }
+
+    /// Returns the ratio between the mean cache hit rates with and without KV events, and whether it is high enough to
+    /// satisfy I13.
     #[must_use]
-    pub fn events_ratio(all: &[Self]) -> (f64, bool) {
-        let sum = |of: fn(&Self) -> Option<f64>| all.iter().filter_map(of).sum::<f64>();
-        let (with, without) = (sum(|it| it.mesh_events.cached), sum(|it| it.mesh.cached));
-        let ratio = if without > 0.0 { with / without } else { 1.0 };
-        (ratio, ratio >= EVENTS_FACTOR)
+    pub fn events_ratio(contests: &[Self]) -> (f64, bool) {
+        let with_events: f64 = contests
+            .iter()
+            .filter_map(|contest| contest.covey_events.cache_hit_rate)
+            .sum();
+        let without_events: f64 = contests
+            .iter()
+            .filter_map(|contest| contest.covey.cache_hit_rate)
+            .sum();
+
+        let ratio = if without_events > 0.0 {
+            with_events / without_events
+        } else {
+            1.0
+        };
+        (ratio, ratio >= EVENTS_RATIO_MIN)
     }
 }
 
-/// Runs the scenario of a seed with each method.
+/// Generates a scenario from a seed, and runs it with Covey and each simple method.
 ///
 /// # Errors
-/// If a run has ended early because of a bug in Covey or in the simulator.
-pub fn contest(seed: u64) -> Result<Contest, String> {
-    let drawn = Drawn::new(seed);
-    let run = |text: &str, method| {
-        let scenario = Scenario::parse(text, Path::new("drawn.toml"), Overrides::default())
-            .map_err(|why| why.to_string())?;
-        let results = measure(&scenario, scenario.plan_of(method, 0), |_| {})
-            .map_err(|why| format!("{method} with seed {seed}: {why}"))?;
-        Ok::<_, String>((
-            results.whole,
-            results.workloads[0].meets_slo(&scenario) == Some(true),
-        ))
-    };
-    let rate = |level: i64| drawn.guessed_per_s * RATE_STEP.powi(-level as i32);
-    let mut search = Search::new(RATE_STEPS, 0, 4);
-    while let Some(level) = search.next() {
-        search.record(run(&drawn.text(rate(level), true), Method::StickTable)?.1);
+/// Fails only because of a bug in Covey or in the simulator.
+pub fn contest(seed: u64) -> Result<Contest, ContestError> {
+    let template = ScenarioTemplate::from_seed(seed);
+    let sessions_per_s = template.stick_table_capacity()? * template.load;
+    let text = template.to_toml(sessions_per_s, template.has_session_ids);
+    let scenario = parse(&text)?;
+
+    let mut simple = Vec::new();
+    for method in SIMPLE_METHODS {
+        simple.push((method, run(&scenario, method)?.whole));
     }
-    let capacity = rate(search.passed().unwrap_or(*RATE_STEPS.end()));
-    let scenario = drawn.text(capacity * drawn.load, drawn.has_session_ids);
-    let simple = SIMPLE
-        .iter()
-        .map(|method| Ok((*method, run(&scenario, *method)?.0)));
+
     Ok(Contest {
         seed,
-        load: drawn.load,
-        simple: simple.collect::<Result<_, String>>()?,
-        mesh: run(&scenario, Method::Mesh)?.0,
-        mesh_events: run(&scenario, Method::MeshEvents)?.0,
-        scenario,
+        load: template.load,
+        simple,
+        covey: run(&scenario, Method::Covey)?.whole,
+        covey_events: run(&scenario, Method::CoveyEvents)?.whole,
+        scenario: text,
     })
 }
 
-/// A scenario without its rate.
-struct Drawn {
-    /// Its keys, of which those of the workload are the last.
-    keys: String,
+fn parse(text: &str) -> Result<Scenario, FileError> {
+    Scenario::parse(text, Path::new("drawn.toml"), Overrides::default())
+}
+
+fn run(scenario: &Scenario, method: Method) -> Result<Results, RunError> {
+    measure(scenario, scenario.plan_of(method, 0), |_| {}).map_err(|violation| RunError {
+        method,
+        seed: scenario.plan.seed,
+        violation,
+    })
+}
+
+/// A random scenario whose session rate has yet to be chosen.
+struct ScenarioTemplate {
+    /// TOML that ends inside the `[workload]` table, so that more workload keys can be appended.
+    toml: String,
+    /// The load to test, relative to the capacity with a stick table.
     load: f64,
     has_session_ids: bool,
     mean_turns: f64,
-    /// A rough estimate of the capacity, in sessions.
-    guessed_per_s: f64,
+    /// A rough capacity estimate in sessions per second.
+    estimated_capacity: f64,
 }
 
-impl Drawn {
-    fn new(seed: u64) -> Self {
+impl ScenarioTemplate {
+    /// Draws a fleet and a workload. Sizes are log-uniform.
+    fn from_seed(seed: u64) -> Self {
+        /// Rough figures for the capacity estimate, which is only the starting point of a search.
+        const DECODE_READ_TOKENS_PER_S: f64 = 15e6;
+        const SUSTAINABLE_UTILIZATION: f64 = 0.6;
+
         let random = &mut Random::new(seed, "workload swarm");
-        let (gateways, workers) = (random.magnitude(1, 6), random.magnitude(2, 8));
+        let gateways = random.magnitude(1, 6);
+        let workers = random.magnitude(2, 8);
+
+        // Mean lengths in tokens. Individual messages vary by ±50 %.
         let shared = if random.chance(0.8) {
             random.magnitude(200, 16_000)
         } else {
             0
         };
-        let (first, next, output) = (
-            random.magnitude(200, 8_000),
-            random.magnitude(100, 1_500),
-            random.magnitude(20, 600),
-        );
+        let prompt = random.magnitude(200, 8_000);
+        let followup = random.magnitude(100, 1_500);
+        let output = random.magnitude(20, 600);
         let turns_max = if random.chance(0.8) {
             random.magnitude(2, 16)
         } else {
             1
         };
-        let mean_turns = (1 + turns_max) as f64 / 2.0;
-        let longest = shared + 3 * (first + turns_max * (next + output)) / 2;
-        let (cache, speed) = (
-            random.magnitude(60_000, 400_000).max(4 * longest),
-            random.magnitude(12_000, 40_000),
-        );
-        let mut keys = format!(
-            "seed = {seed}\nseeds = 1\ngateways = {gateways}\nworkers = {workers}\n\n[engine]\nprefill_tokens_per_s = {speed}\n"
-        );
-        let _ = match random.below(8) {
-            0 => writeln!(
-                keys,
-                "cache_tokens = {cache}\nslots = {}",
-                random.magnitude(8, 32)
-            ),
-            1 => writeln!(keys, "cache_tokens = {cache}\nhost_tokens = {}", 3 * cache),
-            2 => writeln!(
-                keys,
-                "cache_tokens = {}\ngroups = [\"sliding:1024\", \"full\"]",
-                2 * cache
-            ),
-            _ => writeln!(keys, "cache_tokens = {cache}"),
-        };
-        let (prefixes, zipf) = (random.magnitude(1, 200), random.unit());
+        let longest_context = shared + 3 * (prompt + turns_max * (followup + output)) / 2;
+
+        let cache_tokens = random.magnitude(60_000, 400_000).max(4 * longest_context);
+        let prefill_rate = random.magnitude(12_000, 40_000);
+        let mut toml =
+            format!("seed = {seed}\nseeds = 1\ngateways = {gateways}\nworkers = {workers}\n");
+        let _ = writeln!(toml, "\n[engine]\nprefill_tokens_per_s = {prefill_rate}");
+        let _ = writeln!(toml, "{}", draw_engine_keys(random, cache_tokens));
+
+        let prefixes = random.magnitude(1, 200);
+        let zipf = random.unit();
         let _ = writeln!(
-            keys,
+            toml,
             "\n[workload]\nprefixes = {prefixes}\nzipf = {zipf:.2}\nshared_tokens = {shared}"
         );
-        for (key, tokens) in [("prompt", first), ("followup", next), ("output", output)] {
-            let _ = writeln!(
-                keys,
-                "{key}_tokens = \"{}..{}\"",
-                tokens / 2,
-                3 * tokens / 2
-            );
+        for (key, mean) in [
+            ("prompt", prompt),
+            ("followup", followup),
+            ("output", output),
+        ] {
+            let _ = writeln!(toml, "{key}_tokens = \"{}..{}\"", mean / 2, 3 * mean / 2);
         }
-        let (pause_ms, streaming) = (
-            random.magnitude(200, 30_000),
-            [0, 50, 90, 100, 100][random.index(5)],
-        );
-        let _ = writeln!(
-            keys,
-            "turns = \"1..{turns_max}\"\npause = {{ mean = \"{pause_ms}ms\" }}\nstreaming = \"{streaming}%\""
-        );
-        // The time of a session at a worker: its new tokens, and its part of all steps of decoding.
-        let prefill_s =
-            (first as f64 + (mean_turns - 1.0) * next as f64 + shared as f64 / 4.0) / speed as f64;
-        let decode_s = mean_turns * output as f64 * (shared + first + longest) as f64 / 2.0 / 15e6;
+
+        let pause_ms = random.magnitude(200, 30_000);
+        let streaming_percent = [0, 50, 90, 100, 100][random.index(5)];
+        let _ = writeln!(toml, "turns = \"1..{turns_max}\"");
+        let _ = writeln!(toml, "pause = {{ mean = \"{pause_ms}ms\" }}");
+        let _ = writeln!(toml, "streaming = \"{streaming_percent}%\"");
+
+        // Estimate the worker time per session: prefilling its uncached tokens, and reading its average context once
+        // per output token.
+        let mean_turns = (1 + turns_max) as f64 / 2.0;
+        let uncached_tokens =
+            prompt as f64 + (mean_turns - 1.0) * followup as f64 + shared as f64 / 4.0;
+        let prefill_s = uncached_tokens / prefill_rate as f64;
+        let read_tokens =
+            mean_turns * output as f64 * (shared + prompt + longest_context) as f64 / 2.0;
+        let decode_s = read_tokens / DECODE_READ_TOKENS_PER_S;
+
         Self {
-            keys,
+            toml,
             load: random.log_uniform(0.2, 3.0),
             has_session_ids: random.chance(0.7),
             mean_turns,
-            guessed_per_s: 0.6 * workers as f64 / (prefill_s + decode_s),
+            estimated_capacity: SUSTAINABLE_UTILIZATION * workers as f64 / (prefill_s + decode_s),
         }
     }
 
-    fn text(&self, sessions_per_s: f64, has_session_ids: bool) -> String {
+    /// Searches for the highest session rate at which a stick table meets the SLO.
+    fn stick_table_capacity(&self) -> Result<f64, ContestError> {
+        let rate_at = |level: i64| self.estimated_capacity * RATE_STEP.powi(-level as i32);
+
+        let mut search = Search::new(RATE_STEPS, 0, 4);
+        while let Some(level) = search.next() {
+            let scenario = parse(&self.to_toml(rate_at(level), true))?;
+            let results = run(&scenario, Method::StickTable)?;
+            search.record(results.workloads[0].meets_slo(&scenario) == Some(true));
+        }
+
+        Ok(rate_at(search.passed().unwrap_or(*RATE_STEPS.end())))
+    }
+
+    /// Renders the complete scenario file for a session rate.
+    fn to_toml(&self, sessions_per_s: f64, has_session_ids: bool) -> String {
         let duration_s = (REQUESTS / self.mean_turns / sessions_per_s).clamp(20.0, 1_800.0);
-        let methods = SIMPLE.map(|method| format!("\"{method}\"")).join(", ");
-        format!(
-            "compare = [\"mesh\", \"mesh-events\", {methods}]\nduration = \"{duration_s:.0}s\"\n{}session_ids = {has_session_ids}\nsessions = \"{:.2}/min\"\n",
-            self.keys,
-            sessions_per_s * 60.0
-        )
+        let methods = SIMPLE_METHODS
+            .map(|method| format!("\"{method}\""))
+            .join(", ");
+
+        let mut toml = format!("compare = [\"covey\", \"covey-events\", {methods}]\n");
+        let _ = writeln!(toml, "duration = \"{duration_s:.0}s\"");
+        toml += &self.toml;
+        let _ = writeln!(toml, "session_ids = {has_session_ids}");
+        let _ = writeln!(toml, "sessions = \"{:.2}/min\"", sessions_per_s * 60.0);
+        toml
+    }
+}
+
+/// Draws the remaining `[engine]` keys. Some engines get a low concurrency limit, host memory, or hybrid attention.
+fn draw_engine_keys(random: &mut Random, cache_tokens: u64) -> String {
+    match random.below(8) {
+        0 => format!(
+            "cache_tokens = {cache_tokens}\nslots = {}",
+            random.magnitude(8, 32)
+        ),
+        1 => format!(
+            "cache_tokens = {cache_tokens}\nhost_tokens = {}",
+            3 * cache_tokens
+        ),
+        2 => format!(
+            "cache_tokens = {}\ngroups = [\"sliding:1024\", \"full\"]",
+            2 * cache_tokens
+        ),
+        _ => format!("cache_tokens = {cache_tokens}"),
     }
 }

@@ -1,240 +1,252 @@
-//! Validation of plans. An error names the invalid field and the valid values.
+//! Validates a [`Plan`] before it runs.
 //!
-//! Fields are named by their path in the plan's JSON, for example `events[3].fault.step.node`.
+//! An error identifies the invalid field by its JSON path, such as `events[3].fault.step.node`, and explains which
+//! values are valid. In a plan, a *node* is a gateway, and `faults_ms` is the length of the phase in which faults can
+//! occur.
 
-use std::fmt;
+use std::ops::RangeInclusive;
 
 use covey_crdt::id::ModelName;
+use covey_engine::Group;
+use covey_mesh::limits::GATEWAYS_MAX;
 use serde_json::Value;
 
 use super::{CachePlan, Defect, EnginePlan, Plan, Serving};
 use crate::check::invariants::PENDING_NUMBERS;
 use crate::workload::Arrivals;
-use covey_engine::Group;
 
-/// Longest fault phase in virtual milliseconds: 31 days.
+/// The longest fault phase: 31 days of virtual time.
 const FAULTS_MS_MAX: u64 = 31 * 24 * 3_600_000;
-/// Most placements per minute. The gateways would drop more.
+/// The highest rate of generated operations. Gateways would drop anything beyond it.
 const OPS_PER_MIN_MAX: u64 = 6_000_000;
+const DRIFT_PPM_MAX: i64 = 100_000;
+/// The smallest clock error that counts as a permanent defect.
+const CLOCK_DEFECT_MS_MIN: u64 = 600;
+const POSITIVE_U32: RangeInclusive<u64> = 1..=u32::MAX as u64;
 
-/// An invalid plan. The text names the field and the valid values.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct InvalidPlan(pub String);
-
-impl fmt::Display for InvalidPlan {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the plan is invalid: {}", self.0)
-    }
+/// A plan cannot run because one of its fields is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the plan is invalid: {field} {problem}")]
+pub struct InvalidPlan {
+    /// The field's JSON path.
+    pub field: String,
+    /// The rest of a sentence about the field, such as `is 0: set at least 1`.
+    pub problem: String,
 }
 
-impl std::error::Error for InvalidPlan {}
-
-type Checked = Result<(), InvalidPlan>;
-
 impl Plan {
-    /// Checks whether the plan can be executed.
+    /// Checks whether the plan can run.
     ///
     /// # Errors
-    /// [`InvalidPlan`] for the first invalid field.
-    pub fn check(&self) -> Checked {
+    /// Returns the first invalid field.
+    pub fn check(&self) -> Result<(), InvalidPlan> {
         self.check_sizes()?;
-        self.check_lists()?;
+        self.check_per_node_lists()?;
         self.check_links()?;
         self.check_broken()?;
         if let Some(serving) = &self.serving {
             self.check_serving(serving)?;
         }
-        for (nth, event) in self.events.iter().enumerate() {
+
+        for (index, event) in self.events.iter().enumerate() {
             if event.at_ms > self.faults_ms {
-                return invalid(format!(
-                    "events[{nth}].at_ms is {}, but faults end at faults_ms = {}: move the event or raise faults_ms",
+                let problem = format!(
+                    "is {}, but faults end at faults_ms = {}: move the event or raise faults_ms",
                     event.at_ms, self.faults_ms
-                ));
+                );
+                return reject(&format!("events[{index}].at_ms"), problem);
             }
+
             let fault = serde_json::to_value(event.fault).expect("plain fields can be encoded");
-            self.check_fault(&format!("events[{nth}].fault"), &fault)?;
+            self.check_fault(&format!("events[{index}].fault"), &fault)?;
         }
         Ok(())
     }
 
-    fn check_sizes(&self) -> Checked {
-        // One gateway can serve requests, but generated ops need a peer.
+    /// Checks that counts, sizes and durations are in range.
+    fn check_sizes(&self) -> Result<(), InvalidPlan> {
+        // A single gateway can serve requests, but a plan that only tests replication needs at least two.
+        let nodes = self.nodes as u64;
         let nodes_min = if self.serving.is_some() { 1 } else { 2 };
-        within(
-            "nodes",
-            self.nodes as u64,
-            nodes_min,
-            covey_mesh::limits::GATEWAYS_MAX as u64,
-        )?;
-        within("workers", self.workers as u64, 1, 4_096)?;
-        within("capacity_tokens", self.capacity_tokens, 1, 1 << 40)?;
-        within("sessions", self.sessions, 1, 1 << 20)?;
-        within("depth_max", self.depth_max, 1, 4_096)?;
-        within("ops_per_min", self.ops_per_min, 1, OPS_PER_MIN_MAX)?;
-        within("faults_ms", self.faults_ms, 1, FAULTS_MS_MAX)?;
-        within("quiet_ms", self.quiet_ms, 0, FAULTS_MS_MAX)?;
+        check_range("nodes", nodes, nodes_min..=GATEWAYS_MAX as u64)?;
+        check_range("workers", self.workers as u64, 1..=4_096)?;
+        check_range("capacity_tokens", self.capacity_tokens, 1..=1 << 40)?;
+
+        check_range("sessions", self.sessions, 1..=1 << 20)?;
+        check_range("depth_max", self.depth_max, 1..=4_096)?;
+        check_range("ops_per_min", self.ops_per_min, 1..=OPS_PER_MIN_MAX)?;
+        check_range("faults_ms", self.faults_ms, 1..=FAULTS_MS_MAX)?;
+        check_range("quiet_ms", self.quiet_ms, 0..=FAULTS_MS_MAX)?;
+
         if let Some(feeds) = self.feeds {
-            within("feeds.batch_ms", feeds.batch_ms, 1, 600_000)?;
-            within("feeds.copies", feeds.copies, 1, 100_000)?;
-            within("feeds.kept", feeds.kept, 0, 100_000)?;
-            within("feeds.delay_ms", feeds.delay_ms, 0, 10_000)?;
-            within("feeds.jitter_ms", feeds.jitter_ms, 0, 10_000)?;
+            check_range("feeds.batch_ms", feeds.batch_ms, 1..=600_000)?;
+            check_range("feeds.copies", feeds.copies, 1..=100_000)?;
+            check_range("feeds.kept", feeds.kept, 0..=100_000)?;
+            check_range("feeds.delay_ms", feeds.delay_ms, 0..=10_000)?;
+            check_range("feeds.jitter_ms", feeds.jitter_ms, 0..=10_000)?;
         }
         for cache in &self.caches {
             check_cache("caches", cache)?;
-            within("caches.host_blocks", cache.host_blocks, 0, 100_000)?;
+            check_range("caches.host_blocks", cache.host_blocks, 0..=100_000)?;
         }
-        within("hash_bits", u64::from(self.hash_bits), 1, 64)?;
-        within(
+
+        check_range("hash_bits", u64::from(self.hash_bits), 1..=64)?;
+        check_range(
             "sizes.replica_ids",
             self.sizes.replica_ids as u64,
-            self.nodes as u64 + 1,
-            u64::MAX,
+            nodes + 1..=u64::MAX,
         )?;
-        within(
+        check_range(
             "pending_hashes_max",
             self.pending_hashes_max,
-            0,
-            PENDING_NUMBERS,
+            0..=PENDING_NUMBERS,
         )?;
-        within("idle_ms", self.idle_ms, 1, 1 << 40)?;
-        within("member_delay_ms", self.member_delay_ms, 0, FAULTS_MS_MAX)?;
-        within("probe_delay_ms", self.probe_delay_ms, 0, FAULTS_MS_MAX)?;
+        check_range("idle_ms", self.idle_ms, 1..=1 << 40)?;
+        check_range("member_delay_ms", self.member_delay_ms, 0..=FAULTS_MS_MAX)?;
+        check_range("probe_delay_ms", self.probe_delay_ms, 0..=FAULTS_MS_MAX)?;
+
         if let Some(saves) = self.saves {
-            within("saves.interval_ms", saves.interval_ms, 100, 86_400_000)?;
-            within("saves.section_ms", saves.section_ms, 1, 60_000)?;
+            check_range("saves.interval_ms", saves.interval_ms, 100..=86_400_000)?;
+            check_range("saves.section_ms", saves.section_ms, 1..=60_000)?;
         }
-        within("turn_blocks", self.turn_blocks, 0, self.depth_max)
+        check_range("turn_blocks", self.turn_blocks, 0..=self.depth_max)
     }
 
-    fn check_serving(&self, serving: &Serving) -> Checked {
-        within("serving.from_ms", serving.from_ms, 0, self.faults_ms)?;
+    /// Checks the workloads, worker groups and engines.
+    fn check_serving(&self, serving: &Serving) -> Result<(), InvalidPlan> {
+        check_range("serving.from_ms", serving.from_ms, 0..=self.faults_ms)?;
+
         for traffic in serving.workload.traffic() {
             if let Arrivals::Rate { per_s } = traffic.arrivals {
-                within("serving.workload.per_s", per_s.ceil() as u64, 1, 100_000)?;
+                check_range("serving.workload.per_s", per_s.ceil() as u64, 1..=100_000)?;
             }
-            let bytes = traffic.client.bytes_per_token.unwrap_or(1.0);
-            within("serving.workload.bytes_per_token", bytes as u64, 1, 16)?;
+            if let Some(bytes) = traffic.client.bytes_per_token {
+                check_range("serving.workload.bytes_per_token", bytes as u64, 1..=16)?;
+            }
             check_model("serving.workload.model", &traffic.client.model)?;
         }
-        let waiting_max = serving.gateway_waiting_max.unwrap_or(1) as u64;
-        within(
-            "serving.gateway_waiting_max",
-            waiting_max,
-            1,
-            u32::MAX.into(),
-        )?;
-        for (nth, group) in serving.groups.iter().enumerate() {
-            let place = format!("serving.groups[{nth}]");
-            within(
-                &format!("{place}.cache_tokens"),
+
+        if let Some(limit) = serving.gateway_waiting_max {
+            check_range("serving.gateway_waiting_max", limit as u64, POSITIVE_U32)?;
+        }
+
+        for (index, group) in serving.groups.iter().enumerate() {
+            let path = format!("serving.groups[{index}]");
+            check_range(
+                &format!("{path}.cache_tokens"),
                 group.cache_tokens,
-                1,
-                1 << 40,
+                1..=1 << 40,
             )?;
-            check_model(&format!("{place}.model"), &group.model)?;
-            check_engine(&format!("{place}.engine"), &group.engine)?;
+            check_model(&format!("{path}.model"), &group.model)?;
+            check_engine(&format!("{path}.engine"), &group.engine)?;
         }
         check_engine("serving.engine", &serving.engine)
     }
 
-    fn check_lists(&self) -> Checked {
-        let lists = [
+    /// Checks the gateways' start times, clock errors and periodic stalls.
+    fn check_per_node_lists(&self) -> Result<(), InvalidPlan> {
+        let nodes = self.nodes;
+        let lengths = [
             ("starts_ms", self.starts_ms.len()),
             ("offsets_ms", self.offsets_ms.len()),
             ("drifts_ppm", self.drifts_ppm.len()),
         ];
-        for (name, length) in lists {
-            if length != 0 && length != self.nodes {
-                let nodes = self.nodes;
-                return invalid(format!(
-                    "{name} has {length} entries, but there are {nodes} nodes: set one per node, or none"
-                ));
+        for (field, length) in lengths {
+            if length != 0 && length != nodes {
+                let problem = format!(
+                    "has {length} entries, but there are {nodes} nodes: set one per node, or none"
+                );
+                return reject(field, problem);
             }
         }
-        if let Some(nth) = self.starts_ms.iter().position(|ms| *ms > self.faults_ms) {
-            return invalid(format!(
-                "starts_ms[{nth}] is {}, after faults_ms = {}",
-                self.starts_ms[nth], self.faults_ms
-            ));
+
+        for (node, &start_ms) in self.starts_ms.iter().enumerate() {
+            if start_ms > self.faults_ms {
+                let problem = format!("is {start_ms}, after faults_ms = {}", self.faults_ms);
+                return reject(&format!("starts_ms[{node}]"), problem);
+            }
         }
-        if let Some(nth) = self.drifts_ppm.iter().position(|ppm| ppm.abs() > 100_000) {
-            return invalid(format!(
-                "drifts_ppm[{nth}] is {}: set at most 100000 ppm",
-                self.drifts_ppm[nth]
-            ));
+
+        for (node, drift_ppm) in self.drifts_ppm.iter().enumerate() {
+            if drift_ppm.abs() > DRIFT_PPM_MAX {
+                let problem = format!("is {drift_ppm}: set at most {DRIFT_PPM_MAX} ppm");
+                return reject(&format!("drifts_ppm[{node}]"), problem);
+            }
         }
-        for (nth, slow) in self.slow.iter().enumerate() {
-            self.node(&format!("slow[{nth}].node"), slow.node)?;
-            within(
-                &format!("slow[{nth}].every_ms"),
+
+        for (index, slow) in self.slow.iter().enumerate() {
+            self.check_node(&format!("slow[{index}].node"), slow.node)?;
+            check_range(
+                &format!("slow[{index}].every_ms"),
                 slow.every_ms,
-                slow.for_ms + 1,
-                FAULTS_MS_MAX,
+                slow.for_ms + 1..=FAULTS_MS_MAX,
             )?;
         }
         Ok(())
     }
 
-    fn check_links(&self) -> Checked {
-        let (network, links) = (&self.network, &self.links);
-        within("network.delay_ms", network.delay_ms, 0, 60_000)?;
-        within("network.jitter_ms", network.jitter_ms, 0, 60_000)?;
+    /// Checks the network and connection parameters.
+    fn check_links(&self) -> Result<(), InvalidPlan> {
+        let network = &self.network;
+        check_range("network.delay_ms", network.delay_ms, 0..=60_000)?;
+        check_range("network.jitter_ms", network.jitter_ms, 0..=60_000)?;
         if !(0.0..=1.0).contains(&network.break_chance) {
-            return invalid(format!(
-                "network.break_chance is {}: set 0 to 1",
-                network.break_chance
-            ));
+            let problem = format!("is {}: set 0 to 1", network.break_chance);
+            return reject("network.break_chance", problem);
         }
+
         if let Some(queues) = &network.queues {
-            for (nth, node) in queues.nodes.iter().enumerate() {
-                self.node(&format!("network.queues.nodes[{nth}]"), *node)?;
+            for (index, node) in queues.nodes.iter().enumerate() {
+                self.check_node(&format!("network.queues.nodes[{index}]"), *node)?;
             }
-            within("network.queues.bytes", queues.bytes, 1, 1 << 30)?;
-            within("network.queues.bytes_per_s", queues.bytes_per_s, 1, 1 << 40)?;
+            check_range("network.queues.bytes", queues.bytes, 1..=1 << 30)?;
+            check_range(
+                "network.queues.bytes_per_s",
+                queues.bytes_per_s,
+                1..=1 << 40,
+            )?;
         }
-        within("links.handshake_delays", links.handshake_delays, 0, 100)?;
-        within("links.idle_timeout_ms", links.idle_timeout_ms, 1, 600_000)?;
-        within("links.redial_ms[0]", links.redial_ms.0, 1, 60_000)?;
-        within(
-            "links.redial_ms[1]",
-            links.redial_ms.1,
-            links.redial_ms.0,
-            600_000,
-        )
+
+        let links = &self.links;
+        let (redial_ms_min, redial_ms_max) = links.redial_ms;
+        check_range("links.handshake_delays", links.handshake_delays, 0..=100)?;
+        check_range("links.idle_timeout_ms", links.idle_timeout_ms, 1..=600_000)?;
+        check_range("links.redial_ms[0]", redial_ms_min, 1..=60_000)?;
+        check_range("links.redial_ms[1]", redial_ms_max, redial_ms_min..=600_000)
     }
 
-    fn check_broken(&self) -> Checked {
-        let (broken, nodes) = (self.broken.len(), self.nodes);
-        if broken * 2 >= nodes {
-            return invalid(format!(
-                "broken has {broken} of {nodes} nodes: at most a minority can stay broken"
-            ));
+    /// Checks that the permanently broken gateways are a minority, and that each has one valid defect.
+    fn check_broken(&self) -> Result<(), InvalidPlan> {
+        if self.broken.len() * 2 >= self.nodes {
+            let problem = format!(
+                "has {} of {} nodes: at most a minority can stay broken",
+                self.broken.len(),
+                self.nodes
+            );
+            return reject("broken", problem);
         }
-        for (nth, broken) in self.broken.iter().enumerate() {
-            self.node(&format!("broken[{nth}].node"), broken.node)?;
-            if self.broken[..nth]
+
+        for (index, broken) in self.broken.iter().enumerate() {
+            let path = format!("broken[{index}]");
+            self.check_node(&format!("{path}.node"), broken.node)?;
+            if self.broken[..index]
                 .iter()
-                .any(|other| other.node == broken.node)
+                .any(|earlier| earlier.node == broken.node)
             {
-                return invalid(format!(
-                    "broken[{nth}].node is {}, which is already in the list",
-                    broken.node
-                ));
+                let problem = format!("is {}, which is already in the list", broken.node);
+                return reject(&format!("{path}.node"), problem);
             }
+
             match broken.defect {
-                Defect::Clock { ms } if ms.unsigned_abs() < 600 => {
-                    return invalid(format!(
-                        "broken[{nth}].defect.clock.ms is {ms}: set at least 600 or at most -600"
-                    ));
+                Defect::Clock { ms } if ms.unsigned_abs() < CLOCK_DEFECT_MS_MIN => {
+                    let problem = format!(
+                        "is {ms}: set at least {CLOCK_DEFECT_MS_MIN} or at most -{CLOCK_DEFECT_MS_MIN}"
+                    );
+                    return reject(&format!("{path}.defect.clock.ms"), problem);
                 }
                 Defect::Slow { every_ms, for_ms } => {
-                    within(
-                        &format!("broken[{nth}].defect.slow.every_ms"),
-                        every_ms,
-                        for_ms + 1,
-                        FAULTS_MS_MAX,
-                    )?;
+                    let field = format!("{path}.defect.slow.every_ms");
+                    check_range(&field, every_ms, for_ms + 1..=FAULTS_MS_MAX)?;
                 }
                 Defect::Dead
                 | Defect::Isolated
@@ -246,31 +258,36 @@ impl Plan {
         Ok(())
     }
 
-    /// Checks the fields of a fault. Their names in JSON determine the valid values.
-    fn check_fault(&self, place: &str, fields: &Value) -> Checked {
+    /// Recursively checks a fault in its JSON form. All fault kinds use the same field names for gateways, workers and
+    /// intervals, so a field's name determines its valid values.
+    fn check_fault(&self, path: &str, fields: &Value) -> Result<(), InvalidPlan> {
         for (name, value) in fields.as_object().into_iter().flatten() {
-            let field = format!("{place}.{name}");
-            match (name.as_str(), value.as_u64()) {
-                (_, None) => self.check_fault(&field, value)?,
-                ("node" | "of" | "from" | "to" | "one" | "other", Some(node)) => {
-                    self.node(&field, node as usize)?
+            let field = format!("{path}.{name}");
+            let Some(number) = value.as_u64() else {
+                self.check_fault(&field, value)?;
+                continue;
+            };
+
+            match name.as_str() {
+                "node" | "of" | "from" | "to" | "one" | "other" => {
+                    self.check_node(&field, number as usize)?
                 }
-                ("worker", Some(worker)) => self.worker(&field, worker)?,
-                ("on_ms" | "off_ms" | "every_ms" | "count", Some(0)) => {
-                    return invalid(format!("{field} is 0: set at least 1"));
+                "worker" => self.check_worker(&field, number)?,
+                "on_ms" | "off_ms" | "every_ms" | "count" if number == 0 => {
+                    return reject(&field, "is 0: set at least 1");
                 }
-                ("count", Some(count)) => {
-                    let first = fields["worker"].as_u64().unwrap_or(0);
-                    self.worker(
-                        &format!("{place}.worker + count - 1"),
-                        first.saturating_add(count - 1),
-                    )?;
+                "count" => {
+                    let first_worker = fields["worker"].as_u64().unwrap_or(0);
+                    let last_worker = first_worker.saturating_add(number - 1);
+                    self.check_worker(&format!("{path}.worker + count - 1"), last_worker)?;
                 }
-                ("side" | "nodes", Some(mask)) if self.nodes < 64 && mask >> self.nodes != 0 => {
-                    let nodes = self.nodes;
-                    return invalid(format!(
-                        "{field} has bits above those of the {nodes} nodes: clear them"
-                    ));
+                // These fields are bitmasks with one bit per gateway.
+                "side" | "nodes" if self.nodes < 64 && number >> self.nodes != 0 => {
+                    let problem = format!(
+                        "has bits above those of the {} nodes: clear them",
+                        self.nodes
+                    );
+                    return reject(&field, problem);
                 }
                 _ => {}
             }
@@ -278,73 +295,82 @@ impl Plan {
         Ok(())
     }
 
-    fn worker(&self, place: &str, worker: u64) -> Checked {
-        if worker < self.workers as u64 {
-            return Ok(());
-        }
-        invalid(format!(
-            "{place} is {worker}, but there are {} workers (0 to {})",
-            self.workers,
-            self.workers - 1
-        ))
+    fn check_worker(&self, field: &str, worker: u64) -> Result<(), InvalidPlan> {
+        check_index(field, worker, self.workers, "workers")
     }
 
-    fn node(&self, place: &str, node: usize) -> Checked {
-        if node < self.nodes {
-            return Ok(());
-        }
-        invalid(format!(
-            "{place} is {node}, but there are {} nodes (0 to {})",
-            self.nodes,
-            self.nodes - 1
-        ))
+    fn check_node(&self, field: &str, node: usize) -> Result<(), InvalidPlan> {
+        check_index(field, node as u64, self.nodes, "nodes")
     }
 }
 
-fn check_model(place: &str, model: &str) -> Checked {
-    ModelName::new(model)
-        .map(drop)
-        .or_else(|why| invalid(format!("{place} is no name of a model: {why}")))
+/// Checks that `index` is below `count`. `items` describes what is being counted, for the error message.
+fn check_index(field: &str, index: u64, count: usize, items: &str) -> Result<(), InvalidPlan> {
+    if index < count as u64 {
+        return Ok(());
+    }
+
+    let last = count - 1;
+    reject(
+        field,
+        format!("is {index}, but there are {count} {items} (0 to {last})"),
+    )
 }
 
-fn check_engine(place: &str, engine: &EnginePlan) -> Checked {
-    let positive = [
+fn check_model(field: &str, model: &str) -> Result<(), InvalidPlan> {
+    match ModelName::new(model) {
+        Ok(_) => Ok(()),
+        Err(error) => reject(field, format!("is not a valid model name: {error}")),
+    }
+}
+
+/// Checks an engine's speeds, request limits and cache.
+fn check_engine(path: &str, engine: &EnginePlan) -> Result<(), InvalidPlan> {
+    let positive_fields = [
         ("prefill_tokens_per_s", engine.prefill_tokens_per_s.into()),
         ("transfer_tokens_per_s", engine.transfer_tokens_per_s),
         ("running_max", engine.running_max as u64),
         ("waiting_max", engine.waiting_max as u64),
     ];
-    for (name, value) in positive {
-        within(&format!("{place}.{name}"), value, 1, u32::MAX.into())?;
+    for (name, value) in positive_fields {
+        check_range(&format!("{path}.{name}"), value, POSITIVE_U32)?;
     }
-    within(
-        &format!("{place}.decode_step_us"),
+
+    check_range(
+        &format!("{path}.decode_step_us"),
         engine.decode_step_us,
-        0,
-        60_000_000,
+        0..=60_000_000,
     )?;
-    check_cache(&format!("{place}.cache"), &engine.cache)
+    check_cache(&format!("{path}.cache"), &engine.cache)
 }
 
-fn check_cache(place: &str, cache: &CachePlan) -> Checked {
-    let groups = cache.groups.len() as u64;
+/// Checks a cache's attention groups.
+fn check_cache(path: &str, cache: &CachePlan) -> Result<(), InvalidPlan> {
+    let field = format!("{path}.groups");
     let groups_max = covey_crdt::limits::LANES_MAX as u64;
-    within(&format!("{place}.groups"), groups, 1, groups_max)?;
-    // Only the events of full attention contain the positions of their blocks.
-    let full = cache.groups.iter().filter(|group| **group == Group::Full);
-    let place = format!("{place}.groups that are full");
-    within(&place, full.count() as u64, 1, groups)
+    check_range(&field, cache.groups.len() as u64, 1..=groups_max)?;
+
+    // Only KV events from a full-attention group reveal block positions.
+    if !cache.groups.contains(&Group::Full) {
+        return reject(&field, "has no full-attention group: add \"full\"");
+    }
+    Ok(())
 }
 
-fn invalid(what: String) -> Checked {
-    Err(InvalidPlan(what))
-}
-
-fn within(place: &str, value: u64, least: u64, most: u64) -> Checked {
-    if (least..=most).contains(&value) {
+fn check_range(field: &str, value: u64, valid: RangeInclusive<u64>) -> Result<(), InvalidPlan> {
+    if valid.contains(&value) {
         return Ok(());
     }
-    invalid(format!("{place} is {value}: set {least} to {most}"))
+
+    let (min, max) = valid.into_inner();
+    reject(field, format!("is {value}: set {min} to {max}"))
+}
+
+fn reject(field: &str, problem: impl Into<String>) -> Result<(), InvalidPlan> {
+    Err(InvalidPlan {
+        field: field.to_owned(),
+        problem: problem.into(),
+    })
 }
 
 #[cfg(test)]

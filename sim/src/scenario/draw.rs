@@ -1,9 +1,14 @@
-//! Draws a plan from a seed. Most classes of faults are present with probability ½, and magnitudes are log-uniform.
+//! Generates a random [`Plan`] from a seed, for swarm testing.
 //!
-//! Some classes are rarer, because a run is less informative while they act: cloned and restored gateways (0.15 each),
-//! equal names, newer versions and frozen clocks (0.25), clocks decades ahead (0.1), long runs (0.05).
+//! In swarm testing, each run enables a random subset of the fault classes. Most classes are enabled with probability
+//! ½, and their sizes are log-uniform. Classes that make a run less informative while they are active, such as cloned
+//! gateways and frozen clocks, are rarer.
 //!
-//! Every third seed has clients, real routers and engines (`serving`). In the others, the nodes receive generated ops.
+//! Each class draws from a separate, labelled random stream. Changing a label or the order of draws changes the plan
+//! that a seed produces.
+//!
+//! Every third seed simulates clients, real routers and engines. The other seeds feed generated operations directly to
+//! the gateways' mesh nodes.
 
 mod links;
 mod nodes;
@@ -13,71 +18,88 @@ mod workers;
 use super::{Event, Fault, NetworkPlan, Plan};
 use crate::kernel::Random;
 
-/// Numbers of gateways. Each entry has the same probability.
+/// Gateway counts to choose from uniformly. Repeated entries make small meshes more likely.
 const NODES: [usize; 13] = [2, 2, 3, 3, 3, 3, 5, 5, 5, 5, 9, 9, 17];
-/// Duration of long runs in milliseconds: unlisted workers are removed after a minute.
-const LONG_MS: (u64, u64) = (90_000, 240_000);
+/// Long runs exercise slow timers, such as the removal of unlisted workers after a minute.
+const LONG_RUN_MS_MIN: u64 = 90_000;
+const LONG_RUN_MS_MAX: u64 = 240_000;
 
 impl Plan {
-    /// Returns the plan of a seed.
+    /// Generates a fleet and its faults. The same seed always produces the same plan.
     #[must_use]
     pub fn from_seed(seed: u64) -> Self {
-        let mut plan = Self::sized(seed);
+        let mut plan = Self::draw_fleet(seed);
         plan.draw_serving();
+
+        // Network faults.
         plan.draw_network();
         plan.draw_send_queues();
         plan.draw_partitions();
+
+        // Gateway faults.
         plan.draw_clocks();
         plan.draw_crashes();
         plan.draw_pauses();
         plan.draw_restarts();
         plan.draw_saves();
-        plan.draw_copies();
+        plan.draw_restores_and_clones();
         plan.draw_names_and_versions();
         plan.draw_membership();
         plan.draw_broken();
-        plan.draw_engines();
+
+        // Worker faults.
+        plan.draw_engine_restarts();
         plan.draw_removals();
         plan.draw_capacities();
         plan.draw_labels();
-        plan.draw_sizes();
+
+        // Reduced protocol limits and optional features.
+        plan.draw_unused_block_limit();
+        plan.draw_transfer_limits();
+        plan.draw_state_limits();
         plan.draw_feeds();
-        plan.draw_lists();
+        plan.draw_partial_discovery();
         plan.draw_pending();
         plan.draw_serving_faults();
+
         plan.events.sort_by_key(|event| event.at_ms);
         plan
     }
 
-    fn sized(seed: u64) -> Self {
-        let mut size = Random::new(seed, "size");
-        let nodes = NODES[size.index(NODES.len())];
-        let workers = if size.chance(0.15) {
-            size.between(13, 64)
+    /// Draws the fleet size, the run length and the generated load, without any faults.
+    fn draw_fleet(seed: u64) -> Self {
+        let mut random = Random::new(seed, "size");
+        let nodes = NODES[random.index(NODES.len())];
+        let workers = if random.chance(0.15) {
+            random.between(13, 64)
         } else {
-            size.magnitude(1, 12)
-        } as usize;
-        let mut faults_ms = size.between(4_000, 12_000);
-        let mut ops_per_min = 60 * size.magnitude(200, 2_500);
-        if nodes <= 3 && size.chance(0.1) {
-            faults_ms = size.between(LONG_MS.0, LONG_MS.1);
+            random.magnitude(1, 12)
+        };
+
+        // Long runs and large meshes get a lower operation rate, which keeps them cheap to simulate.
+        let mut faults_ms = random.between(4_000, 12_000);
+        let mut ops_per_min = 60 * random.magnitude(200, 2_500);
+        if nodes <= 3 && random.chance(0.1) {
+            faults_ms = random.between(LONG_RUN_MS_MIN, LONG_RUN_MS_MAX);
             ops_per_min = ops_per_min.div_ceil(25);
         }
-        // The cost of a run grows with the number of gateways.
         ops_per_min = ops_per_min * 5 / nodes.max(5) as u64;
+
         Self {
             seed,
             nodes,
-            workers,
-            capacity_tokens: size.magnitude(64, 300_000),
-            sessions: size.between(1, 24),
-            depth_max: size.magnitude(2, 80),
+            workers: workers as usize,
+            capacity_tokens: random.magnitude(64, 300_000),
+            sessions: random.between(1, 24),
+            depth_max: random.magnitude(2, 80),
             ops_per_min,
             faults_ms,
             quiet_ms: 2_000,
-            hash_bits: if size.chance(0.2) { 6 } else { 64 },
-            idle_ms: if size.chance(0.3) {
-                size.between(1_500, 6_000)
+            // Short hashes force collisions.
+            hash_bits: if random.chance(0.2) { 6 } else { 64 },
+            // A short idle timeout makes replicated entries expire during the run.
+            idle_ms: if random.chance(0.3) {
+                random.between(1_500, 6_000)
             } else {
                 3_600_000
             },
@@ -89,42 +111,56 @@ impl Plan {
         }
     }
 
-    /// Returns the random numbers for a concern with probability `p`.
-    fn random_if(&self, concern: &str, p: f64) -> Option<Random> {
-        let mut random = self.random(concern);
-        random.chance(p).then_some(random)
+    /// Enables a fault class with the given probability. Returns the class's random stream if it is enabled.
+    fn enable_with_chance(&self, label: &str, probability: f64) -> Option<Random> {
+        let mut random = self.random_stream(label);
+        random.chance(probability).then_some(random)
     }
 
-    fn random(&self, concern: &str) -> Random {
-        Random::new(self.seed, concern)
+    fn random_stream(&self, label: &str) -> Random {
+        Random::new(self.seed, label)
     }
 
-    fn event(&mut self, at_ms: u64, fault: Fault) {
+    /// Adds a fault at `at_ms`, or at the end of the fault phase if that is earlier.
+    fn schedule(&mut self, at_ms: u64, fault: Fault) {
         let at_ms = at_ms.min(self.faults_ms);
         self.events.push(Event { at_ms, fault });
     }
 
-    fn moment(&self, random: &mut Random) -> u64 {
+    /// Draws a time within the fault phase.
+    fn draw_time_ms(&self, random: &mut Random) -> u64 {
         random.below(self.faults_ms)
     }
 
-    /// Small limits let small meshes reach the states of large ones. Limits that would make a repair session take
-    /// hundreds of round trips are avoided, because they only make runs longer.
-    fn draw_sizes(&mut self) {
-        let (mut random, mut bounds) = (self.random("sizes"), self.random("bounds"));
-        let mut unused = self.random("unused");
-        if unused.chance(0.4) {
-            self.sizes.unused_blocks = unused.magnitude(1, 100) - 1;
-            // With few conversations, each chain always has some holder.
-            self.sessions *= if unused.chance(0.4) { 20 } else { 1 };
+    /// Sometimes lowers the number of unused blocks that a replica keeps, so that garbage collection runs.
+    fn draw_unused_block_limit(&mut self) {
+        let Some(mut random) = self.enable_with_chance("unused", 0.4) else {
+            return;
+        };
+        self.sizes.unused_blocks = random.magnitude(1, 100) - 1;
+
+        // With few conversations, some worker always has each one cached, and no block becomes unused.
+        if random.chance(0.4) {
+            self.sessions *= 20;
         }
+    }
+
+    /// Lowers a random subset of the limits on logs, frames and anti-entropy repair. Low limits let a small mesh reach
+    /// states that otherwise need a large one.
+    fn draw_transfer_limits(&mut self) {
+        const REPLY_BYTES_PER_ENTRY_MIN: u64 = 2;
+
+        let mut random = self.random_stream("sizes");
         let sizes = &mut self.sizes;
+
         if random.chance(0.5) {
-            let rows = self.ops_per_min * self.faults_ms / 60_000;
+            // Scale the minimum reply size with the state. A repair with hundreds of round trips only slows the run.
+            let ops = self.ops_per_min * self.faults_ms / 60_000;
             let blocks = (self.capacity_tokens / 64 + 1) * self.workers as u64;
-            let least = (rows.min(blocks) * 80 / 40).max(1);
-            sizes.reply_bytes = random.magnitude(1, 8_000).max(least) as usize;
+            let bytes_min = (ops.min(blocks) * REPLY_BYTES_PER_ENTRY_MIN).max(1);
+            sizes.reply_bytes = random.magnitude(1, 8_000).max(bytes_min) as usize;
         }
+
         if random.chance(0.5) {
             sizes.log_bytes = random.magnitude(300, 60_000) as usize;
         }
@@ -132,9 +168,11 @@ impl Plan {
             sizes.log_age_ms = random.magnitude(200, 8_000);
         }
         if random.chance(0.3) {
-            let least = if self.nodes > 5 { 256 } else { 1 };
-            sizes.frame_bytes = random.magnitude(least, 2_000) as usize;
+            let bytes_min = if self.nodes > 5 { 256 } else { 1 };
+            sizes.frame_bytes = random.magnitude(bytes_min, 2_000) as usize;
         }
+
+        // Make repairs compare state in smaller pieces, and throttle them.
         if random.chance(0.5) {
             sizes.bucket_segments = random.magnitude(1, 16) as usize;
             sizes.buckets = random.magnitude(1, 16) as usize;
@@ -144,19 +182,26 @@ impl Plan {
             sizes.permits = 1;
             sizes.repair_bytes_per_s = random.magnitude(200_000, 4_000_000);
         }
-        if bounds.chance(0.3) {
-            sizes.held_bytes = bounds.magnitude(2_000, 200_000) as usize;
+    }
+
+    /// Lowers a random subset of the limits on retained state, and sometimes shortens the periodic repair interval.
+    fn draw_state_limits(&mut self) {
+        let mut random = self.random_stream("bounds");
+        let sizes = &mut self.sizes;
+
+        if random.chance(0.3) {
+            sizes.held_bytes = random.magnitude(2_000, 200_000) as usize;
         }
-        if bounds.chance(0.4) {
-            // All live gateways must fit, or they would take new replica IDs without end.
-            let live = self.nodes as u64 + 2;
-            sizes.replica_ids = bounds.between(live, 2 * live) as usize;
+        if random.chance(0.4) {
+            // The version vector must fit all live gateways, or they would keep taking new replica IDs forever.
+            let ids_min = self.nodes as u64 + 2;
+            sizes.replica_ids = random.between(ids_min, 2 * ids_min) as usize;
         }
-        if bounds.chance(0.4) {
-            sizes.tombstones = bounds.magnitude(1, 4) as usize;
+        if random.chance(0.4) {
+            sizes.tombstones = random.magnitude(1, 4) as usize;
         }
-        if bounds.chance(0.5) {
-            sizes.periodic_repair_ms = bounds.magnitude(1_500, 20_000);
+        if random.chance(0.5) {
+            sizes.periodic_repair_ms = random.magnitude(1_500, 20_000);
         }
     }
 }

@@ -1,14 +1,16 @@
-//! Faults and the time at which they occur.
+//! The faults that a plan can inject. Gateways (*nodes*) and workers are identified by their zero-based numbers.
+//!
+//! Variant and field names appear in saved scenarios, so renaming one breaks those files.
 
 use serde::{Deserialize, Serialize};
 
-/// A partition: the pairs of gateways between which no frames arrive.
+/// A network partition, described by the gateway links that it blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Cut {
     /// Between two groups of gateways.
     Split {
-        /// One group, as bits.
+        /// One group, as a bitmask.
         side: u64,
     },
     /// Between one gateway and all others.
@@ -43,39 +45,36 @@ pub enum Cut {
 }
 
 impl Cut {
-    /// Returns whether frames from one gateway to another are stopped.
+    /// Returns whether the partition blocks frames from `sender` to `receiver`.
     #[must_use]
-    pub const fn stops(self, from: usize, to: usize) -> bool {
+    pub const fn stops(self, sender: usize, receiver: usize) -> bool {
         match self {
-            Self::Split { side } => has_node(side, from) != has_node(side, to),
-            Self::Isolate { node } => from == node || to == node,
-            Self::OneWay {
-                from: one,
-                to: other,
-            } => one == from && other == to,
+            Self::Split { side } => has_node(side, sender) != has_node(side, receiver),
+            Self::Isolate { node } => sender == node || receiver == node,
+            Self::OneWay { from, to } => from == sender && to == receiver,
             Self::Pair { one, other } => {
-                (one == from && other == to) || (one == to && other == from)
+                (one == sender && other == receiver) || (one == receiver && other == sender)
             }
-            Self::Inbound { node } => to == node,
-            Self::Outbound { node } => from == node,
+            Self::Inbound { node } => receiver == node,
+            Self::Outbound { node } => sender == node,
         }
     }
 }
 
-/// A fault. The recovery phase ends all faults that still last.
+/// An injected fault. Faults that are still active end when the run's recovery phase begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Fault {
     /// A partition.
     Cut {
-        /// The stopped directions.
+        /// The blocked links.
         cut: Cut,
         /// Duration in milliseconds.
         for_ms: u64,
     },
     /// A partition that starts and ends repeatedly.
     Flap {
-        /// The stopped directions.
+        /// The blocked links.
         cut: Cut,
         /// Duration of each partition in milliseconds.
         on_ms: u64,
@@ -84,9 +83,9 @@ pub enum Fault {
         /// Total duration in milliseconds.
         for_ms: u64,
     },
-    /// Gateways are isolated one after the other and reconnected in another order.
+    /// Gateways are isolated one by one, and reconnected in a different order.
     Stagger {
-        /// The gateways, as bits.
+        /// The gateways, as a bitmask.
         nodes: u64,
         /// Time between two steps in milliseconds.
         step_ms: u64,
@@ -108,7 +107,7 @@ pub enum Fault {
         /// The gateway.
         node: usize,
     },
-    /// A gateway process is suspended. Frames wait until it continues or its links time out.
+    /// A gateway process is suspended. Frames are buffered until it resumes or its links time out.
     Pause {
         /// The gateway.
         node: usize,
@@ -121,28 +120,28 @@ pub enum Fault {
         gap_ms: u64,
         /// Time between the stop and the start of a gateway in milliseconds.
         down_ms: u64,
-        /// Whether they shut down gracefully.
+        /// Whether the gateways shut down gracefully.
         leave: bool,
     },
-    /// A gateway continues from an older copy of its state: its machine is restored from a snapshot.
+    /// A gateway's machine is restored from a snapshot, which rolls back its state.
     Restore {
         /// The gateway.
         node: usize,
         /// Time between the snapshot and its restoration in milliseconds.
         after_ms: u64,
     },
-    /// A gateway is replaced by a copy of another one, including its replica ID: a machine is cloned.
+    /// A gateway is replaced by a clone of another gateway's machine, including its replica ID.
     Clone {
         /// The gateway that is replaced.
         node: usize,
         /// The gateway that is copied.
         of: usize,
     },
-    /// A gateway restarts with the name of another one.
+    /// A gateway restarts under another gateway's name.
     SameName {
         /// The gateway.
         node: usize,
-        /// The owner of the name.
+        /// The gateway whose name is duplicated.
         of: usize,
     },
     /// A gateway sends frames with a newer wire version.
@@ -159,7 +158,7 @@ pub enum Fault {
         /// Size of the jump in milliseconds.
         ms: i64,
     },
-    /// A wall clock stands still.
+    /// A wall clock stops.
     Freeze {
         /// The gateway.
         node: usize,
@@ -186,12 +185,12 @@ pub enum Fault {
         /// Total duration in milliseconds.
         for_ms: u64,
     },
-    /// The membership service reports a replica ID that has ended as up.
+    /// The membership service reports a retired replica ID as up.
     StaleMember {
-        /// The gateway. Its last ended replica ID is reported.
+        /// The gateway whose most recently retired replica ID is reported.
         node: usize,
     },
-    /// An engine restarts and has a new boot ID.
+    /// An engine restarts with a new boot ID.
     WorkerRestart {
         /// The worker.
         worker: usize,
@@ -205,7 +204,7 @@ pub enum Fault {
         /// Time until they start again in milliseconds.
         for_ms: u64,
     },
-    /// A worker starts that has not existed before.
+    /// A new worker joins the fleet.
     Add {
         /// The worker.
         worker: usize,
@@ -214,7 +213,7 @@ pub enum Fault {
     Drain {
         /// The worker.
         worker: usize,
-        /// Time for which its conversations can continue, in milliseconds.
+        /// How long existing conversations can continue, in milliseconds.
         grace_ms: u64,
     },
     /// An operator ends a drain.
@@ -226,41 +225,41 @@ pub enum Fault {
     BlockOwner {
         /// The worker.
         worker: usize,
-        /// Duration.
+        /// Duration in milliseconds.
         for_ms: u64,
     },
-    /// Both gateways that probe a worker are suspended. Unlike a crash, that does not close their links.
+    /// Both gateways that probe a worker are suspended. Unlike a crash, this leaves their links open.
     FreezeOwners {
         /// The worker.
         worker: usize,
-        /// Duration.
+        /// Duration in milliseconds.
         for_ms: u64,
     },
-    /// The steps of an engine take longer, also after a restart. Slowdowns add up.
+    /// An engine's steps take longer, even after a restart. Overlapping slowdowns add up.
     SlowDown {
         /// The worker.
         worker: usize,
-        /// Additional time; negative at the end of the fault.
+        /// The increase in step time. A negative value ends an earlier slowdown.
         percent: i64,
     },
-    /// More sessions start in all workloads. Surges add up.
+    /// The load rises in all workloads. Overlapping surges add up.
     Surge {
-        /// Additional load; negative at the end of the fault.
+        /// The increase in load. A negative value ends an earlier surge.
         percent: i64,
     },
-    /// The subscription of a gateway to the events of a worker breaks.
+    /// A gateway loses its subscription to a worker's KV events.
     Unsubscribe {
         /// The gateway.
         node: usize,
         /// The worker.
         worker: usize,
     },
-    /// Only some gateways list a worker from now on. This outlasts the faults, unless none of these gateways is
-    /// healthy.
+    /// Service discovery reports a worker to only some gateways. This persists after the fault phase, unless none of
+    /// those gateways is healthy.
     ListedBy {
         /// The worker.
         worker: usize,
-        /// The gateways, as bits.
+        /// The gateways, as a bitmask.
         nodes: u64,
     },
     /// An engine restarts with the boot ID of an earlier process.
@@ -270,7 +269,7 @@ pub enum Fault {
         /// Number of the earlier process, starting at 0.
         process: u64,
     },
-    /// Two engines answer at one worker address.
+    /// Two engines respond at the same worker address.
     WorkerFlap {
         /// The worker.
         worker: usize,
@@ -284,30 +283,30 @@ pub enum Fault {
         /// Time until it is found again in milliseconds.
         for_ms: u64,
     },
-    /// A deployment replaces workers by new ones with new addresses.
+    /// A deployment replaces workers with new ones at new addresses.
     Deploy {
         /// The first worker that is replaced.
         worker: usize,
         /// Number of workers.
         count: usize,
-        /// Whether discovery reports the removal of the old ones. Otherwise, they are only no longer listed.
+        /// Whether discovery explicitly reports the old workers as removed, rather than just no longer listing them.
         is_reported: bool,
     },
-    /// An engine reports another capacity.
+    /// An engine reports a different cache size.
     Capacity {
         /// The worker.
         worker: usize,
         /// The capacity in tokens. An increase must have no effect until the engine restarts.
         tokens: u64,
     },
-    /// An operator discards the placements of a worker.
+    /// An operator discards a worker's placements, the records of which prompts were routed to it.
     Reset {
         /// The operator's gateway.
         node: usize,
         /// The worker.
         worker: usize,
     },
-    /// An operator sets or removes a label of a worker.
+    /// An operator sets or removes a worker label.
     Label {
         /// The operator's gateway.
         node: usize,
@@ -316,7 +315,7 @@ pub enum Fault {
         /// Whether the worker has the label from now on.
         is_set: bool,
     },
-    /// An operator discards all coverage of a worker, but its engine continues.
+    /// An operator discards everything the mesh knows about a worker's cache, while the engine keeps running.
     Raise {
         /// The operator's gateway.
         node: usize,
@@ -325,7 +324,7 @@ pub enum Fault {
     },
 }
 
-/// A fault and its time.
+/// A scheduled fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Event {
@@ -335,7 +334,7 @@ pub struct Event {
     pub fault: Fault,
 }
 
-/// Returns whether a set of gateways contains one. The last of its 64 bits also stands for all further gateways.
+/// Returns whether a gateway is in a bitmask. Bit 63 represents gateway 63 and all higher-numbered gateways.
 pub(crate) const fn has_node(nodes: u64, node: usize) -> bool {
     let bit = if node < 64 { node } else { 63 };
     nodes >> bit & 1 == 1

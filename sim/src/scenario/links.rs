@@ -1,29 +1,29 @@
-//! Fields of a plan that describe the network and its connections.
+//! The parts of a plan that configure the simulated network between gateways.
 
 use serde::{Deserialize, Serialize};
 
-/// Small send queues with a limited rate.
+/// Small, rate-limited send queues.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SendQueuePlan {
-    /// Gateways with such queues.
+    /// The gateways that use these queues.
     pub nodes: Vec<usize>,
-    /// Size of the queue of each class and peer in bytes.
+    /// Queue capacity in bytes. Each peer and traffic class has a separate queue.
     pub bytes: u64,
-    /// Bytes per second that leave each queue.
+    /// The rate at which each queue drains.
     pub bytes_per_s: u64,
 }
 
-/// Delays and faults of the network during the fault phase.
+/// Network delays and failures during the fault phase.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct NetworkPlan {
     /// Delay of every frame in milliseconds.
     pub delay_ms: u64,
-    /// The part of the delay that is below a millisecond, in microseconds.
+    /// The sub-millisecond part of the delay, in microseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delay_rest_us: Option<u16>,
-    /// Largest additional delay in milliseconds. Frames of one class stay in order, and classes overtake each other.
+    /// Maximum random extra delay in milliseconds. Frames stay in order within a traffic class, but not across classes.
     pub jitter_ms: u64,
     /// Probability per frame that its link breaks. All frames in transit on the link are lost.
     pub break_chance: f64,
@@ -31,15 +31,15 @@ pub struct NetworkPlan {
     pub queues: Option<SendQueuePlan>,
 }
 
-/// Behaviour of connections.
+/// Connection setup and timeouts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct LinkPlan {
-    /// Smallest and largest time between two connection attempts of a pair in milliseconds.
+    /// Minimum and maximum time between attempts to connect two gateways, in milliseconds.
     pub redial_ms: (u64, u64),
-    /// A connection without any packet breaks after this time, in milliseconds. Shorter interruptions delay its frames.
+    /// A connection breaks after this many milliseconds without a packet. Shorter interruptions only delay frames.
     pub idle_timeout_ms: u64,
-    /// One-way delays between the start of a handshake and the first frame.
+    /// Handshake duration, as a multiple of the one-way delay.
     pub handshake_delays: u64,
 }
 

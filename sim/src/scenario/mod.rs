@@ -1,9 +1,10 @@
-//! Plans: the complete description of a simulated run. A plan is drawn from a seed, printed as JSON and replayed.
+//! Describes what to simulate. A [`Plan`] fully determines one run, and comes from a seed or a scenario file.
 //!
-//! Each class of fault is a separate field or kind of event. It is off if it is absent, empty or zero. Each class uses
-//! its own random numbers, so that the removal of one class does not change the others. Shrinking depends on this.
+//! Each fault class is a separate field or event kind, and is disabled when absent, empty or zero. Each class also has
+//! a separate random stream, so removing one class does not affect the others. Test case shrinking relies on this.
 //!
-//! Here: the fields of a plan.
+//! A plan either simulates clients and engines ([`Serving`]), or tests only replication. In the latter case, the
+//! gateways generate synthetic *placements*: records that a worker accepted a prompt.
 
 mod check;
 mod draw;
@@ -25,15 +26,15 @@ pub use fault::{Cut, Event, Fault};
 pub use links::{LinkPlan, NetworkPlan, SendQueuePlan};
 pub use serving::{EnginePlan, Serving, WorkerGroup, WorkerRole};
 
-/// A gateway that repeatedly stops for a short time.
+/// A gateway that stalls periodically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Slow {
     /// The gateway.
     pub node: usize,
-    /// Period of the stops in milliseconds.
+    /// Interval between stalls in milliseconds.
     pub every_ms: u64,
-    /// Duration of each stop in milliseconds.
+    /// Duration of each stall in milliseconds.
     pub for_ms: u64,
 }
 
@@ -54,22 +55,22 @@ pub enum Defect {
         /// Milliseconds ahead of true time; negative if behind.
         ms: i64,
     },
-    /// The gateway repeatedly stops for a short time.
+    /// The gateway stalls periodically.
     Slow {
-        /// Period of the stops in milliseconds.
+        /// Interval between stalls in milliseconds.
         every_ms: u64,
-        /// Duration of each stop in milliseconds.
+        /// Duration of each stall in milliseconds.
         for_ms: u64,
     },
 }
 
-/// A gateway of the minority that stays defective. The others must converge without it.
+/// A gateway with a permanent defect. The healthy majority must converge without it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Broken {
     /// The gateway.
     pub node: usize,
-    /// Its defect.
+    /// What is wrong with the gateway.
     pub defect: Defect,
 }
 
@@ -77,32 +78,32 @@ pub struct Broken {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Plan {
-    /// Seed of the plan and of all random numbers during the run.
+    /// The seed for all randomness in the run.
     pub seed: u64,
-    /// Number of gateways, 2 to 320.
+    /// Number of gateways, up to 320. A plan without clients needs at least two.
     pub nodes: usize,
     /// Number of workers.
     pub workers: usize,
-    /// Capacity of each worker in tokens. Blocks have 64 tokens.
+    /// Each worker's cache size in tokens. Blocks have 64 tokens.
     pub capacity_tokens: u64,
-    /// Number of conversations. Their chains share prefixes.
+    /// Number of conversations that generated placements are drawn from. Conversations share prefixes.
     pub sessions: u64,
-    /// Largest number of blocks in a chain.
+    /// Maximum length of a generated placement, in blocks.
     pub depth_max: u64,
     /// Placements per minute, summed over all gateways.
     pub ops_per_min: u64,
-    /// Duration of faults and workload in milliseconds.
+    /// Length of the fault phase, during which faults and load are injected, in milliseconds.
     pub faults_ms: u64,
-    /// After convergence, the mesh must stay equal and quiet for this time, in milliseconds.
+    /// How long replicas must stay equal and idle after converging, in milliseconds.
     #[serde(default)]
     pub quiet_ms: u64,
-    /// Number of bits kept of each block hash. With few bits, different paths often share a 64-bit hash.
+    /// How many bits of each block hash to keep. Low values force hash collisions.
     pub hash_bits: u32,
-    /// Largest set of pending prompts that a gateway announces for a worker; 0: none. Above the mesh's bound, gateways
-    /// also exceed the bound for all workers.
+    /// Maximum number of in-flight prompt hashes that a gateway announces per worker, or 0 for none. If this exceeds
+    /// the mesh's per-worker limit, gateways also exceed the overall limit.
     #[serde(default)]
     pub pending_hashes_max: u64,
-    /// Reduced limits of the core.
+    /// The mesh protocol's limits, which a plan can lower.
     #[serde(default)]
     pub sizes: Sizes,
     /// Placements expire after this idle time, in milliseconds.
@@ -110,38 +111,38 @@ pub struct Plan {
     /// Start time of each gateway in milliseconds. If empty, all start within 300 ms.
     #[serde(default)]
     pub starts_ms: Vec<u64>,
-    /// Initial error of each wall clock in milliseconds. If empty, all clocks are right.
+    /// Each wall clock's initial error in milliseconds. If empty, all clocks are correct.
     #[serde(default)]
     pub offsets_ms: Vec<i64>,
     /// Drift of each wall clock in parts per million. If empty, there is no drift.
     #[serde(default)]
     pub drifts_ppm: Vec<i64>,
-    /// Delays and faults of the network.
+    /// Network delays and failures.
     #[serde(default)]
     pub network: NetworkPlan,
-    /// Gateways that repeatedly stop for a short time.
+    /// Gateways that stall periodically.
     #[serde(default)]
     pub slow: Vec<Slow>,
     /// Additional delay of all membership reports in milliseconds.
     #[serde(default)]
     pub member_delay_ms: u64,
-    /// Largest additional delay of replies to worker probes in milliseconds.
+    /// Maximum extra delay for responses to worker probes, in milliseconds.
     #[serde(default)]
     pub probe_delay_ms: u64,
-    /// The minority that stays defective.
+    /// Gateways with permanent defects. They must be a minority.
     #[serde(default)]
     pub broken: Vec<Broken>,
-    /// Faults in the order of their time.
+    /// Faults in chronological order.
     #[serde(default)]
     pub events: Vec<Event>,
-    /// Behaviour of connections.
+    /// Connection setup and timeouts.
     #[serde(default)]
     pub links: LinkPlan,
-    /// Engine events; `None` if the gateways read none.
+    /// KV event delivery, or `None` if the gateways do not subscribe to KV events.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub feeds: Option<FeedPlan>,
-    /// Kinds of the engines' caches, for plans with events. Workers take them round robin, and an engine takes the next
-    /// one when it restarts. If empty, all caches are plain.
+    /// Cache layouts for plans with KV events. They are assigned to workers round robin, and an engine switches to the
+    /// next one when it restarts. If empty, all caches use the default layout.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub caches: Vec<CachePlan>,
     /// Blocks that each turn adds to a conversation; 0 for chains of random length.
@@ -166,28 +167,28 @@ pub struct SavePlan {
     pub interval_ms: u64,
     /// Time between two sections of a save in milliseconds.
     pub section_ms: u64,
-    /// Bit set of the gateways that lose their disks when they restart.
+    /// Bitmask of the gateways that lose their disks when they restart.
     #[serde(default)]
     pub lost_disks: u64,
 }
 
-/// Engine events and the faults of their delivery.
+/// How engines publish KV events, and how unreliable their delivery is.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FeedPlan {
-    /// Mean time between two batches of an engine in milliseconds.
+    /// Mean time between an engine's event batches, in milliseconds.
     pub batch_ms: u64,
-    /// Blocks that fit into an engine's cache, counting copies.
+    /// An engine's cache size in blocks. Duplicate copies of a block count separately.
     pub copies: u64,
     /// Batches that an engine retains for replays.
     pub kept: u64,
     /// Delay of every message in milliseconds.
     #[serde(default)]
     pub delay_ms: u64,
-    /// Largest additional delay of a message in milliseconds. Messages stay in order.
+    /// Maximum random extra delay in milliseconds. Messages stay in order.
     #[serde(default)]
     pub jitter_ms: u64,
-    /// Probability that a message of a subscription is lost.
+    /// Probability that a published message is lost.
     #[serde(default)]
     pub loss: f64,
     /// Probability that a message arrives twice.
@@ -196,27 +197,27 @@ pub struct FeedPlan {
     /// Probability that a replay ends too early, without its end marker.
     #[serde(default)]
     pub replay_cut: f64,
-    /// Probability that a replay request has no reply.
+    /// Probability that a replay request gets no reply.
     #[serde(default)]
     pub replay_lost: f64,
 }
 
-/// Attention groups and the host tier of an engine.
+/// An engine's KV cache layout: its attention groups and host memory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CachePlan {
-    /// The groups in the order of their numbers.
+    /// The attention groups, indexed by group number.
     pub groups: Vec<Group>,
     /// Blocks that fit into host memory; 0 if the engine does not offload.
     #[serde(default)]
     pub host_blocks: u64,
-    /// Whether events of the host tier contain tokens.
+    /// Whether KV events for host memory include the blocks' tokens.
     #[serde(default)]
     pub has_self_describing_events: bool,
 }
 
 impl CachePlan {
-    /// Returns whether the engine has only one lane, with full attention.
+    /// Returns whether the cache has a single full-attention group and no host memory.
     #[must_use]
     pub fn is_plain(&self) -> bool {
         self.groups == [Group::Full] && self.host_blocks == 0
@@ -234,7 +235,7 @@ impl Default for CachePlan {
 }
 
 impl FeedPlan {
-    /// Events of engines that serve requests, over a network without faults.
+    /// Fault-free event delivery, for plans whose engines serve requests.
     pub const RELIABLE: Self = Self {
         batch_ms: 1,
         copies: 1,
@@ -249,7 +250,7 @@ impl FeedPlan {
 }
 
 impl Default for Plan {
-    /// Returns a small fleet without faults, with the product's settings and the fewest generated ops.
+    /// Returns a minimal fleet with production settings, no faults and almost no load.
     fn default() -> Self {
         Self {
             seed: 0,
@@ -264,7 +265,7 @@ impl Default for Plan {
             hash_bits: 64,
             pending_hashes_max: 0,
             sizes: Sizes::default(),
-            // The default of the gateway.
+            // Matches the real gateway's default.
             idle_ms: 3_600_000,
             starts_ms: Vec::new(),
             offsets_ms: Vec::new(),
@@ -290,26 +291,35 @@ impl Plan {
     /// Returns whether the gateways connect to each other.
     #[must_use]
     pub fn has_mesh(&self) -> bool {
-        self.nodes > 1 && self.serving.as_ref().is_none_or(|it| it.method.has_mesh())
+        self.nodes > 1
+            && self
+                .serving
+                .as_ref()
+                .is_none_or(|serving| serving.method.has_mesh())
     }
 
-    /// Returns the groups of all workers, in the order of their numbers. A plan without clients has none.
+    /// Returns non-empty groups that cover every worker exactly once, in worker order. A plan without clients has no
+    /// groups.
     #[must_use]
     pub fn groups(&self) -> Vec<WorkerGroup> {
         let Some(serving) = &self.serving else {
             return Vec::new();
         };
+
+        // A final default group takes the workers that the explicit groups leave over.
         let mut groups = serving.groups.clone();
         groups.push(WorkerGroup::new(
             self.workers,
             self.capacity_tokens,
             serving.engine.clone(),
         ));
-        let mut left = self.workers;
+
+        let mut unassigned = self.workers;
         for group in &mut groups {
-            group.workers = group.workers.min(left);
-            left -= group.workers;
+            group.workers = group.workers.min(unassigned);
+            unassigned -= group.workers;
         }
+
         groups.retain(|group| group.workers > 0);
         groups
     }
@@ -319,7 +329,7 @@ impl Plan {
     pub fn traffic(&self) -> Vec<Traffic> {
         self.serving
             .as_ref()
-            .map(|it| it.workload.traffic())
+            .map(|serving| serving.workload.traffic())
             .unwrap_or_default()
     }
 

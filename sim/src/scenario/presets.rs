@@ -1,13 +1,13 @@
-//! [`Preset`]: the built-in scenarios. They are the files in `sim/scenarios/protocol`.
+//! The built-in protocol scenarios, embedded from `sim/scenarios/protocol`.
 
 use std::path::Path;
 
 use super::file::{Overrides, Scenario};
 
-/// A scenario file with `check = true` that is part of the program.
+/// An embedded scenario file with `check = true`.
 #[derive(Clone, Copy, Debug)]
 pub struct Preset {
-    /// The name of the file without its extension.
+    /// The file name without its extension.
     pub name: &'static str,
     text: &'static str,
 }
@@ -43,18 +43,26 @@ macro_rules! presets {
 
 /// The scenarios at full size.
 pub const SCENARIOS: &[Preset] = presets!("");
-/// The same scenarios at a reduced size, for tests.
+/// Scaled-down versions of [`SCENARIOS`], for tests.
 pub const SMALL: &[Preset] = presets!("small-");
 
-/// Returns the scenario with this name.
+/// The user asked for a built-in scenario that does not exist. The message lists the valid names.
+#[derive(Debug, thiserror::Error)]
+#[error("the scenario {name:?} does not exist: use one of {}", known.join(", "))]
+pub struct UnknownPreset {
+    name: String,
+    known: Vec<&'static str>,
+}
+
+/// Looks up a built-in scenario by name.
 ///
 /// # Errors
-/// If no scenario has this name. The text lists all names.
-pub fn find(name: &str) -> Result<&'static Preset, String> {
-    let all = || SCENARIOS.iter().chain(SMALL);
-    all().find(|preset| preset.name == name).ok_or_else(|| {
-        let names: Vec<_> = all().map(|preset| preset.name).collect();
-        let names = names.join(", ");
-        format!("the scenario {name:?} does not exist: use one of {names}")
+/// Fails if no scenario has this name.
+pub fn find(name: &str) -> Result<&'static Preset, UnknownPreset> {
+    let presets = SCENARIOS.iter().chain(SMALL);
+    let found = presets.clone().find(|preset| preset.name == name);
+    found.ok_or_else(|| UnknownPreset {
+        name: name.to_owned(),
+        known: presets.map(|preset| preset.name).collect(),
     })
 }

@@ -1,4 +1,4 @@
-//! [`Serving`]: the clients and the engines of a scenario, and the method that routes between them.
+//! The parts of a plan that describe request serving: the clients, the engines and the routing method.
 
 use covey_engine::EngineConfig;
 use covey_router::{Slo, Tuning};
@@ -8,7 +8,7 @@ use super::CachePlan;
 use crate::compare::Method;
 use crate::workload::{MODEL, Source};
 
-/// Clients send requests to the gateways, whose routers select engines.
+/// Configures a run in which clients send requests through the gateways to simulated engines.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Serving {
@@ -16,45 +16,45 @@ pub struct Serving {
     pub workload: Source,
     /// Virtual time of the first request in milliseconds. The last one arrives before the fault phase ends.
     pub from_ms: u64,
-    /// The engine of each worker that is in no group. The size of its cache is the plan's `capacity_tokens`.
+    /// The engine for workers outside `groups`. Their cache size is the plan's `capacity_tokens`.
     #[serde(default)]
     pub engine: EnginePlan,
-    /// The first workers.
+    /// Explicit worker groups, which are assigned worker numbers starting from 0.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<WorkerGroup>,
-    /// Whether requests still arrive after the fault phase, until the last session of the workloads has ended.
+    /// Whether requests keep arriving after the fault phase, until every session has ended.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub runs_to_end: bool,
     /// How the gateways route.
     #[serde(default)]
     pub method: Method,
-    /// Most requests that wait in a gateway; `None` for the product's default.
+    /// Maximum number of queued requests per gateway, or `None` for the production default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gateway_waiting_max: Option<usize>,
-    /// The size that gateways assume for each cache, in tokens; `None` for the true one.
+    /// The cache size that gateways assume, in tokens, or `None` for the actual size.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub assumed_cache_tokens: Option<u64>,
-    /// Other weights for the routers; `None` for those of the product.
+    /// Router tuning parameters, or `None` for the production defaults.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tuning: Option<Tuning>,
-    /// The SLO of the gateways; `None` for the product's default.
+    /// The gateways' SLO, or `None` for the production default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slo: Option<Slo>,
 }
 
-/// Equal workers with consecutive numbers.
+/// Identical workers with consecutive numbers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct WorkerGroup {
-    /// Its name in faults and reports.
+    /// The name by which faults and reports refer to the group.
     pub name: String,
-    /// Number of its workers.
+    /// Number of workers in the group.
     pub workers: usize,
-    /// The groups with one model are a pool.
+    /// The model that the workers serve. All groups with the same model form a pool.
     pub model: String,
-    /// The part of a request that its workers compute.
+    /// The workers' role in prefill/decode disaggregation.
     pub role: WorkerRole,
-    /// Size of the KV cache on the device.
+    /// Each worker's GPU KV cache size.
     pub cache_tokens: u64,
     /// The engine of each worker.
     pub engine: EnginePlan,
@@ -74,54 +74,54 @@ impl WorkerGroup {
         }
     }
 
-    /// Returns the size of a worker's larger tier of memory in tokens.
+    /// Returns a worker's GPU or host cache size in tokens, whichever is larger.
     pub(crate) fn largest_tier_tokens(&self, block_tokens: u32) -> u64 {
         self.cache_tokens
             .max(self.engine.cache.host_blocks * u64::from(block_tokens))
     }
 }
 
-/// The part of a request that a worker computes. The hand-over is that of vLLM.
+/// A worker's role in prefill/decode (P/D) disaggregation. The handover follows vLLM's protocol.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum WorkerRole {
-    /// The prompt and the response.
+    /// Runs both prefill and decode.
     #[default]
     Both,
-    /// Prompts for decode workers.
+    /// Prefills prompts for decode workers.
     Prefill,
-    /// The response, and prompts that are short or have no prefill worker.
+    /// Generates responses. Also prefills short prompts, and all prompts when no prefill worker is available.
     Decode,
 }
 
-/// Speed and kind of an engine. The defaults are round numbers of no particular GPU.
+/// An engine's performance model and cache layout. The defaults are round numbers that match no particular GPU.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct EnginePlan {
-    /// Tokens per second at the start of a prompt.
+    /// Prefill rate at the start of a prompt.
     pub prefill_tokens_per_s: u32,
-    /// Length of the context at which a prompt token takes twice as long, in tokens; 0 for a constant rate.
+    /// The context length at which prefilling a token takes twice as long, or 0 for a constant rate.
     pub attention_tokens: u32,
-    /// Most prompt tokens in one step.
+    /// Maximum number of prompt tokens per step (chunked prefill).
     pub chunk_tokens: u32,
-    /// Shortest step in microseconds; 0 if decoding takes no time.
+    /// Minimum step duration in microseconds, or 0 if decoding takes no time.
     pub decode_step_us: u64,
-    /// Tokens of context that decoding requests read per second; 0 if that takes no time.
+    /// The rate at which decoding reads context tokens, or 0 if reading takes no time.
     pub decode_read_tokens_per_s: u64,
-    /// Most requests that run at the same time.
+    /// Maximum number of concurrently running requests.
     pub running_max: usize,
-    /// Most requests that wait. The engine rejects further ones with status 503.
+    /// Maximum number of queued requests. The engine rejects any more with status 503.
     pub waiting_max: usize,
-    /// Speed of loading from host memory; `None` for four times that of the prefill.
+    /// The rate of loading from host memory, or `None` for four times the prefill rate.
     pub host_tokens_per_s: Option<u64>,
-    /// Speed at which a decode worker receives the KV blocks of a prompt, at least 1.
+    /// The KV transfer rate from prefill to decode workers. Must be at least 1.
     pub transfer_tokens_per_s: u64,
     /// Attention groups and host memory.
     pub cache: CachePlan,
 }
 
 impl EnginePlan {
-    /// Returns the configuration of an engine with this size of its cache and of its blocks.
+    /// Builds the engine model's configuration for the given cache size and block size.
     #[must_use]
     pub fn config(&self, cache_tokens: u64, block_tokens: u32, hash_seed: u64) -> EngineConfig {
         EngineConfig {
@@ -139,7 +139,7 @@ impl EnginePlan {
             running_max: self.running_max,
             waiting_max: self.waiting_max,
             hash_seed,
-            // Traces come from fleets with other caches.
+            // A trace may have been recorded on a fleet with larger caches.
             rejects_long_requests: false,
             has_events: true,
             reports_each_token: false,
@@ -158,7 +158,7 @@ impl Default for EnginePlan {
             running_max: 256,
             waiting_max: 100_000,
             host_tokens_per_s: None,
-            // 128 KiB for each token, at 80 % of 400 Gbit/s.
+            // 128 KiB per token, at 80 % of 400 Gbit/s.
             transfer_tokens_per_s: 300_000,
             cache: CachePlan::default(),
         }

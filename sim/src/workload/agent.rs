@@ -1,6 +1,7 @@
-//! [`AgentRequests`]: long conversations of coding agents, as the bodies of requests in each API.
+//! Generates realistic coding agent request bodies for the Chat Completions, Messages and Responses APIs.
 //!
-//! They have what makes such bodies expensive to read: tools with schemas, many turns, and source code with escapes.
+//! The bodies include everything that makes real ones expensive to parse: tool schemas, many turns, and source code
+//! that needs JSON escaping.
 
 use covey_prompt::Api;
 use serde_json::{Value, json};
@@ -10,44 +11,52 @@ use crate::kernel::Random;
 
 /// Number of tools. Codex and Claude Code declare between 10 and 30.
 const TOOLS: usize = 12;
-/// Stands for the last message in a serialized conversation.
+/// A placeholder for the last message in a serialized conversation.
 const QUESTION: &str = "@question@";
 
-/// The requests of one conversation. They differ in their last message.
+/// Generates requests that share one long conversation, and differ only in their last message.
 #[derive(Clone, Debug)]
 pub struct AgentRequests {
+    /// The serialized body up to the last message's text.
     before: String,
+    /// The serialized body after the last message's text.
     after: String,
     random: Random,
     count: usize,
 }
 
 impl AgentRequests {
-    /// Creates a conversation whose requests have about `bytes` bytes. Conversations with equal seeds have equal tools.
+    /// Creates conversation number `index`, whose request bodies are about `bytes` long. Conversations with the same
+    /// seed declare the same tools.
     ///
     /// # Panics
-    /// If `api` has no conversations.
+    /// Panics if `api` does not support conversations.
     #[must_use]
     pub fn new(api: Api, model: &str, bytes: usize, seed: u64, index: u64) -> Self {
         let mut random = Random::new(seed, "tools");
-        let tools: Value = (0..TOOLS).map(|nth| tool(api, nth, &mut random)).collect();
+        let tools: Value = (0..TOOLS)
+            .map(|tool| tool_definition(api, tool, &mut random))
+            .collect();
+
+        // Start with a task, and add tool calls until the conversation is long enough.
         let mut random = Random::new(seed, &format!("agent {index}"));
         let task = format!(
             "Task {index}: explain this code.\n{}",
-            quote(&mut random, 500)
+            excerpt(&mut random, 500)
         );
         let mut messages = vec![json!({"role": "user", "content": task})];
         let mut size = tools.to_string().len() + SYSTEM_PROMPT.len();
         while size < bytes {
-            let step = step(api, messages.len(), &mut random);
-            size += step
+            let exchange = tool_exchange(api, messages.len(), &mut random);
+            size += exchange
                 .iter()
                 .map(|item| item.to_string().len())
                 .sum::<usize>();
-            messages.extend(step);
+            messages.extend(exchange);
         }
         messages.push(json!({"role": "user", "content": QUESTION}));
-        // The keys are in the order of Claude Code and Codex: the tools follow the conversation.
+
+        // Claude Code and Codex put the tools after the conversation, so use the same key order.
         let body = if api == Api::Messages {
             let system = json!([{"type": "text", "text": SYSTEM_PROMPT, "cache_control": {"type": "ephemeral"}}]);
             json!({"model": model, "messages": messages, "system": system, "tools": tools, "max_tokens": 100})
@@ -58,8 +67,12 @@ impl AgentRequests {
             messages.insert(0, json!({"role": "system", "content": SYSTEM_PROMPT}));
             json!({"model": model, "messages": messages, "tools": tools})
         };
+
+        // Serialize once, so that each request only has to splice in its question.
         let body = body.to_string();
-        let (before, after) = body.rsplit_once(QUESTION).expect("it was added");
+        let (before, after) = body
+            .rsplit_once(QUESTION)
+            .expect("the placeholder was added above");
         Self {
             before: before.to_owned(),
             after: after.to_owned(),
@@ -74,30 +87,33 @@ impl AgentRequests {
         let question = format!(
             "Question {}:\n{}",
             self.count,
-            quote(&mut self.random, 1_000)
+            excerpt(&mut self.random, 1_000)
         );
+
         let quoted = Value::String(question).to_string();
-        [&self.before, &quoted[1..quoted.len() - 1], &self.after].concat()
+        let escaped = &quoted[1..quoted.len() - 1];
+        [&self.before, escaped, &self.after].concat()
     }
 }
 
-/// Returns about `bytes` bytes of source code.
-fn quote(random: &mut Random, bytes: usize) -> &'static str {
+/// Returns a random excerpt from the source code corpus, about `bytes` long.
+fn excerpt(random: &mut Random, bytes: usize) -> &'static str {
     let text = &FILES[random.index(FILES.len())].text;
     let start = text.floor_char_boundary(random.index(text.len().saturating_sub(bytes) + 1));
     &text[start..text.floor_char_boundary(start + bytes)]
 }
 
-fn tool(api: Api, nth: usize, random: &mut Random) -> Value {
-    let property = |nth| {
-        (
-            format!("argument_{nth}"),
-            json!({"type": "string", "description": quote(random, 80)}),
-        )
-    };
-    let properties: Value = (0..4).map(property).collect();
+/// Generates a tool definition with four string arguments, in the API's format.
+fn tool_definition(api: Api, index: usize, random: &mut Random) -> Value {
+    let mut properties = serde_json::Map::new();
+    for argument in 0..4 {
+        let property = json!({"type": "string", "description": excerpt(random, 80)});
+        properties.insert(format!("argument_{argument}"), property);
+    }
     let schema = json!({"type": "object", "properties": properties, "required": ["argument_0"], "additionalProperties": false});
-    let (name, description) = (format!("tool_{nth}"), quote(random, 600));
+    let name = format!("tool_{index}");
+    let description = excerpt(random, 600);
+
     if api == Api::Messages {
         json!({"name": name, "description": description, "input_schema": schema})
     } else if api == Api::Responses {
@@ -107,15 +123,15 @@ fn tool(api: Api, nth: usize, random: &mut Random) -> Value {
     }
 }
 
-/// Returns a response with a tool call, and the result of the tool.
-fn step(api: Api, nth: usize, random: &mut Random) -> Vec<Value> {
-    let (id, name) = (format!("call_{nth:024}"), "tool_1");
-    let (text, input) = (
-        quote(random, 150),
-        json!({"argument_0": quote(random, 100)}),
-    );
+/// Generates an assistant message with a tool call, followed by the tool's result, in the API's format.
+fn tool_exchange(api: Api, index: usize, random: &mut Random) -> Vec<Value> {
+    let id = format!("call_{index:024}");
+    let name = "tool_1";
+    let text = excerpt(random, 150);
+    let input = json!({"argument_0": excerpt(random, 100)});
     let result_bytes = random.between(100, 6_000) as usize;
-    let result = quote(random, result_bytes);
+    let result = excerpt(random, result_bytes);
+
     if api == Api::Messages {
         let call = json!({"type": "tool_use", "id": id, "name": name, "input": input});
         vec![

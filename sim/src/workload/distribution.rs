@@ -1,4 +1,4 @@
-//! [`Distribution`]: how a length, a number of turns or a pause varies.
+//! Probability distributions for message lengths, turn counts and pauses.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,18 +7,18 @@ use crate::kernel::Random;
 /// The 99th percentile of the standard normal distribution.
 const Z_99: f64 = 2.326_348;
 
-/// A distribution of whole numbers. Both bounds are included.
+/// An integer distribution whose samples are clamped to an inclusive range.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Distribution {
-    /// Smaller numbers are raised to this one.
+    /// The lower bound.
     pub least: u64,
-    /// Larger numbers are lowered to this one.
+    /// The upper bound.
     pub most: u64,
-    /// The form before the bounds apply.
+    /// The distribution's shape before clamping.
     pub law: Law,
 }
 
-/// The form of a distribution.
+/// A distribution's shape.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Law {
@@ -26,12 +26,12 @@ pub enum Law {
     Uniform,
     /// Exponential above the lower bound.
     Exponential {
-        /// At least the lower bound.
+        /// The mean, which must be at least the lower bound.
         mean: f64,
     },
     /// Log-normal, which has the long tail of real prompts and pauses.
     LogNormal {
-        /// Above 0.
+        /// The median, which must be positive.
         median: f64,
         /// The 99th percentile, at least the median.
         p99: f64,
@@ -39,7 +39,7 @@ pub enum Law {
 }
 
 impl Distribution {
-    /// Creates the distribution that always gives one number.
+    /// Creates a distribution that always returns `number`.
     #[must_use]
     pub const fn constant(number: u64) -> Self {
         Self::uniform(number, number)
@@ -64,19 +64,22 @@ impl Distribution {
         }
     }
 
-    /// Draws a number.
+    /// Draws a sample.
     pub fn draw(&self, random: &mut Random) -> u64 {
         let number = match self.law {
             Law::Uniform => random.between(self.least, self.most),
             Law::Exponential { mean } => {
-                // An exponential number becomes geometric if it is rounded down.
+                // Rounding an exponential sample down gives a geometric distribution. This scale gives the rounded
+                // samples the requested mean.
                 let scale = 1.0 / (mean - self.least as f64).recip().ln_1p();
                 self.least + random.exponential(scale) as u64
             }
             Law::LogNormal { median, p99 } => {
+                // A normal sample of 0 maps to the median, and a sample of `Z_99` maps to `p99`.
                 (median * (p99 / median).powf(random.normal() / Z_99)).round() as u64
             }
         };
+
         number.min(self.most).max(self.least)
     }
 }

@@ -1,6 +1,10 @@
-//! Generated sessions: their prompts grow, and each turn follows the previous response after a pause.
+//! Generates synthetic multi-turn sessions.
 //!
-//! This is the only place that draws lengths and pauses. [`super::Workload`] renders the same sessions as text.
+//! A session starts with a prefix that other sessions share, such as a system prompt. Each turn waits for the previous
+//! response, pauses, and appends a new message to the conversation.
+//!
+//! A [`Shape`] holds the distributions, and an `Outline` holds the values drawn for one session. This file turns
+//! outlines into block IDs for the simulator, and [`super::Workload`] renders them as text for real processes.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -11,16 +15,16 @@ use serde::{Deserialize, Serialize};
 use super::{ClientRequest, Distribution};
 use crate::kernel::Random;
 
-/// Tokens in a block. A gateway's default block of text has the same size.
+/// Tokens per block. This matches a gateway's default block size for text.
 pub const BLOCK_TOKENS: u32 = 64;
-/// Time between the starts of the first sessions of a closed loop.
+/// The interval at which clients start when a closed loop ramps up.
 pub const RAMP: Duration = Duration::from_millis(100);
 /// Longest pause in microseconds: one day.
 pub const PAUSE_US_MAX: u64 = 86_400_000_000;
-/// Longest conversation. The simulator holds the text of a request in memory.
+/// Maximum conversation length. The limit exists because the simulator holds each request's text in memory.
 pub const TOKENS_MAX: u64 = 1 << 24;
 
-/// A kind of generated sessions.
+/// A predefined workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
@@ -30,23 +34,23 @@ pub enum Kind {
     Chat,
     /// Questions about one of many long documents.
     Documents,
-    /// One long prefix that all sessions have.
+    /// One long prefix that all sessions share.
     HotPrefix,
     /// Single requests that share nothing.
     Uniform,
-    /// One system prompt, a long first message, and about 8 turns with the result of a tool: the load of the demo and
-    /// the race.
+    /// One system prompt, a long first message, and about 8 turns with tool results. Used by the demo and the live
+    /// benchmark.
     CodingAgents,
-    /// Eight short system prompts, short messages and few turns: the other load of the race.
+    /// Eight short system prompts, short messages and few turns. Used by the live benchmark.
     ShortChat,
 }
 
-/// Lengths and pauses of sessions. Sizes are in tokens, and include the chat template.
+/// The distributions from which sessions are drawn. Lengths are in tokens, and include the chat template.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Shape {
     /// Number of shared prefixes. Each session has one of them.
     pub prefixes: u64,
-    /// Exponent of Zipf's law for their popularity; 0 if all are equally popular.
+    /// The Zipf exponent for prefix popularity, or 0 if all prefixes are equally popular.
     pub zipf: f64,
     /// Length of a shared prefix.
     pub shared: Distribution,
@@ -65,7 +69,7 @@ pub struct Shape {
 /// The lengths and pauses of one session.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Outline {
-    /// Number of its shared prefix.
+    /// Which shared prefix the session uses.
     pub(super) prefix: u64,
     pub(super) shared_tokens: u64,
     pub(super) turns: Vec<TurnOutline>,
@@ -80,7 +84,7 @@ pub(super) struct TurnOutline {
 }
 
 impl Kind {
-    /// Returns the lengths and pauses of its sessions.
+    /// Returns the workload's distributions.
     #[must_use]
     pub const fn shape(self) -> Shape {
         match self {
@@ -160,8 +164,8 @@ impl Shape {
         pause_us: Distribution::constant(0),
     };
 
-    /// Returns the shape with another mean pause. No pause exceeds five times that, because one long pause would
-    /// prolong a run with real processes.
+    /// Sets the mean think time between turns. Pauses are capped at five times the mean, because a single long pause
+    /// would prolong a run with real processes.
     #[must_use]
     pub const fn with_think_s(self, mean_s: f64) -> Self {
         let pause_us = Distribution::uniform(0, (5e6 * mean_s) as u64).with_mean(1e6 * mean_s);
@@ -174,84 +178,107 @@ impl Shape {
         self.outline(0, random).requests(number)
     }
 
-    /// Draws sessions that start with a pause. More sessions do not change the first ones.
+    /// Draws sessions that each start with a pause. Asking for more sessions does not change the earlier ones.
     pub(super) fn outlines(&self, sessions: usize, seed: u64) -> Vec<Outline> {
         let mut random = Random::new(seed, "sessions");
         let draw = |_| self.outline(self.pause_us.draw(&mut random), &mut random);
         (0..sessions).map(draw).collect()
     }
 
-    /// Draws the same sessions, the longest ones first.
+    /// Like [`Self::outlines`], but sorted by descending turn count.
     pub(super) fn longest_first(&self, sessions: usize, seed: u64) -> Vec<Outline> {
         let mut outlines = self.outlines(sessions, seed);
         outlines.sort_by_key(|outline| Reverse(outline.turns.len()));
         outlines
     }
 
-    /// Draws a session whose first request follows a pause of `start_us`.
-    fn outline(&self, start_us: u64, random: &mut Random) -> Outline {
-        let turns = self.turns.draw(random);
-        let turn = |nth| TurnOutline {
-            message_tokens: if nth == 0 { self.first } else { self.next }.draw(random),
-            output_tokens: self.output.draw(random),
-            pause_us: if nth == 0 {
-                start_us
-            } else {
-                self.pause_us.draw(random)
-            },
-        };
-        let turns = (0..turns).map(turn).collect();
+    /// Draws one session's lengths and pauses. The first request is sent after `first_pause_us`.
+    fn outline(&self, first_pause_us: u64, random: &mut Random) -> Outline {
+        let turn_count = self.turns.draw(random);
+        let mut turns = Vec::with_capacity(turn_count as usize);
+        for turn in 0..turn_count {
+            let is_first = turn == 0;
+            let message_length = if is_first { self.first } else { self.next };
+            turns.push(TurnOutline {
+                message_tokens: message_length.draw(random),
+                output_tokens: self.output.draw(random),
+                pause_us: if is_first {
+                    first_pause_us
+                } else {
+                    self.pause_us.draw(random)
+                },
+            });
+        }
+
+        // Seed the prefix length with the prefix number, so that all sessions with this prefix agree on it.
         let prefix = random.zipf(self.prefixes, self.zipf);
+        let shared_tokens = self.shared.draw(&mut Random::new(prefix, "prefix"));
         Outline {
             turns,
             prefix,
-            // All sessions with a prefix must agree on its length.
-            shared_tokens: self.shared.draw(&mut Random::new(prefix, "prefix")),
+            shared_tokens,
         }
     }
 }
 
 impl Outline {
+    /// Builds one request per turn, each with the whole conversation so far as its prompt. The session ends early if it
+    /// grows beyond [`TOKENS_MAX`].
     fn requests(&self, session: u64) -> Vec<ClientRequest> {
         let blocks = self.block_ids(session);
-        let (mut tokens, mut list) = (self.shared_tokens, Vec::new());
-        for (nth, turn) in self.turns.iter().enumerate() {
-            list.push(ClientRequest {
+        let shared_blocks = self.shared_tokens as u32 / BLOCK_TOKENS;
+
+        let mut requests = Vec::new();
+        let mut context_tokens = self.shared_tokens;
+        for (index, turn) in self.turns.iter().enumerate() {
+            requests.push(ClientRequest {
                 pause_us: Some(turn.pause_us),
                 session: Some(session),
-                is_followup: nth > 0,
+                is_followup: index > 0,
                 blocks: Arc::clone(&blocks),
-                shared_tokens: Some(self.shared_tokens as u32 / BLOCK_TOKENS * BLOCK_TOKENS),
-                prompt_tokens: (tokens + turn.message_tokens) as u32,
+                shared_tokens: Some(shared_blocks * BLOCK_TOKENS),
+                prompt_tokens: (context_tokens + turn.message_tokens) as u32,
                 output_tokens: turn.output_tokens as u32,
                 ..ClientRequest::default()
             });
-            tokens += turn.message_tokens + turn.output_tokens;
-            if tokens > TOKENS_MAX {
+
+            context_tokens += turn.message_tokens + turn.output_tokens;
+            if context_tokens > TOKENS_MAX {
                 break;
             }
         }
-        list
+        requests
     }
 
-    /// Returns the IDs of the whole blocks. Those of the shared prefix depend on its number, the others on the session.
+    /// Returns an ID for each complete block in the conversation. An ID combines the block's position with its owner,
+    /// which is either the shared prefix or the session.
     fn block_ids(&self, session: u64) -> Arc<[u64]> {
-        let grown = |turn: &TurnOutline| turn.message_tokens + turn.output_tokens;
-        let tokens = self.shared_tokens + self.turns.iter().map(grown).sum::<u64>();
-        let block_tokens = u64::from(BLOCK_TOKENS);
-        let id = |nth: u64| {
-            let owner = if nth < self.shared_tokens / block_tokens {
-                self.prefix << 1
-            } else {
-                session << 1 | 1
-            };
-            owner << 20 | nth
-        };
-        (0..tokens.min(TOKENS_MAX) / block_tokens).map(id).collect()
+        const POSITION_BITS: u32 = 20;
+
+        let turn_tokens: u64 = self
+            .turns
+            .iter()
+            .map(|turn| turn.message_tokens + turn.output_tokens)
+            .sum();
+        let total_blocks =
+            (self.shared_tokens + turn_tokens).min(TOKENS_MAX) / u64::from(BLOCK_TOKENS);
+        let shared_blocks = self.shared_tokens / u64::from(BLOCK_TOKENS);
+
+        (0..total_blocks)
+            .map(|position| {
+                // The owner's lowest bit keeps prefix numbers and session numbers from colliding.
+                let owner = if position < shared_blocks {
+                    self.prefix << 1
+                } else {
+                    session << 1 | 1
+                };
+                owner << POSITION_BITS | position
+            })
+            .collect()
     }
 }
 
-/// Returns exponential pauses with a mean in seconds.
+/// Returns exponentially distributed pauses in microseconds, given their mean in seconds.
 const fn pauses(mean_s: f64) -> Distribution {
     Distribution::uniform(0, PAUSE_US_MAX).with_mean(1e6 * mean_s)
 }

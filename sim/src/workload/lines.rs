@@ -1,104 +1,98 @@
-//! [`Lines`]: a file of JSON lines, plain or compressed with Zstandard.
+//! Reads JSON Lines files, either plain or compressed with Zstandard.
 
-use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, Read as _};
 use std::path::Path;
 
 use serde::de::DeserializeOwned;
 
-/// First bytes of files compressed with Zstandard.
+use super::error::{TraceError, TraceProblem};
+
+/// The magic number at the start of a Zstandard file.
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
-/// Reads one line at a time, and skips empty ones. The text of each error names the file.
+/// A streaming reader that parses one line at a time and skips blank lines.
 pub(crate) struct Lines<'a> {
     path: &'a Path,
     reader: Box<dyn BufRead>,
     line: Vec<u8>,
-    /// Number of the current line, from 1.
-    number: usize,
-    /// Whether the file ends within its last line, because its writer was killed. That line is skipped.
+    /// The current line's number, starting from 1.
+    line_number: usize,
+    /// Whether the last line was cut off, for example because the recorder was killed. Such a line is skipped.
     pub(super) is_truncated: bool,
 }
 
 impl<'a> Lines<'a> {
-    pub(super) fn open(path: &'a Path) -> Result<Self, String> {
+    pub(super) fn open(path: &'a Path) -> Result<Self, TraceError> {
+        let reader = open_decompressed(path)
+            .map_err(|error| TraceError::new(path, TraceProblem::Io(error)))?;
         Ok(Self {
             path,
-            reader: reader(path).map_err(|why| unreadable(path, &why))?,
+            reader,
             line: Vec::new(),
-            number: 0,
+            line_number: 0,
             is_truncated: false,
         })
     }
 
-    /// Returns the value of the next line; `None` at the end.
-    pub(super) fn read<T: DeserializeOwned>(&mut self) -> Result<Option<T>, String> {
+    /// Parses the next non-blank line. Returns `None` at the end of the file, or if the last line is cut off.
+    pub(super) fn read<T: DeserializeOwned>(&mut self) -> Result<Option<T>, TraceError> {
         self.line.clear();
         while self.line.trim_ascii().is_empty() {
             self.line.clear();
-            self.number += 1;
-            let read = self.reader.read_until(b'\n', &mut self.line);
-            if read.map_err(|why| unreadable(self.path, &why))? == 0 {
+            self.line_number += 1;
+            let bytes_read = self
+                .reader
+                .read_until(b'\n', &mut self.line)
+                .map_err(|error| self.file_error(TraceProblem::Io(error)))?;
+            if bytes_read == 0 {
                 return Ok(None);
             }
         }
+
         match serde_json::from_slice(self.line.trim_ascii_end()) {
             Ok(value) => Ok(Some(value)),
-            Err(why) if why.is_eof() && !self.line.ends_with(b"\n") => {
+            Err(error) if error.is_eof() && !self.line.ends_with(b"\n") => {
                 self.is_truncated = true;
                 Ok(None)
             }
-            Err(why) => {
-                // The parser counts every line as line 1.
-                let text = why.to_string();
-                let what = text
-                    .rsplit_once(" at line ")
-                    .map_or(&*text, |(what, _)| what);
-                Err(self.invalid(&format!("{what} (column {})", why.column())))
-            }
+            Err(error) => Err(self.line_error(TraceProblem::Json(error))),
         }
     }
 
-    /// Returns the value of the next line, which the next call of [`Self::read`] returns again.
-    pub(super) fn peek<T: DeserializeOwned>(&mut self) -> Result<Option<T>, String> {
+    /// Parses the next line without consuming it.
+    pub(super) fn peek<T: DeserializeOwned>(&mut self) -> Result<Option<T>, TraceError> {
         let value = self.read()?;
+
+        // Put the line back in front of the remaining input.
         let rest = std::mem::replace(&mut self.reader, Box::new(io::empty()));
         self.reader = Box::new(Cursor::new(std::mem::take(&mut self.line)).chain(rest));
-        self.number -= 1;
+        self.line_number -= 1;
         Ok(value)
     }
 
-    /// Returns the values of all further lines.
-    pub(super) fn rest<T: DeserializeOwned>(&mut self) -> Result<Vec<T>, String> {
-        std::iter::from_fn(|| self.read().transpose()).collect()
+    /// Creates an error that points at the current line.
+    pub(super) fn line_error(&self, problem: TraceProblem) -> TraceError {
+        TraceError {
+            line: Some(self.line_number),
+            ..self.file_error(problem)
+        }
     }
 
-    /// Returns the error text for a problem of the current line.
-    pub(super) fn invalid(&self, why: &dyn Display) -> String {
-        self.unreadable(&format!("line {}: {why}", self.number))
-    }
-
-    /// Returns the error text for a problem of the whole file.
-    pub(super) fn unreadable(&self, why: &dyn Display) -> String {
-        unreadable(self.path, why)
+    /// Creates an error that concerns the whole file.
+    pub(super) fn file_error(&self, problem: TraceProblem) -> TraceError {
+        TraceError::new(self.path, problem)
     }
 }
 
-/// Reads all lines.
-///
-/// # Errors
-/// If the file cannot be read or a line is not a `T`. The text names the file and the line.
-pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Result<Vec<T>, String> {
-    Lines::open(path)?.rest()
+/// Parses every line in a file as a `T`.
+pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Result<Vec<T>, TraceError> {
+    let mut lines = Lines::open(path)?;
+    std::iter::from_fn(|| lines.read().transpose()).collect()
 }
 
-/// Returns the error text for a file that is not a trace.
-pub(crate) fn unreadable(path: &Path, why: &dyn Display) -> String {
-    format!("{} cannot be read as a trace: {why}", path.display())
-}
-
-fn reader(path: &Path) -> io::Result<Box<dyn BufRead>> {
+/// Opens a file, and decompresses it on the fly if necessary.
+fn open_decompressed(path: &Path) -> io::Result<Box<dyn BufRead>> {
     let mut file = BufReader::new(File::open(path)?);
     if file.fill_buf()?.starts_with(&ZSTD_MAGIC) {
         return Ok(Box::new(BufReader::new(zstd::Decoder::with_buffer(file)?)));
@@ -129,7 +123,9 @@ pub(crate) mod tests {
     #[test]
     fn an_invalid_line_is_reported_with_its_number() {
         let file = written(b"[1]\n[2]\n[3,\n");
-        let why = read::<Vec<u8>>(file.path()).expect_err("cut off");
+        let why = read::<Vec<u8>>(file.path())
+            .expect_err("cut off")
+            .to_string();
         assert!(
             why.contains(&format!(
                 "{} cannot be read as a trace: line 3: ",
@@ -141,7 +137,9 @@ pub(crate) mod tests {
             why.contains("(column 3)") && !why.contains("line 1"),
             "{why}"
         );
-        let why = read::<Vec<u8>>(Path::new("/no/such/trace")).expect_err("no file");
+        let why = read::<Vec<u8>>(Path::new("/no/such/trace"))
+            .expect_err("no file")
+            .to_string();
         assert!(why.contains("/no/such/trace"), "{why}");
     }
 

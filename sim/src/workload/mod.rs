@@ -1,14 +1,15 @@
-//! The requests of clients: generated sessions and recorded traces.
+//! Client workloads, either generated or replayed from a trace.
 //!
-//! The simulated world takes the sessions of a [`Traffic`] as they start. Real processes take a [`Workload`], which
-//! renders the same sessions as text that quotes this repository. Its responses are given, so that every compared
-//! method computes the same tokens.
+//! The simulator creates the sessions of a [`Traffic`] on demand. Benchmarks with real processes use a [`Workload`],
+//! which renders the same sessions as text. Its responses are predetermined, so every routing method processes the same
+//! tokens.
 //!
-//! Upholds: equal seeds and sources give equal requests.
+//! The same seed and source always produce the same requests.
 
 mod agent;
 mod corpus;
 mod distribution;
+mod error;
 pub mod generate;
 pub(crate) mod lines;
 mod recording;
@@ -22,6 +23,7 @@ mod traffic;
 pub use agent::AgentRequests;
 pub use corpus::SYSTEM_PROMPT;
 pub use distribution::{Distribution, Law};
+pub use error::TraceError;
 pub use generate::{Kind, Shape};
 pub use recording::{Recording, RecordingConfig};
 pub use request::{ClientRequest, Requests};

@@ -1,6 +1,6 @@
-//! Recorded sessions of agents: JSON lines `{"timestamp": µs, "input": text, "output": text, "session_id": text}`.
+//! Loads recorded agent sessions for replay against real processes. Prompts are sent exactly as recorded.
 //!
-//! Upholds: prompts are sent exactly as they were recorded.
+//! Each line has the form `{"timestamp": µs, "input": text, "output": text, "session_id": text}`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -8,36 +8,40 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
+use super::error::{TraceError, TraceProblem};
 use super::session::{Message, Prompts, Session, Turn, Workload};
 use crate::workload::lines;
 use covey_engine::TOKEN_BYTES;
 
-/// Replaces empty responses, because engines generate at least one token. Recordings do not contain the text of tool
-/// calls.
+/// Replaces an empty response, because engines generate at least one token. Responses can be empty because recordings
+/// omit tool calls.
 const NO_TEXT: &str = "call";
 
 /// Options for reading a recording.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordingConfig {
-    /// Longest pause before a request. Longer ones are shortened.
+    /// The maximum pause before a request. Longer pauses are shortened.
     pub gap_max: Duration,
-    /// Length of the longest response in tokens of four bytes, at least 1. Longer ones are cut.
+    /// The maximum response length in four-byte tokens, at least 1. Longer responses are truncated.
+    #[deprecated = "later:answer_tokens_max->response_tokens_max"]
     pub answer_tokens_max: usize,
 }
 
-/// A recording.
+/// Recorded sessions, ready for replay.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recording {
-    /// Name of the file without its directory.
+    /// The file name without its directory.
     pub name: String,
-    /// Sessions in the order of their first requests.
+    /// The sessions, ordered by their first request.
     pub workload: Workload,
-    /// Number of skipped requests, which have an empty prompt.
+    /// Number of requests that were skipped because their prompt is empty.
     pub skipped: usize,
-    /// Number of responses that were cut.
+    /// Number of truncated responses.
+    #[deprecated = "later:answers_cut->truncated_responses"]
     pub answers_cut: usize,
 }
 
+/// One recorded request.
 #[derive(Deserialize)]
 pub(super) struct Line {
     /// Time of the request in microseconds. Only differences are used.
@@ -48,85 +52,95 @@ pub(super) struct Line {
 }
 
 impl Recording {
-    /// Reads a file, plain or compressed with Zstandard. Recordings do not contain the times of responses, so the time
-    /// between two requests of a session becomes the pause after the response.
+    /// Reads a plain or Zstandard-compressed recording.
     ///
     /// # Errors
-    /// If the file cannot be read, a line has another format or all prompts are empty. The text contains the file and
-    /// the line.
-    pub fn read(path: &Path, config: &RecordingConfig) -> Result<Self, String> {
-        let lines = lines::read::<Line>(path)?;
-        let all = lines.len();
-        let mut by_session: BTreeMap<String, Vec<Line>> = BTreeMap::new();
-        for line in lines.into_iter().filter(|line| !line.input.is_empty()) {
-            by_session
-                .entry(line.session_id.clone())
-                .or_default()
-                .push(line);
+    /// Fails if the file cannot be read, a line is malformed, or all prompts are empty.
+    pub fn read(path: &Path, config: &RecordingConfig) -> Result<Self, TraceError> {
+        let mut requests = lines::read::<Line>(path)?;
+        let recorded_count = requests.len();
+        requests.retain(|request| !request.input.is_empty());
+        if requests.is_empty() {
+            return Err(TraceError::new(path, TraceProblem::NoPrompts));
         }
-        let mut sessions: Vec<_> = by_session.into_values().collect();
-        if sessions.is_empty() {
-            return Err(lines::unreadable(path, &"all prompts are empty"));
-        }
-        // The sort is stable: requests with equal times keep the order of the file.
-        sessions.iter_mut().for_each(|requests| {
-            requests.sort_by(|one, other| one.timestamp.total_cmp(&other.timestamp))
-        });
-        sessions.sort_by(|one, other| one[0].timestamp.total_cmp(&other[0].timestamp));
-        let kept: usize = sessions.iter().map(Vec::len).sum();
-        let bytes_max = config.answer_tokens_max.saturating_mul(TOKEN_BYTES);
-        let answers_cut = sessions
+
+        let skipped = recorded_count - requests.len();
+        let response_bytes_max = config.answer_tokens_max.saturating_mul(TOKEN_BYTES);
+        let truncated = requests
             .iter()
-            .flatten()
-            .filter(|request| request.output.len() > bytes_max)
+            .filter(|request| request.output.len() > response_bytes_max)
             .count();
-        let sessions = sessions
+
+        let sessions = group_by_session(requests)
             .into_iter()
             .enumerate()
-            .map(|(index, requests)| session(index, requests, config))
+            .map(|(index, requests)| build_session(index, requests, config))
             .collect();
+        let file_name = path.file_name().unwrap_or_default();
         Ok(Self {
-            name: path
-                .file_name()
-                .map_or_else(String::new, |name| name.to_string_lossy().into_owned()),
+            name: file_name.to_string_lossy().into_owned(),
             workload: Workload { sessions },
-            skipped: all - kept,
-            answers_cut,
+            skipped,
+            answers_cut: truncated,
         })
     }
 }
 
-fn session(index: usize, requests: Vec<Line>, config: &RecordingConfig) -> Session {
-    let mut before = None;
-    let turns = requests.into_iter().map(|request| {
-        let gap_us = before.map_or(0.0, |before| request.timestamp - before);
-        before = Some(request.timestamp);
-        turn(gap_us, request, config)
-    });
+/// Groups requests by session ID. Both the sessions and their requests are returned in chronological order.
+fn group_by_session(requests: Vec<Line>) -> Vec<Vec<Line>> {
+    let mut by_id: BTreeMap<String, Vec<Line>> = BTreeMap::new();
+    for request in requests {
+        by_id
+            .entry(request.session_id.clone())
+            .or_default()
+            .push(request);
+    }
+
+    // The sort is stable, so requests with equal timestamps stay in file order.
+    let mut sessions: Vec<_> = by_id.into_values().collect();
+    for session in &mut sessions {
+        session.sort_by(|left, right| left.timestamp.total_cmp(&right.timestamp));
+    }
+    sessions.sort_by(|left, right| left[0].timestamp.total_cmp(&right[0].timestamp));
+    sessions
+}
+
+/// Converts one session's requests to turns. Recordings lack response times, so the whole gap between two requests
+/// becomes think time.
+fn build_session(index: usize, requests: Vec<Line>, config: &RecordingConfig) -> Session {
+    let mut turns = Vec::with_capacity(requests.len());
+    let mut previous_us = None;
+    for request in requests {
+        let gap_us = previous_us.map_or(0.0, |previous_us| request.timestamp - previous_us);
+        previous_us = Some(request.timestamp);
+        turns.push(build_turn(gap_us, request, config));
+    }
+
     Session {
         index,
-        turns: turns.collect(),
+        turns,
         prompts: Prompts::Whole,
     }
 }
 
-/// Returns a turn with the whole prompt as one user message, because recordings do not contain the roles of its parts.
-/// The prompt usually starts with the previous one, also within a message.
-fn turn(gap_us: f64, request: Line, config: &RecordingConfig) -> Turn {
-    let mut answer = if request.output.is_empty() {
+/// Builds a turn that sends the whole prompt as one user message, because recordings do not preserve message roles.
+/// Prefix caching still works, since each prompt usually starts with the previous one.
+fn build_turn(gap_us: f64, request: Line, config: &RecordingConfig) -> Turn {
+    let mut response = if request.output.is_empty() {
         NO_TEXT.to_owned()
     } else {
         request.output
     };
     let bytes_max = config.answer_tokens_max.saturating_mul(TOKEN_BYTES);
-    answer.truncate(answer.floor_char_boundary(bytes_max));
+    response.truncate(response.floor_char_boundary(bytes_max));
+
     Turn {
         think: Duration::from_micros(gap_us as u64).min(config.gap_max),
         messages: vec![Message {
             role: "user",
             content: request.input,
         }],
-        answer,
+        answer: response,
     }
 }
 
@@ -148,7 +162,7 @@ mod tests {
 {"timestamp": 6999999, "input": "other", "output": "yes", "session_id": "b"}
 "#;
 
-    fn read(text: &str) -> Result<Recording, String> {
+    fn read(text: &str) -> Result<Recording, TraceError> {
         Recording::read(written(text.as_bytes()).path(), &CONFIG)
     }
 
@@ -231,11 +245,11 @@ mod tests {
         let error = read(&format!(
             "{TEXT}{{\"timestamp\": 1, \"output\": \"y\", \"session_id\": \"a\"}}\n"
         ));
-        let error = error.expect_err("no prompt");
+        let error = error.expect_err("no prompt").to_string();
         assert!(error.contains("line 6: missing field `input`"), "{error}");
         let empty =
             "{\"timestamp\": 1, \"input\": \"\", \"output\": \"y\", \"session_id\": \"a\"}\n";
-        let error = read(empty).expect_err("nothing to play");
+        let error = read(empty).expect_err("nothing to play").to_string();
         assert!(error.contains("all prompts are empty"), "{error}");
     }
 }

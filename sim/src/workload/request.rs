@@ -1,4 +1,4 @@
-//! [`ClientRequest`]: a request of a simulated client. Its tokens and its text follow from its block IDs.
+//! A simulated client's request. Its content is a list of block IDs, from which tokens or text are derived on demand.
 
 use std::sync::Arc;
 
@@ -8,31 +8,33 @@ use xxhash_rust::xxh3::xxh3_128;
 /// Recorded requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Requests {
-    /// Tokens in a block, at least 2.
+    /// Tokens per block, at least 2.
     pub block_tokens: u32,
-    /// The requests in the order of their times.
+    /// The requests in chronological order.
     pub list: Vec<ClientRequest>,
 }
 
 /// One request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClientRequest {
-    /// Recorded time in microseconds. Without a pause, a follow-up keeps its distance to the previous turn, but waits
-    /// for its response.
+    /// The recorded arrival time in microseconds. A follow-up without `pause_us` keeps its recorded interval to the
+    /// previous turn, but always waits for that turn's response.
     pub at_us: u64,
-    /// Time between the previous response of its session and this request, if that is known.
+    /// Think time between the session's previous response and this request, if known.
     pub pause_us: Option<u64>,
-    /// Length of the prefix that other sessions have, too, if that is known.
+    /// Length of the prefix shared with other sessions, if known.
     pub shared_tokens: Option<u32>,
-    /// Its session, if the client names one.
+    /// The session ID, if the client sends one.
     pub session: Option<u64>,
-    /// Whether its session had a request before.
+    /// Whether the request continues an earlier conversation.
     pub is_followup: bool,
-    /// Number of its API key.
+    /// The tenant's ID.
+    #[deprecated = "later:client->tenant"]
     pub client: u64,
-    /// IDs of the whole blocks of the prompt and the response, root first. An ID identifies the whole prefix. The turns
-    /// of a session can share one list, of which each uses a part. If the list is too short, no other request has the
-    /// remaining tokens.
+    /// IDs of the complete blocks in the prompt and the response. Each ID identifies the whole prefix up to its block.
+    ///
+    /// The list can be longer than the request, which lets a session's turns share one list. If it is shorter, the
+    /// remaining tokens are unique to this request.
     pub blocks: Arc<[u64]>,
     /// Length of the prompt, at least 1.
     pub prompt_tokens: u32,
@@ -41,40 +43,47 @@ pub struct ClientRequest {
 }
 
 impl ClientRequest {
-    /// Returns the job of an engine for this request, which is the `nth` of its workload.
+    /// Converts the request to an engine job. `request_number` makes the tokens beyond [`Self::blocks`] unique.
     #[must_use]
-    pub fn job(&self, nth: u64, block_tokens: u32) -> Job {
+    pub fn job(&self, request_number: u64, block_tokens: u32) -> Job {
         Job::of_blocks(
-            self.ids(nth, block_tokens),
+            self.block_ids(request_number, block_tokens),
             self.prompt_tokens,
             self.output_tokens,
         )
     }
 
-    /// Returns the prompt and the response as letters. Texts have the common prefixes that their blocks have.
+    /// Renders the prompt and the response as ASCII letters. Requests that share leading blocks get texts with the same
+    /// common prefix.
     #[must_use]
-    pub fn text(&self, nth: u64, block_tokens: u32, bytes_per_token: f64) -> (Vec<u8>, Vec<u8>) {
-        let (ids, tokens) = (
-            self.ids(nth, block_tokens),
-            self.prompt_tokens + self.output_tokens,
-        );
-        let bytes = |tokens: u32| (f64::from(tokens) * bytes_per_token) as usize;
-        let mut text = Vec::with_capacity(bytes(tokens + block_tokens) + 16);
-        for index in 0..tokens.div_ceil(block_tokens) {
-            // The hash spreads the difference between two IDs over all letters.
+    pub fn text(
+        &self,
+        request_number: u64,
+        block_tokens: u32,
+        bytes_per_token: f64,
+    ) -> (Vec<u8>, Vec<u8>) {
+        let ids = self.block_ids(request_number, block_tokens);
+        let total_tokens = self.prompt_tokens + self.output_tokens;
+        let to_bytes = |tokens: u32| (f64::from(tokens) * bytes_per_token) as usize;
+
+        // Each block is 16 letters derived from its ID, padded or truncated to the block size. Hashing ensures that
+        // similar IDs still give different text after truncation.
+        let mut text = Vec::with_capacity(to_bytes(total_tokens + block_tokens) + 16);
+        for index in 0..total_tokens.div_ceil(block_tokens) {
             let hash = xxh3_128(&ids.id(index as usize).to_le_bytes());
             text.extend(hash.to_le_bytes().map(|byte| b'a' + byte % 16));
-            text.resize(bytes((index + 1) * block_tokens), b'x');
+            text.resize(to_bytes((index + 1) * block_tokens), b'x');
         }
-        text.truncate(bytes(tokens));
-        let response = text.split_off(bytes(self.prompt_tokens));
+
+        text.truncate(to_bytes(total_tokens));
+        let response = text.split_off(to_bytes(self.prompt_tokens));
         (text, response)
     }
 
-    fn ids(&self, nth: u64, block_tokens: u32) -> BlockIds {
+    fn block_ids(&self, request_number: u64, block_tokens: u32) -> BlockIds {
         BlockIds {
             listed: Arc::clone(&self.blocks),
-            nth,
+            nth: request_number,
             block_tokens,
         }
     }

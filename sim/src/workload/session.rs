@@ -1,7 +1,7 @@
-//! [`Workload`]: sessions as text, for real processes.
+//! Renders sessions as chat messages, for benchmarks with real processes.
 //!
-//! Upholds: with the chat template of the engine model, a generated prompt has the length that [`super::generate`] has
-//! drawn.
+//! [`super::generate`] draws an *outline* with each session's lengths and pauses. This file fills the outline with
+//! quoted source code, so that each prompt has the drawn length once the engine model applies its chat template.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -13,36 +13,36 @@ use super::generate::{Outline, Shape, TurnOutline};
 use crate::kernel::Random;
 use covey_engine::TOKEN_BYTES;
 
-/// Bytes that the chat template of the engine model adds to a message, without its role.
+/// Bytes that the engine model's chat template adds to each message, excluding the role name.
 const TEMPLATE_BYTES: usize = "<|im_start|>\n<|im_end|>\n".len();
 
 /// The sessions of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Workload {
-    /// Sessions in the order of their start.
+    /// The sessions in start order.
     pub sessions: Vec<Session>,
 }
 
 /// A conversation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Session {
-    /// Number of the session.
+    /// The session's position in the workload.
     pub index: usize,
-    /// Composition of the prompts.
+    /// How each turn's prompt is assembled.
     pub prompts: Prompts,
     /// At least one turn.
     pub turns: Vec<Turn>,
 }
 
-/// Composition of prompts.
+/// How a turn's prompt is assembled.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Prompts {
-    /// A system prompt, all previous turns with their responses, and the messages of the turn.
+    /// A system prompt, then all previous turns with their responses, then the turn's messages.
     Grown {
-        /// The system prompt, which other sessions have, too.
+        /// The system prompt, which is shared with other sessions.
         system: String,
     },
-    /// Only the messages of the turn. Recorded prompts contain the previous turns.
+    /// Only the turn's messages. Used for recorded prompts, which already include the previous turns.
     Whole,
 }
 
@@ -53,7 +53,8 @@ pub struct Turn {
     pub think: Duration,
     /// New messages of this turn.
     pub messages: Vec<Message>,
-    /// The response of the worker.
+    /// The response that the worker should generate.
+    #[deprecated = "later:answer->response"]
     pub answer: String,
 }
 
@@ -73,7 +74,7 @@ impl Workload {
         Self::render(&shape.outlines(sessions, seed), seed)
     }
 
-    /// Generates the same sessions, the longest ones first. Then the last one does not run alone for long.
+    /// Like [`Self::new`], but starts the longest sessions first, so that no straggler prolongs the run.
     #[must_use]
     pub fn longest_first(shape: &Shape, sessions: usize, seed: u64) -> Self {
         Self::render(&shape.longest_first(sessions, seed), seed)
@@ -86,7 +87,7 @@ impl Workload {
         }
     }
 
-    /// Returns the number of requests of all sessions.
+    /// Returns the total number of requests.
     #[must_use]
     pub fn requests(&self) -> usize {
         self.sessions
@@ -97,63 +98,70 @@ impl Workload {
 }
 
 impl Session {
+    /// Generates the system prompt and all turns for an outline.
     fn new(index: usize, outline: &Outline, seed: u64) -> Self {
-        let mut writer = TextGenerator {
+        let system_bytes = content_bytes(outline.shared_tokens, &["system"]);
+        let system = system_prompt(outline.prefix, system_bytes);
+
+        let mut generator = TextGenerator {
             random: Random::new(seed, &format!("text {index}")),
             session: index,
             line: 0,
         };
-        let system = system(
-            outline.prefix,
-            content_bytes(outline.shared_tokens, &["system"]),
-        );
-        let turns = outline.turns.iter().enumerate();
+        let turns = outline
+            .turns
+            .iter()
+            .enumerate()
+            .map(|(number, turn)| generator.turn(number, turn))
+            .collect();
+
         Self {
             index,
             prompts: Prompts::Grown { system },
-            turns: turns.map(|(nth, turn)| writer.turn(nth, turn)).collect(),
+            turns,
         }
     }
 
-    /// Returns the messages of a request, including the previous turns.
+    /// Returns all messages to send for a turn, including the conversation history.
     #[must_use]
     pub fn messages(&self, turn: usize) -> Vec<Message> {
-        let system = match &self.prompts {
-            Prompts::Grown { system } => system.clone(),
-            Prompts::Whole => return self.turns[turn].messages.clone(),
+        let new_messages = &self.turns[turn].messages;
+        let Prompts::Grown { system } = &self.prompts else {
+            return new_messages.clone();
         };
+
         let mut messages = vec![Message {
             role: "system",
-            content: system,
+            content: system.clone(),
         }];
-        for (index, past) in self.turns[..=turn].iter().enumerate() {
-            messages.extend(past.messages.iter().cloned());
-            if index < turn {
-                messages.push(Message {
-                    role: "assistant",
-                    content: past.answer.clone(),
-                });
-            }
+        for earlier in &self.turns[..turn] {
+            messages.extend_from_slice(&earlier.messages);
+            messages.push(Message {
+                role: "assistant",
+                content: earlier.answer.clone(),
+            });
         }
+
+        messages.extend_from_slice(new_messages);
         messages
     }
 }
 
-/// Returns the bytes that are left for text, if messages with these roles have `tokens` tokens together.
+/// Returns how many content bytes fit into `tokens`, after the template overhead for messages with these roles.
 fn content_bytes(tokens: u64, roles: &[&str]) -> usize {
     let template = roles.iter().map(|role| TEMPLATE_BYTES + role.len());
     (tokens as usize * TOKEN_BYTES).saturating_sub(template.sum())
 }
 
-/// Returns the system prompt of a group of sessions. Only its start is different.
-fn system(group: u64, bytes: usize) -> String {
+/// Returns a system prompt of the given length. Prompts for different groups differ only in their first line.
+fn system_prompt(group: u64, bytes: usize) -> String {
     let rules = SYSTEM_PROMPT.repeat(bytes.div_ceil(SYSTEM_PROMPT.len()));
     let mut text = format!("You are assistant {group}.\n{rules}");
     text.truncate(text.floor_char_boundary(bytes));
     text
 }
 
-fn user(content: String) -> Message {
+fn user_message(content: String) -> Message {
     Message {
         role: "user",
         content,
@@ -164,24 +172,26 @@ fn user(content: String) -> Message {
 struct TextGenerator {
     random: Random,
     session: usize,
-    /// Number of quoted lines. Each line has its number, so that repeated quotes are different.
+    /// The number of lines quoted so far. Numbering the lines makes repeated quotes differ.
     line: usize,
 }
 
 impl TextGenerator {
-    fn turn(&mut self, nth: usize, outline: &TurnOutline) -> Turn {
-        let messages = if nth == 0 {
+    /// Generates a turn: the task on the first turn, and a tool result on later ones.
+    fn turn(&mut self, number: usize, outline: &TurnOutline) -> Turn {
+        let messages = if number == 0 {
             self.task(outline.message_tokens)
         } else {
-            self.tool_result(nth, outline.message_tokens)
+            self.tool_result(number, outline.message_tokens)
         };
         Turn {
             think: Duration::from_micros(outline.pause_us),
             messages,
-            answer: self.answer(nth, outline.output_tokens as usize * TOKEN_BYTES),
+            answer: self.response(number, outline.output_tokens as usize * TOKEN_BYTES),
         }
     }
 
+    /// Generates the opening message, which states a task and quotes source code.
     fn task(&mut self, tokens: u64) -> Vec<Message> {
         let ticket = self.random.below(1 << 20);
         let title = format!(
@@ -189,47 +199,53 @@ impl TextGenerator {
             self.session
         );
         let bytes = content_bytes(tokens, &["user", "assistant"]);
-        vec![user(self.quote(title, bytes))]
+        vec![user_message(self.quote(title, bytes))]
     }
 
+    /// Generates a tool's output and a follow-up question, whose combined length is `tokens`.
     fn tool_result(&mut self, turn: usize, tokens: u64) -> Vec<Message> {
         let title = format!("Result of call {turn} in session {}:\n", self.session);
         let (path, _) = self.pick_file();
         let question = format!("What does this mean for {path}, and what do you look at next?");
         let bytes = content_bytes(tokens, &["user", "user", "assistant"]);
         let result = self.quote(title, bytes.saturating_sub(question.len()));
-        vec![user(result), user(question)]
+        vec![user_message(result), user_message(question)]
     }
 
-    fn answer(&mut self, turn: usize, bytes: usize) -> String {
+    /// Generates a response of the given length that cites random source lines.
+    fn response(&mut self, turn: usize, bytes: usize) -> String {
         let mut text = format!("Finding {turn}.");
         while text.len() < bytes {
-            let (path, lines) = self.pick_file();
-            let line = self.random.index(lines.lines().count());
-            let words = lines.lines().nth(line).expect("a line of the file").trim();
+            let (path, source) = self.pick_file();
+            let line = self.random.index(source.lines().count());
+            let words = source.lines().nth(line).expect("a line of the file").trim();
             let _ = write!(text, " {path}:{line} says `{words}`.");
         }
         text.truncate(text.floor_char_boundary(bytes));
         text
     }
 
-    /// Appends numbered lines of the sources to a title, up to a length of `bytes`. The title is never cut.
+    /// Appends random source excerpts to `title` until the text is `bytes` long. The title is never truncated.
     fn quote(&mut self, title: String, bytes: usize) -> String {
-        let (end, mut content) = (bytes.max(title.len()), title);
-        while content.len() < end {
+        let target_bytes = bytes.max(title.len());
+        let mut content = title;
+        while content.len() < target_bytes {
             let (path, text) = self.pick_file();
             let first = self.random.index(text.lines().count());
-            let many = self.random.between(20, 80) as usize;
+            let line_count = self.random.between(20, 80) as usize;
+
             let _ = writeln!(content, "--- {path}, from line {first}");
-            for line in text.lines().skip(first).take(many) {
+            for line in text.lines().skip(first).take(line_count) {
                 self.line += 1;
                 let _ = writeln!(content, "{}|{line}", self.line);
             }
         }
-        content.truncate(content.floor_char_boundary(end));
+
+        content.truncate(content.floor_char_boundary(target_bytes));
         content
     }
 
+    /// Returns the path and text of a random corpus file.
     fn pick_file(&mut self) -> (&'static str, &'static str) {
         let file = &FILES[self.random.index(FILES.len())];
         (&file.path, &file.text)

@@ -1,38 +1,41 @@
-//! The workload of the swarm: short requests of several API keys, of which one can flood the gateways.
+//! Generates the tiny requests used in swarm testing (randomized fault injection).
 //!
-//! The prompts are prefixes of a few conversations with tiny blocks, so that small caches change often and checks can
-//! compare them block by block.
+//! The prompts are prefixes of a few fixed conversations with very small blocks. Small caches therefore change often,
+//! and the invariant checks can afford to compare them block by block.
 
 use std::sync::Arc;
 
 use super::ClientRequest;
 use crate::kernel::Random;
 
-/// Tokens in a block.
+/// Tokens per block.
 pub const BLOCK_TOKENS: u32 = 4;
 /// Number of conversations.
 pub const SESSIONS: u64 = 6;
-/// Largest length of a prompt in blocks.
+/// Maximum prompt length in blocks.
 pub const DEPTH_MAX: u64 = 12;
-/// Most generated tokens of a request.
+/// Maximum response length in tokens.
 const OUTPUT_TOKENS_MAX: u64 = 6;
-/// Largest length of a conversation in blocks, with the last response.
+/// Maximum conversation length in blocks, including the last response.
 pub const BLOCKS_MAX: u64 = DEPTH_MAX + OUTPUT_TOKENS_MAX.div_ceil(BLOCK_TOKENS as u64);
-/// Probability that a request of a client leaves its conversation. Otherwise, caches would soon contain all prompts.
+/// Probability that a request diverges from its conversation. Without this, caches would soon hold every prompt.
 const BRANCH_CHANCE: f64 = 0.6;
 
 /// Returns the IDs of the first blocks of a conversation. Conversations share prefixes.
 #[must_use]
 pub fn conversation(session: u64, blocks: u64) -> Arc<[u64]> {
-    (0..blocks).map(|at| block_id(session, at)).collect()
+    (0..blocks)
+        .map(|position| block_id(session, position))
+        .collect()
 }
 
-fn block_id(session: u64, at: u64) -> u64 {
-    let shared_blocks = session % 4 + 1;
-    if session > 0 && at < shared_blocks {
-        block_id(session / 2, at)
+/// Returns a block's ID. Conversations form a binary tree, in which each inherits its first blocks from its parent.
+fn block_id(session: u64, position: u64) -> u64 {
+    let inherited_blocks = session % 4 + 1;
+    if session > 0 && position < inherited_blocks {
+        block_id(session / 2, position)
     } else {
-        at << 32 | session
+        position << 32 | session
     }
 }
 
@@ -49,7 +52,7 @@ pub fn turn(random: &mut Random) -> ClientRequest {
     }
 }
 
-/// Returns a request of a client, which often leaves its conversation.
+/// Like [`turn`], but the prompt often diverges from its conversation at a random block.
 pub(super) fn request(random: &mut Random) -> ClientRequest {
     let mut request = turn(random);
     if random.chance(BRANCH_CHANCE) {

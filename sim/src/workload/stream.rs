@@ -1,68 +1,78 @@
-//! [`SessionStream`]: the sessions of one workload, in the order of their starts.
+//! Produces one workload's sessions in the order in which they start.
 //!
-//! Sessions are created when they start, so a run needs no length in advance. A stream has its own clock, which runs
-//! faster while the load is higher. Every load therefore gets the same sessions.
+//! Sessions are created on demand, so the run length need not be known in advance. In an open loop, they start at
+//! Poisson or recorded times. In a closed loop, a fixed number of clients each run one session at a time. A trace can
+//! be replayed in several simultaneous *copies*, and in repeated *passes*.
+//!
+//! The stream has a separate clock that runs faster under higher load. Changing the load therefore changes when
+//! sessions start, but not what they contain.
 
 use std::sync::Arc;
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::generate::RAMP;
-use super::trace::Start;
+use super::trace::{Start, Trace};
 use super::{Arrivals, ClientRequest, MODEL, Sessions, Traffic, short};
 use crate::kernel::Random;
 
-/// All clients of a closed loop have started after this time, in microseconds.
+/// The maximum time for a closed loop to ramp up to its full client count.
 const RAMP_US_MAX: f64 = 10e6;
+/// A session's ID salt packs the workload number, the trace pass and the trace copy into separate bit ranges.
+const WORKLOAD_SALT_SHIFT: u32 = 56;
+const PASS_SALT_SHIFT: u32 = 16;
 
 /// A session that is about to start.
 #[derive(Clone, Debug)]
 pub struct Started {
-    /// Time until its first request in microseconds.
+    /// Delay until the first request, in microseconds.
     pub after_us: u64,
-    /// Whether its responses are streamed.
+    /// Whether responses are streamed.
     pub is_stream: bool,
-    /// Its requests, at least one.
+    /// The session's requests. Never empty.
     pub turns: Vec<ClientRequest>,
 }
 
-/// The sessions of a workload.
+/// A generator for one workload's sessions.
 #[derive(Debug)]
 pub struct SessionStream {
     traffic: Traffic,
-    /// Number of the workload. Different workloads share no blocks.
+    /// The workload's position in the scenario, which keeps its block IDs distinct from other workloads'.
     number: u64,
     seed: u64,
     block_tokens: u32,
     random: Random,
+    /// Decides which sessions stream their responses.
     streaming: Random,
     clock_us: f64,
-    /// Time of the next start on that clock; `None` in a closed loop, and after the last session.
+    /// When the next session starts on the stream's clock. `None` in a closed loop, and after the last session.
     next_us: Option<f64>,
-    /// The rest of the present pass through a trace, the last session first.
+    /// The remaining sessions in the current trace pass, in reverse order.
     starts: Vec<Start>,
+    /// The number of trace passes begun so far.
     passes: u64,
     started: usize,
     ended: usize,
 }
 
 impl SessionStream {
-    /// Creates the stream of the workload with this number, for engines with blocks of `block_tokens`.
+    /// Creates the stream for workload `number`. `block_tokens` is the engines' block size.
     #[must_use]
     pub fn new(traffic: Traffic, number: usize, seed: u64, block_tokens: u32) -> Self {
-        // Each workload has its own random numbers, so that the removal of one does not change the others.
-        let concern = match (&traffic.sessions, traffic.client.key) {
+        // Each workload has a separate random stream, so that removing one does not affect the others.
+        let label = match (&traffic.sessions, traffic.client.key) {
             (Sessions::Short, Some(key)) => format!("requests of key {key}"),
             _ if number == 0 => "sessions".to_owned(),
             _ => format!("sessions {number}"),
         };
+
         let mut stream = Self {
             traffic,
             number: number as u64,
             seed,
             block_tokens,
-            random: Random::new(seed, &concern),
-            streaming: Random::new(seed, &format!("streaming of {concern}")),
+            random: Random::new(seed, &label),
+            streaming: Random::new(seed, &format!("streaming of {label}")),
             clock_us: 0.0,
             next_us: None,
             starts: Vec::new(),
@@ -74,35 +84,42 @@ impl SessionStream {
         stream
     }
 
-    /// Returns the sessions that start within the next `for_us` microseconds, at `factor` times the load.
-    pub fn advance(&mut self, for_us: u64, factor: f64) -> Vec<Started> {
-        let (from_us, mut started) = (self.clock_us, Vec::new());
-        self.clock_us += for_us as f64 * factor;
-        while let Some(at_us) = self.next_us.filter(|at_us| *at_us < self.clock_us) {
-            started.push(self.start(((at_us - from_us) / factor) as u64));
+    /// Advances time by `for_us` at `load_factor` times the configured load. Returns the sessions that start.
+    pub fn advance(&mut self, for_us: u64, load_factor: f64) -> Vec<Started> {
+        let from_us = self.clock_us;
+        self.clock_us += for_us as f64 * load_factor;
+
+        // Open loop: start every session that is due.
+        let mut started = Vec::new();
+        while let Some(at_us) = self.next_us
+            && at_us < self.clock_us
+        {
+            let after_us = ((at_us - from_us) / load_factor) as u64;
+            started.push(self.start(after_us));
             self.schedule_after(at_us);
         }
-        while !self.traffic.shares_clients
-            && self.live() < self.clients(factor)
-            && !self.is_exhausted()
-        {
-            started.push(self.start_after_pause());
+
+        // Closed loop: give each idle client a session. The caller does this for clients shared between workloads.
+        if !self.traffic.shares_clients {
+            while self.live() < self.clients(load_factor) && !self.is_exhausted() {
+                started.push(self.start_after_pause());
+            }
         }
         started
     }
 
-    /// Returns the number of clients in its closed loop at `factor` times the load.
-    pub(crate) fn clients(&self, factor: f64) -> usize {
+    /// Returns how many closed-loop clients should be active, allowing for the ramp-up. An open loop has none.
+    pub(crate) fn clients(&self, load_factor: f64) -> usize {
         let Arrivals::Clients { clients, .. } = self.traffic.arrivals else {
             return 0;
         };
-        let ramp_us = (RAMP.as_micros() as f64).min(RAMP_US_MAX / clients as f64);
-        (clients as f64 * factor)
-            .round()
-            .min(1.0 + self.clock_us / ramp_us) as usize
+
+        let ramp_interval_us = (RAMP.as_micros() as f64).min(RAMP_US_MAX / clients as f64);
+        let ramped_up = 1.0 + self.clock_us / ramp_interval_us;
+        (clients as f64 * load_factor).round().min(ramped_up) as usize
     }
 
-    /// Starts the next session of a client.
+    /// Starts a closed-loop client's next session. Generated sessions begin with a think time.
     pub(crate) fn start_after_pause(&mut self) -> Started {
         let pause_us = match &self.traffic.sessions {
             Sessions::Generated(shape) => shape.pause_us.draw(&mut self.random),
@@ -111,8 +128,8 @@ impl SessionStream {
         self.start(pause_us.min(self.traffic.pause_us_max))
     }
 
-    /// Continues with sessions that do not depend on the earlier ones. Then all methods get the same sessions, although
-    /// their warm-ups have different lengths.
+    /// Reseeds the stream, so that all routing methods are measured on the same sessions even though their warm-ups
+    /// differ in length. A trace that replays at its recorded times simply continues.
     pub(crate) fn end_warmup(&mut self) {
         if !matches!(self.traffic.arrivals, Arrivals::Recorded { .. }) {
             self.random = Random::new(self.seed, &format!("measured sessions {}", self.number));
@@ -148,6 +165,7 @@ impl SessionStream {
         }
     }
 
+    /// Determines when the next open-loop session starts, given when the previous one did.
     fn schedule_after(&mut self, previous_us: f64) {
         self.next_us = match self.traffic.arrivals {
             Arrivals::Rate { per_s } => {
@@ -160,56 +178,72 @@ impl SessionStream {
                 repeats,
             } => {
                 if repeats || self.passes == 0 {
-                    self.refill(copies);
+                    self.begin_pass_if_needed(copies);
                 }
-                self.starts
-                    .last()
-                    .zip(self.traffic.trace())
-                    .map(|(start, trace)| {
-                        let earlier_us =
-                            (self.passes - 1) as f64 * trace.duration_ms() as f64 * 1e3;
-                        (earlier_us + start.at_us as f64) / speed
-                    })
+                self.next_recorded_start_us().map(|at_us| at_us / speed)
             }
         };
     }
 
-    /// Starts another pass through the trace if the last one has ended.
-    fn refill(&mut self, copies: u64) {
-        if let Some(trace) = self.traffic.trace().filter(|_| self.starts.is_empty()) {
+    /// Returns when the trace's next session starts at the recorded speed, counting from the first pass.
+    fn next_recorded_start_us(&self) -> Option<f64> {
+        let start = self.starts.last()?;
+        let trace = self.traffic.trace()?;
+        let earlier_passes_us = (self.passes - 1) as f64 * trace.duration_ms() as f64 * 1e3;
+        Some(earlier_passes_us + start.at_us as f64)
+    }
+
+    /// Begins another pass if the workload is a trace and the current pass has no sessions left.
+    fn begin_pass_if_needed(&mut self, copies: u64) {
+        if let Some(trace) = self.traffic.trace()
+            && self.starts.is_empty()
+        {
             self.starts = trace.starts(copies, &mut self.random);
             self.passes += 1;
         }
     }
 
+    /// Generates or replays the next session, and applies the workload's client settings to its requests.
     fn start(&mut self, after_us: u64) -> Started {
         self.started += 1;
-        self.refill(1);
-        let (mut turns, copy) = match &self.traffic.sessions {
-            Sessions::Generated(shape) => (shape.session(self.started as u64, &mut self.random), 0),
-            Sessions::Short => (vec![short::request(&mut self.random)], 0),
+        self.begin_pass_if_needed(1);
+
+        let mut replay_salt = 0;
+        let mut turns = match &self.traffic.sessions {
+            Sessions::Generated(shape) => shape.session(self.started as u64, &mut self.random),
+            Sessions::Short => vec![short::request(&mut self.random)],
             Sessions::Recorded(trace) => {
                 let start = self.starts.pop().expect("a trace has sessions");
-                (
-                    trace.session(start.session),
-                    (self.passes - 1) << 16 | start.copy,
-                )
+                replay_salt = (self.passes - 1) << PASS_SALT_SHIFT | start.copy;
+                trace.session(start.session)
             }
         };
-        let (traffic, client) = (&self.traffic, &self.traffic.client);
-        let fits = |turn: &&ClientRequest| {
-            u64::from(turn.prompt_tokens + turn.output_tokens) <= traffic.context_tokens_max
-        };
-        turns.truncate(turns.iter().take_while(fits).count().max(1));
-        self.rename(&mut turns, copy);
+
+        // End the session before it exceeds the context limit, but always keep the first turn.
+        let tokens_max = self.traffic.context_tokens_max;
+        let fitting_turns = turns
+            .iter()
+            .take_while(|turn| u64::from(turn.prompt_tokens + turn.output_tokens) <= tokens_max)
+            .count();
+        turns.truncate(fitting_turns.max(1));
+        self.remap_ids(&mut turns, replay_salt);
+
+        let client = &self.traffic.client;
         for turn in &mut turns {
-            turn.client = client.key.unwrap_or(turn.client);
-            turn.session = turn.session.filter(|_| client.has_session_ids);
-            if let Arrivals::Recorded { speed, .. } = traffic.arrivals {
-                let faster = |us: u64| (us as f64 / speed) as u64;
-                (turn.at_us, turn.pause_us) = (faster(turn.at_us), turn.pause_us.map(faster));
+            if let Some(tenant) = client.key {
+                turn.client = tenant;
+            }
+            if !client.has_session_ids {
+                turn.session = None;
+            }
+            if let Arrivals::Recorded { speed, .. } = self.traffic.arrivals {
+                turn.at_us = (turn.at_us as f64 / speed) as u64;
+                turn.pause_us = turn
+                    .pause_us
+                    .map(|pause_us| (pause_us as f64 / speed) as u64);
             }
         }
+
         Started {
             after_us,
             is_stream: self.streaming.chance(client.streaming),
@@ -217,45 +251,84 @@ impl SessionStream {
         }
     }
 
-    /// Gives a session blocks of the engines' size, and IDs that no other workload or copy has.
-    fn rename(&self, turns: &mut [ClientRequest], copy: u64) {
-        let model = &self.traffic.client.model;
-        let workload = match self.traffic.sessions {
-            // The keys of the swarm share their conversations, and the checks know those of the first model.
-            Sessions::Short if model == MODEL => 0,
-            Sessions::Short => xxh3_64(model.as_bytes()),
-            Sessions::Generated(_) | Sessions::Recorded(_) => self.number << 56,
-        };
-        let from = Traffic::block_tokens(std::slice::from_ref(&self.traffic)) as usize;
-        let to = self.block_tokens as usize;
-        if (workload, copy, from) == (0, 0, to) {
+    /// Converts a session to the engines' block size, and salts its block and session IDs. The salt prevents false
+    /// cache hits between workloads, trace copies and trace passes.
+    fn remap_ids(&self, turns: &mut [ClientRequest], replay_salt: u64) {
+        let workload_salt = self.workload_salt();
+        let source_block_tokens = Traffic::block_tokens(std::slice::from_ref(&self.traffic));
+        if workload_salt == 0 && replay_salt == 0 && source_block_tokens == self.block_tokens {
             return;
         }
-        let mut recorded = self
-            .traffic
-            .trace()
-            .into_iter()
-            .flat_map(|it| &it.requests().list);
-        let common = recorded.find_map(|request| request.blocks.first().copied());
-        let (mut source, mut renamed) = (Arc::<[u64]>::default(), Arc::<[u64]>::default());
+
+        let mapping = BlockMapping {
+            source_block_tokens: source_block_tokens as usize,
+            engine_block_tokens: self.block_tokens as usize,
+            workload_salt,
+            replay_salt,
+            common_block: self.traffic.trace().and_then(Trace::first_block),
+        };
+
+        let mut original = Arc::<[u64]>::default();
+        let mut remapped = Arc::<[u64]>::default();
         for turn in turns {
-            // Turns that share a list of blocks also share its copy.
-            if !Arc::ptr_eq(&source, &turn.blocks) {
-                source = Arc::clone(&turn.blocks);
-                let id = |nth: usize| {
-                    let id = source[((nth + 1) * to - 1) / from];
-                    let salt = workload ^ if common == Some(id) { 0 } else { copy };
-                    if (salt, from) == (0, to) {
-                        return id;
-                    }
-                    xxh3_64_with_seed(&(u128::from(id) << 64 | nth as u128).to_le_bytes(), salt)
-                };
-                renamed = (0..source.len() * from / to).map(id).collect();
+            // Consecutive turns usually share one block list, which only needs to be converted once.
+            if !Arc::ptr_eq(&original, &turn.blocks) {
+                original = Arc::clone(&turn.blocks);
+                remapped = mapping.convert(&original);
             }
-            turn.blocks = Arc::clone(&renamed);
+            turn.blocks = Arc::clone(&remapped);
             turn.session = turn
                 .session
-                .map(|id| xxh3_64_with_seed(&id.to_le_bytes(), workload ^ copy));
+                .map(|id| xxh3_64_with_seed(&id.to_le_bytes(), workload_salt ^ replay_salt));
         }
+    }
+
+    /// Returns the salt that separates this workload's IDs from other workloads'.
+    fn workload_salt(&self) -> u64 {
+        let model = &self.traffic.client.model;
+        match self.traffic.sessions {
+            // In swarm tests, all tenants of a model share their conversations. The invariant checks rely on the
+            // default model's IDs being unsalted.
+            Sessions::Short if model == MODEL => 0,
+            Sessions::Short => xxh3_64(model.as_bytes()),
+            Sessions::Generated(_) | Sessions::Recorded(_) => self.number << WORKLOAD_SALT_SHIFT,
+        }
+    }
+}
+
+/// Converts a workload's block IDs to the IDs that the engines see.
+struct BlockMapping {
+    source_block_tokens: usize,
+    engine_block_tokens: usize,
+    workload_salt: u64,
+    /// Distinguishes a trace's copies and passes.
+    replay_salt: u64,
+    /// The trace's first block, which all copies and passes share.
+    common_block: Option<u64>,
+}
+
+impl BlockMapping {
+    fn convert(&self, source_ids: &[u64]) -> Arc<[u64]> {
+        let engine_blocks = source_ids.len() * self.source_block_tokens / self.engine_block_tokens;
+        (0..engine_blocks)
+            .map(|position| self.engine_block_id(source_ids, position))
+            .collect()
+    }
+
+    /// Derives an engine block's ID from its position and the source block that contains its last token.
+    fn engine_block_id(&self, source_ids: &[u64], position: usize) -> u64 {
+        let last_token = (position + 1) * self.engine_block_tokens - 1;
+        let source_id = source_ids[last_token / self.source_block_tokens];
+
+        let mut salt = self.workload_salt;
+        if self.common_block != Some(source_id) {
+            salt ^= self.replay_salt;
+        }
+        if salt == 0 && self.source_block_tokens == self.engine_block_tokens {
+            return source_id;
+        }
+
+        let id_and_position = u128::from(source_id) << 64 | position as u128;
+        xxh3_64_with_seed(&id_and_position.to_le_bytes(), salt)
     }
 }

@@ -1,4 +1,6 @@
-//! [`Trace`]: recorded requests, one JSON object per line. The first line determines the format.
+//! Loads a trace: a JSON Lines file of recorded requests for the simulator to replay.
+//!
+//! The format is detected from the first line. Each submodule converts one format to requests with block IDs.
 
 mod covey;
 mod mooncake;
@@ -13,66 +15,70 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::error::{TraceError, TraceProblem};
 use super::generate::TOKENS_MAX;
 use super::lines::Lines;
 use super::{ClientRequest, Requests};
 use crate::kernel::Random;
 
-/// The formats, for a file that has none of them.
-const FORMATS: &str = "a trace has one JSON object on each line, plain or compressed with zstd: the lines of `covey trace`, or \
-    requests in Mooncake's format with `timestamp` (ms), `input_length`, `output_length` and `hash_ids`";
-
-/// A file of recorded requests. A scenario contains its path, and reading the scenario reads the file.
+/// Recorded requests, grouped into sessions. A trace serializes as its path, and deserializing it reads the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "PathBuf", into = "PathBuf")]
 pub struct Trace {
     path: PathBuf,
     requests: Arc<Requests>,
-    /// The indexes of the requests of each session. A request without a session is one of its own.
+    /// Each session's request indices. A request without a session ID forms a session by itself.
     sessions: Arc<[Vec<usize>]>,
     warnings: Vec<String>,
-    /// Whether the times have a resolution of microseconds.
+    /// Whether the timestamps have microsecond resolution.
     is_precise: bool,
 }
 
 impl Trace {
-    /// Reads a file of `covey trace`, one in Mooncake's format, or recorded texts. It can be compressed with zstd.
+    /// Reads `covey trace` output, a Mooncake trace, or recorded prompt texts. The file may be compressed with zstd.
     ///
     /// # Errors
-    /// If the file cannot be read or a line has another format. The text names the line.
-    pub fn read(path: &Path) -> Result<Self, String> {
-        let (mut lines, mut warnings) = (Lines::open(path)?, Vec::new());
-        let first = lines.peek::<Value>();
-        let Some(first) = first.map_err(|why| format!("{why}; {FORMATS}"))? else {
-            return Err(lines.unreadable(&"it is empty, or ends within its first line"));
+    /// Fails if the file cannot be read, is malformed, or has no successful requests.
+    pub fn read(path: &Path) -> Result<Self, TraceError> {
+        let mut lines = Lines::open(path)?;
+        let first_line = lines
+            .peek::<Value>()
+            .map_err(TraceError::with_format_help)?;
+        let Some(first_line) = first_line else {
+            return Err(lines.file_error(TraceProblem::Empty));
         };
-        let has = |key| first.get(key).is_some();
-        let mut requests = if has("covey_trace") {
+
+        let has_field = |name| first_line.get(name).is_some();
+        let is_mooncake = has_field("hash_ids");
+        let mut warnings = Vec::new();
+        let mut requests = if has_field("covey_trace") {
             covey::read(&mut lines, &mut warnings)?
-        } else if has("hash_ids") {
+        } else if is_mooncake {
             mooncake::read(&mut lines, &mut warnings)?
-        } else if has("input") {
+        } else if has_field("input") {
             text::read(&mut lines, &mut warnings)?
         } else {
-            return Err(lines.unreadable(&format!("line 1 has an unknown format; {FORMATS}")));
+            return Err(lines.file_error(TraceProblem::UnknownFormat));
         };
+
         if requests.list.is_empty() {
-            return Err(lines.unreadable(&"it has no successful requests"));
+            return Err(lines.file_error(TraceProblem::NoRequests));
         }
         if lines.is_truncated {
-            warnings.push("its last line is incomplete, and is skipped".to_owned());
+            warnings.push("the last line is incomplete and was skipped".to_owned());
         }
+
+        normalize_times(&mut requests.list);
         Ok(Self {
-            sessions: order(&mut requests.list).into(),
+            sessions: group_by_session(&mut requests.list).into(),
             path: path.to_owned(),
             requests: Arc::new(requests),
             warnings,
-            is_precise: !has("hash_ids"),
+            is_precise: !is_mooncake,
         })
     }
 
-    /// Returns what the user should know about the file: the requests that it lacks, those that are skipped, and
-    /// assumptions.
+    /// Returns warnings about missing or skipped requests, and about assumptions made while reading the file.
     #[must_use]
     pub fn warnings(&self) -> &[String] {
         &self.warnings
@@ -93,22 +99,33 @@ impl Trace {
             .map_or(0, |last| last.at_us / 1_000 + 1)
     }
 
-    /// Returns the recorded time by which the requests have had this number of different tokens.
-    pub(crate) fn filled_ms(&self, tokens: u64) -> Option<u64> {
-        let (mut seen, block_tokens) = (HashSet::new(), self.requests.block_tokens);
-        let fills = |request: &&ClientRequest| {
-            let blocks = request
-                .blocks
-                .iter()
-                .take((request.prompt_tokens / block_tokens) as usize);
-            // An ID identifies its whole prefix, so all blocks before a known one are known.
-            blocks
-                .rev()
-                .take_while(|block| seen.insert(**block))
-                .for_each(drop);
-            seen.len() as u64 * u64::from(block_tokens) >= tokens
-        };
-        Some(self.requests.list.iter().find(fills)?.at_us / 1_000)
+    /// Returns how long the trace's prompts take to fill a cache of `tokens`, or `None` if they never do.
+    pub(crate) fn time_to_fill_ms(&self, tokens: u64) -> Option<u64> {
+        let block_tokens = self.requests.block_tokens;
+        let mut seen = HashSet::new();
+
+        for request in &self.requests.list {
+            // An ID identifies its whole prefix, so scanning backwards can stop at the first known block.
+            let prompt_blocks = (request.prompt_tokens / block_tokens) as usize;
+            for block in request.blocks.iter().take(prompt_blocks).rev() {
+                if !seen.insert(*block) {
+                    break;
+                }
+            }
+
+            if seen.len() as u64 * u64::from(block_tokens) >= tokens {
+                return Some(request.at_us / 1_000);
+            }
+        }
+        None
+    }
+
+    /// Returns the ID of the first block in the trace.
+    pub(super) fn first_block(&self) -> Option<u64> {
+        self.requests
+            .list
+            .iter()
+            .find_map(|request| request.blocks.first().copied())
     }
 
     pub(super) fn requests(&self) -> &Requests {
@@ -116,29 +133,37 @@ impl Trace {
     }
 
     /// Returns the requests of a session.
-    pub(super) fn session(&self, nth: usize) -> Vec<ClientRequest> {
-        let turns = self.sessions[nth].iter();
+    pub(super) fn session(&self, index: usize) -> Vec<ClientRequest> {
+        let turns = self.sessions[index].iter();
         turns
             .map(|turn| self.requests.list[*turn].clone())
             .collect()
     }
 
-    /// Returns the starts of all sessions of simultaneous copies, the last one first.
+    /// Schedules every session in each simultaneous copy of the trace. The result is in reverse chronological order, so
+    /// that the caller can pop the next start.
     pub(super) fn starts(&self, copies: u64, random: &mut Random) -> Vec<Start> {
-        let (list, mut starts) = (&self.requests.list, Vec::new());
+        // Copies and coarse timestamps would create artificial bursts. Jitter spreads such starts over the time until
+        // the next recorded request.
+        let needs_jitter = copies > 1 || !self.is_precise;
+        let requests = &self.requests.list;
+
+        let mut starts = Vec::new();
         for (session, turns) in self.sessions.iter().enumerate() {
-            let at_us = list[turns[0]].at_us;
-            // Equal times are distributed until the next recorded time. Some traces have a resolution of seconds.
-            let next = list.get(list.partition_point(|request| request.at_us <= at_us));
-            let next = next.filter(|_| copies > 1 || !self.is_precise);
-            let room_us = next.map_or(0, |next| next.at_us - at_us);
+            let at_us = requests[turns[0]].at_us;
+            let next_index = requests.partition_point(|request| request.at_us <= at_us);
+            let jitter_us_max = match requests.get(next_index) {
+                Some(next) if needs_jitter => next.at_us - at_us,
+                _ => 0,
+            };
             starts.extend((0..copies).map(|copy| Start {
-                at_us: at_us + random.below(room_us),
+                at_us: at_us + random.below(jitter_us_max),
                 session,
                 copy,
             }));
         }
-        starts.sort_by(|one, other| other.cmp(one));
+
+        starts.sort_by(|left, right| right.cmp(left));
         starts
     }
 }
@@ -152,9 +177,9 @@ pub(super) struct Start {
 }
 
 impl TryFrom<PathBuf> for Trace {
-    type Error = String;
+    type Error = TraceError;
 
-    fn try_from(path: PathBuf) -> Result<Self, String> {
+    fn try_from(path: PathBuf) -> Result<Self, TraceError> {
         Self::read(&path)
     }
 }
@@ -165,21 +190,32 @@ impl From<Trace> for PathBuf {
     }
 }
 
-/// Sorts the requests by their times, moves the first one to time 0, and marks follow-ups. Returns the sessions.
-fn order(list: &mut [ClientRequest]) -> Vec<Vec<usize>> {
-    list.sort_by_key(|request| request.at_us);
-    let start_us = list.first().map_or(0, |first| first.at_us);
-    let (mut numbers, mut sessions) = (HashMap::new(), Vec::<Vec<usize>>::new());
-    for (nth, request) in list.iter_mut().enumerate() {
+/// Sorts requests chronologically, and shifts them so that the first one arrives at time 0.
+fn normalize_times(requests: &mut [ClientRequest]) {
+    requests.sort_by_key(|request| request.at_us);
+    let start_us = requests.first().map_or(0, |first| first.at_us);
+    for request in requests {
         request.at_us -= start_us;
-        let next = sessions.len();
-        let number = request
-            .session
-            .map_or(next, |id| *numbers.entry(id).or_insert(next));
-        request.is_followup |= number < next;
-        match sessions.get_mut(number) {
-            Some(turns) => turns.push(nth),
-            None => sessions.push(vec![nth]),
+    }
+}
+
+/// Returns each session's request indices, and marks every request after a session's first as a follow-up.
+fn group_by_session(requests: &mut [ClientRequest]) -> Vec<Vec<usize>> {
+    let mut sessions = Vec::<Vec<usize>>::new();
+    let mut session_by_id = HashMap::new();
+
+    for (index, request) in requests.iter_mut().enumerate() {
+        let new_session = sessions.len();
+        let session = match request.session {
+            Some(id) => *session_by_id.entry(id).or_insert(new_session),
+            None => new_session,
+        };
+
+        if session == new_session {
+            sessions.push(vec![index]);
+        } else {
+            request.is_followup = true;
+            sessions[session].push(index);
         }
     }
     sessions

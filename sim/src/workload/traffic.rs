@@ -1,4 +1,4 @@
-//! [`Traffic`]: one workload of a scenario: its sessions, when they start, and how their clients behave.
+//! Describes a simulated workload: what its sessions contain, when they arrive, and how its clients behave.
 
 use std::fmt;
 
@@ -8,7 +8,7 @@ use super::generate::{BLOCK_TOKENS, PAUSE_US_MAX, TOKENS_MAX};
 use super::trace::Trace;
 use super::{Shape, short};
 
-/// The model of workers and workloads that name none.
+/// The default model name for workers and workloads.
 pub const MODEL: &str = "large";
 
 /// Where the requests of a run come from.
@@ -17,42 +17,37 @@ pub const MODEL: &str = "large";
 pub enum Source {
     /// The workloads of a scenario file.
     Traffic(Vec<Traffic>),
-    /// Short requests with blocks of a few tokens, for the swarm.
+    /// Tiny requests for swarm testing (randomized fault injection).
     Short {
-        /// Requests per second of each API key.
+        /// Each tenant's request rate.
         per_s: Vec<u64>,
-        /// The clients of each key. Keys beyond this list stream token IDs.
+        /// Each tenant's client behaviour. Tenants without an entry use the defaults.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         clients: Vec<ClientPlan>,
     },
 }
 
 impl Source {
-    /// Returns the workloads.
+    /// Returns the workloads. [`Self::Short`] expands to one workload for each tenant with a nonzero rate.
     #[must_use]
     pub fn traffic(&self) -> Vec<Traffic> {
-        let (per_s, clients) = match self {
-            Self::Traffic(all) => return all.clone(),
+        let (tenant_rates, clients) = match self {
+            Self::Traffic(workloads) => return workloads.clone(),
             Self::Short { per_s, clients } => (per_s, clients),
         };
-        let of_key = |(key, per_s): (usize, &u64)| Traffic {
-            client: ClientPlan {
-                key: Some(key as u64),
-                ..clients.get(key).cloned().unwrap_or_default()
-            },
-            ..Traffic::new(
-                Sessions::Short,
-                Arrivals::Rate {
-                    per_s: *per_s as f64,
-                },
-            )
-        };
-        per_s
-            .iter()
-            .enumerate()
-            .filter(|(_, per_s)| **per_s > 0)
-            .map(of_key)
-            .collect()
+
+        let mut workloads = Vec::new();
+        for (tenant, &rate) in tenant_rates.iter().enumerate() {
+            if rate == 0 {
+                continue;
+            }
+
+            let mut workload = Traffic::new(Sessions::Short, Arrivals::Rate { per_s: rate as f64 });
+            workload.client = clients.get(tenant).cloned().unwrap_or_default();
+            workload.client.key = Some(tenant as u64);
+            workloads.push(workload);
+        }
+        workloads
     }
 }
 
@@ -60,23 +55,23 @@ impl Source {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Traffic {
-    /// Its name in reports.
+    /// The name shown in reports.
     pub name: String,
-    /// The content of its sessions.
+    /// What the sessions contain.
     pub sessions: Sessions,
-    /// When they start.
+    /// When sessions start.
     pub arrivals: Arrivals,
-    /// Whether its clients also run the sessions of other such workloads. Sessions then start in the ratio of the
-    /// workloads' clients, however long they take.
+    /// Whether the workload pools its clients with other workloads that set this flag. Sessions then start in
+    /// proportion to the workloads' client counts, regardless of how long they take.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shares_clients: bool,
-    /// Factors of the load in the order of their times. The load changes linearly between them.
+    /// The load profile, in chronological order. The load is interpolated linearly between points.
     pub load: Vec<LoadPoint>,
-    /// A session ends before a follow-up that has more tokens, including its response.
+    /// The context limit. A session ends before any follow-up whose prompt and response would exceed it.
     pub context_tokens_max: u64,
-    /// Longer pauses are shortened to this one.
+    /// The maximum pause between turns. Longer pauses are shortened.
     pub pause_us_max: u64,
-    /// What its clients do.
+    /// How the clients behave.
     pub client: ClientPlan,
 }
 
@@ -84,11 +79,11 @@ pub struct Traffic {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Sessions {
-    /// They are drawn from distributions.
+    /// Sessions drawn from distributions.
     Generated(Box<Shape>),
-    /// They are taken from a trace in their order. After the last one, the first ones return with other content.
+    /// Sessions replayed from a trace in order. If the trace runs out, it starts over with fresh content.
     Recorded(Trace),
-    /// Single requests of the swarm.
+    /// Tiny single requests for swarm testing.
     Short,
 }
 
@@ -96,63 +91,63 @@ pub enum Sessions {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Arrivals {
-    /// At random times: a Poisson process.
+    /// An open loop with Poisson arrivals.
     Rate {
         /// Sessions per second, above 0.
         per_s: f64,
     },
-    /// In a closed loop: a client starts its next session when the previous one has ended.
+    /// A closed loop, in which each client starts a new session when its previous one ends.
     Clients {
-        /// Number of sessions at the same time.
+        /// Number of concurrent sessions.
         clients: usize,
-        /// Number of all sessions; `None` for no end.
+        /// Total number of sessions, or `None` for no limit.
         total: Option<usize>,
     },
-    /// At the times of the trace.
+    /// An open loop that follows the trace's timestamps.
     Recorded {
         /// Number of simultaneous copies, which share only the first block.
         copies: u64,
-        /// Factor by which the recorded time passes faster.
+        /// The replay speed relative to the recording.
         speed: f64,
-        /// Whether the trace starts again at its end, with other content.
+        /// Whether the trace starts over with fresh content when it ends.
         repeats: bool,
     },
 }
 
-/// A point of the load over time.
+/// A point in a load profile.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LoadPoint {
-    /// Time as in the scenario file.
+    /// Milliseconds on the scenario file's timeline.
     pub at_ms: u64,
-    /// Factor of the rate of sessions, or of the number of clients.
+    /// The multiplier for the session rate or the client count.
     pub factor: f64,
 }
 
-/// What the clients of a workload send, and how patient they are.
+/// What a workload's clients send, and how they handle timeouts and errors.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct ClientPlan {
-    /// The model that they name.
+    /// The requested model.
     pub model: String,
-    /// Number of their API key; `None` for the recorded keys.
+    /// The tenant's ID. If `None`, requests from a trace keep their recorded tenants.
     pub key: Option<u64>,
     /// Lower numbers leave a gateway's queue first.
     pub priority: i32,
-    /// Share of their key in an overload; `None` for 1.
+    /// The tenant's weight in fair queueing, or `None` for 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub weight: Option<f64>,
-    /// Number of the first gateways, at which their requests arrive; `None` for all.
+    /// Restricts requests to the first N gateways. `None` uses all gateways.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gateways: Option<usize>,
-    /// Whether requests name their session.
+    /// Whether requests include a session ID.
     pub has_session_ids: bool,
-    /// Share of the sessions whose responses are streamed.
+    /// The fraction of sessions that stream their responses.
     pub streaming: f64,
-    /// Size of a token in their texts; `None` if they send token IDs.
+    /// Bytes of text per token, or `None` if clients send token IDs.
     pub bytes_per_token: Option<f64>,
-    /// Time after which they give up an attempt that has no output.
+    /// How long a client waits for output before abandoning an attempt.
     pub timeout_ms: Option<u64>,
-    /// Further attempts after a timeout or an error.
+    /// Maximum number of retries after a timeout or an error.
     pub retries: u32,
 }
 
@@ -174,7 +169,7 @@ impl Default for ClientPlan {
 }
 
 impl Traffic {
-    /// Creates a constant load.
+    /// Creates a workload with constant load and default clients.
     #[must_use]
     pub fn new(sessions: Sessions, arrivals: Arrivals) -> Self {
         Self {
@@ -189,10 +184,10 @@ impl Traffic {
         }
     }
 
-    /// Returns the size of the engines' blocks if these workloads run together.
+    /// Returns the block size for engines that serve all these workloads, which is the smallest among them.
     #[must_use]
-    pub fn block_tokens(all: &[Self]) -> u32 {
-        let sizes = all.iter().map(|traffic| match &traffic.sessions {
+    pub fn block_tokens(workloads: &[Self]) -> u32 {
+        let sizes = workloads.iter().map(|traffic| match &traffic.sessions {
             Sessions::Generated(_) => BLOCK_TOKENS,
             Sessions::Recorded(trace) => trace.requests().block_tokens,
             Sessions::Short => short::BLOCK_TOKENS,
@@ -200,7 +195,7 @@ impl Traffic {
         sizes.min().unwrap_or(short::BLOCK_TOKENS)
     }
 
-    /// Returns its trace, if it has one.
+    /// Returns the trace that the workload replays, if any.
     #[must_use]
     pub const fn trace(&self) -> Option<&Trace> {
         match &self.sessions {
@@ -209,7 +204,7 @@ impl Traffic {
         }
     }
 
-    /// Returns whether it has a last session.
+    /// Returns whether the workload eventually runs out of sessions.
     #[must_use]
     pub const fn is_finite(&self) -> bool {
         matches!(
@@ -218,25 +213,32 @@ impl Traffic {
         )
     }
 
-    /// Returns the numbers of its API keys, possibly several times.
+    /// Returns the IDs of the workload's tenants, possibly with duplicates.
+    #[deprecated = "later:keys->tenant_ids"]
     pub(crate) fn keys(&self) -> Vec<u64> {
         match (self.client.key, self.trace()) {
-            (None, Some(trace)) => trace.requests().list.iter().map(|it| it.client).collect(),
+            (None, Some(trace)) => trace
+                .requests()
+                .list
+                .iter()
+                .map(|request| request.client)
+                .collect(),
             (key, _) => vec![key.unwrap_or(0)],
         }
     }
 
-    /// Returns the factor of the load at a time. It is constant before the first point and after the last one.
+    /// Interpolates the load multiplier at a given time. It is constant before the first point and after the last.
     pub(crate) fn factor_at(&self, at_ms: u64) -> f64 {
-        let (past, future) = self
-            .load
-            .split_at(self.load.partition_point(|it| it.at_ms < at_ms));
+        let next_index = self.load.partition_point(|point| point.at_ms < at_ms);
+        let (past, future) = self.load.split_at(next_index);
+
         match (past.last(), future.first()) {
             (Some(from), Some(to)) => {
-                let part = (at_ms - from.at_ms) as f64 / (to.at_ms - from.at_ms) as f64;
-                from.factor + part * (to.factor - from.factor)
+                let progress = (at_ms - from.at_ms) as f64 / (to.at_ms - from.at_ms) as f64;
+                from.factor + progress * (to.factor - from.factor)
             }
-            (from, to) => from.or(to).map_or(1.0, |point| point.factor),
+            (Some(nearest), None) | (None, Some(nearest)) => nearest.factor,
+            (None, None) => 1.0,
         }
     }
 }
@@ -248,19 +250,23 @@ impl Arrivals {
         match self {
             Self::Rate { per_s } => *per_s *= factor,
             Self::Clients { clients, total } => {
-                (*clients, *total) = (scaled(*clients), total.map(scaled))
+                *clients = scaled(*clients);
+                *total = total.map(scaled);
             }
             Self::Recorded { speed, .. } => *speed *= factor,
         }
     }
 }
 
+/// Rounds a positive number to three significant digits, but keeps all digits before the decimal point.
+fn rounded(number: f64) -> f64 {
+    let decimals = (2.0 - number.log10().floor()).max(0.0);
+    let scale = 10_f64.powf(decimals);
+    (number * scale).round() / scale
+}
+
 impl fmt::Display for Arrivals {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let rounded = |number: f64| {
-            let scale = 10_f64.powf((2.0 - number.log10().floor()).max(0.0));
-            (number * scale).round() / scale
-        };
         match *self {
             Self::Rate { per_s } => write!(f, "{} sessions/s", rounded(per_s)),
             Self::Clients {

@@ -203,7 +203,7 @@ impl World {
         if plan
             .serving
             .as_ref()
-            .is_some_and(|serving| serving.method == Method::MeshEvents)
+            .is_some_and(|serving| serving.method == Method::CoveyEvents)
         {
             plan.feeds.get_or_insert(FeedPlan::RELIABLE);
         }

@@ -5,7 +5,7 @@ use crate::routing::results;
 const FLEET: &str = r#"
 gateways = 3
 workers = 4
-compare = ["mesh"]
+compare = ["covey"]
 warmup = "60s"
 duration = "160s"
 engine = { cache_tokens = 20_000, prefill_tokens_per_s = 2_000, chunk_tokens = 800 }
@@ -13,7 +13,7 @@ engine = { cache_tokens = 20_000, prefill_tokens_per_s = 2_000, chunk_tokens = 8
 
 fn single(key: &str, tokens: u32, keys: &str) -> String {
     format!(
-        "[[workload]]\nname = '{key}'\nkey = '{key}'\nkind = 'uniform'\nprompt_tokens = {tokens}\noutput_tokens = '{}..{}'\n{keys}",
+        "[[workload]]\nname = '{key}'\ntenant = '{key}'\nkind = 'uniform'\nprompt_tokens = {tokens}\noutput_tokens = '{}..{}'\n{keys}",
         tokens / 8,
         tokens * 3 / 8
     )
@@ -43,8 +43,12 @@ fn a_light_key_keeps_its_goodput_and_the_pool_its_throughput_while_another_flood
         single("b", 400, "sessions = '1/s'"),
     ];
     let [with] = results(&[FLEET, &flood, &light]);
-    let [one_key] = results(&[FLEET, &flood, &light.replace("key = 'b'", "key = 'a'")]);
-    let goodput = [&with, &one_key].map(|it| it.workloads[1].whole.goodput_share.unwrap());
+    let [one_key] = results(&[
+        FLEET,
+        &flood,
+        &light.replace("tenant = 'b'", "tenant = 'a'"),
+    ]);
+    let goodput = [&with, &one_key].map(|it| it.workloads[1].whole.slo_attainment.unwrap());
     let throughput = [&with, &one_key].map(|it| it.whole.throughput_per_s.unwrap());
     assert!(
         goodput[0] >= 0.9 && goodput[1] < 0.1 && throughput[0] >= 0.9 * throughput[1],
@@ -56,10 +60,10 @@ fn a_light_key_keeps_its_goodput_and_the_pool_its_throughput_while_another_flood
 fn endless_conversations_give_room_to_a_key_with_less_work() {
     let agents = |key, keys| {
         format!(
-            "[[workload]]\nname = '{key}'\nkey = '{key}'\nclients = 12\nshared_tokens = 0\nprompt_tokens = 2000\nfollowup_tokens = 1\noutput_tokens = 2\nturns = 1000\npause = '1s'\n{keys}"
+            "[[workload]]\nname = '{key}'\ntenant = '{key}'\nclients = 12\nshared_tokens = 0\nprompt_tokens = 2000\nfollowup_tokens = 1\noutput_tokens = 2\nturns = 1000\npause = '1s'\n{keys}"
         )
     };
-    let fleet = "gateways = 2\nworkers = 2\ncompare = ['mesh']\nwarmup = '70s'\nduration = '130s'\nengine = { cache_tokens = 14_000, prefill_tokens_per_s = 5_000 }";
+    let fleet = "gateways = 2\nworkers = 2\ncompare = ['covey']\nwarmup = '70s'\nduration = '130s'\nengine = { cache_tokens = 14_000, prefill_tokens_per_s = 5_000 }";
     let [mesh] = results(&[
         fleet,
         &agents("a", ""),

@@ -9,8 +9,8 @@ use super::routing::{results, served_from};
 
 const TIMES: &str = "gateways = 2\nwarmup = '0s'";
 const METHODS: [&str; 4] = [
-    "compare = ['mesh']",
-    "compare = ['mesh-events']",
+    "compare = ['covey']",
+    "compare = ['covey-events']",
     "compare = ['hash']",
     "compare = ['stick-table']",
 ];
@@ -30,7 +30,7 @@ fn each_model_has_its_own_workers_and_engine() {
         workload = [{ model = 'a', sessions = '2/s' }, { model = 'b', sessions = '1/s' }]";
     for method in METHODS {
         let [run] = results(&[TIMES, method, fleet]);
-        let goodputs = [0, 1].map(|nth| run.workloads[nth].whole.goodput_share);
+        let goodputs = [0, 1].map(|nth| run.workloads[nth].whole.slo_attainment);
         assert_eq!(
             (goodputs, run.whole.errors),
             ([Some(1.0), Some(0.0)], 0.0),
@@ -46,12 +46,12 @@ fn prefill_workers_compute_the_prompts_and_decode_workers_replace_them() {
     for method in METHODS {
         let [run] = results(&[TIMES, method, fleet]);
         assert!(
-            run.whole.time_per_output_token_p99_s < Some(0.017),
+            run.whole.tpot_p99_s < Some(0.017),
             "no prompt delays a stream: {:?}",
             run.whole
         );
         assert!(
-            (0.7..0.9).contains(&run.whole.cached.unwrap()),
+            (0.7..0.9).contains(&run.whole.cache_hit_rate.unwrap()),
             "{method}: {:?}",
             run.whole
         );
@@ -110,8 +110,7 @@ fn slow_workers_and_host_memory_take_time() {
         fleet,
         "duration = '90s'\nfault = [{ slow = 'w0', factor = 3, for = '20s' }]",
     ]);
-    let [calm, slow] =
-        [run.calm, run.faults[0].during].map(|it| it.time_per_output_token_median_s.unwrap());
+    let [calm, slow] = [run.fault_free, run.faults[0].during].map(|it| it.tpot_median_s.unwrap());
     assert!(calm < 0.013 && slow > 0.03, "{calm} {slow}");
     let tiers = "[engine]\ncache_tokens = 10_000\nhost_tokens = 100_000";
     let [fast, slow] = ["", "host_tokens_per_s = 10_000"].map(|rate| {
@@ -130,11 +129,11 @@ fn errors_count_for_the_one_of_several_faults_that_caused_them() {
     let [partition, worker, gateway] = [0, 1, 2].map(|nth| run.faults[nth].during.errors);
     assert!(partition == 0.0 && worker > 0.0 && gateway > 0.0);
     assert_eq!(worker + gateway, run.whole.errors);
-    let for_slo = run.workloads[0].goodput_share_min;
+    let for_slo = run.workloads[0].slo_attainment_min;
     assert!(
         run.faults
             .iter()
-            .all(|it| for_slo < it.during.goodput_share),
+            .all(|it| for_slo < it.during.slo_attainment),
         "the SLO counts them together"
     );
 }

@@ -10,7 +10,7 @@ duration = "240s"
 engine = { cache_tokens = 40_000, prefill_tokens_per_s = 5_000 }
 workload = { clients = 72, prefixes = 1, shared_tokens = 2_500, prompt_tokens = 2_000, followup_tokens = 100, output_tokens = "30..90", turns = "4..14", pause = { mean = "300ms" }, session_ids = false }
 "#;
-const BOTH: &str = "compare = ['mesh', 'no-admission']";
+const BOTH: &str = "compare = ['covey', 'no-admission']";
 
 #[test]
 fn a_fleet_that_starts_in_a_collapse_reaches_its_peak() {
@@ -19,7 +19,7 @@ fn a_fleet_that_starts_in_a_collapse_reaches_its_peak() {
     let peak = throughput(&[without, &AGENTS.replace("72", "22")]);
     assert!(throughput(&[without, AGENTS]) < 0.5 * peak);
     for keys in ["gateways = 1", "gateways = 4"] {
-        let with = throughput(&[keys, "compare = ['mesh']", AGENTS]);
+        let with = throughput(&[keys, "compare = ['covey']", AGENTS]);
         assert!(with >= 0.9 * peak, "{keys}: {with} of {peak}");
     }
 }
@@ -37,11 +37,11 @@ fn prefill_workers_and_the_device_of_a_hybrid_model_are_protected() {
         ),
         (
             AGENTS.replace("engine = {", hybrid),
-            "compare = ['mesh']\ntuning.load_step = 0",
+            "compare = ['covey']\ntuning.load_step = 0",
             1.1,
         ),
     ] {
-        let [with, without] = ["compare = ['mesh']", off].map(|keys| {
+        let [with, without] = ["compare = ['covey']", off].map(|keys| {
             results::<1>(&["gateways = 2", keys, &fleet])[0]
                 .whole
                 .throughput_per_s
@@ -99,7 +99,7 @@ fn waiting_requests_survive_faults_of_gateways() {
 /// One worker serves four requests per second.
 const FOUR_SLOTS: &str = r#"
 workers = 1
-compare = ["mesh"]
+compare = ["covey"]
 warmup = "0s"
 duration = "60s"
 engine.slots = 4

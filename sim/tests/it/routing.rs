@@ -37,12 +37,12 @@ pub(crate) fn results<const METHODS: usize>(parts: &[&str]) -> [Results; METHODS
 }
 
 fn followups(results: &Results) -> f64 {
-    results.whole.cached_followups.unwrap()
+    results.whole.followup_cache_hit_rate.unwrap()
 }
 
 #[test]
 fn eight_gateways_have_the_results_of_one_and_of_exact_state() {
-    let methods = "compare = ['mesh', 'mesh-events', 'no-mesh', 'llm-d', 'llm-d-syncer']";
+    let methods = "compare = ['covey', 'covey-events', 'no-mesh', 'llm-d', 'llm-d-syncer']";
     let [mesh, events, no_mesh, exact, syncer] = results(&[
         AGENTS,
         "gateways = 8\nduration = '16s'",
@@ -51,7 +51,7 @@ fn eight_gateways_have_the_results_of_one_and_of_exact_state() {
     ]);
     let [alone] = results(&[
         AGENTS,
-        "gateways = 1\nduration = '16s'\ncompare = ['mesh']",
+        "gateways = 1\nduration = '16s'\ncompare = ['covey']",
         NO_DECODING,
     ]);
     for covey in [&mesh, &events] {
@@ -90,7 +90,7 @@ fn goodput_near_saturation_is_that_of_the_best_rival() {
         workload = { kind = "hot-prefix", sessions = "36/s", streaming = true }
         warmup = "10s"
         duration = "24s"
-        compare = ["mesh", "lmetric", "smetric", "llm-d", "dynamo", "smg", "dualmap"]
+        compare = ["covey", "lmetric", "smetric", "llm-d", "dynamo", "smg", "dualmap"]
     "#;
     let [covey, rivals @ ..] = results::<7>(&[fleet]).map(|it| it.whole.goodput_per_s.unwrap());
     let best = rivals.into_iter().fold(0.0, f64::max);
@@ -113,7 +113,7 @@ fn a_block_that_all_requests_have_does_not_attract_them() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, (0..1_000).map(line).collect::<String>()).unwrap();
     let workload = format!("workload.trace = '{}'", file.path().display());
-    let fleet = "gateways = 8\nworkers = 8\nwarmup = '0s'\ncompare = ['mesh', 'lmetric']";
+    let fleet = "gateways = 8\nworkers = 8\nwarmup = '0s'\ncompare = ['covey', 'lmetric']";
     let [covey, exact] = results(&[fleet, &workload, NO_DECODING]).map(|it| it.whole);
     assert!(covey.balance_requests.unwrap() < 1.15, "{covey:?}");
     assert!(
@@ -126,13 +126,13 @@ fn a_block_that_all_requests_have_does_not_attract_them() {
 fn partitioned_gateways_fail_no_request_and_do_better_than_gateways_without_a_mesh() {
     let fleet = r#"
         gateways = 4
-        compare = ["mesh", "no-mesh"]
+        compare = ["covey", "no-mesh"]
         fault = [{ partition = "gw-0..1", at = "8s", for = "12s" }]
     "#;
     let [mesh, no_mesh] = results(&[AGENTS, fleet, NO_DECODING]);
     let [during, without] = [&mesh, &no_mesh].map(|it| it.faults[0].during);
     assert!(
-        during.cached_followups.unwrap() > without.cached_followups.unwrap() + 0.05,
+        during.followup_cache_hit_rate.unwrap() > without.followup_cache_hit_rate.unwrap() + 0.05,
         "{during:?} and {without:?}"
     );
     assert!(
@@ -140,7 +140,7 @@ fn partitioned_gateways_fail_no_request_and_do_better_than_gateways_without_a_me
         "{during:?} and {without:?}"
     );
     assert!(
-        during.cached < mesh.calm.cached,
+        during.cache_hit_rate < mesh.fault_free.cache_hit_rate,
         "the partition has an effect"
     );
     assert!(
@@ -179,8 +179,8 @@ fn a_restarted_gateway_has_the_hits_of_the_others_from_its_first_requests() {
         });
         others - restarted
     };
-    assert!(loss("compare = ['mesh']") < 0.03);
-    assert!(loss("compare = ['mesh-events']") < 0.03);
+    assert!(loss("compare = ['covey']") < 0.03);
+    assert!(loss("compare = ['covey-events']") < 0.03);
     assert!(
         loss("compare = ['no-mesh']") > 0.05,
         "it starts with an empty index"
@@ -238,14 +238,14 @@ fn a_shared_prefix_does_not_attract_requests_to_one_worker_in_a_partition() {
         workers = 24
         workload = { kind = "hot-prefix", sessions = "100/s" }
         warmup = "4s"
-        compare = ["mesh"]
+        compare = ["covey"]
         fault = [{ partition = "gw-0", at = "6s", for = "10s" }]
         duration = "17s"
     "#;
     let [mesh] = results(&[fleet]);
     let during = mesh.faults[0].during;
     assert!(
-        during.balance_requests < Some(1.5) && during.goodput_share > Some(0.99),
+        during.balance_requests < Some(1.5) && during.slo_attainment > Some(0.99),
         "{during:?}"
     );
 }

@@ -33,7 +33,7 @@ fn the_answer_holds_with_other_seeds_and_does_not_depend_on_the_start() {
     let goodput = |workers| {
         results::<1>(&[FLEET, LOAD, &format!("seed = 77\nworkers = {workers}")])[0]
             .whole
-            .goodput_share
+            .slo_attainment
     };
     assert!(goodput(answer.workers) >= Some(0.9) && goodput(answer.workers - 1) < Some(0.9));
 }
@@ -52,7 +52,7 @@ fn faults_and_expectations_need_more_workers() {
         ),
         2 * calm
     );
-    assert!(workers("expect.time_per_output_token = '<= 17ms'") > calm);
+    assert!(workers("expect.tpot = '<= 17ms'") > calm);
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn the_capacity_separates_the_loads_that_meet_the_slo() {
             "workers = 2\nseed = 77\nworkload = {{ kind = 'uniform', sessions = '{}/s' }}",
             factor * per_s
         );
-        results::<1>(&[FLEET, &load])[0].whole.goodput_share
+        results::<1>(&[FLEET, &load])[0].whole.slo_attainment
     };
     assert!(
         goodput(0.9) > Some(0.9) && goodput(1.1) < Some(0.9),
@@ -91,7 +91,7 @@ fn the_capacity_separates_the_loads_that_meet_the_slo() {
 
 #[test]
 fn an_slo_that_no_fleet_meets_has_no_answer() {
-    let slo = "workload.sessions = '1/s'\nwarmup = '5s'\ngoodput.time_per_output_token = '9ms'";
+    let slo = "workload.sessions = '1/s'\nwarmup = '5s'\nslo.tpot = '9ms'";
     assert!(!sized(&[FLEET, slo], Goal::Workers(&[])).is_met);
 }
 
@@ -104,7 +104,12 @@ fn sessions_that_end_early_do_not_pass_for_a_load_that_is_served() {
         Overrides::default(),
     );
     let answer = size(&description.unwrap(), Goal::Workers(&[]), &|_, _| ());
-    assert!(answer.unwrap_err().starts_with("no request arrives"));
+    assert!(
+        answer
+            .unwrap_err()
+            .to_string()
+            .starts_with("no request arrives")
+    );
     let per_s = sized(&[FLEET, batch], Goal::Load)
         .results
         .mean

@@ -4,7 +4,7 @@ use covey_sim::compare::Unsettled;
 
 use super::routing::results;
 
-const DOCUMENTS: &str = "gateways = 1\nworkers = 4\nworkload = { kind = 'documents', sessions = '3/s' }\ncompare = ['mesh']\nduration = '300s'";
+const DOCUMENTS: &str = "gateways = 1\nworkers = 4\nworkload = { kind = 'documents', sessions = '3/s' }\ncompare = ['covey']\nduration = '300s'";
 
 #[test]
 fn the_default_warmup_fills_a_host_tier() {
@@ -15,7 +15,7 @@ fn the_default_warmup_fills_a_host_tier() {
         results(&[DOCUMENTS, host, "warmup = '15s'"]),
     );
     assert!(
-        without.whole.cached < Some(0.77) && with.whole.cached > Some(0.95),
+        without.whole.cache_hit_rate < Some(0.77) && with.whole.cache_hit_rate > Some(0.95),
         "{without:?} {with:?}"
     );
     let unsettled = [without, with, cold].map(|it| it.workloads[0].unsettled);
@@ -48,13 +48,13 @@ fn a_queue_grows_by_the_arrivals_that_the_fleet_does_not_complete() {
 /// This load for each worker was once published as a good result.
 #[test]
 fn the_start_of_an_overload_is_not_measured() {
-    let fleet = "gateways = 1\nworkers = 4\ncompare = ['mesh']\nworkload = { kind = 'hot-prefix', sessions = '36.25/s' }";
+    let fleet = "gateways = 1\nworkers = 4\ncompare = ['covey']\nworkload = { kind = 'hot-prefix', sessions = '36.25/s' }";
     let ([early], [late]) = (
         results(&[fleet, "warmup = '15s'\nduration = '40s'"]),
         results(&[fleet]),
     );
     assert!(early.workloads[0].unsettled.is_some());
-    assert!(late.whole.goodput_share < Some(0.1), "{:?}", late.whole);
+    assert!(late.whole.slo_attainment < Some(0.1), "{:?}", late.whole);
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn faults_count_from_the_end_of_the_warmup_and_methods_get_the_same_sessions() {
     assert_ne!(one.warmup_s, other.warmup_s);
     assert_eq!(one.whole.requests, other.whole.requests);
     assert_eq!(
-        (one.calm.errors, one.faults[0].during.goodput_share),
+        (one.fault_free.errors, one.faults[0].during.slo_attainment),
         (0.0, Some(0.0))
     );
 }

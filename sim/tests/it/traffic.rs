@@ -5,7 +5,7 @@ use covey_sim::world::Served;
 
 use super::routing::{results, served_from};
 
-const FLEET: &str = "gateways = 2\nworkers = 3\nwarmup = '0s'\ncompare = ['mesh']";
+const FLEET: &str = "gateways = 2\nworkers = 3\nwarmup = '0s'\ncompare = ['covey']";
 
 fn second(request: &Served) -> u64 {
     (request.arrived_us / 1_000 - START_MS) / 1_000
@@ -20,7 +20,7 @@ fn texts_of_any_density_hit_like_token_ids() {
             keys,
         ]);
         (
-            run.whole.cached_followups.unwrap(),
+            run.whole.followup_cache_hit_rate.unwrap(),
             run.gateway.unwrap().memory_estimate_bytes,
         )
     };
@@ -55,14 +55,14 @@ fn a_response_without_streaming_survives_its_worker() {
 
 #[test]
 fn a_stick_table_needs_session_ids_and_a_hash_does_not() {
-    let fleet = "gateways = 8\nworkers = 6\nwarmup = '10s'\ncompare = ['mesh', 'stick-table', 'hash', 'no-mesh']\n[workload]\nkind = 'coding-agents'\nclients = 24";
-    let [mesh, table, hash, no_mesh] = results(&[fleet]).map(|it| it.whole.cached.unwrap());
+    let fleet = "gateways = 8\nworkers = 6\nwarmup = '10s'\ncompare = ['covey', 'stick-table', 'hash', 'no-mesh']\n[workload]\nkind = 'coding-agents'\nclients = 24";
+    let [mesh, table, hash, no_mesh] = results(&[fleet]).map(|it| it.whole.cache_hit_rate.unwrap());
     assert!(
         (mesh - table).abs() < 0.02 && hash > no_mesh + 0.1,
         "{mesh} {table} {hash} {no_mesh}"
     );
     let [_, blind, hash, _] =
-        results(&[fleet, "session_ids = false"]).map(|it| it.whole.cached.unwrap());
+        results(&[fleet, "session_ids = false"]).map(|it| it.whole.cache_hit_rate.unwrap());
     assert!(blind < hash - 0.1, "{blind} {hash}");
 }
 
@@ -101,14 +101,15 @@ fn clients_give_up_and_retry() {
     );
     assert!(impatient.whole.errors > 300.0 && impatient.whole.ttft_p99_s <= Some(2.0));
     assert!(
-        patient.calm.goodput_share < Some(0.1) && impatient.calm.goodput_share > Some(0.9),
+        patient.fault_free.slo_attainment < Some(0.1)
+            && impatient.fault_free.slo_attainment > Some(0.9),
         "the engines cancel abandoned requests"
     );
 }
 
 #[test]
 fn an_urgent_workload_overtakes_a_batch() {
-    let [run] = results(&["gateways = 1\nworkers = 1\nwarmup = '30s'\ncompare = ['mesh']\nengine.slots = 4
+    let [run] = results(&["gateways = 1\nworkers = 1\nwarmup = '30s'\ncompare = ['covey']\nengine.slots = 4
         workload = [{ kind = 'uniform', clients = 60, priority = 5 }, { kind = 'uniform', sessions = '0.5/s' }]"]);
     let [batch, urgent] = [0, 1].map(|nth| run.workloads[nth].whole.ttft_median_s.unwrap());
     assert!(3.0 * urgent < batch, "{urgent} {batch}");

@@ -23,7 +23,7 @@ const TPOT_WARNING: &str = "Warning: plan underestimates the workers needed for 
 /// Arguments of `covey-sim plan`.
 #[derive(Args, Debug)]
 #[command(
-    after_help = "The table [goodput] of the file is the SLO. To start a file: covey-sim run --example > fleet.toml"
+    after_help = "The table [slo] of the file is the SLO. To start a file: covey-sim run --example > fleet.toml"
 )]
 pub struct PlanArgs {
     /// Scenario file in TOML
@@ -71,6 +71,10 @@ pub fn plan(args: &PlanArgs) -> Result<ExitCode, String> {
         read.map_err(|why| why.to_string())
     })?;
 
+    for (_, (_, description)) in &all {
+        super::warn_about_deprecated_names(description);
+    }
+
     // The warning precedes all progress lines. With --json, standard output must contain only the JSON document.
     if args.question.json {
         hint(TPOT_WARNING);
@@ -100,7 +104,7 @@ pub fn plan(args: &PlanArgs) -> Result<ExitCode, String> {
         points.push(Point {
             settings,
             scenario,
-            results: size(&description, goal, &on_run)?,
+            results: size(&description, goal, &on_run).map_err(|error| error.to_string())?,
         });
         description.text().clone_into(&mut file);
     }

@@ -148,6 +148,7 @@ fn run_compared(
             recorder.observe(world, |snapshot| recording.add(snapshot));
         }
     })
+    .map_err(|error| error.to_string())
 }
 
 /// Returns how far a run is, as a part of its planned time. An automatic warm-up counts as its first half.

@@ -50,7 +50,10 @@ impl ScenarioArgs {
                 ),
                 (None, Some(name), _) => {
                     return Ok(Selected::Checked(Box::new(
-                        presets::find(name)?.scenario().into(),
+                        presets::find(name)
+                            .map_err(|error| error.to_string())?
+                            .scenario()
+                            .into(),
                     )));
                 }
                 (None, None, Some(seed)) if !is_changed => {
@@ -63,6 +66,7 @@ impl ScenarioArgs {
                 (None, None, _) => Description::parse(EXAMPLE, Path::new("the example"), overrides),
             };
         let description = read.map_err(|error| error.to_string())?;
+        super::warn_about_deprecated_names(&description);
         let mut scenario = description.scenario().map_err(|error| error.to_string())?;
         scenario.plan.seed = self.seed.unwrap_or(scenario.plan.seed);
         Ok(if scenario.is_checked {

@@ -73,7 +73,10 @@ fn selected(args: &ScenariosArgs) -> Result<Vec<&'static Preset>, String> {
     if args.only.is_empty() {
         return Ok(if args.small { SMALL } else { SCENARIOS }.iter().collect());
     }
-    args.only.iter().map(|name| find(name)).collect()
+    args.only
+        .iter()
+        .map(|name| find(name).map_err(|error| error.to_string()))
+        .collect()
 }
 
 fn text(preset: &Preset, plan: &Plan, results: &Results, resources: &Resources) -> String {

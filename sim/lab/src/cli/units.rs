@@ -6,7 +6,9 @@ use covey_sim::scenario::file::quantity::duration;
 
 /// Parses a duration and returns virtual microseconds.
 pub(super) fn moment_us(text: &str) -> Result<u64, String> {
-    duration(text).map(|time| time.as_micros() as u64)
+    duration(text)
+        .map(|time| time.as_micros() as u64)
+        .map_err(|error| error.to_string())
 }
 
 /// Parses seeds, `FROM..TO`.
@@ -39,7 +41,7 @@ mod tests {
         assert_eq!(moment_us("2m"), Ok(120_000_000));
         for wrong in ["12", "s", "1.2.3s", "5 parsecs", "-1s", "1e300h", "NaNs"] {
             assert!(
-                duration(wrong).is_err_and(|why| why.contains('"')),
+                duration(wrong).is_err_and(|why| why.to_string().contains('"')),
                 "{wrong}"
             );
         }

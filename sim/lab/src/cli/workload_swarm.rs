@@ -16,7 +16,7 @@ const SIGNIFICANT_SEEDS: usize = 20;
 /// Runs the seeds, prints a line for each, and saves each loss in `folder`.
 pub(super) fn run(batch: &Batch, folder: &Path, is_json: bool) -> Result<ExitCode, String> {
     let run_seed = |seed| {
-        let contest = contest(seed)?;
+        let contest = contest(seed).map_err(|error| error.to_string())?;
         let line = format!(
             "seed {seed}, {:.0} % of the capacity: {}\n",
             contest.load * 100.0,
@@ -48,7 +48,7 @@ pub(super) fn run(batch: &Batch, folder: &Path, is_json: bool) -> Result<ExitCod
         print_json(&all);
     } else {
         print(&format!(
-            "{} seeds, {losses} lost. With KV events, the mean cached share is {ratio:.3} times as high (I13: at least 0.99).\n",
+            "{} seeds, {losses} lost. With KV events, the mean cache hit rate is {ratio:.3} times as high (I13: at least 0.99).\n",
             all.len()
         ));
     }
@@ -62,7 +62,7 @@ fn conclude(contest: &Contest, folder: &Path) -> Result<String, String> {
     let Some(loss) = contest.loss() else {
         let ((best, goodput), own) = (
             contest.best_simple(),
-            contest.mesh.goodput_share.unwrap_or_default(),
+            contest.covey.slo_attainment.unwrap_or_default(),
         );
         return Ok(format!(
             "goodput {:.1} %, and {:.1} % with {best}",

@@ -77,8 +77,8 @@ pub(super) fn run(scenario: &str, trace: Option<&Path>, real: &Run) -> Result<Ru
         name: name.to_owned(),
         requests: Some(whole.requests as usize),
         errors: Some((whole.errors + whole.unfinished) as usize),
-        cache_hit_rate: whole.cached,
-        followup_cache_hit_rate: whole.cached_followups,
+        cache_hit_rate: whole.cache_hit_rate,
+        followup_cache_hit_rate: whole.followup_cache_hit_rate,
         ttft_ms: ttft_s.map(|(p50, p99)| Quantiles {
             p50: p50 * 1e3,
             p99: p99 * 1e3,

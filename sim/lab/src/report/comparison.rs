@@ -47,7 +47,7 @@ fn gain(methods: &[MethodResults]) -> Vec<String> {
             "No request arrived after the warm-up; raise the load or `duration`.".to_owned(),
         ];
     }
-    if whole.cached.is_none() {
+    if whole.cache_hit_rate.is_none() {
         return vec![format!("With {first}, no request was answered.")];
     }
     let others = |show: &dyn Fn(&Period) -> String| {
@@ -59,11 +59,11 @@ fn gain(methods: &[MethodResults]) -> Vec<String> {
             format!(" ({})", all.join(", "))
         }
     };
-    let cached = |period: &Period| or_dash(period.cached, percent);
+    let cached = |period: &Period| or_dash(period.cache_hit_rate, percent);
     let ttft = |period: &Period| or_dash(period.ttft_median_s, time);
     let p99 = |period: &Period| or_dash(period.ttft_p99_s, time);
     let throughput = |period: &Period| or_dash(period.throughput_per_s, |it| format!("{it:.2}"));
-    let goodput = |period: &Period| or_dash(period.goodput_share, percent);
+    let goodput = |period: &Period| or_dash(period.slo_attainment, percent);
     let mut sentences = vec![
         format!(
             "With {first}, {} of the requests are within the limits{}.",
@@ -104,7 +104,7 @@ fn gain(methods: &[MethodResults]) -> Vec<String> {
 
 /// Names the faults and workloads that miss the SLO, which the whole run can hide.
 pub(super) fn missed_slo(scenario: &Scenario, method: &MethodResults) -> Option<String> {
-    let (results, target) = (&method.mean, scenario.limits.share.0);
+    let (results, target) = (&method.mean, scenario.slo.target.0);
     let faults = results
         .faults
         .iter()
@@ -125,7 +125,7 @@ pub(super) fn missed_slo(scenario: &Scenario, method: &MethodResults) -> Option<
         .chain(workloads);
     let missed = |(name, period): (String, Period)| {
         period
-            .goodput_share
+            .slo_attainment
             .filter(|it| *it < target)
             .map(|it| format!("{name} ({})", percent(it)))
     };
@@ -143,12 +143,12 @@ pub(super) fn missed_slo(scenario: &Scenario, method: &MethodResults) -> Option<
 /// States why most of the requests that are no goodput have missed it, if that is more than one in 200.
 pub(super) fn main_miss(method: &MethodResults) -> Option<String> {
     let whole = method.mean.whole;
-    let missed = whole.requests * (1.0 - whole.goodput_share.filter(|share| *share < 0.995)?);
+    let missed = whole.requests * (1.0 - whole.slo_attainment.filter(|share| *share < 0.995)?);
     let causes = [
         (whole.errors, "an error"),
-        (whole.slow_outputs, "the time per output token"),
+        (whole.tpot_violations, "the time per output token"),
         (
-            missed - whole.errors - whole.slow_outputs,
+            missed - whole.errors - whole.tpot_violations,
             "the time to first token",
         ),
     ];
@@ -192,14 +192,14 @@ fn faults(method: &MethodResults) -> Vec<String> {
     let shares = results
         .faults
         .iter()
-        .filter_map(|fault| Some((fault.during.cached?, &fault.name)));
+        .filter_map(|fault| Some((fault.during.cache_hit_rate?, &fault.name)));
     if let Some((share, name)) = shares.min_by(|one, other| one.0.total_cmp(&other.0)) {
         let calm = results
             .before_faults
-            .cached
+            .cache_hit_rate
             .map(|calm| format!(", against {} before the faults", percent(calm)));
         sentences.push(format!(
-            "The fault with the lowest cached share is `{name}`: {}{}.",
+            "The fault with the lowest cache hit rate is `{name}`: {}{}.",
             percent(share),
             calm.unwrap_or_default()
         ));
@@ -275,7 +275,7 @@ pub(super) fn tables(scenario: &Scenario, methods: &[&MethodResults]) -> Vec<Tab
 /// Returns a chart of each result, with the faults, and their heading. A mean of the seeds would blur a collapse.
 pub(super) fn over_time(scenario: &Scenario, methods: &[&MethodResults]) -> (String, Vec<Chart>) {
     let runs = &methods[0].runs;
-    let goodput = |nth: &usize| runs[*nth].results.whole.goodput_share.unwrap_or_default();
+    let goodput = |nth: &usize| runs[*nth].results.whole.slo_attainment.unwrap_or_default();
     let worst = (0..runs.len())
         .min_by(|one, other| goodput(one).total_cmp(&goodput(other)))
         .unwrap_or(0);
@@ -337,7 +337,7 @@ fn unfinished(method: &MethodResults) -> Option<String> {
     let unfinished = method.mean.whole.unfinished;
     (unfinished > 0.0).then(|| {
         format!(
-            "With {}, {} requests never finished. They miss the limits of goodput.",
+            "With {}, {} requests never finished. They miss the SLO.",
             method.method,
             count(unfinished)
         )

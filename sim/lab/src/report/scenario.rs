@@ -118,12 +118,12 @@ pub(super) fn unsteady(scenario: &Scenario, methods: &[&MethodResults]) -> Vec<S
 
 /// Explains the columns, and adds the notes of the scenario.
 pub(super) fn legend(scenario: &Scenario) -> Vec<String> {
-    let (limits, ms) = (scenario.limits, |us: u64| us as f64 / 1e3);
+    let (limits, ms) = (scenario.slo, |us: u64| us as f64 / 1e3);
     let goodput = format!(
         "Goodput is the share of requests that complete with a time to first token (TTFT) of at most {} ms + {} ms per 1,000 prompt tokens, and a time per output token (TPOT) of at most {} ms.",
         ms(limits.ttft.us),
         ms(limits.ttft_per_1000_tokens.us),
-        ms(limits.time_per_output_token.us),
+        ms(limits.tpot.us),
     );
     [goodput]
         .into_iter()

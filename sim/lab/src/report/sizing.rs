@@ -132,8 +132,8 @@ fn value(sizing: &Sizing, is_load: bool) -> Option<f64> {
 
 fn phrase(method: Method) -> String {
     let phrases = [
-        (Method::Mesh, "the mesh"),
-        (Method::MeshEvents, "the mesh and KV events"),
+        (Method::Covey, "Covey"),
+        (Method::CoveyEvents, "Covey and KV events"),
         (Method::StickTable, "a stick table"),
         (Method::Hash, "a prefix hash"),
     ];
@@ -202,7 +202,7 @@ fn detail(sizing: &Sizing, is_load: bool) -> String {
 fn slo(scenario: &Scenario) -> String {
     let mut text = format!(
         "The SLO: {} goodput in a steady state",
-        percent(scenario.limits.share.0)
+        percent(scenario.slo.target.0)
     );
     text.extend((!scenario.faults.is_empty()).then_some(", during each fault and after them"));
     text.extend((scenario.plan.traffic().len() > 1).then_some(", for each workload"));
@@ -225,7 +225,7 @@ fn trials(sizings: &[Sizing], is_load: bool) -> Vec<Chart> {
                 .trials
                 .iter()
                 .filter(|it| it.model == *model)
-                .map(|it| (it.value, it.goodput_share_min))
+                .map(|it| (it.value, it.slo_attainment_min))
                 .collect(),
         };
         let title = match model {
@@ -238,7 +238,7 @@ fn trials(sizings: &[Sizing], is_load: bool) -> Vec<Chart> {
         let points = [f64::min, f64::max].map(|end| {
             (
                 tried().fold(f64::NAN, end),
-                sizings[0].scenario.limits.share.0,
+                sizings[0].scenario.slo.target.0,
             )
         });
         lines.push(Line {

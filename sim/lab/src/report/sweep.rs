@@ -40,9 +40,9 @@ pub(crate) fn of_sweep(points: &[Point<Comparison>]) -> Report {
         groups.add_groups(&format!("{name}: "), &methods);
         let whole = methods[0].mean.whole;
         conclusion.push(format!(
-            "{name}: {} goodput, {} cached, median TTFT {}.",
-            or_dash(whole.goodput_share, percent),
-            or_dash(whole.cached, percent),
+            "{name}: {} goodput, {} hit rate, median TTFT {}.",
+            or_dash(whole.slo_attainment, percent),
+            or_dash(whole.cache_hit_rate, percent),
             or_dash(whole.ttft_median_s, time)
         ));
         let verdicts = describe_verdicts(&point.scenario.expectations, &point.results.expectations);

@@ -17,7 +17,7 @@ pub(super) const COLUMNS: [Column; 8] = [
     Column {
         header: "goodput",
         title: "Goodput",
-        of: |it| it.goodput_share,
+        of: |it| it.slo_attainment,
         show: percent,
     },
     Column {
@@ -27,9 +27,9 @@ pub(super) const COLUMNS: [Column; 8] = [
         show: rate,
     },
     Column {
-        header: "cached",
-        title: "Cached prompt tokens",
-        of: |it| it.cached,
+        header: "hit rate",
+        title: "Cache hit rate",
+        of: |it| it.cache_hit_rate,
         show: percent,
     },
     Column {
@@ -47,7 +47,7 @@ pub(super) const COLUMNS: [Column; 8] = [
     Column {
         header: "TPOT p50",
         title: "Time per output token, median",
-        of: |it| it.time_per_output_token_median_s,
+        of: |it| it.tpot_median_s,
         show: time,
     },
     Column {

@@ -55,7 +55,7 @@ pub(super) fn restore_defaults(shrinker: &mut Shrinker<'_>) {
         ("/idle_ms", 3_600_000.into()),
         ("/hash_bits", 64.into()),
         ("/links", to_json(&LinkPlan::default())),
-        ("/serving/method", to_json(&Method::Mesh)),
+        ("/serving/method", to_json(&Method::Covey)),
         (ENGINE_PATH, to_json(&EnginePlan::default())),
         ("/serving/engine/cache", to_json(&CachePlan::default())),
         ("/serving/engine/attention_tokens", 0.into()),

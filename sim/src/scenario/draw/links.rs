@@ -1,11 +1,14 @@
-//! Draws delays, broken links, small send queues and partitions.
+//! Adds random network faults to a plan: delays, broken links, small send queues and partitions.
+//!
+//! Each fault class is enabled independently, and draws from a separate random stream. A *node* is a gateway.
 
 use crate::kernel::Random;
 use crate::scenario::{Cut, Fault, Plan, SendQueuePlan};
 
 impl Plan {
+    /// Draws the network's delay, jitter and link failure rate.
     pub(super) fn draw_network(&mut self) {
-        let mut random = self.random("network");
+        let mut random = self.random_stream("network");
         if random.chance(0.5) {
             self.network.delay_ms = random.magnitude(1, 150);
         }
@@ -17,30 +20,37 @@ impl Plan {
         }
     }
 
+    /// Gives about half of the gateways small, rate-limited send queues.
     pub(super) fn draw_send_queues(&mut self) {
-        if let Some(mut random) = self.random_if("queues", 0.4) {
-            let mut nodes: Vec<usize> = (0..self.nodes).filter(|_| random.chance(0.5)).collect();
-            if nodes.is_empty() {
-                nodes.push(random.index(self.nodes));
+        let Some(mut random) = self.enable_with_chance("queues", 0.4) else {
+            return;
+        };
+
+        let mut nodes = Vec::new();
+        for node in 0..self.nodes {
+            if random.chance(0.5) {
+                nodes.push(node);
             }
-            let (bytes, bytes_per_s) = (
-                random.magnitude(1_500, 400_000),
-                random.magnitude(20_000, 2_000_000),
-            );
-            self.network.queues = Some(SendQueuePlan {
-                nodes,
-                bytes,
-                bytes_per_s,
-            });
         }
+        if nodes.is_empty() {
+            nodes.push(random.index(self.nodes));
+        }
+
+        self.network.queues = Some(SendQueuePlan {
+            nodes,
+            bytes: random.magnitude(1_500, 400_000),
+            bytes_per_s: random.magnitude(20_000, 2_000_000),
+        });
     }
 
+    /// Draws which links a partition blocks. A split into two sides is twice as likely as any other shape.
     fn draw_cut(&self, random: &mut Random) -> Cut {
-        let (one, other) = (random.index(self.nodes), random.index(self.nodes));
-        let all = (1 << self.nodes) - 1;
+        let one = random.index(self.nodes);
+        let other = random.index(self.nodes);
+
         match random.below(7) {
             0 | 1 => Cut::Split {
-                side: random.word() & all,
+                side: self.draw_node_mask(random),
             },
             2 => Cut::Isolate { node: one },
             3 => Cut::OneWay {
@@ -53,36 +63,44 @@ impl Plan {
         }
     }
 
-    /// Partitions below the idle timeout delay frames, longer ones break links.
+    /// Draws a subset of the gateways, as a bitmask.
+    fn draw_node_mask(&self, random: &mut Random) -> u64 {
+        random.word() & ((1 << self.nodes) - 1)
+    }
+
+    /// Draws one-off, flapping and staggered partitions. A partition shorter than the idle timeout only delays frames,
+    /// while a longer one breaks links.
     pub(super) fn draw_partitions(&mut self) {
-        if let Some(mut random) = self.random_if("partitions", 0.6) {
+        if let Some(mut random) = self.enable_with_chance("partitions", 0.6) {
             for _ in 0..random.between(1, 4) {
                 let cut = self.draw_cut(&mut random);
-                let (at_ms, for_ms) = (
-                    self.moment(&mut random),
-                    random.magnitude(50, self.faults_ms),
-                );
-                self.event(at_ms, Fault::Cut { cut, for_ms });
+                let at_ms = self.draw_time_ms(&mut random);
+                let for_ms = random.magnitude(50, self.faults_ms);
+                self.schedule(at_ms, Fault::Cut { cut, for_ms });
             }
         }
-        if let Some(mut random) = self.random_if("flaps", 0.4) {
+
+        if let Some(mut random) = self.enable_with_chance("flaps", 0.4) {
             let cut = self.draw_cut(&mut random);
-            let (on_ms, off_ms) = (random.magnitude(20, 6_000), random.magnitude(20, 4_000));
-            let (at_ms, for_ms) = (self.moment(&mut random), random.magnitude(500, 20_000));
-            self.event(
-                at_ms,
-                Fault::Flap {
-                    cut,
-                    on_ms,
-                    off_ms,
-                    for_ms,
-                },
-            );
+            let on_ms = random.magnitude(20, 6_000);
+            let off_ms = random.magnitude(20, 4_000);
+            let at_ms = self.draw_time_ms(&mut random);
+            let for_ms = random.magnitude(500, 20_000);
+            let flap = Fault::Flap {
+                cut,
+                on_ms,
+                off_ms,
+                for_ms,
+            };
+            self.schedule(at_ms, flap);
         }
-        if let Some(mut random) = self.random_if("stagger", 0.3) {
-            let nodes = (random.word() & ((1 << self.nodes) - 1)).max(1);
-            let (at_ms, step_ms) = (self.moment(&mut random), random.magnitude(10, 3_000));
-            self.event(at_ms, Fault::Stagger { nodes, step_ms });
+
+        // Isolate some gateways one by one, and reconnect them in a different order.
+        if let Some(mut random) = self.enable_with_chance("stagger", 0.3) {
+            let nodes = self.draw_node_mask(&mut random).max(1);
+            let at_ms = self.draw_time_ms(&mut random);
+            let step_ms = random.magnitude(10, 3_000);
+            self.schedule(at_ms, Fault::Stagger { nodes, step_ms });
         }
     }
 }

@@ -1,4 +1,6 @@
-//! Draws clients and engines. They are small, so that engines reject requests and gateways queue them within seconds.
+//! Adds random clients, engines and engine outages to a plan, so that the run exercises the real router.
+//!
+//! The engines are deliberately tiny. They start rejecting requests within seconds, which forces the gateways to queue.
 
 use super::workers::draw_cache;
 use crate::compare::Method;
@@ -8,141 +10,195 @@ use crate::workload::{ClientPlan, MODEL, Source};
 use covey_router::Tuning;
 
 impl Plan {
-    /// Gives every third seed clients and engines instead of generated ops. This changes the size of the plan, so it
-    /// precedes all faults.
+    /// Gives every third seed clients and engines instead of generated operations. This resizes the fleet, so it must
+    /// run before any fault is drawn.
     pub(super) fn draw_serving(&mut self) {
         if self.seed % 3 != 2 {
             return;
         }
-        let mut random = self.random("serving");
+
+        let mut random = self.random_stream("serving");
         self.nodes = self.nodes.min(5);
         self.workers = random.magnitude(1, 6) as usize;
         self.capacity_tokens = random.magnitude(64, 800);
-        // A gateway needs three reports of a full engine before it queues requests.
+        // Allow enough time for queueing to start, which takes three reports that an engine is full.
         self.faults_ms = random.between(6_000, 12_000);
-        let keys = random.between(1, 4);
-        let mut per_s: Vec<_> = (0..keys).map(|_| random.magnitude(2, 60)).collect();
+
+        let tenants = random.between(1, 4);
+        let mut tenant_rates: Vec<_> = (0..tenants).map(|_| random.magnitude(2, 60)).collect();
         let mut engine = draw_engine(&mut random);
+
+        // Add a tenant that floods the fleet. The flood should hit the engines' concurrency limit rather than their
+        // cache size.
         if random.chance(0.5) {
-            per_s.push(random.magnitude(100, 400));
-            // The flood must exceed the slots of the engines, and not their caches.
+            tenant_rates.push(random.magnitude(100, 400));
             self.workers = self.workers.min(3);
             self.capacity_tokens = self.capacity_tokens.max(200) * engine.cache.groups.len() as u64;
             engine.running_max = random.between(2, 4) as usize;
             engine.decode_step_us = random.between(20_000, 50_000);
         }
+
+        // Such short requests gain nothing from waiting for KV cache headroom. Some plans make them wait anyway, so
+        // that admission control is tested under faults.
+        let forces_admission_control = self.random_stream("admission").chance(0.3);
+        let tuning = forces_admission_control.then_some(Tuning {
+            gain_min: -1e6,
+            ..Tuning::DEFAULT
+        });
+
         let groups = self.draw_groups(&engine);
-        let clients = self.draw_clients(per_s.len(), &groups);
+        let clients = self.draw_clients(tenant_rates.len(), &groups);
         self.serving = Some(Serving {
-            workload: Source::Short { per_s, clients },
+            workload: Source::Short {
+                per_s: tenant_rates,
+                clients,
+            },
             groups,
             runs_to_end: false,
             from_ms: random.below(1_000),
             engine,
-            method: Method::Mesh,
+            method: Method::Covey,
             assumed_cache_tokens: None,
-            // These short requests gain nothing from waiting for room, but faults must meet requests that do.
             slo: None,
-            tuning: self.random("admission").chance(0.3).then_some(Tuning {
-                gain_min: -1e6,
-                ..Tuning::DEFAULT
-            }),
+            tuning,
             gateway_waiting_max: Some(random.magnitude(1, 24) as usize),
         });
     }
 
-    /// Draws a second pool, and prefill workers for the first one.
+    /// Sometimes assigns workers to a second model, and sometimes splits the rest into prefill and decode workers.
+    /// Workers outside the returned groups serve the default model.
     fn draw_groups(&self, engine: &EnginePlan) -> Vec<WorkerGroup> {
-        let (mut random, mut groups, mut left) = (self.random("groups"), Vec::new(), self.workers);
-        let group = |workers, role| WorkerGroup {
+        let mut random = self.random_stream("groups");
+        let new_group = |workers, role| WorkerGroup {
             role,
             ..WorkerGroup::new(workers, self.capacity_tokens, engine.clone())
         };
-        if left > 1 && random.chance(0.4) {
-            let workers = 1 + random.index(left - 1);
+
+        let mut groups = Vec::new();
+        let mut unassigned = self.workers;
+        if unassigned > 1 && random.chance(0.4) {
+            let workers = 1 + random.index(unassigned - 1);
             groups.push(WorkerGroup {
                 model: "small".to_owned(),
                 engine: draw_engine(&mut random),
-                ..group(workers, WorkerRole::Both)
+                ..new_group(workers, WorkerRole::Both)
             });
-            left -= workers;
+            unassigned -= workers;
         }
-        if left > 1 && random.chance(0.4) {
-            let workers = 1 + random.index(left - 1);
-            groups.push(group(workers, WorkerRole::Prefill));
-            groups.push(group(left - workers, WorkerRole::Decode));
+
+        if unassigned > 1 && random.chance(0.4) {
+            let prefill_workers = 1 + random.index(unassigned - 1);
+            groups.push(new_group(prefill_workers, WorkerRole::Prefill));
+            groups.push(new_group(unassigned - prefill_workers, WorkerRole::Decode));
         }
         groups
     }
 
-    fn draw_clients(&self, keys: usize, groups: &[WorkerGroup]) -> Vec<ClientPlan> {
-        let mut random = self.random("clients");
+    /// Draws each tenant's client behaviour, including which model it requests.
+    fn draw_clients(&self, tenants: usize, groups: &[WorkerGroup]) -> Vec<ClientPlan> {
+        let mut random = self.random_stream("clients");
         let bytes_per_token = random.between(20, 60) as f64 / 10.0;
-        let client = |_| ClientPlan {
-            model: groups
-                .first()
-                .filter(|_| random.chance(0.5))
-                .map_or(MODEL, |it| &it.model)
-                .to_owned(),
-            bytes_per_token: random.chance(0.75).then_some(bytes_per_token),
-            streaming: [0.0, 0.5, 1.0, 1.0][random.index(4)],
-            has_session_ids: random.chance(0.5),
-            timeout_ms: random.chance(0.2).then(|| random.magnitude(20, 2_000)),
-            retries: random.chance(0.2).into(),
-            ..ClientPlan::default()
-        };
-        (0..keys).map(client).collect()
+
+        let mut clients = Vec::new();
+        for _ in 0..tenants {
+            // If the fleet has a second model, the first group serves it.
+            let model = match groups.first() {
+                Some(group) if random.chance(0.5) => &group.model,
+                _ => MODEL,
+            };
+            clients.push(ClientPlan {
+                model: model.to_owned(),
+                bytes_per_token: random.chance(0.75).then_some(bytes_per_token),
+                streaming: [0.0, 0.5, 1.0, 1.0][random.index(4)],
+                has_session_ids: random.chance(0.5),
+                timeout_ms: random.chance(0.2).then(|| random.magnitude(20, 2_000)),
+                retries: random.chance(0.2).into(),
+                ..ClientPlan::default()
+            });
+        }
+        clients
     }
 
-    /// Draws outages of engines, and adapts the plan to the faults that were drawn for all plans.
+    /// Adapts the features drawn so far to a plan with real routers, and adds the faults that only such plans support.
     pub(super) fn draw_serving_faults(&mut self) {
         let Some(serving) = &mut self.serving else {
             return;
         };
         if self.feeds.is_some() {
-            serving.method = Method::MeshEvents;
+            serving.method = Method::CoveyEvents;
         }
-        // The engines and the routers replace these generators.
+
+        // KV events and pending prompts come from the engines and routers, so turn off their synthetic generators.
         self.caches.clear();
         self.pending_hashes_max = 0;
-        if let Some(mut random) = self.random_if("outages", 0.5) {
-            for _ in 0..random.between(1, 3) {
-                let (at_ms, worker) = (self.moment(&mut random), random.index(self.workers));
-                let fault = Fault::WorkersDown {
-                    worker,
-                    count: random.between(1, (self.workers - worker) as u64) as usize,
-                    for_ms: random.magnitude(50, 6_000),
-                };
-                self.event(at_ms, fault);
-            }
+
+        self.draw_engine_outages();
+        self.draw_health_check_faults();
+    }
+
+    /// Draws outages that each kill a range of consecutive workers.
+    fn draw_engine_outages(&mut self) {
+        let Some(mut random) = self.enable_with_chance("outages", 0.5) else {
+            return;
+        };
+
+        for _ in 0..random.between(1, 3) {
+            let at_ms = self.draw_time_ms(&mut random);
+            let worker = random.index(self.workers);
+            let outage = Fault::WorkersDown {
+                worker,
+                count: random.between(1, (self.workers - worker) as u64) as usize,
+                for_ms: random.magnitude(50, 6_000),
+            };
+            self.schedule(at_ms, outage);
         }
-        if let Some(mut random) = self.random_if("owners", 0.3) {
-            // They start early and last, so that the bounds of I16 can expire.
-            let (at_ms, worker) = (random.between(1_500, 3_000), random.index(self.workers));
-            let for_ms = self.faults_ms - at_ms;
-            match random.index(3) {
-                0 => return self.event(at_ms, Fault::BlockOwner { worker, for_ms }),
-                1 => self.event(at_ms, Fault::WorkerRestart { worker }),
-                _ => self.event(
-                    at_ms,
-                    Fault::WorkersDown {
-                        worker,
-                        count: 1,
-                        for_ms,
-                    },
-                ),
+    }
+
+    /// Disrupts a worker's *owners*, the two gateways that run its health checks on behalf of the mesh. Either one
+    /// owner cannot reach the worker, or both freeze just as the worker restarts or dies.
+    fn draw_health_check_faults(&mut self) {
+        let Some(mut random) = self.enable_with_chance("owners", 0.3) else {
+            return;
+        };
+
+        // The fault starts early and lasts to the end, so that it outlasts the deadlines of invariant I16 (health
+        // checks do not depend on how many gateways are connected).
+        let at_ms = random.between(1_500, 3_000);
+        let worker = random.index(self.workers);
+        let for_ms = self.faults_ms - at_ms;
+
+        match random.index(3) {
+            0 => self.schedule(at_ms, Fault::BlockOwner { worker, for_ms }),
+            1 => {
+                self.schedule(at_ms, Fault::WorkerRestart { worker });
+                self.schedule(at_ms, Fault::FreezeOwners { worker, for_ms });
             }
-            self.event(at_ms, Fault::FreezeOwners { worker, for_ms });
+            _ => {
+                let outage = Fault::WorkersDown {
+                    worker,
+                    count: 1,
+                    for_ms,
+                };
+                self.schedule(at_ms, outage);
+                self.schedule(at_ms, Fault::FreezeOwners { worker, for_ms });
+            }
         }
     }
 }
 
+/// Draws a parameter for the engine's cost model. Sometimes returns 0, which disables that cost.
+fn draw_optional_cost(random: &mut Random, min: u64, max: u64) -> u64 {
+    let is_enabled = random.chance(0.7);
+    let value = random.magnitude(min, max);
+    if is_enabled { value } else { 0 }
+}
+
+/// Draws a small engine's speeds, request limits and cache layout.
 fn draw_engine(random: &mut Random) -> EnginePlan {
-    // Each of these costs is absent in some plans.
-    let mut optional = |least, most| u64::from(random.chance(0.7)) * random.magnitude(least, most);
-    let attention_tokens = optional(30, 1_000) as u32;
-    let decode_step_us = optional(5_000, 50_000);
-    let decode_read_tokens_per_s = optional(20_000, 1_000_000);
+    let attention_tokens = draw_optional_cost(random, 30, 1_000) as u32;
+    let decode_step_us = draw_optional_cost(random, 5_000, 50_000);
+    let decode_read_tokens_per_s = draw_optional_cost(random, 20_000, 1_000_000);
+
     EnginePlan {
         prefill_tokens_per_s: random.magnitude(1_000, 20_000) as u32,
         attention_tokens,
@@ -156,7 +212,7 @@ fn draw_engine(random: &mut Random) -> EnginePlan {
         } else {
             CachePlan::default()
         },
-        // A transfer takes as long as a step, so that faults meet it.
+        // A KV transfer takes about as long as an engine step, so that faults can interrupt it.
         transfer_tokens_per_s: 2_000,
         ..EnginePlan::default()
     }

@@ -1,5 +1,7 @@
-//! Draws faults of workers: restarts, tokens, removals, deployments, capacities, resets, labels, engine events, kinds
-//! of caches, lists, pending prompts.
+//! Adds random worker faults to a plan, such as restarts, removals, capacity changes and unreliable KV events.
+//!
+//! Each fault class is enabled independently, and draws from a separate random stream. A *node* is a gateway, and a
+//! *feed* is a worker's stream of KV events.
 
 use covey_mesh::limits::PENDING_HASHES_PER_WORKER_MAX;
 
@@ -7,200 +9,242 @@ use crate::kernel::Random;
 use crate::scenario::{CachePlan, Fault, FeedPlan, Plan};
 use covey_engine::Group;
 
-/// Runs with more workers or a longer fault phase have no engine events, because they would take too long.
+/// Larger or longer runs get no KV events, because they would take too long to simulate.
 const FEED_WORKERS_MAX: usize = 12;
 const FEED_FAULTS_MS_MAX: u64 = 20_000;
 
 impl Plan {
-    pub(super) fn draw_engines(&mut self) {
-        if let Some(mut random) = self.random_if("engines", 0.5) {
+    /// Draws engine restarts, and faults that make them hard to detect. Gateways detect a restart by probing the
+    /// worker's boot ID, which identifies its process.
+    pub(super) fn draw_engine_restarts(&mut self) {
+        if let Some(mut random) = self.enable_with_chance("engines", 0.5) {
             for _ in 0..random.between(1, 4) {
-                let (at_ms, worker) = (self.moment(&mut random), random.index(self.workers));
-                self.event(at_ms, Fault::WorkerRestart { worker });
+                let at_ms = self.draw_time_ms(&mut random);
+                let worker = random.index(self.workers);
+                self.schedule(at_ms, Fault::WorkerRestart { worker });
             }
         }
-        if let Some(mut random) = self.random_if("tokens", 0.5) {
-            let (at_ms, worker, process) = (
-                self.moment(&mut random),
-                random.index(self.workers),
-                random.below(3),
-            );
-            self.event(at_ms, Fault::WorkerOldBootId { worker, process });
+
+        // An engine restarts with a boot ID that it has used before.
+        if let Some(mut random) = self.enable_with_chance("tokens", 0.5) {
+            let at_ms = self.draw_time_ms(&mut random);
+            let worker = random.index(self.workers);
+            let process = random.below(3);
+            self.schedule(at_ms, Fault::WorkerOldBootId { worker, process });
         }
-        if let Some(mut random) = self.random_if("token-flaps", 0.5) {
-            let (at_ms, worker) = (self.moment(&mut random), random.index(self.workers));
+
+        // Two engines respond at the same address, so the boot ID flaps.
+        if let Some(mut random) = self.enable_with_chance("token-flaps", 0.5) {
+            let at_ms = self.draw_time_ms(&mut random);
+            let worker = random.index(self.workers);
             let for_ms = random.magnitude(300, 8_000);
-            self.event(at_ms, Fault::WorkerFlap { worker, for_ms });
+            self.schedule(at_ms, Fault::WorkerFlap { worker, for_ms });
         }
-        if let Some(mut random) = self.random_if("probes", 0.5) {
+
+        if let Some(mut random) = self.enable_with_chance("probes", 0.5) {
             self.probe_delay_ms = random.magnitude(400, 8_000);
         }
     }
 
+    /// Enables KV events in some plans, along with varied cache layouts, delivery faults and broken subscriptions.
     pub(super) fn draw_feeds(&mut self) {
-        let mut random = self.random("feeds");
-        if !random.chance(0.4)
-            || self.faults_ms > FEED_FAULTS_MS_MAX
-            || self.workers > FEED_WORKERS_MAX
-        {
+        if self.faults_ms > FEED_FAULTS_MS_MAX || self.workers > FEED_WORKERS_MAX {
             return;
         }
+        let Some(mut random) = self.enable_with_chance("feeds", 0.4) else {
+            return;
+        };
+
         let mut feeds = FeedPlan {
             batch_ms: random.magnitude(15, 200),
             copies: random.magnitude(8, 120),
             kept: random.magnitude(2, 2_000),
             delay_ms: random.magnitude(1, 30),
-            jitter_ms: 0,
-            loss: 0.0,
-            duplicate: 0.0,
-            replay_cut: 0.0,
-            replay_lost: 0.0,
+            ..FeedPlan::RELIABLE
         };
-        let mut random = self.random("feed-faults");
-        if random.chance(0.5) {
-            feeds.jitter_ms = random.magnitude(1, 300);
-        }
-        if random.chance(0.5) {
-            feeds.loss = random.between(1, 100) as f64 / 1_000.0;
-        }
-        if random.chance(0.3) {
-            feeds.duplicate = 0.05;
-        }
-        if random.chance(0.3) {
-            (feeds.replay_cut, feeds.replay_lost) = (0.3, 0.2);
-        }
+        draw_delivery_faults(&mut feeds, &mut self.random_stream("feed-faults"));
         self.feeds = Some(feeds);
-        if let Some(mut random) = self.random_if("caches", 0.6) {
-            let kinds = random.between(1, 3);
-            self.caches = (0..kinds).map(|_| draw_cache(&mut random)).collect();
+
+        if let Some(mut random) = self.enable_with_chance("caches", 0.6) {
+            let layouts = random.between(1, 3);
+            self.caches = (0..layouts).map(|_| draw_cache(&mut random)).collect();
         }
-        if let Some(mut random) = self.random_if("subscriptions", 0.5) {
+
+        if let Some(mut random) = self.enable_with_chance("subscriptions", 0.5) {
             for _ in 0..random.between(1, 6) {
-                let (at_ms, node) = (self.moment(&mut random), random.index(self.nodes));
+                let at_ms = self.draw_time_ms(&mut random);
+                let node = random.index(self.nodes);
                 let worker = random.index(self.workers);
-                self.event(at_ms, Fault::Unsubscribe { node, worker });
+                self.schedule(at_ms, Fault::Unsubscribe { node, worker });
             }
         }
-        self.draw_raises();
+
+        self.draw_invalidations();
     }
 
-    /// Draws workers that only some gateways list.
-    pub(super) fn draw_lists(&mut self) {
-        let Some(mut random) = self.random_if("lists", 0.25) else {
+    /// Draws workers that service discovery reports to only some of the gateways.
+    pub(super) fn draw_partial_discovery(&mut self) {
+        let Some(mut random) = self.enable_with_chance("lists", 0.25) else {
             return;
         };
+
         for _ in 0..random.between(1, 2 * self.workers as u64) {
-            let (at_ms, worker) = (self.moment(&mut random), random.index(self.workers));
-            let count = random.magnitude(1, self.nodes as u64);
-            let nodes = (0..count).fold(0, |nodes, _| nodes | 1 << random.index(self.nodes));
-            self.event(at_ms, Fault::ListedBy { worker, nodes });
+            let at_ms = self.draw_time_ms(&mut random);
+            let worker = random.index(self.workers);
+
+            let mut node_mask = 0;
+            for _ in 0..random.magnitude(1, self.nodes as u64) {
+                node_mask |= 1 << random.index(self.nodes);
+            }
+            self.schedule(
+                at_ms,
+                Fault::ListedBy {
+                    worker,
+                    nodes: node_mask,
+                },
+            );
         }
     }
 
+    /// Draws how many in-flight prompt hashes a gateway announces per worker. Some plans exceed the mesh's limit.
     pub(super) fn draw_pending(&mut self) {
-        if let Some(mut random) = self.random_if("pending", 0.7) {
-            let bound = PENDING_HASHES_PER_WORKER_MAX as u64;
+        if let Some(mut random) = self.enable_with_chance("pending", 0.7) {
+            let limit = PENDING_HASHES_PER_WORKER_MAX as u64;
             self.pending_hashes_max = if random.chance(0.3) {
-                random.between(bound + 1, bound + 100)
+                random.between(limit + 1, limit + 100)
             } else {
-                random.magnitude(1, bound)
+                random.magnitude(1, limit)
             };
         }
     }
 
-    /// Half of them occur just before the engines stop, when no further batch hides an op that is missing.
-    fn draw_raises(&mut self) {
-        if let Some(mut random) = self.random_if("raises", 0.5) {
-            for _ in 0..random.between(1, 3) {
-                let (early, late) = (self.moment(&mut random), self.faults_ms - random.below(100));
-                let at_ms = if random.chance(0.5) { early } else { late };
-                let (node, worker) = (random.index(self.nodes), random.index(self.workers));
-                self.event(at_ms, Fault::Raise { node, worker });
-            }
-        }
-    }
+    /// Draws operator commands that discard everything the mesh knows about a running worker's cache.
+    fn draw_invalidations(&mut self) {
+        let Some(mut random) = self.enable_with_chance("raises", 0.5) else {
+            return;
+        };
 
-    pub(super) fn draw_removals(&mut self) {
-        if let Some(mut random) = self.random_if("removals", 0.5) {
-            for _ in 0..random.magnitude(1, (self.workers as u64 / 3).max(2)) {
-                let (at_ms, worker) = (self.moment(&mut random), random.index(self.workers));
-                let for_ms = random.magnitude(50, 6_000);
-                self.event(at_ms, Fault::Remove { worker, for_ms });
-            }
-        }
-        if let Some(mut random) = self.random_if("deployments", 0.4) {
-            for _ in 0..random.between(1, 5) {
-                let (at_ms, worker) = (self.moment(&mut random), random.index(self.workers));
-                let count = random.between(1, (self.workers - worker) as u64) as usize;
-                let is_reported = random.chance(0.7);
-                self.event(
-                    at_ms,
-                    Fault::Deploy {
-                        worker,
-                        count,
-                        is_reported,
-                    },
-                );
-            }
-        }
-    }
+        for _ in 0..random.between(1, 3) {
+            // Half of the commands come just before the engines stop, when no later event can mask a lost operation.
+            let any_time_ms = self.draw_time_ms(&mut random);
+            let near_end_ms = self.faults_ms - random.below(100);
+            let at_ms = if random.chance(0.5) {
+                any_time_ms
+            } else {
+                near_end_ms
+            };
 
-    pub(super) fn draw_labels(&mut self) {
-        if let Some(mut random) = self.random_if("labels", 0.5) {
-            for _ in 0..random.between(1, 6) {
-                let (at_ms, node) = (self.moment(&mut random), random.index(self.nodes));
-                let (worker, is_set) = (random.index(self.workers), random.chance(0.6));
-                self.event(
-                    at_ms,
-                    Fault::Label {
-                        node,
-                        worker,
-                        is_set,
-                    },
-                );
-            }
-        }
-    }
-
-    pub(super) fn draw_capacities(&mut self) {
-        if let Some(mut random) = self.random_if("capacities", 0.5) {
-            for _ in 0..random.between(1, 4) {
-                let (at_ms, worker) = (self.moment(&mut random), random.index(self.workers));
-                let tokens = random.magnitude(64, self.capacity_tokens.max(64) * 4);
-                self.event(at_ms, Fault::Capacity { worker, tokens });
-            }
-        }
-        if let Some(mut random) = self.random_if("resets", 0.5) {
-            let (at_ms, node) = (self.moment(&mut random), random.index(self.nodes));
+            let node = random.index(self.nodes);
             let worker = random.index(self.workers);
-            self.event(at_ms, Fault::Reset { node, worker });
+            self.schedule(at_ms, Fault::Raise { node, worker });
+        }
+    }
+
+    /// Draws workers that temporarily disappear from service discovery, and deployments that replace workers.
+    pub(super) fn draw_removals(&mut self) {
+        if let Some(mut random) = self.enable_with_chance("removals", 0.5) {
+            let removals_max = (self.workers as u64 / 3).max(2);
+            for _ in 0..random.magnitude(1, removals_max) {
+                let at_ms = self.draw_time_ms(&mut random);
+                let worker = random.index(self.workers);
+                let for_ms = random.magnitude(50, 6_000);
+                self.schedule(at_ms, Fault::Remove { worker, for_ms });
+            }
+        }
+
+        if let Some(mut random) = self.enable_with_chance("deployments", 0.4) {
+            for _ in 0..random.between(1, 5) {
+                let at_ms = self.draw_time_ms(&mut random);
+                let worker = random.index(self.workers);
+                let deployment = Fault::Deploy {
+                    worker,
+                    count: random.between(1, (self.workers - worker) as u64) as usize,
+                    is_reported: random.chance(0.7),
+                };
+                self.schedule(at_ms, deployment);
+            }
+        }
+    }
+
+    /// Draws operator commands that set or remove a worker label.
+    pub(super) fn draw_labels(&mut self) {
+        let Some(mut random) = self.enable_with_chance("labels", 0.5) else {
+            return;
+        };
+
+        for _ in 0..random.between(1, 6) {
+            let at_ms = self.draw_time_ms(&mut random);
+            let change = Fault::Label {
+                node: random.index(self.nodes),
+                worker: random.index(self.workers),
+                is_set: random.chance(0.6),
+            };
+            self.schedule(at_ms, change);
+        }
+    }
+
+    /// Draws changes to a worker's reported cache size, and an operator command that makes the mesh forget which
+    /// prompts it routed to a worker.
+    pub(super) fn draw_capacities(&mut self) {
+        if let Some(mut random) = self.enable_with_chance("capacities", 0.5) {
+            for _ in 0..random.between(1, 4) {
+                let at_ms = self.draw_time_ms(&mut random);
+                let worker = random.index(self.workers);
+                let tokens = random.magnitude(64, self.capacity_tokens.max(64) * 4);
+                self.schedule(at_ms, Fault::Capacity { worker, tokens });
+            }
+        }
+
+        if let Some(mut random) = self.enable_with_chance("resets", 0.5) {
+            let at_ms = self.draw_time_ms(&mut random);
+            let node = random.index(self.nodes);
+            let worker = random.index(self.workers);
+            self.schedule(at_ms, Fault::Reset { node, worker });
         }
     }
 }
 
-/// Draws up to four groups in any order. At least one has full attention, as in the models that gateways score by
-/// events.
+/// Makes KV event delivery unreliable with a random mix of jitter, loss, duplication and failed replays.
+fn draw_delivery_faults(feeds: &mut FeedPlan, random: &mut Random) {
+    if random.chance(0.5) {
+        feeds.jitter_ms = random.magnitude(1, 300);
+    }
+    if random.chance(0.5) {
+        feeds.loss = random.between(1, 100) as f64 / 1_000.0;
+    }
+    if random.chance(0.3) {
+        feeds.duplicate = 0.05;
+    }
+    if random.chance(0.3) {
+        feeds.replay_cut = 0.3;
+        feeds.replay_lost = 0.2;
+    }
+}
+
+/// Draws a cache layout with up to four attention groups and optional host memory. At least one group uses full
+/// attention, which gateways need in order to route by KV events.
 pub(super) fn draw_cache(random: &mut Random) -> CachePlan {
     let mut groups = vec![Group::Full];
     for _ in 0..random.below(4) {
         groups.push(match random.below(8) {
             0 => Group::Full,
             1..=3 => Group::Recurrent,
-            // With blocks of 4 tokens, these windows need 1 to 4 blocks.
+            // With 4-token blocks, these windows span 1 to 4 blocks.
             _ => Group::Sliding {
                 window_tokens: random.between(2, 16) as u32,
             },
         });
     }
     random.shuffle(&mut groups);
-    let has_host = random.chance(0.5);
+
+    let has_host_memory = random.chance(0.5);
     CachePlan {
         groups,
-        host_blocks: if has_host {
+        host_blocks: if has_host_memory {
             random.magnitude(8, 160)
         } else {
             0
         },
-        has_self_describing_events: has_host && random.chance(0.5),
+        has_self_describing_events: has_host_memory && random.chance(0.5),
     }
 }

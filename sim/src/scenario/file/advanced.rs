@@ -1,41 +1,49 @@
-//! The table `[advanced]`: the fields of a [`Plan`] under their own names. With it, each plan has a form as a file.
+//! The `[advanced]` table, which sets [`Plan`] fields directly. This lets any plan be saved as a scenario file.
+//!
+//! Both directions go through the plan's JSON representation.
 
 use std::fmt::Write as _;
 
 use serde_json::{Map, Value};
 
 use super::decode::deserialize;
-use super::error::Invalid;
-use crate::scenario::Plan;
+use super::error::KeyError;
+use crate::scenario::{InvalidPlan, Plan};
 
-/// Fields of a plan that are keys at the top level of a file.
+/// Plan fields that are top-level keys in a scenario file, as `(field, key)`.
 const TOP_LEVEL: [(&str, &str); 3] = [
     ("nodes", "gateways"),
     ("workers", "workers"),
     ("seed", "seed"),
 ];
 
-/// Replaces fields of a plan, and checks the result. Events are added to those of the plan.
-pub(super) fn apply(mut plan: Plan, advanced: &Map<String, Value>) -> Result<Plan, Invalid> {
+/// Overrides plan fields with the `[advanced]` table, and validates the result. The table's `events` are added to the
+/// plan's existing events instead of replacing them.
+pub(super) fn apply(mut plan: Plan, advanced: &Map<String, Value>) -> Result<Plan, KeyError> {
     if !advanced.is_empty() {
-        let events = std::mem::take(&mut plan.events);
+        let existing_events = std::mem::take(&mut plan.events);
         let mut fields = serde_json::to_value(&plan).expect("plain fields can be encoded");
         merge(&mut fields, &Value::Object(advanced.clone()));
-        plan = deserialize(fields).map_err(|invalid| {
-            Invalid::new(&format!("advanced.{}", invalid.key), invalid.problem)
-        })?;
-        plan.events.extend(events);
+        plan = deserialize(fields).map_err(|error| error.under("advanced"))?;
+        plan.events.extend(existing_events);
     }
-    plan.check().map_err(|invalid| {
-        // The text of the error starts with the path of the field.
-        let (field, problem) = invalid.0.split_once(' ').unwrap_or((&invalid.0, ""));
-        let key = TOP_LEVEL.iter().find(|(name, _)| *name == field);
-        let key = key.map_or_else(|| format!("advanced.{field}"), |(_, key)| (*key).to_owned());
-        Invalid::new(&key, format!("it {problem}"))
-    })?;
+
+    if let Err(InvalidPlan { field, problem }) = plan.check() {
+        let key = match top_level_key(&field) {
+            Some(key) => key.to_owned(),
+            None => format!("advanced.{field}"),
+        };
+        return Err(KeyError::new(&key, format!("the value {problem}")));
+    }
     Ok(plan)
 }
 
+fn top_level_key(plan_field: &str) -> Option<&'static str> {
+    let (_, key) = TOP_LEVEL.iter().find(|(field, _)| *field == plan_field)?;
+    Some(key)
+}
+
+/// Merges tables recursively. Any other value in `changes` replaces the one in `base`.
 fn merge(base: &mut Value, changes: &Value) {
     match (base, changes) {
         (Value::Object(base), Value::Object(changes)) => {
@@ -47,42 +55,50 @@ fn merge(base: &mut Value, changes: &Value) {
     }
 }
 
-/// Returns the file that runs exactly this plan with checks. Its first line is the `comment`.
+/// Renders a scenario file that runs exactly this plan with invariant checks. `comment` becomes the first line.
 ///
-/// Fields are also written if they have their default, so that a later change of a default does not change the plan.
+/// Fields with default values are written too, so that changing a default later does not change a saved plan.
 #[must_use]
 pub fn to_toml(plan: &Plan, comment: &str) -> String {
     let fields = serde_json::to_value(plan).expect("plain fields can be encoded");
+
     let mut text = format!("# {}\n", comment.replace('\n', " "));
     for (field, key) in TOP_LEVEL {
         let _ = writeln!(text, "{key} = {}", fields[field]);
     }
     text += "check = true\n\n[advanced]\n";
-    let mut tables = String::new();
+
+    // TOML requires subtables to follow all of their parent's plain keys.
+    let mut subtables = String::new();
     for (key, value) in entries(&fields) {
         let list = value.as_array();
-        if list.is_some_and(Vec::is_empty) || TOP_LEVEL.iter().any(|(field, _)| field == key) {
+        if list.is_some_and(Vec::is_empty) || top_level_key(key).is_some() {
             continue;
         }
+
         if value.is_object() {
-            let lines: String = entries(value)
-                .map(|entry| assignment(entry) + "\n")
-                .collect();
-            let _ = write!(tables, "\n[advanced.{key}]\n{lines}");
-        } else if let Some(list) = list.filter(|list| list[0].is_object()) {
-            let lines: String = list
-                .iter()
-                .map(|item| format!("  {},\n", inline(item)))
-                .collect();
-            let _ = writeln!(text, "{key} = [\n{lines}]");
+            let _ = writeln!(subtables, "\n[advanced.{key}]");
+            for entry in entries(value) {
+                let _ = writeln!(subtables, "{}", assignment(entry));
+            }
+        } else if let Some(list) = list
+            && list[0].is_object()
+        {
+            // A list of tables gets one line per table.
+            let _ = writeln!(text, "{key} = [");
+            for item in list {
+                let _ = writeln!(text, "  {},", inline(item));
+            }
+            text += "]\n";
         } else {
             let _ = writeln!(text, "{}", assignment((key, value)));
         }
     }
-    text + &tables
+
+    text + &subtables
 }
 
-/// Returns the entries of a table. TOML has no null: an absent key stands for it.
+/// Returns a table's non-null entries. TOML has no null, so those keys are omitted.
 fn entries(table: &Value) -> impl Iterator<Item = (&String, &Value)> {
     let all = table.as_object().into_iter().flatten();
     all.filter(|(_, value)| !value.is_null())
@@ -92,6 +108,7 @@ fn assignment((key, value): (&String, &Value)) -> String {
     format!("{key} = {}", inline(value))
 }
 
+/// Renders a value as single-line TOML.
 fn inline(value: &Value) -> String {
     match value {
         Value::Array(list) => {
@@ -102,7 +119,7 @@ fn inline(value: &Value) -> String {
             let items: Vec<String> = entries(value).map(assignment).collect();
             format!("{{ {} }}", items.join(", "))
         }
-        // JSON and TOML write these in the same way.
+        // Scalars have the same syntax in JSON and TOML.
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => value.to_string(),
     }
 }

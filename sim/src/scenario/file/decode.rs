@@ -1,48 +1,56 @@
-//! Converts parsed TOML to its types. Errors use the terms of a file, and name the nearest valid word.
+//! Deserializes a scenario file, and rewrites serde's errors for the file's author, with suggestions for typos.
+//!
+//! The TOML is first parsed into a JSON [`Value`], so that it can be modified before it is deserialized.
 
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::error::Invalid;
+use super::error::KeyError;
 use super::keys::Keys;
 
-/// Similarity from which a known word is suggested for an unknown one, 0 to 1.
-const SIMILAR: f64 = 0.7;
-/// The keys whose value is one table.
-const TABLES: [&str; 4] = ["engine", "network", "goodput", "expect"];
+/// The minimum Jaro-Winkler similarity for a "did you mean" suggestion.
+const SIMILARITY_MIN: f64 = 0.7;
+/// Top-level keys whose value must be a single table.
+const TABLES: [&str; 4] = ["engine", "network", "slo", "expect"];
 
-/// Rejects the values that serde would misread. It takes a list as the fields of a table in their order, and `nan` or
-/// `inf` as absent.
-pub(super) fn check_values(file: &Value) -> Result<(), Invalid> {
+/// Rejects values that serde would silently misread. Serde treats a list as a struct's fields in order, and `nan` or
+/// `inf` as a missing value.
+pub(super) fn check_values(file: &Value) -> Result<(), KeyError> {
     if let Some(key) = TABLES.iter().find(|key| file[**key].is_array()) {
         let problem = format!("expected one table, not a list; write its header as [{key}]");
-        return Err(Invalid::new(key, problem));
+        return Err(KeyError::new(key, problem));
     }
     check_finite(file)
 }
 
-fn check_finite(value: &Value) -> Result<(), Invalid> {
+/// Recursively rejects nulls. TOML has no null, so they can only come from `nan` or `inf`.
+fn check_finite(value: &Value) -> Result<(), KeyError> {
     match value {
-        Value::Null => Err(Invalid::new("", "write a finite number")),
-        Value::Object(table) => table
-            .iter()
-            .try_for_each(|(key, value)| check_finite(value).map_err(|it| it.under(key))),
-        Value::Array(list) => list.iter().enumerate().try_for_each(|(nth, value)| {
-            check_finite(value).map_err(|it| it.under(&format!("[{nth}]")))
-        }),
-        Value::Bool(_) | Value::Number(_) | Value::String(_) => Ok(()),
+        Value::Null => return Err(KeyError::here("write a finite number")),
+        Value::Object(table) => {
+            for (key, value) in table {
+                check_finite(value).map_err(|error| error.under(key))?;
+            }
+        }
+        Value::Array(list) => {
+            for (index, value) in list.iter().enumerate() {
+                check_finite(value).map_err(|error| error.under(&format!("[{index}]")))?;
+            }
+        }
+        Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
     }
+    Ok(())
 }
 
-/// Converts a parsed file or table to its type.
-pub(super) fn deserialize<T: DeserializeOwned>(value: Value) -> Result<T, Invalid> {
-    serde_path_to_error::deserialize(value).map_err(|error| Invalid {
+/// Deserializes a file or a table. An error includes the path of the offending key.
+pub(super) fn deserialize<T: DeserializeOwned>(value: Value) -> Result<T, KeyError> {
+    serde_path_to_error::deserialize(value).map_err(|error| KeyError {
         key: error.path().to_string(),
         problem: explain(&error.inner().to_string()),
     })
 }
 
-/// Returns the keys of a table. Serde lists them in its error for an unknown one.
+/// Returns the keys that `T` accepts, by provoking an "unknown field" error that lists them.
 pub(super) fn keys_of<T: DeserializeOwned>() -> Vec<String> {
     let error = serde_json::from_value::<T>(json!({ "?": 0 })).err();
     let message = error.map(|error| error.to_string()).unwrap_or_default();
@@ -54,61 +62,71 @@ fn quoted(message: &str) -> impl Iterator<Item = &str> {
     message.split('`').skip(1).step_by(2)
 }
 
-/// Translates an error of serde into the terms of a file.
+/// Rewrites a serde error message in terms of TOML rather than Rust types.
 fn explain(message: &str) -> String {
+    // Serde quotes the offending key or value first, followed by the valid alternatives.
     let mut words = quoted(message);
-    let (word, known) = (words.next().unwrap_or_default(), words.collect::<Vec<_>>());
+    let offender = words.next().unwrap_or_default();
+    let valid: Vec<_> = words.collect();
+
     if message.starts_with("unknown field") {
-        if word == "duration" && known.contains(&"for") {
-            return "unknown key; did you mean `for`?".to_owned();
-        }
-        if word == "slo" {
-            return "unknown key; the SLO is the table [goodput]".to_owned();
-        }
-        // In TOML, a key belongs to the last table header above it.
-        if keys_of::<Keys>().iter().any(|key| key == word) {
-            let known = known.join(", ");
-            return format!(
-                "unknown key in this table, which has {known}; `{word}` belongs above the first table"
-            );
-        }
-        return format!("unknown key; {}", suggest(word, &known));
+        return explain_unknown_key(offender, &valid);
     }
     if message.starts_with("unknown variant") {
-        return format!("unknown value `{word}`; {}", suggest(word, &known));
+        return format!("unknown value `{offender}`; {}", suggest(offender, &valid));
     }
-    match message.rsplit_once(", expected ") {
-        Some((found, kind @ ("u32" | "u64" | "usize"))) if found.starts_with("invalid value") => {
-            match kind {
-                "u32" => format!("{word} is out of range; write 0 to {}", u32::MAX),
-                _ => format!("{word} is out of range; write a number that is not negative"),
-            }
+
+    let Some((found, expected)) = message.rsplit_once(", expected ") else {
+        return message.to_owned();
+    };
+    let is_out_of_range = found.starts_with("invalid value");
+    match expected {
+        "u32" if is_out_of_range => format!("{offender} is out of range; write 0 to {}", u32::MAX),
+        "u64" | "usize" if is_out_of_range => {
+            format!("{offender} is out of range; write a non-negative number")
         }
-        Some((found, "u32" | "u64" | "usize")) => {
+        "u32" | "u64" | "usize" => {
             format!("{found}, expected a whole number without quotes, such as 8 or 400_000")
         }
-        Some((found, "i32")) => format!("{found}, expected a whole number without quotes"),
-        Some((found, "a map")) => {
+        "i32" => format!("{found}, expected a whole number without quotes"),
+        "f64" => format!("{found}, expected a number without quotes"),
+        "a map" => {
             format!("{found}, expected a table, such as {{ preset = \"NAME\" }} for an engine")
         }
-        Some((found, "f64")) => format!("{found}, expected a number without quotes"),
-        Some(("invalid type: map", "a sequence")) => {
-            "expected a list; write the header of its tables in double brackets, as in [[fault]]"
-                .to_owned()
+        "a sequence" if found == "invalid type: map" => {
+            "expected a list; put each table header in double brackets, as in [[fault]]".to_owned()
         }
-        Some((found, "a sequence")) => format!("{found}, expected a list in brackets"),
+        "a sequence" => format!("{found}, expected a list in brackets"),
         _ => message.to_owned(),
     }
 }
 
-/// Names the nearest known word, or all of them if none is near.
+/// Explains an unknown key, given the keys that are valid in its table.
+fn explain_unknown_key(key: &str, valid: &[&str]) -> String {
+    if key == "duration" && valid.contains(&"for") {
+        return "unknown key; did you mean `for`?".to_owned();
+    }
+
+    // In TOML, a top-level key that is written below a table header becomes part of that table.
+    if keys_of::<Keys>().iter().any(|top_level| top_level == key) {
+        let valid = valid.join(", ");
+        return format!(
+            "unknown key in this table, which accepts {valid}; `{key}` belongs above the first table"
+        );
+    }
+
+    format!("unknown key; {}", suggest(key, valid))
+}
+
+/// Suggests the most similar known word, or lists all of them if none is close.
 pub(super) fn suggest(unknown: &str, known: &[&str]) -> String {
     let similarity = |word: &str| strsim::jaro_winkler(unknown, word);
     let nearest = known
         .iter()
-        .max_by(|one, other| similarity(one).total_cmp(&similarity(other)));
-    match nearest.filter(|nearest| similarity(nearest) >= SIMILAR) {
-        Some(nearest) => format!("did you mean `{nearest}`?"),
-        None => format!("write one of: {}", known.join(", ")),
+        .max_by(|left, right| similarity(left).total_cmp(&similarity(right)));
+
+    match nearest {
+        Some(word) if similarity(word) >= SIMILARITY_MIN => format!("did you mean `{word}`?"),
+        _ => format!("write one of: {}", known.join(", ")),
     }
 }

@@ -1,328 +1,329 @@
-//! [`Description`]: a valid scenario file. It gives a [`Scenario`] for its own fleet and load, or for others.
+//! A parsed scenario file, from which runnable [`Scenario`]s are built.
+//!
+//! Parsing and building are separate steps, because the same file can run at different sizes. `--quick` scales the
+//! fleet down, and a capacity search tries many fleet sizes and loads. A *pool* is all workers that serve one model.
 
-use std::path::{Path, PathBuf};
+use std::collections::BTreeSet;
+use std::path::Path;
 
-use serde_json::Value;
+use covey_mesh::limits::GATEWAYS_MAX;
 
-use super::error::{FileError, Invalid, within};
+use super::error::{FileError, KeyError, in_range};
 use super::expect::Metric;
 use super::keys::Keys;
+use super::origin::Origin;
 use super::schedule::Schedule;
 use super::targets::FleetSize;
-use super::workloads::{Context, workloads};
-use super::{Overrides, START_MS, Scenario, Setting, advanced, decode, groups};
+use super::workloads::{Context, parse_workloads};
+use super::{Overrides, Rename, START_MS, Scenario, advanced, decode, groups};
 use crate::scenario::{NetworkPlan, Plan, SavePlan, Serving, WorkerGroup};
 use crate::workload::{Arrivals, Source, Traffic};
 
-/// Most workers of a quick run.
+/// The fleet size that `--quick` scales down to.
 const QUICK_WORKERS: usize = 24;
-/// Default number of seeds, and the largest fleet that gets them. Larger ones vary less, and take longer.
-const SEEDS: u64 = 3;
-const SEEDS_WORKERS_MAX: usize = 32;
+/// The default number of seeds for a small fleet. Larger fleets get one seed, because they vary less and run longer.
+const SMALL_FLEET_SEEDS: u64 = 3;
+const SMALL_FLEET_WORKERS_MAX: usize = 32;
 
-/// The fleet, the workloads and the other keys of a file, with the changes of the command line.
+/// A scenario file with the command-line overrides applied.
 #[derive(Debug)]
 pub struct Description {
     origin: Origin,
     keys: Keys,
     groups: Vec<WorkerGroup>,
-    traffic: Vec<Traffic>,
+    workloads: Vec<Traffic>,
     is_quick: bool,
 }
 
-/// Where the keys come from.
-#[derive(Debug)]
-struct Origin {
-    path: PathBuf,
-    text: String,
-    /// Each setting of the command line, after the path of its key.
-    settings: Vec<(String, Setting)>,
-}
-
-impl Origin {
-    fn locate(&self, invalid: Invalid) -> FileError {
-        let is_within = |inner: &str, outer: &str| {
-            inner
-                .strip_prefix(outer)
-                .is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
-        };
-        match self
-            .settings
-            .iter()
-            .rfind(|(key, _)| is_within(key, &invalid.key) || is_within(&invalid.key, key))
-        {
-            Some((_, setting)) => FileError(format!("--set {setting}: {}", invalid.problem)),
-            None => invalid.in_file(&self.path, &self.text),
-        }
-    }
-}
-
 impl Description {
-    /// Reads a file. Paths in it are relative to its folder.
+    /// Reads a scenario file. Paths in the file are relative to its directory.
     ///
     /// # Errors
-    /// If the file or its trace cannot be read, or a key is invalid.
+    /// Fails if the file or its trace cannot be read, or a key is invalid.
     pub fn read(path: &Path, overrides: Overrides<'_>) -> Result<Self, FileError> {
         let text = std::fs::read_to_string(path).map_err(|error| FileError::io(path, &error))?;
         Self::parse(&text, path, overrides)
     }
 
-    /// Parses the text of the file at `path`.
+    /// Parses a scenario file's text. `path` is used for error messages and to resolve relative paths.
     ///
     /// # Errors
-    /// If its trace cannot be read, or a key is invalid.
+    /// Fails if a trace cannot be read, or a key is invalid.
     pub fn parse(text: &str, path: &Path, overrides: Overrides<'_>) -> Result<Self, FileError> {
-        let mut value: Value =
-            toml::from_str(text).map_err(|error| FileError::syntax(path, text, &error))?;
-        let mut origin = Origin {
-            path: path.to_owned(),
-            text: text.to_owned(),
-            settings: Vec::new(),
-        };
-        for setting in overrides.settings {
-            let key = setting
-                .apply(&mut value)
-                .map_err(|why| FileError(format!("--set {setting}: {why}")))?;
-            origin.settings.push((key, setting.clone()));
-        }
-        let locate = |invalid| origin.locate(invalid);
-        decode::check_values(&value).map_err(locate)?;
-        let keys: Keys = decode::deserialize(value).map_err(locate)?;
+        let (document, origin) = Origin::load(text, path, overrides.settings)?;
+        let locate = |error| origin.locate(error);
+
+        decode::check_values(&document).map_err(locate)?;
+        let keys: Keys = decode::deserialize(document).map_err(locate)?;
         check_methods(&keys).map_err(locate)?;
-        if overrides.trace.is_some()
-            && origin
-                .settings
-                .iter()
-                .any(|(key, _)| key == "workload.sessions")
-        {
-            return Err(locate(Invalid::new(
-                "workload.sessions",
-                "--trace keeps its recorded times; set `workload.speed` or `workload.clients`",
-            )));
+        if overrides.trace.is_some() && origin.is_overridden("workload.sessions") {
+            let problem =
+                "--trace keeps its recorded times; set `workload.speed` or `workload.clients`";
+            return Err(locate(KeyError::new("workload.sessions", problem)));
         }
+
+        // The default load depends on the group sizes, and the engines in turn depend on the workloads' block size.
+        let sizes = groups::group_sizes(&keys).map_err(locate)?;
         let context = Context {
-            groups: &groups::sizes(&keys).map_err(locate)?,
+            groups: &sizes,
             folder: path.parent().unwrap_or(Path::new("")),
             trace: overrides.trace,
         };
-        let traffic = workloads(keys.workload.as_ref(), context).map_err(locate)?;
-        let groups = groups::groups(&keys, Traffic::block_tokens(&traffic)).map_err(locate)?;
+        let workloads = parse_workloads(keys.workload.as_ref(), context).map_err(locate)?;
+        let groups = groups::build_groups(&keys, &sizes, Traffic::block_tokens(&workloads))
+            .map_err(locate)?;
+
         Ok(Self {
             origin,
             keys,
             groups,
-            traffic,
+            workloads,
             is_quick: overrides.is_quick,
         })
     }
 
-    /// Returns the text of the file.
+    /// Returns the file's original text.
     #[must_use]
     pub fn text(&self) -> &str {
         &self.origin.text
     }
 
-    /// Returns the groups of workers, at least one.
+    /// Returns the deprecated names that the file or its overrides use. The caller should warn about each one.
+    #[must_use]
+    pub fn deprecated_names(&self) -> BTreeSet<Rename> {
+        self.origin.deprecated_names()
+    }
+
+    /// Returns the worker groups. There is always at least one.
     #[must_use]
     pub fn groups(&self) -> &[WorkerGroup] {
         &self.groups
     }
 
-    /// Returns the scenario that the file describes.
+    /// Builds the scenario that the file describes, scaled down if `--quick` is set.
     ///
     /// # Errors
-    /// If a key is invalid.
+    /// Fails if a key is invalid.
     pub fn scenario(&self) -> Result<Scenario, FileError> {
-        let (all, mut traffic) = (self.workers(), self.traffic.clone());
-        let fewer = if self.is_quick {
-            quick_workers(&traffic, all)
+        let configured = self.total_workers();
+        let target = if self.is_quick {
+            quick_workers(&self.workloads, configured)
         } else {
-            all
+            configured
         };
-        let workers: Vec<_> = self
+        let group_sizes: Vec<_> = self
             .groups
             .iter()
-            .map(|it| (it.workers * fewer).div_ceil(all))
+            .map(|group| (group.workers * target).div_ceil(configured))
             .collect();
-        for it in &mut traffic {
-            // A small pool shrinks less than the fleet, and so must its load.
-            let pool = self
-                .groups
-                .iter()
-                .zip(&workers)
-                .filter(|(group, _)| group.model == it.client.model);
-            let (from, to) = pool.fold((0, 0), |(from, to), (group, workers)| {
-                (from + group.workers, to + workers)
-            });
-            match &mut it.arrivals {
-                Arrivals::Recorded { copies, .. } => {
-                    *copies = (*copies * to as u64 / from as u64).max(1)
-                }
-                Arrivals::Rate { .. } | Arrivals::Clients { .. } => {
-                    it.arrivals.scale(to as f64 / from as f64)
-                }
-            }
+
+        let mut workloads = self.workloads.clone();
+        for workload in &mut workloads {
+            self.scale_load_to_pool(workload, &group_sizes);
         }
-        self.build(&workers, traffic)
-            .map_err(|invalid| self.origin.locate(invalid))
+
+        self.build(&group_sizes, workloads)
+            .map_err(|error| self.origin.locate(error))
     }
 
-    /// Returns the scenario with other numbers of workers in the groups, or with a multiple of the load.
+    /// Scales a workload by the same factor as its pool. Because of rounding, a small pool shrinks less than the fleet
+    /// as a whole.
+    fn scale_load_to_pool(&self, workload: &mut Traffic, group_sizes: &[usize]) {
+        let mut old_size = 0;
+        let mut new_size = 0;
+        for (group, size) in self.groups.iter().zip(group_sizes) {
+            if group.model == workload.client.model {
+                old_size += group.workers;
+                new_size += size;
+            }
+        }
+
+        if let Arrivals::Recorded { copies, .. } = &mut workload.arrivals {
+            *copies = (*copies * new_size as u64 / old_size as u64).max(1);
+        } else {
+            workload.arrivals.scale(new_size as f64 / old_size as f64);
+        }
+    }
+
+    /// Builds the scenario with different group sizes, and optionally with the load multiplied by `load_factor`.
     pub(crate) fn resized(
         &self,
-        workers: &[usize],
-        load: Option<f64>,
+        group_sizes: &[usize],
+        load_factor: Option<f64>,
     ) -> Result<Scenario, FileError> {
-        let mut traffic = self.traffic.clone();
-        for (it, load) in traffic.iter_mut().filter_map(|it| Some((it, load?))) {
-            it.arrivals.scale(load);
-            // A higher load would use up the sessions sooner, so that any fleet could sustain it.
-            match &mut it.arrivals {
-                Arrivals::Recorded { repeats, .. } => *repeats = true,
-                Arrivals::Clients { total, .. } => *total = None,
-                Arrivals::Rate { .. } => {}
+        let mut workloads = self.workloads.clone();
+        if let Some(factor) = load_factor {
+            for workload in &mut workloads {
+                workload.arrivals.scale(factor);
+
+                // Make the workload endless. Otherwise, a higher load would just finish sooner, and any fleet would
+                // appear to sustain it.
+                match &mut workload.arrivals {
+                    Arrivals::Recorded { repeats, .. } => *repeats = true,
+                    Arrivals::Clients { total, .. } => *total = None,
+                    Arrivals::Rate { .. } => {}
+                }
             }
         }
-        self.build(workers, traffic)
-            .map_err(|invalid| self.origin.locate(invalid))
+
+        self.build(group_sizes, workloads)
+            .map_err(|error| self.origin.locate(error))
     }
 
-    fn workers(&self) -> usize {
+    fn total_workers(&self) -> usize {
         self.groups.iter().map(|group| group.workers).sum()
     }
 
-    fn build(&self, workers: &[usize], traffic: Vec<Traffic>) -> Result<Scenario, Invalid> {
-        let (keys, total) = (&self.keys, workers.iter().sum());
-        let size = FleetSize {
-            gateways: within(
-                "gateways",
-                keys.gateways,
-                1,
-                covey_mesh::limits::GATEWAYS_MAX,
-            )?,
+    /// Schedules the faults, and assembles and validates the scenario for the given group sizes and workloads.
+    fn build(&self, group_sizes: &[usize], workloads: Vec<Traffic>) -> Result<Scenario, KeyError> {
+        let keys = &self.keys;
+        let fleet = FleetSize {
+            gateways: in_range("gateways", keys.gateways, 1, GATEWAYS_MAX)?,
             groups: &self.groups,
-            workers,
-            keeps_shares: self.is_quick,
-            numbered: &[],
+            group_sizes,
+            scales_faults: self.is_quick,
+            numbered_workers: &[],
         };
-        let schedule = Schedule::new(keys, &traffic, size, self.is_quick)?;
-        let mut notes = groups::preset_notes(keys);
-        let warnings = traffic
-            .iter()
-            .filter_map(Traffic::trace)
-            .flat_map(|trace| trace.warnings());
-        notes.extend(warnings.map(|warning| format!("About the trace: {warning}.")));
-        let scale = if self.is_quick {
-            total as f64 / self.workers() as f64
+        let schedule = Schedule::new(keys, &workloads, fleet, self.is_quick)?;
+
+        let workers = group_sizes.iter().sum();
+        let quick_scale = if self.is_quick {
+            workers as f64 / self.total_workers() as f64
         } else {
             1.0
         };
-        notes.extend((scale < 1.0).then(|| {
-            format!(
-                "--quick has scaled the load and the faults down from {} workers.",
-                self.workers()
-            )
-        }));
+        let notes = self.notes(quick_scale);
+
         let mut plan = Plan {
-            workers: total,
+            workers,
             capacity_tokens: self.groups[0].cache_tokens,
             faults_ms: schedule.measured_ms.end,
             events: schedule.timeline.events,
-            ..gateways(keys)?
+            ..gateway_plan(keys)?
         };
-        // Without clients, the gateways of a checked plan write generated ops.
-        if !keys.check || keys.workload.is_some() || traffic[0].trace().is_some() {
-            plan.serving = Some(self.serving(workers, traffic, schedule.runs_to_end));
+        let has_clients = !keys.check || keys.workload.is_some() || workloads[0].trace().is_some();
+        if has_clients {
+            plan.serving = Some(self.serving(group_sizes, workloads, schedule.runs_to_end));
         } else {
-            // Each fault meets some hundred ops, and a checked minute takes about a second.
-            (plan.sessions, plan.depth_max, plan.ops_per_min) = (200, 32, 1_200);
+            // The gateways generate operations themselves. At this rate, a few hundred occur during each fault, and
+            // checking a virtual minute takes about a second.
+            plan.sessions = 200;
+            plan.depth_max = 32;
+            plan.ops_per_min = 1_200;
         }
-        let seeds = keys
-            .seeds
-            .unwrap_or(if self.workers() <= SEEDS_WORKERS_MAX {
-                SEEDS
-            } else {
-                1
-            });
-        let seeds = within("seeds", seeds, 1, 1_000)?;
+
+        let seeds = self.seed_count()?;
         let scenario = Scenario {
             plan: advanced::apply(plan, &keys.advanced)?,
             is_checked: keys.check,
             checks: keys.expect.checks(keys.check)?,
             methods: keys.compare.clone(),
-            seeds: if self.is_quick { 1 } else { seeds },
-            settles: schedule.settles,
+            seeds,
+            settles: schedule.has_automatic_warmup,
             measured_ms: schedule.measured_ms,
             faults: schedule.timeline.windows,
-            limits: keys.goodput,
-            expectations: keys.expect.parse(scale)?,
+            slo: keys.slo,
+            expectations: keys.expect.parse(quick_scale)?,
             notes,
         };
         check_expectations(&scenario)?;
         Ok(scenario)
     }
 
-    fn serving(&self, workers: &[usize], traffic: Vec<Traffic>, runs_to_end: bool) -> Serving {
-        let stated = self.groups.iter().zip(workers).take(self.keys.group.len());
+    /// Returns how many seeds each method runs with.
+    fn seed_count(&self) -> Result<u64, KeyError> {
+        let default = if self.total_workers() <= SMALL_FLEET_WORKERS_MAX {
+            SMALL_FLEET_SEEDS
+        } else {
+            1
+        };
+        let seeds = in_range("seeds", self.keys.seeds.unwrap_or(default), 1, 1_000)?;
+        Ok(if self.is_quick { 1 } else { seeds })
+    }
+
+    /// Returns the report's caveats about engine presets, traces and `--quick`.
+    fn notes(&self, quick_scale: f64) -> Vec<String> {
+        let mut notes = groups::preset_notes(&self.keys);
+        for trace in self.workloads.iter().filter_map(Traffic::trace) {
+            for warning in trace.warnings() {
+                notes.push(format!("About the trace: {warning}."));
+            }
+        }
+
+        if quick_scale < 1.0 {
+            notes.push(format!(
+                "--quick scaled the load and the faults down from {} workers.",
+                self.total_workers()
+            ));
+        }
+        notes
+    }
+
+    /// Builds the part of the plan that describes clients, engines and routing. The plan uses the first method.
+    fn serving(
+        &self,
+        group_sizes: &[usize],
+        workloads: Vec<Traffic>,
+        runs_to_end: bool,
+    ) -> Serving {
+        // Only list explicit `[[group]]` tables. Without any, all workers use `engine`.
+        let mut groups = self.groups[..self.keys.group.len()].to_vec();
+        for (group, size) in groups.iter_mut().zip(group_sizes) {
+            group.workers = *size;
+        }
+
         Serving {
-            workload: Source::Traffic(traffic),
+            workload: Source::Traffic(workloads),
             from_ms: START_MS,
             engine: self.groups[0].engine.clone(),
-            groups: stated
-                .map(|(group, &workers)| WorkerGroup {
-                    workers,
-                    ..group.clone()
-                })
-                .collect(),
+            groups,
             runs_to_end,
             method: self.keys.compare[0],
             gateway_waiting_max: None,
             assumed_cache_tokens: self.keys.assumed_cache_tokens.map(Into::into),
             tuning: self.keys.tuning,
-            slo: Some(self.keys.goodput.into()),
+            slo: Some(self.keys.slo.into()),
         }
     }
 }
 
-/// Returns the number of workers of a quick run.
-fn quick_workers(traffic: &[Traffic], workers: usize) -> usize {
-    let mut fewer = workers.min(QUICK_WORKERS);
-    for it in traffic {
-        // A slower trace would have other pauses, so only whole copies are left out.
-        if let Arrivals::Recorded { copies, .. } = it.arrivals {
-            let kept = (copies as usize * fewer / workers).max(1);
-            fewer = (workers * kept).div_ceil(copies as usize);
+/// Returns the fleet size for a `--quick` run.
+fn quick_workers(workloads: &[Traffic], configured: usize) -> usize {
+    let mut workers = configured.min(QUICK_WORKERS);
+    for workload in workloads {
+        // Slowing a trace down would distort its pauses, so its load can only shrink by dropping whole copies.
+        if let Arrivals::Recorded { copies, .. } = workload.arrivals {
+            let kept_copies = (copies as usize * workers / configured).max(1);
+            workers = (configured * kept_copies).div_ceil(copies as usize);
         }
     }
-    fewer
+    workers
 }
 
-/// Returns a plan with the gateways of a file and their network.
-fn gateways(keys: &Keys) -> Result<Plan, Invalid> {
+/// Returns a plan with the file's seed, gateways and network, and defaults for everything else.
+fn gateway_plan(keys: &Keys) -> Result<Plan, KeyError> {
     let delay = keys.network.delay;
     if delay.ms() > 60_000 {
-        return Err(Invalid::new("network.delay", "write at most \"60s\""));
+        return Err(KeyError::new("network.delay", "write at most \"60s\""));
     }
-    if keys
-        .save_interval
-        .is_some_and(|it| !(100..=86_400_000).contains(&it.ms()))
+    if let Some(interval) = keys.save_interval
+        && !(100..=86_400_000).contains(&interval.ms())
     {
-        return Err(Invalid::new(
-            "save_interval",
-            "it must be between 100ms and 24h",
-        ));
+        return Err(KeyError::new("save_interval", "write \"100ms\" to \"24h\""));
     }
+
+    let remainder_us = (delay.us % 1_000) as u16;
     Ok(Plan {
         seed: keys.seed,
         nodes: keys.gateways,
         network: NetworkPlan {
             delay_ms: delay.us / 1_000,
-            delay_rest_us: Some((delay.us % 1_000) as u16).filter(|us| *us > 0),
+            delay_rest_us: (remainder_us > 0).then_some(remainder_us),
             ..NetworkPlan::default()
         },
         saves: keys.save_interval.map(|interval| SavePlan {
             interval_ms: interval.ms(),
-            // Real gateways pause for this time between two sections.
+            // Real gateways write their state file in sections, with this pause in between.
             section_ms: 5,
             lost_disks: 0,
         }),
@@ -330,35 +331,39 @@ fn gateways(keys: &Keys) -> Result<Plan, Invalid> {
     })
 }
 
-fn check_methods(keys: &Keys) -> Result<(), Invalid> {
-    if keys.compare.is_empty() {
-        return Err(Invalid::new(
-            "compare",
-            "name at least one method, such as \"mesh\"",
-        ));
-    }
-    // Gateways without a mesh never converge, which the checks would report as a violation.
-    if keys.check && !keys.compare[0].has_mesh() {
-        let first = keys.compare[0];
+/// Validates the list of routing methods in `compare`.
+fn check_methods(keys: &Keys) -> Result<(), KeyError> {
+    let Some(first) = keys.compare.first() else {
+        let problem = "list at least one method, such as \"covey\"";
+        return Err(KeyError::new("compare", problem));
+    };
+
+    // Gateways without a mesh never converge, which the invariant checks would report as a violation.
+    if keys.check && !first.has_mesh() {
         let problem = format!("`check = true` runs the first method, and `{first}` has no mesh");
-        return Err(Invalid::new("compare", problem));
+        return Err(KeyError::new("compare", problem));
     }
-    let mut methods = keys.compare.iter().enumerate();
-    match methods.find(|(nth, method)| keys.compare[..*nth].contains(method)) {
-        Some((_, method)) => Err(Invalid::new(
-            "compare",
-            format!("`{method}` is in the list twice"),
-        )),
-        None => Ok(()),
+
+    for (index, method) in keys.compare.iter().enumerate() {
+        if keys.compare[..index].contains(method) {
+            let problem = format!("`{method}` is in the list twice");
+            return Err(KeyError::new("compare", problem));
+        }
     }
+    Ok(())
 }
 
-fn check_expectations(scenario: &Scenario) -> Result<(), Invalid> {
-    let (first, expectations) = (scenario.methods[0], &scenario.expectations);
-    let expects_convergence = expectations.iter().any(|it| it.metric == Metric::Converge);
+/// Rejects a convergence expectation for a method that has no mesh.
+fn check_expectations(scenario: &Scenario) -> Result<(), KeyError> {
+    let first = scenario.methods[0];
+    let expects_convergence = scenario
+        .expectations
+        .iter()
+        .any(|expectation| expectation.metric == Metric::Converge);
+
     if expects_convergence && !first.has_mesh() {
         let problem = format!("expectations apply to the first method, and `{first}` has no mesh");
-        return Err(Invalid::new("expect.converge", problem));
+        return Err(KeyError::new("expect.converge", problem));
     }
     Ok(())
 }

@@ -1,64 +1,117 @@
-//! [`FileError`]: what is wrong with a scenario file, and at which line and key.
+//! Scenario file errors, and the code that finds the line that an error refers to.
+//!
+//! Validation works on parsed values, and reports a [`KeyError`] with a key *path* such as `fault[1].kill`. Looking
+//! that path up in the source text turns it into a [`FileError`].
 
-use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::{fmt, io};
 
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-/// Most characters of an invalid line that an error quotes.
-const QUOTED_CHARS_MAX: usize = 60;
+/// How many characters of an invalid line to quote.
+const EXCERPT_CHARS_MAX: usize = 60;
 /// Advice for a file that looks like a trace.
 const TRACE_ADVICE: &str = "if this is a trace, write `--trace` before its name";
-/// The key of errors in the trace of the command line.
+/// A pseudo key for errors in a trace that was given on the command line.
 pub(super) const TRACE_OPTION: &str = "--trace";
 
-/// Reason for rejecting a scenario file. Fault: its author. Nothing has run.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FileError(pub(super) String);
+/// Why a scenario was rejected. Nothing has run yet, and the user must correct the file or the command line.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum FileError {
+    /// The file cannot be read.
+    #[error("{path} cannot be read: {reason}")]
+    Unreadable {
+        /// The scenario file.
+        path: PathBuf,
+        /// The operating system's error message.
+        reason: String,
+    },
+    /// The file is not valid UTF-8, and may be a compressed trace.
+    #[error("{0} is not text; {TRACE_ADVICE}")]
+    NotText(PathBuf),
+    /// The file contains JSON, and may be a trace.
+    #[error("{0} is JSON, not TOML; {TRACE_ADVICE}")]
+    Json(PathBuf),
+    /// The file is not valid TOML.
+    #[error("{path}, line {line}: `{excerpt}` is not valid TOML: {problem}")]
+    Syntax {
+        /// The scenario file.
+        path: PathBuf,
+        /// The line number, starting from 1.
+        line: usize,
+        /// The beginning of the invalid line.
+        excerpt: String,
+        /// The TOML parser's message.
+        problem: String,
+    },
+    /// A key is unknown or has an invalid value.
+    #[error("{path}{}: {key}: {problem}", line_suffix(*line))]
+    Key {
+        /// The scenario file.
+        path: PathBuf,
+        /// The line of the key or its enclosing table, or `None` if the file contains neither.
+        line: Option<usize>,
+        /// The key's path.
+        key: String,
+        /// What is wrong, and how to fix it.
+        problem: String,
+    },
+    /// A `--set` option is invalid.
+    #[error("--set {setting}: {problem}")]
+    Setting {
+        /// The option's `KEY=VALUE` argument.
+        setting: String,
+        /// What is wrong, and how to fix it.
+        problem: String,
+    },
+    /// The trace given with `--trace` is invalid.
+    #[error("{problem}")]
+    Trace {
+        /// What is wrong, including the trace's path.
+        problem: String,
+    },
+}
 
 impl FileError {
-    pub(super) fn io(path: &Path, error: &std::io::Error) -> Self {
-        let path = path.display();
-        if error.kind() == std::io::ErrorKind::InvalidData {
-            return Self(format!("{path} is not text; {TRACE_ADVICE}"));
+    pub(super) fn io(path: &Path, error: &io::Error) -> Self {
+        let path = path.to_owned();
+        if error.kind() == io::ErrorKind::InvalidData {
+            return Self::NotText(path);
         }
-        Self(format!("{path} cannot be read: {error}"))
+        Self::Unreadable {
+            path,
+            reason: error.to_string(),
+        }
     }
 
+    /// Converts a TOML parse error to a one-line error that quotes the offending line.
     pub(super) fn syntax(path: &Path, text: &str, error: &toml::de::Error) -> Self {
+        let path = path.to_owned();
         if text.starts_with('{') {
-            let path = path.display();
-            return Self(format!("{path} is JSON, not TOML; {TRACE_ADVICE}"));
+            return Self::Json(path);
         }
+
         let line = line_at(text, error.span().map_or(0, |span| span.start));
-        let source = text.lines().nth(line - 1).unwrap_or_default().trim();
-        let source: String = source.chars().take(QUOTED_CHARS_MAX).collect();
-        let problem = error.message().trim_end().replace('\n', ", ");
-        Self(format!(
-            "{}, line {line}: `{source}` is not valid TOML: {problem}",
-            path.display()
-        ))
+        let line_text = text.lines().nth(line - 1).unwrap_or_default().trim();
+        Self::Syntax {
+            path,
+            line,
+            excerpt: line_text.chars().take(EXCERPT_CHARS_MAX).collect(),
+            problem: error.message().trim_end().replace('\n', ", "),
+        }
     }
 }
 
-impl fmt::Display for FileError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for FileError {}
-
-/// An invalid key, before its line is known.
+/// An invalid key that has not been located in the source text yet.
 #[derive(Debug)]
-pub(super) struct Invalid {
-    /// Path of the key, such as `fault[1].kill`.
+pub(super) struct KeyError {
+    /// The key's path, relative to the value that is being validated.
     pub(super) key: String,
     pub(super) problem: String,
 }
 
-impl Invalid {
+impl KeyError {
     pub(super) fn new(key: &str, problem: impl fmt::Display) -> Self {
         Self {
             key: key.to_owned(),
@@ -66,7 +119,12 @@ impl Invalid {
         }
     }
 
-    /// Puts the path of the enclosing table before the key.
+    /// Creates an error about the current value as a whole. The caller supplies its path with [`Self::under`].
+    pub(super) fn here(problem: impl fmt::Display) -> Self {
+        Self::new("", problem)
+    }
+
+    /// Prepends the enclosing table's path to the key.
     pub(super) fn under(mut self, table: &str) -> Self {
         self.key = match self.key.as_str() {
             TRACE_OPTION => return self,
@@ -77,46 +135,79 @@ impl Invalid {
         self
     }
 
+    /// Adds the file name and line number. An error in a command-line trace gets neither, because the scenario file is
+    /// not at fault.
     pub(super) fn in_file(self, path: &Path, text: &str) -> FileError {
-        // The problem names the trace, and the scenario has no part in it.
-        if self.key == TRACE_OPTION {
-            return FileError(self.problem);
+        let Self { key, problem } = self;
+        if key == TRACE_OPTION {
+            return FileError::Trace { problem };
         }
-        let line =
-            line_of(text, &self.key).map_or_else(String::new, |line| format!(", line {line}"));
-        let (path, Self { key, problem }) = (path.display(), self);
-        FileError(format!("{path}{line}: {key}: {problem}"))
+
+        FileError::Key {
+            path: path.to_owned(),
+            line: find_line(text, &key),
+            key,
+            problem,
+        }
     }
 }
 
-/// Checks that the value of a key is within bounds that include both ends.
-pub(super) fn within<T>(key: &str, value: T, least: T, most: T) -> Result<T, Invalid>
+/// Returns `value` if it is in `min..=max`, and an error for `key` otherwise.
+pub(super) fn in_range<T>(key: &str, value: T, min: T, max: T) -> Result<T, KeyError>
 where
     T: Copy + PartialOrd + fmt::Display,
 {
-    if (least..=most).contains(&value) {
+    if (min..=max).contains(&value) {
         return Ok(value);
     }
-    let problem = format!("{value} is out of range; write {least} to {most}");
-    Err(Invalid::new(key, problem))
+
+    let problem = format!("{value} is out of range; write {min} to {max}");
+    Err(KeyError::new(key, problem))
 }
 
-/// Returns the line of a key. If the file omits the key, returns the line of the nearest table around it.
-fn line_of(text: &str, key: &str) -> Option<usize> {
+/// Returns the path of a key within a table. The top level has the empty path.
+pub(super) fn child_path(table: &str, key: &str) -> String {
+    if table.is_empty() {
+        key.to_owned()
+    } else {
+        format!("{table}.{key}")
+    }
+}
+
+/// Like [`str::strip_prefix`], but only matches whole path segments.
+pub(super) fn strip_path_prefix<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
+    let rest = path.strip_prefix(prefix)?;
+    (rest.is_empty() || rest.starts_with(['.', '['])).then_some(rest)
+}
+
+/// Returns the line on which a key is set. If the file omits the key, returns the line of the nearest enclosing table.
+fn find_line(text: &str, key: &str) -> Option<usize> {
     let root = DeTable::parse(text).ok()?;
     let root = Spanned::new(root.span(), DeValue::Table(root.into_inner()));
-    let (mut value, mut offset) = (&root, None);
-    for part in key.split(['.', '[', ']']).filter(|part| !part.is_empty()) {
-        let inner = match part.parse::<usize>() {
-            Ok(index) => value.get_ref().get(index),
-            Err(_) => value.get_ref().get(part),
+
+    let mut current = &root;
+    let mut offset = None;
+    for segment in key
+        .split(['.', '[', ']'])
+        .filter(|segment| !segment.is_empty())
+    {
+        let child = match segment.parse::<usize>() {
+            Ok(index) => current.get_ref().get(index),
+            Err(_) => current.get_ref().get(segment),
         };
-        let Some(inner) = inner else { break };
-        (value, offset) = (inner, Some(inner.span().start));
+        let Some(child) = child else { break };
+        current = child;
+        offset = Some(child.span().start);
     }
+
     offset.map(|offset| line_at(text, offset))
 }
 
+/// Converts a byte offset to a line number, starting from 1.
 fn line_at(text: &str, offset: usize) -> usize {
     text.get(..offset).unwrap_or(text).matches('\n').count() + 1
+}
+
+fn line_suffix(line: Option<usize>) -> String {
+    line.map_or_else(String::new, |line| format!(", line {line}"))
 }

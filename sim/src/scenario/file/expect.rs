@@ -1,16 +1,19 @@
-//! [`Expectation`]: a condition in the table `[expect]`, such as `cached = ">= 75%"`.
+//! Parses and evaluates the `[expect]` table, which holds assertions such as `cache_hit_rate = ">= 75%"`.
+//!
+//! A scenario either compares routing methods and measures requests, or sets `check = true` and measures the mesh
+//! protocol. Except for convergence time, each metric is available in only one of these modes.
 
 use std::cmp::Ordering;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::error::Invalid;
+use super::error::KeyError;
 use super::quantity::{duration, number, rate_per_s, text_of};
 use crate::world::Checks;
 
-/// Each operator with the orders of result and bound that satisfy it. Longer operators come first, because `<` is a
-/// prefix of `<=`.
+/// Each comparison operator and the orderings that satisfy it. Longer operators come first, because `<` is a prefix of
+/// `<=`.
 const OPERATORS: [(&str, &[Ordering]); 5] = [
     (">=", &[Ordering::Greater, Ordering::Equal]),
     ("<=", &[Ordering::Less, Ordering::Equal]),
@@ -19,83 +22,87 @@ const OPERATORS: [(&str, &[Ordering]); 5] = [
     ("<", &[Ordering::Less]),
 ];
 
-/// The table `[expect]`.
+/// The `[expect]` table.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table: [expect]")]
 pub(super) struct ExpectKeys {
-    /// Cached share: `">= 75%"`.
-    cached: Option<Value>,
-    /// The same without the first request of each session.
-    cached_followups: Option<Value>,
-    /// Median time to first token: `"<= 200ms"`.
+    /// Cache hit rate: `">= 75%"`.
+    cache_hit_rate: Option<Value>,
+    /// Cache hit rate, excluding each session's first request.
+    followup_cache_hit_rate: Option<Value>,
+    /// Median time to first token (TTFT): `"<= 200ms"`.
     ttft: Option<Value>,
-    /// Its mean.
+    /// Mean TTFT.
     ttft_mean: Option<Value>,
-    /// Its 99th percentile.
+    /// 99th percentile TTFT.
     ttft_p99: Option<Value>,
     /// Requests that failed or never finished: `"== 0"` or `"<= 0.1%"`.
     errors: Option<Value>,
     /// Longest time to converge after a fault: `"<= 5s"`.
     converge: Option<Value>,
-    /// Requests within the limits: `">= 99%"` or `">= 500/s"`. `--quick` scales a rate.
+    /// Requests that meet the SLO: `">= 99%"` or `">= 500/s"`. `--quick` scales a rate down with the fleet.
     goodput: Option<Value>,
     /// Responses per second: `">= 500/s"`.
     throughput: Option<Value>,
-    /// Its median: `"<= 30ms"`.
-    time_per_output_token: Option<Value>,
-    /// Requests of the busiest worker, divided by the mean: `"<= 1.2"`.
+    /// Median time per output token (TPOT): `"<= 30ms"`.
+    tpot: Option<Value>,
+    /// The busiest worker's request count divided by the mean: `"<= 1.2"`.
     balance: Option<Value>,
-    /// Longest time until a starting gateway is ready: `"<= 3s"`. It needs `check = true`.
+    /// Longest time for a starting gateway to become ready: `"<= 3s"`. Requires `check = true`.
     ready: Option<Value>,
-    /// 99th percentile of the time until another gateway applies an op, without `network.delay`: `"<= 15ms"`. It needs
-    /// `check = true`.
+    /// 99th percentile replication latency between gateways, excluding `network.delay`: `"<= 15ms"`. Requires `check =
+    /// true`.
     propagation_p99: Option<Value>,
-    /// Sum of the ops that a limit rejected, and of the missing ops and diverged holders at the end: `"== 0"`. It needs
-    /// `check = true`.
+    /// Number of operations that were rejected or never replicated, plus the worker caches on which gateways still
+    /// disagree at the end: `"== 0"`. Requires `check = true`.
     losses: Option<Value>,
-    /// How often replicas are checked block by block: `"full"` (one per second), `"at-end"`, or `"digests"` (never; for
-    /// large fleets). It needs `check = true`. Default: full.
+    /// How often replicas are verified block by block: `"full"` (one replica per second), `"at-end"`, or `"digests"`
+    /// (never, for large fleets). Requires `check = true`. Default: full.
     invariants: Option<Checks>,
 }
 
 impl ExpectKeys {
-    /// Returns the extent of the checks. Rejects the keys that this kind of run cannot judge.
-    pub(super) fn checks(&self, is_checked: bool) -> Result<Checks, Invalid> {
+    /// Rejects expectations that the scenario's mode cannot measure, and returns how thoroughly to check invariants.
+    pub(super) fn checks(&self, is_checked: bool) -> Result<Checks, KeyError> {
         let problem = if is_checked {
             "a run with `check = true` does not measure requests; remove one of the two keys"
         } else {
-            "it needs `check = true`"
+            "this key requires `check = true`"
         };
-        let misplaced = self.conditions().find(|(_, metric, _)| {
-            *metric != Metric::Converge && matches!(metric, Metric::Protocol(_)) != is_checked
-        });
-        if let Some((key, ..)) = misplaced {
-            return Err(Invalid::new(&format!("expect.{key}"), problem));
+
+        for (key, metric, _) in self.conditions() {
+            let needs_checked_run = matches!(metric, Metric::Protocol(_));
+            if metric != Metric::Converge && needs_checked_run != is_checked {
+                return Err(KeyError::new(key, problem).under("expect"));
+            }
         }
         if self.invariants.is_some() && !is_checked {
-            return Err(Invalid::new("expect.invariants", problem));
+            return Err(KeyError::new("expect.invariants", problem));
         }
+
         Ok(self.invariants.unwrap_or_default())
     }
 
-    /// Parses the conditions. Rates are multiplied by `scale`, the share of the load that runs.
-    pub(super) fn parse(&self, scale: f64) -> Result<Vec<Expectation>, Invalid> {
-        let parse = |(key, metric, value)| {
-            Expectation::parse(key, metric, &text_of(value), scale)
-                .map_err(|problem| Invalid::new(&format!("expect.{key}"), problem))
-        };
-        self.conditions().map(parse).collect()
+    /// Parses all conditions. `load_scale` is the fraction of the configured load that actually runs.
+    pub(super) fn parse(&self, load_scale: f64) -> Result<Vec<Expectation>, KeyError> {
+        self.conditions()
+            .map(|(key, metric, value)| {
+                Expectation::parse(key, metric, &text_of(value), load_scale)
+            })
+            .collect::<Result<_, _>>()
+            .map_err(|error| error.under("expect"))
     }
 
-    /// Returns the conditions that the file has, with their keys.
+    /// Returns the key, metric and unparsed condition for each expectation that the file sets.
     fn conditions(&self) -> impl Iterator<Item = (&'static str, Metric, &Value)> {
         use ProtocolMetric::{Losses, PropagationP99, Ready};
+
         let keys = [
-            ("cached", Metric::Cached, &self.cached),
+            ("cache_hit_rate", Metric::CacheHitRate, &self.cache_hit_rate),
             (
-                "cached_followups",
-                Metric::CachedFollowups,
-                &self.cached_followups,
+                "followup_cache_hit_rate",
+                Metric::FollowupCacheHitRate,
+                &self.followup_cache_hit_rate,
             ),
             ("ttft", Metric::TtftMedian, &self.ttft),
             ("ttft_mean", Metric::TtftMean, &self.ttft_mean),
@@ -104,11 +111,7 @@ impl ExpectKeys {
             ("converge", Metric::Converge, &self.converge),
             ("goodput", Metric::Goodput, &self.goodput),
             ("throughput", Metric::Throughput, &self.throughput),
-            (
-                "time_per_output_token",
-                Metric::TimePerOutputToken,
-                &self.time_per_output_token,
-            ),
+            ("tpot", Metric::Tpot, &self.tpot),
             ("balance", Metric::Balance, &self.balance),
             ("ready", Metric::Protocol(Ready), &self.ready),
             (
@@ -118,67 +121,68 @@ impl ExpectKeys {
             ),
             ("losses", Metric::Protocol(Losses), &self.losses),
         ];
+
         keys.into_iter()
             .filter_map(|(key, metric, value)| Some((key, metric, value.as_ref()?)))
     }
 }
 
-/// A result of the whole run.
+/// A measurement that an expectation can refer to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Metric {
-    /// Cached share of the prompt tokens.
-    Cached,
-    /// The same without the first request of each session.
-    CachedFollowups,
+    /// Cached prompt tokens divided by all prompt tokens.
+    CacheHitRate,
+    /// The cache hit rate, excluding each session's first request.
+    FollowupCacheHitRate,
     /// Median time to first token.
     TtftMedian,
     /// Mean time to first token.
     TtftMean,
     /// 99th percentile of the time to first token.
     TtftP99,
-    /// Requests that failed or never finished, as a number or a share.
+    /// Requests that failed or never finished, as a count or a fraction.
     Errors,
     /// Longest time to converge after a fault.
     Converge,
-    /// Requests within the limits, as a share or a rate.
+    /// Requests that met the SLO, as a fraction or a rate.
     Goodput,
     /// Requests that completed, as a rate.
     Throughput,
     /// Median time per output token.
-    TimePerOutputToken,
-    /// Requests of the busiest worker, divided by the mean.
+    Tpot,
+    /// The busiest worker's request count divided by the mean.
     Balance,
-    /// A result that only a run with `check = true` has.
+    /// A metric that is only measured with `check = true`.
     Protocol(ProtocolMetric),
 }
 
-/// A result of the mesh protocol.
+/// A measurement of the mesh protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProtocolMetric {
-    /// Longest time between the start of a gateway and its readiness.
+    /// Longest time for a starting gateway to become ready.
     Ready,
-    /// 99th percentile of the time until a peer applies an op, without the link delay.
+    /// 99th percentile replication latency, excluding the link delay.
     PropagationP99,
-    /// Sum of the rejected ops, and of the missing ops and diverged holders at the end.
+    /// Operations that were rejected or never replicated, plus worker caches on which gateways disagree at the end.
     Losses,
 }
 
 impl Metric {
-    /// Returns the valid units of a bound, and an example of a condition.
+    /// Returns the units that the metric accepts, and an example condition for error messages.
     const fn units(self) -> (&'static [Unit], &'static str) {
         match self {
-            Self::Cached | Self::CachedFollowups => (&[Unit::Share], "\">= 75%\""),
+            Self::CacheHitRate | Self::FollowupCacheHitRate => (&[Unit::Fraction], "\">= 75%\""),
             Self::TtftMedian
             | Self::TtftMean
             | Self::TtftP99
-            | Self::TimePerOutputToken
+            | Self::Tpot
             | Self::Converge
             | Self::Protocol(ProtocolMetric::Ready | ProtocolMetric::PropagationP99) => {
                 (&[Unit::Seconds], "\"<= 2s\"")
             }
-            Self::Errors => (&[Unit::Number, Unit::Share], "\"== 0\" or \"<= 0.1%\""),
+            Self::Errors => (&[Unit::Number, Unit::Fraction], "\"== 0\" or \"<= 0.1%\""),
             Self::Goodput => (
-                &[Unit::Share, Unit::PerSecond],
+                &[Unit::Fraction, Unit::PerSecond],
                 "\">= 99%\" or \">= 500/s\"",
             ),
             Self::Throughput => (&[Unit::PerSecond], "\">= 500/s\""),
@@ -191,8 +195,8 @@ impl Metric {
 /// The unit of a bound.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unit {
-    /// A share from 0 to 1. A file has it in percent.
-    Share,
+    /// A fraction from 0 to 1, written as a percentage.
+    Fraction,
     /// A time in seconds.
     Seconds,
     /// A number per second.
@@ -204,7 +208,7 @@ pub enum Unit {
 impl Unit {
     fn parse(self, text: &str) -> Option<f64> {
         match self {
-            Self::Share => Some(number(text.strip_suffix('%')?)? / 100.0),
+            Self::Fraction => Some(number(text.strip_suffix('%')?)? / 100.0),
             Self::Seconds => duration(text).ok().map(|time| time.as_secs_f64()),
             Self::PerSecond => rate_per_s(text).ok(),
             Self::Number => number(text),
@@ -212,62 +216,71 @@ impl Unit {
     }
 }
 
-/// A condition on a result.
+/// A condition that a metric must satisfy.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Expectation {
-    /// The key and the condition as they were written, such as `cached >= 75%`.
+    /// The key and its condition, such as `cache_hit_rate >= 75%`.
     pub text: String,
-    /// The result.
+    /// The metric to test.
     pub metric: Metric,
     /// The unit in which the result is compared.
     pub unit: Unit,
-    orders: &'static [Ordering],
+    /// The outcomes of comparing the result with `bound` that satisfy the condition.
+    accepted_orderings: &'static [Ordering],
     bound: f64,
 }
 
 impl Expectation {
-    fn parse(key: &str, metric: Metric, text: &str, scale: f64) -> Result<Self, String> {
+    /// Parses a condition such as `>= 75%`. A bound on a rate is multiplied by `load_scale`, so that it still holds
+    /// when `--quick` reduces the load.
+    fn parse(
+        key: &str,
+        metric: Metric,
+        condition: &str,
+        load_scale: f64,
+    ) -> Result<Self, KeyError> {
         let (units, example) = metric.units();
-        let split = |(sign, orders): (&str, _)| Some((text.strip_prefix(sign)?.trim(), orders));
-        let (bound, orders) = OPERATORS.into_iter().find_map(split).ok_or_else(|| {
-            format!("{text:?} needs one of >=, <=, >, < and ==; write for example {example}")
-        })?;
-        let parsed = units
+        let missing =
+            |what| KeyError::new(key, format!("{condition:?} needs {what}, as in {example}"));
+
+        let (operator, accepted_orderings) = OPERATORS
+            .into_iter()
+            .find(|(operator, _)| condition.starts_with(operator))
+            .ok_or_else(|| missing("one of >=, <=, >, < and =="))?;
+        let operand = condition[operator.len()..].trim();
+        let (unit, mut bound) = units
             .iter()
-            .find_map(|unit| Some((*unit, unit.parse(bound)?)));
-        let (unit, bound) = parsed.ok_or_else(|| {
-            format!("{text:?} needs a number with its unit; write for example {example}")
-        })?;
-        let mut expectation = Self {
-            text: format!("{key} {text}"),
+            .find_map(|unit| Some((*unit, unit.parse(operand)?)))
+            .ok_or_else(|| missing("a number with its unit"))?;
+
+        let mut text = format!("{key} {condition}");
+        if unit == Unit::PerSecond && load_scale < 1.0 {
+            bound *= load_scale;
+            text += &format!(" (scaled to {bound:.1}/s)");
+        }
+
+        Ok(Self {
+            text,
             metric,
             unit,
-            orders,
+            accepted_orderings,
             bound,
-        };
-        if unit == Unit::PerSecond && scale < 1.0 {
-            expectation.bound *= scale;
-            expectation.text += &format!(" (scaled to {:.1}/s)", expectation.bound);
-        }
-        Ok(expectation)
+        })
     }
 
-    /// Returns whether it is about the latency of requests, so that the size of a fleet must meet it.
+    /// Returns whether the expectation concerns request latency. A capacity search treats those as part of the SLO.
     #[must_use]
     pub const fn is_part_of_slo(&self) -> bool {
         matches!(
             (self.metric, self.unit),
             (
-                Metric::TtftMedian
-                    | Metric::TtftMean
-                    | Metric::TtftP99
-                    | Metric::TimePerOutputToken,
+                Metric::TtftMedian | Metric::TtftMean | Metric::TtftP99 | Metric::Tpot,
                 _
-            ) | (Metric::Goodput, Unit::Share)
+            ) | (Metric::Goodput, Unit::Fraction)
         )
     }
 
-    /// Returns the verdict for a result in the expectation's unit. A missing result meets no expectation.
+    /// Evaluates a result, given in the expectation's unit. A missing result always fails.
     #[must_use]
     pub fn judge(&self, result: Option<f64>) -> Verdict {
         Verdict {
@@ -277,51 +290,42 @@ impl Expectation {
         }
     }
 
-    /// Returns whether a result in the expectation's unit satisfies it.
+    /// Returns whether a result, given in the expectation's unit, satisfies the condition.
     #[must_use]
     pub fn is_met_by(&self, result: f64) -> bool {
         let order = result.partial_cmp(&self.bound);
-        order.is_some_and(|order| self.orders.contains(&order))
+        order.is_some_and(|order| self.accepted_orderings.contains(&order))
     }
 }
 
 /// An expectation and its result.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Verdict {
-    /// The condition, such as `cached >= 75%`.
+    /// The condition, such as `cache_hit_rate >= 75%`.
     pub expected: String,
-    /// The result as a share, in seconds or as a number; `None` if nothing was measured.
+    /// The measured value in the expectation's unit, or `None` if nothing was measured.
     pub result: Option<f64>,
     /// Whether there is a result and it satisfies the condition.
     pub is_met: bool,
 }
 
-/// Returns a sentence for each missed expectation, and one for all that are met.
+/// Returns one sentence per missed expectation, followed by one that lists all met expectations.
 #[must_use]
 pub fn describe_verdicts(expectations: &[Expectation], verdicts: &[Verdict]) -> Vec<String> {
-    let all = expectations.iter().zip(verdicts);
-    let (mut met, mut sentences) = (Vec::new(), Vec::new());
-    for (expectation, verdict) in all {
-        let show = |result: f64| match expectation.unit {
-            // More digits than in the table, so that a narrow miss is visible.
-            Unit::Share => format!("{:.2}%", result * 100.0),
-            Unit::Seconds => format!("{result:.3} s"),
-            Unit::PerSecond => format!("{result:.1}/s"),
-            Unit::Number => ((result * 1e3).round() / 1e3).to_string(),
-        };
-        match (verdict.is_met, verdict.result) {
-            (true, _) => met.push(verdict.expected.as_str()),
-            (false, Some(result)) => sentences.push(format!(
-                "MISSED: {}, but it is {}.",
-                verdict.expected,
-                show(result)
-            )),
-            (false, None) => sentences.push(format!(
-                "MISSED: {}, but the run has no such result.",
-                verdict.expected
-            )),
+    let mut met = Vec::new();
+    let mut sentences = Vec::new();
+    for (expectation, verdict) in expectations.iter().zip(verdicts) {
+        let expected = verdict.expected.as_str();
+        if verdict.is_met {
+            met.push(expected);
+        } else if let Some(result) = verdict.result {
+            let actual = format_result(result, expectation.unit);
+            sentences.push(format!("MISSED: {expected}, but it is {actual}."));
+        } else {
+            sentences.push(format!("MISSED: {expected}, but it was not measured."));
         }
     }
+
     if !met.is_empty() {
         let which = if sentences.is_empty() {
             "All"
@@ -331,4 +335,14 @@ pub fn describe_verdicts(expectations: &[Expectation], verdicts: &[Verdict]) -> 
         sentences.push(format!("{which} expectations are met: {}.", met.join(", ")));
     }
     sentences
+}
+
+/// Formats a result with more digits than the report's table, so that a narrow miss is visible.
+fn format_result(result: f64, unit: Unit) -> String {
+    match unit {
+        Unit::Fraction => format!("{:.2}%", result * 100.0),
+        Unit::Seconds => format!("{result:.3} s"),
+        Unit::PerSecond => format!("{result:.1}/s"),
+        Unit::Number => ((result * 1e3).round() / 1e3).to_string(),
+    }
 }

@@ -1,46 +1,48 @@
-//! The faults of a scenario file: their times, and the events of the plan that cause them.
+//! Turns a scenario file's `[[fault]]` tables into timed plan events.
+//!
+//! Each table has exactly one key that gives the fault's kind, and whose value selects the *targets*, as in `kill =
+//! "w0..2"`. Faults without an explicit start time run one after another.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 
 use serde_json::Value;
 
-use super::error::{Invalid, within};
+use super::START_MS;
+use super::error::{KeyError, in_range};
 use super::keys::FaultKeys;
 use super::outages::{Outage, Outages};
+use super::quantity::{Time, text_of};
 use super::targets::{FleetSize, Role, Targets};
-use super::{
-    START_MS,
-    quantity::{Time, text_of},
-};
 use crate::scenario::{Cut, Event, Fault};
 use crate::world::Process;
 
-/// Default time between two faults and after the last one, in milliseconds.
+/// The default recovery time after a fault, before the next fault starts or the run ends.
 pub const CALM_MS: u64 = 5_000;
-/// Default duration of a fault in milliseconds.
+/// The default fault duration.
 const FAULT_MS: u64 = 15_000;
-/// In a rolling restart, a gateway is down for this time by default, and the next one stops this much later. In
-/// milliseconds.
+/// The default downtime per gateway in a rolling restart, and also the gap before the next gateway stops.
 const RESTART_STEP_MS: u64 = 1_000;
-/// Default duration of a surge and of a change of the workers, in milliseconds. Queues and caches need this time to react.
+/// The default duration of a load or capacity change. Queues and caches need this long to react.
 const CHANGE_MS: u64 = 60_000;
-/// Time after its grace period in which an updated worker completes its requests, in milliseconds. It is the default of
-/// Kubernetes.
+/// How long a worker in a rolling update has to finish its requests after the grace period. This matches the default
+/// termination grace period in Kubernetes.
 const SHUTDOWN_MS: u64 = 30_000;
-/// Default time for which an updated worker is down, in milliseconds.
+/// The default downtime per worker in a rolling update.
 const STARTUP_MS: u64 = 30_000;
-/// Default error of a wrong clock in milliseconds.
+/// The default offset for a `clock` fault.
 const CLOCK_ERROR_MS: i64 = 60_000;
+/// One side of a partition is a 64-bit mask. This gateway and all later ones share its last bit.
+const LAST_MASK_BIT: usize = 63;
 
-/// A fault of a file and its time.
+/// A scheduled fault, as reports show it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FaultWindow {
-    /// Its kind and targets, such as `kill w40..79`.
+    /// The fault's kind and targets, such as `kill w40..79`.
     pub name: String,
-    /// Its start and end in the plan, in milliseconds.
+    /// When the fault is active, in milliseconds on the plan's timeline.
     pub during_ms: Range<u64>,
-    /// The processes that it stops.
+    /// The gateways or workers that the fault stops.
     pub stops: Vec<Process>,
 }
 
@@ -58,7 +60,7 @@ enum Kind {
     Surge,
 }
 
-/// The faults of a file, and their events in the order of their times.
+/// All faults in file order, and their events in chronological order.
 #[derive(Debug, Default)]
 pub(super) struct Timeline {
     pub(super) windows: Vec<FaultWindow>,
@@ -66,170 +68,188 @@ pub(super) struct Timeline {
 }
 
 impl Timeline {
-    /// Schedules the faults. The first one starts at `first_ms` by default.
+    /// Validates and schedules the faults. Unless it has an explicit time, the first one starts at `first_start_ms`.
     pub(super) fn new(
-        faults: &[FaultKeys],
-        size: FleetSize<'_>,
-        first_ms: u64,
-    ) -> Result<Self, Invalid> {
-        let (mut timeline, mut outages) = (Self::default(), Outages::default());
-        let values = faults.iter().filter_map(|keys| kind_of(keys).ok());
-        let numbered: BTreeSet<_> = values
-            .flat_map(|(.., value)| Targets::numbered(value, size))
-            .collect();
-        let size = FleetSize {
-            numbered: &Vec::from_iter(numbered),
-            ..size
+        tables: &[FaultKeys],
+        fleet: FleetSize<'_>,
+        first_start_ms: u64,
+    ) -> Result<Self, KeyError> {
+        let fleet = FleetSize {
+            numbered_workers: &numbered_workers(tables, fleet),
+            ..fleet
         };
-        let mut earlier = Vec::<(Described, Range<u64>)>::new();
-        for (nth, keys) in faults.iter().enumerate() {
-            let fault =
-                Described::new(keys, size).map_err(|it| it.under(&format!("fault[{nth}]")))?;
-            let next_ms = timeline.end_ms().map_or(first_ms, |end| end + CALM_MS);
-            let from_ms = keys.at.map_or(next_ms, |at| START_MS + at.ms());
-            let during_ms = from_ms..from_ms + keys.length.map_or(fault.default_ms(), Time::ms);
-            let conflicts = |(other, other_ms): &&(Described, _)| {
-                fault.is_undone_by(&during_ms, other, other_ms)
-                    || other.is_undone_by(other_ms, &fault, &during_ms)
-            };
-            // A search also tries fleets that are too small for their faults.
-            if let Some((other, _)) = earlier
-                .iter()
-                .find(conflicts)
-                .filter(|_| !size.is_resized())
-            {
-                let problem = format!(
-                    "it conflicts with `{}`: a worker cannot stop or be drained before its `add`, or during its `drain`; change the workers or `at`",
-                    other.name
-                );
-                return Err(Invalid::new(&format!("fault[{nth}]"), problem));
+
+        let mut timeline = Self::default();
+        let mut outages = Outages::default();
+        let mut scheduled = Vec::new();
+        for (index, keys) in tables.iter().enumerate() {
+            let in_table = |error: KeyError| error.under(&format!("fault[{index}]"));
+            let default_start_ms = timeline
+                .end_ms()
+                .map_or(first_start_ms, |end_ms| end_ms + CALM_MS);
+            let fault = ScheduledFault::new(keys, fleet, default_start_ms).map_err(in_table)?;
+
+            // A capacity search may try a fleet so small that its faults have to share workers, which is not an error.
+            if !fleet.is_resized() {
+                fault.check_conflicts(&scheduled).map_err(in_table)?;
             }
-            timeline.events.extend(fault.events(&during_ms));
-            let stops = fault.add_outages(&mut outages, &during_ms);
+
+            timeline.events.extend(fault.events());
+            let stops = fault.add_outages(&mut outages);
             timeline.windows.push(FaultWindow {
                 name: fault.name.clone(),
-                during_ms: during_ms.clone(),
+                during_ms: fault.during_ms.clone(),
                 stops,
             });
-            earlier.push((fault, during_ms));
+            scheduled.push(fault);
         }
+
         timeline.events.extend(outages.into_events());
         timeline.events.sort_by_key(|event| event.at_ms);
         Ok(timeline)
     }
 
-    /// Returns the end of the last fault in milliseconds.
+    /// Returns when the last fault ends, or `None` if there are no faults.
     pub(super) fn end_ms(&self) -> Option<u64> {
         self.windows.iter().map(|fault| fault.during_ms.end).max()
     }
 }
 
-/// One fault with its defaults.
-struct Described {
+/// A validated `[[fault]]` table with its defaults filled in.
+struct ScheduledFault {
     name: String,
     kind: Kind,
     targets: Targets,
-    by_ms: i64,
-    /// What a surge adds to the load, or a slowdown to each step.
-    percent: i64,
+    during_ms: Range<u64>,
+    clock_offset_ms: i64,
+    /// How much a surge adds to the load, or a slowdown to the step time.
+    increase_percent: i64,
     grace_ms: u64,
     startup_ms: u64,
-    batch: usize,
+    batch_size: usize,
 }
 
-impl Described {
-    fn new(keys: &FaultKeys, size: FleetSize<'_>) -> Result<Self, Invalid> {
-        let (kind, key, value) = kind_of(keys)?;
+impl ScheduledFault {
+    /// Validates a table. The fault starts at `default_start_ms` unless the table sets `at`.
+    fn new(
+        keys: &FaultKeys,
+        fleet: FleetSize<'_>,
+        default_start_ms: u64,
+    ) -> Result<Self, KeyError> {
+        let (kind, key, value) = find_kind(keys)?;
         check_options(keys, key)?;
-        let targets =
-            targets_of(kind, value, size).map_err(|problem| Invalid::new(key, problem))?;
-        // These gateways share the last bit of a side.
-        let further = targets.numbers.range(63..).count();
-        if kind == Kind::Partition && further > 0 && 63 + further < size.gateways {
-            return Err(Invalid::new(
-                key,
-                "put gw-63 and all later gateways on the same side",
-            ));
-        }
+        let targets = parse_targets(kind, value, fleet).map_err(|error| error.under(key))?;
+
         let factor = if kind == Kind::Surge {
-            let factor = value.as_f64().ok_or_else(|| {
-                Invalid::new(
-                    key,
-                    "write the factor of the load without quotes, such as 2.5",
-                )
-            })?;
-            within(key, factor, 0.0, 100.0)?
+            let problem = "write the factor as a number without quotes, such as 2.5";
+            let factor = value.as_f64().ok_or_else(|| KeyError::new(key, problem))?;
+            in_range(key, factor, 0.0, 100.0)?
         } else {
-            within("factor", keys.factor.unwrap_or(2.0), 1.0, 1_000.0)?
+            in_range("factor", keys.factor.unwrap_or(2.0), 1.0, 1_000.0)?
         };
-        let text = text_of(value);
-        Ok(Self {
-            name: if kind == Kind::Surge {
-                format!("surge × {factor}")
-            } else if size.groups.iter().any(|group| group.name == text) {
-                format!("{key} {text}")
-            } else {
-                format!("{key} {targets}")
-            },
+
+        // Reports show a group by its name, and all other targets by their numbers.
+        let target_text = text_of(value);
+        let name = if kind == Kind::Surge {
+            format!("surge × {factor}")
+        } else if fleet.groups.iter().any(|group| group.name == target_text) {
+            format!("{key} {target_text}")
+        } else {
+            format!("{key} {targets}")
+        };
+
+        let start_ms = keys.at.map_or(default_start_ms, |at| START_MS + at.ms());
+        let mut fault = Self {
+            name,
             kind,
             targets,
-            by_ms: keys.by.map_or(CLOCK_ERROR_MS, |by| by.ms),
-            percent: (factor * 100.0).round() as i64 - 100,
+            during_ms: start_ms..start_ms,
+            clock_offset_ms: keys.by.map_or(CLOCK_ERROR_MS, |offset| offset.ms),
+            increase_percent: (factor * 100.0).round() as i64 - 100,
             grace_ms: keys.grace.map_or(0, Time::ms),
             startup_ms: keys.startup.map_or(STARTUP_MS, Time::ms).max(1),
-            batch: within("batch", keys.batch.unwrap_or(1), 1, 4_096)?,
-        })
+            batch_size: in_range("batch", keys.batch.unwrap_or(1), 1, 4_096)?,
+        };
+        fault.during_ms.end += keys.length.map_or(fault.default_duration_ms(), Time::ms);
+        Ok(fault)
     }
 
-    /// Returns whether the end of another fault would put a worker into service that this one keeps out of it.
-    fn is_undone_by(&self, own_ms: &Range<u64>, other: &Self, other_ms: &Range<u64>) -> bool {
-        let absent_ms = match (self.kind, other.kind) {
+    /// Rejects the fault if it would undo an earlier one, or the other way around.
+    fn check_conflicts(&self, earlier: &[Self]) -> Result<(), KeyError> {
+        for other in earlier {
+            if self.is_undone_by(other) || other.is_undone_by(self) {
+                return Err(KeyError::here(format!(
+                    "this fault conflicts with `{}`: a worker cannot stop or be drained before its `add`, or during its `drain`; change the workers or `at`",
+                    other.name
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether `other` could return a worker to service while this fault is meant to keep it out.
+    fn is_undone_by(&self, other: &Self) -> bool {
+        let out_of_service_ms = match (self.kind, other.kind) {
             (_, Kind::Slow | Kind::Add) => return false,
-            (Kind::Add, _) => 0..own_ms.start,
-            (Kind::Drain, _) => own_ms.clone(),
+            (Kind::Add, _) => 0..self.during_ms.start,
+            (Kind::Drain, _) => self.during_ms.clone(),
             _ => return false,
         };
-        other.targets.role == Role::Worker
-            && !self.targets.numbers.is_disjoint(&other.targets.numbers)
-            && other_ms.start < absent_ms.end
-            && absent_ms.start < other_ms.end
+
+        let shares_workers = other.targets.role == Role::Worker
+            && !self.targets.numbers.is_disjoint(&other.targets.numbers);
+        let overlaps = other.during_ms.start < out_of_service_ms.end
+            && out_of_service_ms.start < other.during_ms.end;
+        shares_workers && overlaps
     }
 
-    fn default_ms(&self) -> u64 {
+    /// Returns how long the fault lasts if its table does not set `for`.
+    fn default_duration_ms(&self) -> u64 {
         match self.kind {
             Kind::Restart if self.targets.role == Role::Gateway => {
                 self.restart_steps() * RESTART_STEP_MS
             }
             Kind::Partition | Kind::Restart | Kind::Kill | Kind::Pause | Kind::Clock => FAULT_MS,
             Kind::Add | Kind::Drain | Kind::Slow | Kind::Surge => self.grace_ms + CHANGE_MS,
-            Kind::Update => self.update_ms(0, self.targets.numbers.len() - 1).end,
+            Kind::Update => {
+                let last_target = self.targets.numbers.len() - 1;
+                self.update_window_ms(last_target).end - self.during_ms.start
+            }
         }
     }
 
-    /// Returns the number of equal steps of a rolling restart: one for each process, and one between two of them.
+    /// Returns the number of equal steps in a rolling restart, which alternates between downtimes and gaps.
     fn restart_steps(&self) -> u64 {
         2 * self.targets.numbers.len() as u64 - 1
     }
 
-    /// Returns the time from the drain of the `nth` worker of an update until it has started again.
-    const fn update_ms(&self, from_ms: u64, nth: usize) -> Range<u64> {
-        let for_ms = self.grace_ms + SHUTDOWN_MS + self.startup_ms;
-        // The next batch waits until the health checks have found the new workers.
-        let start_ms = from_ms + (nth / self.batch) as u64 * (for_ms + CALM_MS);
-        start_ms..start_ms + for_ms
+    /// Returns when the target at `position` is down during a rolling restart.
+    fn restart_window_ms(&self, position: usize) -> Range<u64> {
+        let Range { start, end } = self.during_ms;
+        let step_start_ms =
+            |step: usize| start + (end - start) * step as u64 / self.restart_steps();
+        step_start_ms(2 * position)..step_start_ms(2 * position + 1)
     }
 
-    /// Adds the times in which the fault keeps its targets down. Returns these processes.
-    fn add_outages(&self, outages: &mut Outages, fault_ms: &Range<u64>) -> Vec<Process> {
-        let for_ms = fault_ms.end - fault_ms.start;
-        let step_ms = |step: usize| fault_ms.start + for_ms * step as u64 / self.restart_steps();
-        for (nth, number) in self.targets.numbers.iter().enumerate() {
+    /// Returns the time from when a rolling update drains the target at `position` until that worker is back up.
+    const fn update_window_ms(&self, position: usize) -> Range<u64> {
+        let duration_ms = self.grace_ms + SHUTDOWN_MS + self.startup_ms;
+        let batch = (position / self.batch_size) as u64;
+
+        // The gap between batches gives health checks time to find the new workers.
+        let start_ms = self.during_ms.start + batch * (duration_ms + CALM_MS);
+        start_ms..start_ms + duration_ms
+    }
+
+    /// Records when the fault keeps each target down. Returns the stopped processes, if the fault stops any.
+    fn add_outages(&self, outages: &mut Outages) -> Vec<Process> {
+        for (position, number) in self.targets.numbers.iter().enumerate() {
             let during_ms = match self.kind {
-                Kind::Restart => step_ms(2 * nth)..step_ms(2 * nth + 1),
-                Kind::Kill => fault_ms.clone(),
+                Kind::Restart => self.restart_window_ms(position),
+                Kind::Kill => self.during_ms.clone(),
                 Kind::Update => {
-                    let end_ms = self.update_ms(fault_ms.start, nth).end;
-                    end_ms - self.startup_ms..end_ms
+                    let ready_ms = self.update_window_ms(position).end;
+                    ready_ms - self.startup_ms..ready_ms
                 }
                 Kind::Partition
                 | Kind::Pause
@@ -239,6 +259,7 @@ impl Described {
                 | Kind::Slow
                 | Kind::Surge => return Vec::new(),
             };
+
             let outage = Outage {
                 during_ms,
                 is_graceful: self.kind == Kind::Restart,
@@ -248,54 +269,62 @@ impl Described {
         self.targets.processes()
     }
 
-    /// Returns the events that stop no process.
-    fn events(&self, during_ms: &Range<u64>) -> Vec<Event> {
-        let Self {
-            by_ms,
-            percent,
-            grace_ms,
-            ..
-        } = *self;
-        let (from_ms, to_ms) = (during_ms.start, during_ms.end);
-        let for_ms = to_ms - from_ms;
+    /// Returns the events that start and end the fault. Process stops and restarts are left to [`Self::add_outages`],
+    /// because they must be merged across faults.
+    fn events(&self) -> Vec<Event> {
+        let Range { start, end } = self.during_ms;
+        let for_ms = end - start;
+        let grace_ms = self.grace_ms;
+        let percent = self.increase_percent;
+        let targets = self.targets.numbers.iter().copied();
+
         let mut events = Vec::new();
-        let mut add = |at_ms: u64, fault: Fault| events.push(Event { at_ms, fault });
-        let numbers = self.targets.numbers.iter().copied();
+        let mut schedule = |at_ms: u64, fault: Fault| events.push(Event { at_ms, fault });
         match self.kind {
             Kind::Partition => {
-                let side = numbers.fold(0, |side, node| side | 1 << node.min(63));
+                let side = targets.fold(0, |mask, node| mask | 1 << node.min(LAST_MASK_BIT));
                 let cut = Cut::Split { side };
-                add(from_ms, Fault::Cut { cut, for_ms });
+                schedule(start, Fault::Cut { cut, for_ms });
             }
-            Kind::Pause => numbers.for_each(|node| add(from_ms, Fault::Pause { node, for_ms })),
-            Kind::Clock => numbers.for_each(|node| {
-                add(from_ms, Fault::Step { node, ms: by_ms });
-                add(to_ms, Fault::Step { node, ms: -by_ms });
-            }),
-            Kind::Add => numbers.for_each(|worker| add(from_ms, Fault::Add { worker })),
-            Kind::Drain => numbers.for_each(|worker| {
-                add(from_ms, Fault::Drain { worker, grace_ms });
-                add(to_ms, Fault::Undrain { worker });
-            }),
-            Kind::Update => numbers.enumerate().for_each(|(nth, worker)| {
-                add(
-                    self.update_ms(from_ms, nth).start,
-                    Fault::Drain { worker, grace_ms },
-                );
-            }),
-            Kind::Slow => numbers.for_each(|worker| {
-                add(from_ms, Fault::SlowDown { worker, percent });
-                add(
-                    to_ms,
-                    Fault::SlowDown {
-                        worker,
-                        percent: -percent,
-                    },
-                );
-            }),
+            Kind::Pause => {
+                for node in targets {
+                    schedule(start, Fault::Pause { node, for_ms });
+                }
+            }
+            Kind::Clock => {
+                let ms = self.clock_offset_ms;
+                for node in targets {
+                    schedule(start, Fault::Step { node, ms });
+                    schedule(end, Fault::Step { node, ms: -ms });
+                }
+            }
+            Kind::Add => {
+                for worker in targets {
+                    schedule(start, Fault::Add { worker });
+                }
+            }
+            Kind::Drain => {
+                for worker in targets {
+                    schedule(start, Fault::Drain { worker, grace_ms });
+                    schedule(end, Fault::Undrain { worker });
+                }
+            }
+            Kind::Update => {
+                for (position, worker) in targets.enumerate() {
+                    let drain_ms = self.update_window_ms(position).start;
+                    schedule(drain_ms, Fault::Drain { worker, grace_ms });
+                }
+            }
+            Kind::Slow => {
+                for worker in targets {
+                    let slow_down = |percent| Fault::SlowDown { worker, percent };
+                    schedule(start, slow_down(percent));
+                    schedule(end, slow_down(-percent));
+                }
+            }
             Kind::Surge => {
-                add(from_ms, Fault::Surge { percent });
-                add(to_ms, Fault::Surge { percent: -percent });
+                schedule(start, Fault::Surge { percent });
+                schedule(end, Fault::Surge { percent: -percent });
             }
             Kind::Restart | Kind::Kill => {}
         }
@@ -303,8 +332,20 @@ impl Described {
     }
 }
 
-/// Returns the kind of a fault, its key, and the value of that key.
-fn kind_of(keys: &FaultKeys) -> Result<(Kind, &'static str, &Value), Invalid> {
+/// Returns the workers that any fault selects by number, in ascending order. Invalid tables are skipped here, and
+/// reported when they are scheduled.
+fn numbered_workers(tables: &[FaultKeys], fleet: FleetSize<'_>) -> Vec<usize> {
+    let mut workers = BTreeSet::new();
+    for keys in tables {
+        if let Ok((_, _, value)) = find_kind(keys) {
+            workers.extend(Targets::numbered_workers(value, fleet));
+        }
+    }
+    workers.into_iter().collect()
+}
+
+/// Finds the one key that gives a fault's kind. Returns the kind, the key and its value.
+fn find_kind(keys: &FaultKeys) -> Result<(Kind, &'static str, &Value), KeyError> {
     let kinds = [
         (Kind::Partition, "partition", &keys.partition),
         (Kind::Restart, "restart", &keys.restart),
@@ -317,27 +358,25 @@ fn kind_of(keys: &FaultKeys) -> Result<(Kind, &'static str, &Value), Invalid> {
         (Kind::Update, "update", &keys.update),
         (Kind::Surge, "surge", &keys.surge),
     ];
-    let mut named = kinds
+    let mut present = kinds
         .into_iter()
         .filter_map(|(kind, key, value)| Some((kind, key, value.as_ref()?)));
-    match (named.next(), named.next()) {
-        (None, _) => Err(Invalid::new(
-            "",
-            format!(
-                "a fault needs one of the keys {}",
-                kinds.map(|(_, key, _)| key).join(", ")
-            ),
-        )),
-        (Some((_, first, _)), Some((_, second, _))) => Err(Invalid::new(
-            second,
-            format!("this fault already has `{first}`; start another [[fault]]"),
-        )),
-        (Some(only), None) => Ok(only),
+
+    let Some((kind, key, value)) = present.next() else {
+        let valid = kinds.map(|(_, key, _)| key).join(", ");
+        return Err(KeyError::here(format!(
+            "a fault needs one of the keys {valid}"
+        )));
+    };
+    if let Some((_, second_key, _)) = present.next() {
+        let problem = format!("this fault already has `{key}`; start another [[fault]]");
+        return Err(KeyError::new(second_key, problem));
     }
+    Ok((kind, key, value))
 }
 
-/// Rejects the keys that a kind of fault would ignore.
-fn check_options(keys: &FaultKeys, kind: &str) -> Result<(), Invalid> {
+/// Rejects options that do not apply to the fault's kind, and a zero duration.
+fn check_options(keys: &FaultKeys, kind: &str) -> Result<(), KeyError> {
     let options: [(_, _, &[&str]); 5] = [
         ("by", keys.by.is_some(), &["clock"]),
         ("factor", keys.factor.is_some(), &["slow"]),
@@ -345,47 +384,52 @@ fn check_options(keys: &FaultKeys, kind: &str) -> Result<(), Invalid> {
         ("startup", keys.startup.is_some(), &["update"]),
         ("batch", keys.batch.is_some(), &["update"]),
     ];
-    if let Some((key, _, kinds)) = options
-        .iter()
-        .find(|(_, is_set, kinds)| *is_set && !kinds.contains(&kind))
-    {
-        return Err(Invalid::new(
-            key,
-            format!(
-                "only `{}` has this key; remove it, or write `for`",
-                kinds.join("` or `")
-            ),
-        ));
+    for (option, is_set, valid_kinds) in options {
+        if is_set && !valid_kinds.contains(&kind) {
+            let kinds = valid_kinds.join("` or `");
+            let problem = format!("only `{kinds}` accepts this key; remove it, or use `for`");
+            return Err(KeyError::new(option, problem));
+        }
     }
+
     match keys.length {
-        Some(_) if kind == "update" => Err(Invalid::new(
+        Some(_) if kind == "update" => Err(KeyError::new(
             "for",
-            "`grace`, `startup` and `batch` set the length of an update; remove this key",
+            "`grace`, `startup` and `batch` determine an update's duration; remove this key",
         )),
-        Some(Time { us: 0 }) => Err(Invalid::new("for", "write at least \"1ms\"")),
+        Some(Time { us: 0 }) => Err(KeyError::new("for", "write at least \"1ms\"")),
         Some(_) | None => Ok(()),
     }
 }
 
-fn targets_of(kind: Kind, value: &Value, size: FleetSize<'_>) -> Result<Targets, String> {
+/// Parses a fault's targets, and checks that they suit its kind. A surge has no targets.
+fn parse_targets(kind: Kind, value: &Value, fleet: FleetSize<'_>) -> Result<Targets, KeyError> {
     if kind == Kind::Surge {
         return Ok(Targets {
             role: Role::Worker,
-            numbers: [].into(),
+            numbers: BTreeSet::new(),
         });
     }
-    let targets = Targets::parse(value, size)?;
+
+    let targets = Targets::parse(value, fleet).map_err(KeyError::here)?;
+    let targets_on_last_bit = targets.numbers.range(LAST_MASK_BIT..).count();
+    let splits_last_bit =
+        targets_on_last_bit > 0 && LAST_MASK_BIT + targets_on_last_bit < fleet.gateways;
+
     let problem = match (kind, targets.role) {
         (Kind::Partition | Kind::Pause | Kind::Clock, Role::Worker) => {
-            "this fault is for gateways; for workers, write `kill`, `restart` or `slow`"
+            "this fault is for gateways; for workers, use `kill`, `restart` or `slow`"
         }
         (Kind::Add | Kind::Drain | Kind::Slow | Kind::Update, Role::Gateway) => {
-            "this fault is for workers; for gateways, write `kill`, `restart` or `pause`"
+            "this fault is for workers; for gateways, use `kill`, `restart` or `pause`"
         }
-        (Kind::Partition, _) if targets.numbers.len() == size.gateways => {
-            "a partition separates these gateways from the others, so name only some of them"
+        (Kind::Partition, _) if targets.numbers.len() == fleet.gateways => {
+            "a partition separates these gateways from the others, so list only some of them"
+        }
+        (Kind::Partition, _) if splits_last_bit => {
+            "put gw-63 and all later gateways on the same side"
         }
         _ => return Ok(targets),
     };
-    Err(problem.to_owned())
+    Err(KeyError::here(problem))
 }

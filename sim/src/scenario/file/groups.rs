@@ -1,4 +1,6 @@
-//! The workers of a scenario file: its groups, their engines, and the presets of engines.
+//! Builds a scenario's worker groups from its `[[group]]` and `[engine]` tables and the engine presets.
+//!
+//! A *group* is a set of identical workers. A file without `[[group]]` tables has one implicit group.
 
 use covey_crdt::id::ModelName;
 use covey_crdt::limits::LANES_MAX;
@@ -7,211 +9,257 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use super::decode::{deserialize, suggest};
-use super::error::{Invalid, within};
+use super::error::{KeyError, in_range};
 use super::keys::{EngineKeys, GroupKeys, Keys};
 use crate::scenario::{CachePlan, EnginePlan, WorkerGroup, WorkerRole};
 use crate::workload::MODEL;
 
-/// Most workers of a scenario.
+/// The maximum fleet size.
 pub const WORKERS_MAX: usize = 4_096;
-/// Default number of workers.
-const WORKERS: usize = 12;
-/// Most tokens in the caches of all workers. Engines allocate all their blocks at the start, which then takes about 5
-/// GB.
+const DEFAULT_WORKERS: usize = 12;
+/// The maximum total cache size. Simulated engines allocate all their blocks up front, which takes about 5 GB at this
+/// limit.
 const FLEET_CACHE_TOKENS_MAX: u64 = 8_000_000_000;
 const PRESETS: &str = include_str!("../../../scenarios/engines.toml");
 
-/// The engine of a model on certain GPUs.
+/// An `[engine]` table that has not been deserialized yet, so that it can be merged with others.
+type EngineTable = Map<String, Value>;
+
+/// A group's model and worker count.
+pub(super) struct GroupSize<'a> {
+    pub(super) model: &'a str,
+    pub(super) workers: usize,
+}
+
+/// Engine parameters for a specific model and GPU type.
 #[derive(Deserialize)]
 struct Preset {
+    /// Where the parameters come from.
     source: String,
+    /// How far the engine model deviates from that source.
     error: String,
     #[serde(flatten)]
-    keys: Map<String, Value>,
+    keys: EngineTable,
 }
 
 impl Preset {
-    /// Returns the preset that a table names.
-    fn of(table: &Map<String, Value>) -> Result<Option<(String, Self)>, Invalid> {
+    /// Validates an engine table's keys. Returns the name and contents of its preset, if it selects one.
+    fn selected_by(table: &EngineTable) -> Result<Option<(String, Self)>, KeyError> {
         let Some(name) = deserialize::<EngineKeys>(table.clone().into())?.preset else {
             return Ok(None);
         };
-        let all: Map<String, Value> = toml::from_str(PRESETS).expect("a test reads each preset");
-        let Some(preset) = all.get(&name) else {
-            let names: Vec<_> = all.keys().map(String::as_str).collect();
-            return Err(Invalid::new(
-                "preset",
-                format!("unknown preset `{name}`; {}", suggest(&name, &names)),
-            ));
+
+        let presets: Map<String, Value> =
+            toml::from_str(PRESETS).expect("a test reads each preset");
+        let Some(preset) = presets.get(&name) else {
+            let names: Vec<_> = presets.keys().map(String::as_str).collect();
+            let problem = format!("unknown preset `{name}`; {}", suggest(&name, &names));
+            return Err(KeyError::new("preset", problem));
         };
         Ok(Some((name, deserialize(preset.clone())?)))
     }
 }
 
-/// Returns the model and the number of workers of each group. A file without groups has one.
-pub(super) fn sizes(keys: &Keys) -> Result<Vec<(&str, usize)>, Invalid> {
-    let total = keys
-        .workers
-        .map(|workers| within("workers", workers, 1, WORKERS_MAX))
-        .transpose()?;
-    if keys.group.is_empty() {
-        return Ok(vec![(MODEL, total.unwrap_or(WORKERS))]);
+/// Determines each group's size. Groups without a `workers` key split the rest of the fleet evenly.
+pub(super) fn group_sizes(keys: &Keys) -> Result<Vec<GroupSize<'_>>, KeyError> {
+    if let Some(workers) = keys.workers {
+        in_range("workers", workers, 1, WORKERS_MAX)?;
     }
-    let (mut stated, mut open) = (0, 0);
-    for (nth, group) in keys.group.iter().enumerate() {
-        match group.workers {
-            Some(workers) => {
-                stated += within(&format!("group[{nth}].workers"), workers, 0, WORKERS_MAX)?
-            }
-            None => open += 1,
+    if keys.group.is_empty() {
+        return Ok(vec![GroupSize {
+            model: MODEL,
+            workers: keys.workers.unwrap_or(DEFAULT_WORKERS),
+        }]);
+    }
+
+    let mut assigned = 0;
+    let mut unsized_groups = 0;
+    for (index, group) in keys.group.iter().enumerate() {
+        if let Some(workers) = group.workers {
+            assigned += in_range(&format!("group[{index}].workers"), workers, 0, WORKERS_MAX)?;
+        } else {
+            unsized_groups += 1;
         }
     }
-    let total = total.unwrap_or(if open == 0 { stated } else { WORKERS });
-    if total < stated + open || (open == 0 && total != stated) {
-        let problem = format!(
-            "the fleet has {total} workers, but its groups state {stated}; correct or remove this key. Groups without a number share the rest"
-        );
-        return Err(Invalid::new("workers", problem));
-    }
-    let mut rest = within("workers", total, 1, WORKERS_MAX)? - stated;
-    let mut take_share = || {
-        let share = rest.div_ceil(open);
-        (rest, open) = (rest - share, open - 1);
-        share
+
+    // Every worker needs a group, and every unsized group needs at least one worker.
+    let default_total = if unsized_groups == 0 {
+        assigned
+    } else {
+        DEFAULT_WORKERS
     };
-    let groups = keys.group.iter();
-    Ok(groups
-        .map(|it| {
-            (
-                it.model.as_deref().unwrap_or(MODEL),
-                it.workers.unwrap_or_else(&mut take_share),
-            )
-        })
-        .collect())
+    let total = keys.workers.unwrap_or(default_total);
+    if total < assigned + unsized_groups || (unsized_groups == 0 && total != assigned) {
+        let problem = format!(
+            "the fleet has {total} workers, but its groups add up to {assigned}; correct or remove this key. Groups without a size split the remaining workers"
+        );
+        return Err(KeyError::new("workers", problem));
+    }
+
+    let mut remaining = in_range("workers", total, 1, WORKERS_MAX)? - assigned;
+    let mut sizes = Vec::new();
+    for group in &keys.group {
+        let workers = group.workers.unwrap_or_else(|| {
+            let portion = remaining.div_ceil(unsized_groups);
+            remaining -= portion;
+            unsized_groups -= 1;
+            portion
+        });
+        let model = group.model.as_deref().unwrap_or(MODEL);
+        sizes.push(GroupSize { model, workers });
+    }
+    Ok(sizes)
 }
 
-/// Returns the groups of a file.
-pub(super) fn groups(keys: &Keys, block_tokens: u32) -> Result<Vec<WorkerGroup>, Invalid> {
-    let sizes = sizes(keys)?;
-    let total: usize = sizes.iter().map(|(_, workers)| workers).sum();
-    let with_engine = |table: &Map<String, Value>| {
-        // Each table replaces the keys of its preset, and both replace those of the top level.
-        let mut merged = Map::new();
-        match (Preset::of(&keys.engine)?, Preset::of(table)?) {
-            (_, Some((_, own))) => merged.extend(keys.engine.clone().into_iter().chain(own.keys)),
-            (common, None) => merged.extend(
-                common
-                    .into_iter()
-                    .flat_map(|(_, it)| it.keys)
-                    .chain(keys.engine.clone()),
-            ),
-        }
-        merged.extend(table.clone());
-        group_of(&deserialize(merged.into())?, total, block_tokens)
+/// Builds and validates the worker groups. `sizes` is the result of [`group_sizes`].
+pub(super) fn build_groups(
+    keys: &Keys,
+    sizes: &[GroupSize<'_>],
+    block_tokens: u32,
+) -> Result<Vec<WorkerGroup>, KeyError> {
+    let fleet_size: usize = sizes.iter().map(|size| size.workers).sum();
+    let with_engine = |overrides: &EngineTable| {
+        merge_engine_keys(&keys.engine, overrides)
+            .and_then(|engine| uniform_fleet(&engine, fleet_size, block_tokens))
+            .map_err(|error| error.under("engine"))
     };
-    let all = with_engine(&Map::new()).map_err(|it| it.under("engine"))?;
+
+    // Always validate the top-level engine first, so that its errors are not blamed on a group.
+    let implicit_group = with_engine(&Map::new())?;
+    if keys.group.is_empty() {
+        return Ok(vec![implicit_group]);
+    }
+
     let mut groups = Vec::new();
-    for (nth, (group, (model, workers))) in keys.group.iter().zip(sizes).enumerate() {
-        let table = format!("group[{nth}]");
-        ModelName::new(model).map_err(|why| Invalid::new("model", why).under(&table))?;
+    for (index, (group, size)) in keys.group.iter().zip(sizes).enumerate() {
+        let in_table = |error: KeyError| error.under(&format!("group[{index}]"));
+        ModelName::new(size.model).map_err(|error| in_table(KeyError::new("model", error)))?;
         groups.push(WorkerGroup {
-            name: name(group, &groups).map_err(|it| it.under(&table))?,
-            workers,
-            model: model.to_owned(),
+            name: group_name(group, &groups).map_err(in_table)?,
+            workers: size.workers,
+            model: size.model.to_owned(),
             role: group.role,
-            ..with_engine(&group.engine).map_err(|it| it.under("engine").under(&table))?
+            ..with_engine(&group.engine).map_err(in_table)?
         });
     }
-    let has = |model: &str, role| {
-        groups
-            .iter()
-            .any(|it| it.model == model && it.role == role && it.workers > 0)
-    };
-    let is_useless = |it: &WorkerGroup| {
-        it.role == WorkerRole::Prefill && it.workers > 0 && !has(&it.model, WorkerRole::Decode)
-    };
-    if let Some(nth) = groups.iter().position(is_useless) {
-        let problem = "prefill workers need decode workers; add a group of the same model with role = \"decode\"";
-        return Err(Invalid::new(&format!("group[{nth}].role"), problem));
-    }
-    // In a sweep, no prefill workers stands for a fleet without disaggregation.
-    let has_prefill: Vec<_> = groups
-        .iter()
-        .map(|it| has(&it.model, WorkerRole::Prefill))
-        .collect();
-    for (group, _) in groups
-        .iter_mut()
-        .zip(has_prefill)
-        .filter(|(_, has_prefill)| !has_prefill)
-    {
-        group.role = WorkerRole::Both;
-    }
-    Ok(if groups.is_empty() { vec![all] } else { groups })
+
+    resolve_roles(&mut groups)?;
+    Ok(groups)
 }
 
-/// States the source and the error of each preset that a file uses.
-pub(super) fn preset_notes(keys: &Keys) -> Vec<String> {
-    let tables = keys
-        .group
+/// Merges the top-level `[engine]` table with a group's engine table.
+///
+/// From lowest to highest precedence, the layers are the top-level preset, the top-level keys, the group's preset and
+/// the group's keys. A group with a preset ignores the top-level preset entirely.
+fn merge_engine_keys(top_level: &EngineTable, group: &EngineTable) -> Result<EngineKeys, KeyError> {
+    let top_level_preset = Preset::selected_by(top_level)?;
+    let group_preset = Preset::selected_by(group)?;
+
+    let mut merged = Map::new();
+    if let Some((_, preset)) = top_level_preset
+        && group_preset.is_none()
+    {
+        merged.extend(preset.keys);
+    }
+    merged.extend(top_level.clone());
+    if let Some((_, preset)) = group_preset {
+        merged.extend(preset.keys);
+    }
+    merged.extend(group.clone());
+
+    deserialize(merged.into())
+}
+
+/// Checks that prefill workers have decode workers to hand over to, and turns disaggregation off for models without
+/// prefill workers. The latter lets a sweep over the prefill worker count start at 0.
+fn resolve_roles(groups: &mut [WorkerGroup]) -> Result<(), KeyError> {
+    for (index, group) in groups.iter().enumerate() {
+        let is_prefill = group.role == WorkerRole::Prefill && group.workers > 0;
+        if is_prefill && !has_workers(groups, &group.model, WorkerRole::Decode) {
+            let problem = "prefill workers need decode workers; add a group for the same model with role = \"decode\"";
+            return Err(KeyError::new(&format!("group[{index}].role"), problem));
+        }
+    }
+
+    for index in 0..groups.len() {
+        if !has_workers(groups, &groups[index].model, WorkerRole::Prefill) {
+            groups[index].role = WorkerRole::Both;
+        }
+    }
+    Ok(())
+}
+
+fn has_workers(groups: &[WorkerGroup], model: &str, role: WorkerRole) -> bool {
+    groups
         .iter()
-        .map(|group| &group.engine)
-        .chain([&keys.engine]);
-    let note = |(name, Preset { source, error, .. })| {
-        format!(
-            "The engine {name} is {source}, not a measurement. The fit is off by up to {error}."
-        )
-    };
-    let mut notes: Vec<_> = tables
-        .filter_map(|table| Preset::of(table).ok()?)
-        .map(note)
-        .collect();
+        .any(|group| group.model == model && group.role == role && group.workers > 0)
+}
+
+/// Returns one note for the report about each preset in use, with its source and accuracy.
+pub(super) fn preset_notes(keys: &Keys) -> Vec<String> {
+    let group_tables = keys.group.iter().map(|group| &group.engine);
+
+    let mut notes = Vec::new();
+    for table in group_tables.chain([&keys.engine]) {
+        if let Ok(Some((name, Preset { source, error, .. }))) = Preset::selected_by(table) {
+            notes.push(format!(
+                "The engine {name} is {source}, not a measurement. The fit is off by up to {error}."
+            ));
+        }
+    }
+
     notes.sort();
     notes.dedup();
     notes
 }
 
-fn name(keys: &GroupKeys, earlier: &[WorkerGroup]) -> Result<String, Invalid> {
+/// Returns a group's validated name, which defaults to `group-N`. Commas are reserved for separating fault targets.
+fn group_name(keys: &GroupKeys, earlier: &[WorkerGroup]) -> Result<String, KeyError> {
     let name = keys
         .name
         .clone()
         .unwrap_or_else(|| format!("group-{}", earlier.len()));
-    if name.is_empty() || name.contains(',') || earlier.iter().any(|it| it.name == name) {
-        return Err(Invalid::new(
-            "name",
-            "write a name without a comma that no other group has",
-        ));
+
+    let is_taken = earlier.iter().any(|group| group.name == name);
+    if name.is_empty() || name.contains(',') || is_taken {
+        return Err(KeyError::new("name", "write a unique name without commas"));
     }
     Ok(name)
 }
 
-/// Returns a group of all `workers` with this engine.
-fn group_of(keys: &EngineKeys, workers: usize, block_tokens: u32) -> Result<WorkerGroup, Invalid> {
+/// Validates an engine's keys, and returns a group in which the whole fleet uses that engine.
+fn uniform_fleet(
+    keys: &EngineKeys,
+    fleet_size: usize,
+    block_tokens: u32,
+) -> Result<WorkerGroup, KeyError> {
+    // `keys.groups` lists the model's attention groups, which are unrelated to worker groups.
     if !keys.groups.contains(&Group::Full) || keys.groups.len() > LANES_MAX {
-        let problem =
-            format!("write at most {LANES_MAX} groups, of which at least one is \"full\"");
-        return Err(Invalid::new("groups", problem));
+        let problem = format!("write at most {LANES_MAX} groups, including at least one \"full\"");
+        return Err(KeyError::new("groups", problem));
     }
     if keys.decode_step.ms() > 60_000 {
-        return Err(Invalid::new("decode_step", "write at most \"60s\""));
+        return Err(KeyError::new("decode_step", "write at most \"60s\""));
     }
-    let host_rate = keys
-        .host_tokens_per_s
-        .map(|rate| within("host_tokens_per_s", rate, 1_000, 1 << 30));
+
     let engine = EnginePlan {
-        prefill_tokens_per_s: within(
+        prefill_tokens_per_s: in_range(
             "prefill_tokens_per_s",
             keys.prefill_tokens_per_s,
             1,
             1 << 30,
         )?,
         attention_tokens: keys.attention_tokens,
-        chunk_tokens: within("chunk_tokens", keys.chunk_tokens, 1, 1 << 30)?,
+        chunk_tokens: in_range("chunk_tokens", keys.chunk_tokens, 1, 1 << 30)?,
         decode_step_us: keys.decode_step.us,
         decode_read_tokens_per_s: keys.decode_read_tokens_per_s,
-        running_max: within("slots", keys.slots, 1, 1 << 20)?,
-        waiting_max: within("queue", keys.queue, 1, 1 << 30)?,
-        host_tokens_per_s: host_rate.transpose()?,
-        transfer_tokens_per_s: within(
+        running_max: in_range("slots", keys.slots, 1, 1 << 20)?,
+        waiting_max: in_range("queue", keys.queue, 1, 1 << 30)?,
+        host_tokens_per_s: keys
+            .host_tokens_per_s
+            .map(|rate| in_range("host_tokens_per_s", rate, 1_000, 1 << 30))
+            .transpose()?,
+        transfer_tokens_per_s: in_range(
             "transfer_tokens_per_s",
             keys.transfer_tokens_per_s,
             1,
@@ -219,12 +267,13 @@ fn group_of(keys: &EngineKeys, workers: usize, block_tokens: u32) -> Result<Work
         )?,
         cache: CachePlan {
             groups: keys.groups.clone(),
-            host_blocks: within("host_tokens", keys.host_tokens, 0, 1 << 34)?
+            host_blocks: in_range("host_tokens", keys.host_tokens, 0, 1 << 34)?
                 .div_ceil(block_tokens.into()),
             has_self_describing_events: keys.self_describing_events,
         },
     };
-    let cache_tokens_max = (FLEET_CACHE_TOKENS_MAX / workers as u64).min(1 << 32);
-    let cache_tokens = within("cache_tokens", keys.cache_tokens, 1_024, cache_tokens_max)?;
-    Ok(WorkerGroup::new(workers, cache_tokens, engine))
+
+    let cache_tokens_max = (FLEET_CACHE_TOKENS_MAX / fleet_size as u64).min(1 << 32);
+    let cache_tokens = in_range("cache_tokens", keys.cache_tokens, 1_024, cache_tokens_max)?;
+    Ok(WorkerGroup::new(fleet_size, cache_tokens, engine))
 }

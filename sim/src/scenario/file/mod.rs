@@ -1,9 +1,9 @@
-//! [`Scenario`]: a scenario file in TOML, and the plans that it describes.
+//! Parses TOML scenario files into runnable [`Scenario`]s.
 //!
-//! Times in a file count from the end of an automatic warm-up, or else from the first request.
-//! Times in a [`Scenario`] are those of its [`Plan`], in which the
-//! gateways start [`START_MS`] earlier. `gateway-plugin/docs/scenario-keys.md` documents each key, and a test compares that
-//! page with this module.
+//! There are two timelines. Times in a file count from the end of the automatic warm-up, or from the first request if
+//! there is none. Times in a [`Scenario`] and its [`Plan`] count from when the gateways start, [`START_MS`] earlier.
+//!
+//! `gateway-plugin/docs/scenario-keys.md` documents every key, and a test keeps that page in sync with this module.
 
 mod advanced;
 mod decode;
@@ -13,8 +13,10 @@ mod expect;
 mod faults;
 mod groups;
 mod keys;
+mod origin;
 mod outages;
 pub mod quantity;
+mod renames;
 mod schedule;
 mod setting;
 mod targets;
@@ -33,67 +35,69 @@ pub use error::FileError;
 pub use expect::{Expectation, Metric, ProtocolMetric, Unit, Verdict, describe_verdicts};
 pub use faults::{CALM_MS, FaultWindow};
 pub use groups::WORKERS_MAX;
-pub use keys::GoodputLimits;
+pub use keys::SloKeys;
+pub use renames::Rename;
 pub use schedule::seconds;
-pub use setting::Setting;
+pub use setting::{Setting, SettingError};
 
 /// The scenario that runs without a file.
 pub const EXAMPLE: &str = include_str!("../../../scenarios/examples/small.toml");
-/// Time in which the gateways start and connect before the first request, in milliseconds.
+/// How long the gateways have to start and connect before the first request, in milliseconds.
 pub const START_MS: u64 = 10_000;
 
-/// Changes of a scenario from the command line.
+/// Command-line options that modify a scenario.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Overrides<'a> {
-    /// A recording that replaces the workload.
+    /// A trace that replaces the first workload's sessions (`--trace`).
     pub trace: Option<&'a Path>,
-    /// Whether to reduce the workers and their load in proportion.
+    /// Whether to scale down the fleet and its load (`--quick`).
     pub is_quick: bool,
-    /// Values that replace those of the file.
+    /// Values that override the file's (`--set`).
     pub settings: &'a [Setting],
 }
 
 /// A fleet with its workload and faults, the methods to compare, and the expected results.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Scenario {
-    /// The run of the first method with the first seed.
+    /// The plan for the first method and the first seed.
     pub plan: Plan,
-    /// Whether the plan runs once with checks of the invariants, instead of a comparison.
+    /// Whether the plan runs once with invariant checks, instead of comparing methods.
     pub is_checked: bool,
-    /// Extent of these checks.
+    /// How thoroughly to check the invariants.
     pub checks: Checks,
     /// The methods to compare, at least one.
     pub methods: Vec<Method>,
-    /// Number of runs of each method.
+    /// Number of runs per method.
     pub seeds: u64,
-    /// Whether each run first warms up until it has settled. All times are then later by its warm-up.
+    /// Whether each run first warms up until it reaches a steady state, which delays all scheduled times.
+    #[deprecated = "later:settles->has_automatic_warmup"]
     pub settles: bool,
-    /// Requests that arrive in this time count, in milliseconds. It starts after the warm-up.
+    /// The measurement window in milliseconds. Only requests that arrive during it are counted.
     pub measured_ms: Range<u64>,
-    /// The faults in the order of the file.
+    /// The faults in file order.
     pub faults: Vec<FaultWindow>,
-    /// Limits within which a request counts as goodput.
-    pub limits: GoodputLimits,
+    /// The SLO against which goodput is measured.
+    pub slo: SloKeys,
     /// Expected results of the first method.
     pub expectations: Vec<Expectation>,
-    /// Sentences about its presets and traces that a report should have.
+    /// Caveats about presets and traces, as sentences for the report.
     pub notes: Vec<String>,
 }
 
 impl Scenario {
-    /// Parses the text of the file at `path`.
+    /// Parses a scenario file's text. Use [`Description`] instead if you need warnings about deprecated names.
     ///
     /// # Errors
-    /// If its trace cannot be read, or a key is invalid.
+    /// Fails if a trace cannot be read, or a key is invalid.
     pub fn parse(text: &str, path: &Path, overrides: Overrides<'_>) -> Result<Self, FileError> {
         Description::parse(text, path, overrides)?.scenario()
     }
 
-    /// Returns the plan of one method in run number `nth`. All methods receive the same requests in a run.
+    /// Returns the plan for one method and seed. With the same `seed_index`, all methods receive the same requests.
     #[must_use]
-    pub fn plan_of(&self, method: Method, nth: u64) -> Plan {
+    pub fn plan_of(&self, method: Method, seed_index: u64) -> Plan {
         let mut plan = self.plan.clone();
-        plan.seed = plan.seed.wrapping_add(nth);
+        plan.seed = plan.seed.wrapping_add(seed_index);
         if let Some(serving) = &mut plan.serving {
             serving.method = method;
         }

@@ -1,7 +1,7 @@
-//! [`Outages`]: the times in which gateways and workers are down.
+//! Combines the downtimes from all faults into stop and restart events for gateways and workers.
 //!
-//! Upholds: a process is down while any fault keeps it down. The end of a short fault does not start it during a longer
-//! one.
+//! A process stays down as long as any fault keeps it down. Overlapping outages are merged, so that the end of a short
+//! fault does not restart a process in the middle of a longer one.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -9,7 +9,7 @@ use std::ops::Range;
 use super::targets::Role;
 use crate::scenario::{Event, Fault};
 
-/// A time in which one process is down.
+/// A period during which one process is down.
 #[derive(Clone, Debug)]
 pub(super) struct Outage {
     pub(super) during_ms: Range<u64>,
@@ -17,7 +17,7 @@ pub(super) struct Outage {
     pub(super) is_graceful: bool,
 }
 
-/// The outages of all faults, by the role and number of their process.
+/// The outages from all faults, keyed by process role and number.
 #[derive(Debug, Default)]
 pub(super) struct Outages(BTreeMap<(Role, usize), Vec<Outage>>);
 
@@ -26,25 +26,27 @@ impl Outages {
         self.0.entry((role, number)).or_default().push(outage);
     }
 
-    /// Returns the events that stop and start the processes. Those of one process are in the order of their times.
+    /// Returns the events that stop and restart the processes. Each process's events are in chronological order.
     pub(super) fn into_events(self) -> Vec<Event> {
         let mut events = Vec::new();
-        let mut workers = BTreeMap::<(u64, u64), Vec<usize>>::new();
+        let mut workers_by_window = BTreeMap::<(u64, u64), Vec<usize>>::new();
         for ((role, number), outages) in self.0 {
-            for outage in merged(outages) {
-                let Range { start, end } = outage.during_ms;
+            for outage in merge_overlapping(outages) {
+                let window = (outage.during_ms.start, outage.during_ms.end);
                 match role {
                     Role::Gateway => events.extend(gateway_events(number, &outage)),
-                    Role::Worker => workers.entry((start, end)).or_default().push(number),
+                    Role::Worker => workers_by_window.entry(window).or_default().push(number),
                 }
             }
         }
-        for ((at_ms, to_ms), numbers) in workers {
-            for run in numbers.chunk_by(|one, next| one + 1 == *next) {
+
+        // Consecutively numbered workers with the same downtime share one event.
+        for ((at_ms, end_ms), workers) in workers_by_window {
+            for range in workers.chunk_by(|worker, next| worker + 1 == *next) {
                 let fault = Fault::WorkersDown {
-                    worker: run[0],
-                    count: run.len(),
-                    for_ms: to_ms - at_ms,
+                    worker: range[0],
+                    count: range.len(),
+                    for_ms: end_ms - at_ms,
                 };
                 events.push(Event { at_ms, fault });
             }
@@ -53,19 +55,20 @@ impl Outages {
     }
 }
 
-/// Joins the outages of one process that overlap or touch. The earliest one determines how the process stops.
-fn merged(mut outages: Vec<Outage>) -> Vec<Outage> {
+/// Merges one process's overlapping or adjacent outages. The earliest one determines how the process stops.
+fn merge_overlapping(mut outages: Vec<Outage>) -> Vec<Outage> {
     outages.sort_by_key(|outage| outage.during_ms.start);
     outages.dedup_by(|later, earlier| {
-        let is_joined = later.during_ms.start <= earlier.during_ms.end;
-        if is_joined {
+        let overlaps = later.during_ms.start <= earlier.during_ms.end;
+        if overlaps {
             earlier.during_ms.end = earlier.during_ms.end.max(later.during_ms.end);
         }
-        is_joined
+        overlaps
     });
     outages
 }
 
+/// Returns the events that stop a gateway and restart it.
 fn gateway_events(node: usize, outage: &Outage) -> [Event; 2] {
     let stop = if outage.is_graceful {
         Fault::Leave { node }

@@ -1,14 +1,34 @@
-//! Times and rates in scenario files and on the command line. Each needs its unit.
+//! Parses durations, rates and percentages in scenario files and on the command line. A unit is always required.
 
 use std::time::Duration;
 
 use serde::Deserialize;
 use serde_json::Value;
 
-/// Longest time. Longer ones overflow in sums of microseconds.
+/// The longest accepted duration. The limit keeps sums of microseconds from overflowing.
 const DURATION_MAX: Duration = Duration::from_secs(1_000_000_000);
 
-/// A length of time: `"500ms"`, `"1.5s"`, `"1h30m"`.
+/// The user wrote a malformed quantity. Each variant holds the rejected text, and its message shows the valid form.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum QuantityError {
+    /// A duration was given as a bare number.
+    #[error("{0} needs a unit, as in \"{0}s\" or \"{0}ms\"")]
+    DurationWithoutUnit(String),
+    /// The text is not a duration, or the duration is too long.
+    #[error("{0:?} is not a time with a unit, such as \"500ms\", \"30s\" or \"5m\"")]
+    InvalidDuration(String),
+    /// A rate was given as a bare number.
+    #[error("{0} needs a unit, as in \"{0}/s\"")]
+    RateWithoutUnit(String),
+    /// The text is not a finite rate.
+    #[error("{0:?} is not a rate, such as \"20/s\" or \"90/min\"")]
+    InvalidRate(String),
+    /// The value is not a percentage between 0 and 100.
+    #[error("{0} is not a percentage; write \"0%\" to \"100%\"")]
+    InvalidPercentage(String),
+}
+
+/// A duration, such as `"500ms"`, `"1.5s"` or `"1h30m"`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "Value")]
 pub struct Time {
@@ -21,21 +41,22 @@ impl Time {
         Self { us: ms * 1_000 }
     }
 
+    /// Returns the duration in milliseconds, rounded up.
     pub(super) const fn ms(self) -> u64 {
         self.us.div_ceil(1_000)
     }
 }
 
 impl TryFrom<Value> for Time {
-    type Error = String;
+    type Error = QuantityError;
 
-    fn try_from(value: Value) -> Result<Self, String> {
+    fn try_from(value: Value) -> Result<Self, QuantityError> {
         let us = duration(&text_of(&value))?.as_micros() as u64;
         Ok(Self { us })
     }
 }
 
-/// A time with a sign: `"2m"`, `"-1h"`.
+/// A signed duration, such as `"2m"` or `"-1h"`.
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(try_from = "Value")]
 pub(super) struct Offset {
@@ -43,9 +64,9 @@ pub(super) struct Offset {
 }
 
 impl TryFrom<Value> for Offset {
-    type Error = String;
+    type Error = QuantityError;
 
-    fn try_from(value: Value) -> Result<Self, String> {
+    fn try_from(value: Value) -> Result<Self, QuantityError> {
         let text = text_of(&value);
         let sign = if text.starts_with('-') { -1 } else { 1 };
         let ms = duration(text.trim_start_matches(['-', '+']))?.as_millis() as i64;
@@ -53,7 +74,7 @@ impl TryFrom<Value> for Offset {
     }
 }
 
-/// A number per time: `"600/s"`, `"90/min"`, `"5/10s"`.
+/// A rate, such as `"600/s"`, `"90/min"` or `"5/10s"`.
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(try_from = "Value")]
 pub(super) struct Rate {
@@ -61,70 +82,79 @@ pub(super) struct Rate {
 }
 
 impl TryFrom<Value> for Rate {
-    type Error = String;
+    type Error = QuantityError;
 
-    fn try_from(value: Value) -> Result<Self, String> {
+    fn try_from(value: Value) -> Result<Self, QuantityError> {
         rate_per_s(&text_of(&value)).map(|per_s| Self { per_s })
     }
 }
 
-/// A share from 0 to 1. A file has it in percent: `"90%"`.
+/// A fraction from 0 to 1, written as a percentage such as `"90%"`. `true` and `false` mean 100 % and 0 %.
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
 #[serde(try_from = "Value")]
-pub struct Share(pub f64);
+pub struct Fraction(pub f64);
 
-impl TryFrom<Value> for Share {
-    type Error = String;
+impl TryFrom<Value> for Fraction {
+    type Error = QuantityError;
 
-    fn try_from(value: Value) -> Result<Self, String> {
+    fn try_from(value: Value) -> Result<Self, QuantityError> {
         let percent = match value.as_bool() {
-            Some(is_all) => Some(if is_all { 100.0 } else { 0.0 }),
+            Some(true) => Some(100.0),
+            Some(false) => Some(0.0),
             None => text_of(&value).strip_suffix('%').and_then(number),
         };
-        let share = percent
-            .filter(|percent| *percent <= 100.0)
-            .map(|percent| Self(percent / 100.0));
-        share.ok_or_else(|| format!(r#"{value} is not a share; write "0%" to "100%""#))
+
+        match percent {
+            Some(percent) if percent <= 100.0 => Ok(Self(percent / 100.0)),
+            _ => Err(QuantityError::InvalidPercentage(value.to_string())),
+        }
     }
 }
 
-/// Parses a duration with its unit.
+/// Parses a duration such as `500ms` or `1h30m`.
 ///
 /// # Errors
-/// If the text is no duration. The error shows the valid form.
-pub fn duration(text: &str) -> Result<Duration, String> {
-    let parsed = humantime::parse_duration(text).ok();
-    let parsed = parsed.filter(|duration| *duration <= DURATION_MAX);
-    parsed.ok_or_else(|| match number(text) {
-        Some(_) => format!("{text} needs a unit: write for example \"{text}s\" or \"{text}ms\""),
-        None => format!("{text:?} is not a time with a unit, such as \"500ms\", \"30s\" or \"5m\""),
-    })
-}
-
-/// Parses a rate with its unit.
-pub(super) fn rate_per_s(text: &str) -> Result<f64, String> {
-    if number(text).is_some() {
-        return Err(format!(
-            "{text} needs a unit: write for example \"{text}/s\""
-        ));
+/// Fails if the text is malformed, has no unit, or exceeds a billion seconds.
+pub fn duration(text: &str) -> Result<Duration, QuantityError> {
+    match humantime::parse_duration(text) {
+        Ok(duration) if duration <= DURATION_MAX => Ok(duration),
+        _ if number(text).is_some() => Err(QuantityError::DurationWithoutUnit(text.to_owned())),
+        _ => Err(QuantityError::InvalidDuration(text.to_owned())),
     }
-    let parsed = text.split_once('/').and_then(|(count, unit)| {
-        let unit = unit.trim();
-        let has_number = unit.starts_with(|c: char| c.is_ascii_digit());
-        let one = if has_number { "" } else { "1" };
-        let per = duration(&format!("{one}{unit}")).ok()?;
-        Some(number(count)? / per.as_secs_f64()).filter(|per_s| per_s.is_finite())
-    });
-    parsed.ok_or_else(|| format!("{text:?} is not a rate, such as \"20/s\" or \"90/min\""))
 }
 
-/// Parses a finite number that is not negative.
+/// Parses a rate such as `90/min` or `5/10s`, and converts it to events per second.
+pub(super) fn rate_per_s(text: &str) -> Result<f64, QuantityError> {
+    if number(text).is_some() {
+        return Err(QuantityError::RateWithoutUnit(text.to_owned()));
+    }
+
+    let invalid = || QuantityError::InvalidRate(text.to_owned());
+    let (count, interval) = text.split_once('/').ok_or_else(invalid)?;
+    let count = number(count).ok_or_else(invalid)?;
+
+    // A bare unit such as `min` is short for `1min`.
+    let mut interval = interval.trim().to_owned();
+    if !interval.starts_with(|first: char| first.is_ascii_digit()) {
+        interval.insert(0, '1');
+    }
+    let interval = duration(&interval).map_err(|_| invalid())?;
+
+    let per_s = count / interval.as_secs_f64();
+    if !per_s.is_finite() {
+        return Err(invalid());
+    }
+    Ok(per_s)
+}
+
+/// Parses a finite, non-negative number.
 pub(super) fn number(text: &str) -> Option<f64> {
     let number: f64 = text.trim().parse().ok()?;
     (number.is_finite() && number >= 0.0).then_some(number)
 }
 
-/// Returns a string without its quotes, and any other value as text. An error can then ask for the unit of a number.
+/// Renders any value as text, without quotes around strings. A bare number then gets a helpful "needs a unit" error
+/// instead of a type error.
 pub(super) fn text_of(value: &Value) -> String {
     // The parser wraps TOML's dates and times of day in a table.
     let text = value.get("$__toml_private_datetime").unwrap_or(value);

@@ -1,9 +1,15 @@
-//! [`Schedule`]: when the warm-up of a scenario ends, when its faults occur, and when its requests end.
+//! Works out a scenario's timing: when the warm-up ends, when the faults occur, and when requests stop arriving.
+//!
+//! The defaults depend on the workloads. Endless workloads get an *automatic warm-up*, which lasts until the run
+//! reaches a steady state. Its length is only known at run time, so it takes no time in the schedule. A *finite*
+//! workload is a trace that does not repeat, or a fixed number of sessions.
+//!
+//! Points in time are on the plan's timeline, where the first request arrives at [`START_MS`].
 
 use std::ops::Range;
 
 use super::START_MS;
-use super::error::Invalid;
+use super::error::KeyError;
 use super::faults::{CALM_MS, Timeline};
 use super::keys::Keys;
 use super::quantity::Time;
@@ -11,283 +17,331 @@ use super::targets::FleetSize;
 use super::workloads::SESSIONS_MAX;
 use crate::workload::{Arrivals, SessionStream, Traffic};
 
-/// Default warm-up of a run that checks the invariants, in milliseconds.
+/// The default warm-up for a run that checks invariants.
 const CHECKED_WARMUP_MS: u64 = 15_000;
-/// Default time between a fixed warm-up and the first fault in milliseconds. Its results are the baseline for the faults.
-const BASELINE_MS: u64 = 10_000;
-/// Default duration after a fixed warm-up, without faults, in milliseconds.
+/// The default time between the warm-up and the first fault, which provides fault-free results to compare with.
+const LEAD_IN_MS: u64 = 10_000;
+/// Replaces [`LEAD_IN_MS`] for an open loop with an automatic warm-up.
+const STEADY_LEAD_IN_MS: u64 = 25_000;
+/// The default measurement time after a fixed warm-up, if there are no faults.
 const MEASURED_MS: u64 = 45_000;
-/// Default time before the first fault and after the last one in a steady state, in milliseconds.
-const STEADY_BASELINE_MS: u64 = 25_000;
-const RECOVERY_MS: u64 = 60_000;
-/// By default, a steady state is measured for about this number of requests. Shares then vary by about half a point.
+/// How long a run with an automatic warm-up continues after its last fault by default.
+const STEADY_RECOVERY_MS: u64 = 60_000;
+/// The number of requests to measure in a steady state. Percentages then vary by about half a point.
 const STEADY_REQUESTS: f64 = 10_000.0;
-/// Bounds of that time in minutes.
-const STEADY_MINUTES: (f64, f64) = (1.0, 60.0);
-/// Shortest default time for which a repeated trace is measured, in milliseconds.
-const REPEATED_MS: u64 = 120_000;
-/// Assumed time from a request to the end of its response, in seconds.
-const RESPONSE_S: f64 = 3.0;
-/// A quick run plays this part of a trace by default, in milliseconds.
+const STEADY_MINUTES_MIN: f64 = 1.0;
+const STEADY_MINUTES_MAX: f64 = 60.0;
+/// The shortest default measurement time for a repeating trace.
+const REPEATED_MS_MIN: u64 = 120_000;
+/// The request latency to assume when estimating a closed loop's request rate.
+const ASSUMED_LATENCY_S: f64 = 3.0;
+/// How much of a trace `--quick` replays by default.
 const QUICK_TRACE_MS: u64 = 300_000;
-/// Longest run in days. With the start of the gateways, it is within the limit of a plan.
+/// The longest run. This leaves time for gateway startup within a plan's 31-day limit.
 const DAYS_MAX: u64 = 30;
 
-/// The times of a scenario, as its plan counts them.
+/// A scenario's measurement window and fault times.
 pub(super) struct Schedule {
-    /// Whether each run warms up until it has settled, before these times start.
-    pub(super) settles: bool,
-    /// Whether the run lasts until the last session has ended, also beyond the measured time.
+    pub(super) has_automatic_warmup: bool,
+    /// Whether the run continues past `measured_ms` until the last session has ended.
     pub(super) runs_to_end: bool,
     pub(super) measured_ms: Range<u64>,
     pub(super) timeline: Timeline,
 }
 
 impl Schedule {
+    /// Fills in the times that the file leaves out, and checks that the result is consistent.
     pub(super) fn new(
         keys: &Keys,
-        traffic: &[Traffic],
-        size: FleetSize<'_>,
+        workloads: &[Traffic],
+        fleet: FleetSize<'_>,
         is_quick: bool,
-    ) -> Result<Self, Invalid> {
-        let is_finite = traffic.iter().any(Traffic::is_finite);
-        let settles = keys.warmup.is_none() && !is_finite && !keys.check;
-        let default_ms = if settles || is_finite {
+    ) -> Result<Self, KeyError> {
+        let is_any_finite = workloads.iter().any(Traffic::is_finite);
+        let has_automatic_warmup = keys.warmup.is_none() && !is_any_finite && !keys.check;
+        let default_warmup_ms = if has_automatic_warmup || is_any_finite {
             0
         } else {
             CHECKED_WARMUP_MS
         };
-        let mut from_ms = START_MS + keys.warmup.map_or(default_ms, Time::ms);
-        let baseline_ms = if settles && !matches!(traffic[0].arrivals, Arrivals::Clients { .. }) {
-            STEADY_BASELINE_MS
+        let start_ms = START_MS + keys.warmup.map_or(default_warmup_ms, Time::ms);
+
+        let is_closed_loop = matches!(workloads[0].arrivals, Arrivals::Clients { .. });
+        let lead_in_ms = if has_automatic_warmup && !is_closed_loop {
+            STEADY_LEAD_IN_MS
         } else {
-            BASELINE_MS
+            LEAD_IN_MS
         };
-        let timeline = Timeline::new(&keys.fault, size, from_ms + baseline_ms)?;
-        let after_faults_ms = timeline
-            .end_ms()
-            .map(|end_ms| end_ms + if settles { RECOVERY_MS } else { CALM_MS });
-        let (trace_ms, least_ms) = (
-            traffic.iter().filter_map(recorded_ms).max(),
-            after_faults_ms.unwrap_or(0),
-        );
-        let default_ms = match trace_ms {
-            Some(trace_ms) => trace_end_ms(trace_ms, from_ms..least_ms, is_finite, is_quick),
-            None if settles => least_ms.max(from_ms + steady_ms(traffic)),
-            None if traffic.iter().all(Traffic::is_finite) && !keys.check => {
-                after_faults_ms.unwrap_or(from_ms + 1)
-            }
-            None => after_faults_ms.unwrap_or(from_ms + MEASURED_MS),
-        };
-        let points_ms = traffic
+        let all_finish = workloads
             .iter()
-            .flat_map(|it| &it.load)
-            .map(|point| START_MS + point.at_ms);
-        let mut to_ms = keys
-            .duration
-            .map_or(points_ms.fold(default_ms, u64::max), |time| {
-                START_MS + time.ms()
-            });
-        // The update of a larger fleet takes longer.
-        if size.is_resized() && timeline.end_ms() > Some(to_ms) {
-            to_ms = least_ms;
-        }
-        if keys.warmup.is_none() && is_finite && trace_ms.is_some() {
-            from_ms += trace_warmup_ms(
-                traffic,
-                size,
-                &timeline,
-                (to_ms - START_MS).min(trace_ms.unwrap_or(0)),
-            );
-        }
-        let can_end = |it: &Traffic| {
-            it.is_finite() && it.factor_at(u64::MAX) > 0.0 && !(is_quick && it.trace().is_some())
+            .all(|workload| finishes_by_itself(workload, is_quick));
+        let mut schedule = Self {
+            has_automatic_warmup,
+            runs_to_end: keys.duration.is_none() && !keys.check && all_finish,
+            measured_ms: start_ms..start_ms,
+            timeline: Timeline::new(&keys.fault, fleet, start_ms + lead_in_ms)?,
         };
-        let schedule = Self {
-            settles,
-            runs_to_end: keys.duration.is_none() && !keys.check && traffic.iter().all(can_end),
-            measured_ms: from_ms..to_ms,
-            timeline,
+
+        let mut end_ms = match keys.duration {
+            Some(duration) => START_MS + duration.ms(),
+            None => schedule.default_end_ms(workloads, keys.check, is_quick),
         };
-        schedule.check_length(keys, traffic)?;
-        schedule.check_faults(trace_ms.filter(|_| traffic.iter().all(Traffic::is_finite)))?;
+        // A rolling update takes longer on a larger fleet, so resizing can push the faults past the configured end.
+        if fleet.is_resized() && schedule.timeline.end_ms() > Some(end_ms) {
+            end_ms = schedule.recovered_ms().unwrap_or(end_ms);
+        }
+        schedule.measured_ms.end = end_ms;
+
+        // A finite run cannot warm up indefinitely, so the beginning of the trace serves as the warm-up.
+        if keys.warmup.is_none()
+            && is_any_finite
+            && let Some(trace_ms) = longest_trace_ms(workloads)
+        {
+            let replayed_ms = trace_ms.min(end_ms - START_MS);
+            schedule.measured_ms.start +=
+                trace_warmup_ms(workloads, fleet, &schedule.timeline, replayed_ms);
+        }
+
+        schedule.check_duration(keys, workloads)?;
+        schedule.check_faults(workloads)?;
         Ok(schedule)
     }
 
-    fn check_length(&self, keys: &Keys, traffic: &[Traffic]) -> Result<(), Invalid> {
-        let (warmup_s, duration_s) = (
-            seconds(self.measured_ms.start),
-            seconds(self.measured_ms.end),
-        );
-        let days = (self.measured_ms.end - START_MS).div_ceil(24 * 3_600_000);
-        let has_too_many = |it: &Traffic| matches!(it.arrivals, Arrivals::Rate { per_s } if per_s * duration_s > SESSIONS_MAX);
-        let problem = if days > DAYS_MAX {
-            let advice = match (keys.duration, traffic.iter().find_map(recorded_ms)) {
-                (Some(_), _) => "shorten it",
-                (None, Some(_)) => "check the unit of the trace's times, or set `duration`",
-                (None, None) => {
-                    "set `duration`, or shorten the warm-up, the faults or the workload"
-                }
-            };
-            format!("the run would last {days} days, and the limit is {DAYS_MAX}; {advice}")
-        } else if self.measured_ms.is_empty() {
-            format!(
-                "{duration_s} s leave no time after the warm-up of {warmup_s} s; raise it, or shorten `warmup`"
-            )
-        } else if traffic.iter().any(has_too_many) {
-            format!("a run has at most {SESSIONS_MAX} sessions; shorten it, or lower their rate")
+    /// Returns when the recovery time after the last fault ends, or `None` if there are no faults.
+    fn recovered_ms(&self) -> Option<u64> {
+        let recovery_ms = if self.has_automatic_warmup {
+            STEADY_RECOVERY_MS
         } else {
-            return Ok(());
+            CALM_MS
         };
-        Err(Invalid::new("duration", problem))
+        Some(self.timeline.end_ms()? + recovery_ms)
     }
 
-    fn check_faults(&self, trace_ms: Option<u64>) -> Result<(), Invalid> {
-        let (warmup_s, duration_s) = (
-            seconds(self.measured_ms.start),
-            seconds(self.measured_ms.end),
-        );
-        let trace_s = trace_ms.map_or(f64::INFINITY, |ms| ms as f64 / 1e3);
-        for (nth, fault) in self.timeline.windows.iter().enumerate() {
-            let (start_s, end_s) = (seconds(fault.during_ms.start), seconds(fault.during_ms.end));
-            let (key, problem) = if start_s < warmup_s {
-                (
-                    "at",
-                    format!(
-                        "{start_s} s is within the warm-up of {warmup_s} s; start later, or shorten `warmup`"
-                    ),
-                )
-            } else if end_s > duration_s {
-                (
-                    "",
-                    format!(
-                        "it lasts from {start_s} s to {end_s} s, but the requests end at {duration_s} s; change `at`, `for` or `duration`"
-                    ),
-                )
-            } else if start_s >= trace_s {
-                // Such a fault would meet every expectation of errors.
-                (
-                    "",
-                    format!(
-                        "it starts at {start_s} s, but the trace ends at {trace_s} s; set an earlier `at`"
-                    ),
-                )
+    /// Returns when requests stop arriving if the file does not set `duration`.
+    fn default_end_ms(&self, workloads: &[Traffic], is_checked: bool, is_quick: bool) -> u64 {
+        let start_ms = self.measured_ms.start;
+        let recovered_ms = self.recovered_ms();
+
+        let end_ms = if let Some(trace_ms) = longest_trace_ms(workloads) {
+            let is_any_finite = workloads.iter().any(Traffic::is_finite);
+            self.trace_end_ms(trace_ms, is_any_finite, is_quick)
+        } else if self.has_automatic_warmup {
+            let enough_requests_ms = start_ms + steady_duration_ms(workloads);
+            enough_requests_ms.max(recovered_ms.unwrap_or(0))
+        } else if workloads.iter().all(Traffic::is_finite) && !is_checked {
+            // The window grows at run time until the last session ends, so it only has to be non-empty.
+            recovered_ms.unwrap_or(start_ms + 1)
+        } else {
+            recovered_ms.unwrap_or(start_ms + MEASURED_MS)
+        };
+
+        // Always run to the end of every load profile.
+        workloads
+            .iter()
+            .flat_map(|workload| &workload.load)
+            .map(|point| START_MS + point.at_ms)
+            .fold(end_ms, u64::max)
+    }
+
+    /// Returns the default end for a run with a trace that takes `trace_ms` per pass.
+    fn trace_end_ms(&self, trace_ms: u64, is_finite: bool, is_quick: bool) -> u64 {
+        let start_ms = self.measured_ms.start;
+        let recovered_ms = self.recovered_ms().unwrap_or(0);
+
+        let end_ms = if is_finite {
+            START_MS.saturating_add(trace_ms)
+        } else {
+            // Measure whole passes, which contain the same requests no matter where the warm-up ends.
+            let needed_ms = recovered_ms.saturating_sub(start_ms).max(REPEATED_MS_MIN);
+            start_ms.saturating_add(needed_ms.next_multiple_of(trace_ms))
+        };
+
+        if is_quick {
+            end_ms.min(recovered_ms.max(start_ms + QUICK_TRACE_MS))
+        } else {
+            end_ms
+        }
+    }
+
+    /// Rejects a run that is too long, ends during its warm-up, or has too many sessions.
+    fn check_duration(&self, keys: &Keys, workloads: &[Traffic]) -> Result<(), KeyError> {
+        let reject = |problem| Err(KeyError::new("duration", problem));
+
+        let days = (self.measured_ms.end - START_MS).div_ceil(24 * 3_600_000);
+        if days > DAYS_MAX {
+            let advice = if keys.duration.is_some() {
+                "shorten it"
+            } else if longest_trace_ms(workloads).is_some() {
+                "check the unit of the trace's timestamps, or set `duration`"
             } else {
-                continue;
+                "set `duration`, or shorten the warm-up, the faults or the workload"
             };
-            return Err(Invalid::new(key, problem).under(&format!("fault[{nth}]")));
+            return reject(format!(
+                "the run would last {days} days, but the limit is {DAYS_MAX}; {advice}"
+            ));
+        }
+
+        let warmup_s = seconds(self.measured_ms.start);
+        let duration_s = seconds(self.measured_ms.end);
+        if self.measured_ms.is_empty() {
+            return reject(format!(
+                "{duration_s} s leaves no time after the warm-up of {warmup_s} s; raise it, or shorten `warmup`"
+            ));
+        }
+
+        for workload in workloads {
+            if let Arrivals::Rate { per_s } = workload.arrivals
+                && per_s * duration_s > SESSIONS_MAX
+            {
+                return reject(format!(
+                    "a run is limited to {SESSIONS_MAX} sessions; shorten it, or lower the rate"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that every fault lies within the measurement window, and starts while there is still traffic.
+    fn check_faults(&self, workloads: &[Traffic]) -> Result<(), KeyError> {
+        let warmup_s = seconds(self.measured_ms.start);
+        let duration_s = seconds(self.measured_ms.end);
+        let trace_end_s = match longest_trace_ms(workloads) {
+            Some(trace_ms) if workloads.iter().all(Traffic::is_finite) => trace_ms as f64 / 1e3,
+            _ => f64::INFINITY,
+        };
+
+        for (index, fault) in self.timeline.windows.iter().enumerate() {
+            let table = format!("fault[{index}]");
+            let start_s = seconds(fault.during_ms.start);
+            let end_s = seconds(fault.during_ms.end);
+
+            if start_s < warmup_s {
+                let problem = format!(
+                    "{start_s} s is within the warm-up of {warmup_s} s; start later, or shorten `warmup`"
+                );
+                return Err(KeyError::new("at", problem).under(&table));
+            }
+            if end_s > duration_s {
+                let problem = format!(
+                    "the fault lasts from {start_s} s to {end_s} s, but the requests end at {duration_s} s; change `at`, `for` or `duration`"
+                );
+                return Err(KeyError::new(&table, problem));
+            }
+
+            // A fault without traffic would trivially satisfy any expectation about errors.
+            if start_s >= trace_end_s {
+                let problem = format!(
+                    "the fault starts at {start_s} s, but the trace ends at {trace_end_s} s; set an earlier `at`"
+                );
+                return Err(KeyError::new(&table, problem));
+            }
         }
         Ok(())
     }
 }
 
-/// Converts a time of a plan in milliseconds to the seconds of its file.
+/// Converts milliseconds on the plan's timeline to seconds on the scenario file's timeline.
 #[must_use]
+#[deprecated = "later:seconds->to_file_seconds"]
 pub fn seconds(plan_ms: u64) -> f64 {
     (plan_ms - START_MS) as f64 / 1e3
 }
 
-/// Returns the length of one pass through a trace that keeps its times.
-fn recorded_ms(traffic: &Traffic) -> Option<u64> {
-    let Arrivals::Recorded { speed, .. } = traffic.arrivals else {
+/// Returns whether a workload will reach its last session. It may not if its load drops to zero for good, or if
+/// `--quick` cuts its trace short.
+fn finishes_by_itself(workload: &Traffic, is_quick: bool) -> bool {
+    let final_load = workload.factor_at(u64::MAX);
+    let is_cut_short = is_quick && workload.trace().is_some();
+    workload.is_finite() && final_load > 0.0 && !is_cut_short
+}
+
+fn longest_trace_ms(workloads: &[Traffic]) -> Option<u64> {
+    workloads.iter().filter_map(trace_pass_ms).max()
+}
+
+/// Returns how long one pass takes, if the workload replays a trace at its recorded times.
+fn trace_pass_ms(workload: &Traffic) -> Option<u64> {
+    let Arrivals::Recorded { speed, .. } = workload.arrivals else {
         return None;
     };
-    Some((traffic.trace()?.duration_ms() as f64 / speed).ceil() as u64)
+    Some((workload.trace()?.duration_ms() as f64 / speed).ceil() as u64)
 }
 
-/// Returns the default end of a run with a trace. `needed_ms` lasts from the end of the warm-up to that of the faults.
-fn trace_end_ms(trace_ms: u64, needed_ms: Range<u64>, is_finite: bool, is_quick: bool) -> u64 {
-    let end_ms = if is_finite {
-        START_MS.saturating_add(trace_ms)
-    } else {
-        // Whole passes have the same requests, wherever the warm-up ends.
-        let least_ms = needed_ms
-            .end
-            .saturating_sub(needed_ms.start)
-            .max(REPEATED_MS);
-        needed_ms
-            .start
-            .saturating_add(least_ms.next_multiple_of(trace_ms))
-    };
-    if is_quick {
-        end_ms.min(needed_ms.end.max(needed_ms.start + QUICK_TRACE_MS))
-    } else {
-        end_ms
-    }
-}
-
-/// Returns the warm-up of a trace that ends after `trace_ms`. It is its own start, and leaves room for the faults and
-/// the results.
+/// Returns how much of a finite trace to use as its warm-up, rounded down to whole seconds.
+///
+/// The warm-up takes at most a third of the trace. It ends earlier if the caches are full or a fault is about to start.
 fn trace_warmup_ms(
-    traffic: &[Traffic],
-    size: FleetSize<'_>,
+    workloads: &[Traffic],
+    fleet: FleetSize<'_>,
     timeline: &Timeline,
     trace_ms: u64,
 ) -> u64 {
-    let starts_ms = timeline
-        .windows
+    // A higher load consumes the trace faster.
+    let peak_load = workloads
         .iter()
-        .map(|it| it.during_ms.start.saturating_sub(START_MS + BASELINE_MS));
-    // A higher load uses up the trace sooner.
-    let factor = traffic
-        .iter()
-        .flat_map(|it| &it.load)
-        .map(|it| it.factor)
+        .flat_map(|workload| &workload.load)
+        .map(|point| point.factor)
         .fold(1.0, f64::max);
-    starts_ms
-        .chain(filled_ms(traffic, size))
-        .fold((trace_ms as f64 / 3.0 / factor) as u64, u64::min)
-        / 1_000
-        * 1_000
+    let mut warmup_ms = (trace_ms as f64 / 3.0 / peak_load) as u64;
+
+    if let Some(fill_ms) = cache_fill_ms(workloads, fleet) {
+        warmup_ms = warmup_ms.min(fill_ms);
+    }
+    for fault in &timeline.windows {
+        warmup_ms = warmup_ms.min(fault.during_ms.start.saturating_sub(START_MS + LEAD_IN_MS));
+    }
+
+    warmup_ms / 1_000 * 1_000
 }
 
-/// Returns the time in which the only workload fills the caches twice, if it is a trace that does.
-fn filled_ms(traffic: &[Traffic], size: FleetSize<'_>) -> Option<u64> {
-    let [
-        only @ Traffic {
-            arrivals: Arrivals::Recorded { copies, speed, .. },
-            ..
-        },
-    ] = traffic
-    else {
+/// Returns how long a trace takes to fill the fleet's caches twice over. Returns `None` if it never does, or if the
+/// trace is not the only workload.
+fn cache_fill_ms(workloads: &[Traffic], fleet: FleetSize<'_>) -> Option<u64> {
+    let [workload] = workloads else { return None };
+    let Arrivals::Recorded { copies, speed, .. } = workload.arrivals else {
         return None;
     };
-    let groups = size.groups.iter().zip(size.workers);
-    let tokens: u64 = groups
-        .map(|(group, workers)| {
-            group.largest_tier_tokens(Traffic::block_tokens(traffic)) * *workers as u64
-        })
-        .sum();
-    Some((only.trace()?.filled_ms(2 * tokens / copies)? as f64 / speed) as u64)
+
+    let block_tokens = Traffic::block_tokens(workloads);
+    let mut cache_tokens = 0;
+    for (group, workers) in fleet.groups.iter().zip(fleet.group_sizes) {
+        cache_tokens += group.largest_tier_tokens(block_tokens) * *workers as u64;
+    }
+
+    let recorded_ms = workload
+        .trace()?
+        .time_to_fill_ms(2 * cache_tokens / copies)?;
+    Some((recorded_ms as f64 / speed) as u64)
 }
 
-/// Returns the default time for which a steady state is measured.
-fn steady_ms(traffic: &[Traffic]) -> u64 {
-    let per_minute = 60.0 * traffic.iter().map(requests_per_s).sum::<f64>();
-    (STEADY_REQUESTS / per_minute)
-        .ceil()
-        .clamp(STEADY_MINUTES.0, STEADY_MINUTES.1) as u64
-        * 60_000
+/// Returns how long it takes to collect [`STEADY_REQUESTS`], rounded up to whole minutes.
+fn steady_duration_ms(workloads: &[Traffic]) -> u64 {
+    let requests_per_minute = 60.0 * workloads.iter().map(requests_per_s).sum::<f64>();
+    let minutes = (STEADY_REQUESTS / requests_per_minute).ceil();
+    minutes.clamp(STEADY_MINUTES_MIN, STEADY_MINUTES_MAX) as u64 * 60_000
 }
 
-/// Estimates the rate of requests from a sample of the sessions.
-fn requests_per_s(traffic: &Traffic) -> f64 {
+/// Estimates a workload's request rate from a sample of its sessions.
+fn requests_per_s(workload: &Traffic) -> f64 {
+    // Sample about 100 sessions, by generating one second of arrivals at 100 sessions per second.
     let sampled = Traffic {
         arrivals: Arrivals::Rate { per_s: 100.0 },
-        ..traffic.clone()
+        ..workload.clone()
     };
-    let block_tokens = Traffic::block_tokens(std::slice::from_ref(traffic));
+    let block_tokens = Traffic::block_tokens(std::slice::from_ref(workload));
     let sessions = SessionStream::new(sampled, 0, 0, block_tokens).advance(1_000_000, 1.0);
-    let turns = || sessions.iter().flat_map(|session| &session.turns);
-    let requests = turns().count() as f64;
-    let pauses_us: u64 = turns()
-        .map(|turn| turn.pause_us.unwrap_or(0).min(traffic.pause_us_max))
+
+    let turns = sessions.iter().flat_map(|session| &session.turns);
+    let requests = turns.clone().count() as f64;
+    let total_pause_us: u64 = turns
+        .map(|turn| turn.pause_us.unwrap_or(0).min(workload.pause_us_max))
         .sum();
-    match traffic.arrivals {
+    let mean_pause_s = total_pause_us as f64 / 1e6 / requests;
+
+    match workload.arrivals {
         Arrivals::Rate { per_s } => per_s * requests / sessions.len() as f64,
-        Arrivals::Clients { clients, .. } => {
-            clients as f64 / (RESPONSE_S + pauses_us as f64 / 1e6 / requests)
-        }
+        Arrivals::Clients { clients, .. } => clients as f64 / (ASSUMED_LATENCY_S + mean_pause_s),
+        // A trace with recorded times determines the run length by itself.
         Arrivals::Recorded { .. } => 0.0,
     }
 }

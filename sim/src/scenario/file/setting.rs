@@ -1,61 +1,78 @@
-//! [`Setting`]: the value of a key from the command line, which replaces that of the file.
+//! Parses `--set KEY=VALUE` options, and applies them to a scenario file.
+//!
+//! An option with several values is a *sweep*, which runs the scenario once per value.
 
 use std::fmt;
 
 use serde_json::{Map, Value};
 
+use super::error::child_path;
 use super::quantity::text_of;
+use super::renames::Migration;
 
-/// Keys whose value is a list. For any other key, a list is a sweep.
-const LISTS: [&str; 5] = ["compare", "fault", "group", "groups", "load"];
+/// Keys whose value is a list. For any other key, a list of values is a sweep.
+const LIST_KEYS: [&str; 5] = ["compare", "fault", "group", "groups", "load"];
 
-/// One key with one value.
+/// A command-line override for one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Setting {
-    /// Path of the key. A table in a list is named by its number or its `name`: `fault.0.for`, `group.a100.workers`.
+    /// The key's dotted path. A table in a list is selected by its index or its `name`, as in `fault.0.for` or
+    /// `group.a100.workers`.
     pub key: String,
-    /// Its value.
+    /// The new value.
     pub value: Value,
 }
 
+/// Why a `--set` option was rejected. The user must correct the option.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SettingError {
+    /// The key or the value is missing.
+    #[error("write KEY=VALUE, such as workers=8, or workers=4,8,16 for a sweep")]
+    Syntax,
+    /// The key continues past this path, which holds a plain value.
+    #[error("`{0}` is not a table; set its whole value")]
+    NotATable(String),
+    /// The key selects a table from an empty list.
+    #[error("the file has no such table; add it there")]
+    EmptyList,
+    /// The key selects a table that is not in its list.
+    #[error("`{path}` does not start with a table's name or index: {}", names.join(", "))]
+    UnknownTable {
+        /// The part of the key that follows the list's name.
+        path: String,
+        /// The tables in the list.
+        names: Vec<String>,
+    },
+    /// The value is a table that sets this deprecated key as well as its replacement.
+    #[error("`{0}` is set under both its old and its new name; keep only the new one")]
+    ConflictingNames(String),
+}
+
 impl Setting {
-    /// Parses `KEY=VALUE`, or `KEY=VALUE,VALUE,…` into one setting for each value. Strings need no quotes.
+    /// Parses `KEY=VALUE` or `KEY=VALUE,VALUE,…`, and returns one setting per value. Quotes around strings are
+    /// optional.
     ///
     /// # Errors
-    /// If the key or the value is missing.
-    pub fn parse_all(text: &str) -> Result<Vec<Self>, String> {
-        const FORM: &str = "write KEY=VALUE, such as workers=8, or workers=4,8,16 for a sweep";
-        let (key, text) = text.split_once('=').ok_or(FORM)?;
-        let (key, text) = (key.trim(), text.trim());
-        let items = text
-            .strip_prefix('[')
-            .and_then(|it| it.strip_suffix(']'))
-            .unwrap_or(text);
-        let mut values =
-            match toml_value(&format!("[{items}]")).or_else(|| toml_value(&format!("[{text}]"))) {
-                Some(Value::Array(values)) => values,
-                _ => items
-                    .split(',')
-                    .map(|item| toml_value(item).unwrap_or_else(|| item.trim().into()))
-                    .collect(),
-            };
-        let is_list = key
-            .rsplit('.')
-            .next()
-            .is_some_and(|last| LISTS.contains(&last));
-        if is_list && !values.first().is_some_and(Value::is_array) {
+    /// Fails if the key or the value is missing.
+    pub fn parse_all(text: &str) -> Result<Vec<Self>, SettingError> {
+        let (key, values) = text.split_once('=').ok_or(SettingError::Syntax)?;
+        let key = key.trim();
+        let mut values = parse_values(values.trim());
+
+        // For a list key, `a,b` is a single list. Only a list of lists is a sweep.
+        let last_segment = key.rsplit('.').next().unwrap_or(key);
+        if LIST_KEYS.contains(&last_segment) && !values.first().is_some_and(Value::is_array) {
             values = vec![values.into()];
         }
         if !key.starts_with(char::is_alphabetic) || values.is_empty() {
-            return Err(FORM.to_owned());
+            return Err(SettingError::Syntax);
         }
-        Ok(values
-            .into_iter()
-            .map(|value| Self {
-                key: key.to_owned(),
-                value,
-            })
-            .collect())
+
+        let settings = values.into_iter().map(|value| Self {
+            key: key.to_owned(),
+            value,
+        });
+        Ok(settings.collect())
     }
 
     /// Returns the value without quotes.
@@ -64,44 +81,50 @@ impl Setting {
         text_of(&self.value)
     }
 
-    /// Changes a parsed file. Returns the path of the key as errors have it.
-    pub(super) fn apply(&self, file: &mut Value) -> Result<String, String> {
-        let key = self.key.replace('[', ".").replace(']', "");
-        let (mut place, mut path, mut rest) = (file, String::new(), key.as_str());
-        while !rest.is_empty() {
-            place = match place {
+    /// Sets the key in a parsed file, creating missing tables on the way. `migration` replaces deprecated names in both
+    /// the key and the value.
+    ///
+    /// Returns the key's canonical path, such as `group[1].workers`, which is the form that validation errors use.
+    pub(super) fn apply(
+        &self,
+        document: &mut Value,
+        migration: &mut Migration,
+    ) -> Result<String, SettingError> {
+        let dotted_key = self.key.replace('[', ".").replace(']', "");
+        let mut remaining = dotted_key.as_str();
+        let mut path = String::new();
+        let mut current = document;
+
+        while !remaining.is_empty() {
+            match current {
                 Value::Object(table) => {
-                    let part;
-                    (part, rest) = rest.split_once('.').unwrap_or((rest, ""));
-                    path += &format!(".{part}");
-                    let empty = if LISTS.contains(&part) {
-                        Value::Array(Vec::new())
-                    } else {
-                        Map::new().into()
-                    };
-                    let inner = table.entry(part).or_insert(empty);
-                    // The only workload can be named, too.
-                    rest = name_of(inner)
-                        .and_then(|name| after(rest, name))
+                    let (segment, rest) = remaining.split_once('.').unwrap_or((remaining, ""));
+                    let segment = migration.migrate_key(&path, segment);
+                    path = child_path(&path, segment);
+                    current = table.entry(segment).or_insert_with(|| empty_value(segment));
+
+                    // A single `[workload]` can also be addressed by name, as if it were in a list.
+                    remaining = table_name(current)
+                        .and_then(|name| strip_name(rest, name))
                         .unwrap_or(rest);
-                    inner
                 }
                 Value::Array(list) => {
-                    let nth;
-                    (nth, rest) = position(list, rest)?;
-                    path += &format!("[{nth}]");
-                    &mut list[nth]
+                    let (index, rest) = select_table(list, remaining)?;
+                    path += &format!("[{index}]");
+                    current = &mut list[index];
+                    remaining = rest;
                 }
                 Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {
-                    return Err(format!(
-                        "`{}` is not a table; set its whole value",
-                        path.trim_start_matches('.')
-                    ));
+                    return Err(SettingError::NotATable(path));
                 }
-            };
+            }
         }
-        *place = self.value.clone();
-        Ok(path.trim_start_matches('.').to_owned())
+
+        *current = self.value.clone();
+        migration
+            .migrate(current, &path)
+            .map_err(|conflict| SettingError::ConflictingNames(conflict.key))?;
+        Ok(path)
     }
 }
 
@@ -111,37 +134,77 @@ impl fmt::Display for Setting {
     }
 }
 
+/// Parses comma-separated values, with or without surrounding brackets. Anything that is not valid TOML is treated as
+/// an unquoted string.
+fn parse_values(text: &str) -> Vec<Value> {
+    let unbracketed = text
+        .strip_prefix('[')
+        .and_then(|inner| inner.strip_suffix(']'))
+        .unwrap_or(text);
+
+    // The second attempt handles `[a],[b]`, whose outer brackets are not a pair.
+    for items in [unbracketed, text] {
+        if let Some(Value::Array(values)) = toml_value(&format!("[{items}]")) {
+            return values;
+        }
+    }
+
+    unbracketed
+        .split(',')
+        .map(|item| toml_value(item).unwrap_or_else(|| item.trim().into()))
+        .collect()
+}
+
 fn toml_value(text: &str) -> Option<Value> {
     let mut table: Value = toml::from_str(&format!("value = {text}")).ok()?;
     Some(table["value"].take())
 }
 
-fn name_of(table: &Value) -> Option<&str> {
+/// Returns the empty list or table that stands in for a key that the file omits.
+fn empty_value(key: &str) -> Value {
+    if LIST_KEYS.contains(&key) {
+        Value::Array(Vec::new())
+    } else {
+        Value::Object(Map::new())
+    }
+}
+
+fn table_name(table: &Value) -> Option<&str> {
     table["name"].as_str().or(table["kind"].as_str())
 }
 
-/// Returns the rest of a path that starts with a name. Names can contain dots.
-fn after<'a>(path: &'a str, name: &str) -> Option<&'a str> {
+/// Removes a leading name from a dotted path. The name itself may contain dots.
+fn strip_name<'a>(path: &'a str, name: &str) -> Option<&'a str> {
     let rest = path.strip_prefix(name)?;
-    rest.strip_prefix('.').or(rest.is_empty().then_some(rest))
+    if rest.is_empty() {
+        return Some(rest);
+    }
+    rest.strip_prefix('.')
 }
 
-/// Returns the table of a list with whose name or number a path starts, and the rest of the path.
-fn position<'a>(list: &[Value], path: &'a str) -> Result<(usize, &'a str), String> {
+/// Finds the table whose name or index begins `path`. Returns the table's index and the rest of the path.
+fn select_table<'a>(list: &[Value], path: &'a str) -> Result<(usize, &'a str), SettingError> {
     if list.is_empty() {
-        return Err("the file has no such table; add it there".to_owned());
+        return Err(SettingError::EmptyList);
     }
-    let name = |(nth, table)| name_of(table).map_or_else(|| format!("{nth}"), str::to_owned);
-    let names: Vec<String> = list.iter().enumerate().map(name).collect();
-    let rest = |nth: usize| {
-        after(path, &names[nth])
-            .or_else(|| after(path.trim_start_matches("group-"), &nth.to_string()))
-    };
-    let found = (0..list.len()).filter_map(|nth| Some((nth, rest(nth)?)));
-    found.min_by_key(|(_, rest)| rest.len()).ok_or_else(|| {
-        format!(
-            "`{path}` does not start with the name or the number of a table: {}",
-            names.join(", ")
-        )
+
+    let mut names = Vec::new();
+    let mut matches = Vec::new();
+    for (index, table) in list.iter().enumerate() {
+        let number = index.to_string();
+        let name = table_name(table).unwrap_or(&number);
+        // An unnamed group is called `group-N`, so accept that as an index too.
+        let by_index = strip_name(path.trim_start_matches("group-"), &number);
+        if let Some(rest) = strip_name(path, name).or(by_index) {
+            matches.push((index, rest));
+        }
+        names.push(name.to_owned());
+    }
+
+    // Names can contain dots, so several may match. The longest one wins.
+    let best = matches.into_iter().min_by_key(|(_, rest)| rest.len());
+    best.ok_or_else(|| SettingError::UnknownTable {
+        path: path.to_owned(),
+        names,
     })
 }

@@ -1,8 +1,12 @@
-//! [`Targets`]: the gateways or workers of a fault: `"gw-2"`, `"gw-0..3"`, `"w40..79"`, `"gw-*"`, a group, or a list
-//! of these.
+//! Parses the gateways or workers that a fault targets: `"gw-2"`, `"gw-0..3"`, `"w40..79"`, `"gw-*"`, a group name, or
+//! a list of these. Ranges include both ends.
+//!
+//! Workers are numbered consecutively across groups. When `--quick` or a capacity search resizes the groups, the worker
+//! numbers in the file are remapped to the fleet that actually runs.
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::ops::Range;
 
 use serde_json::Value;
 
@@ -27,33 +31,59 @@ impl Role {
     }
 }
 
-/// Numbers of gateways and workers.
+/// The fleet's size, both as configured and as it actually runs.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FleetSize<'a> {
     pub(super) gateways: usize,
-    /// The groups as the file states them.
+    /// The groups with their configured sizes.
     pub(super) groups: &'a [WorkerGroup],
-    /// The workers of each group in the run.
-    pub(super) workers: &'a [usize],
-    /// Whether a fault of numbered workers keeps its share of a resized group. Otherwise, it keeps their number.
-    pub(super) keeps_shares: bool,
-    /// The workers that any fault names by their numbers, in rising order.
-    pub(super) numbered: &'a [usize],
+    /// Each group's size in this run.
+    pub(super) group_sizes: &'a [usize],
+    /// Whether a fault hits the same fraction of a resized group, rather than the same number of workers.
+    pub(super) scales_faults: bool,
+    /// All workers that any fault selects by number, in ascending order.
+    pub(super) numbered_workers: &'a [usize],
 }
 
 impl FleetSize<'_> {
-    /// Returns whether the run has other numbers of workers than the file.
+    /// Returns whether any group's size differs from the file.
     pub(super) fn is_resized(self) -> bool {
-        self.groups.iter().map(|it| &it.workers).ne(self.workers)
+        let configured_sizes = self.groups.iter().map(|group| &group.workers);
+        configured_sizes.ne(self.group_sizes)
     }
 
-    /// Returns the number of the first worker of a group in the run.
-    fn first_of(self, group: usize) -> usize {
-        self.workers[..group].iter().sum()
+    /// Returns the number of a group's first worker in this run.
+    fn first_worker(self, group: usize) -> usize {
+        self.group_sizes[..group].iter().sum()
     }
 }
 
-/// Gateways or workers. Only a surge has none.
+/// Why a fault's targets are invalid.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum TargetError {
+    #[error("the list is empty")]
+    EmptyList,
+    #[error("gateways and workers need separate faults; use `at` to start them together")]
+    MixedRoles,
+    #[error("the group `{0}` has no workers; choose another one")]
+    EmptyGroup(String),
+    #[error(
+        "unknown name `{0}`; write gateways as \"gw-2\", \"gw-0..3\" or \"gw-*\", and workers as \"w7\", \"w0..9\" or \"w*\""
+    )]
+    UnknownName(String),
+    #[error("`{name}` is not a gateway, worker or group; {suggestion}")]
+    UnknownGroup { name: String, suggestion: String },
+    #[error("unknown name `{name}`; did you mean `{corrected}`?")]
+    WrongPrefix { name: String, corrected: String },
+    #[error("`{name}` is not a range within {valid}; did you mean `{nearest}`?")]
+    OutOfRange {
+        name: String,
+        valid: Targets,
+        nearest: Targets,
+    },
+}
+
+/// A set of gateways or a set of workers. Only a load surge has an empty set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Targets {
     pub(super) role: Role,
@@ -61,191 +91,229 @@ pub(super) struct Targets {
 }
 
 impl Targets {
-    /// Parses a text or a list of texts. A text can contain several names, separated by commas.
-    pub(super) fn parse(value: &Value, size: FleetSize<'_>) -> Result<Self, String> {
-        let mut parts = names(value)
-            .into_iter()
-            .map(|name| Self::parse_named(&name, size));
-        let mut all = parts.next().ok_or("the list is empty")??;
-        for part in parts {
-            let part = part?;
-            if part.role != all.role {
-                return Err(
-                    "gateways and workers need separate faults; `at` lets them start together"
-                        .to_owned(),
-                );
-            }
-            all.numbers.extend(part.numbers);
+    fn new(role: Role, numbers: impl Iterator<Item = usize>) -> Self {
+        Self {
+            role,
+            numbers: numbers.collect(),
         }
-        Ok(all)
     }
 
-    /// Returns the workers that a value names by their numbers in the file.
-    pub(super) fn numbered(value: &Value, size: FleetSize<'_>) -> Vec<usize> {
-        let names = names(value).into_iter().filter(|name| name != "w*");
-        let all = names.filter_map(|name| Self::parse_one(&name, size).ok());
-        all.filter(|it| it.role == Role::Worker)
-            .flat_map(|it| it.numbers)
+    /// Parses a string or a list of strings, each of which can hold several comma-separated names.
+    pub(super) fn parse(value: &Value, fleet: FleetSize<'_>) -> Result<Self, TargetError> {
+        let names = split_names(value);
+        let (first, others) = names.split_first().ok_or(TargetError::EmptyList)?;
+
+        let mut targets = Self::resolve(first, fleet)?;
+        for name in others {
+            let more = Self::resolve(name, fleet)?;
+            if more.role != targets.role {
+                return Err(TargetError::MixedRoles);
+            }
+            targets.numbers.extend(more.numbers);
+        }
+        Ok(targets)
+    }
+
+    /// Returns the workers that a value selects by number rather than by group or wildcard, before any remapping.
+    pub(super) fn numbered_workers(value: &Value, fleet: FleetSize<'_>) -> Vec<usize> {
+        split_names(value)
+            .into_iter()
+            .filter(|name| name != "w*")
+            .filter_map(|name| Self::parse_range(&name, fleet).ok())
+            .filter(|targets| targets.role == Role::Worker)
+            .flat_map(|targets| targets.numbers)
             .collect()
     }
 
-    fn parse_named(name: &str, size: FleetSize<'_>) -> Result<Self, String> {
-        let group = size
+    /// Resolves one group name, wildcard or range to the gateways or workers in this run.
+    fn resolve(name: &str, fleet: FleetSize<'_>) -> Result<Self, TargetError> {
+        let group = fleet
             .groups
             .iter()
-            .position(|it| !name.is_empty() && it.name == name);
-        let numbers = match group {
-            Some(nth) => size.first_of(nth)..size.first_of(nth + 1),
-            None if name == "w*" => 0..size.first_of(size.groups.len()),
-            None => return Ok(Self::parse_one(name, size)?.resized(size)),
+            .position(|group| !name.is_empty() && group.name == name);
+        let workers = match group {
+            Some(index) => fleet.first_worker(index)..fleet.first_worker(index + 1),
+            None if name == "w*" => 0..fleet.group_sizes.iter().sum(),
+            None => return Ok(Self::parse_range(name, fleet)?.remap(fleet)),
         };
-        if numbers.is_empty() {
-            return Err(format!(
-                "the group `{name}` has no workers; name another one"
-            ));
+
+        if workers.is_empty() {
+            return Err(TargetError::EmptyGroup(name.to_owned()));
         }
-        Ok(Self {
-            role: Role::Worker,
-            numbers: numbers.collect(),
-        })
+        Ok(Self::new(Role::Worker, workers))
     }
 
-    /// Returns the gateways or workers.
     pub(super) fn processes(&self) -> Vec<Process> {
-        let process = match self.role {
+        let to_process = match self.role {
             Role::Gateway => Process::Gateway,
             Role::Worker => Process::Worker,
         };
-        self.numbers.iter().copied().map(process).collect()
+        self.numbers.iter().copied().map(to_process).collect()
     }
 
-    fn parse_one(name: &str, size: FleetSize<'_>) -> Result<Self, String> {
-        let (role, count, plural) = match name.chars().next() {
-            Some('g') => (Role::Gateway, size.gateways, "gateways"),
+    /// Parses a name such as `w7`, `w0..9` or `gw-*`, and checks it against the configured fleet.
+    fn parse_range(name: &str, fleet: FleetSize<'_>) -> Result<Self, TargetError> {
+        let (role, count) = match name.chars().next() {
+            Some('g') => (Role::Gateway, fleet.gateways),
             Some('w') => (
                 Role::Worker,
-                size.groups.iter().map(|it| it.workers).sum(),
-                "workers",
+                fleet.groups.iter().map(|group| group.workers).sum(),
             ),
-            _ => return Err(unknown(name, size)),
+            _ => return Err(unknown_name(name, fleet)),
         };
-        let (prefix, last) = (role.prefix(), count - 1);
-        let is_name = |c: char| c.is_ascii_alphabetic() || c == '-' || c == ' ';
-        let range = name.trim_start_matches(is_name);
-        let (from, to) = match (range, range.split_once("..")) {
-            ("*", _) => (Some(0), Some(last)),
-            (_, Some((from, to))) => (
-                from.parse().ok(),
-                to.trim_start_matches(prefix).parse().ok(),
-            ),
-            (_, None) => (range.parse().ok(), range.parse().ok()),
-        };
-        let (Some(from), Some(to)) = (from, to) else {
-            return Err(unknown(name, size));
-        };
+        let prefix = role.prefix();
+        let last = count - 1;
+
+        // Skip any leading word, so that a near miss such as `gw2` or `worker-3` gets a precise suggestion.
+        let range =
+            name.trim_start_matches(|c: char| c.is_ascii_alphabetic() || c == '-' || c == ' ');
+        let (from, to) =
+            parse_bounds(range, prefix, last).ok_or_else(|| unknown_name(name, fleet))?;
         if name.strip_prefix(prefix) != Some(range) {
-            return Err(format!(
-                "unknown name `{name}`; did you mean `{prefix}{range}`?"
-            ));
+            return Err(TargetError::WrongPrefix {
+                name: name.to_owned(),
+                corrected: format!("{prefix}{range}"),
+            });
         }
-        let numbers = (from.min(to).min(last)..=from.max(to).min(last)).collect();
-        let nearest = Self { role, numbers };
+
         if from > to || to > last {
-            return Err(format!(
-                "`{name}` is not a range within the {plural} {prefix}0 to {prefix}{last}; did you mean `{nearest}`?"
-            ));
+            return Err(TargetError::OutOfRange {
+                name: name.to_owned(),
+                valid: Self::new(role, 0..=last),
+                nearest: Self::new(role, from.min(to).min(last)..=from.max(to).min(last)),
+            });
         }
-        Ok(nearest)
+        Ok(Self::new(role, from..=to))
     }
 
-    /// Converts the numbers of workers in the file to those in the run.
-    fn resized(self, size: FleetSize<'_>) -> Self {
+    /// Converts worker numbers in the file to worker numbers in this run. Each worker stays in its group.
+    fn remap(self, fleet: FleetSize<'_>) -> Self {
         if self.role == Role::Gateway {
             return self;
         }
-        let (mut first, mut numbers) = (0, BTreeSet::new());
-        for (group, (from, &to)) in size
-            .groups
-            .iter()
-            .map(|it| it.workers)
-            .zip(size.workers)
-            .enumerate()
-        {
-            let named = self
-                .numbers
-                .range(first..first + from)
-                .map(|nth| nth - first);
-            let mut count = named.clone().count();
-            let moved: BTreeSet<_> = if size.keeps_shares && count > 0 {
-                // At least one, and all only if these are all.
-                let most = if count == from { to } else { to - 1 };
-                count = ((count * to + from / 2) / from).min(most).max(1);
-                named.map(|nth| nth * to / from).collect()
-            } else if size
-                .numbered
-                .iter()
-                .any(|nth| (first + to..first + from).contains(nth))
-            {
-                // They move to the start of the group, so that different workers stay different as far as it has room.
-                let rank = |number: usize| size.numbered.partition_point(|nth| *nth < number);
-                named
-                    .map(|nth| (rank(first + nth) - rank(first)) % to)
-                    .collect()
+
+        let mut numbers = BTreeSet::new();
+        let mut old_start = 0;
+        for (index, (group, &new_size)) in fleet.groups.iter().zip(fleet.group_sizes).enumerate() {
+            let old_range = old_start..old_start + group.workers;
+            let targeted = offsets_in(&old_range, &self.numbers);
+            let offsets = if fleet.scales_faults && !targeted.is_empty() {
+                scale_offsets(&targeted, group.workers, new_size)
             } else {
-                named.collect()
+                let targeted_by_any_fault = offsets_in(&old_range, fleet.numbered_workers);
+                compact_offsets(targeted, &targeted_by_any_fault, new_size)
             };
-            numbers.extend(
-                moved
-                    .into_iter()
-                    .take(count)
-                    .map(|nth| size.first_of(group) + nth),
-            );
-            first += from;
+
+            let new_start = fleet.first_worker(index);
+            numbers.extend(offsets.into_iter().map(|offset| new_start + offset));
+            old_start = old_range.end;
         }
         Self { numbers, ..self }
-    }
-
-    /// Returns the first number and the length of each run of consecutive numbers.
-    fn runs(&self) -> Vec<(usize, usize)> {
-        let numbers: Vec<usize> = self.numbers.iter().copied().collect();
-        let runs = numbers.chunk_by(|one, next| one + 1 == *next);
-        runs.map(|run| (run[0], run.len())).collect()
     }
 }
 
 impl fmt::Display for Targets {
+    /// Collapses consecutive numbers into ranges, as in `w0..2,w7`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let prefix = self.role.prefix();
-        let name = |(first, count): (usize, usize)| match count {
-            1 => format!("{prefix}{first}"),
-            _ => format!("{prefix}{first}..{}", first + count - 1),
-        };
-        let names: Vec<String> = self.runs().into_iter().map(name).collect();
-        f.write_str(&names.join(","))
+        let numbers: Vec<usize> = self.numbers.iter().copied().collect();
+
+        let ranges: Vec<_> = numbers
+            .chunk_by(|number, next| number + 1 == *next)
+            .map(|range| match range {
+                [first, .., last] => format!("{prefix}{first}..{last}"),
+                _ => format!("{prefix}{}", range[0]),
+            })
+            .collect();
+        f.write_str(&ranges.join(","))
     }
 }
 
-fn names(value: &Value) -> Vec<String> {
-    let values = value
-        .as_array()
-        .map_or(std::slice::from_ref(value), Vec::as_slice);
-    let texts: Vec<_> = values.iter().map(text_of).collect();
-    texts
-        .iter()
-        .flat_map(|text| text.split(','))
-        .map(|name| name.trim().to_owned())
+/// Parses `*`, `N` or `N..M` into inclusive bounds. The upper bound may repeat the prefix, as in `w0..w3`.
+fn parse_bounds(range: &str, prefix: &str, last: usize) -> Option<(usize, usize)> {
+    if range == "*" {
+        return Some((0, last));
+    }
+
+    let (from, to) = range.split_once("..").unwrap_or((range, range));
+    Some((
+        from.parse().ok()?,
+        to.trim_start_matches(prefix).parse().ok()?,
+    ))
+}
+
+/// Returns the workers that belong to a group, as offsets from its first worker.
+fn offsets_in<'a>(
+    group: &Range<usize>,
+    workers: impl IntoIterator<Item = &'a usize>,
+) -> Vec<usize> {
+    workers
+        .into_iter()
+        .filter(|worker| group.contains(worker))
+        .map(|worker| worker - group.start)
         .collect()
 }
 
-fn unknown(name: &str, size: FleetSize<'_>) -> String {
-    let groups: Vec<_> = size.groups.iter().map(|it| it.name.as_str()).collect();
-    if groups != [""] {
-        return format!(
-            "`{name}` is no gateway, worker or group; {}",
-            suggest(name, &groups)
-        );
+/// Picks the same fraction of a resized group, at proportional offsets. The result has at least one worker. Beyond
+/// that, a partial outage never becomes a total one.
+fn scale_offsets(offsets: &[usize], old_size: usize, new_size: usize) -> Vec<usize> {
+    let count_max = if offsets.len() == old_size {
+        new_size
+    } else {
+        new_size - 1
+    };
+    let rounded_count = (offsets.len() * new_size + old_size / 2) / old_size;
+    let count = rounded_count.min(count_max).max(1);
+
+    let scaled: BTreeSet<_> = offsets
+        .iter()
+        .map(|offset| offset * new_size / old_size)
+        .collect();
+    scaled.into_iter().take(count).collect()
+}
+
+/// Keeps a fault's offsets unless some fault targets a worker that the resized group no longer has.
+///
+/// In that case, the workers in `all_targeted` (sorted) are renumbered from 0, so that different workers stay different
+/// as long as the group is large enough.
+fn compact_offsets(offsets: Vec<usize>, all_targeted: &[usize], new_size: usize) -> Vec<usize> {
+    if all_targeted.iter().all(|offset| *offset < new_size) {
+        return offsets;
     }
-    format!(
-        "unknown name `{name}`; write gateways as \"gw-2\", \"gw-0..3\" or \"gw-*\", and workers as \"w7\", \"w0..9\" or \"w*\""
-    )
+
+    offsets
+        .iter()
+        .map(|offset| all_targeted.partition_point(|other| other < offset) % new_size)
+        .collect()
+}
+
+/// Splits a string, or each string in a list, at its commas.
+fn split_names(value: &Value) -> Vec<String> {
+    let items = value
+        .as_array()
+        .map_or(std::slice::from_ref(value), Vec::as_slice);
+
+    let mut names = Vec::new();
+    for item in items {
+        names.extend(text_of(item).split(',').map(|name| name.trim().to_owned()));
+    }
+    names
+}
+
+/// Builds the error for an unrecognized name. If the file defines groups, the error suggests one of them.
+fn unknown_name(name: &str, fleet: FleetSize<'_>) -> TargetError {
+    let groups: Vec<_> = fleet
+        .groups
+        .iter()
+        .map(|group| group.name.as_str())
+        .collect();
+    let has_only_implicit_group = groups == [""];
+    if has_only_implicit_group {
+        return TargetError::UnknownName(name.to_owned());
+    }
+
+    TargetError::UnknownGroup {
+        name: name.to_owned(),
+        suggestion: suggest(name, &groups),
+    }
 }

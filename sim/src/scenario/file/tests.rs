@@ -313,8 +313,8 @@ fn a_setting_equals_the_key_in_the_file_and_a_list_is_a_sweep() {
         parse(&format!("workload.sessions = '3/s'\n{groups}"))
     );
     assert_eq!(
-        with("compare=hash,mesh"),
-        parse(&format!("compare = ['hash', 'mesh']\n{groups}"))
+        with("compare=hash,covey"),
+        parse(&format!("compare = ['hash', 'covey']\n{groups}"))
     );
     for text in [
         "group.b.engine.slots=9",
@@ -420,19 +420,123 @@ fn all_published_scenarios_are_valid() {
     }
 }
 
+/// Parses a file with `--set` options. Returns the scenario and its deprecation warnings.
+fn parse_with(text: &str, options: &[&str]) -> Result<(Scenario, Vec<String>), FileError> {
+    let settings: Vec<_> = options
+        .iter()
+        .flat_map(|option| Setting::parse_all(option).expect("a valid option"))
+        .collect();
+    let overrides = Overrides {
+        settings: &settings,
+        ..Overrides::default()
+    };
+
+    let description = Description::parse(text, Path::new("f.toml"), overrides)?;
+    let warnings = description
+        .deprecated_names()
+        .iter()
+        .map(ToString::to_string)
+        .collect();
+    Ok((description.scenario()?, warnings))
+}
+
+#[test]
+fn old_and_new_names_are_interchangeable_in_files_and_overrides() {
+    let percentages = ["'50%'", "'60%'"];
+    let hit_rates = ["'> 50%'", "'> 60%'"];
+    let cases = [
+        ("goodput.ttft", "slo.ttft", ["'2s'", "'3s'"]),
+        ("goodput.share", "slo.target", percentages),
+        ("slo.share", "slo.target", percentages),
+        (
+            "goodput.time_per_output_token",
+            "slo.tpot",
+            ["'2s'", "'3s'"],
+        ),
+        ("expect.cached", "expect.cache_hit_rate", hit_rates),
+        (
+            "expect.cached_followups",
+            "expect.followup_cache_hit_rate",
+            hit_rates,
+        ),
+        (
+            "expect.time_per_output_token",
+            "expect.tpot",
+            ["'< 2s'", "'< 3s'"],
+        ),
+        ("workload.key", "workload.tenant", ["'a'", "'b'"]),
+    ];
+
+    for (old, new, [overridden, value]) in cases {
+        let expected = parse(&format!("{new} = {value}")).expect(new);
+        assert_eq!(parse(&format!("{old} = {value}")).expect(old), expected);
+
+        for (in_file, in_option) in [(old, new), (new, old), (old, old), (new, new)] {
+            let file = format!("{in_file} = {overridden}");
+            let option = format!("{in_option}={value}");
+            let (scenario, warnings) = parse_with(&file, &[&option]).expect(old);
+
+            assert_eq!(scenario, expected, "{file} with {option}");
+            assert_eq!(warnings.is_empty(), in_file == new && in_option == new);
+        }
+    }
+}
+
+#[test]
+fn old_names_work_inside_values() {
+    for (old, new) in [
+        (
+            "compare=['mesh', 'mesh-events']",
+            "compare=['covey', 'covey-events']",
+        ),
+        (
+            "advanced.serving.method='mesh-events'",
+            "advanced.serving.method='covey-events'",
+        ),
+        ("goodput={ share = '5%' }", "slo.target='5%'"),
+    ] {
+        assert_eq!(parse(old).expect(old), parse(new).expect(new));
+        assert_eq!(parse_with("", &[old]), parse_with(old, &[]));
+    }
+}
+
+#[test]
+fn each_old_name_is_reported_once_and_only_where_it_was_renamed() {
+    let file = "workload = [{ name = 'mesh', key = 'a' }, { key = 'b' }]\nexpect.goodput = '> 1%'";
+    let (scenario, warnings) = parse_with(file, &["workload.mesh.key=c"]).expect("a valid file");
+
+    assert_eq!(scenario.plan.traffic()[0].name, "mesh");
+    assert_eq!(
+        warnings,
+        ["the scenario key `key` in [workload] is deprecated; use `tenant` instead"]
+    );
+}
+
+#[test]
+fn an_invalid_override_is_reported_under_the_name_that_it_uses() {
+    for (file, option) in [
+        ("slo.target = '5%'", "goodput.share=7"),
+        ("goodput.share = '5%'", "slo.target=7"),
+    ] {
+        let error = parse_with(file, &[option]).expect_err(option).to_string();
+        let expected = format!("--set {option}: 7 is not a percentage");
+        assert!(error.starts_with(&expected), "{error}");
+    }
+}
+
 /// Each case is a file, `=>`, and the start of its error after the name of the file.
 const ERRORS: &str = r#"
 seed = 1 ; gatways = 8 => line 2: gatways: unknown key; did you mean `gateways`?
 gateways = 321 => line 1: gateways: 321 is out of range; write 1 to 320
 workers = "8" => line 1: workers: invalid type: string "8", expected a whole number
-compare = [ ; "mesh", ; "nomesh"] => line 3: compare[1]: unknown value `nomesh`; did you mean `no-mesh`?
-compare = ["mesh", "mesh"] => line 1: compare: `mesh` is in the list twice
+compare = [ ; "covey", ; "nomesh"] => line 3: compare[1]: unknown value `nomesh`; did you mean `no-mesh`?
+compare = ["covey", "covey"] => line 1: compare: `covey` is in the list twice
 workload.kind = "agent" => line 1: workload.kind: unknown value `agent`; did you mean `agents`?
-workload = { sessions = 600 } => line 1: workload.sessions: 600 needs a unit: write for example "600/s"
+workload = { sessions = 600 } => line 1: workload.sessions: 600 needs a unit, as in "600/s"
 workload = { trace = "absent.jsonl" } => line 1: workload.trace:
-workload = { copies = 2 } => line 1: workload: `copies` and `speed` need a `trace`
+workload = { copies = 2 } => line 1: workload: `copies`, `speed` and `repeat` need a `trace`
 duration = 60s => line 1: `duration = 60s` is not valid TOML
-duration = "10s" ; warmup = "15s" => line 1: duration: 10 s leave no time after the warm-up of 15 s
+duration = "10s" ; warmup = "15s" => line 1: duration: 10 s leaves no time after the warm-up of 15 s
 duration = "100days" => line 1: duration: the run would last 100 days
 duration = 12:00:00 => line 1: duration: "12:00:00" is not a time
 check = true ; compare = ["sticky"] => line 2: compare: `check = true` runs the first method
@@ -449,18 +553,18 @@ engine.cache_tokens = 4_000_000_000 => line 1: engine.cache_tokens: 4000000000 i
 [fault] ; kill = "w1" => line 1: fault: expected a list
 [[fault]] ; kill = "w1" ; [[fault]] ; kill = "w2" ; for = 60 => line 5: fault[1].for: 60 needs a unit
 [[fault]] ; kil = "w1" => line 2: fault[0].kil: unknown key; did you mean `kill`?
-[[fault]] ; kill = "w8..12" => line 2: fault[0].kill: `w8..12` is not a range within the workers w0 to w11; did you mean `w8..11`?
+[[fault]] ; kill = "w8..12" => line 2: fault[0].kill: `w8..12` is not a range within w0..11; did you mean `w8..11`?
 [[fault]] ; pause = "gw2" => line 2: fault[0].pause: unknown name `gw2`; did you mean `gw-2`?
 [[fault]] ; pause = "w2" => line 2: fault[0].pause: this fault is for gateways
 [[fault]] ; partition = "gw-*" => line 2: fault[0].partition: a partition separates
 [[fault]] ; kill = "w1" ; pause = "gw-1" => line 3: fault[0].pause: this fault already has `kill`
 warmup = "15s" ; [[fault]] ; kill = "w1" ; at = "5s" => line 4: fault[0].at: 5 s is within the warm-up
-duration = "30s" ; [[fault]] ; kill = "w1" => line 2: fault[0]: it lasts from 25 s to 40 s
-[expect] ; cached = ">= 0.75" => line 2: expect.cached: ">= 0.75" needs a number with its unit
+duration = "30s" ; [[fault]] ; kill = "w1" => line 2: fault[0]: the fault lasts from 25 s to 40 s
+[expect] ; cache_hit_rate = ">= 0.75" => line 2: expect.cache_hit_rate: ">= 0.75" needs a number with its unit
 [expect] ; ttft = "2s" => line 2: expect.ttft: "2s" needs one of >=
 compare = ["sticky"] ; expect.converge = "< 1s" => line 2: expect.converge: expectations apply to the first method
-expect.ready = "< 1s" => line 1: expect.ready: it needs `check = true`
-check = true ; expect.cached = "> 1%" => line 2: expect.cached: a run with `check = true` does not measure requests
+expect.ready = "< 1s" => line 1: expect.ready: this key requires `check = true`
+check = true ; expect.cache_hit_rate = "> 1%" => line 2: expect.cache_hit_rate: a run with `check = true` does not measure requests
 check = true ; expect.invariants = "off" => line 2: expect.invariants: unknown value `off`
 [[workload]] ; [[workload]] ; turn = 3 => line 3: workload[1].turn: unknown key; did you mean `turns`?
 [workload] ; turns = [2, 5] => line 2: workload.turns: "[2,5]" is not a number; write one value, a range
@@ -468,20 +572,27 @@ check = true ; expect.invariants = "off" => line 2: expect.invariants: unknown v
 [workload] ; turns = { median = 3 } => line 2: workload.turns: write one value, a range
 [workload] ; pause = { mean = 3 } => line 2: workload.pause: 3 needs a unit
 [workload] ; output_tokens = 0 => line 2: workload.output_tokens: 0 is out of range
-[workload] ; streaming = 0.5 => line 2: workload.streaming: 0.5 is not a share
+[workload] ; streaming = 0.5 => line 2: workload.streaming: 0.5 is not a percentage
 [workload] ; load = [ ; { at = "9s", factor = 1 }, ; { at = "1s", factor = 1 }] => line 4: workload.load[1].at: write the points in
 workload.model = "qwem" ; [[group]] ; model = "qwen" => line 1: workload.model: no worker serves `qwem`; did you mean `qwen`?
 workers = 5 ; [[group]] ; workers = 4 => line 1: workers: the fleet has 5 workers, but its groups state 4
 [[group]] ; role = "prefill" => line 2: group[0].role: prefill workers need decode workers
 [[group]] ; engine.slots = 0 => line 2: group[0].engine.slots: 0 is out of range
 engine.preset = "llama-8b-h100" => line 1: engine.preset: unknown preset `llama-8b-h100`; did you mean `llama-3.1-8b-h100`?
-group = [{ name = "zone-a" }] ; [[fault]] ; kill = "zone_a" => line 3: fault[0].kill: `zone_a` is no gateway, worker or group; did you mean `zone-a`?
+group = [{ name = "zone-a" }] ; [[fault]] ; kill = "zone_a" => line 3: fault[0].kill: `zone_a` is not a gateway, worker or group; did you mean `zone-a`?
 [[fault]] ; drain = "gw-1" => line 2: fault[0].drain: this fault is for workers
-[[fault]] ; kill = "w1" ; grace = "5s" => line 3: fault[0].grace: only `drain` or `update` has this key
-[[fault]] ; kill = "w1" ; [[fault]] ; add = "w1" => line 3: fault[1]: it conflicts with `kill w1`
+[[fault]] ; kill = "w1" ; grace = "5s" => line 3: fault[0].grace: only `drain` or `update` accepts this key
+[[fault]] ; kill = "w1" ; [[fault]] ; add = "w1" => line 3: fault[1]: this fault conflicts with `kill w1`
 [[fault]] ; surge = "2x" => line 2: fault[0].surge: write the factor
 [advanced] ; network.jiter_ms = 1 => line 2: advanced.network.jiter_ms: unknown key; did you mean `jitter_ms`?
-[advanced] ; events = [ ; { at_ms = 5, fault.crash.node = 9 }] => line 3: advanced.events[0].fault.crash.node: it is 9
+[advanced] ; events = [ ; { at_ms = 5, fault.crash.node = 9 }] => line 3: advanced.events[0].fault.crash.node: the value is 9
+[slo] ; [goodput] => line 2: goodput: `goodput` is the old name of `slo`, and both are set
+[goodput] ; target = "9%" ; share = "9%" => line 3: goodput.share: `share` is the old name of `target`, and both are set
+[goodput] ; ttft = "1s" ; share = 0.9 => line 3: goodput.share: 0.9 is not a percentage
+[goodput] ; share = "9%" ; ttft = 1 => line 3: goodput.ttft: 1 needs a unit
+[expect] ; cached = "> 1%" ; cached_followups = "1%" => line 3: expect.cached_followups: "1%" needs one of
+[[workload]] ; tenant = "a" ; [[workload]] ; key = 5 => line 4: workload[1].key: invalid type
+compare = ["mesh", "covey"] => line 1: compare: `covey` is in the list twice
 "#;
 
 #[test]
@@ -533,7 +644,7 @@ fn the_documentation_has_each_key_with_its_default() {
         ("engine", keys_of::<EngineKeys>()),
         ("group", keys_of::<GroupKeys>()),
         ("network", keys_of::<NetworkKeys>()),
-        ("goodput", keys_of::<GoodputLimits>()),
+        ("slo", keys_of::<SloKeys>()),
         ("fault", keys_of::<FaultKeys>()),
         ("expect", keys_of::<ExpectKeys>()),
     ];

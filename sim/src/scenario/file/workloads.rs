@@ -1,4 +1,7 @@
-//! The workloads of a scenario file. A kind is a preset of the distributions, and each key replaces one of them.
+//! Builds workloads from a scenario file's `[workload]` tables.
+//!
+//! A workload either replays a trace or generates sessions from a [`Shape`], which is a set of distributions for
+//! lengths and pauses. `kind` selects a predefined shape, and other keys override its individual distributions.
 
 use std::path::Path;
 
@@ -7,7 +10,8 @@ use serde_json::Value;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::decode::{deserialize, suggest};
-use super::error::{Invalid, TRACE_OPTION, within};
+use super::error::{KeyError, TRACE_OPTION, in_range};
+use super::groups::GroupSize;
 use super::keys::WorkloadKeys;
 use super::quantity::{Time, text_of};
 use crate::workload::generate::{PAUSE_US_MAX, TOKENS_MAX};
@@ -16,282 +20,303 @@ use crate::workload::{
     Arrivals, ClientPlan, Distribution, Kind, Law, LoadPoint, MODEL, Sessions, Shape, Traffic,
 };
 
-/// Default rate of sessions for each worker. With the default engine, prefills take about a third of its time.
+/// The default load. At this rate, the default engine spends about a third of its time on prefill.
 const SESSIONS_PER_S_PER_WORKER: f64 = 2.5;
-/// Default size of a token. It differs from the four bytes that a gateway assumes, as it does for code and JSON.
+/// The default token size. As with real code and JSON, it differs from the four bytes that gateways assume.
 const BYTES_PER_TOKEN: f64 = 3.6;
-/// Default share of the sessions that stream.
+/// The default fraction of sessions that stream their responses.
 const STREAMING: f64 = 0.9;
-/// Most sessions of a run. The results of all requests are in memory.
+/// The maximum number of sessions per run. The limit exists because every request's result is kept in memory.
 pub(super) const SESSIONS_MAX: f64 = 20e6;
 
-/// What a workload depends on besides its keys.
+/// The inputs to a workload that come from outside its table.
 pub(super) struct Context<'a> {
-    /// The model and the number of workers of each group.
-    pub(super) groups: &'a [(&'a str, usize)],
+    /// Each worker group's model and size.
+    pub(super) groups: &'a [GroupSize<'a>],
+    /// The directory against which trace paths are resolved.
     pub(super) folder: &'a Path,
-    /// The trace of the command line. It replaces the sessions of the first workload.
+    /// The `--trace` option, which replaces the first workload's sessions.
     pub(super) trace: Option<&'a Path>,
 }
 
-/// Returns the workloads of the key `workload`.
-pub(super) fn workloads(
+/// Parses the `workload` key, which is a table or a list of tables. If the key is absent, returns the default workload.
+pub(super) fn parse_workloads(
     value: Option<&Value>,
     mut context: Context<'_>,
-) -> Result<Vec<Traffic>, Invalid> {
-    let empty = Value::Object(Default::default());
-    let tables: Vec<_> = match value.and_then(Value::as_array) {
-        Some(list) => (0..)
-            .map(|nth| format!("workload[{nth}]"))
-            .zip(list)
-            .collect(),
-        None => vec![("workload".to_owned(), value.unwrap_or(&empty))],
-    };
+) -> Result<Vec<Traffic>, KeyError> {
+    let empty_table = Value::Object(Default::default());
+    let value = value.unwrap_or(&empty_table);
+    let tables = value
+        .as_array()
+        .map_or(std::slice::from_ref(value), Vec::as_slice);
     if !(1..=64).contains(&tables.len()) {
-        return Err(Invalid::new("workload", "write 1 to 64 workloads"));
+        return Err(KeyError::new("workload", "write 1 to 64 workloads"));
     }
-    let mut all = Vec::<Traffic>::new();
-    for (table, value) in tables {
-        let mut traffic = deserialize(value.clone())
-            .and_then(|keys| traffic(&keys, &context))
-            .map_err(|it| it.under(&table))?;
-        if all.iter().any(|other| other.name == traffic.name) {
-            traffic.name += &format!("-{}", all.len());
+
+    let mut workloads = Vec::<Traffic>::new();
+    for (index, table) in tables.iter().enumerate() {
+        let path = if value.is_array() {
+            format!("workload[{index}]")
+        } else {
+            "workload".to_owned()
+        };
+        let mut workload = deserialize(table.clone())
+            .and_then(|keys| build_workload(&keys, &context))
+            .map_err(|error| error.under(&path))?;
+
+        if workloads
+            .iter()
+            .any(|earlier| earlier.name == workload.name)
+        {
+            workload.name += &format!("-{index}");
         }
-        all.push(traffic);
+        workloads.push(workload);
+
+        // `--trace` only applies to the first workload.
         context.trace = None;
     }
-    Ok(all)
+    Ok(workloads)
 }
 
-fn traffic(keys: &WorkloadKeys, context: &Context<'_>) -> Result<Traffic, Invalid> {
-    let (kind, shape) = (keys.kind.unwrap_or(Kind::Agents), shape(keys)?);
-    if keys.trace.is_some() && (keys.kind.is_some() || shape != kind.shape()) {
-        return Err(Invalid::new(
-            "trace",
-            "a trace replaces `kind` and the distributions; remove them, or remove the trace",
-        ));
+/// Validates one workload's keys, fills in the defaults, and reads its trace if it has one.
+fn build_workload(keys: &WorkloadKeys, context: &Context<'_>) -> Result<Traffic, KeyError> {
+    let kind = keys.kind.unwrap_or(Kind::Agents);
+    let shape = override_shape(kind.shape(), keys)?;
+    let is_customized = shape != kind.shape();
+    if keys.trace.is_some() && (keys.kind.is_some() || is_customized) {
+        let problem =
+            "a trace replaces `kind` and the distributions; remove them, or remove the trace";
+        return Err(KeyError::new("trace", problem));
     }
-    let read = |key, path: &Path| Trace::read(path).map_err(|problem| Invalid::new(key, problem));
+
+    let read_trace =
+        |key, path: &Path| Trace::read(path).map_err(|error| KeyError::new(key, error));
     let trace = match (context.trace, &keys.trace) {
-        (Some(path), _) => Some(read(TRACE_OPTION, path)?),
-        (None, Some(path)) => Some(read("trace", &context.folder.join(path))?),
+        (Some(path), _) => Some(read_trace(TRACE_OPTION, path)?),
+        (None, Some(path)) => Some(read_trace("trace", &context.folder.join(path))?),
         (None, None) => None,
     };
-    let name = match &trace {
-        Some(trace) => trace
-            .path()
-            .file_name()
-            .unwrap_or_default()
-            .to_string_lossy()
-            .into_owned(),
-        None if keys.kind.is_none() && shape != kind.shape() => "custom".to_owned(),
+
+    let default_name = match &trace {
+        Some(trace) => {
+            let file_name = trace.path().file_name().unwrap_or_default();
+            file_name.to_string_lossy().into_owned()
+        }
+        None if keys.kind.is_none() && is_customized => "custom".to_owned(),
         None => text_of(&serde_json::json!(kind)),
     };
-    let client = client(keys, context)?;
-    let pool = context
+
+    let client = client_plan(keys, context)?;
+    let workers = context
         .groups
         .iter()
-        .filter(|(model, _)| *model == client.model);
+        .filter(|group| group.model == client.model)
+        .map(|group| group.workers)
+        .sum();
+    let context_limit = keys.max_context_tokens.unwrap_or(TOKENS_MAX);
+
     Ok(Traffic {
-        name: keys.name.clone().unwrap_or(name),
-        arrivals: arrivals(
-            keys,
-            trace.is_some(),
-            pool.map(|(_, workers)| workers).sum(),
-        )?,
+        name: keys.name.clone().unwrap_or(default_name),
+        arrivals: arrivals(keys, trace.is_some(), workers)?,
         sessions: trace.map_or_else(|| Sessions::Generated(shape.into()), Sessions::Recorded),
         shares_clients: keys.share_clients == Some(true),
-        load: load(keys)?,
-        context_tokens_max: within(
-            "max_context_tokens",
-            keys.max_context_tokens.unwrap_or(TOKENS_MAX),
-            1,
-            TOKENS_MAX,
-        )?,
-        pause_us_max: keys.max_pause.map_or(PAUSE_US_MAX, |time| time.us),
+        load: load_profile(keys)?,
+        context_tokens_max: in_range("max_context_tokens", context_limit, 1, TOKENS_MAX)?,
+        pause_us_max: keys.max_pause.map_or(PAUSE_US_MAX, |pause| pause.us),
         client,
     })
 }
 
-fn arrivals(keys: &WorkloadKeys, has_trace: bool, workers: usize) -> Result<Arrivals, Invalid> {
+/// Determines how sessions arrive: at a trace's recorded times, at a rate, or in a closed loop. The default rate is
+/// proportional to the `workers` that serve the workload.
+fn arrivals(keys: &WorkloadKeys, has_trace: bool, workers: usize) -> Result<Arrivals, KeyError> {
     if keys.share_clients == Some(true) && keys.clients.is_none() {
-        return Err(Invalid::new(
-            "share_clients",
-            "only a closed loop has clients to share; add `clients`",
-        ));
+        let problem = "only a closed loop has clients to share; add `clients`";
+        return Err(KeyError::new("share_clients", problem));
     }
-    // A rate or clients that were written for generated sessions do not fit the trace of the command line.
-    let is_paced = match (&keys.trace, keys.kind) {
-        (Some(_), _) => {
-            keys.sessions.is_some() || keys.clients.is_some() || keys.total_sessions.is_some()
-        }
-        (None, kind) => kind.is_none() && keys.clients.is_some() && keys.total_sessions.is_none(),
-    };
-    if has_trace && !is_paced {
+
+    if has_trace && !overrides_trace_timing(keys) {
         return Ok(Arrivals::Recorded {
-            copies: within("copies", keys.copies.unwrap_or(1), 1, 1_000)?,
-            speed: within("speed", keys.speed.unwrap_or(1.0), 0.001, 1_000.0)?,
+            copies: in_range("copies", keys.copies.unwrap_or(1), 1, 1_000)?,
+            speed: in_range("speed", keys.speed.unwrap_or(1.0), 0.001, 1_000.0)?,
             repeats: keys.repeat == Some(true),
         });
     }
     if keys.copies.is_some() || keys.speed.is_some() || keys.repeat.is_some() {
-        return Err(Invalid::new(
-            "",
-            "`copies` and `speed` need a `trace` at its recorded times, and so does `repeat`; otherwise, `sessions` or `clients` sets the load",
+        return Err(KeyError::here(
+            "`copies`, `speed` and `repeat` need a `trace` that runs at its recorded times; otherwise, set the load with `sessions` or `clients`",
         ));
     }
+
     match (keys.sessions, keys.clients, keys.total_sessions) {
         (rate, None, None) => {
-            let per_s = rate.map_or(SESSIONS_PER_S_PER_WORKER * workers as f64, |rate| {
-                rate.per_s
-            });
-            within("sessions", per_s, 0.001, 100_000.0).map(|per_s| Arrivals::Rate { per_s })
+            let default_per_s = SESSIONS_PER_S_PER_WORKER * workers as f64;
+            let per_s = rate.map_or(default_per_s, |rate| rate.per_s);
+            in_range("sessions", per_s, 0.001, 100_000.0)?;
+            Ok(Arrivals::Rate { per_s })
         }
-        (None, Some(clients), total) => Ok(Arrivals::Clients {
-            clients: within("clients", clients, 1, 1_000_000)?,
-            total: total
-                .map(|total| within("total_sessions", total, 1, SESSIONS_MAX as usize))
-                .transpose()?,
-        }),
-        _ => Err(Invalid::new(
-            "",
-            "write either the rate `sessions`, or `clients` with or without `total_sessions`",
+        (None, Some(clients), total) => {
+            in_range("clients", clients, 1, 1_000_000)?;
+            if let Some(total) = total {
+                in_range("total_sessions", total, 1, SESSIONS_MAX as usize)?;
+            }
+            Ok(Arrivals::Clients { clients, total })
+        }
+        _ => Err(KeyError::here(
+            "set either `sessions`, or `clients` with an optional `total_sessions`",
         )),
     }
 }
 
-fn load(keys: &WorkloadKeys) -> Result<Vec<LoadPoint>, Invalid> {
+/// Returns whether the workload's load keys take precedence over a trace's recorded times.
+fn overrides_trace_timing(keys: &WorkloadKeys) -> bool {
+    if keys.trace.is_some() {
+        return keys.sessions.is_some() || keys.clients.is_some() || keys.total_sessions.is_some();
+    }
+
+    // The trace comes from `--trace`. A load that was chosen for generated sessions would not suit it, so only a plain
+    // `clients` key carries over.
+    keys.kind.is_none() && keys.clients.is_some() && keys.total_sessions.is_none()
+}
+
+/// Validates the `load` key, whose points must be in chronological order.
+fn load_profile(keys: &WorkloadKeys) -> Result<Vec<LoadPoint>, KeyError> {
     let mut points = Vec::<LoadPoint>::new();
-    for (nth, point) in keys.load.iter().flatten().enumerate() {
-        if points.last().is_some_and(|last| last.at_ms > point.at.ms()) {
-            return Err(Invalid::new(
-                &format!("load[{nth}].at"),
-                "write the points in the order of their times",
-            ));
+    for (index, point) in keys.load.iter().flatten().enumerate() {
+        let at_ms = point.at.ms();
+        if points.last().is_some_and(|previous| previous.at_ms > at_ms) {
+            let problem = "write the points in chronological order";
+            return Err(KeyError::new(&format!("load[{index}].at"), problem));
         }
-        let factor = within(&format!("load[{nth}].factor"), point.factor, 0.0, 100.0)?;
-        points.push(LoadPoint {
-            at_ms: point.at.ms(),
-            factor,
-        });
+
+        let factor = in_range(&format!("load[{index}].factor"), point.factor, 0.0, 100.0)?;
+        points.push(LoadPoint { at_ms, factor });
     }
     Ok(points)
 }
 
-fn client(keys: &WorkloadKeys, context: &Context<'_>) -> Result<ClientPlan, Invalid> {
-    let served = context.groups.iter().filter(|(_, workers)| *workers > 0);
-    let mut models: Vec<&str> = served.map(|(model, _)| *model).collect();
-    models.sort_unstable();
-    models.dedup();
-    let model = match (keys.model.as_deref(), &models[..]) {
-        (None, [only]) => Ok(*only),
-        (None, _) => Err(format!(
-            "the fleet has several models; write one of: {}",
-            models.join(", ")
-        )),
-        (Some(model), _) if models.contains(&model) => Ok(model),
-        (Some(model), [MODEL]) => Err(format!(
-            "no worker serves `{model}`; add a [[group]] with this model"
-        )),
-        (Some(model), _) => Err(format!(
-            "no worker serves `{model}`; {}",
-            suggest(model, &models)
-        )),
-    };
-    let bytes_per_token = within(
-        "bytes_per_token",
-        keys.bytes_per_token.unwrap_or(BYTES_PER_TOKEN),
-        1.0,
-        16.0,
-    )?;
-    if keys.timeout.is_some_and(|time| time.us == 0) {
-        return Err(Invalid::new(
-            "timeout",
-            "write at least \"1ms\", or remove the key for no timeout",
-        ));
+/// Validates the keys that describe client behaviour, and fills in their defaults.
+fn client_plan(keys: &WorkloadKeys, context: &Context<'_>) -> Result<ClientPlan, KeyError> {
+    let bytes_per_token = keys.bytes_per_token.unwrap_or(BYTES_PER_TOKEN);
+    in_range("bytes_per_token", bytes_per_token, 1.0, 16.0)?;
+    if keys.timeout.is_some_and(|timeout| timeout.us == 0) {
+        let problem = "write at least \"1ms\", or remove the key for no timeout";
+        return Err(KeyError::new("timeout", problem));
     }
+
+    let model = resolve_model(keys.model.as_deref(), context.groups)?;
+    if let Some(weight) = keys.weight {
+        in_range("weight", weight, 0.01, 100.0)?;
+    }
+    if let Some(gateways) = keys.gateways {
+        in_range("gateways", gateways, 1, 256)?;
+    }
+
+    // Drop one bit of the hash, so that the ID fits TOML's signed integers when the plan is saved.
+    let tenant_id = keys
+        .tenant
+        .as_ref()
+        .map(|name| xxh3_64(name.as_bytes()) >> 1);
+    let sends_text = keys.token_ids != Some(true);
+
     Ok(ClientPlan {
-        model: model
-            .map_err(|problem| Invalid::new("model", problem))?
-            .to_owned(),
-        // The integers of TOML have 63 bits.
-        key: keys.key.as_ref().map(|key| xxh3_64(key.as_bytes()) >> 1),
+        model,
+        key: tenant_id,
         priority: keys.priority.unwrap_or(0),
-        weight: keys
-            .weight
-            .filter(|it| *it != 1.0)
-            .map(|it| within("weight", it, 0.01, 100.0))
-            .transpose()?,
-        gateways: keys
-            .gateways
-            .map(|it| within("gateways", it, 1, 256))
-            .transpose()?,
+        // The plan represents the default weight as `None`.
+        weight: keys.weight.filter(|weight| *weight != 1.0),
+        gateways: keys.gateways,
         has_session_ids: keys.session_ids.unwrap_or(true),
-        streaming: keys.streaming.map_or(STREAMING, |share| share.0),
-        bytes_per_token: (keys.token_ids != Some(true)).then_some(bytes_per_token),
+        streaming: keys.streaming.map_or(STREAMING, |fraction| fraction.0),
+        bytes_per_token: sends_text.then_some(bytes_per_token),
         timeout_ms: keys.timeout.map(Time::ms),
-        retries: within("retries", keys.retries.unwrap_or(0), 0, 100)?,
+        retries: in_range("retries", keys.retries.unwrap_or(0), 0, 100)?,
     })
 }
 
-fn shape(keys: &WorkloadKeys) -> Result<Shape, Invalid> {
-    let preset = keys.kind.unwrap_or(Kind::Agents).shape();
-    let of = |key, value: &Option<Value>, default, scale: Scale| {
-        value.as_ref().map_or(Ok(default), |value| {
-            scale.distribution(value).map_err(|it| it.under(key))
-        })
+/// Checks that some worker serves the requested model. The model can be omitted if the fleet serves only one.
+fn resolve_model(requested: Option<&str>, groups: &[GroupSize<'_>]) -> Result<String, KeyError> {
+    let mut served: Vec<&str> = groups
+        .iter()
+        .filter(|group| group.workers > 0)
+        .map(|group| group.model)
+        .collect();
+    served.sort_unstable();
+    served.dedup();
+
+    let problem = match (requested, &served[..]) {
+        (None, &[only]) => return Ok(only.to_owned()),
+        (Some(model), _) if served.contains(&model) => return Ok(model.to_owned()),
+        (None, _) => format!(
+            "the fleet has several models; write one of: {}",
+            served.join(", ")
+        ),
+        // The file declares no models, so there is no name to suggest.
+        (Some(model), [MODEL]) => {
+            format!("no worker serves `{model}`; add a [[group]] with this model")
+        }
+        (Some(model), _) => format!("no worker serves `{model}`; {}", suggest(model, &served)),
     };
-    let tokens = |least| Scale::Count {
-        least,
-        most: TOKENS_MAX,
+    Err(KeyError::new("model", problem))
+}
+
+/// Replaces the parts of a predefined shape that the workload sets explicitly.
+fn override_shape(mut shape: Shape, keys: &WorkloadKeys) -> Result<Shape, KeyError> {
+    if let Some(prefixes) = keys.prefixes {
+        shape.prefixes = in_range("prefixes", prefixes, 1, 1 << 32)?;
+    }
+    if let Some(zipf) = keys.zipf {
+        shape.zipf = in_range("zipf", zipf, 0.0, 4.0)?;
+    }
+
+    let tokens_from = |min| Domain::Count {
+        min,
+        max: TOKENS_MAX,
     };
-    Ok(Shape {
-        prefixes: within(
-            "prefixes",
-            keys.prefixes.unwrap_or(preset.prefixes),
-            1,
-            1 << 32,
-        )?,
-        zipf: within("zipf", keys.zipf.unwrap_or(preset.zipf), 0.0, 4.0)?,
-        shared: of(
+    let turns = Domain::Count {
+        min: 1,
+        max: 10_000,
+    };
+    let distributions = [
+        (
             "shared_tokens",
             &keys.shared_tokens,
-            preset.shared,
-            tokens(0),
-        )?,
-        first: of(
+            tokens_from(0),
+            &mut shape.shared,
+        ),
+        (
             "prompt_tokens",
             &keys.prompt_tokens,
-            preset.first,
-            tokens(1),
-        )?,
-        next: of(
+            tokens_from(1),
+            &mut shape.first,
+        ),
+        (
             "followup_tokens",
             &keys.followup_tokens,
-            preset.next,
-            tokens(0),
-        )?,
-        output: of(
+            tokens_from(0),
+            &mut shape.next,
+        ),
+        (
             "output_tokens",
             &keys.output_tokens,
-            preset.output,
-            tokens(1),
-        )?,
-        turns: of(
-            "turns",
-            &keys.turns,
-            preset.turns,
-            Scale::Count {
-                least: 1,
-                most: 10_000,
-            },
-        )?,
-        pause_us: of("pause", &keys.pause, preset.pause_us, Scale::Time)?,
-    })
+            tokens_from(1),
+            &mut shape.output,
+        ),
+        ("turns", &keys.turns, turns, &mut shape.turns),
+        ("pause", &keys.pause, Domain::Duration, &mut shape.pause_us),
+    ];
+
+    for (key, value, domain, distribution) in distributions {
+        if let Some(value) = value {
+            *distribution = domain
+                .parse_distribution(value)
+                .map_err(|error| error.under(key))?;
+        }
+    }
+    Ok(shape)
 }
 
-/// A distribution as a table.
+/// A distribution's parameters, as written in the file.
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct DistributionKeys {
@@ -302,77 +327,90 @@ struct DistributionKeys {
     p99: Option<Value>,
 }
 
-/// The unit and the bounds of the numbers of a distribution.
-#[derive(Clone, Copy)]
-enum Scale {
-    Count { least: u64, most: u64 },
-    Time,
+impl DistributionKeys {
+    /// Accepts a table, or a single value or `"MIN..MAX"` range as shorthand for `min` and `max`.
+    fn from_value(value: &Value) -> Result<Self, KeyError> {
+        if value.is_object() {
+            return deserialize(value.clone());
+        }
+
+        let text = text_of(value);
+        let (min, max) = text.split_once("..").unwrap_or((&text, &text));
+        Ok(Self {
+            min: Some(min.into()),
+            max: Some(max.into()),
+            ..Self::default()
+        })
+    }
 }
 
-impl Scale {
-    const FORMS: &str = "write one value, a range such as \"200..800\", { mean = 300 }, or { median = 300, p99 = 4000 }";
+/// The values that a distribution can take.
+#[derive(Clone, Copy)]
+enum Domain {
+    Count { min: u64, max: u64 },
+    Duration,
+}
 
-    /// Parses a value, a range, or a table.
-    fn distribution(self, value: &Value) -> Result<Distribution, Invalid> {
-        let keys = if value.is_object() {
-            deserialize(value.clone())?
-        } else {
-            let text = text_of(value);
-            let (min, max) = text.split_once("..").unwrap_or((&text, &text));
-            DistributionKeys {
-                min: Some(min.into()),
-                max: Some(max.into()),
-                ..DistributionKeys::default()
-            }
+impl Domain {
+    const SYNTAX_HELP: &str = "write one value, a range such as \"200..800\", { mean = 300 }, or { median = 300, p99 = 4000 }";
+
+    /// Parses a distribution. A mean makes it exponential, a median and p99 make it log-normal, and bounds alone make
+    /// it uniform.
+    fn parse_distribution(self, value: &Value) -> Result<Distribution, KeyError> {
+        let keys = DistributionKeys::from_value(value)?;
+        let parse = |value: Option<Value>| value.map(|value| self.parse_number(value)).transpose();
+        let min = parse(keys.min)?;
+        let max = parse(keys.max)?;
+        let mean = parse(keys.mean)?;
+        let median = parse(keys.median)?;
+        let p99 = parse(keys.p99)?;
+
+        let law = match (mean, median, p99) {
+            (None, None, None) if max.is_some() => Law::Uniform,
+            (Some(mean), None, None) => Law::Exponential { mean },
+            (None, Some(median), Some(p99)) if median > 0.0 => Law::LogNormal { median, p99 },
+            _ => return Err(KeyError::here(Self::SYNTAX_HELP)),
         };
-        let number = |value: Option<Value>| value.map(|value| self.number(value)).transpose();
-        let (min, max) = (number(keys.min)?, number(keys.max)?);
-        let (law, mut rising) = match (number(keys.mean)?, number(keys.median)?, number(keys.p99)?)
-        {
-            (None, None, None) if max.is_some() => (Law::Uniform, vec![]),
-            (Some(mean), None, None) => (Law::Exponential { mean }, vec![mean]),
-            (None, Some(median), Some(p99)) if median > 0.0 => {
-                (Law::LogNormal { median, p99 }, vec![median, p99])
-            }
-            _ => return Err(Invalid::new("", Self::FORMS)),
+
+        let (default_min, default_max) = match self {
+            Self::Count { min, max } => (min, max),
+            Self::Duration => (0, PAUSE_US_MAX),
         };
-        let (least, most) = match self {
-            Self::Count { least, most } => (least, most),
-            Self::Time => (0, PAUSE_US_MAX),
-        };
-        let (least, most) = (min.unwrap_or(least as f64), max.unwrap_or(most as f64));
-        if least.fract() != 0.0 || most.fract() != 0.0 {
-            return Err(Invalid::new(
-                "",
+        let min = min.unwrap_or(default_min as f64);
+        let max = max.unwrap_or(default_max as f64);
+        if min.fract() != 0.0 || max.fract() != 0.0 {
+            return Err(KeyError::here(
                 "write whole numbers, or a table such as { mean = 2.5 }",
             ));
         }
-        rising.insert(0, least);
-        rising.push(most);
-        if !rising.is_sorted() {
-            return Err(Invalid::new(
-                "",
-                "the values contradict each other; they must rise from min over mean, median and p99 to max",
+
+        let parameters = [Some(min), mean, median, p99, Some(max)];
+        if !parameters.iter().flatten().is_sorted() {
+            return Err(KeyError::here(
+                "the values contradict each other; min, mean, median, p99 and max must be in ascending order",
             ));
         }
+
         Ok(Distribution {
-            least: least as u64,
-            most: most as u64,
+            least: min as u64,
+            most: max as u64,
             law,
         })
     }
 
-    fn number(self, value: Value) -> Result<f64, Invalid> {
+    /// Parses one parameter. Durations are returned in microseconds.
+    fn parse_number(self, value: Value) -> Result<f64, KeyError> {
         match self {
-            Self::Time => Ok(Time::try_from(value)
-                .map_err(|why| Invalid::new("", why))?
-                .us as f64),
-            Self::Count { least, most } => {
-                let number = text_of(&value).replace('_', "").parse();
-                let number = number.map_err(|_| {
-                    Invalid::new("", format!("{value} is not a number; {}", Self::FORMS))
-                })?;
-                within("", number, least as f64, most as f64)
+            Self::Duration => {
+                let time = Time::try_from(value).map_err(KeyError::here)?;
+                Ok(time.us as f64)
+            }
+            Self::Count { min, max } => {
+                let Ok(number) = text_of(&value).replace('_', "").parse() else {
+                    let problem = format!("{value} is not a number; {}", Self::SYNTAX_HELP);
+                    return Err(KeyError::here(problem));
+                };
+                in_range("", number, min as f64, max as f64)
             }
         }
     }

@@ -1,9 +1,11 @@
-//! The files of `covey trace`.
+//! Reads the files that `covey trace` records.
 //!
-//! A recorded block of text has a fixed number of bytes, and an unknown number of tokens. A simulated block has a fixed
-//! number of tokens. So each recorded block gets a position in tokens at its first use, from the reported length of
-//! that prompt. Then every prompt keeps its real length, and requests share what they shared in the recording, to
-//! within one block.
+//! Each line lists the hashes of a request's new blocks, and refers to a `parent` block from an earlier line. The
+//! blocks therefore form a prefix tree, in which a request is identified by its last block, the *tip*.
+//!
+//! A recorded block has a fixed number of bytes, whereas a simulated block has a fixed number of tokens. To convert
+//! between them, each recorded block is assigned a token position when it first appears, based on that prompt's
+//! reported length. Every prompt then keeps its real length, and shared prefixes are preserved to within one block.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -12,132 +14,193 @@ use covey_status::trace::{Line, Summary, TracedRequest, VERSION};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::TOKENS_MAX;
+use crate::workload::error::{TraceError, TraceProblem};
 use crate::workload::lines::Lines;
 use crate::workload::{ClientRequest, Requests};
 
-/// Tokens in a simulated block. A gateway's default block of text has about this size.
+/// Tokens per simulated block. This roughly matches a gateway's default block size for text.
 const BLOCK_TOKENS: u32 = 64;
-/// Length of responses if the file has none, as behind an Envoy that does not pass them on.
+/// The response length to assume if none was recorded, as happens when Envoy does not show responses to Covey.
 const OUTPUT_TOKENS_DEFAULT: u64 = 200;
 
-pub(super) fn read(file: &mut Lines<'_>, warnings: &mut Vec<String>) -> Result<Requests, String> {
-    let (mut tree, mut recorded, mut summary) = (Tree::default(), Vec::new(), None);
-    let mut headers = 0;
+/// A recorded request whose blocks were moved into the prefix tree.
+struct Recorded {
+    line: TracedRequest,
+    /// The tree index of the request's last block, or `None` if it has no blocks.
+    tip: Option<usize>,
+}
+
+/// Memoized simulated block IDs, with an entry for every request's tip. An entry is filled by the first list that
+/// passes through that tip, so the list may extend beyond it.
+type BlockLists = HashMap<usize, Option<Arc<[u64]>>>;
+
+/// Reads a recording, and returns the successful requests for its most requested model.
+pub(super) fn read(
+    file: &mut Lines<'_>,
+    warnings: &mut Vec<String>,
+) -> Result<Requests, TraceError> {
+    let mut tree = PrefixTree::default();
+    let mut recorded = Vec::new();
+    let mut summary = None;
+    let mut has_header = false;
+
     while let Some(line) = file.read::<Line>()? {
         match line {
-            Line::CoveyTrace(header) if header.version != VERSION => {
-                return Err(file.invalid(&format!(
-                    "its format has version {}, and this program reads version {VERSION}; use the covey-sim of the gateways' release",
-                    header.version
-                )));
+            Line::CoveyTrace(header) => {
+                let found = header.version;
+                if found != VERSION {
+                    return Err(file.line_error(TraceProblem::UnsupportedVersion { found }));
+                }
+                if has_header {
+                    return Err(file.line_error(TraceProblem::SecondRecording));
+                }
+                has_header = true;
             }
-            Line::CoveyTrace(_) if headers > 0 => {
-                return Err(file.invalid(
-                    &"a second recording starts, with other hashes; record all gateways with one `covey trace`",
-                ));
-            }
-            Line::CoveyTrace(_) => headers += 1,
             Line::Request(mut line) => {
-                // A worker can report any number.
+                // The token count comes from a worker, and cannot be trusted.
                 line.prompt_tokens = line.prompt_tokens.clamp(1, TOKENS_MAX);
-                let tip = tree.add(&line).map_err(|why| file.invalid(&why))?;
+                let tip = tree
+                    .insert(&line)
+                    .map_err(|problem| file.line_error(problem))?;
+                // Free the hashes, which are now in the tree.
                 line.blocks = Vec::new();
-                recorded.push((line, tip));
+                recorded.push(Recorded { line, tip });
             }
             Line::Summary(last) => summary = Some(last),
         }
     }
-    warnings.extend(missing(summary));
-    select(&mut recorded, warnings);
+
+    warn_about_missing_requests(summary, warnings);
+    remove_failed(&mut recorded, warnings);
+    keep_busiest_model(&mut recorded, warnings);
     Ok(Requests {
         block_tokens: BLOCK_TOKENS,
-        list: requests(&recorded, &tree, warnings),
+        list: to_client_requests(&recorded, &tree, warnings),
     })
 }
 
-/// A line, with the index of its last block in the tree.
-type Recorded = (TracedRequest, Option<usize>);
-
-/// Returns the warnings about requests that the file lacks.
-fn missing(summary: Option<Summary>) -> Vec<String> {
+/// Warns if the recording's closing summary is absent or reports gaps.
+fn warn_about_missing_requests(summary: Option<Summary>, warnings: &mut Vec<String>) {
     let Some(summary) = summary else {
-        return vec!["its recorder has not finished it, so requests can be missing".to_owned()];
+        warnings.push("the recording was interrupted, so requests may be missing".to_owned());
+        return;
     };
+
     let count = summary.dropped.saturating_add(summary.unfinished);
-    let lost = summary.lost.join(", ").escape_debug().to_string();
-    let warnings = [
-        (count > 0).then(|| format!("requests that were dropped or had not ended: {count}")),
-        (!lost.is_empty()).then(|| format!("it lacks the later requests of {lost}")),
-    ];
-    warnings.into_iter().flatten().collect()
+    if count > 0 {
+        warnings.push(format!(
+            "requests that were dropped or had not ended: {count}"
+        ));
+    }
+
+    let lost_gateways = summary.lost.join(", ").escape_debug().to_string();
+    if !lost_gateways.is_empty() {
+        warnings.push(format!("later requests from {lost_gateways} are missing"));
+    }
 }
 
-/// Keeps the successful requests for the model that has the most. A workload has one model.
-fn select(recorded: &mut Vec<Recorded>, warnings: &mut Vec<String>) {
-    let all = recorded.len();
-    // Clients repeat them, and the length of their responses is unknown.
-    recorded.retain(|(line, _)| !line.has_failed());
-    if recorded.len() < all {
-        let failed = all - recorded.len();
-        warnings.push(format!("failed requests are skipped: {failed} of {all}"));
+/// Removes failed requests, because clients retry them and their response lengths are unknown.
+fn remove_failed(recorded: &mut Vec<Recorded>, warnings: &mut Vec<String>) {
+    let total = recorded.len();
+    recorded.retain(|request| !request.line.has_failed());
+
+    let failed = total - recorded.len();
+    if failed > 0 {
+        warnings.push(format!("failed requests are skipped: {failed} of {total}"));
     }
-    let mut models = BTreeMap::<String, usize>::new();
-    for model in recorded.iter().filter_map(|(line, _)| line.model.clone()) {
-        *models.entry(model).or_default() += 1;
+}
+
+/// Keeps only the requests for the most requested model, because a workload targets a single model.
+fn keep_busiest_model(recorded: &mut Vec<Recorded>, warnings: &mut Vec<String>) {
+    let mut request_counts = BTreeMap::<String, usize>::new();
+    for model in recorded
+        .iter()
+        .filter_map(|request| request.line.model.clone())
+    {
+        *request_counts.entry(model).or_default() += 1;
     }
-    if let Some((model, count)) = models.iter().max_by_key(|(_, count)| **count)
-        && models.len() > 1
+
+    if request_counts.len() > 1
+        && let Some((model, count)) = request_counts.iter().max_by_key(|(_, count)| **count)
     {
         warnings.push(format!(
             "it has {} models: only {model:?} is replayed, with {count} of {} requests; `covey trace --model` records another one",
-            models.len(),
+            request_counts.len(),
             recorded.len()
         ));
-        recorded.retain(|(line, _)| line.model.as_ref() == Some(model));
+        recorded.retain(|request| request.line.model.as_ref() == Some(model));
     }
 }
 
-fn requests(recorded: &[Recorded], tree: &Tree, warnings: &mut Vec<String>) -> Vec<ClientRequest> {
-    let lines = || recorded.iter().map(|(line, _)| line);
-    let mut outputs: Vec<_> = lines().filter_map(|line| line.output_tokens).collect();
-    outputs.sort_unstable();
-    let median = *(outputs.get(outputs.len() / 2)).unwrap_or(&OUTPUT_TOKENS_DEFAULT);
-    if outputs.len() < recorded.len() {
-        let unknown = recorded.len() - outputs.len();
+/// Returns the length to assume for responses without a recorded length: the median of the known lengths.
+fn fallback_output_tokens(recorded: &[Recorded], warnings: &mut Vec<String>) -> u64 {
+    let mut known: Vec<_> = recorded
+        .iter()
+        .filter_map(|request| request.line.output_tokens)
+        .collect();
+    known.sort_unstable();
+    let median = *known.get(known.len() / 2).unwrap_or(&OUTPUT_TOKENS_DEFAULT);
+
+    let unknown = recorded.len() - known.len();
+    if unknown > 0 {
         warnings.push(format!(
             "responses of unknown length get {median} tokens: {unknown} of {}",
             recorded.len()
         ));
     }
-    let mut lists: HashMap<_, _> = (recorded.iter())
-        .filter_map(|(_, tip)| Some(((*tip)?, None)))
-        .collect();
-    let mut clients = HashMap::new();
-    // The last turn of a session comes first, so that the earlier ones can share its list.
-    let list = recorded.iter().rev().map(|(line, tip)| {
-        let output_tokens = line.output_tokens.unwrap_or(median).clamp(1, TOKENS_MAX);
-        let tokens = line.prompt_tokens + output_tokens;
-        let next_client = clients.len() as u64;
-        ClientRequest {
-            at_us: line.at_us,
-            session: line.session.map(|session| session.0),
-            client: *(clients.entry(line.client.map(|one| one.0))).or_insert(next_client),
-            blocks: tip.map_or_else(Arc::default, |tip| tree.ids(tip, tokens, &mut lists)),
-            prompt_tokens: line.prompt_tokens as u32,
-            output_tokens: output_tokens as u32,
-            // Most clients name no session.
-            is_followup: tree.is_followup(line),
-            ..ClientRequest::default()
-        }
-    });
-    let mut list: Vec<_> = list.collect();
-    list.reverse();
-    list
+    median
 }
 
-/// All recorded blocks.
+/// Converts recorded requests to simulated ones, and numbers their tenants consecutively.
+fn to_client_requests(
+    recorded: &[Recorded],
+    tree: &PrefixTree,
+    warnings: &mut Vec<String>,
+) -> Vec<ClientRequest> {
+    let fallback_tokens = fallback_output_tokens(recorded, warnings);
+    let mut block_lists: BlockLists = recorded
+        .iter()
+        .filter_map(|request| Some((request.tip?, None)))
+        .collect();
+    let mut tenant_numbers = HashMap::new();
+
+    // Work backwards, so that a session's earlier turns can reuse the last turn's block list.
+    let mut requests = Vec::with_capacity(recorded.len());
+    for Recorded { line, tip } in recorded.iter().rev() {
+        let output_tokens = line
+            .output_tokens
+            .unwrap_or(fallback_tokens)
+            .clamp(1, TOKENS_MAX);
+        let total_tokens = line.prompt_tokens + output_tokens;
+        let blocks = match *tip {
+            Some(tip) => tree.simulated_ids(tip, total_tokens, &mut block_lists),
+            None => Arc::default(),
+        };
+
+        let tenant_hash = line.client.map(|hash| hash.0);
+        let next_number = tenant_numbers.len() as u64;
+        let tenant = *tenant_numbers.entry(tenant_hash).or_insert(next_number);
+
+        requests.push(ClientRequest {
+            at_us: line.at_us,
+            session: line.session.map(|session| session.0),
+            client: tenant,
+            blocks,
+            prompt_tokens: line.prompt_tokens as u32,
+            output_tokens: output_tokens as u32,
+            // Most clients send no session ID, so follow-ups are detected by their prefix.
+            is_followup: tree.is_followup(line),
+            ..ClientRequest::default()
+        });
+    }
+
+    requests.reverse();
+    requests
+}
+
+/// All recorded blocks, linked to their parents by index.
 #[derive(Default)]
-struct Tree {
+struct PrefixTree {
     blocks: Vec<Block>,
     by_hash: HashMap<u64, usize>,
 }
@@ -147,96 +210,112 @@ struct Block {
     parent: Option<usize>,
     /// Number of blocks from the root, including this one.
     depth: u32,
-    /// Number of tokens from the root to its end.
+    /// The estimated token position at which the block ends.
     end_tokens: f64,
-    /// Whether the line that added it has no prompt behind it.
+    /// Whether the request that added this block had no complete prompt block after it.
     ends_prompt: bool,
 }
 
-impl Tree {
-    /// Adds the new blocks of a line. Returns its last block.
-    fn add(&mut self, line: &TracedRequest) -> Result<Option<usize>, &'static str> {
-        let parent = line.parent.map(|parent| {
-            let known = self.by_hash.get(&parent.0).copied();
-            known.ok_or(
-                "no earlier line has its block `parent`; lines must not be removed or reordered",
-            )
-        });
-        let (mut tip, mut hashes) = (parent.transpose()?, &line.blocks[..]);
-        // A recorder repeats the blocks that it has forgotten.
-        while let [hash, rest @ ..] = hashes
+impl PrefixTree {
+    /// Adds a request's new blocks and estimates their token positions. Returns the request's tip.
+    fn insert(&mut self, line: &TracedRequest) -> Result<Option<usize>, TraceProblem> {
+        let mut tip = None;
+        if let Some(parent) = line.parent {
+            let index = self
+                .by_hash
+                .get(&parent.0)
+                .ok_or(TraceProblem::UnknownParent)?;
+            tip = Some(*index);
+        }
+
+        // The recorder can forget blocks and list them again. Skip those that are already in the tree.
+        let mut new_hashes = &line.blocks[..];
+        while let [hash, rest @ ..] = new_hashes
             && let Some(known) = self.by_hash.get(&hash.0)
         {
-            (tip, hashes) = (Some(*known), rest);
+            tip = Some(*known);
+            new_hashes = rest;
         }
-        let (known_depth, known_tokens) = tip.map_or((0, 0.0), |tip| {
-            (self.blocks[tip].depth, self.blocks[tip].end_tokens)
-        });
-        let (tokens, blocks) = (line.prompt_tokens as f64, line.prompt_blocks.max(1e-3));
+
+        let known_depth = tip.map_or(0, |tip| self.blocks[tip].depth);
+        let known_tokens = tip.map_or(0.0, |tip| self.blocks[tip].end_tokens);
+        let prompt_tokens = line.prompt_tokens as f64;
+        // The block count is fractional. Keep it positive, because it is used as a divisor.
+        let prompt_blocks = line.prompt_blocks.max(1e-3);
+
         let mut end_tokens = known_tokens;
-        for (hash, depth) in hashes.iter().zip(known_depth + 1..) {
-            let position = if f64::from(depth) <= blocks {
-                // The new tokens of the prompt are spread evenly over its new blocks.
-                let part = f64::from(depth - known_depth) / (blocks - f64::from(known_depth));
-                known_tokens + part * (tokens - known_tokens)
+        for (hash, depth) in new_hashes.iter().zip(known_depth + 1..) {
+            let position = if f64::from(depth) <= prompt_blocks {
+                // Spread the prompt's new tokens evenly over its new blocks.
+                let fraction =
+                    f64::from(depth - known_depth) / (prompt_blocks - f64::from(known_depth));
+                known_tokens + fraction * (prompt_tokens - known_tokens)
             } else {
-                // Not by the length of the response: the next prompt need not quote its reasoning.
-                f64::from(depth) * tokens / blocks
+                // For response blocks, extrapolate from the prompt. The reported output length may include reasoning
+                // tokens that the next prompt omits.
+                f64::from(depth) * prompt_tokens / prompt_blocks
             };
             end_tokens = position.clamp(end_tokens, (2 * TOKENS_MAX) as f64);
-            self.by_hash.insert(hash.0, self.blocks.len());
+
+            let index = self.blocks.len();
+            self.by_hash.insert(hash.0, index);
             self.blocks.push(Block {
                 parent: tip,
                 depth,
                 end_tokens,
-                ends_prompt: f64::from(depth + 1) > blocks,
+                ends_prompt: f64::from(depth + 1) > prompt_blocks,
             });
-            tip = Some(self.blocks.len() - 1);
+            tip = Some(index);
         }
         Ok(tip)
     }
 
-    /// Returns whether a line starts with the whole prompt of an earlier one.
+    /// Returns whether a request starts with an earlier request's entire prompt.
     fn is_followup(&self, line: &TracedRequest) -> bool {
         let parent = line.parent.and_then(|parent| self.by_hash.get(&parent.0));
         parent.is_some_and(|parent| self.blocks[*parent].ends_prompt)
     }
 
-    /// Returns the simulated blocks of a request with `tokens` tokens. `lists` has a key for the last block of each
-    /// request. Its value is a list that starts with the simulated blocks up to there, once there is one.
-    fn ids(
-        &self,
-        tip: usize,
-        tokens: u64,
-        lists: &mut HashMap<usize, Option<Arc<[u64]>>>,
-    ) -> Arc<[u64]> {
+    /// Returns the simulated block IDs for a request that ends at `tip`. `total_tokens` includes its response.
+    fn simulated_ids(&self, tip: usize, total_tokens: u64, lists: &mut BlockLists) -> Arc<[u64]> {
         if let Some(Some(list)) = lists.get(&tip) {
-            let covered = simulated_blocks(self.blocks[tip].end_tokens);
-            // The recording lacks the incomplete last block.
-            let is_whole = covered as u64 + 1 >= tokens / u64::from(BLOCK_TOKENS);
-            return match is_whole {
-                true => Arc::clone(list),
-                false => list[..covered].into(),
+            // A longer list can only be shared if the recorded blocks cover the whole request, apart from a final
+            // partial block. Otherwise, the unrecorded tokens would wrongly match the next turn.
+            let covered = simulated_block_count(self.blocks[tip].end_tokens);
+            let is_fully_recorded = covered as u64 + 1 >= total_tokens / u64::from(BLOCK_TOKENS);
+            return if is_fully_recorded {
+                Arc::clone(list)
+            } else {
+                list[..covered].into()
             };
         }
-        let path = std::iter::successors(Some(tip), |block| self.blocks[*block].parent);
-        let (path, mut ids): (Vec<_>, _) = (path.collect(), Vec::new());
-        for block in path.iter().rev() {
-            let id = |nth: usize| xxh3_64_with_seed(&(nth as u64).to_le_bytes(), *block as u64);
-            ids.extend((ids.len()..simulated_blocks(self.blocks[*block].end_tokens)).map(id));
+
+        // Each simulated block takes its ID from its position and the recorded block that covers it.
+        let path_to_root: Vec<_> =
+            std::iter::successors(Some(tip), |block| self.blocks[*block].parent).collect();
+        let mut ids = Vec::new();
+        for &block in path_to_root.iter().rev() {
+            for position in ids.len()..simulated_block_count(self.blocks[block].end_tokens) {
+                ids.push(xxh3_64_with_seed(
+                    &(position as u64).to_le_bytes(),
+                    block as u64,
+                ));
+            }
         }
+
+        // Offer the list to all requests whose tips lie on this path.
         let ids: Arc<[u64]> = ids.into();
-        for block in path {
-            if let Some(list @ None) = lists.get_mut(&block) {
-                *list = Some(Arc::clone(&ids));
+        for block in path_to_root {
+            if let Some(list) = lists.get_mut(&block) {
+                list.get_or_insert_with(|| Arc::clone(&ids));
             }
         }
         ids
     }
 }
 
-/// Returns the number of simulated blocks whose middle is within the first `tokens` tokens. Their ends would lose half
-/// a block of each shared prefix, in addition to the half that the recording has lost.
-fn simulated_blocks(tokens: f64) -> usize {
+/// Converts a token position to the nearest number of simulated blocks. Rounding down would shorten each shared prefix
+/// by half a block on average, on top of the half block that recording already loses.
+fn simulated_block_count(tokens: f64) -> usize {
     (tokens / f64::from(BLOCK_TOKENS)).round() as usize
 }

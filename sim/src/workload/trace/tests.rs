@@ -13,7 +13,7 @@ const MOONCAKE: &str = r#"{"timestamp": 2000, "input_length": 700, "output_lengt
 {"timestamp": 1500, "input_length": 3, "output_length": 5, "hash_ids": [], "session": "c"}
 "#;
 
-fn read(text: &str) -> Result<Trace, String> {
+fn read(text: &str) -> Result<Trace, TraceError> {
     Trace::read(written(text.as_bytes()).path())
 }
 
@@ -101,10 +101,13 @@ fn the_block_size_follows_from_the_numbers_of_ids() {
         read(&text).map(|trace| trace.requests.block_tokens)
     };
     for size in [16, 64, 512, 528] {
-        assert_eq!(with(&|tokens| tokens / size), Ok(size));
-        assert_eq!(with(&|tokens| tokens.div_ceil(size)), Ok(size));
+        assert_eq!(with(&|tokens| tokens / size).expect("a trace"), size);
+        assert_eq!(
+            with(&|tokens| tokens.div_ceil(size)).expect("a trace"),
+            size
+        );
     }
-    let why = with(&|tokens| tokens % 7).expect_err("no size");
+    let why = with(&|tokens| tokens % 7).expect_err("no size").to_string();
     assert!(why.contains("no block size fits"), "{why}");
 }
 
@@ -128,7 +131,7 @@ fn errors_name_the_line_and_the_cause() {
         (&mooncake(0.0, 1_000_000, "1"), "no block size fits"),
         (&mooncake(0.0, 1_000, ""), "no block size fits"),
     ] {
-        let why = read(text).expect_err(expected);
+        let why = read(text).expect_err(expected).to_string();
         assert!(why.contains(expected), "{why}");
     }
 }

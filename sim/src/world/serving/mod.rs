@@ -86,7 +86,7 @@ impl Service {
         config.tuning = serving.tuning.unwrap_or_default();
 
         // Only Covey's full routing methods use admission control.
-        if !matches!(serving.method, Method::Mesh | Method::MeshEvents) {
+        if !matches!(serving.method, Method::Covey | Method::CoveyEvents) {
             let any_model = covey_router::ANY_MODEL;
             config.admission.insert(
                 covey_crdt::id::ModelName::new(any_model).expect("a valid name"),

@@ -30,9 +30,9 @@ fn each_file_meets_its_expectations_with_its_first_seed() {
 fn the_workload_swarm_reports_a_loss_only_if_there_is_one() {
     let mut contest = contest(2).unwrap();
     assert_eq!(contest.loss(), None);
-    contest.mesh.time_per_output_token_median_s = Some(1.0);
+    contest.covey.tpot_median_s = Some(1.0);
     contest.load = 0.5;
     assert!(contest.loss().unwrap().contains("per output token"));
-    contest.mesh.goodput_share = Some(0.9);
+    contest.covey.slo_attainment = Some(0.9);
     assert!(contest.loss().unwrap().starts_with("goodput 90.0 %"));
 }

@@ -95,13 +95,11 @@ async fn compare_runs(
         eprintln!("        {what:<34}{real:>9.4}{simulated:>9.4}{percent:>+7.1} %");
         (real, simulated)
     };
-    let cached = row("cached share", &|it| it.cached);
+    let cached = row("cache hit rate", &|it| it.cache_hit_rate);
     row("median TTFT, s", &|it| it.ttft_median_s);
     row("mean TTFT, s", &|it| it.ttft_mean_s);
     row("p99 of TTFT, s", &|it| it.ttft_p99_s);
-    row("median time per output token, s", &|it| {
-        it.time_per_output_token_median_s
-    });
+    row("median time per output token, s", &|it| it.tpot_median_s);
     // In an overload, the last request waits longest. So this is the time until all requests have a first token.
     let span_s = |it: &Period| Some(requests[REQUESTS - 1].delay_s + it.ttft_p99_s?);
     let (throughput, _) = row("requests/s", &|it| Some(REQUESTS as f64 / span_s(it)?));
@@ -151,11 +149,11 @@ fn measured(requests: &[Request], timelines: &[Timeline]) -> Period {
     let cached_tokens: u64 = timelines.iter().map(|it| it.cached_tokens).sum();
     let prompt_tokens: usize = requests.iter().map(|it| it.prompt.len()).sum();
     Period {
-        cached: Some(cached_tokens as f64 / prompt_tokens as f64),
+        cache_hit_rate: Some(cached_tokens as f64 / prompt_tokens as f64),
         ttft_mean_s: Some(ttfts_s.iter().sum::<f64>() / REQUESTS as f64),
         ttft_median_s: Some(ttfts_s[(REQUESTS - 1) / 2]),
         ttft_p99_s: ttfts_s.last().copied(),
-        time_per_output_token_median_s: Some(steps_s[(REQUESTS - 1) / 2]),
+        tpot_median_s: Some(steps_s[(REQUESTS - 1) / 2]),
         ..Period::default()
     }
 }
@@ -170,8 +168,9 @@ fn simulate(turns: &[Turn], per_s: f64, table: &str) -> Period {
     };
     let trace = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&trace, turns.iter().map(line).collect::<String>()).unwrap();
-    let text =
-        format!("gateways = 1\nworkers = 1\ncompare = ['mesh']\nwarmup = '0s'\nseeds = 1\n{table}");
+    let text = format!(
+        "gateways = 1\nworkers = 1\ncompare = ['covey']\nwarmup = '0s'\nseeds = 1\n{table}"
+    );
     let overrides = Overrides {
         trace: Some(trace.path()),
         ..Overrides::default()

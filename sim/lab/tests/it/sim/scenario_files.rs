@@ -54,14 +54,14 @@ fn a_checked_file_fails_if_it_misses_an_expectation() {
 
 #[test]
 fn the_report_starts_with_a_conclusion_fits_a_screen_and_repeats_exactly() {
-    let text = format!("{FLEET}expect = {{ cached = '>= 10%', errors = '== 0' }}");
+    let text = format!("{FLEET}expect = {{ cache_hit_rate = '>= 10%', errors = '== 0' }}");
     let (code, report) = run(&text, &[]);
     assert_eq!(code, Some(1), "{report}");
-    assert!(report.starts_with("With mesh, "), "{report}");
+    assert!(report.starts_with("With covey, "), "{report}");
     for part in [
         "failed, all in `kill w0..2`",
         "MISSED: errors == 0, but it is",
-        "are met: cached >= 10%",
+        "are met: cache_hit_rate >= 10%",
     ] {
         assert!(report.contains(part), "{part}\n{report}");
     }
@@ -74,7 +74,7 @@ fn the_conclusion_about_an_overload_has_the_gain_and_its_price() {
     let text = "gateways = 1\nworkers = 2\nseeds = 1\nwarmup = '60s'\nduration = '120s'
         engine.cache_tokens = 100_000
         workload = { kind = 'coding-agents', clients = 48 }
-        compare = ['mesh', 'stick-table']";
+        compare = ['covey', 'stick-table']";
     let (_, report) = run(text, &[]);
     assert!(
         report.contains("The throughput is") && report.contains("Its 99th percentile is"),
@@ -85,7 +85,7 @@ fn the_conclusion_about_an_overload_has_the_gain_and_its_price() {
 #[test]
 fn the_json_has_each_seed_and_blames_errors_on_their_fault() {
     let (code, text) = run(
-        &format!("{FLEET}compare = ['mesh', 'no-mesh']\nseeds = 2\nexpect.converge = '<= 5s'"),
+        &format!("{FLEET}compare = ['covey', 'no-mesh']\nseeds = 2\nexpect.converge = '<= 5s'"),
         &["--json"],
     );
     assert_eq!(code, Some(0), "{text}");
@@ -94,7 +94,7 @@ fn the_json_has_each_seed_and_blames_errors_on_their_fault() {
         json.pointer(&format!("/methods/{path}"))
             .and_then(Value::as_f64)
     };
-    let cached = |of: &str| number(&format!("{of}/whole/cached")).unwrap();
+    let cached = |of: &str| number(&format!("{of}/whole/cache_hit_rate")).unwrap();
     assert_ne!(cached("0/runs/0"), cached("0/runs/1"));
     assert_eq!(
         cached("0/mean"),
@@ -103,7 +103,7 @@ fn the_json_has_each_seed_and_blames_errors_on_their_fault() {
     assert!(cached("0/mean") > cached("1/mean"), "the mesh gains");
     // The killed requests have arrived before the fault, in calm time.
     let errors = |of: &str| number(&format!("0/mean/{of}/errors")).unwrap();
-    assert_eq!([errors("calm"), errors("faults/0")], [0.0, 0.0]);
+    assert_eq!([errors("fault_free"), errors("faults/0")], [0.0, 0.0]);
     assert!(errors("whole") > 0.0 && errors("faults/1") == errors("whole"));
     // Only the partition leaves something to repair.
     let converge_s = |of: &str| number(&format!("{of}/converge_s"));
@@ -118,7 +118,7 @@ fn the_json_has_each_seed_and_blames_errors_on_their_fault() {
 #[test]
 fn a_run_without_answers_does_not_pass_for_a_good_one() {
     let fleet =
-        "seeds = 1\ngateways = 1\nworkers = 2\ncompare = ['mesh']\nexpect.errors = '== 0'\n";
+        "seeds = 1\ngateways = 1\nworkers = 2\ncompare = ['covey']\nexpect.errors = '== 0'\n";
     for (keys, exit_code, conclusion) in [
         (
             "workload.sessions = '0.001/s'\nwarmup = '15s'",
@@ -145,6 +145,33 @@ fn a_run_without_answers_does_not_pass_for_a_good_one() {
 }
 
 #[test]
+fn old_names_give_the_same_results_and_warn_once_per_sweep() {
+    let folder = tempfile::tempdir().unwrap();
+    let sweep = |slo_table: &str, compare: &str| {
+        let text = format!("{FLEET}seeds = 1\n{slo_table}.ttft = '100ms'");
+        std::fs::write(folder.path().join("f.toml"), text).unwrap();
+        let output = covey_sim(folder.path(), &["run", "f.toml", "--json"])
+            .args(["--set", compare, "--set", "seed=1,2"])
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
+        [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap())
+    };
+
+    let [old_results, old_log] = sweep("goodput", "compare=mesh");
+    let [new_results, new_log] = sweep("slo", "compare=covey");
+
+    assert_eq!(old_results, new_results);
+    assert!(!new_log.contains("deprecated"), "{new_log}");
+    for warning in [
+        "`goodput` is deprecated; use `slo`",
+        "`mesh` is deprecated; use `covey`",
+    ] {
+        assert_eq!(old_log.matches(warning).count(), 1, "{old_log}");
+    }
+}
+
+#[test]
 fn the_seed_of_the_command_line_replaces_that_of_the_file() {
     let text = format!("{FLEET}seeds = 1\ncompare = ['stick-table']\n");
     assert_eq!(
@@ -157,7 +184,7 @@ fn the_seed_of_the_command_line_replaces_that_of_the_file() {
 #[test]
 fn sweeps_and_plans_give_their_answer_first_and_write_equal_pages() {
     let folder = tempfile::tempdir().unwrap();
-    let text = "# <script>\ngateways = 1\nworkers = 3\nseeds = 2\nduration = '30s'\ncompare = ['mesh', 'stick-table']
+    let text = "# <script>\ngateways = 1\nworkers = 3\nseeds = 2\nduration = '30s'\ncompare = ['covey', 'stick-table']
         workload = { kind = 'uniform', sessions = '23/s' }\nfault = [{ surge = 1.1, at = '5s', for = '5s' }]";
     std::fs::write(folder.path().join("f.toml"), text).unwrap();
     let answer = |args: &[&str]| {
@@ -177,11 +204,11 @@ fn sweeps_and_plans_give_their_answer_first_and_write_equal_pages() {
     let sweep = ["run", "--set", "workers=1,2"];
     let (text, page) = answer(&sweep);
     assert!(
-        text.starts_with("With mesh, the SLO is met for workers=2.\n"),
+        text.starts_with("With covey, the SLO is met for workers=2.\n"),
         "{text}"
     );
     for part in [
-        "workers=1: With mesh, there is no steady state: the queue grows by",
+        "workers=1: With covey, there is no steady state: the queue grows by",
         "TPOT p50",
         "utilization",
         "±",
@@ -191,7 +218,7 @@ fn sweeps_and_plans_give_their_answer_first_and_write_equal_pages() {
     assert!(answer(&sweep) == (text, page));
     let (text, page) = answer(&["plan"]);
     assert!(
-        text.contains("\n\nYou need 2 workers with the mesh, 2 with a stick table.\n"),
+        text.contains("\n\nYou need 2 workers with Covey, 2 with a stick table.\n"),
         "{text}"
     );
     assert!(page.contains("surge × 1.1\n</text>"));
@@ -200,7 +227,7 @@ fn sweeps_and_plans_give_their_answer_first_and_write_equal_pages() {
 #[test]
 fn plan_warns_about_tight_tpot_limits_first_and_in_every_format() {
     let folder = tempfile::tempdir().unwrap();
-    let scenario = "gateways = 1\nworkers = 1\nseeds = 1\nduration = '30s'\ncompare = ['mesh']
+    let scenario = "gateways = 1\nworkers = 1\nseeds = 1\nduration = '30s'\ncompare = ['covey']
         workload = { kind = 'uniform', sessions = '2/s' }";
     std::fs::write(folder.path().join("f.toml"), scenario).unwrap();
 
@@ -266,7 +293,7 @@ async fn the_playback_shows_requests_and_killed_workers_and_can_be_played_again(
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(
         folder.path().join("f.toml"),
-        format!("{FLEET}compare = ['mesh']"),
+        format!("{FLEET}compare = ['covey']"),
     )
     .unwrap();
     let recording = recording_of(folder.path(), &["run", "f.toml", "--watch"]).await;

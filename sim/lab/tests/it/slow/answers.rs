@@ -121,8 +121,8 @@ fn healthy_traffic_with_a_rolling_update_raises_no_incident() {
     // 70 % of the capacity that `covey-sim plan --find load` finds. The requests of `b` share nothing.
     let keys = "
         workload = [
-          { name = 'a', key = 'a', kind = 'coding-agents', sessions = '2.21/s' },
-          { name = 'b', key = 'b', kind = 'uniform', sessions = '11.1/s' },
+          { name = 'a', tenant = 'a', kind = 'coding-agents', sessions = '2.21/s' },
+          { name = 'b', tenant = 'b', kind = 'uniform', sessions = '11.1/s' },
         ]
         fault = [{ update = 'w*', at = '3m' }]";
     assert_eq!(

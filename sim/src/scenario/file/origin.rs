@@ -1,0 +1,96 @@
+//! Merges a scenario file with its `--set` overrides, and remembers where each key came from.
+//!
+//! Validation errors can then point at the line or the option that the user wrote, even if it uses a deprecated name.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use serde_json::Value;
+
+use super::error::{FileError, KeyError, strip_path_prefix};
+use super::renames::{Migration, Rename};
+use super::setting::Setting;
+
+/// The sources of a scenario's keys.
+#[derive(Debug)]
+pub(super) struct Origin {
+    path: PathBuf,
+    pub(super) text: String,
+    overrides: Vec<Override>,
+    file_migration: Migration,
+    override_migration: Migration,
+}
+
+/// A `--set` option that was applied.
+#[derive(Debug)]
+struct Override {
+    /// The key's canonical path, with current names and numeric list indices.
+    key: String,
+    setting: Setting,
+}
+
+impl Origin {
+    /// Parses a file, replaces deprecated names, and applies the overrides in order. Returns the resulting document
+    /// together with its origin.
+    pub(super) fn load(
+        text: &str,
+        path: &Path,
+        settings: &[Setting],
+    ) -> Result<(Value, Self), FileError> {
+        let mut document: Value =
+            toml::from_str(text).map_err(|error| FileError::syntax(path, text, &error))?;
+        let mut origin = Self {
+            path: path.to_owned(),
+            text: text.to_owned(),
+            overrides: Vec::new(),
+            file_migration: Migration::default(),
+            override_migration: Migration::default(),
+        };
+
+        // Migrate the file first, so that an override replaces the file's value whichever name each of them uses.
+        origin
+            .file_migration
+            .migrate(&mut document, "")
+            .map_err(|error| origin.locate(error))?;
+
+        for setting in settings {
+            let key = setting
+                .apply(&mut document, &mut origin.override_migration)
+                .map_err(|error| FileError::Setting {
+                    setting: setting.to_string(),
+                    problem: error.to_string(),
+                })?;
+            origin.overrides.push(Override {
+                key,
+                setting: setting.clone(),
+            });
+        }
+        Ok((document, origin))
+    }
+
+    /// Returns whether a `--set` option sets exactly this key.
+    pub(super) fn is_overridden(&self, key: &str) -> bool {
+        self.overrides.iter().any(|applied| applied.key == key)
+    }
+
+    pub(super) fn deprecated_names(&self) -> BTreeSet<Rename> {
+        &self.file_migration.applied | &self.override_migration.applied
+    }
+
+    /// Attributes an error to the last `--set` option that affects its key, or else to a line in the file.
+    pub(super) fn locate(&self, mut error: KeyError) -> FileError {
+        let culprit = self.overrides.iter().rfind(|applied| {
+            strip_path_prefix(&applied.key, &error.key).is_some()
+                || strip_path_prefix(&error.key, &applied.key).is_some()
+        });
+        if let Some(applied) = culprit {
+            return FileError::Setting {
+                setting: applied.setting.to_string(),
+                problem: error.problem,
+            };
+        }
+
+        error.key = self.file_migration.original_path(&error.key);
+        error.in_file(&self.path, &self.text)
+    }
+}

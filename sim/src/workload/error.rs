@@ -1,0 +1,86 @@
+//! Errors from reading a trace, which is a file of recorded requests.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use covey_status::trace::VERSION;
+
+use super::generate::TOKENS_MAX;
+
+/// Help text for a file in an unrecognized format.
+const FORMATS: &str = "a trace has one JSON object on each line, plain or compressed with zstd: the output of `covey trace`, or \
+    requests in Mooncake's format with `timestamp` (ms), `input_length`, `output_length` and `hash_ids`";
+
+/// A trace cannot be used. The message identifies the file, and the line if a single line is at fault.
+#[derive(Debug, thiserror::Error)]
+#[error("{} cannot be read as a trace: {}{problem}", path.display(), line_prefix(*line))]
+pub struct TraceError {
+    pub(super) path: PathBuf,
+    pub(super) line: Option<usize>,
+    pub(super) problem: TraceProblem,
+}
+
+impl TraceError {
+    /// Creates an error that concerns the whole file.
+    pub(super) fn new(path: &Path, problem: TraceProblem) -> Self {
+        Self {
+            path: path.to_owned(),
+            line: None,
+            problem,
+        }
+    }
+
+    /// Adds a description of the supported formats to the message.
+    pub(super) fn with_format_help(mut self) -> Self {
+        self.problem = TraceProblem::UnreadableFirstLine(Box::new(self.problem));
+        self
+    }
+}
+
+/// What is wrong with a trace.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum TraceProblem {
+    #[error(transparent)]
+    Io(io::Error),
+    #[error("{}", describe_json_error(.0))]
+    Json(serde_json::Error),
+    #[error("{0}; {FORMATS}")]
+    UnreadableFirstLine(Box<Self>),
+    #[error("line 1 has an unknown format; {FORMATS}")]
+    UnknownFormat,
+    #[error("it is empty, or ends within its first line")]
+    Empty,
+    #[error("it has no successful requests")]
+    NoRequests,
+    #[error("all prompts are empty")]
+    NoPrompts,
+    #[error(
+        "the file uses format version {found}, but this program reads version {VERSION}; use covey-sim from the same release as the gateways"
+    )]
+    UnsupportedVersion { found: u32 },
+    #[error(
+        "a second recording starts here, with incompatible hashes; record all gateways with one `covey trace`"
+    )]
+    SecondRecording,
+    #[error("no earlier line defines the `parent` block; lines must not be removed or reordered")]
+    UnknownParent,
+    #[error(
+        "no block size fits: `hash_ids` must have one ID for each block of `input_length` tokens"
+    )]
+    UnknownBlockSize,
+    #[error("`input_length` and `output_length` must be at most {TOKENS_MAX} tokens")]
+    RequestTooLong,
+}
+
+fn line_prefix(line: Option<usize>) -> String {
+    line.map_or_else(String::new, |line| format!("line {line}: "))
+}
+
+/// Formats a JSON error without its line number, which is always 1 because lines are parsed separately.
+fn describe_json_error(error: &serde_json::Error) -> String {
+    let text = error.to_string();
+    let message = text
+        .rsplit_once(" at line ")
+        .map_or(&*text, |(message, _)| message);
+    format!("{message} (column {})", error.column())
+}
