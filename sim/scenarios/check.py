@@ -20,7 +20,7 @@ TRACES = {
 
 # Expectations that Covey is known to miss. Meeting one fails the check, so that its entry is removed with the fix.
 KNOWN_FAILURES = {
-    "benchmarks/no-decoding.toml": {"cached >= 87.5%", "ttft_mean <= 1.7s"},
+    "benchmarks/no-decoding.toml": {"cache_hit_rate >= 87.5%", "ttft_mean <= 1.7s"},
 }
 
 

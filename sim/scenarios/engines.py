@@ -1,4 +1,4 @@
-"""Prints the table of presets in calibrate.md, with their largest differences from NVIDIA's estimates for vLLM.
+"""Prints the preset table for calibrate.md, with each preset's largest deviation from NVIDIA's estimates for vLLM.
 
 Usage: .ci/install aiconfigurator -- python3 sim/scenarios/engines.py [--points]
 """
@@ -12,7 +12,7 @@ from pathlib import Path
 from aiconfigurator_core.sdk import EngineHandle
 
 VLLM = "0.24.0"
-# The model, the GPU and the number of GPUs of each preset. The package contains the configurations of these models.
+# Each preset's model, GPU type and GPU count. aiconfigurator ships with these models' configurations.
 DEPLOYMENTS = {
     "llama-3.1-8b-h100": ("meta-llama/Meta-Llama-3.1-8B", "h100_sxm", 1),
     "qwen3-32b-2xh100": ("Qwen/Qwen3-32B", "h100_sxm", 2),
@@ -21,9 +21,9 @@ DEPLOYMENTS = {
     "qwen3-30b-a3b-fp8-2xh100": ("Qwen/Qwen3-30B-A3B-FP8", "h100_sxm", 2),
     "gpt-oss-120b-h200": ("openai/gpt-oss-120b", "h200_sxm", 1),
 }
-# Tokens of a prompt or a context: 512 to 32,768, the longest power of two that all these models accept.
+# Prompt and context lengths: 512 to 32,768 tokens, the largest power of two that all these models accept.
 LENGTHS = [2**power for power in range(9, 16)]
-# Requests that decode together: 1 to 256, the default of `engine.slots`.
+# Decode batch sizes: 1 to 256, the default of `engine.slots`.
 BATCHES = [2**power for power in range(9)]
 # The default of `engine.chunk_tokens`, which no preset changes.
 CHUNK_TOKENS = 8_192
@@ -34,7 +34,7 @@ def step_ms(preset):
 
 
 def prefill_ms(preset, tokens):
-    """Returns the simulated time of a prompt on an idle engine, as in sim/engine/src/timing.rs."""
+    """Returns the simulated prefill time for a prompt on an idle engine, as in sim/engine/src/timing.rs."""
     total = 0
     for first in range(0, tokens, CHUNK_TOKENS):
         count = min(CHUNK_TOKENS, tokens - first)
@@ -45,22 +45,24 @@ def prefill_ms(preset, tokens):
 
 
 def decode_ms(preset, batch, tokens):
-    """Returns the simulated time of a step in which `batch` requests with `tokens` each decode."""
+    """Returns the simulated decode step time for a batch of requests whose context length is `tokens`."""
     return step_ms(preset) + 1000 * batch * tokens / preset["decode_read_tokens_per_s"]
 
 
 def compare(name, preset):
-    """Returns the points of prefill and those of decoding, each as (label, simulated ms, estimated ms)."""
+    """Returns the prefill and decode comparisons, each as a list of (label, simulated ms, estimated ms)."""
     model, gpu, gpus = DEPLOYMENTS[name]
-    # The presets have 16-bit caches, also if the weights have fewer bits.
+    # The presets have 16-bit caches, even if the weights are quantized.
     engine = EngineHandle.compile(
         model, gpu, "vllm", backend_version=VLLM, tp_size=gpus, moe_tp_size=gpus, kvcache_quant_mode="bfloat16"
     )
+
     prefill = [
         (f"prefill {tokens}", prefill_ms(preset, tokens), engine.predict_prefill_latency(1, tokens))
         for tokens in LENGTHS
     ]
-    # The estimate is that of the first decode step, whose context is the prompt and one token.
+
+    # The estimate is for the first decode step, whose context is the prompt plus one token.
     decode = [
         (f"decode {size} x {tokens}", decode_ms(preset, size, tokens), engine.predict_decode_latency(size, tokens - 1))
         for size, tokens in itertools.product(BATCHES, LENGTHS)
@@ -78,6 +80,7 @@ def main():
     parser.add_argument("--points", action="store_true", help="also print each comparison, to standard error")
     options = parser.parse_args()
     presets = tomllib.loads(Path(__file__).with_name("engines.toml").read_text(encoding="utf-8"))
+
     print("| preset | cache, tokens | prefill, tokens/s | decode step | error of prefill | error of decoding |")
     print("|---|---|---|---|---|---|")
     for name, preset in presets.items():
@@ -86,6 +89,7 @@ def main():
             for label, simulated, estimated in prefill + decode:
                 difference = f"{100 * (simulated / estimated - 1):+.1f} %"
                 print(f"{name} {label}: {simulated:.2f} ms, estimate {estimated:.2f} ms, {difference}", file=sys.stderr)
+
         print(
             f"| `{name}` | {preset['cache_tokens']:,} | {preset['prefill_tokens_per_s']:,} | {step_ms(preset)} ms "
             f"| {largest_error(prefill)} | {largest_error(decode)} |"

@@ -1,13 +1,13 @@
-"""Draws the chart of the README from the JSON of a sweep over throughput.toml, and prints its values. See `make chart`."""
+"""Draws the README's chart from a JSON sweep over throughput.toml, and prints the values. See `make chart`."""
 
 import json
 import sys
 
 from matplotlib import pyplot
 
-# Lines differ also in their dashes, because they coincide wherever methods tie.
+# Different dash patterns keep the lines distinguishable wherever methods tie.
 LINES = {
-    "mesh": {"label": "Covey", "color": "#0072b2", "linewidth": 3, "marker": "o", "markersize": 5},
+    "covey": {"label": "Covey", "color": "#0072b2", "linewidth": 3, "marker": "o", "markersize": 5},
     "stick-table": {"label": "stick table", "color": "#e69f00", "linestyle": "--", "linewidth": 2},
     "llm-d": {"label": "llm-d's routing rule", "color": "#009e73", "linestyle": ":", "linewidth": 2},
     "no-mesh": {"label": "Covey without the mesh", "color": "#777777", "linewidth": 1},
@@ -15,22 +15,23 @@ LINES = {
 
 points = json.load(sys.stdin)["sweep"]
 clients = [point["set"]["workload.clients"] for point in points]
-results = [{it["method"]: it["mean"]["whole"] for it in point["methods"]} for point in points]
+results = [{method["method"]: method["mean"]["whole"] for method in point["methods"]} for point in points]
 
 print("agents  method       req/s  goodput  TTFT p50, s  TTFT p99, s")
 for count, methods in zip(clients, results):
-    for name, it in methods.items():
+    for name, metrics in methods.items():
         print(
-            f"{count:6}  {name:11} {it['throughput_per_s']:6.1f} {it['goodput_share']:8.1%}"
-            f" {it['ttft_median_s']:12.2f} {it['ttft_p99_s']:12.1f}"
+            f"{count:6}  {name:11} {metrics['throughput_per_s']:6.1f} {metrics['slo_attainment']:8.1%}"
+            f" {metrics['ttft_median_s']:12.2f} {metrics['ttft_p99_s']:12.1f}"
         )
 
-# With a fixed salt and without a date, equal results give an equal file.
+# A fixed salt and no date make the SVG reproducible.
 pyplot.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "covey", "font.size": 10})
 figure, axes = pyplot.subplots(figsize=(8, 3.3), layout="constrained")
 figure.get_layout_engine().set(h_pad=0.12, w_pad=0.12)
 for name, style in LINES.items():
-    axes.plot(clients, [it[name]["throughput_per_s"] for it in results], **style)
+    axes.plot(clients, [methods[name]["throughput_per_s"] for methods in results], **style)
+
 axes.set_title(f"Coding agents on {points[0]['workers']} workers behind {points[0]['gateways']} gateways (simulated best case)", loc="left")
 axes.set(xlabel="agents at a time", ylabel="requests per second", xlim=0, ylim=(0, None))
 axes.locator_params(axis="y", nbins=5, integer=True)
