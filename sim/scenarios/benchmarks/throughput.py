@@ -21,7 +21,7 @@ print("agents  method       req/s  goodput  TTFT p50, s  TTFT p99, s")
 for count, methods in zip(clients, results):
     for name, metrics in methods.items():
         print(
-            f"{count:6}  {name:11} {metrics['throughput_per_s']:6.1f} {metrics['slo_attainment']:8.1%}"
+            f"{count:6}  {name:11} {metrics['throughput_per_s']:6.1f} {metrics['goodput_ratio']:8.1%}"
             f" {metrics['ttft_median_s']:12.2f} {metrics['ttft_p99_s']:12.1f}"
         )
 

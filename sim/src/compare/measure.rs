@@ -7,6 +7,8 @@
 //! A fault's *impact window* is the fault itself plus up to [`CALM_MS`] of recovery. Failures in that window count
 //! against the fault. The time outside all impact windows is *fault-free*, and the fault-free time at the end of the
 //! run is the *tail*.
+//!
+//! The *goodput ratio* is the fraction of requests that meet the SLO.
 
 use std::ops::Range;
 use std::slice;
@@ -34,8 +36,8 @@ const TAIL_US_MIN: u64 = 20_000_000;
 /// How long requests keep arriving after a steady-state measurement. Without them, the last measured requests would
 /// have the engines to themselves.
 const COOLDOWN_MS: u64 = 60_000;
-/// The SLO attainment at which a fleet counts as keeping up with a constant load.
-const KEEPING_UP_ATTAINMENT: f64 = 0.995;
+/// The goodput ratio at which a fleet counts as keeping up with a constant load.
+const KEEPING_UP_GOODPUT: f64 = 0.995;
 /// Resident memory of a busy gateway with an empty replica.
 ///
 /// This constant and [`BYTES_PER_LOG_BYTE`] are fitted to two real gateways. With 70,000 to 200,000 blocks and 0.7 to
@@ -255,7 +257,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Aggregates one workload's results, including its worst SLO attainment in any period.
+    /// Aggregates one workload's results, including its worst goodput ratio in any period.
     fn workload_results(&self, workload: usize, traffic: &Traffic) -> WorkloadResults {
         let whole = self.whole_period(Some(workload));
         let fault_free = self.period(&self.fault_free_us(), Some(workload));
@@ -289,15 +291,15 @@ impl<'a> Run<'a> {
             model: traffic.client.model.clone(),
             unsettled: self.unsettled[workload],
             queue_growth_per_s,
-            slo_attainment_min: periods
+            goodput_ratio_min: periods
                 .iter()
-                .filter_map(|period| period.slo_attainment)
+                .filter_map(|period| period.goodput_ratio)
                 .min_by(f64::total_cmp),
             whole,
         }
     }
 
-    /// Returns whether a workload's SLO attainment is high enough to rule out a growing queue.
+    /// Returns whether a workload's goodput ratio is high enough to rule out a growing queue.
     fn keeps_up(&self, traffic: &Traffic, whole: &Period) -> bool {
         let is_replay = matches!(traffic.arrivals, Arrivals::Recorded { .. });
         let workloads = self.world.plan().traffic();
@@ -307,9 +309,9 @@ impl<'a> Run<'a> {
         let required = if load_varies {
             self.scenario.slo.target.0
         } else {
-            KEEPING_UP_ATTAINMENT
+            KEEPING_UP_GOODPUT
         };
-        whole.slo_attainment >= Some(required)
+        whole.goodput_ratio >= Some(required)
     }
 
     /// Returns how fast a workload's queue was still growing at the end, or `None` if it was not growing.
@@ -321,7 +323,7 @@ impl<'a> Run<'a> {
             to_seconds(self.measured_us.start) / 2
         } else if let Some(tail_us) = self.tail_us() {
             to_seconds(tail_us.start)
-        } else if fault_free.slo_attainment < Some(self.scenario.slo.target.0) {
+        } else if fault_free.goodput_ratio < Some(self.scenario.slo.target.0) {
             to_seconds(self.measured_us.start)
         } else {
             // The fleet met the SLO without faults, so any growth is due to a fault rather than overload.

@@ -1,8 +1,8 @@
 //! The metrics that clients observed in a run, and their means over several seeds.
 //!
 //! The SLO limits each request's time to first token (TTFT) and time per output token (TPOT). *Goodput* is the rate of
-//! requests that meet both limits, and *SLO attainment* is their fraction of all requests. The field names in this file
-//! are also the field names in `--json` output.
+//! requests that meet both limits, and the *goodput ratio* is their fraction of all requests. The field names in this
+//! file are also the field names in `--json` output.
 
 use serde::Serialize;
 
@@ -101,8 +101,8 @@ pub struct WorkloadResults {
     /// How fast the queue was still growing at the end, in requests per second. A mean covers only the runs in which
     /// the queue grew.
     pub queue_growth_per_s: Option<f64>,
-    /// The lowest SLO attainment in any period: overall, without faults, during each fault, or after the last one.
-    pub slo_attainment_min: Option<f64>,
+    /// The lowest goodput ratio in any period: overall, without faults, during each fault, or after the last one.
+    pub goodput_ratio_min: Option<f64>,
     /// The workload's requests after the warm-up.
     #[serde(flatten)]
     pub whole: Period,
@@ -113,7 +113,7 @@ impl WorkloadResults {
     /// scenario's latency expectations. Returns `None` if the workload had no requests.
     #[must_use]
     pub fn meets_slo(&self, scenario: &Scenario) -> Option<bool> {
-        let reaches_target = self.slo_attainment_min? >= scenario.slo.target.0;
+        let reaches_target = self.goodput_ratio_min? >= scenario.slo.target.0;
         let meets_expectations = scenario
             .expectations
             .iter()
@@ -227,7 +227,7 @@ pub struct Period {
     /// Requests per second that met the SLO.
     pub goodput_per_s: Option<f64>,
     /// Fraction of requests that met the SLO.
-    pub slo_attainment: Option<f64>,
+    pub goodput_ratio: Option<f64>,
     /// The busiest worker's request count divided by the mean across workers.
     pub balance_requests: Option<f64>,
     /// The busiest worker's computed prompt tokens divided by the mean across workers.
@@ -280,7 +280,7 @@ impl Period {
             utilization: sample.utilization,
             waiting: sample.waiting,
             goodput_per_s: ratio(within_slo, sample.seconds),
-            slo_attainment: ratio(within_slo, request_count),
+            goodput_ratio: ratio(within_slo, request_count),
             balance_requests: peak_to_mean_load(requests(), workers, |_| 1),
             balance_computed_tokens: peak_to_mean_load(prefilled(), workers, |request| {
                 request.prompt_tokens.saturating_sub(request.cached_tokens)
@@ -303,7 +303,7 @@ impl Period {
             (Metric::Errors, _) => (self.requests > 0.0).then_some(errors),
             (Metric::Throughput, _) => self.throughput_per_s,
             (Metric::Tpot, _) => self.tpot_median_s,
-            (Metric::Goodput, Unit::Fraction) => self.slo_attainment,
+            (Metric::Goodput, Unit::Fraction) => self.goodput_ratio,
             (Metric::Goodput, _) => self.goodput_per_s,
             (Metric::Balance, _) => self.balance_requests,
             (Metric::Converge | Metric::Protocol(_), _) => None,
@@ -335,7 +335,7 @@ impl Period {
             utilization: mean(|run| run.utilization),
             waiting: mean(|run| run.waiting),
             goodput_per_s: mean(|run| run.goodput_per_s),
-            slo_attainment: mean(|run| run.slo_attainment),
+            goodput_ratio: mean(|run| run.goodput_ratio),
             balance_requests: mean(|run| run.balance_requests),
             balance_computed_tokens: mean(|run| run.balance_computed_tokens),
         }
@@ -421,7 +421,7 @@ fn mean_workload(runs: &[&Results], index: usize) -> WorkloadResults {
     WorkloadResults {
         unsettled: per_run().filter_map(|workload| workload.unsettled).max(),
         queue_growth_per_s: mean(per_run().filter_map(|workload| workload.queue_growth_per_s)),
-        slo_attainment_min: mean(per_run().filter_map(|workload| workload.slo_attainment_min)),
+        goodput_ratio_min: mean(per_run().filter_map(|workload| workload.goodput_ratio_min)),
         whole: mean_period(runs, |run| run.workloads[index].whole),
         ..runs[0].workloads[index].clone()
     }
@@ -487,7 +487,7 @@ mod tests {
         };
         let period = Period::new(&sample, &SloKeys::default(), 5);
         assert_eq!(
-            (period.goodput_per_s, period.slo_attainment),
+            (period.goodput_per_s, period.goodput_ratio),
             (Some(0.5), Some(0.2))
         );
         assert_eq!(

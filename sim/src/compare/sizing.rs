@@ -5,6 +5,8 @@
 //! barely affect each other, so one simulation tests a level for every pool simultaneously.
 //!
 //! A search with one seed finds the approximate threshold, and a search with all seeds refines it.
+//!
+//! The *goodput ratio* is the fraction of requests that meet the SLO.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -85,8 +87,8 @@ pub struct Trial {
     pub model: Option<String>,
     /// The number of workers in the resized groups, or the load multiplier.
     pub value: f64,
-    /// The lowest SLO attainment in any workload and period, averaged over the seeds. Aborted runs count as 0.
-    pub slo_attainment_min: f64,
+    /// The lowest goodput ratio in any workload and period, averaged over the seeds. Aborted runs count as 0.
+    pub goodput_ratio_min: f64,
 }
 
 /// Why a capacity search failed. Except for [`Self::Invariant`], the user must correct the scenario or the goal.
@@ -290,12 +292,12 @@ impl Dimension {
             .filter(|workload| self.affects(&workload.model))
     }
 
-    /// Returns each run's lowest SLO attainment. Aborted runs and runs without requests count as 0.
-    fn slo_attainments(&self, runs: &[Option<Results>]) -> Vec<f64> {
+    /// Returns each run's lowest goodput ratio. Aborted runs and runs without requests count as 0.
+    fn goodput_ratios(&self, runs: &[Option<Results>]) -> Vec<f64> {
         runs.iter()
             .map(|run| {
                 self.workloads(run.as_ref()?)
-                    .filter_map(|workload| workload.slo_attainment_min)
+                    .filter_map(|workload| workload.goodput_ratio_min)
                     .reduce(f64::min)
             })
             .map(Option::unwrap_or_default)
@@ -490,15 +492,15 @@ impl Sizer<'_> {
     /// Judges how reliably a dimension's workloads meet the SLO, given one run per seed.
     fn fit(&self, dimension: &Dimension, runs: &[Option<Results>]) -> Fit {
         let target = self.scenario.slo.target.0;
-        let attainments = dimension.slo_attainments(runs);
+        let goodput_ratios = dimension.goodput_ratios(runs);
 
         let mut passed = 0;
-        for (run, attainment) in runs.iter().zip(&attainments) {
+        for (run, goodput_ratio) in runs.iter().zip(&goodput_ratios) {
             let Some(run) = run else { continue };
             let has_miss = dimension
                 .workloads(run)
                 .any(|workload| workload.meets_slo(&self.scenario) == Some(false));
-            if !has_miss && *attainment >= target {
+            if !has_miss && *goodput_ratio >= target {
                 passed += 1;
             }
         }
@@ -509,8 +511,8 @@ impl Sizer<'_> {
             return Fit::Meets;
         }
 
-        let mean = mean(attainments.iter().copied()).unwrap_or_default();
-        let margin = MARGIN_DEVIATIONS * deviation(&attainments).unwrap_or_default();
+        let mean = mean(goodput_ratios.iter().copied()).unwrap_or_default();
+        let margin = MARGIN_DEVIATIONS * deviation(&goodput_ratios).unwrap_or_default();
         if passed == runs.len() && mean - margin >= target {
             Fit::Meets
         } else if passed > 0 || (mean..=mean + margin).contains(&target) {
@@ -559,12 +561,12 @@ impl Sizer<'_> {
     fn trials(&self, cache: &RunCache) -> Vec<Trial> {
         let mut trials = Vec::new();
         for (index, dimension) in self.dimensions.iter().enumerate() {
-            let mut attainments_by_level = BTreeMap::<i64, Vec<f64>>::new();
+            let mut ratios_by_level = BTreeMap::<i64, Vec<f64>>::new();
             for (levels, runs) in cache {
-                attainments_by_level
+                ratios_by_level
                     .entry(levels[index])
                     .or_default()
-                    .extend(dimension.slo_attainments(runs));
+                    .extend(dimension.goodput_ratios(runs));
             }
 
             let model = if self.dimensions.len() > 1 {
@@ -572,11 +574,11 @@ impl Sizer<'_> {
             } else {
                 None
             };
-            for (level, attainments) in attainments_by_level {
+            for (level, goodput_ratios) in ratios_by_level {
                 trials.push(Trial {
                     model: model.cloned(),
                     value: dimension.value(level),
-                    slo_attainment_min: mean(attainments.into_iter()).unwrap_or_default(),
+                    goodput_ratio_min: mean(goodput_ratios.into_iter()).unwrap_or_default(),
                 });
             }
         }

@@ -3,6 +3,8 @@
 //!
 //! Each seed is rendered as a scenario file, so any loss can be saved and reproduced. The results also test invariant
 //! I13: enabling KV events must not lower the cache hit rate by more than 1 %.
+//!
+//! The *goodput ratio* is the fraction of requests that meet the SLO.
 
 use std::fmt::Write as _;
 use std::ops::RangeInclusive;
@@ -28,11 +30,11 @@ const REQUESTS: f64 = 1_500.0;
 const RATE_STEP: f64 = 1.1;
 /// How many steps the capacity search can move from its guess. Positive steps lower the rate.
 const RATE_STEPS: RangeInclusive<i64> = -12..=24;
-/// How far Covey's SLO attainment may fall below the best simple method's.
-const ATTAINMENT_MARGIN: f64 = 0.05;
+/// How far Covey's goodput ratio may fall below the best simple method's.
+const GOODPUT_MARGIN: f64 = 0.05;
 /// Relative loads at which results are noisy enough to need a wider margin.
 const NEAR_CAPACITY: RangeInclusive<f64> = 0.8..=1.2;
-const ATTAINMENT_MARGIN_NEAR_CAPACITY: f64 = 0.1;
+const GOODPUT_MARGIN_NEAR_CAPACITY: f64 = 0.1;
 /// Below capacity, Covey's median TPOT may exceed the best simple method's by this factor.
 const TPOT_FACTOR_MAX: f64 = 1.2;
 /// The fraction of the cache hit rate that must remain with KV events, averaged over all seeds (I13).
@@ -67,12 +69,12 @@ pub enum ContestError {
 }
 
 impl Contest {
-    /// Returns the simple method with the highest SLO attainment, together with that attainment.
+    /// Returns the simple method with the highest goodput ratio, together with that ratio.
     #[must_use]
     pub fn best_simple(&self) -> (Method, f64) {
         self.simple
             .iter()
-            .map(|(method, results)| (*method, results.slo_attainment.unwrap_or_default()))
+            .map(|(method, results)| (*method, results.goodput_ratio.unwrap_or_default()))
             .max_by(|(_, left), (_, right)| left.total_cmp(right))
             .unwrap_or_default()
     }
@@ -85,12 +87,12 @@ impl Contest {
 
     /// Describes the gap if a simple method served clearly more requests within the SLO.
     fn goodput_loss(&self) -> Option<String> {
-        let covey = self.covey.slo_attainment.unwrap_or_default();
+        let covey = self.covey.goodput_ratio.unwrap_or_default();
         let (method, best) = self.best_simple();
         let margin = if NEAR_CAPACITY.contains(&self.load) {
-            ATTAINMENT_MARGIN_NEAR_CAPACITY
+            GOODPUT_MARGIN_NEAR_CAPACITY
         } else {
-            ATTAINMENT_MARGIN
+            GOODPUT_MARGIN
         };
         if covey >= best - margin {
             return None;

@@ -48,7 +48,7 @@ fn a_light_key_keeps_its_goodput_and_the_pool_its_throughput_while_another_flood
         &flood,
         &light.replace("tenant = 'b'", "tenant = 'a'"),
     ]);
-    let goodput = [&with, &one_key].map(|it| it.workloads[1].whole.slo_attainment.unwrap());
+    let goodput = [&with, &one_key].map(|it| it.workloads[1].whole.goodput_ratio.unwrap());
     let throughput = [&with, &one_key].map(|it| it.whole.throughput_per_s.unwrap());
     assert!(
         goodput[0] >= 0.9 && goodput[1] < 0.1 && throughput[0] >= 0.9 * throughput[1],

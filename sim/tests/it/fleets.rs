@@ -30,7 +30,7 @@ fn each_model_has_its_own_workers_and_engine() {
         workload = [{ model = 'a', sessions = '2/s' }, { model = 'b', sessions = '1/s' }]";
     for method in METHODS {
         let [run] = results(&[TIMES, method, fleet]);
-        let goodputs = [0, 1].map(|nth| run.workloads[nth].whole.slo_attainment);
+        let goodputs = [0, 1].map(|nth| run.workloads[nth].whole.goodput_ratio);
         assert_eq!(
             (goodputs, run.whole.errors),
             ([Some(1.0), Some(0.0)], 0.0),
@@ -129,11 +129,11 @@ fn errors_count_for_the_one_of_several_faults_that_caused_them() {
     let [partition, worker, gateway] = [0, 1, 2].map(|nth| run.faults[nth].during.errors);
     assert!(partition == 0.0 && worker > 0.0 && gateway > 0.0);
     assert_eq!(worker + gateway, run.whole.errors);
-    let for_slo = run.workloads[0].slo_attainment_min;
+    let for_slo = run.workloads[0].goodput_ratio_min;
     assert!(
         run.faults
             .iter()
-            .all(|it| for_slo < it.during.slo_attainment),
+            .all(|it| for_slo < it.during.goodput_ratio),
         "the SLO counts them together"
     );
 }

@@ -245,7 +245,7 @@ fn a_shared_prefix_does_not_attract_requests_to_one_worker_in_a_partition() {
     let [mesh] = results(&[fleet]);
     let during = mesh.faults[0].during;
     assert!(
-        during.balance_requests < Some(1.5) && during.slo_attainment > Some(0.99),
+        during.balance_requests < Some(1.5) && during.goodput_ratio > Some(0.99),
         "{during:?}"
     );
 }

@@ -33,7 +33,7 @@ fn the_answer_holds_with_other_seeds_and_does_not_depend_on_the_start() {
     let goodput = |workers| {
         results::<1>(&[FLEET, LOAD, &format!("seed = 77\nworkers = {workers}")])[0]
             .whole
-            .slo_attainment
+            .goodput_ratio
     };
     assert!(goodput(answer.workers) >= Some(0.9) && goodput(answer.workers - 1) < Some(0.9));
 }
@@ -81,7 +81,7 @@ fn the_capacity_separates_the_loads_that_meet_the_slo() {
             "workers = 2\nseed = 77\nworkload = {{ kind = 'uniform', sessions = '{}/s' }}",
             factor * per_s
         );
-        results::<1>(&[FLEET, &load])[0].whole.slo_attainment
+        results::<1>(&[FLEET, &load])[0].whole.goodput_ratio
     };
     assert!(
         goodput(0.9) > Some(0.9) && goodput(1.1) < Some(0.9),

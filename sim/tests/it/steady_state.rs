@@ -54,7 +54,7 @@ fn the_start_of_an_overload_is_not_measured() {
         results(&[fleet]),
     );
     assert!(early.workloads[0].unsettled.is_some());
-    assert!(late.whole.slo_attainment < Some(0.1), "{:?}", late.whole);
+    assert!(late.whole.goodput_ratio < Some(0.1), "{:?}", late.whole);
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn faults_count_from_the_end_of_the_warmup_and_methods_get_the_same_sessions() {
     assert_ne!(one.warmup_s, other.warmup_s);
     assert_eq!(one.whole.requests, other.whole.requests);
     assert_eq!(
-        (one.fault_free.errors, one.faults[0].during.slo_attainment),
+        (one.fault_free.errors, one.faults[0].during.goodput_ratio),
         (0.0, Some(0.0))
     );
 }

@@ -101,8 +101,8 @@ fn clients_give_up_and_retry() {
     );
     assert!(impatient.whole.errors > 300.0 && impatient.whole.ttft_p99_s <= Some(2.0));
     assert!(
-        patient.fault_free.slo_attainment < Some(0.1)
-            && impatient.fault_free.slo_attainment > Some(0.9),
+        patient.fault_free.goodput_ratio < Some(0.1)
+            && impatient.fault_free.goodput_ratio > Some(0.9),
         "the engines cancel abandoned requests"
     );
 }

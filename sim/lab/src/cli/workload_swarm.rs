@@ -62,7 +62,7 @@ fn conclude(contest: &Contest, folder: &Path) -> Result<String, String> {
     let Some(loss) = contest.loss() else {
         let ((best, goodput), own) = (
             contest.best_simple(),
-            contest.covey.slo_attainment.unwrap_or_default(),
+            contest.covey.goodput_ratio.unwrap_or_default(),
         );
         return Ok(format!(
             "goodput {:.1} %, and {:.1} % with {best}",

@@ -309,7 +309,7 @@ fn read_conversations(file: &Path) -> Result<Workload> {
         workload,
         skipped,
         answers_cut,
-    } = Recording::read(file, &RECORDING).map_err(anyhow::Error::msg)?;
+    } = Recording::read(file, &RECORDING)?;
 
     let requests = workload.requests();
     let sessions = workload.sessions.len();

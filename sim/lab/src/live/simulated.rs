@@ -62,7 +62,7 @@ pub(super) fn run(scenario: &str, trace: Option<&Path>, real: &Run) -> Result<Ru
     };
     let scenario =
         Scenario::parse(scenario, Path::new("the demo"), overrides).map_err(anyhow::Error::msg)?;
-    let comparison = compare(&scenario, &|_, _| ()).map_err(anyhow::Error::msg)?;
+    let comparison = compare(&scenario, &|_, _| ())?;
 
     // The scenario has only one method. Take its metrics over the whole run.
     let whole = comparison.methods[0].mean.whole;

@@ -63,7 +63,7 @@ fn gain(methods: &[MethodResults]) -> Vec<String> {
     let ttft = |period: &Period| or_dash(period.ttft_median_s, time);
     let p99 = |period: &Period| or_dash(period.ttft_p99_s, time);
     let throughput = |period: &Period| or_dash(period.throughput_per_s, |it| format!("{it:.2}"));
-    let goodput = |period: &Period| or_dash(period.slo_attainment, percent);
+    let goodput = |period: &Period| or_dash(period.goodput_ratio, percent);
     let mut sentences = vec![
         format!(
             "With {first}, {} of the requests are within the limits{}.",
@@ -125,7 +125,7 @@ pub(super) fn missed_slo(scenario: &Scenario, method: &MethodResults) -> Option<
         .chain(workloads);
     let missed = |(name, period): (String, Period)| {
         period
-            .slo_attainment
+            .goodput_ratio
             .filter(|it| *it < target)
             .map(|it| format!("{name} ({})", percent(it)))
     };
@@ -143,7 +143,7 @@ pub(super) fn missed_slo(scenario: &Scenario, method: &MethodResults) -> Option<
 /// States why most of the requests that are no goodput have missed it, if that is more than one in 200.
 pub(super) fn main_miss(method: &MethodResults) -> Option<String> {
     let whole = method.mean.whole;
-    let missed = whole.requests * (1.0 - whole.slo_attainment.filter(|share| *share < 0.995)?);
+    let missed = whole.requests * (1.0 - whole.goodput_ratio.filter(|share| *share < 0.995)?);
     let causes = [
         (whole.errors, "an error"),
         (whole.tpot_violations, "the time per output token"),
@@ -275,7 +275,7 @@ pub(super) fn tables(scenario: &Scenario, methods: &[&MethodResults]) -> Vec<Tab
 /// Returns a chart of each result, with the faults, and their heading. A mean of the seeds would blur a collapse.
 pub(super) fn over_time(scenario: &Scenario, methods: &[&MethodResults]) -> (String, Vec<Chart>) {
     let runs = &methods[0].runs;
-    let goodput = |nth: &usize| runs[*nth].results.whole.slo_attainment.unwrap_or_default();
+    let goodput = |nth: &usize| runs[*nth].results.whole.goodput_ratio.unwrap_or_default();
     let worst = (0..runs.len())
         .min_by(|one, other| goodput(one).total_cmp(&goodput(other)))
         .unwrap_or(0);

@@ -225,7 +225,7 @@ fn trials(sizings: &[Sizing], is_load: bool) -> Vec<Chart> {
                 .trials
                 .iter()
                 .filter(|it| it.model == *model)
-                .map(|it| (it.value, it.slo_attainment_min))
+                .map(|it| (it.value, it.goodput_ratio_min))
                 .collect(),
         };
         let title = match model {

@@ -41,7 +41,7 @@ pub(crate) fn of_sweep(points: &[Point<Comparison>]) -> Report {
         let whole = methods[0].mean.whole;
         conclusion.push(format!(
             "{name}: {} goodput, {} hit rate, median TTFT {}.",
-            or_dash(whole.slo_attainment, percent),
+            or_dash(whole.goodput_ratio, percent),
             or_dash(whole.cache_hit_rate, percent),
             or_dash(whole.ttft_median_s, time)
         ));

@@ -17,7 +17,7 @@ pub(super) const COLUMNS: [Column; 8] = [
     Column {
         header: "goodput",
         title: "Goodput",
-        of: |it| it.slo_attainment,
+        of: |it| it.goodput_ratio,
         show: percent,
     },
     Column {

@@ -43,7 +43,7 @@ def check_longer(program, arguments, workload, sizing):
 
     def meets_slo(factor):
         results = run(factor)
-        return results["slo_attainment"] >= 0.9 and results["queue_growth_per_s"] is None
+        return results["goodput_ratio"] >= 0.9 and results["queue_growth_per_s"] is None
 
     # The capacity search moves in steps of 1 %, so the first load beyond the tolerance is one step higher.
     if not meets_slo(1 - TOLERANCE):

@@ -33,6 +33,6 @@ fn the_workload_swarm_reports_a_loss_only_if_there_is_one() {
     contest.covey.tpot_median_s = Some(1.0);
     contest.load = 0.5;
     assert!(contest.loss().unwrap().contains("per output token"));
-    contest.covey.slo_attainment = Some(0.9);
+    contest.covey.goodput_ratio = Some(0.9);
     assert!(contest.loss().unwrap().starts_with("goodput 90.0 %"));
 }
