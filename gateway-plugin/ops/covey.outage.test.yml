@@ -29,7 +29,7 @@ tests:
             exp_annotations:
               summary: "covey: no worker is left for a model"
               description: "Every request for this model fails."
-              action: "Start the engines again. If they are running, check the network and the discovery of workers. `covey status` shows the cause."
+              action: "Start the engines again. If they are running, check the network and worker discovery. `covey status` shows the cause."
               runbook: "gateway-plugin/docs/runbook.md#no_worker"
               where: "w0, w1"
               since: "1970-01-01 00:00:11 +0000 UTC"

@@ -84,7 +84,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: no worker is left for a model"
           description: "Every request for this model fails."
-          action: "Start the engines again. If they are running, check the network and the discovery of workers. `covey status` shows the cause."
+          action: "Start the engines again. If they are running, check the network and worker discovery. `covey status` shows the cause."
           runbook: "gateway-plugin/docs/runbook.md#no_worker"
           # The location that most gateways report. As a label, it would create a separate alert for each differing report.
           where: &where >-
@@ -116,7 +116,7 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }}: the workers of a model are overloaded"
+          summary: "{{ $labels.job }}: a model's workers are overloaded"
           description: "Requests are queued for too long, or miss the SLO twice as often as it allows."
           action: "Add workers, or lower the load. `covey status` shows how many workers the traffic needs."
           runbook: "gateway-plugin/docs/runbook.md#overload"
@@ -221,7 +221,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: gateways refuse each other"
+          summary: "{{ $labels.job }}: gateways are refusing each other's connections"
           description: "No requests fail. A conversation that moves between gateways may miss the cache."
           action: "`covey status` shows the cause. Give all gateways the same mesh secret, cluster name and hash key, a common wire version, and the right date."
           runbook: "gateway-plugin/docs/runbook.md#refused"
@@ -258,7 +258,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: the discovery of workers fails"
+          summary: "{{ $labels.job }}: worker discovery is failing"
           description: "The last known workers keep serving requests. New workers get none."
           action: "Check the service name, the DNS or Kubernetes API server, and the gateway's RBAC permissions."
           runbook: "gateway-plugin/docs/runbook.md#discovery_failed"
@@ -269,9 +269,9 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: the clock of a gateway is wrong"
+          summary: "{{ $labels.job }}: a gateway's clock is wrong"
           description: "No requests fail. A conversation that moves between gateways may miss the cache."
-          action: "Correct the time synchronization (NTP) of the machine. Up to 0.25 s is allowed."
+          action: "Correct the machine's time synchronization (NTP). Up to 0.25 s is allowed."
           runbook: "gateway-plugin/docs/runbook.md#wrong_clock"
           where: *where
           since: *since
@@ -294,7 +294,7 @@ groups:
         for: 15s
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: the mesh thread of a gateway does not respond, or was restarted"
+          summary: "{{ $labels.job }}: a gateway's mesh thread is unresponsive or was restarted"
           description: "No requests fail. The gateway routes by load until it has a replica again."
           action: "Check whether its machine lacked CPU time or was suspended. A panic is a bug: report it with the log."
           runbook: "gateway-plugin/docs/runbook.md#mesh_thread_stalled"
@@ -310,7 +310,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: workers are down"
           description: "Requests go to the other workers, which recompute their prompts."
-          action: "Check the process and the log of the engine. If only some gateways see this, check their network."
+          action: "Check the engine's process and log. If only some gateways see this, check their network."
           runbook: "gateway-plugin/docs/runbook.md#worker_down"
           where: *where
           since: *since
@@ -323,7 +323,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: workers have requests but are making no progress"
-          description: "Requests that are there hang. New ones go to the other workers."
+          description: "Requests on these workers hang. New ones go to the other workers."
           action: "Check the engine's log and GPU, and restart it."
           runbook: "gateway-plugin/docs/runbook.md#worker_stalled"
           where: *where
@@ -383,7 +383,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: no gateway receives the KV events of some workers"
           description: "No requests fail. Evictions at these workers are only estimated."
-          action: "Check the setting `events` of the workers, and whether the gateways can reach that port."
+          action: "Check the workers' `events` setting, and whether the gateways can reach that port."
           runbook: "gateway-plugin/docs/runbook.md#events_unread"
           where: *where
           since: *since
@@ -394,7 +394,7 @@ groups:
         for: 30s
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: a gateway has dropped placements of its own requests"
+          summary: "{{ $labels.job }}: a gateway dropped cache index updates for its requests"
           description: "No requests fail, but no gateway knows that these prompts are cached."
           action: "Give the gateway more CPU. Its log shows if the replica has reached a limit instead."
           runbook: "gateway-plugin/docs/runbook.md#placements_lost"
@@ -409,7 +409,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: the replicas do not converge, although all gateways are connected"
           description: "No requests fail. A conversation that moves between gateways may miss the cache."
-          action: "Check the CPU, the network and the log of the gateway. If there is no progress, restart it: it then fetches a new replica."
+          action: "Check the gateway's CPU, network and log. If there is no progress, restart it: it then fetches a new replica."
           runbook: "gateway-plugin/docs/runbook.md#lagging"
           where: *where
           since: *since
@@ -573,9 +573,9 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: KV events of engines are lost repeatedly, or cannot be fetched again"
+          summary: "{{ $labels.job }}: KV events are repeatedly lost or cannot be replayed"
           description: "No requests fail. For these workers, predictions also use placements."
-          action: "/feeds on the admin port lists the workers. Check their replay port. Increase the replay buffer and the high-water mark of the engine."
+          action: "/feeds on the admin port lists the workers. Check their replay port. Increase the engine's replay buffer and high-water mark."
           runbook: "gateway-plugin/docs/runbook.md#coveyfeedsunstable"
       - alert: CoveyFeedConflict
         expr: >-
