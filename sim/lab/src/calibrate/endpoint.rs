@@ -1,7 +1,9 @@
-//! [`Endpoint`]: a server with OpenAI's completions API as a [`Target`].
+//! The HTTP client for calibration. It streams completions from an OpenAI-compatible server, and records each token's
+//! arrival time in a [`Timeline`].
 
 use std::time::Duration;
 
+use anyhow::{Result, anyhow, bail};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use reqwest::{Client, RequestBuilder, Response, Url};
@@ -12,87 +14,92 @@ use super::target::{Request, Target};
 use super::timeline::{Output, Timeline};
 use crate::live::client::{Failure, cause, open};
 
-const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout for metadata requests, such as `/v1/models`.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
+/// Engines close idle connections after 5 s. Dropping them earlier avoids reusing one just as the engine closes it.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The address of an engine, and the fields that all requests to it have.
+/// A [`Target`] that is reached over HTTP.
 pub struct Endpoint {
-    /// The URL before `/v1`.
+    /// The base URL, without `/v1`.
     pub(super) url: String,
     pub(super) model: Option<String>,
-    /// The data-parallel rank that computes all requests.
+    /// The data-parallel rank to which all requests are pinned.
     pub(super) rank: Option<u16>,
-    key: Option<String>,
+    api_key: Option<String>,
     http: Client,
     created: Instant,
 }
 
 impl Endpoint {
-    /// Creates an endpoint without connecting to it. The URL can end with `/v1`.
+    /// Creates an endpoint without connecting to it. A trailing `/v1` in the URL is optional.
     ///
     /// # Errors
-    /// If the URL is invalid, or TLS cannot be set up.
-    pub fn new(url: &str, model: Option<&str>, key: Option<&str>) -> Result<Self, String> {
-        // This also installs the provider for TLS.
-        let plain = crate::launch::http();
+    /// Fails if the URL is invalid or TLS cannot be set up.
+    pub fn new(url: &str, model: Option<&str>, api_key: Option<&str>) -> Result<Self> {
+        // HTTPS needs this call too, because it installs the TLS crypto provider.
+        let plain_http = crate::launch::http();
         let builder = match Url::parse(url).as_ref().map(Url::scheme) {
-            Ok("http") => plain,
+            Ok("http") => plain_http,
             Ok("https") => Client::builder().no_proxy(),
-            _ => {
-                return Err(format!(
-                    "{url:?} is not a URL such as http://127.0.0.1:8000"
-                ));
-            }
+            _ => bail!("{url:?} is not a URL such as http://127.0.0.1:8000"),
         };
-        // Engines close idle connections after 5 s, which would race with their reuse.
-        let http = builder.pool_idle_timeout(Duration::from_secs(2)).build();
+        let http = builder
+            .pool_idle_timeout(IDLE_TIMEOUT)
+            .build()
+            .map_err(|error| anyhow!("cannot create an HTTP client: {}", cause(&error)))?;
+
         Ok(Self {
             url: url.trim_end_matches('/').trim_end_matches("/v1").to_owned(),
             model: model.map(str::to_owned),
             rank: None,
-            key: key.map(str::to_owned),
-            http: http.map_err(|why| format!("no HTTP client: {}", cause(&why)))?,
+            api_key: api_key.map(str::to_owned),
+            http,
             created: Instant::now(),
         })
     }
 
-    pub(super) async fn page(&self, path: &str) -> Result<String, String> {
-        let request = self
-            .http
-            .get(format!("{}{path}", self.url))
-            .timeout(PAGE_TIMEOUT);
-        self.open(path, request)
-            .await?
+    /// Sends a GET request and returns the response body.
+    pub(super) async fn fetch(&self, path: &str) -> Result<String> {
+        let request = self.http.get(format!("{}{path}", self.url));
+        let response = self.send(path, request.timeout(FETCH_TIMEOUT)).await?;
+        response
             .text()
             .await
-            .map_err(|why| cause(&why))
+            .map_err(|error| anyhow!(cause(&error)))
     }
 
-    async fn open(&self, path: &str, mut request: RequestBuilder) -> Result<Response, String> {
-        if let Some(key) = &self.key {
-            request = request.bearer_auth(key);
+    /// Sends a request with the API key, and waits for a successful response header. `path` is used in error messages.
+    async fn send(&self, path: &str, mut request: RequestBuilder) -> Result<Response> {
+        if let Some(api_key) = &self.api_key {
+            request = request.bearer_auth(api_key);
         }
-        open(request).await.map_err(|why| {
-            if let Failure::Refused {
+
+        match open(request).await {
+            Ok(response) => Ok(response),
+            Err(Failure::Refused {
                 status: status @ (401 | 403),
                 ..
-            } = why
-            {
-                format!(
-                    "{path}: status {status}: set COVEY_SIM_API_KEY to the API key of the engine"
-                )
-            } else {
-                format!("{path}: {why}")
+            }) => {
+                bail!("{path}: status {status}: set COVEY_SIM_API_KEY to the engine's API key")
             }
-        })
+            Err(failure) => Err(anyhow!(failure).context(path.to_owned())),
+        }
     }
 
-    fn post(&self, request: &Request) -> RequestBuilder {
+    /// Builds a streaming completion request. `ignore_eos` makes the engine generate exactly the requested length.
+    fn encode(&self, request: &Request) -> RequestBuilder {
         let body = json!({
-            "model": self.model, "prompt": request.prompt, "max_tokens": request.output_tokens,
-            "ignore_eos": true, "temperature": 0, "stream": true,
-            // An event can have several tokens, for example with speculative decoding.
+            "model": self.model,
+            "prompt": request.prompt,
+            "max_tokens": request.output_tokens,
+            "ignore_eos": true,
+            "temperature": 0,
+            "stream": true,
+            // Ask for running token counts, because speculative decoding can put several tokens in one event.
             "stream_options": {"include_usage": true, "continuous_usage_stats": true},
         });
+
         let post = self
             .http
             .post(format!("{}/v1/completions", self.url))
@@ -103,26 +110,33 @@ impl Endpoint {
         }
     }
 
+    /// Sends a completion request, and records its server-sent events in `timeline`, with times relative to `start`.
     async fn stream(
         &self,
         post: RequestBuilder,
         start: Instant,
         timeline: &mut Timeline,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         timeline.sent_s = start.elapsed().as_secs_f64();
-        let mut response = self.open("/v1/completions", post).await?;
-        let broken = |why: reqwest::Error| Failure::Cut(cause(&why)).to_string();
-        let mut rest = Vec::new();
-        while let Some(bytes) = response.chunk().await.map_err(broken)? {
+        let mut response = self.send("/v1/completions", post).await?;
+
+        let mut buffer = Vec::new();
+        while let Some(bytes) = response
+            .chunk()
+            .await
+            .map_err(|error| Failure::Cut(cause(&error)))?
+        {
             let at_s = start.elapsed().as_secs_f64();
-            rest.extend_from_slice(&bytes);
-            while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
-                record(timeline, &rest[..end], at_s)?;
-                rest.drain(..=end);
+            buffer.extend_from_slice(&bytes);
+
+            while let Some(line_end) = buffer.iter().position(|byte| *byte == b'\n') {
+                record(timeline, &buffer[..line_end], at_s)?;
+                buffer.drain(..=line_end);
             }
         }
+
         if timeline.outputs.is_empty() {
-            return Err("/v1/completions: the response is not a stream of tokens".to_owned());
+            bail!("/v1/completions: the response is not a stream of tokens");
         }
         Ok(())
     }
@@ -133,56 +147,76 @@ impl Target for Endpoint {
         self.created.elapsed().as_secs_f64()
     }
 
-    async fn run(&mut self, requests: &[Request]) -> Result<Vec<Timeline>, String> {
-        // Bodies are encoded first, so that this does not delay the reading of a stream.
-        let posts: Vec<_> = requests.iter().map(|it| self.post(it)).collect();
+    /// Streams all requests concurrently, and returns when only background requests remain.
+    async fn run(&mut self, requests: &[Request]) -> Result<Vec<Timeline>> {
+        // Encode all bodies up front, so that encoding cannot distort the timing of a stream.
+        let posts: Vec<_> = requests
+            .iter()
+            .map(|request| self.encode(request))
+            .collect();
         let mut timelines = vec![Timeline::default(); requests.len()];
-        let (endpoint, start, mut streams) = (&*self, Instant::now(), FuturesUnordered::new());
+
+        let endpoint = &*self;
+        let start = Instant::now();
+        let mut streams = FuturesUnordered::new();
         for ((request, post), timeline) in requests.iter().zip(posts).zip(&mut timelines) {
             streams.push(async move {
                 sleep_until(start + Duration::from_secs_f64(request.delay_s)).await;
-                endpoint
-                    .stream(post, start, timeline)
-                    .await
-                    .map(|()| request)
+                endpoint.stream(post, start, timeline).await?;
+                anyhow::Ok(request)
             });
         }
-        let mut awaited = requests.iter().filter(|it| !it.is_background).count();
-        while awaited > 0
-            && let Some(ended) = streams.next().await
+
+        let mut remaining = requests
+            .iter()
+            .filter(|request| !request.is_background)
+            .count();
+        while remaining > 0
+            && let Some(result) = streams.next().await
         {
-            awaited -= usize::from(!ended?.is_background);
+            let finished = result?;
+            if !finished.is_background {
+                remaining -= 1;
+            }
         }
+
+        // Dropping the streams cancels the background requests.
         drop(streams);
         Ok(timelines)
     }
 }
 
-/// Adds a line of a stream to its timeline.
-fn record(timeline: &mut Timeline, line: &[u8], at_s: f64) -> Result<(), String> {
-    let Some(Ok(event)) = line
-        .strip_prefix(b"data:")
-        .map(serde_json::from_slice::<Value>)
-    else {
+/// Parses one line of a server-sent event stream, and adds any new tokens to the timeline. Lines without JSON data,
+/// such as comments and `[DONE]`, are ignored. Fails if the event reports an error.
+fn record(timeline: &mut Timeline, line: &[u8], at_s: f64) -> Result<()> {
+    let Some(data) = line.strip_prefix(b"data:") else {
+        return Ok(());
+    };
+    let Ok(event) = serde_json::from_slice::<Value>(data) else {
         return Ok(());
     };
     if !event["error"].is_null() {
-        return Err(format!(
-            "/v1/completions: {:.200}",
-            event["error"].to_string()
-        ));
+        bail!("/v1/completions: {:.200}", event["error"].to_string());
     }
-    let (choice, usage) = (&event["choices"][0], &event["usage"]);
+
+    let usage = &event["usage"];
     if let Some(tokens) = usage["prompt_tokens_details"]["cached_tokens"].as_u64() {
         timeline.cached_tokens = tokens;
     }
-    let before = timeline.outputs.last().map_or(0, |it| it.tokens);
-    // A token can have an empty text. So can the last event, which then has no token.
+
+    // Without a reported count, assume one token per event. A token's text can be empty, so an empty event counts too,
+    // unless it only carries the finish reason.
+    let choice = &event["choices"][0];
     let has_token =
         choice.is_object() && (choice["finish_reason"].is_null() || choice["text"] != "");
-    let reported = usage["completion_tokens"].as_u64();
-    let tokens = reported.map_or(before.saturating_add(has_token.into()), |it| it as u32);
-    if tokens > before {
+    let previous = timeline.outputs.last().map_or(0, |output| output.tokens);
+    let tokens = match usage["completion_tokens"].as_u64() {
+        Some(reported) => reported as u32,
+        None if has_token => previous.saturating_add(1),
+        None => previous,
+    };
+
+    if tokens > previous {
         timeline.outputs.push(Output { at_s, tokens });
     }
     Ok(())
@@ -202,7 +236,7 @@ data: {"choices":[],"usage":{"completion_tokens":4}}
 data: [DONE]"#;
         let mut timeline = Timeline::default();
         for line in stream.lines() {
-            assert_eq!(record(&mut timeline, line.as_bytes(), 0.0), Ok(()));
+            record(&mut timeline, line.as_bytes(), 0.0).expect("a valid line");
         }
         assert!(timeline.outputs.iter().map(|it| it.tokens).eq([1, 4]));
         assert!(record(&mut timeline, br#"data: {"error":"full"}"#, 0.0).is_err());

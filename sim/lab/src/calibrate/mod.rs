@@ -1,7 +1,7 @@
-//! Measures an idle engine, and fits the [engine model](covey_engine) to it.
+//! Measures an idle inference engine, and fits the simulator's [engine model](covey_engine) to the results.
 //!
-//! The procedure sees an engine only as a [`Target`], so tests run it in virtual time. Prompts are random token IDs:
-//! their lengths are exact without a tokenizer, and no cache has them.
+//! The experiments reach the engine only through the [`Target`] trait, so tests can run them in virtual time. Prompts
+//! consist of random token IDs, which gives them exact lengths without a tokenizer and avoids cache hits.
 
 mod calibration;
 mod description;

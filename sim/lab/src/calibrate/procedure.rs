@@ -1,8 +1,15 @@
-//! [`Procedure`]: the experiments of a calibration, sized to the speed and the limits of the engine.
+//! The experiments that calibrate the simulator against an inference engine. They measure:
 //!
-//! Each experiment has a share of the time. It repeats its measurements in rounds and takes medians, so that a
-//! disturbance does not hit all repetitions of one measurement.
+//! - prefill: the time to first token (TTFT) as a function of prompt length;
+//! - *slots*: how many requests the engine runs concurrently;
+//! - decode: the duration of a *step*, which generates one token per request, as a function of total context length;
+//! - the chunk size of chunked prefill: how many prompt tokens the engine computes per step.
+//!
+//! Each experiment gets a fraction of the time budget, and scales its requests to the engine's speed and limits.
+//! Timings are medians over several rounds. Each round covers all sizes, so a brief disturbance cannot spoil every
+//! repetition of one size.
 
+use anyhow::{Context as _, Result};
 use covey_sim::kernel::Random;
 
 use super::calibration::{Calibration, Limit};
@@ -11,54 +18,84 @@ use super::fit::{Decode, Prefill, Sample, median};
 use super::target::{Request, Target, random_tokens};
 use super::timeline;
 
-/// Length of a prompt whose cost does not matter.
-const SHORT_TOKENS: u32 = 4;
-/// Length of the responses whose steps are measured.
-const OUTPUT_TOKENS: u32 = 48;
-/// Most tokens of a request that only occupies a slot.
-const SLOT_TOKENS: u32 = 256;
+/// The length of a prompt whose prefill time is negligible.
+const SHORT_PROMPT_TOKENS: u32 = 4;
+/// The shortest prompt used to measure the effect of prompt length.
+const PROMPT_TOKENS_MIN: u32 = 32;
+/// The longest prompt in any experiment.
 const PROMPT_TOKENS_MAX: u32 = 65_536;
-const ROUNDS: usize = 5;
+/// The response length used to measure decode steps.
+const OUTPUT_TOKENS: u32 = 48;
+/// The maximum total length of a request whose only purpose is to occupy a slot.
+const SLOT_TOKENS: u32 = 256;
+/// The request counts used to find the slot limit. Each is just above a common limit, and the largest stays below the
+/// usual limit of 1,024 open files.
+const CONCURRENCY_LEVELS: [u32; 4] = [5, 20, 80, 320];
+/// The maximum number of requests in a decode batch.
+const BATCH_SIZE_MAX: u32 = 32;
+/// The maximum number of prompt tokens in a decode batch.
+const BATCH_TOKENS_MAX: u32 = 131_072;
+/// A decode batch has at most one request for this many tokens of KV cache.
+const CACHE_TOKENS_PER_REQUEST: u32 = 512;
+/// The maximum number of rounds per experiment.
+const ROUNDS_MAX: usize = 5;
 
-/// A calibration that has not run yet.
+// The fraction of the total time that each phase may use.
+const PREFILL_BUDGET: f64 = 0.4;
+const SLOTS_BUDGET: f64 = 0.1;
+const CACHE_WARMING_BUDGET: f64 = 0.12;
+const DECODE_BUDGET: f64 = 0.23;
+const CHUNK_BUDGET: f64 = 0.15;
+
+/// Everything needed to run a calibration.
 pub(crate) struct Procedure<'a, T> {
     pub(crate) target: T,
     pub(crate) description: &'a Description,
-    /// Its seed must differ from that of earlier calibrations, whose prompts are still cached.
+    /// Generates the prompts. Each calibration needs a fresh seed, because earlier prompts may still be cached.
     pub(crate) random: Random,
-    /// The time to plan for. A slow engine needs more, because each experiment has a least size.
+    /// The total time budget. A slow engine can exceed it, because each experiment has a minimum size.
     pub(crate) duration_s: f64,
+    /// Receives progress messages and warnings.
     pub(crate) progress: &'a dyn Fn(&str),
 }
 
 impl<T: Target> Procedure<'_, T> {
-    /// Runs all experiments.
-    pub(crate) async fn run(&mut self) -> Result<Calibration, String> {
+    /// Runs all experiments. The results of earlier ones determine the request sizes in later ones.
+    pub(crate) async fn run(&mut self) -> Result<Calibration> {
         (self.progress)("1/5 warming up");
-        // The first requests of an engine can compile kernels.
-        let first = self.request(64, 4);
-        self.target.run(&[first]).await?;
-        let short = self.request(SHORT_TOKENS, OUTPUT_TOKENS);
-        let step = self.step(&[short]).await?.ok_or(
+        // The first request is not timed, because it may trigger kernel compilation.
+        let warmup = self.request(64, 4);
+        self.target.run(&[warmup]).await?;
+
+        let short = self.request(SHORT_PROMPT_TOKENS, OUTPUT_TOKENS);
+        let base_step = self.measure_step(&[short]).await?.context(
             "the response came in fewer than 3 parts: the engine must stream tokens and support `ignore_eos`",
         )?;
-        (self.progress)("2/5 measuring prompts of growing length");
-        let shortest_s = self.ttft_s(SHORT_TOKENS).await?;
-        let prefill = Prefill::fit(&self.prompts().await?, step.seconds, shortest_s);
-        (self.progress)("3/5 counting the requests that run together");
+
+        (self.progress)("2/5 measuring prefill with increasing prompt lengths");
+        let base_ttft_s = self.measure_ttft_s(SHORT_PROMPT_TOKENS).await?;
+        let prefill_samples = self.measure_prefill().await?;
+        let prefill = Prefill::fit(&prefill_samples, base_step.seconds, base_ttft_s);
+
+        (self.progress)("3/5 finding the concurrency limit");
         let slots = match self.description.slots {
             Some(slots) => Limit::Found(slots),
-            None => self.slots().await,
+            None => self.measure_slots().await,
         };
-        (self.progress)("4/5 measuring decoding in growing batches");
-        let decode = Decode::fit(&self.batches(&prefill, slots, step).await?);
+        let (Limit::Found(usable_slots) | Limit::AtLeast(usable_slots)) = slots;
+
+        (self.progress)("4/5 measuring decoding with increasing batch sizes");
+        let batch = self.prepare_decode_batch(&prefill, usable_slots).await?;
+        let decode = Decode::fit(&self.measure_decode(&batch, base_step).await?);
+
         (self.progress)("5/5 measuring how a long prompt delays decoding");
-        let chunk_tokens = match slots {
-            Limit::Found(1) | Limit::AtLeast(1) => Limit::AtLeast(1),
-            Limit::Found(_) | Limit::AtLeast(_) => {
-                self.chunk_tokens(&prefill, decode.step_s).await?
-            }
+        let chunk_tokens = if usable_slots == 1 {
+            // The experiment needs two concurrent requests.
+            Limit::AtLeast(1)
+        } else {
+            self.measure_chunk_tokens(&prefill, decode.step_s).await?
         };
+
         Ok(Calibration {
             prefill,
             decode,
@@ -67,189 +104,241 @@ impl<T: Target> Procedure<'_, T> {
         })
     }
 
-    /// Returns the times to first token of uncached prompts.
-    async fn prompts(&mut self) -> Result<Vec<Sample>, String> {
-        let (mut budget, mut series) = (self.budget(0.4), Vec::new());
+    /// Returns the median TTFT of uncached prompts, in ascending order of length.
+    async fn measure_prefill(&mut self) -> Result<Vec<Sample>> {
+        let mut budget = self.budget(PREFILL_BUDGET);
         let longest = self.prompt_tokens_max();
-        for tokens in (0..12)
-            .rev()
-            .map(|halved| longest >> halved)
-            .filter(|it| *it >= 32)
-        {
-            let seconds = self.ttft_s(tokens).await?;
-            series.push((tokens, vec![seconds]));
-            // The next prompt takes about three times as long, and three rounds should fit.
-            if series.len() >= 3 && seconds > 0.03 * self.duration_s {
+
+        // The first round chooses the lengths, doubling them until prompts become too slow.
+        let mut times_by_length = Vec::new();
+        for halvings in (0..u32::BITS).rev() {
+            let tokens = longest >> halvings;
+            if tokens < PROMPT_TOKENS_MIN {
+                continue;
+            }
+            let seconds = self.measure_ttft_s(tokens).await?;
+            times_by_length.push((tokens, vec![seconds]));
+
+            // The next prompt would take about three times as long, and three rounds should fit in the budget.
+            if times_by_length.len() >= 3 && seconds > 0.03 * self.duration_s {
                 break;
             }
         }
-        while budget.allows_round(self.target.now_s()) {
-            for (tokens, times_s) in &mut series {
-                times_s.push(self.ttft_s(*tokens).await?);
+
+        while budget.try_next_round(self.target.now_s()) {
+            for (tokens, times_s) in &mut times_by_length {
+                times_s.push(self.measure_ttft_s(*tokens).await?);
             }
         }
-        let sample = |(tokens, times_s)| {
-            Some(Sample {
-                tokens: f64::from(tokens),
-                seconds: median(times_s)?,
-            })
-        };
-        Ok(series.into_iter().filter_map(sample).collect())
+
+        let mut samples = Vec::new();
+        for (tokens, times_s) in times_by_length {
+            if let Some(seconds) = median(times_s) {
+                samples.push(Sample {
+                    tokens: f64::from(tokens),
+                    seconds,
+                });
+            }
+        }
+        Ok(samples)
     }
 
-    /// Sends more and more short requests, until some wait for the end of others.
-    async fn slots(&mut self) -> Limit {
-        let (budget, mut most) = (self.budget(0.1), 1);
-        // Each count is above a usual limit. The last one stays below the usual limit of 1,024 open files.
-        for count in [5, 20, 80, 320] {
-            // A full cache must not look like a limit of slots.
-            let count = count.min(self.cache_tokens() / SLOT_TOKENS);
-            if count <= most || self.target.now_s() > budget.end_s {
+    /// Finds the slot limit by sending ever larger batches of short requests until the engine queues some of them.
+    async fn measure_slots(&mut self) -> Limit {
+        let budget = self.budget(SLOTS_BUDGET);
+        let mut highest_seen = 1;
+
+        for level in CONCURRENCY_LEVELS {
+            // The batch must fit in the KV cache, or a full cache would be mistaken for the slot limit.
+            let sent = level.min(self.cache_tokens() / SLOT_TOKENS);
+            if sent <= highest_seen || self.target.now_s() > budget.end_s {
                 break;
             }
-            let Some(running) = self.running(count).await else {
+            let Some(running) = self.measure_concurrency(sent).await else {
                 break;
             };
-            // Slow connections can look like a limit, but not twice like the same one.
-            if running < count && self.running(running + 1).await == Some(running) {
+
+            // Slow connections can also delay requests, so confirm an apparent limit with a second batch.
+            if running < sent && self.measure_concurrency(running + 1).await == Some(running) {
                 return Limit::Found(running);
             }
-            most = most.max(running);
+            highest_seen = highest_seen.max(running);
         }
-        Limit::AtLeast(most)
+        Limit::AtLeast(highest_seen)
     }
 
-    async fn running(&mut self, count: u32) -> Option<u32> {
-        // Many connections take longer to open, and no response may end before that.
-        let output_tokens = (2 * OUTPUT_TOKENS + count / 2).min(SLOT_TOKENS - SHORT_TOKENS);
+    /// Sends `count` requests and returns how many ran concurrently, or `None` if the measurement was inconclusive.
+    async fn measure_concurrency(&mut self, count: u32) -> Option<u32> {
+        // Larger batches need longer responses, so that none finishes before all connections are open.
+        let output_tokens = (2 * OUTPUT_TOKENS + count / 2).min(SLOT_TOKENS - SHORT_PROMPT_TOKENS);
         let batch: Vec<_> = (0..count)
-            .map(|_| self.request(SHORT_TOKENS, output_tokens))
+            .map(|_| self.request(SHORT_PROMPT_TOKENS, output_tokens))
             .collect();
+
         match self.target.run(&batch).await {
-            Ok(timelines) => timeline::running(&timelines),
-            // An engine may reject requests that it cannot start. The other experiments are still possible.
-            Err(why) => {
-                (self.progress)(&format!("warning: {count} requests together failed: {why}"));
+            Ok(timelines) => timeline::concurrency(&timelines),
+            // Some engines reject excess requests instead of queueing them. The other experiments can still run.
+            Err(error) => {
+                (self.progress)(&format!(
+                    "warning: {count} concurrent requests failed: {error:#}"
+                ));
                 None
             }
         }
     }
 
-    /// Returns the steps of one short request, and of batches of long ones. `short` is a first such step.
+    /// Builds the largest batch for the decode experiment, and loads its prompts into the engine's cache so that all
+    /// requests will start decoding at about the same time.
     ///
-    /// The prompts share no prefix, because an engine may read a shared one only once. They have a usual length,
-    /// because the model counts the cost of each request as a part of the cost of its context.
-    async fn batches(
+    /// The prompts have no common prefix, because an engine may read a shared prefix only once per step. Their length
+    /// should be realistic, because the engine model folds any per-request cost into the cost per context token.
+    async fn prepare_decode_batch(
         &mut self,
         prefill: &Prefill,
-        slots: Limit,
-        short: Sample,
-    ) -> Result<Vec<Sample>, String> {
-        let (Limit::Found(count) | Limit::AtLeast(count)) = slots;
-        let count = count.min(32).min(self.cache_tokens() / 512).max(1);
-        let affordable = prefill.tokens_in(0.12 * self.duration_s / f64::from(count)) as u32;
-        let fitting = self.cache_tokens() / 4 * 3 / count - OUTPUT_TOKENS;
-        let tokens = affordable
-            .clamp(32, 131_072 / count)
-            .min(fitting)
+        slots: u32,
+    ) -> Result<Vec<Request>> {
+        let batch_size = slots
+            .min(BATCH_SIZE_MAX)
+            .min(self.cache_tokens() / CACHE_TOKENS_PER_REQUEST)
+            .max(1);
+
+        // The batch must be prefilled within the time budget, and fit in three quarters of the cache.
+        let prefill_s = CACHE_WARMING_BUDGET * self.duration_s / f64::from(batch_size);
+        let tokens_by_time = prefill.tokens_in(prefill_s) as u32;
+        let tokens_by_cache = self.cache_tokens() / 4 * 3 / batch_size - OUTPUT_TOKENS;
+        let prompt_tokens = tokens_by_time
+            .clamp(PROMPT_TOKENS_MIN, BATCH_TOKENS_MAX / batch_size)
+            .min(tokens_by_cache)
             .min(self.prompt_tokens_max());
-        let long: Vec<_> = (0..count)
-            .map(|_| self.request(tokens, OUTPUT_TOKENS))
+
+        let batch: Vec<_> = (0..batch_size)
+            .map(|_| self.request(prompt_tokens, OUTPUT_TOKENS))
             .collect();
-        // With cached prompts, all requests of a batch start to decode at about the same time.
-        for request in &long {
-            self.target
-                .run(&[Request::new(request.prompt.clone(), 1)])
-                .await?;
+        for request in &batch {
+            let prefill_only = Request::new(request.prompt.clone(), 1);
+            self.target.run(&[prefill_only]).await?;
         }
-        let single = [self.request(SHORT_TOKENS, OUTPUT_TOKENS)];
-        let mut series = vec![(&single[..], vec![short])];
-        let mut sizes = [8, 4, 2, 1].map(|part| long.len().div_ceil(part)).to_vec();
-        sizes.dedup();
-        series.extend(sizes.iter().map(|size| (&long[..*size], Vec::new())));
-        let mut budget = self.budget(0.23);
-        loop {
-            for (batch, steps) in &mut series {
-                steps.extend(self.step(batch).await?);
-            }
-            if !budget.allows_round(self.target.now_s()) {
-                break;
-            }
-        }
-        let sample = |steps: &[Sample]| {
-            let seconds = median(steps.iter().map(|it| it.seconds).collect())?;
-            Some(Sample {
-                seconds,
-                ..steps[0]
-            })
-        };
-        Ok(series
-            .iter()
-            .filter_map(|(_, steps)| sample(steps))
-            .collect())
+        Ok(batch)
     }
 
-    /// Sends a long prompt while a request decodes. That request gets one token for each chunk of the prompt.
-    async fn chunk_tokens(&mut self, prefill: &Prefill, step_s: f64) -> Result<Limit, String> {
-        let output_tokens = self.prompt_tokens_max().min(4_096) / 2;
-        // The decoding request must outlast the prefill.
-        let tokens = prefill
-            .tokens_in((0.04 * self.duration_s).min(0.8 * f64::from(output_tokens) * step_s));
-        let tokens = tokens.min(prefill.quality.tokens_max).max(32.0).floor();
-        let (mut budget, mut chunks) = (self.budget(0.15), Vec::new());
+    /// Returns the median step time for one short request, and then for an eighth, a quarter, half and all of
+    /// `full_batch`. `base_step` is an earlier measurement of a short request.
+    async fn measure_decode(
+        &mut self,
+        full_batch: &[Request],
+        base_step: Sample,
+    ) -> Result<Vec<Sample>> {
+        let short = [self.request(SHORT_PROMPT_TOKENS, OUTPUT_TOKENS)];
+        let mut steps_by_batch = vec![(&short[..], vec![base_step])];
+
+        let mut sizes = [8, 4, 2, 1]
+            .map(|divisor| full_batch.len().div_ceil(divisor))
+            .to_vec();
+        sizes.dedup();
+        for size in sizes {
+            steps_by_batch.push((&full_batch[..size], Vec::new()));
+        }
+
+        let mut budget = self.budget(DECODE_BUDGET);
         loop {
-            let decoding = Request {
-                is_background: true,
-                ..self.request(SHORT_TOKENS, output_tokens)
-            };
-            let long = Request {
-                delay_s: 2.0 * prefill.overhead_s + 10.0 * step_s,
-                ..self.request(tokens as u32, 1)
-            };
-            let both = self.target.run(&[decoding, long]).await?;
-            // If the decoding request has ended, the prompt may have waited for it.
-            if both[0]
-                .outputs
-                .last()
-                .is_some_and(|it| it.tokens < output_tokens)
-            {
-                chunks.extend(timeline::chunk_tokens(&both[0], &both[1], tokens, prefill));
+            for (batch, steps) in &mut steps_by_batch {
+                steps.extend(self.measure_step(batch).await?);
             }
-            if !budget.allows_round(self.target.now_s()) {
+            if !budget.try_next_round(self.target.now_s()) {
                 break;
             }
         }
-        Ok(match median(chunks) {
-            Some(chunk) if chunk < 0.75 * tokens => Limit::Found(chunk.round() as u32),
-            chunk => Limit::AtLeast(chunk.unwrap_or(1.0) as u32),
+
+        let mut samples = Vec::new();
+        for (_, steps) in &steps_by_batch {
+            if let Some(seconds) = median(steps.iter().map(|step| step.seconds).collect()) {
+                samples.push(Sample {
+                    tokens: steps[0].tokens,
+                    seconds,
+                });
+            }
+        }
+        Ok(samples)
+    }
+
+    /// Finds the prefill chunk size by sending a long prompt while another request is decoding. The decoding request
+    /// receives one token per chunk, so the gaps between its tokens reveal the chunk size.
+    async fn measure_chunk_tokens(&mut self, prefill: &Prefill, step_s: f64) -> Result<Limit> {
+        // The prefill must be short enough to allow several rounds, and must end before the decoding request does.
+        // The prompt also stays within the range of lengths for which the prefill curve was fitted.
+        let output_tokens = self.prompt_tokens_max().min(4_096) / 2;
+        let prefill_s = (0.04 * self.duration_s).min(0.8 * f64::from(output_tokens) * step_s);
+        let prompt_tokens = prefill
+            .tokens_in(prefill_s)
+            .min(prefill.quality.tokens_max)
+            .max(f64::from(PROMPT_TOKENS_MIN))
+            .floor();
+
+        let mut budget = self.budget(CHUNK_BUDGET);
+        let mut estimates = Vec::new();
+        loop {
+            let decoding_request = Request {
+                is_background: true,
+                ..self.request(SHORT_PROMPT_TOKENS, output_tokens)
+            };
+            let long_request = Request {
+                // Give the other request time to start decoding.
+                delay_s: 2.0 * prefill.overhead_s + 10.0 * step_s,
+                ..self.request(prompt_tokens as u32, 1)
+            };
+            let timelines = self.target.run(&[decoding_request, long_request]).await?;
+            let decoding = &timelines[0];
+            let long = &timelines[1];
+
+            // Discard the round if the decoding request finished, since the prompt may have been queued behind it.
+            let is_still_decoding = decoding
+                .outputs
+                .last()
+                .is_some_and(|output| output.tokens < output_tokens);
+            if is_still_decoding {
+                estimates.extend(timeline::chunk_tokens(
+                    decoding,
+                    long,
+                    prompt_tokens,
+                    prefill,
+                ));
+            }
+            if !budget.try_next_round(self.target.now_s()) {
+                break;
+            }
+        }
+
+        Ok(match median(estimates) {
+            Some(chunk) if chunk < 0.75 * prompt_tokens => Limit::Found(chunk.round() as u32),
+            // Most of the prompt fit in one chunk, so the real limit may be higher.
+            Some(chunk) => Limit::AtLeast(chunk as u32),
+            None => Limit::AtLeast(1),
         })
     }
 
-    async fn ttft_s(&mut self, tokens: u32) -> Result<f64, String> {
+    /// Returns the TTFT of one uncached prompt.
+    async fn measure_ttft_s(&mut self, tokens: u32) -> Result<f64> {
         let request = self.request(tokens, 1);
-        let timelines = self.target.run(&[request]).await;
-        let advice = "if it is too long, set --context-tokens";
-        Ok(timelines
-            .map_err(|why| format!("a prompt of {tokens} tokens failed ({advice}): {why}"))?[0]
-            .ttft_s())
+        let timelines = self.target.run(&[request]).await.with_context(|| {
+            format!("a prompt of {tokens} tokens failed (if it is too long, set --context-tokens)")
+        })?;
+        Ok(timelines[0].ttft_s())
     }
 
-    async fn step(&mut self, batch: &[Request]) -> Result<Option<Sample>, String> {
+    /// Returns the step time for a batch of equally long requests, or `None` if they barely overlapped.
+    async fn measure_step(&mut self, batch: &[Request]) -> Result<Option<Sample>> {
         let timelines = self.target.run(batch).await?;
-        Ok(timeline::decode_step(
-            &timelines,
-            batch[0].prompt.len() as u32,
-        ))
+        let prompt_tokens = batch[0].prompt.len() as u32;
+        Ok(timeline::decode_step(&timelines, prompt_tokens))
     }
 
+    /// Creates a request with a new random prompt.
     fn request(&mut self, prompt_tokens: u32, output_tokens: u32) -> Request {
-        Request::new(
-            random_tokens(&mut self.random, prompt_tokens),
-            output_tokens,
-        )
+        let prompt = random_tokens(&mut self.random, prompt_tokens);
+        Request::new(prompt, output_tokens)
     }
 
-    /// Returns the size of the cache. One of unknown size holds at least one context.
+    /// Returns the KV cache size. If the engine does not report it, the context length is a safe lower bound.
     fn cache_tokens(&self) -> u32 {
         self.description
             .cache_tokens
@@ -258,34 +347,36 @@ impl<T: Target> Procedure<'_, T> {
 
     /// Returns the longest prompt that leaves room for its response and for a second request.
     fn prompt_tokens_max(&self) -> u32 {
-        let in_context = self.description.context_tokens - 2 * OUTPUT_TOKENS;
-        in_context
-            .min(self.cache_tokens() / 8 * 5)
-            .min(PROMPT_TOKENS_MAX)
+        let by_context = self.description.context_tokens - 2 * OUTPUT_TOKENS;
+        let by_cache = self.cache_tokens() / 8 * 5;
+        by_context.min(by_cache).min(PROMPT_TOKENS_MAX)
     }
 
-    fn budget(&self, share: f64) -> Budget {
+    /// Starts the clock for an experiment that may use this fraction of the total time.
+    fn budget(&self, fraction: f64) -> Budget {
         let now_s = self.target.now_s();
         Budget {
-            end_s: now_s + share * self.duration_s,
+            end_s: now_s + fraction * self.duration_s,
             round_start_s: now_s,
-            rounds: 0,
+            completed_rounds: 0,
         }
     }
 }
 
-/// The time of one experiment.
+/// The time budget for one experiment.
 struct Budget {
     end_s: f64,
     round_start_s: f64,
-    rounds: usize,
+    completed_rounds: usize,
 }
 
 impl Budget {
-    /// Ends a round. Returns whether another one is wanted and fits.
-    fn allows_round(&mut self, now_s: f64) -> bool {
-        let round_s = now_s - std::mem::replace(&mut self.round_start_s, now_s);
-        self.rounds += 1;
-        self.rounds < ROUNDS && now_s + round_s <= self.end_s
+    /// Ends the current round, and returns whether another round of the same length is needed and would fit.
+    fn try_next_round(&mut self, now_s: f64) -> bool {
+        let round_s = now_s - self.round_start_s;
+        self.round_start_s = now_s;
+        self.completed_rounds += 1;
+
+        self.completed_rounds < ROUNDS_MAX && now_s + round_s <= self.end_s
     }
 }

@@ -28,7 +28,7 @@ impl Target for Model {
         self.now.us as f64 / 1e6
     }
 
-    async fn run(&mut self, requests: &[Request]) -> Result<Vec<Timeline>, String> {
+    async fn run(&mut self, requests: &[Request]) -> anyhow::Result<Vec<Timeline>> {
         self.runs += 1;
         let (start_us, factor) = (self.now.us, (self.slowdown)(self.runs));
         let mut timelines: Vec<Timeline> = Vec::new();
@@ -217,7 +217,7 @@ fn the_overhead_does_not_replace_the_rate() {
 #[test]
 fn a_slow_reader_does_not_double_the_slots() {
     let running = |response_s: f64| {
-        timeline::running(&[0.0, 0.01, 1.0, 1.01, 2.0].map(|start_s| {
+        timeline::concurrency(&[0.0, 0.01, 1.0, 1.01, 2.0].map(|start_s| {
             let output = |tokens| Output {
                 at_s: start_s + response_s * f64::from(tokens) / 100.0,
                 tokens,

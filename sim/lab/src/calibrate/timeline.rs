@@ -1,38 +1,50 @@
-//! [`Timeline`]: the arrival times of a response, and the properties of an engine that they show.
+//! Records when the tokens of a streamed response arrived, and infers engine properties from those times.
+//!
+//! An engine works in steps. Each step generates one token for every decoding request, and can also prefill one chunk
+//! of a new prompt. Token arrival times therefore reveal the step time, the concurrency limit and the chunk size.
 
 use super::fit::{Prefill, Sample, median};
 
-/// A streamed response. Times count from the start of its run.
+/// A chunk counts as full if its size differs from the median by less than this fraction.
+const FULL_CHUNK_TOLERANCE: f64 = 0.4;
+/// The number of full chunks from which their mean is preferred to the median.
+const CHUNKS_FOR_MEAN: usize = 8;
+
+/// The timing of one streamed response. Times are in seconds since the start of its batch.
 #[derive(Clone, Debug, Default)]
 pub struct Timeline {
-    /// Time at which the request was sent.
+    /// When the request was sent.
     pub sent_s: f64,
-    /// Only a background request can have none.
+    /// The stream's events in arrival order. Empty only if a background request was cancelled before its first token.
     pub outputs: Vec<Output>,
-    /// Prompt tokens that were in the cache; 0 if the engine does not report them.
+    /// The number of cached prompt tokens, or 0 if the engine does not report it.
     pub cached_tokens: u64,
 }
 
-/// An event of a stream with at least one new token.
+/// A stream event that delivered at least one new token.
 #[derive(Clone, Copy, Debug)]
 pub struct Output {
-    /// Time of its arrival.
+    /// When the event arrived.
     pub at_s: f64,
-    /// Tokens of the response so far.
+    /// The total number of tokens received so far.
     pub tokens: u32,
 }
 
 impl Timeline {
-    /// Returns the time of the first token.
+    /// Returns when the first token arrived, or infinity if none did.
     #[must_use]
     pub fn first_s(&self) -> f64 {
-        self.outputs.first().map_or(f64::INFINITY, |it| it.at_s)
+        self.outputs
+            .first()
+            .map_or(f64::INFINITY, |output| output.at_s)
     }
 
-    /// Returns the time of the last token.
+    /// Returns when the last token arrived, or infinity if none did.
     #[must_use]
     pub fn last_s(&self) -> f64 {
-        self.outputs.last().map_or(f64::INFINITY, |it| it.at_s)
+        self.outputs
+            .last()
+            .map_or(f64::INFINITY, |output| output.at_s)
     }
 
     /// Returns the time to first token.
@@ -41,55 +53,88 @@ impl Timeline {
         self.first_s() - self.sent_s
     }
 
-    fn between(&self, from_s: f64, to_s: f64) -> Vec<Output> {
-        let outputs = self.outputs.iter().copied();
-        outputs
-            .filter(|it| (from_s..=to_s).contains(&it.at_s))
+    fn outputs_between(&self, from_s: f64, to_s: f64) -> Vec<Output> {
+        self.outputs
+            .iter()
+            .copied()
+            .filter(|output| (from_s..=to_s).contains(&output.at_s))
             .collect()
     }
 }
 
-/// Returns the sum of the contexts and the time per token while all requests decode; `None` if they hardly overlap.
+/// Returns the batch's total context length and median step time, measured while all its requests were decoding.
+/// Returns `None` if any request has fewer than three events in that window.
 pub(super) fn decode_step(batch: &[Timeline], prompt_tokens: u32) -> Option<Sample> {
     let from_s = batch.iter().map(Timeline::first_s).reduce(f64::max)?;
     let to_s = batch.iter().map(Timeline::last_s).reduce(f64::min)?;
-    let (mut tokens, mut steps_s) = (0.0, Vec::new());
+
+    let mut context_tokens = 0.0;
+    let mut step_times_s = Vec::new();
     for timeline in batch {
-        let outputs = timeline.between(from_s, to_s);
-        // A span of several steps evens out the resolution of timers. Most spans still miss a single stall.
-        let span = Some(outputs.len() / 3).filter(|span| *span > 0)?;
-        tokens += f64::from(prompt_tokens + outputs[outputs.len() / 2].tokens);
-        let pairs = outputs.iter().zip(&outputs[span..]);
-        steps_s.extend(
-            pairs.map(|(from, to)| (to.at_s - from.at_s) / f64::from(to.tokens - from.tokens)),
-        );
+        let outputs = timeline.outputs_between(from_s, to_s);
+
+        // Use a sliding span of a third of the events. That is long enough to average out the timer resolution, and
+        // short enough that most spans exclude any single stall.
+        let span = outputs.len() / 3;
+        if span == 0 {
+            return None;
+        }
+        for (from, to) in outputs.iter().zip(&outputs[span..]) {
+            step_times_s.push((to.at_s - from.at_s) / f64::from(to.tokens - from.tokens));
+        }
+
+        let midpoint = outputs[outputs.len() / 2];
+        context_tokens += f64::from(prompt_tokens + midpoint.tokens);
     }
+
     Some(Sample {
-        tokens,
-        seconds: median(steps_s)?,
+        tokens: context_tokens,
+        seconds: median(step_times_s)?,
     })
 }
 
-/// Returns how many of these equal requests ran together; `None` if they were still starting when the first one ended.
-pub(super) fn running(batch: &[Timeline]) -> Option<u32> {
-    let earliest = batch
+/// Returns how many requests in a batch ran concurrently, or `None` if the timing is inconclusive.
+///
+/// The requests are equally long, so an engine at its limit runs them in waves. The first wave's size is the limit.
+pub(super) fn concurrency(batch: &[Timeline]) -> Option<u32> {
+    let first_to_finish = batch
         .iter()
-        .min_by(|a, b| a.last_s().total_cmp(&b.last_s()))?;
-    let started = |percent: usize| {
-        let at_s = earliest.outputs[earliest.outputs.len() * percent / 100].at_s;
-        batch.iter().filter(|it| it.first_s() <= at_s).count()
-    };
-    // The last tokens do not count, because the first token of a successor can overtake them.
-    let count = started(85);
-    let mut starts_s: Vec<f64> = batch.iter().map(Timeline::first_s).collect();
-    starts_s.sort_by(f64::total_cmp);
-    let gap_s = |nth: usize| starts_s[nth] - starts_s[nth - 1];
-    // If this process reads too slowly, two waves of requests seem to overlap. The gap between them remains.
-    let is_one_wave = || (1..count).all(|nth| 2.0 * gap_s(nth) < gap_s(count));
-    (count == batch.len() || (count == started(60) && is_one_wave())).then_some(count as u32)
+        .min_by(|left, right| left.last_s().total_cmp(&right.last_s()))?;
+
+    // Count shortly before that response ends, because the next wave's first tokens can overtake its last ones.
+    let count = count_started(batch, first_to_finish, 85);
+    if count == batch.len() {
+        return Some(count as u32);
+    }
+
+    // If the count was still rising, the requests were slow to start, and may not have reached any limit.
+    if count != count_started(batch, first_to_finish, 60) {
+        return None;
+    }
+    is_single_wave(batch, count).then_some(count as u32)
 }
 
-/// Returns the tokens of a `long` prompt that the engine computed between two tokens of a `decoding` request.
+/// Counts the requests that had received a token by the time `reference` was `percent` complete.
+fn count_started(batch: &[Timeline], reference: &Timeline, percent: usize) -> usize {
+    let at_s = reference.outputs[reference.outputs.len() * percent / 100].at_s;
+    batch
+        .iter()
+        .filter(|timeline| timeline.first_s() <= at_s)
+        .count()
+}
+
+/// Returns whether the first `count` requests started together: the gap after them must be more than twice as long as
+/// any gap among them. If this process reads too slowly, two waves appear to overlap, but their gap remains visible.
+fn is_single_wave(batch: &[Timeline], count: usize) -> bool {
+    let mut starts_s: Vec<f64> = batch.iter().map(Timeline::first_s).collect();
+    starts_s.sort_by(f64::total_cmp);
+
+    let gap_before_s = |index: usize| starts_s[index] - starts_s[index - 1];
+    (1..count).all(|index| 2.0 * gap_before_s(index) < gap_before_s(count))
+}
+
+/// Estimates the prefill chunk size: how many tokens of the `long` request's prompt the engine computed between two
+/// tokens of the `decoding` request. Returns `None` if decoding had not started when the prompt was sent.
 pub(super) fn chunk_tokens(
     decoding: &Timeline,
     long: &Timeline,
@@ -99,27 +144,38 @@ pub(super) fn chunk_tokens(
     if decoding.first_s() > long.sent_s {
         return None;
     }
-    // This prefill can be slower than the fitted ones, so only the shape of their curve is used.
+
+    // Convert each token's arrival time to a position in the prompt, using the fitted prefill curve. This prefill can
+    // be slower than the curve predicts, so rescale the times to make the totals agree.
     let scale = prefill.compute_s(prompt_tokens) / long.ttft_s();
-    let outputs = decoding.between(long.sent_s, long.first_s());
-    let inner = outputs
-        .iter()
-        .map(|it| prefill.tokens_in((it.at_s - long.sent_s) * scale));
-    let positions: Vec<f64> = [0.0]
-        .into_iter()
-        .chain(inner)
-        .chain([prompt_tokens])
-        .collect();
-    let mut chunks: Vec<f64> = positions.windows(2).map(|it| it[1] - it[0]).collect();
+    let mut positions = vec![0.0];
+    for output in decoding.outputs_between(long.sent_s, long.first_s()) {
+        positions.push(prefill.tokens_in((output.at_s - long.sent_s) * scale));
+    }
+    positions.push(prompt_tokens);
+
+    // Weighting the median by size discounts the short steps before the prompt arrived, and the partial last chunk.
+    let mut chunks: Vec<f64> = positions.windows(2).map(|pair| pair[1] - pair[0]).collect();
     chunks.sort_by(f64::total_cmp);
-    // A median by tokens ignores the short steps before the prompt arrived, and the last chunk.
+    let median_chunk = size_weighted_median(&chunks, prompt_tokens)?;
+
+    // When there are many chunks, each is brief, and only their mean averages out the timer resolution.
+    chunks.retain(|tokens| (tokens / median_chunk - 1.0).abs() < FULL_CHUNK_TOLERANCE);
+    if chunks.len() >= CHUNKS_FOR_MEAN {
+        Some(chunks.iter().sum::<f64>() / chunks.len() as f64)
+    } else {
+        Some(median_chunk)
+    }
+}
+
+/// Returns the size at which the running sum of `sorted_sizes` reaches half of `total`.
+fn size_weighted_median(sorted_sizes: &[f64], total: f64) -> Option<f64> {
     let mut sum = 0.0;
-    let typical = *chunks.iter().find(|tokens| {
-        sum += **tokens;
-        sum >= prompt_tokens / 2.0
-    })?;
-    // Many chunks are short, and only their mean evens out the resolution of timers.
-    chunks.retain(|tokens| (tokens / typical - 1.0).abs() < 0.4);
-    let mean = chunks.iter().sum::<f64>() / chunks.len() as f64;
-    Some(if chunks.len() >= 8 { mean } else { typical })
+    for &size in sorted_sizes {
+        sum += size;
+        if sum >= total / 2.0 {
+            return Some(size);
+        }
+    }
+    None
 }

@@ -1,76 +1,90 @@
-//! `covey-sim run` for a plan whose invariants are checked: its timeline, its result, and the causes of a violation.
+//! The mode of `covey-sim run` that checks the mesh protocol's invariants instead of comparing routing methods.
+//!
+//! A [`Plan`] specifies the fleet, load and faults of one deterministic run. The output shows the fault timeline, the
+//! outcome, a verdict for each expectation in the scenario's `[expect]` table, and the details of any violation.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
+use anyhow::Result;
 use clap::Args;
-use serde_json::{Value, json};
-
-use super::scenario_args::{CHECKS, ScenarioArgs};
-use super::timeline::timeline;
-use super::units::moment_us;
-use super::{failure, print, print_json, write};
-use crate::report::time;
 use covey_sim::check::run::CheckedRun;
 use covey_sim::check::trace::{Collector, plan_hash};
 use covey_sim::scenario::Plan;
-use covey_sim::scenario::file::Verdict;
-use covey_sim::scenario::file::{describe_verdicts, to_toml};
+use covey_sim::scenario::file::{Verdict, describe_verdicts, to_toml};
 use covey_sim::world::Outcome;
+use serde_json::{Value, json};
 
-/// Arguments of `covey-sim run` for checked plans.
+use super::scenario_args::{CHECKS_HEADING, ScenarioArgs};
+use super::timeline::timeline;
+use super::units::parse_micros;
+use super::{failure, print, print_json, write_file};
+use crate::report::time;
+
+/// Arguments for `covey-sim run` that apply only when checking invariants.
 #[derive(Args, Debug)]
 pub(super) struct CheckArgs {
-    /// Write the scenario of --seed or --scenario as a file for `covey-sim run FILE`
-    #[arg(long, value_name = "FILE", help_heading = CHECKS)]
+    /// Save the scenario selected by --seed or --scenario as a file for `covey-sim run FILE`
+    #[arg(long, value_name = "FILE", help_heading = CHECKS_HEADING)]
     save: Option<PathBuf>,
-    /// Write the last 400,000 events of the simulation, one per line
-    #[arg(long, value_name = "FILE", help_heading = CHECKS)]
+    /// Write the last 400,000 simulation events to a file, one per line
+    #[arg(long, value_name = "FILE", help_heading = CHECKS_HEADING)]
     event_log: Option<PathBuf>,
     /// Stop at this virtual time, for example 41.2s, and ignore the expectations [default: after convergence]
-    #[arg(long, value_name = "TIME", value_parser = moment_us, help_heading = CHECKS)]
-    until: Option<u64>,
+    #[arg(long = "until", value_name = "TIME", value_parser = parse_micros, help_heading = CHECKS_HEADING)]
+    until_us: Option<u64>,
 }
 
 impl CheckArgs {
     pub(super) const fn is_any_set(&self) -> bool {
-        self.save.is_some() || self.event_log.is_some() || self.until.is_some()
+        self.save.is_some() || self.event_log.is_some() || self.until_us.is_some()
     }
 }
 
-/// Runs a plan and prints its result. Returns whether all invariants hold and all expectations are met.
+/// Runs a plan and prints its result. Returns whether all invariants held and all expectations were met.
 pub(super) fn run(
     checked: &CheckedRun,
     selection: &ScenarioArgs,
     args: &CheckArgs,
     is_json: bool,
-) -> Result<bool, String> {
+) -> Result<bool> {
     let plan = &checked.plan;
+    let arguments = selection.to_command_line();
     if let Some(file) = &args.save {
-        let comment = format!("The scenario of `covey-sim run {}`.", selection.as_text());
-        write(file, &to_toml(plan, &comment))?;
+        let comment = format!("Saved from `covey-sim run {arguments}`.");
+        write_file(file, &to_toml(plan, &comment))?;
     }
+
     let collector = Collector::default();
     let (world, results) = checked.run(
         &selection.title(),
         Some(collector.clone()),
-        args.until,
+        args.until_us,
         |_| {},
     );
-    let steps = collector.take();
-    // Expectations are about the whole run.
-    let verdicts = if args.until.is_some() {
+    let trace = collector.take();
+
+    // Expectations apply to a complete run, so --until skips them.
+    let verdicts = if args.until_us.is_some() {
         Vec::new()
     } else {
         checked.judge(&results)
     };
+
     if let Some(file) = &args.event_log {
-        let lines: String = steps.0.iter().map(|step| format!("{step}\n")).collect();
-        write(file, &lines)?;
+        let lines: String = trace.0.iter().map(|event| format!("{event}\n")).collect();
+        write_file(file, &lines)?;
     }
-    let is_sound = world.outcome().violations.is_empty();
-    let failure = (!is_sound).then(|| failure::text(&world, &steps, &selection.as_text()));
+
+    // Describe any failure now, because `finish` consumes the simulation state.
+    let invariants_held = world.outcome().violations.is_empty();
+    let failure_details = if invariants_held {
+        String::new()
+    } else {
+        failure::describe(&world, &trace, &arguments)
+    };
     let outcome = world.finish();
+
     if is_json {
         print_json(&to_json(plan, &outcome, &verdicts));
     } else {
@@ -79,26 +93,29 @@ pub(super) fn run(
         for sentence in describe_verdicts(&checked.expectations, &verdicts) {
             print(&format!("{sentence}\n"));
         }
-        print(failure.as_deref().unwrap_or_default());
+        print(&failure_details);
     }
-    Ok(is_sound && verdicts.iter().all(|it| it.is_met))
+    Ok(invariants_held && verdicts.iter().all(|verdict| verdict.is_met))
 }
 
+/// Describes how the run ended, with totals for replicated updates (ops), network frames and simulation events. The
+/// plan hash and the trace hash let users confirm that two runs were identical.
 fn summary(plan: &Plan, outcome: &Outcome) -> String {
     let ended_s = outcome.ended_us as f64 / 1e6;
-    let mut text = match (outcome.violations.first(), outcome.converged_ms) {
-        (Some(violation), _) => format!(
+    let mut text = if let Some(violation) = outcome.violations.first() {
+        format!(
             "\nInvariant {} was violated at {ended_s:.3} s.\n",
             violation.invariant
-        ),
-        (None, Some(ms)) => format!(
-            "\nAll invariants held. The replicas were clean and equal {} after the faults ended.\n",
-            time(ms as f64 / 1e3)
-        ),
-        (None, None) => {
-            format!("\nAll invariants held until {ended_s:.6} s, where the run was stopped.\n")
-        }
+        )
+    } else if let Some(converged_ms) = outcome.converged_ms {
+        let delay = time(converged_ms as f64 / 1e3);
+        format!(
+            "\nAll invariants held. The gateways were in sync {delay} after the faults ended.\n"
+        )
+    } else {
+        format!("\nAll invariants held until {ended_s:.6} s, when the run was stopped.\n")
     };
+
     let _ = writeln!(
         text,
         "{} ops, {} frames with {} bytes, {} events; plan {}, trace hash {:016x}",
@@ -112,11 +129,16 @@ fn summary(plan: &Plan, outcome: &Outcome) -> String {
     text
 }
 
+/// Converts the outcome and the verdicts to the `--json` format.
 fn to_json(plan: &Plan, outcome: &Outcome, verdicts: &[Verdict]) -> Value {
-    let violations = outcome.violations.iter();
-    let violations = violations.map(|it| json!({ "invariant": it.invariant, "what": it.what }));
+    let violations: Vec<_> = outcome
+        .violations
+        .iter()
+        .map(|violation| json!({ "invariant": violation.invariant, "what": violation.what }))
+        .collect();
+
     json!({
-        "violations": violations.collect::<Vec<_>>(),
+        "violations": violations,
         "expectations": verdicts,
         "converged_ms": outcome.converged_ms,
         "ended_us": outcome.ended_us,

@@ -35,19 +35,13 @@ pub fn main() -> ExitCode {
 /// Runs a command to completion. An error means that the command could not run at all.
 fn dispatch(command: Command) -> Result<ExitCode> {
     match command {
-        Command::Run(args) => runtime()?
-            .block_on(super::run(&args))
-            .map_err(anyhow::Error::msg),
-        Command::Plan(args) => super::plan(&args).map_err(anyhow::Error::msg),
-        Command::Play(args) => runtime()?
-            .block_on(super::play(&args))
-            .map_err(anyhow::Error::msg),
-        Command::Calibrate(args) => runtime()?
-            .block_on(super::calibrate(&args))
-            .map_err(anyhow::Error::msg),
-        Command::Swarm(args) => super::swarm(&args).map_err(anyhow::Error::msg),
-        Command::Shrink(args) => super::shrink(&args).map_err(anyhow::Error::msg),
-        Command::Scenarios(args) => super::scenarios(&args).map_err(anyhow::Error::msg),
+        Command::Run(args) => runtime()?.block_on(super::run(&args)),
+        Command::Plan(args) => super::plan(&args),
+        Command::Play(args) => runtime()?.block_on(super::play(&args)),
+        Command::Calibrate(args) => runtime()?.block_on(super::calibrate(&args)),
+        Command::Swarm(args) => super::swarm(&args),
+        Command::Shrink(args) => super::shrink(&args),
+        Command::Scenarios(args) => super::scenarios(&args),
         Command::Demo(args) => runtime()?.block_on(demo::run(&args)),
         Command::Worker(args) => {
             runtime()?.block_on(covey_worker::http::run(&args))?;

@@ -1,5 +1,8 @@
-//! The text of a failure: the violations, the command that repeats them, the state of the gateways and workers
-//! involved, and the events that caused them.
+//! Explains an invariant violation to a developer: what failed, how to reproduce it, the state of the gateways and
+//! workers involved, and the events that led up to it.
+//!
+//! A [`Plan`] fully specifies a deterministic run, and a [`World`] is that run's state. Each gateway has a mesh
+//! [`Node`], whose *replica* records which prompt blocks each worker has cached.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -7,124 +10,132 @@ use std::fmt::Write as _;
 use covey_crdt::id::WorkerId;
 use covey_mesh::input::MonoTime;
 use covey_mesh::node::Node;
-
 use covey_sim::check::trace::{Collected, Collector, node_name, plan_hash};
 use covey_sim::scenario::Plan;
 use covey_sim::world::{Watch, World};
 
-/// Largest number of events.
-const EVENTS: usize = 30;
-/// Largest number of violations.
-const VIOLATIONS: usize = 5;
+/// The maximum number of events to list.
+const EVENTS_MAX: usize = 30;
+/// The maximum number of violations to list.
+const VIOLATIONS_MAX: usize = 5;
 
-/// Runs a plan. Returns its end and its last events.
+/// Runs a plan with tracing, and returns the final state and the most recent events.
 pub(super) fn run_traced(plan: &Plan) -> (World, Collected) {
     let collector = Collector::default();
     let watch = Watch {
         tracer: Some(Box::new(collector.clone())),
         ..Watch::default()
     };
+
     let mut world = World::new(plan.clone(), watch);
     world.run_to_end();
     (world, collector.take())
 }
 
-/// Describes a failed run. `args` selects its plan on a command line.
-pub(super) fn text(world: &World, steps: &Collected, args: &str) -> String {
+/// Describes a failed run. `arguments` are the command-line arguments that select the same plan.
+pub(super) fn describe(world: &World, trace: &Collected, arguments: &str) -> String {
     let violations = &world.outcome().violations;
+    let listed = &violations[..violations.len().min(VIOLATIONS_MAX)];
+    let omitted = violations.len() - listed.len();
+
     let mut text = String::new();
-    for violation in violations.iter().take(VIOLATIONS) {
+    for violation in listed {
         let _ = writeln!(
             text,
             "VIOLATION {}: {}",
             violation.invariant, violation.what
         );
     }
-    if violations.len() > VIOLATIONS {
-        let _ = writeln!(
-            text,
-            "  and {} more at the same time",
-            violations.len() - VIOLATIONS
-        );
+    if omitted > 0 {
+        let _ = writeln!(text, "  and {omitted} more at the same time");
     }
+
     let at_s = world.now_us() as f64 / 1e6;
-    let _ = writeln!(text, "at {at_s:.6} s, event {}", world.outcome().events);
     let hash = plan_hash(world.plan());
+    let version = env!("CARGO_PKG_VERSION");
+    let _ = writeln!(text, "at {at_s:.6} s, event {}", world.outcome().events);
     let _ = writeln!(
         text,
-        "repeat: covey-sim run {args}  (plan {hash}, covey-sim {})",
-        env!("CARGO_PKG_VERSION")
+        "repeat: covey-sim run {arguments}  (plan {hash}, covey-sim {version})"
     );
-    let _ = writeln!(text, "shrink: covey-sim shrink {args}");
-    let what: String = violations
+    let _ = writeln!(text, "shrink: covey-sim shrink {arguments}");
+
+    // Violations are free-form messages, so search their words for gateway and worker names.
+    let words = listed
         .iter()
-        .take(VIOLATIONS)
-        .map(|violation| format!("{} ", violation.what))
+        .flat_map(|violation| split_words(&violation.what))
         .collect();
-    let nodes = named_nodes(world, &what);
-    describe_involved(&mut text, world, &nodes, &named_workers(world, &what));
+    let gateways = mentioned_gateways(world, &words);
+    let workers = mentioned_workers(world, &words);
+    write_involved(&mut text, world, &gateways, &workers);
+
     let _ = writeln!(text, "\ncauses:");
-    for step in steps.causes(&nodes, EVENTS) {
-        let _ = writeln!(text, "{step}");
+    for event in trace.causes(&gateways, EVENTS_MAX) {
+        let _ = writeln!(text, "{event}");
     }
     text
 }
 
-/// Returns the words of a text that can be names.
-fn words(text: &str) -> BTreeSet<&str> {
-    text.split(|c: char| !c.is_ascii_alphanumeric() && c != '-')
-        .collect()
+/// Splits a message into words, keeping hyphenated names such as `gw-2` intact.
+fn split_words(message: &str) -> impl Iterator<Item = &str> {
+    message.split(|character: char| !character.is_ascii_alphanumeric() && character != '-')
 }
 
-/// Returns the gateways with a name or replica ID that occurs in the text.
-fn named_nodes(world: &World, text: &str) -> Vec<usize> {
-    let words = words(text);
-    let replica_id = |wanted: usize| {
-        world
+/// Returns the indices of the gateways whose name or current replica ID is among `words`.
+fn mentioned_gateways(world: &World, words: &BTreeSet<&str>) -> Vec<usize> {
+    let mut mentioned = Vec::new();
+
+    for gateway in 0..world.plan().nodes {
+        let replica_id = world
             .running()
-            .find(|(nth, _, _)| *nth == wanted)
-            .map(|(_, node, _)| node.replica_id())
-    };
-    let is_named = |node: &usize| {
-        let replica_id = replica_id(*node).map(|replica_id| format!("{replica_id:?}"));
-        words.contains(node_name(*node).as_str())
-            || replica_id.is_some_and(|replica_id| words.contains(replica_id.as_str()))
-    };
-    (0..world.plan().nodes).filter(is_named).collect()
-}
+            .find(|(index, _, _)| *index == gateway)
+            .map(|(_, node, _)| format!("{:?}", node.replica_id()));
 
-fn named_workers(world: &World, text: &str) -> Vec<WorkerId> {
-    let words = words(text);
-    let mut found: BTreeSet<&WorkerId> = BTreeSet::new();
-    for (_, node, _) in world.running() {
-        found.extend(
-            node.replica()
-                .records()
-                .map(|(id, _)| id)
-                .filter(|id| words.contains(id.name())),
-        );
+        if words.contains(node_name(gateway).as_str())
+            || replica_id.is_some_and(|id| words.contains(id.as_str()))
+        {
+            mentioned.push(gateway);
+        }
     }
-    found.into_iter().cloned().collect()
+    mentioned
 }
 
-fn describe_involved(text: &mut String, world: &World, nodes: &[usize], workers: &[WorkerId]) {
+/// Returns the workers that are known to a running gateway and whose name is among `words`.
+fn mentioned_workers(world: &World, words: &BTreeSet<&str>) -> Vec<WorkerId> {
+    let mut mentioned = BTreeSet::new();
+    for (_, node, _) in world.running() {
+        for (worker, _) in node.replica().records() {
+            if words.contains(worker.name()) {
+                mentioned.insert(worker);
+            }
+        }
+    }
+    mentioned.into_iter().cloned().collect()
+}
+
+/// Appends the state of `gateways` (or of all gateways, if that list is empty) and every gateway's view of `workers`.
+fn write_involved(text: &mut String, world: &World, gateways: &[usize], workers: &[WorkerId]) {
     let _ = writeln!(text, "\ngateways and workers involved:");
-    for (nth, node, now) in world.running() {
-        if nodes.is_empty() || nodes.contains(&nth) {
-            let _ = writeln!(text, "  {}", node_line(nth, node, now));
+
+    for (index, node, now) in world.running() {
+        let gateway = node_name(index);
+        if gateways.is_empty() || gateways.contains(&index) {
+            let _ = writeln!(text, "  {gateway} {}", describe_node(node, now));
         }
         for worker in workers {
-            worker_lines(text, nth, node, worker);
+            write_worker_view(text, &gateway, node, worker);
         }
     }
 }
 
-fn node_line(nth: usize, node: &Node, now: MonoTime) -> String {
+/// Summarizes a node's replication state in one line, for comparison with its peers. The digest is a hash of the
+/// replica, and the version vector says which updates (ops) have been applied to it.
+fn describe_node(node: &Node, now: MonoTime) -> String {
     let status = node.status(now);
     let linked = status.peers.iter().filter(|peer| peer.linked).count();
+
     format!(
-        "{} {:?}, digest {:?}, vector {} with {} replica IDs, clock {}, {} ops applied, {} held, {linked} peers linked",
-        node_name(nth),
+        "{:?}, digest {:?}, vector {} with {} replica IDs, clock {}, {} ops applied, {} held, {linked} peers linked",
         status.phase,
         node.replica().digest(),
         status.vector,
@@ -135,32 +146,35 @@ fn node_line(nth: usize, node: &Node, now: MonoTime) -> String {
     )
 }
 
-fn worker_lines(text: &mut String, nth: usize, node: &Node, worker: &WorkerId) {
+/// Appends what one gateway knows about a worker: its incarnation (which changes when the engine restarts), its cache
+/// size, and its cached blocks per model. Blocks at or below the watermark count as evicted.
+fn write_worker_view(text: &mut String, gateway: &str, node: &Node, worker: &WorkerId) {
     let Some(record) = node.replica().record(worker) else {
-        let _ = writeln!(text, "  {} has no record of {worker}", node_name(nth));
+        let _ = writeln!(text, "  {gateway} has no record of {worker}");
         return;
     };
-    let incarnation = &record.incarnation;
-    let capacity = record
-        .capacity_tokens
-        .map_or_else(|| "unknown".to_owned(), |tokens| format!("{tokens} tokens"));
+
+    let capacity = match record.capacity_tokens {
+        Some(tokens) => format!("{tokens} tokens"),
+        None => "unknown".to_owned(),
+    };
     let _ = writeln!(
         text,
-        "  {} has {worker} with incarnation {} {:?}, capacity {capacity}",
-        node_name(nth),
-        incarnation.counter,
-        incarnation.boot_id.as_str(),
+        "  {gateway} has {worker} with incarnation {} {:?}, capacity {capacity}",
+        record.incarnation.counter,
+        record.incarnation.boot_id.as_str(),
     );
-    for (_, keyspace, placed) in node.replica().holders().filter(|(id, _, _)| *id == worker) {
+
+    for (_, keyspace, cache) in node.replica().holders().filter(|(id, _, _)| *id == worker) {
         let _ = writeln!(
             text,
             "    {}: {} of {} blocks in {} segments, watermark {:?}, digest {:?}",
             keyspace.model.as_str(),
-            placed.blocks(),
-            placed.capacity(),
-            placed.segments(None).count(),
-            placed.watermark(),
-            placed.digest(),
+            cache.blocks(),
+            cache.capacity(),
+            cache.segments(None).count(),
+            cache.watermark(),
+            cache.digest(),
         );
     }
 }

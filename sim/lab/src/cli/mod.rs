@@ -1,7 +1,8 @@
-//! Commands of the simulator: run a scenario, size a fleet, play a recording, run many seeds, shrink a failure, run the built-in
-//! scenarios.
+//! The `covey-sim` commands for running scenarios, sizing fleets, playing recordings and testing the mesh protocol.
 //!
-//! Results go to standard output, and `--json` replaces their text. Progress and hints go to standard error.
+//! Results go to standard output, as text or (with `--json`) as JSON. Progress and hints go to standard error.
+//!
+//! Several commands accept a *mutant*: a deliberately planted bug, which verifies that the invariant checks detect it.
 
 mod args;
 mod calibrate;
@@ -13,12 +14,12 @@ pub mod history;
 mod plan;
 mod play;
 mod progress;
-mod question;
 mod run;
 mod scenario_args;
 mod scenarios;
 mod shrink;
 mod swarm;
+mod sweep_args;
 mod timeline;
 mod units;
 mod workload_swarm;
@@ -27,6 +28,7 @@ use std::collections::BTreeSet;
 use std::io::{self, Write as _};
 use std::path::Path;
 
+use anyhow::{Context as _, Result, bail};
 use covey_gateway::command_line::{COULD_NOT_RUN, exit_code};
 use covey_sim::check::mutant::{COMPILED_IN, MUTANTS, Mutant};
 use covey_sim::scenario::file::{Description, Rename};
@@ -43,8 +45,8 @@ pub use scenarios::{ScenariosArgs, scenarios};
 pub use shrink::{ShrinkArgs, shrink};
 pub use swarm::{SwarmArgs, swarm};
 
-/// Prints a text. A closed pipe is not an error. Any other error, such as a full disk, ends the process with exit code
-/// 2, so that a script does not continue with half of the results.
+/// Writes to standard output, ignoring a closed pipe. Any other error, such as a full disk, exits with code 2, so that
+/// scripts do not continue with partial results.
 fn print(text: &str) {
     if let Err(error) = io::stdout().write_all(text.as_bytes())
         && error.kind() != io::ErrorKind::BrokenPipe
@@ -55,10 +57,11 @@ fn print(text: &str) {
 }
 
 fn print_json(results: &impl Serialize) {
-    print(&(serde_json::to_string_pretty(results).expect("plain fields can be encoded") + "\n"));
+    let json = serde_json::to_string_pretty(results).expect("results are always serializable");
+    print(&(json + "\n"));
 }
 
-/// Prints a line that is not a result.
+/// Prints a line to standard error, ignoring write errors.
 fn hint(line: &str) {
     let _ = writeln!(io::stderr(), "{line}");
 }
@@ -75,45 +78,41 @@ fn warn_about_deprecated_names(description: &Description) {
     }
 }
 
-/// Writes a text file. The error names the file.
-fn write(file: &Path, text: &str) -> Result<(), String> {
-    std::fs::write(file, text)
-        .map_err(|error| format!("{} cannot be written: {error}", file.display()))
+/// Writes a text file, and includes its path in any error.
+fn write_file(path: &Path, text: &str) -> Result<()> {
+    std::fs::write(path, text).with_context(|| format!("{} cannot be written", path.display()))
 }
 
-/// Returns the mutants with this name; `all` stands for all.
-fn mutants(name: &str) -> Result<&'static [Mutant], String> {
+/// Resolves the value of `--mutant`, which is either one mutant's name or `all`.
+fn find_mutants(name: &str) -> Result<&'static [Mutant]> {
     if !COMPILED_IN {
-        return Err(
+        bail!(
             "--mutant needs a build with mutants: run `make mutants`, or \
              `cargo build --release -p covey-lab --features mutants --target-dir target/mutants`"
-                .to_owned(),
         );
     }
-    let nth = MUTANTS.iter().position(|mutant| mutant.name == name);
-    match nth {
-        Some(nth) => Ok(&MUTANTS[nth..=nth]),
-        None if name == "all" => Ok(MUTANTS),
-        None => {
-            let names: Vec<_> = MUTANTS.iter().map(|mutant| mutant.name).collect();
-            Err(format!(
-                "--mutant {name:?} is unknown: use one of {}",
-                names.join(", ")
-            ))
-        }
+
+    if let Some(mutant) = MUTANTS.iter().find(|mutant| mutant.name == name) {
+        return Ok(std::slice::from_ref(mutant));
     }
+    if name == "all" {
+        return Ok(MUTANTS);
+    }
+
+    let names: Vec<_> = MUTANTS.iter().map(|mutant| mutant.name).collect();
+    bail!(
+        "--mutant {name:?} is unknown: use one of {}",
+        names.join(", ")
+    )
 }
 
-/// Runs a command with a mutant, if one is named.
-fn with_mutant<T>(
-    name: Option<&str>,
-    command: impl FnOnce() -> Result<T, String>,
-) -> Result<T, String> {
-    match name.map(mutants).transpose()? {
-        None => command(),
-        Some([mutant]) => mutant.with(command),
-        Some(_) => {
-            Err("--mutant all is an option of `covey-sim swarm`: name one mutant".to_owned())
-        }
-    }
+/// Runs a command, with the given mutant enabled if there is one.
+fn with_mutant<T>(name: Option<&str>, command: impl FnOnce() -> Result<T>) -> Result<T> {
+    let Some(name) = name else {
+        return command();
+    };
+    let [mutant] = find_mutants(name)? else {
+        bail!("--mutant all only works with `covey-sim swarm`: name one mutant");
+    };
+    mutant.with(command)
 }

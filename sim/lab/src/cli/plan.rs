@@ -1,29 +1,33 @@
-//! `covey-sim plan`: finds the fewest workers, or the highest load, at which each method meets the SLO.
+//! `covey-sim plan` does capacity planning. For each routing method, it searches for the fewest workers or the highest
+//! load at which the simulated fleet meets its SLO.
+//!
+//! If `--set` has several values, the search is repeated for each combination of them (each *sweep point*).
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Instant;
 
+use anyhow::{Result, bail};
 use clap::{Args, ValueEnum};
 use covey_sim::compare::{Goal, Method, size};
 use covey_sim::scenario::file::{Description, Scenario};
 use parking_lot::Mutex;
 use serde_json::json;
 
-use super::question::QuestionArgs;
-use super::{exit_code, hint, print};
-use crate::report::{Point, of_sizings};
+use super::sweep_args::SweepArgs;
+use super::{exit_code, hint, print, warn_about_deprecated_names};
+use crate::report::{SweepPoint, sizing_report};
 
-/// Shortest time between two lines of progress in seconds.
-const LINE_EVERY_S: u64 = 5;
+/// The minimum time between progress lines, in seconds.
+const LOG_INTERVAL_S: u64 = 5;
 
 /// The engine model has no per-request cost in a decode step, so large batches decode faster than on real GPUs.
 const TPOT_WARNING: &str = "Warning: plan underestimates the workers needed for a tight limit on the time per output token (TPOT).";
 
-/// Arguments of `covey-sim plan`.
+/// Arguments for `covey-sim plan`.
 #[derive(Args, Debug)]
 #[command(
-    after_help = "The table [slo] of the file is the SLO. To start a file: covey-sim run --example > fleet.toml"
+    after_help = "The file's [slo] table defines the SLO. To create a file: covey-sim run --example > fleet.toml"
 )]
 pub struct PlanArgs {
     /// Scenario file in TOML
@@ -32,96 +36,136 @@ pub struct PlanArgs {
     /// What to search for
     #[arg(long, value_name = "WHAT", default_value = "workers")]
     find: Find,
-    /// Change only the workers of this group [default: all groups of a model, in the proportions of the file]
+    /// Resize only this worker group [default: all of a model's groups, keeping their proportions]
     #[arg(long, value_name = "NAME")]
     group: Vec<String>,
-    /// First seed [default: that of the file]
+    /// First seed [default: the seed in the file]
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
     #[command(flatten)]
-    question: QuestionArgs,
+    sweep: SweepArgs,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Find {
-    /// The fewest workers for the load of the file
+    /// The fewest workers that can serve the configured load
     Workers,
-    /// The highest steady load for the workers of the file
+    /// The highest load that the configured workers can sustain
     Load,
 }
 
-/// Prints the answer for each method. The exit code is 1 if the first method cannot meet the SLO.
+impl PlanArgs {
+    fn goal(&self) -> Result<Goal<'_>> {
+        match self.find {
+            Find::Workers => Ok(Goal::Workers(&self.group)),
+            Find::Load if self.group.is_empty() => Ok(Goal::Load),
+            Find::Load => bail!("--find load does not resize the fleet; remove --group"),
+        }
+    }
+
+    /// Reconstructs the command line for the HTML report, apart from the options in [`SweepArgs`].
+    fn to_command_line(&self) -> String {
+        let mut command = format!("covey-sim plan {}", self.file.display());
+        if matches!(self.find, Find::Load) {
+            command += " --find load";
+        }
+        for group in &self.group {
+            command += &format!(" --group {group}");
+        }
+        if let Some(seed) = self.seed {
+            command += &format!(" --seed {seed}");
+        }
+        command
+    }
+}
+
+/// Runs the searches and prints the report. The exit code is 1 if the first method meets the SLO at no sweep point.
 ///
 /// # Errors
-/// If the scenario is invalid, or the report cannot be written.
-pub fn plan(args: &PlanArgs) -> Result<ExitCode, String> {
-    let (goal, options) = match args.find {
-        Find::Workers => (
-            Goal::Workers(&args.group),
-            args.group
-                .iter()
-                .map(|it| format!(" --group {it}"))
-                .collect(),
-        ),
-        Find::Load if args.group.is_empty() => (Goal::Load, " --find load".to_owned()),
-        Find::Load => return Err("--find load changes no workers; remove --group".to_owned()),
-    };
-    let all = args.question.read_each(args.seed, |overrides| {
-        let read = Description::read(&args.file, overrides).and_then(|it| Ok((it.scenario()?, it)));
-        read.map_err(|why| why.to_string())
+/// Fails if the scenario is invalid or the report cannot be written.
+pub fn plan(args: &PlanArgs) -> Result<ExitCode> {
+    let goal = args.goal()?;
+    let inputs = args.sweep.load_points(args.seed, |overrides| {
+        let description = Description::read(&args.file, overrides)?;
+        Ok((description.scenario()?, description))
     })?;
-
-    for (_, (_, description)) in &all {
-        super::warn_about_deprecated_names(description);
+    for (_, (_, description)) in &inputs {
+        warn_about_deprecated_names(description);
     }
 
     // The warning precedes all progress lines. With --json, standard output must contain only the JSON document.
-    if args.question.json {
+    if args.sweep.json {
         hint(TPOT_WARNING);
     } else {
         print(&format!("{TPOT_WARNING}\n\n"));
     }
 
-    let (started, progress) = (Instant::now(), Mutex::new((0, 0)));
-    let on_run = |method: Method, scenario: &Scenario| {
-        let ((runs, due_s), now_s) = (&mut *progress.lock(), started.elapsed().as_secs());
-        *runs += 1;
-        if now_s >= *due_s {
-            *due_s = now_s + LINE_EVERY_S;
-            let method = if scenario.methods.contains(&method) {
-                method.to_string()
-            } else {
-                "a first guess".to_owned()
-            };
-            let (workers, load) = (scenario.plan.workers, scenario.plan.traffic()[0].arrivals);
-            hint(&format!(
-                "run {runs} after {now_s} s: {method} with {workers} workers and {load}"
-            ));
-        }
-    };
-    let (mut points, mut file) = (Vec::new(), String::new());
-    for (settings, (scenario, description)) in all {
-        points.push(Point {
+    let progress = Mutex::new(SearchProgress::start());
+    let mut points = Vec::new();
+    let mut scenario_toml = String::new();
+    for (settings, (scenario, description)) in inputs {
+        let results = size(&description, goal, &|method, trial| {
+            progress.lock().on_run(method, trial)
+        })?;
+        points.push(SweepPoint {
             settings,
             scenario,
-            results: size(&description, goal, &on_run).map_err(|error| error.to_string())?,
+            results,
         });
-        description.text().clone_into(&mut file);
+        description.text().clone_into(&mut scenario_toml);
     }
-    let seed: String = args
-        .seed
-        .iter()
-        .map(|seed| format!(" --seed {seed}"))
-        .collect();
-    let command = format!("covey-sim plan {}{options}{seed}", args.file.display());
-    let mut report = of_sizings(&points, goal);
+
+    let mut report = sizing_report(&points, goal);
     report.warning = Some(TPOT_WARNING);
-    args.question.answer(
+    args.sweep.print_results(
         &report,
         &points,
-        |it| json!({ "methods": it.results }),
-        &command,
-        &file,
-    )?;
-    Ok(exit_code(points.iter().any(|it| it.results[0].is_met)))
+        |point| json!({ "methods": point.results }),
+    );
+    args.sweep
+        .write_html(&report, args.to_command_line(), &scenario_toml)?;
+
+    let is_slo_met = points.iter().any(|point| point.results[0].is_met);
+    Ok(exit_code(is_slo_met))
+}
+
+/// Logs the search's progress. There is no progress bar, because the number of runs is not known in advance.
+struct SearchProgress {
+    started: Instant,
+    runs: u64,
+    /// The earliest time for the next line, in seconds since the start.
+    next_log_s: u64,
+}
+
+impl SearchProgress {
+    fn start() -> Self {
+        Self {
+            started: Instant::now(),
+            runs: 0,
+            next_log_s: 0,
+        }
+    }
+
+    /// Counts a simulation run, and logs its fleet size and load unless a line was printed recently.
+    fn on_run(&mut self, method: Method, scenario: &Scenario) {
+        self.runs += 1;
+        let elapsed_s = self.started.elapsed().as_secs();
+        if elapsed_s < self.next_log_s {
+            return;
+        }
+        self.next_log_s = elapsed_s + LOG_INTERVAL_S;
+
+        // The search may find its starting point with a method that the user did not ask for.
+        let label = if scenario.methods.contains(&method) {
+            method.to_string()
+        } else {
+            "a first guess".to_owned()
+        };
+        let workers = scenario.plan.workers;
+        let load = scenario.plan.traffic()[0].arrivals;
+        hint(&format!(
+            "run {} after {elapsed_s} s: {label} with {workers} workers and {load}",
+            self.runs
+        ));
+    }
 }

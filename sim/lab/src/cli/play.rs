@@ -1,36 +1,41 @@
-//! `covey-sim play` and `run --watch`: shows a recording of real gateways or a simulated run on the dashboard's page.
+//! Serves the dashboard in playback mode, for `covey-sim play` and `covey-sim run --watch`.
+//!
+//! A recording is a sequence of snapshots in JSON Lines format. Each snapshot shows all gateways and workers at one
+//! moment, and comes either from real gateways or from a simulation.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 
+use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use covey_gateway::dashboard::{History, Info, is_built, router};
 use covey_status::{MeshSnapshot, SCHEMA, VERSION};
+use covey_worker::http::shutdown_signal;
 use tokio::net::TcpListener;
 
 use super::history::SNAPSHOTS_MAX;
 use super::{hint, print};
-use covey_worker::http::shutdown_signal;
 
-/// Largest size of a recording in bytes. The page loads it completely.
-const RECORDING_BYTES_MAX: u64 = 256 * 1024 * 1024;
+const MIB: u64 = 1024 * 1024;
+/// The size limit for a recording, because the browser loads all of it into memory.
+const RECORDING_BYTES_MAX: u64 = 256 * MIB;
 
-/// Arguments of `covey-sim play`.
+/// Arguments for `covey-sim play`.
 #[derive(Args, Debug)]
 pub struct PlayArgs {
-    /// Snapshots of a mesh, from `curl HOST:9080/api/recording`
+    /// Recording to play, from `curl HOST:9080/api/recording`
     #[arg(value_name = "FILE")]
     recording: PathBuf,
     #[command(flatten)]
     listen: ListenArgs,
 }
 
-/// The address of the dashboard.
+/// The dashboard's listen address.
 #[derive(Args, Debug)]
 pub(super) struct ListenArgs {
-    /// Address of the dashboard; port 0 selects a free port
+    /// Dashboard address; port 0 selects a free port
     #[arg(
         long,
         value_name = "ADDR:PORT",
@@ -41,69 +46,72 @@ pub(super) struct ListenArgs {
 }
 
 impl ListenArgs {
-    pub(super) async fn bind(&self) -> Result<TcpListener, String> {
-        let bound = TcpListener::bind(self.listen).await;
-        bound.map_err(|error| {
-            format!(
-                "--listen {}: {error}; use another port, or 0 for a free one",
-                self.listen
-            )
-        })
+    pub(super) async fn bind(&self) -> Result<TcpListener> {
+        let address = self.listen;
+        match TcpListener::bind(address).await {
+            Ok(listener) => Ok(listener),
+            Err(error) => {
+                bail!("--listen {address}: {error}; use another port, or 0 for a free one")
+            }
+        }
     }
 }
 
-/// Recorded snapshots with a title.
+/// A recording held in memory.
 pub(super) struct Recording {
+    /// The title shown on the dashboard.
     label: String,
-    lines: Vec<u8>,
-    last: Option<MeshSnapshot>,
-    snapshots: usize,
+    json_lines: Vec<u8>,
+    last_snapshot: Option<MeshSnapshot>,
+    snapshot_count: usize,
 }
 
 impl Recording {
     pub(super) const fn new(label: String) -> Self {
         Self {
             label,
-            lines: Vec::new(),
-            last: None,
-            snapshots: 0,
+            json_lines: Vec::new(),
+            last_snapshot: None,
+            snapshot_count: 0,
         }
     }
 
-    /// Appends a snapshot. Returns whether there is space for more.
+    /// Appends a snapshot, and returns whether there is space for more.
     pub(super) fn add(&mut self, snapshot: MeshSnapshot) -> bool {
-        serde_json::to_writer(&mut self.lines, &snapshot).expect("plain data into memory");
-        self.lines.push(b'\n');
-        self.snapshots += 1;
-        self.last = Some(snapshot);
+        serde_json::to_writer(&mut self.json_lines, &snapshot)
+            .expect("snapshots are always serializable");
+        self.json_lines.push(b'\n');
+        self.snapshot_count += 1;
+        self.last_snapshot = Some(snapshot);
+
         !self.is_full()
     }
 
     const fn is_full(&self) -> bool {
-        self.snapshots >= SNAPSHOTS_MAX || self.lines.len() as u64 > RECORDING_BYTES_MAX
+        self.snapshot_count >= SNAPSHOTS_MAX || self.json_lines.len() as u64 > RECORDING_BYTES_MAX
     }
 }
 
-/// Plays a recording until the process receives a signal to stop.
+/// Plays a recording file until the process receives a shutdown signal.
 ///
 /// # Errors
-/// If the recording cannot be read, or the address cannot be used.
-pub async fn play(args: &PlayArgs) -> Result<ExitCode, String> {
-    let recording = read(&args.recording)?;
+/// Fails if the recording cannot be read or the address cannot be bound.
+pub async fn play(args: &PlayArgs) -> Result<ExitCode> {
+    let recording = load_recording(&args.recording)?;
     serve(args.listen.bind().await?, recording).await?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Serves the page until the process receives a signal to stop.
-pub(super) async fn serve(listener: TcpListener, recording: Recording) -> Result<(), String> {
-    let address = listener.local_addr().map_err(|error| error.to_string())?;
+/// Prints the dashboard's URL, and serves the recording there until the process receives a shutdown signal.
+pub(super) async fn serve(listener: TcpListener, recording: Recording) -> Result<()> {
+    let address = listener.local_addr()?;
     print(&format!(
         "\n{}, {} snapshots: http://{address}/  (Ctrl-C stops)\n",
-        recording.label, recording.snapshots
+        recording.label, recording.snapshot_count
     ));
     if recording.is_full() {
         hint(
-            "The recording is full and can end before the run. For a simulated run, use a larger --every.",
+            "The recording is full and may not cover the whole run. For a simulated run, use a larger --every.",
         );
     }
     if !is_built() {
@@ -111,73 +119,85 @@ pub(super) async fn serve(listener: TcpListener, recording: Recording) -> Result
             "This build does not include the dashboard. To add it, install npm, run `make dashboard` and build again.",
         );
     }
+
+    // The endpoints that normally report live state serve the recording's last snapshot.
     let history = Arc::new(History::default());
-    if let Some(last) = recording.last {
-        history.push(last, None);
+    if let Some(snapshot) = recording.last_snapshot {
+        history.push(snapshot, None);
     }
     let info = Info {
         mode: "playback".to_owned(),
         label: recording.label,
         package_version: env!("CARGO_PKG_VERSION").to_owned(),
     };
-    let routes = router(info, Arc::clone(&history), Some(recording.lines.into()));
-    let stopped = async move {
+    let routes = router(
+        info,
+        Arc::clone(&history),
+        Some(recording.json_lines.into()),
+    );
+
+    let shutdown = async move {
         shutdown_signal().await;
+        // End any open snapshot streams, which would otherwise block the graceful shutdown.
         history.close();
     };
     axum::serve(listener, routes)
-        .with_graceful_shutdown(stopped)
+        .with_graceful_shutdown(shutdown)
         .await
-        .map_err(|error| format!("serving ended: {error}"))
+        .context("the dashboard server failed")
 }
 
-/// Reads a recording and checks every snapshot.
-fn read(path: &Path) -> Result<Recording, String> {
+/// Reads a recording file, and checks that it has at least one snapshot and that all snapshots have a supported format.
+fn load_recording(path: &Path) -> Result<Recording> {
     let name = path.display();
-    let unreadable = |error: std::io::Error| format!("recording {name} cannot be read: {error}");
-    let bytes = std::fs::metadata(path).map_err(unreadable)?.len();
-    if bytes > RECORDING_BYTES_MAX {
-        let (is, max) = (bytes >> 20, RECORDING_BYTES_MAX >> 20);
-        return Err(format!(
-            "recording {name} has {is} MiB, but the page loads at most {max}: remove some lines, each line is one snapshot"
-        ));
-    }
-    let text = std::fs::read_to_string(path).map_err(unreadable)?;
-    let label = path.file_name().map_or_else(
-        || name.to_string(),
-        |file| file.to_string_lossy().into_owned(),
-    );
-    let mut recording = Recording::new(label);
-    let lines: Vec<&str> = text.lines().collect();
-    for (nth, line) in lines.iter().enumerate() {
+    let text = read_with_size_limit(path)?;
+    let line_count = text.lines().count();
+
+    let label = path.file_name().unwrap_or(path.as_os_str());
+    let mut recording = Recording::new(label.to_string_lossy().into_owned());
+
+    for (number, line) in (1..).zip(text.lines()) {
         if line.trim().is_empty() {
             continue;
         }
-        match serde_json::from_str::<MeshSnapshot>(line) {
-            Ok(snapshot) if snapshot.schema == SCHEMA && snapshot.version <= VERSION => {
-                recording.add(snapshot);
-            }
-            Ok(snapshot) => {
-                let (schema, version) = (snapshot.schema, snapshot.version);
-                return Err(format!(
-                    "recording {name}, line {}: {schema:?} version {version}, supported is {SCHEMA:?} up to {VERSION}",
-                    nth + 1
-                ));
-            }
-            // A recorder that was killed leaves an incomplete last line.
-            Err(_) if nth + 1 == lines.len() && recording.snapshots > 0 => {}
-            Err(error) => {
-                return Err(format!(
-                    "recording {name}, line {}: not a snapshot: {error}",
-                    nth + 1
-                ));
-            }
+
+        let snapshot: MeshSnapshot = match serde_json::from_str(line) {
+            Ok(snapshot) => snapshot,
+            // Tolerate a truncated last line, which an interrupted recorder leaves behind.
+            Err(_) if number == line_count && recording.snapshot_count > 0 => break,
+            Err(error) => bail!("recording {name}, line {number}: not a snapshot: {error}"),
+        };
+        if snapshot.schema != SCHEMA || snapshot.version > VERSION {
+            bail!(
+                "recording {name}, line {number}: found {:?} version {}, but expected {SCHEMA:?} up to {VERSION}",
+                snapshot.schema,
+                snapshot.version
+            );
         }
+        recording.add(snapshot);
     }
-    if recording.snapshots == 0 {
-        return Err(format!(
-            "recording {name} has no snapshots; `curl HOST:9080/api/recording > FILE` saves the recording of a gateway"
-        ));
+
+    if recording.snapshot_count == 0 {
+        bail!(
+            "recording {name} has no snapshots; save a gateway's recording with `curl HOST:9080/api/recording > FILE`"
+        );
     }
     Ok(recording)
+}
+
+/// Reads a recording's text, unless the file is larger than [`RECORDING_BYTES_MAX`].
+fn read_with_size_limit(path: &Path) -> Result<String> {
+    let name = path.display();
+    let context = || format!("recording {name} cannot be read");
+
+    let bytes = std::fs::metadata(path).with_context(context)?.len();
+    if bytes > RECORDING_BYTES_MAX {
+        bail!(
+            "recording {name} is {} MiB, but the dashboard loads at most {}: remove some lines (each is one snapshot)",
+            bytes / MIB,
+            RECORDING_BYTES_MAX / MIB
+        );
+    }
+
+    std::fs::read_to_string(path).with_context(context)
 }

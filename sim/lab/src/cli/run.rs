@@ -1,41 +1,47 @@
-//! `covey-sim run`: compares routing methods in a scenario, or checks the invariants in one.
+//! `covey-sim run` simulates a scenario in one of two modes:
 //!
-//! Standard output depends only on the scenario. Progress and hints go to standard error.
+//! - A *comparison* runs each routing method once per seed, and reports their performance. If `--set` has several
+//!   values, the comparison is repeated for each combination of them (each *sweep point*).
+//! - A *checked run* runs once, and verifies the mesh protocol's invariants.
+//!
+//! In both modes, the scenario's `[expect]` table can list expectations that the results must meet. Standard output
+//! depends only on the scenario. Progress and hints go to standard error.
 
 use std::process::ExitCode;
 
+use anyhow::{Result, bail};
 use clap::Args;
+use covey_sim::check::run::CheckedRun;
+use covey_sim::compare::{Comparison, compare};
+use covey_sim::scenario::file::{EXAMPLE, Overrides, Scenario, Setting, seconds};
+use covey_sim::world::World;
 use parking_lot::Mutex;
 use serde_json::json;
 
 use super::checked::{self, CheckArgs};
-use super::history::{HistoryArgs, Recorder, record_history};
+use super::history::{HistoryArgs, PeriodicRecorder, record_history};
 use super::play::{ListenArgs, Recording, serve};
 use super::progress::Progress;
-use super::question::QuestionArgs;
 use super::scenario_args::{ScenarioArgs, Selected};
+use super::sweep_args::SweepArgs;
 use super::{exit_code, hint, print, with_mutant};
-use crate::report::{Point, of_comparison, of_sweep};
-use covey_sim::check::run::CheckedRun;
-use covey_sim::compare::{Comparison, compare};
-use covey_sim::scenario::file::{EXAMPLE, Overrides, Scenario, seconds};
-use covey_sim::world::World;
+use crate::report::{SweepPoint, comparison_report, sweep_report};
 
-/// Arguments of `covey-sim run`.
+/// Arguments for `covey-sim run`.
 #[derive(Args, Debug)]
 #[command(
     after_help = "Without a file, a small example runs. To start your own: covey-sim run --example > fleet.toml"
 )]
 pub struct RunArgs {
-    /// Print the file of the example, as a starting point
+    /// Print the example scenario file, as a starting point
     #[arg(long, exclusive = true)]
     example: bool,
     #[command(flatten)]
-    question: QuestionArgs,
-    /// Scale the workers and their load down, and run only the first seed
+    sweep: SweepArgs,
+    /// Scale down the fleet and its load, and run only the first seed
     #[arg(long)]
     quick: bool,
-    /// Afterwards, play the run of the first method on the dashboard
+    /// After the simulation, play the first method's run on the dashboard
     #[arg(long, conflicts_with = "json")]
     watch: bool,
     #[command(flatten, next_help_heading = "With --watch")]
@@ -48,135 +54,170 @@ pub struct RunArgs {
     checks: CheckArgs,
 }
 
-/// Runs a scenario and prints its results.
+/// Runs a scenario and prints its results. The exit code is 1 if an invariant check or an expectation fails.
 ///
 /// # Errors
-/// If the scenario is invalid, a file cannot be written, or the address of the dashboard cannot be used.
-pub async fn run(args: &RunArgs) -> Result<ExitCode, String> {
+/// Fails if the scenario is invalid, a file cannot be written, or the dashboard address cannot be bound.
+pub async fn run(args: &RunArgs) -> Result<ExitCode> {
     if args.example {
         print(EXAMPLE);
         return Ok(ExitCode::SUCCESS);
     }
-    let select = |overrides: Overrides<'_>| {
-        args.scenario.select(Overrides {
-            is_quick: args.quick,
-            ..overrides
-        })
-    };
-    let all = args.question.read_each(None, select)?;
-    let is_checked = all.iter().any(|(_, it)| matches!(it, Selected::Checked(_)));
-    if all.len() > 1 && (is_checked || args.watch) {
-        return Err(
-            "--watch and checks of the invariants show one run; give each --set one value"
-                .to_owned(),
-        );
-    }
-    if is_checked && args.question.report.is_some() {
-        return Err("--report needs a file without `check = true`".to_owned());
-    }
-    // An address in use is reported before a long run.
+    let scenarios = load_scenarios(args)?;
+
+    // Bind first, so that a busy port is reported before a long simulation.
     let listener = if args.watch {
         Some(args.listen.bind().await?)
     } else {
         None
     };
+
     let mut recording = Recording::new(args.scenario.title());
-    let (mut points, mut file, mut is_good) = (Vec::new(), String::new(), true);
-    for (settings, selected) in all {
+    let mut points = Vec::new();
+    let mut scenario_toml = String::new();
+    let mut passed = true;
+    for (settings, selected) in scenarios {
         match selected {
             Selected::Checked(run) => {
-                is_good = with_mutant(args.scenario.mutant.as_deref(), || {
-                    run_checked(args, &run, &mut recording)
-                })?
+                let mutant = args.scenario.mutant.as_deref();
+                passed = with_mutant(mutant, || run_checked(args, &run, &mut recording))?;
             }
-            Selected::Compared(scenario, text) => {
-                settings
-                    .iter()
-                    .for_each(|setting| hint(&format!("simulating {setting}")));
-                let results = run_compared(args, &scenario, &mut recording)?;
-                is_good &= results.expectations.iter().all(|verdict| verdict.is_met);
-                points.push(Point {
+            Selected::Comparison { scenario, toml } => {
+                for setting in &settings {
+                    hint(&format!("simulating {setting}"));
+                }
+                let results = run_comparison(args, &scenario, &mut recording)?;
+
+                passed &= results.expectations.iter().all(|verdict| verdict.is_met);
+                points.push(SweepPoint {
                     settings,
                     scenario: *scenario,
                     results,
                 });
-                file = text;
+                scenario_toml = toml;
             }
         }
     }
-    answer(args, &points, &file)?;
+
+    report_comparisons(args, &points, &scenario_toml)?;
     if let Some(listener) = listener {
         serve(listener, recording).await?;
     }
-    Ok(exit_code(is_good))
+    Ok(exit_code(passed))
 }
 
-/// Returns whether the invariants hold and all expectations are met.
-fn run_checked(
-    args: &RunArgs,
-    run: &CheckedRun,
-    recording: &mut Recording,
-) -> Result<bool, String> {
-    let (every_ms, viewer) = args.history.check(&run.plan)?;
-    let is_sound = checked::run(run, &args.scenario, &args.checks, args.question.json)?;
+/// Returns the swept settings and the scenario for each sweep point. Rejects options that conflict with a sweep or with
+/// a checked run.
+fn load_scenarios(args: &RunArgs) -> Result<Vec<(Vec<Setting>, Selected)>> {
+    let scenarios = args.sweep.load_points(None, |overrides| {
+        args.scenario.select(Overrides {
+            is_quick: args.quick,
+            ..overrides
+        })
+    })?;
+
+    let is_sweep = scenarios.len() > 1;
+    let is_checked = scenarios
+        .iter()
+        .any(|(_, selected)| matches!(selected, Selected::Checked(_)));
+    if is_sweep && (is_checked || args.watch) {
+        bail!("--watch and invariant checks do not support sweeps; give each --set one value");
+    }
+    if is_checked && args.sweep.report.is_some() {
+        bail!("--report needs a file without `check = true`");
+    }
+    Ok(scenarios)
+}
+
+/// Performs a checked run and prints its result. Returns whether all invariants held and all expectations were met.
+fn run_checked(args: &RunArgs, run: &CheckedRun, recording: &mut Recording) -> Result<bool> {
+    let interval_ms = args.history.interval_ms(&run.plan)?;
+    let viewer = args.history.viewer(&run.plan)?;
+    let passed = checked::run(run, &args.scenario, &args.checks, args.sweep.json)?;
+
+    // The simulation is deterministic, so a second run records exactly what the first one checked.
     if args.watch {
-        record_history(&run.plan, every_ms, viewer, |snapshot| {
+        record_history(&run.plan, interval_ms, viewer, |snapshot| {
             recording.add(snapshot)
         });
     }
-    Ok(is_sound)
+    Ok(passed)
 }
 
-fn run_compared(
+/// Runs every method with every seed, showing progress. With `--watch`, records the first run for the dashboard.
+fn run_comparison(
     args: &RunArgs,
     scenario: &Scenario,
     recording: &mut Recording,
-) -> Result<Comparison, String> {
+) -> Result<Comparison> {
     if args.checks.is_any_set() || args.scenario.mutant.is_some() {
-        return Err(
-            "--save, --event-log, --until and --mutant need --seed, --scenario, or a file with `check = true`".to_owned(),
+        bail!(
+            "--save, --event-log, --until and --mutant need --seed, --scenario, or a file with `check = true`"
         );
     }
-    let (every_ms, viewer) = args.history.check(&scenario.plan)?;
+
+    let interval_ms = args.history.interval_ms(&scenario.plan)?;
+    let viewer = args.history.viewer(&scenario.plan)?;
+    let recorder = PeriodicRecorder::new(&scenario.plan, interval_ms, viewer);
+    // The runs execute in parallel, so the callback below needs a lock to mutate anything.
+    let recording_state = Mutex::new((recorder, recording));
+
     let runs = scenario.methods.len() * scenario.seeds as usize;
     let progress = Progress::new(runs, scenario.plan.faults_ms);
-    let recorder = Mutex::new((Recorder::new(&scenario.plan, every_ms, viewer), recording));
-    compare(scenario, &|run, world| {
-        progress.advance(run, done_ms(scenario, world));
-        if args.watch && run == 0 {
-            let (recorder, recording) = &mut *recorder.lock();
+    let comparison = compare(scenario, &|run_index, world| {
+        progress.advance(run_index, progress_ms(scenario, world));
+        if args.watch && run_index == 0 {
+            let (recorder, recording) = &mut *recording_state.lock();
             recorder.observe(world, |snapshot| recording.add(snapshot));
         }
-    })
-    .map_err(|error| error.to_string())
+    })?;
+    Ok(comparison)
 }
 
-/// Returns how far a run is, as a part of its planned time. An automatic warm-up counts as its first half.
-fn done_ms(scenario: &Scenario, world: &World) -> u64 {
-    let (now_ms, run_ms) = (world.now_us() / 1_000, scenario.plan.faults_ms);
-    match (scenario.settles, world.is_warming_up()) {
-        (false, _) => now_ms,
-        (true, true) => run_ms * now_ms / (now_ms + run_ms) / 2,
-        (true, false) => {
-            run_ms / 2 + (now_ms - world.plan().serving.as_ref().map_or(0, |it| it.from_ms)) / 2
-        }
+/// Returns a run's position on a progress bar whose full length is the planned duration.
+fn progress_ms(scenario: &Scenario, world: &World) -> u64 {
+    let now_ms = world.now_us() / 1_000;
+    let planned_ms = scenario.plan.faults_ms;
+    let has_automatic_warmup = scenario.settles;
+    if !has_automatic_warmup {
+        return now_ms;
     }
+
+    // An automatic warm-up has no known length, so it approaches the middle of the bar asymptotically.
+    if world.is_warming_up() {
+        return planned_ms * now_ms / (now_ms + planned_ms) / 2;
+    }
+
+    // The measurement fills the second half.
+    let measurement_start_ms = world
+        .plan()
+        .serving
+        .as_ref()
+        .map_or(0, |serving| serving.from_ms);
+    planned_ms / 2 + (now_ms - measurement_start_ms) / 2
 }
 
-fn answer(args: &RunArgs, points: &[Point<Comparison>], file: &str) -> Result<(), String> {
+/// Prints the comparison results, and writes the HTML report if requested.
+fn report_comparisons(
+    args: &RunArgs,
+    points: &[SweepPoint<Comparison>],
+    scenario_toml: &str,
+) -> Result<()> {
     let report = match points {
+        // A checked run has already printed its result.
         [] => return Ok(()),
-        [only] => of_comparison(&only.scenario, &only.results),
-        _ => of_sweep(points),
+        [only] => comparison_report(&only.scenario, &only.results),
+        _ => sweep_report(points),
     };
-    let command = format!(
-        "covey-sim run {}{}",
-        args.scenario.as_text(),
-        if args.quick { " --quick" } else { "" }
-    );
-    args.question
-        .answer(&report, points, to_json, &command, file)?;
-    if args.scenario.is_example() && !args.question.json {
+    args.sweep.print_results(&report, points, to_json);
+
+    let mut command = format!("covey-sim run {}", args.scenario.to_command_line());
+    if args.quick {
+        command += " --quick";
+    }
+    args.sweep.write_html(&report, command, scenario_toml)?;
+
+    if args.scenario.is_example() && !args.sweep.json {
         hint(
             "\nThis was an example fleet. To describe yours: covey-sim run --example > fleet.toml",
         );
@@ -184,31 +225,34 @@ fn answer(args: &RunArgs, points: &[Point<Comparison>], file: &str) -> Result<()
     Ok(())
 }
 
-fn to_json(point: &Point<Comparison>) -> serde_json::Value {
-    let (scenario, comparison) = (&point.scenario, &point.results);
-    let first = &comparison.methods[0].runs[0].results;
-    // All these times count from the first request of the first run.
-    let seconds = |plan_ms| {
-        seconds(plan_ms)
-            + if scenario.settles {
-                first.warmup_s
-            } else {
-                0.0
-            }
+/// Converts one comparison to the `--json` format. Times refer to the first run, and count from its first request.
+fn to_json(point: &SweepPoint<Comparison>) -> serde_json::Value {
+    let scenario = &point.scenario;
+    let comparison = &point.results;
+    let first_run = &comparison.methods[0].runs[0].results;
+
+    // An automatic warm-up delays all faults by however long it took.
+    let has_automatic_warmup = scenario.settles;
+    let delay_s = if has_automatic_warmup {
+        first_run.warmup_s
+    } else {
+        0.0
     };
-    let faults = scenario.faults.iter().map(|fault| {
-        json!({
+    let mut faults = Vec::new();
+    for fault in &scenario.faults {
+        faults.push(json!({
             "name": fault.name,
-            "from_s": seconds(fault.during_ms.start),
-            "to_s": seconds(fault.during_ms.end),
-        })
-    });
+            "from_s": seconds(fault.during_ms.start) + delay_s,
+            "to_s": seconds(fault.during_ms.end) + delay_s,
+        }));
+    }
+
     json!({
         "gateways": scenario.plan.nodes,
         "workers": scenario.plan.workers,
-        "duration_s": first.warmup_s + first.measured_s,
-        "warmup_s": first.warmup_s,
-        "faults": faults.collect::<Vec<_>>(),
+        "duration_s": first_run.warmup_s + first_run.measured_s,
+        "warmup_s": first_run.warmup_s,
+        "faults": faults,
         "methods": comparison.methods,
         "expectations": comparison.expectations,
     })

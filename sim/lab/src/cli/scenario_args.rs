@@ -1,12 +1,18 @@
-//! [`ScenarioArgs`]: the arguments that select a scenario: a file, a seed of the swarm, or a built-in one.
+//! The arguments with which `run` and `shrink` select a scenario: a file, a built-in scenario, or the random faults
+//! that `covey-sim swarm` generates from a seed.
 
 use std::path::{Path, PathBuf};
 
+use anyhow::{Result, bail};
 use clap::Args;
-
 use covey_sim::check::run::CheckedRun;
 use covey_sim::scenario::file::{Description, EXAMPLE, Overrides, Scenario};
 use covey_sim::scenario::{Plan, presets};
+
+use super::warn_about_deprecated_names;
+
+/// The help heading for options that apply only to runs that check invariants.
+pub(super) const CHECKS_HEADING: &str = "Protocol checks";
 
 /// Arguments that select a scenario.
 #[derive(Args, Clone, Debug)]
@@ -14,74 +20,81 @@ pub(super) struct ScenarioArgs {
     /// Scenario file in TOML
     #[arg(value_name = "FILE")]
     file: Option<PathBuf>,
-    /// First seed of the file. Without a file, use the random faults that `swarm` draws from this seed
+    /// Override the file's first seed. Without a file, run the random faults that `swarm` generates from this seed
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
-    /// Instead of a file, use a built-in scenario of `covey-sim scenarios`
-    #[arg(long, value_name = "NAME", conflicts_with_all = ["seed", "file"], help_heading = CHECKS)]
+    /// Use a built-in scenario from `covey-sim scenarios` instead of a file
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["seed", "file"], help_heading = CHECKS_HEADING)]
     scenario: Option<String>,
-    /// Add a known bug; needs a build with `--features mutants`
-    #[arg(long, value_name = "NAME", help_heading = CHECKS)]
+    /// Inject a known bug; needs a build with `--features mutants`
+    #[arg(long, value_name = "NAME", help_heading = CHECKS_HEADING)]
     pub(super) mutant: Option<String>,
 }
 
-/// Heading of the options for runs that check the invariants.
-pub(super) const CHECKS: &str = "Checks of the protocol";
-
-/// The kind of run that the arguments select.
+/// The selected scenario, and how to run it.
 pub(super) enum Selected {
-    /// A comparison of methods, and the text of its file.
-    Compared(Box<Scenario>, String),
-    /// One run that checks the invariants.
+    /// A performance comparison of routing methods.
+    Comparison {
+        scenario: Box<Scenario>,
+        /// The scenario file's contents, for the HTML report.
+        toml: String,
+    },
+    /// A single run that checks the mesh protocol's invariants.
     Checked(Box<CheckedRun>),
 }
 
 impl ScenarioArgs {
-    /// Returns the scenario. Without arguments, it is the example, or the default fleet for a trace.
-    pub(super) fn select(&self, overrides: Overrides<'_>) -> Result<Selected, String> {
-        let is_changed =
+    /// Loads the selected scenario, and applies the overrides from `--set`, `--trace` and `--quick`.
+    pub(super) fn select(&self, overrides: Overrides<'_>) -> Result<Selected> {
+        let has_overrides =
             overrides.is_quick || overrides.trace.is_some() || !overrides.settings.is_empty();
-        let read =
-            match (&self.file, &self.scenario, self.seed) {
-                (Some(file), ..) => Description::read(file, overrides),
-                (None, Some(_), _) if is_changed => return Err(
-                    "--set, --trace and --quick need a file; --save writes this scenario as one"
-                        .to_owned(),
-                ),
-                (None, Some(name), _) => {
-                    return Ok(Selected::Checked(Box::new(
-                        presets::find(name)
-                            .map_err(|error| error.to_string())?
-                            .scenario()
-                            .into(),
-                    )));
-                }
-                (None, None, Some(seed)) if !is_changed => {
-                    return Ok(Selected::Checked(Box::new(Plan::from_seed(seed).into())));
-                }
-                // The faults and expectations of the example would not fit another workload.
-                (None, None, _) if overrides.trace.is_some() => {
-                    Description::parse("", Path::new("the default scenario"), overrides)
-                }
-                (None, None, _) => Description::parse(EXAMPLE, Path::new("the example"), overrides),
-            };
-        let description = read.map_err(|error| error.to_string())?;
-        super::warn_about_deprecated_names(&description);
-        let mut scenario = description.scenario().map_err(|error| error.to_string())?;
-        scenario.plan.seed = self.seed.unwrap_or(scenario.plan.seed);
-        Ok(if scenario.is_checked {
-            Selected::Checked(Box::new(scenario.into()))
-        } else {
-            Selected::Compared(Box::new(scenario), description.text().to_owned())
+
+        if let Some(name) = &self.scenario {
+            if has_overrides {
+                bail!("--set, --trace and --quick need a file; --save writes this scenario as one");
+            }
+            let scenario = presets::find(name)?.scenario();
+            return Ok(Selected::Checked(Box::new(scenario.into())));
+        }
+
+        // On its own, --seed reproduces one run of `covey-sim swarm`.
+        if let Some(seed) = self.seed
+            && self.file.is_none()
+            && !has_overrides
+        {
+            return Ok(Selected::Checked(Box::new(Plan::from_seed(seed).into())));
+        }
+
+        let description = match &self.file {
+            Some(file) => Description::read(file, overrides)?,
+            // Replay a trace on the default fleet, because the example's faults and expectations would not suit it.
+            None if overrides.trace.is_some() => {
+                Description::parse("", Path::new("the default scenario"), overrides)?
+            }
+            None => Description::parse(EXAMPLE, Path::new("the example"), overrides)?,
+        };
+        warn_about_deprecated_names(&description);
+
+        let mut scenario = description.scenario()?;
+        if let Some(seed) = self.seed {
+            scenario.plan.seed = seed;
+        }
+
+        if scenario.is_checked {
+            return Ok(Selected::Checked(Box::new(scenario.into())));
+        }
+        Ok(Selected::Comparison {
+            scenario: Box::new(scenario),
+            toml: description.text().to_owned(),
         })
     }
 
-    /// Returns whether no argument selects a scenario.
+    /// Returns whether no scenario was selected, in which case an example fleet runs.
     pub(super) const fn is_example(&self) -> bool {
         self.file.is_none() && self.seed.is_none() && self.scenario.is_none()
     }
 
-    /// Returns a title for the scenario.
+    /// Returns a title such as `fleet.toml` or `seed 42`.
     pub(super) fn title(&self) -> String {
         if self.is_example() {
             return "covey-sim run".to_owned();
@@ -89,17 +102,20 @@ impl ScenarioArgs {
         self.selection().trim_start_matches('-').to_owned()
     }
 
-    /// Returns the arguments that select the same run.
-    pub(super) fn as_text(&self) -> String {
-        self.selection() + &self.mutant_text()
+    /// Returns the command-line arguments that reproduce this run.
+    pub(super) fn to_command_line(&self) -> String {
+        self.selection() + &self.mutant_flag()
     }
 
-    /// Returns the argument that selects the same mutant, after a space.
-    pub(super) fn mutant_text(&self) -> String {
-        let text = self.mutant.as_ref().map(|name| format!(" --mutant {name}"));
-        text.unwrap_or_default()
+    /// Returns `--mutant NAME` with a leading space, or an empty string if no mutant is selected.
+    pub(super) fn mutant_flag(&self) -> String {
+        match &self.mutant {
+            Some(name) => format!(" --mutant {name}"),
+            None => String::new(),
+        }
     }
 
+    /// Returns the command-line arguments that select this scenario, without `--mutant`.
     fn selection(&self) -> String {
         match (&self.file, &self.scenario, self.seed) {
             (Some(file), _, Some(seed)) => format!("{} --seed {seed}", file.display()),

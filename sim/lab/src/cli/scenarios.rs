@@ -1,21 +1,24 @@
-//! `covey-sim scenarios`: runs the scenarios and prints their results.
+//! `covey-sim scenarios` runs the [built-in scenarios](covey_sim::scenario::presets), which stress the mesh protocol.
 //!
-//! The scenarios are in [`covey_sim::scenario::presets`].
+//! Each run checks the protocol's invariants and the scenario's expectations, and reports what replication cost. In
+//! the output, an *op* is a replicated update, a *holder* is the replicated record of one worker cache, a *segment* is
+//! a run of blocks in such a record, and a *repair session* is an anti-entropy exchange between two gateways.
 
 use std::fmt::Write as _;
 use std::process::ExitCode;
 
+use anyhow::Result;
 use clap::Args;
-use rustix::time::{ClockId, clock_gettime};
-
-use super::progress::Progress;
-use super::{exit_code, print, print_json};
 use covey_sim::check::run::{CheckedRun, Results};
 use covey_sim::scenario::Plan;
 use covey_sim::scenario::file::describe_verdicts;
 use covey_sim::scenario::presets::{Preset, SCENARIOS, SMALL, find};
+use rustix::time::{ClockId, clock_gettime};
 
-/// Arguments of `covey-sim scenarios`.
+use super::progress::Progress;
+use super::{exit_code, print, print_json};
+
+/// Arguments for `covey-sim scenarios`.
 #[derive(Args, Debug)]
 pub struct ScenariosArgs {
     /// Run only these scenarios, comma-separated [default: all at full size]
@@ -29,7 +32,7 @@ pub struct ScenariosArgs {
     json: bool,
 }
 
-/// Resources that a scenario used. They depend on the machine.
+/// The resources needed to simulate a scenario. Unlike the other results, these depend on the machine.
 struct Resources {
     cpu_s: f64,
     memory_mib: Option<f64>,
@@ -38,136 +41,154 @@ struct Resources {
 /// Runs the scenarios and prints their results. The exit code is 1 if an invariant or an expectation fails.
 ///
 /// # Errors
-/// If a scenario does not exist.
-pub fn scenarios(args: &ScenariosArgs) -> Result<ExitCode, String> {
-    let (mut is_sound, mut all) = (true, Vec::new());
-    for preset in selected(args)? {
+/// Fails if `--only` contains an unknown scenario.
+pub fn scenarios(args: &ScenariosArgs) -> Result<ExitCode> {
+    let mut passed = true;
+    let mut all_results = Vec::new();
+
+    for preset in select_presets(args)? {
         let checked = CheckedRun::from(preset.scenario());
-        let before_s = cpu_s();
-        let progress = Progress::new(1, checked.plan.faults_ms);
-        let (_, results) = checked.run(preset.name, None, None, |second| {
-            progress.advance(0, second * 1_000)
-        });
-        drop(progress);
-        let resources = Resources {
-            cpu_s: cpu_s() - before_s,
-            memory_mib: peak_memory_mib(),
-        };
+        let (results, resources) = run_measured(preset.name, &checked);
+
         let verdicts = checked.judge(&results);
-        is_sound &= results.violations.is_empty() && verdicts.iter().all(|it| it.is_met);
+        passed &= results.violations.is_empty() && verdicts.iter().all(|verdict| verdict.is_met);
+
         if !args.json {
-            print(&text(preset, &checked.plan, &results, &resources));
+            print(&to_text(preset, &checked.plan, &results, &resources));
             for sentence in describe_verdicts(&checked.expectations, &verdicts) {
                 print(&format!("  {sentence}\n"));
             }
         }
-        all.push(results);
+        all_results.push(results);
     }
+
     if args.json {
-        print_json(&all);
+        print_json(&all_results);
     }
-    Ok(exit_code(is_sound))
+    Ok(exit_code(passed))
 }
 
-fn selected(args: &ScenariosArgs) -> Result<Vec<&'static Preset>, String> {
+/// Returns the scenarios selected by `--only` or `--small`, or all full-size scenarios by default.
+fn select_presets(args: &ScenariosArgs) -> Result<Vec<&'static Preset>> {
     if args.only.is_empty() {
-        return Ok(if args.small { SMALL } else { SCENARIOS }.iter().collect());
+        let presets = if args.small { SMALL } else { SCENARIOS };
+        return Ok(presets.iter().collect());
     }
-    args.only
-        .iter()
-        .map(|name| find(name).map_err(|error| error.to_string()))
-        .collect()
+    args.only.iter().map(|name| Ok(find(name)?)).collect()
 }
 
-fn text(preset: &Preset, plan: &Plan, results: &Results, resources: &Resources) -> String {
+/// Runs a scenario with a progress bar, and measures its CPU time and memory.
+fn run_measured(name: &str, checked: &CheckedRun) -> (Results, Resources) {
+    let cpu_before_s = process_cpu_s();
+    let progress = Progress::new(1, checked.plan.faults_ms);
+    let (_, results) = checked.run(name, None, None, |second| {
+        progress.advance(0, second * 1_000)
+    });
+    drop(progress);
+
+    let resources = Resources {
+        cpu_s: process_cpu_s() - cpu_before_s,
+        memory_mib: peak_memory_mib(),
+    };
+    (results, resources)
+}
+
+/// Formats one scenario's results as a two-column table, followed by any invariant violations.
+fn to_text(preset: &Preset, plan: &Plan, results: &Results, resources: &Resources) -> String {
     let mut text = format!("{}: {}\n", preset.name, preset.description());
-    let mut row = |name: &str, value: String| _ = writeln!(text, "  {name:<34} {value}");
-    let per_gateway = plan.nodes as f64 * results.seconds.max(1.0);
-    row("virtual duration", format!("{:.0} s", results.seconds));
-    row(
-        "ops written / applied at peers",
-        format!("{} / {}", results.ops, results.applied),
-    );
-    row(
-        "diverged holders, missing ops",
-        format!("{}, {}", results.diverged_holders, results.missing_ops),
-    );
-    let heal = results
-        .heal_ms
-        .map_or_else(|| "not equal".to_owned(), |ms| format!("{ms} ms"));
-    row(
-        "equal after the last fault",
-        format!(
-            "{heal}, {} frames, {} bytes",
-            results.heal_frames, results.heal_bytes
-        ),
-    );
-    row(
-        "slowest start of a gateway",
-        format!("{} ms", results.ready_ms),
-    );
-    row(
-        "p99 delay above the link delay",
-        format!("{} ms", results.delay_p99_ms),
-    );
-    row(
-        "replica IDs in a vector, rejected ops",
-        format!("{}, {}", results.replica_ids, results.rejected),
-    );
-    let repair = &results.repair;
-    let each = results
-        .bytes_per_segment()
-        .map_or_else(String::new, |bytes| {
-            format!(", {bytes:.1} bytes per segment")
-        });
-    row(
-        "repair sessions",
-        format!(
-            "{}, {} missing segments{each}",
-            repair.sessions, repair.segments
-        ),
-    );
-    let traffic = results.bytes as f64 / per_gateway / 1e3;
-    row(
-        "traffic per gateway",
-        format!(
-            "{traffic:.1} kB/s, {:.0} frames/s",
-            results.frames as f64 / per_gateway
-        ),
-    );
-    let per_op = resources.cpu_s * 1e6 / results.applied.max(1) as f64;
-    row(
-        "CPU time",
-        format!("{:.1} s, {per_op:.1} µs per applied op", resources.cpu_s),
-    );
-    if let Some(mib) = resources.memory_mib {
-        row(
-            "peak memory of the simulation",
-            format!("{mib:.0} MiB, {:.1} per gateway", mib / plan.nodes as f64),
-        );
+
+    let mut rows = replication_rows(results);
+    rows.extend(cost_rows(plan.nodes, results, resources));
+    for (label, value) in rows {
+        let _ = writeln!(text, "  {label:<34} {value}");
     }
+
     for violation in &results.violations {
         let _ = writeln!(text, "  VIOLATION {violation}");
     }
     text
 }
 
-/// Returns the CPU time of this process in seconds.
-fn cpu_s() -> f64 {
+/// Returns (label, value) rows that show how completely and how quickly updates reached all gateways.
+fn replication_rows(results: &Results) -> Vec<(&'static str, String)> {
+    let recovery_time = match results.heal_ms {
+        Some(ms) => format!("{ms} ms"),
+        None => "never".to_owned(),
+    };
+    let recovery = format!(
+        "{recovery_time}, {} frames, {} bytes",
+        results.heal_frames, results.heal_bytes
+    );
+
+    let mut repairs = format!(
+        "{}, {} missing segments",
+        results.repair.sessions, results.repair.segments
+    );
+    if let Some(bytes) = results.bytes_per_segment() {
+        repairs += &format!(", {bytes:.1} bytes per segment");
+    }
+
+    vec![
+        ("virtual duration", format!("{:.0} s", results.seconds)),
+        (
+            "ops written / applied at peers",
+            format!("{} / {}", results.ops, results.applied),
+        ),
+        (
+            "diverged holders, missing ops",
+            format!("{}, {}", results.diverged_holders, results.missing_ops),
+        ),
+        ("in sync after the last fault", recovery),
+        (
+            "slowest gateway startup",
+            format!("{} ms", results.ready_ms),
+        ),
+        (
+            "p99 delay above the link delay",
+            format!("{} ms", results.delay_p99_ms),
+        ),
+        (
+            "version vector size, rejected ops",
+            format!("{}, {}", results.replica_ids, results.rejected),
+        ),
+        ("repair sessions", repairs),
+    ]
+}
+
+/// Returns (label, value) rows for network traffic, CPU time and memory.
+fn cost_rows(
+    gateways: usize,
+    results: &Results,
+    resources: &Resources,
+) -> Vec<(&'static str, String)> {
+    let gateway_seconds = gateways as f64 * results.seconds.max(1.0);
+    let kb_per_s = results.bytes as f64 / gateway_seconds / 1e3;
+    let frames_per_s = results.frames as f64 / gateway_seconds;
+    let traffic = format!("{kb_per_s:.1} kB/s, {frames_per_s:.0} frames/s");
+
+    let us_per_op = resources.cpu_s * 1e6 / results.applied.max(1) as f64;
+    let cpu = format!("{:.1} s, {us_per_op:.1} µs per applied op", resources.cpu_s);
+
+    let mut rows = vec![("traffic per gateway", traffic), ("CPU time", cpu)];
+    if let Some(mib) = resources.memory_mib {
+        let memory = format!("{mib:.0} MiB, {:.1} per gateway", mib / gateways as f64);
+        rows.push(("peak simulator memory", memory));
+    }
+    rows
+}
+
+/// Returns the CPU time that this process has used, in seconds.
+fn process_cpu_s() -> f64 {
     let time = clock_gettime(ClockId::ProcessCPUTime);
     time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
 }
 
-/// Returns the peak memory of this process. Scenarios that run before increase it.
+/// Returns this process's peak resident memory on Linux. The peak may stem from an earlier scenario.
 fn peak_memory_mib() -> Option<f64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let line = status
+    let value = status
         .lines()
         .find_map(|line| line.strip_prefix("VmHWM:"))?;
-    line.trim()
-        .strip_suffix(" kB")?
-        .trim()
-        .parse::<f64>()
-        .ok()
-        .map(|kib| kib / 1_024.0)
+    let kib: f64 = value.trim().strip_suffix(" kB")?.trim().parse().ok()?;
+    Some(kib / 1_024.0)
 }

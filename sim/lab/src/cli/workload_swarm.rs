@@ -1,86 +1,96 @@
-//! `covey-sim swarm --workloads`: searches for traffic with which a simple method beats Covey.
+//! `covey-sim swarm --workloads` searches for traffic on which a simple baseline routes better than Covey.
+//!
+//! Each seed generates a fleet and a workload, and a [`Contest`] holds every method's results for it. A *loss* is a
+//! contest in which Covey does clearly worse. The command also checks invariant I13: using the engines' KV events must
+//! not lower the mean cache hit rate by more than 1%.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Instant;
 
+use anyhow::{Context as _, Result, bail};
 use covey_sim::check::swarm::Batch;
 use covey_sim::compare::{Contest, contest};
 use rayon::prelude::*;
 
 use super::{exit_code, print, print_json};
 
-/// Fewest seeds whose mean decides I13.
+/// I13 is about a mean, so it is only enforced for at least this many seeds.
 const SIGNIFICANT_SEEDS: usize = 20;
 
-/// Runs the seeds, prints a line for each, and saves each loss in `folder`.
-pub(super) fn run(batch: &Batch, folder: &Path, is_json: bool) -> Result<ExitCode, String> {
-    let run_seed = |seed| {
-        let contest = contest(seed).map_err(|error| error.to_string())?;
-        let line = format!(
-            "seed {seed}, {:.0} % of the capacity: {}\n",
-            contest.load * 100.0,
-            conclude(&contest, folder)?
-        );
-        if is_json {
-            eprint!("{line}")
-        } else {
-            print(&line)
-        }
-        Ok::<_, String>(contest)
-    };
-    let seeds = batch
-        .seeds
-        .clone()
-        .take_while(|_| batch.until.is_none_or(|until| Instant::now() < until));
+/// Runs the seeds in parallel, and saves each loss in `folder`. The exit code is 1 if Covey loses or I13 is violated.
+pub(super) fn run(batch: &Batch, folder: &Path, is_json: bool) -> Result<ExitCode> {
     let threads = rayon::ThreadPoolBuilder::new()
         .num_threads(batch.jobs)
         .build()
-        .map_err(|why| format!("cannot start threads: {why}"))?;
-    let mut all: Vec<_> =
-        threads.install(|| seeds.par_bridge().map(run_seed).collect::<Result<_, _>>())?;
-    all.sort_by_key(|it| it.seed);
-    let (losses, (ratio, upholds_i13)) = (
-        all.iter().filter_map(Contest::loss).count(),
-        Contest::events_ratio(&all),
-    );
+        .context("cannot start threads")?;
+    let seeds = batch
+        .seeds
+        .clone()
+        .take_while(|_| batch.until.is_none_or(|deadline| Instant::now() < deadline));
+
+    let mut contests = threads.install(|| {
+        seeds
+            .par_bridge()
+            .map(|seed| run_seed(seed, folder, is_json))
+            .collect::<Result<Vec<_>>>()
+    })?;
+    contests.sort_by_key(|contest| contest.seed);
+
+    let losses = contests.iter().filter_map(Contest::loss).count();
+    let (hit_rate_ratio, upholds_i13) = Contest::events_ratio(&contests);
     if is_json {
-        print_json(&all);
+        print_json(&contests);
     } else {
         print(&format!(
-            "{} seeds, {losses} lost. With KV events, the mean cache hit rate is {ratio:.3} times as high (I13: at least 0.99).\n",
-            all.len()
+            "{} seeds, {losses} lost. With KV events, the mean cache hit rate is {hit_rate_ratio:.3} times as high \
+             (I13: at least 0.99).\n",
+            contests.len()
         ));
     }
-    Ok(exit_code(
-        losses == 0 && (upholds_i13 || all.len() < SIGNIFICANT_SEEDS),
-    ))
+
+    let passed = losses == 0 && (upholds_i13 || contests.len() < SIGNIFICANT_SEEDS);
+    Ok(exit_code(passed))
 }
 
-/// Describes the result of a seed, and saves it if it is a loss.
-fn conclude(contest: &Contest, folder: &Path) -> Result<String, String> {
-    let Some(loss) = contest.loss() else {
-        let ((best, goodput), own) = (
-            contest.best_simple(),
-            contest.covey.goodput_ratio.unwrap_or_default(),
-        );
-        return Ok(format!(
-            "goodput {:.1} %, and {:.1} % with {best}",
-            own * 100.0,
-            goodput * 100.0
-        ));
-    };
-    let file = folder.join(format!("workload-{}.toml", contest.seed));
-    let saved = std::fs::create_dir_all(folder)
-        .and_then(|()| std::fs::write(&file, format!("# Covey had {loss}.\n{}", contest.scenario)));
-    saved.map_err(|why| {
+/// Runs one seed and prints its outcome. If Covey loses, the scenario is saved in `folder`.
+fn run_seed(seed: u64, folder: &Path, is_json: bool) -> Result<Contest> {
+    let contest = contest(seed)?;
+
+    let outcome = if let Some(loss) = contest.loss() {
+        let file = save_loss(&contest, &loss, folder)?;
+        format!("LOSS: {loss}\n  repeat: covey-sim run {}", file.display())
+    } else {
+        let covey_goodput = contest.covey.goodput_ratio.unwrap_or_default();
+        let (baseline, baseline_goodput) = contest.best_simple();
         format!(
-            "cannot write {}: {why}; name another folder with --save",
-            file.display()
+            "goodput {:.1} %, and {:.1} % with {baseline}",
+            covey_goodput * 100.0,
+            baseline_goodput * 100.0
         )
-    })?;
-    Ok(format!(
-        "LOSS: {loss}\n  repeat: covey-sim run {}",
-        file.display()
-    ))
+    };
+
+    // With --json, standard output must contain only the JSON document.
+    let load_percent = contest.load * 100.0;
+    let line = format!("seed {seed}, {load_percent:.0} % of capacity: {outcome}\n");
+    if is_json {
+        eprint!("{line}");
+    } else {
+        print(&line);
+    }
+    Ok(contest)
+}
+
+/// Writes the contest's scenario file, with the loss described in a comment, and returns its path.
+fn save_loss(contest: &Contest, loss: &str, folder: &Path) -> Result<PathBuf> {
+    let file = folder.join(format!("workload-{}.toml", contest.seed));
+    let toml = format!("# Covey had {loss}.\n{}", contest.scenario);
+
+    if let Err(error) = std::fs::create_dir_all(folder).and_then(|()| std::fs::write(&file, toml)) {
+        bail!(
+            "cannot write {}: {error}; choose another folder with --save",
+            file.display()
+        );
+    }
+    Ok(file)
 }

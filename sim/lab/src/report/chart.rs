@@ -1,4 +1,4 @@
-//! [`Chart`]: lines over one axis, as SVG.
+//! Draws the HTML report's line charts as inline SVG.
 
 use std::error::Error;
 use std::ops::Range;
@@ -6,8 +6,8 @@ use std::ops::Range;
 use plotters::prelude::*;
 use serde::Serialize;
 
-/// The colours of Okabe and Ito, which colour-blind readers can tell apart. Further lines take those of the library.
-const COLORS: [(u8, u8, u8); 7] = [
+/// The Okabe-Ito palette, which color-blind readers can distinguish.
+const LINE_COLORS: [(u8, u8, u8); 7] = [
     (0, 114, 178),
     (230, 159, 0),
     (0, 158, 115),
@@ -16,125 +16,189 @@ const COLORS: [(u8, u8, u8); 7] = [
     (213, 94, 0),
     (0, 0, 0),
 ];
-const TEXT: RGBColor = RGBColor(86, 99, 115);
-const FAULT: RGBColor = RGBColor(180, 40, 40);
-/// A line with more points has no marks on them.
-const MARKS_MAX: usize = 20;
+const TEXT_COLOR: RGBColor = RGBColor(86, 99, 115);
+const FAULT_COLOR: RGBColor = RGBColor(180, 40, 40);
+/// A chart's width and height in pixels.
+const SIZE: (u32, u32) = (560, 230);
+/// Lines with more points than this are drawn without point markers.
+const MARKERS_MAX: usize = 20;
+/// Fault labels alternate between this many rows, so that neighboring labels do not overlap.
+const FAULT_LABEL_ROWS: usize = 2;
 
-/// A line with its name.
+/// A named series of (x, y) points.
 pub(super) struct Line {
     pub(super) name: String,
     pub(super) points: Vec<(f64, f64)>,
 }
 
-/// The horizontal axis.
-#[derive(Default)]
+/// A chart's x-axis.
 pub(super) struct Axis {
-    pub(super) title: String,
-    /// Names of the positions 0, 1, …; empty if the positions are numbers.
-    pub(super) names: Vec<String>,
-    /// Shaded ranges with their names.
+    title: String,
+    /// Labels for the positions 0, 1, 2 and so on. Empty for a numeric axis.
+    pub(super) categories: Vec<String>,
+    /// The name and time range of each fault, drawn as a shaded band.
     pub(super) faults: Vec<(String, Range<f64>)>,
 }
 
+impl Axis {
+    /// Creates a numeric axis without faults.
+    pub(super) fn new(title: &str) -> Self {
+        Self {
+            title: title.to_owned(),
+            categories: Vec::new(),
+            faults: Vec::new(),
+        }
+    }
+
+    fn ticks_max(&self) -> usize {
+        if self.categories.is_empty() {
+            8
+        } else {
+            self.categories.len() + 1
+        }
+    }
+
+    /// Returns the category at `x`, or `x` itself rounded to three decimal places. Ticks between categories are blank.
+    fn tick_label(&self, x: f64) -> String {
+        match self.categories.get(x as usize) {
+            // Adding zero turns -0 into 0.
+            None => ((x * 1e3).round() / 1e3 + 0.0).to_string(),
+            Some(category) if x.fract() == 0.0 => category.clone(),
+            Some(_) => String::new(),
+        }
+    }
+}
+
+/// A rendered line chart.
 #[derive(Serialize)]
 pub(super) struct Chart {
     title: String,
-    /// The name and the colour of each line.
+    /// Each line's name and CSS color.
     legend: Vec<(String, String)>,
     svg: String,
 }
 
 impl Chart {
-    /// Draws lines. `show` formats their values.
-    pub(super) fn new(title: &str, axis: &Axis, lines: &[Line], show: fn(f64) -> String) -> Self {
+    /// Draws a chart. `format_y` formats the labels on the y-axis.
+    pub(super) fn new(
+        title: &str,
+        axis: &Axis,
+        lines: &[Line],
+        format_y: fn(f64) -> String,
+    ) -> Self {
         let mut svg = String::new();
-        draw(&mut svg, axis, lines, show).expect("a string takes any drawing");
-        let legend =
-            |(nth, line): (usize, &Line)| (line.name.clone(), format!("rgb{:?}", color(nth).rgb()));
+        draw(&mut svg, axis, lines, format_y).expect("drawing into a string cannot fail");
+
+        let mut legend = Vec::new();
+        for (index, line) in lines.iter().enumerate() {
+            let css_color = format!("rgb{:?}", line_color(index).rgb());
+            legend.push((line.name.clone(), css_color));
+        }
+
         Self {
             title: title.to_owned(),
-            legend: lines.iter().enumerate().map(legend).collect(),
+            legend,
             svg,
         }
     }
 }
 
-fn color(nth: usize) -> RGBColor {
-    let (red, green, blue) = COLORS
-        .get(nth)
-        .copied()
-        .unwrap_or_else(|| Palette99::pick(nth - COLORS.len()).rgb());
+/// Related charts under one heading.
+#[derive(Serialize)]
+pub(super) struct ChartSection {
+    heading: String,
+    charts: Vec<Chart>,
+}
+
+impl ChartSection {
+    pub(super) fn new(heading: &str, charts: Vec<Chart>) -> Self {
+        Self {
+            heading: heading.to_owned(),
+            charts,
+        }
+    }
+}
+
+/// Returns a line's color, falling back to a larger palette when [`LINE_COLORS`] runs out.
+fn line_color(index: usize) -> RGBColor {
+    let (red, green, blue) = match LINE_COLORS.get(index) {
+        Some(color) => *color,
+        None => Palette99::pick(index - LINE_COLORS.len()).rgb(),
+    };
     RGBColor(red, green, blue)
 }
 
+/// Returns an x range that covers all points, with a small margin on each side.
+fn x_range(lines: &[Line]) -> Range<f64> {
+    let values = lines.iter().flat_map(|line| &line.points).map(|&(x, _)| x);
+    let min = values.clone().reduce(f64::min).unwrap_or(0.0);
+    let max = values.fold(min, f64::max);
+
+    let margin = if max > min { 0.03 * (max - min) } else { 1.0 };
+    min - margin..max + margin
+}
+
+/// Returns the top of the y-axis: 5% above the highest point, plus 10% for each row of fault labels.
+fn y_top(axis: &Axis, lines: &[Line]) -> f64 {
+    let values = lines.iter().flat_map(|line| &line.points).map(|&(_, y)| y);
+    let max = values.filter(|y| *y > 0.0).reduce(f64::max).unwrap_or(1.0);
+
+    let label_rows = axis.faults.len().min(FAULT_LABEL_ROWS);
+    (1.05 + 0.1 * label_rows as f64) * max
+}
+
+/// Draws the axes, the fault bands and the lines into `svg`.
 fn draw(
     svg: &mut String,
     axis: &Axis,
     lines: &[Line],
-    show: fn(f64) -> String,
+    format_y: fn(f64) -> String,
 ) -> Result<(), Box<dyn Error>> {
-    let points = || lines.iter().flat_map(|line| &line.points);
-    let left = points().map(|it| it.0).reduce(f64::min).unwrap_or(0.0);
-    let right = points().map(|it| it.0).fold(left, f64::max);
-    let margin = if right > left {
-        0.03 * (right - left)
-    } else {
-        1.0
-    };
-    // The names of faults are above the lines.
-    let top = (1.05 + 0.1 * axis.faults.len().min(2) as f64)
-        * points()
-            .map(|it| it.1)
-            .filter(|y| *y > 0.0)
-            .reduce(f64::max)
-            .unwrap_or(1.0);
-    let area = SVGBackend::with_string(svg, (560, 230)).into_drawing_area();
+    let top = y_top(axis, lines);
+    let area = SVGBackend::with_string(svg, SIZE).into_drawing_area();
     let mut chart = ChartBuilder::on(&area)
         .margin(8)
         .margin_right(24)
         .x_label_area_size(38)
         .y_label_area_size(56)
-        .build_cartesian_2d(left - margin..right + margin, 0.0..top)?;
+        .build_cartesian_2d(x_range(lines), 0.0..top)?;
+
+    // Draw the axes and the horizontal grid lines, which `plotters` calls a mesh.
     let font = ("sans-serif", 15).into_font();
-    let name = |x: &f64| match axis.names.get(*x as usize) {
-        None => ((x * 1e3).round() / 1e3 + 0.0).to_string(),
-        Some(name) if x.fract() == 0.0 => name.clone(),
-        Some(_) => String::new(),
-    };
     chart
         .configure_mesh()
         .disable_x_mesh()
         .max_light_lines(0)
-        .bold_line_style(TEXT.mix(0.15))
-        .axis_style(TEXT.mix(0.4))
-        .label_style(font.color(&TEXT))
+        .bold_line_style(TEXT_COLOR.mix(0.15))
+        .axis_style(TEXT_COLOR.mix(0.4))
+        .label_style(font.color(&TEXT_COLOR))
         .x_desc(&axis.title)
-        .x_labels(if axis.names.is_empty() {
-            8
-        } else {
-            axis.names.len() + 1
-        })
-        .x_label_formatter(&name)
+        .x_labels(axis.ticks_max())
+        .x_label_formatter(&|x| axis.tick_label(*x))
         .y_labels(6)
-        .y_label_formatter(&|y| show(*y).replace(".0%", "%"))
+        .y_label_formatter(&|y| format_y(*y).replace(".0%", "%"))
         .draw()?;
-    for (nth, (name, time)) in axis.faults.iter().enumerate() {
-        chart.draw_series([Rectangle::new(
-            [(time.start, 0.0), (time.end, top)],
-            FAULT.mix(0.08).filled(),
-        )])?;
-        // Neighbours get different heights, so that their names do not overlap.
-        let place = (time.start, top * (1.0 - 0.09 * (nth % 2) as f64));
-        chart.draw_series([Text::new(name.clone(), place, font.color(&FAULT))])?;
+
+    for (index, (name, during)) in axis.faults.iter().enumerate() {
+        let corners = [(during.start, 0.0), (during.end, top)];
+        chart.draw_series([Rectangle::new(corners, FAULT_COLOR.mix(0.08).filled())])?;
+
+        let label_row = index % FAULT_LABEL_ROWS;
+        let position = (during.start, top * (1.0 - 0.09 * label_row as f64));
+        chart.draw_series([Text::new(name.clone(), position, font.color(&FAULT_COLOR))])?;
     }
-    // The first line is drawn last, so that no other hides it.
-    for (nth, line) in lines.iter().enumerate().rev() {
-        let series = LineSeries::new(
-            line.points.iter().copied(),
-            color(nth).filled().stroke_width(2),
-        );
-        chart.draw_series(series.point_size(if line.points.len() <= MARKS_MAX { 3 } else { 0 }))?;
+
+    // Draw in reverse order, so that the first line ends up on top.
+    for (index, line) in lines.iter().enumerate().rev() {
+        let style = line_color(index).filled().stroke_width(2);
+        let marker_size = if line.points.len() <= MARKERS_MAX {
+            3
+        } else {
+            0
+        };
+        let series = LineSeries::new(line.points.iter().copied(), style);
+        chart.draw_series(series.point_size(marker_size))?;
     }
+
     Ok(area.present()?)
 }

@@ -1,20 +1,26 @@
-//! Numbers and sentences as reports show them.
+//! Number formatting and word wrapping for reports.
 
-/// Width at which sentences are wrapped.
-const COLUMNS: usize = 100;
+/// The width at which sentences wrap, in characters.
+const LINE_WIDTH: usize = 100;
 
-/// Puts each sentence on its own lines of at most [`COLUMNS`] characters.
+/// Word-wraps the sentences at [`LINE_WIDTH`], starting each one on a new line.
 pub(super) fn wrap(sentences: &[String]) -> String {
     let mut text = String::new();
+
     for sentence in sentences {
         let mut column = 0;
         for word in sentence.split(' ') {
             let width = word.chars().count();
             if column > 0 {
-                let fits = column + 1 + width <= COLUMNS;
-                text.push(if fits { ' ' } else { '\n' });
-                column = if fits { column + 1 } else { 0 };
+                if column + 1 + width <= LINE_WIDTH {
+                    text.push(' ');
+                    column += 1;
+                } else {
+                    text.push('\n');
+                    column = 0;
+                }
             }
+
             text += word;
             column += width;
         }
@@ -23,15 +29,17 @@ pub(super) fn wrap(sentences: &[String]) -> String {
     text
 }
 
-pub(super) fn or_dash(value: Option<f64>, show: fn(f64) -> String) -> String {
-    value.map_or_else(|| "-".to_owned(), show)
+/// Formats a value, or returns a dash if it is missing.
+pub(super) fn or_dash(value: Option<f64>, format: fn(f64) -> String) -> String {
+    value.map_or_else(|| "-".to_owned(), format)
 }
 
-pub(super) fn percent(share: f64) -> String {
-    format!("{:.1}%", share * 100.0)
+/// Formats a fraction as a percentage with one decimal place.
+pub(super) fn percent(fraction: f64) -> String {
+    format!("{:.1}%", fraction * 100.0)
 }
 
-/// Formats a time in seconds with a suitable unit.
+/// Formats a duration in a unit that suits its magnitude.
 pub(crate) fn time(seconds: f64) -> String {
     match seconds {
         ..0.9995 => format!("{:.0} ms", seconds * 1e3),
@@ -43,7 +51,8 @@ pub(crate) fn time(seconds: f64) -> String {
     }
 }
 
-/// Formats a count with separators. A small mean keeps a decimal, so that it is not shown as 0.
+/// Formats a count with thousands separators. A mean across seeds can be fractional, and small means keep one decimal
+/// place so that a rare error does not appear as 0.
 pub(super) fn count(count: f64) -> String {
     if count < 100.0 && count.fract() != 0.0 {
         return format!("{:.1}", count.max(0.1));
@@ -51,7 +60,7 @@ pub(super) fn count(count: f64) -> String {
     indicatif::HumanCount(count.round() as u64).to_string()
 }
 
-/// Formats a rate with about three digits.
+/// Formats a rate with about three significant digits.
 pub(super) fn rate(per_s: f64) -> String {
     match per_s {
         ..9.995 => format!("{per_s:.2}"),
@@ -60,7 +69,7 @@ pub(super) fn rate(per_s: f64) -> String {
     }
 }
 
-/// Returns a number with its noun, such as "1 worker" or "2 workers".
-pub(super) fn counted(number: usize, noun: &str) -> String {
+/// Formats a number with a singular or plural noun, such as "1 worker" or "2 workers".
+pub(super) fn pluralize(number: usize, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }

@@ -1,6 +1,6 @@
-//! [`Report`]: the answer of the simulator, as text for a terminal or as one HTML page.
+//! Renders the results of `covey-sim run` and `covey-sim plan` as terminal text or as a self-contained HTML page.
 //!
-//! Upholds: a report contains no wall-clock time, so equal scenarios give equal bytes.
+//! A [`Report`] contains no wall-clock time, so the same scenario always produces identical output.
 
 mod chart;
 mod comparison;
@@ -13,45 +13,51 @@ mod table;
 use minijinja::{Environment, Value};
 use serde::Serialize;
 
-use chart::Chart;
-pub(crate) use comparison::of_comparison;
+use chart::ChartSection;
+pub(crate) use comparison::comparison_report;
 pub(crate) use format::time;
-pub(crate) use sizing::of_sizings;
-pub(crate) use sweep::{Point, of_sweep};
+pub(crate) use sizing::sizing_report;
+pub(crate) use sweep::{SweepPoint, sweep_report};
 use table::Table;
 
-/// A conclusion with its evidence. The lists of strings are sentences.
+/// A conclusion, followed by the tables and charts that support it.
 #[derive(Default, Serialize)]
 pub(crate) struct Report {
-    /// A caveat for the HTML page and the JSON output. [`Self::text`] omits it, because the command prints it before
+    /// A caveat for the HTML page and the JSON output. [`Self::to_text`] omits it, because the command prints it before
     /// the simulation starts.
     pub(crate) warning: Option<&'static str>,
+    /// The main findings. The first sentence becomes the page's headline.
     conclusion: Vec<String>,
-    /// The fleet, its traffic and its times.
-    setting: Vec<String>,
+    /// Sentences that describe the fleet, its traffic and the measurement period.
+    setup: Vec<String>,
     tables: Vec<Table>,
+    /// Notes shown below the tables.
     remarks: Vec<String>,
-    /// Groups of charts with their headings. Only the page has them.
-    charts: Vec<(String, Vec<Chart>)>,
+    /// Charts appear only on the HTML page.
+    chart_sections: Vec<ChartSection>,
 }
 
 impl Report {
-    pub(crate) fn text(&self) -> String {
-        let mut parts = vec![format::wrap(&self.conclusion), format::wrap(&self.setting)];
-        parts.extend(self.tables.iter().map(Table::text));
+    /// Renders the report for a terminal.
+    pub(crate) fn to_text(&self) -> String {
+        let mut parts = vec![format::wrap(&self.conclusion), format::wrap(&self.setup)];
+        parts.extend(self.tables.iter().map(Table::to_text));
         parts.push(format::wrap(&self.remarks));
         parts.join("\n")
     }
 
-    /// Returns a page without scripts or other files. `file` is the text of the scenario.
-    pub(crate) fn page(&self, command: &str, file: &str) -> String {
-        let context = serde_json::json!({ "report": self, "command": command, "file": file });
-        // The extension of the name makes the template escape all values.
+    /// Renders the report as an HTML page that needs no scripts or external files. The page quotes the command line and
+    /// the scenario file, so that readers can reproduce the results.
+    pub(crate) fn to_html(&self, command: &str, scenario_toml: &str) -> String {
+        let context =
+            serde_json::json!({ "report": self, "command": command, "scenario": scenario_toml });
+
+        // The `.html` extension turns on auto-escaping.
         let page = Environment::new().render_named_str(
             "page.html",
             include_str!("page.html"),
             Value::from(minijinja::value::Serde(context)),
         );
-        page.expect("a test renders the template")
+        page.expect("the built-in template is valid")
     }
 }

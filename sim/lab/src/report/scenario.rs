@@ -1,132 +1,152 @@
-//! Sentences about a scenario: its fleet, its traffic, its times, and whether its results are a steady state.
+//! Sentences that all reports use to describe a scenario's fleet, traffic and measurement period.
+//!
+//! Each routing method runs once per seed. A run starts with a warm-up, during which its caches, sessions and queues
+//! should settle into a steady state. If they do not, the results depend on the run's length, and the report says so.
 
 use covey_sim::compare::{MethodResults, Unsettled, WorkloadResults};
 use covey_sim::scenario::file::Scenario;
-use covey_sim::workload::Traffic;
 
-use super::format::{counted, rate};
+use super::format::{pluralize, rate};
 
-pub(super) fn fleet(scenario: &Scenario) -> String {
-    let plan = &scenario.plan;
-    format!(
-        "{}, {}, {}",
-        counted(plan.nodes, "gateway"),
-        counted(plan.workers, "worker"),
-        traffic(scenario)
-    )
+/// Describes the number of gateways and workers, and their traffic.
+pub(super) fn describe_fleet(scenario: &Scenario) -> String {
+    let gateways = pluralize(scenario.plan.nodes, "gateway");
+    let workers = pluralize(scenario.plan.workers, "worker");
+    format!("{gateways}, {workers}, {}", describe_traffic(scenario))
 }
 
-pub(super) fn traffic(scenario: &Scenario) -> String {
-    let each = |it: &Traffic| format!("{} of {}", it.arrivals, it.name);
-    scenario
+/// Lists each workload with its load.
+pub(super) fn describe_traffic(scenario: &Scenario) -> String {
+    let workloads: Vec<_> = scenario
         .plan
         .traffic()
         .iter()
-        .map(each)
-        .collect::<Vec<_>>()
-        .join(" and ")
+        .map(|workload| format!("{} of {}", workload.arrivals, workload.name))
+        .collect();
+    workloads.join(" and ")
 }
 
-/// States the warm-up, the measured time and the seeds of some runs.
-pub(super) fn times(scenario: &Scenario, methods: &[&MethodResults]) -> String {
-    let runs = || {
-        methods
-            .iter()
-            .flat_map(|it| &it.runs)
-            .map(|run| &run.results)
-    };
-    let range = |seconds: Vec<f64>| {
-        let [least, most] =
-            [f64::min, f64::max].map(|pick| seconds.iter().copied().fold(f64::NAN, pick).round());
-        if least == most {
-            format!("{most} s")
-        } else {
-            format!("{least} to {most} s")
-        }
-    };
+/// Describes how long the runs warmed up, how long they were measured, and which seeds they used.
+pub(super) fn describe_measurement(scenario: &Scenario, methods: &[&MethodResults]) -> String {
+    let runs = methods.iter().flat_map(|method| &method.runs);
+    let measured = duration_range(runs.clone().map(|run| run.results.measured_s));
+    let warmup = duration_range(runs.map(|run| run.results.warmup_s));
+
+    let first_seed = scenario.plan.seed;
     let seeds = match scenario.seeds {
-        1 => format!("seed {}", scenario.plan.seed),
-        seeds => format!(
-            "means of {seeds} seeds from {}, ± their standard deviation",
-            scenario.plan.seed
-        ),
+        1 => format!("seed {first_seed}"),
+        count => format!("mean ± standard deviation of {count} seeds, from seed {first_seed}"),
     };
-    format!(
-        "{} after a warm-up of {}; {seeds}",
-        range(runs().map(|it| it.measured_s).collect()),
-        range(runs().map(|it| it.warmup_s).collect())
-    )
+    format!("{measured} after a warm-up of {warmup}; {seeds}")
 }
 
-/// States which results are no steady state, and why. Each sentence starts with `With`.
-pub(super) fn unsteady(scenario: &Scenario, methods: &[&MethodResults]) -> Vec<String> {
-    let (mut sentences, mut unsettled) = (Vec::new(), Vec::new());
-    for method in methods {
-        let growth = |all: &[WorkloadResults]| {
-            all.iter()
-                .filter_map(|it| it.queue_growth_per_s)
-                .reduce(|sum, it| sum + it)
-        };
-        let growing = method
-            .runs
+/// Formats durations as a range such as "30 to 45 s", or as "30 s" if they all round to the same value.
+fn duration_range(seconds: impl Iterator<Item = f64> + Clone) -> String {
+    let min = seconds.clone().fold(f64::NAN, f64::min).round();
+    let max = seconds.fold(f64::NAN, f64::max).round();
+
+    if min == max {
+        format!("{max} s")
+    } else {
+        format!("{min} to {max} s")
+    }
+}
+
+/// Warns about methods that did not reach a steady state. Each overloaded method gets a separate sentence, and a final
+/// sentence lists the methods whose warm-up was too short.
+pub(super) fn steady_state_warnings(
+    scenario: &Scenario,
+    methods: &[&MethodResults],
+) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let mut unsettled_methods = Vec::new();
+    let mut causes = Vec::new();
+
+    for results in methods {
+        let workloads = &results.mean.workloads;
+        if let Some(growth_per_s) = queue_growth_per_s(workloads) {
+            warnings.push(overload_warning(results, growth_per_s));
+        } else if let Some(cause) = workloads
             .iter()
-            .filter_map(|run| growth(&run.results.workloads))
-            .count();
-        let seeds = if growing < method.runs.len() {
-            format!(" in {growing} of {} seeds", method.runs.len())
-        } else {
-            String::new()
-        };
-        match growth(&method.mean.workloads) {
-            Some(per_s) => sentences.push(format!(
-                "With {}, there is no steady state{seeds}: the queue grows by {} requests/s.",
-                method.method,
-                rate(per_s)
-            )),
-            None => unsettled.extend(
-                method
-                    .mean
-                    .workloads
-                    .iter()
-                    .filter_map(|it| it.unsettled)
-                    .min()
-                    .map(|why| (why, method.method.to_string())),
-            ),
+            .filter_map(|workload| workload.unsettled)
+            .min()
+        {
+            unsettled_methods.push(results.method.to_string());
+            causes.push(cause);
         }
     }
-    let what = match unsettled.iter().map(|(why, _)| why).min() {
-        None => return sentences,
+
+    // Only one cause is reported: the first that applies, in the order below.
+    let subject = match causes.iter().min() {
+        None => return warnings,
         Some(Unsettled::Caches) => "the caches",
         Some(Unsettled::Sessions) => "the sessions",
         Some(Unsettled::Queue | Unsettled::Overload) => "the queues",
     };
-    let advice = match scenario.plan.traffic().iter().find(|it| it.is_finite()) {
-        Some(finite) if finite.trace().is_some() => {
+    warnings.push(format!(
+        "With {}, {subject} had not settled when the warm-up ended. {}.",
+        unsettled_methods.join(", "),
+        warmup_advice(scenario)
+    ));
+    warnings
+}
+
+/// Returns the total queue growth in requests per second, or `None` if no workload's queue is growing.
+fn queue_growth_per_s(workloads: &[WorkloadResults]) -> Option<f64> {
+    workloads
+        .iter()
+        .filter_map(|workload| workload.queue_growth_per_s)
+        .reduce(|sum, growth| sum + growth)
+}
+
+/// Reports how fast a method's queue grows. If only some seeds are overloaded, the warning says how many.
+fn overload_warning(results: &MethodResults, growth_per_s: f64) -> String {
+    let overloaded = results
+        .runs
+        .iter()
+        .filter(|run| queue_growth_per_s(&run.results.workloads).is_some())
+        .count();
+    let seeds = if overloaded < results.runs.len() {
+        format!(" in {overloaded} of {} seeds", results.runs.len())
+    } else {
+        String::new()
+    };
+
+    format!(
+        "With {}, there is no steady state{seeds}: the queue grows by {} requests/s.",
+        results.method,
+        rate(growth_per_s)
+    )
+}
+
+/// Suggests a change to the scenario file that would let the runs settle.
+fn warmup_advice(scenario: &Scenario) -> &'static str {
+    let has_automatic_warmup = scenario.settles;
+    let workloads = scenario.plan.traffic();
+    let finite_workload = workloads.iter().find(|workload| workload.is_finite());
+
+    match finite_workload {
+        Some(workload) if workload.trace().is_some() => {
             "For a steady state, use a longer trace or `repeat = true`"
         }
         Some(_) => "For a steady state, remove `total_sessions`",
-        None if scenario.settles => "Set a longer `warmup`",
-        None => "Without the key `warmup`, it lasts until they have",
-    };
-    let names: Vec<_> = unsettled.into_iter().map(|(_, name)| name).collect();
-    sentences.push(format!(
-        "With {}, {what} had not settled when the warm-up ended. {advice}.",
-        names.join(", ")
-    ));
-    sentences
+        None if has_automatic_warmup => "Set a longer `warmup`",
+        None => "Remove `warmup` to wait until they settle",
+    }
 }
 
-/// Explains the columns, and adds the notes of the scenario.
+/// Returns the definitions of goodput, TTFT and TPOT with the scenario's SLO, followed by the scenario's notes.
 pub(super) fn legend(scenario: &Scenario) -> Vec<String> {
-    let (limits, ms) = (scenario.slo, |us: u64| us as f64 / 1e3);
-    let goodput = format!(
-        "Goodput is the share of requests that complete with a time to first token (TTFT) of at most {} ms + {} ms per 1,000 prompt tokens, and a time per output token (TPOT) of at most {} ms.",
-        ms(limits.ttft.us),
-        ms(limits.ttft_per_1000_tokens.us),
-        ms(limits.tpot.us),
+    let slo = scenario.slo;
+    let definition = format!(
+        "Goodput counts the requests that meet the SLO: a time to first token (TTFT) of at most {} ms + {} ms \
+         per 1,000 prompt tokens, and a time per output token (TPOT) of at most {} ms.",
+        slo.ttft.us as f64 / 1e3,
+        slo.ttft_per_1000_tokens.us as f64 / 1e3,
+        slo.tpot.us as f64 / 1e3,
     );
-    [goodput]
-        .into_iter()
-        .chain(scenario.notes.iter().cloned())
-        .collect()
+
+    let mut legend = vec![definition];
+    legend.extend_from_slice(&scenario.notes);
+    legend
 }

@@ -1,259 +1,305 @@
-//! The report of `covey-sim plan`: the workers that each method needs, or the load that it sustains.
+//! The capacity planning report for `covey-sim plan`.
+//!
+//! For each routing method, the command searches for the fewest workers or the highest load (the [`Goal`]) at which the
+//! fleet meets its SLO. A [`Sizing`] is the outcome of one search, and its *trials* are the sizes or loads it tried. A
+//! sweep repeats the searches for several values of a scenario key.
+
+use std::collections::BTreeSet;
 
 use covey_sim::compare::{Fit, Goal, Method, Sizing};
 use covey_sim::scenario::file::Scenario;
 
-use super::chart::{Axis, Chart, Line};
-use super::format::{count, counted, or_dash, percent, rate};
-use super::sweep::{self, Point};
+use super::chart::{Axis, Chart, ChartSection, Line};
+use super::format::{count, or_dash, percent, pluralize, rate};
+use super::sweep::{self, SweepPoint};
 use super::table::Table;
 use super::{Report, comparison, scenario};
 
-/// Returns the report of one search, or of one for each point of a sweep.
-pub(crate) fn of_sizings(points: &[Point<Vec<Sizing>>], goal: Goal<'_>) -> Report {
-    let is_load = matches!(goal, Goal::Load);
+/// Builds the report for `covey-sim plan`. `points` has a single element unless the command is a sweep.
+pub(crate) fn sizing_report(points: &[SweepPoint<Vec<Sizing>>], goal: Goal<'_>) -> Report {
     let mut report = match points {
-        [only] => single(&only.results, is_load),
-        _ => swept(points, is_load),
+        [only] => detailed_report(&only.results, goal),
+        _ => sweep_overview(points, goal),
     };
-    let first = &points[0].scenario;
-    let all: Vec<_> = points
+
+    let initial = &points[0].scenario;
+    let all_results: Vec<_> = points
         .iter()
-        .flat_map(|it| &it.results)
-        .map(|it| &it.results)
+        .flat_map(|point| &point.results)
+        .map(|sizing| &sizing.results)
         .collect();
-    report.setting = vec![
-        slo(first),
-        format!("The search started from {}.", scenario::fleet(first)),
+    report.setup = vec![
+        describe_slo(initial),
         format!(
-            "The results show each method with its own answer: {}",
-            scenario::times(first, &all)
+            "The search started from {}.",
+            scenario::describe_fleet(initial)
+        ),
+        format!(
+            "Each method is shown at its final size and load: {}",
+            scenario::describe_measurement(initial, &all_results)
         ),
     ];
     report.remarks.extend(sweep::legend(points));
     report
 }
 
-fn single(sizings: &[Sizing], is_load: bool) -> Report {
-    let (first, methods): (_, Vec<_>) = (
-        &sizings[0].scenario,
-        sizings.iter().map(|it| &it.results).collect(),
-    );
-    let mut conclusion = vec![answer(sizings, is_load)];
-    conclusion.extend(sizings.iter().map(|it| detail(it, is_load)));
-    conclusion.extend(
-        sizings
-            .iter()
-            .filter(|it| !it.is_met)
-            .filter_map(|it| comparison::missed_slo(&it.scenario, &it.results)),
-    );
-    conclusion.extend(comparison::main_miss(methods[0]));
-    conclusion.extend(scenario::unsteady(first, &methods));
-    let has_other_faults = sizings.iter().any(|it| it.scenario.faults != first.faults);
-    let remark = format!(
-        "Faults follow the size of the fleet. Their names and times are those with {}.",
-        methods[0].method
-    );
+/// Builds the conclusion, tables and charts for a single scenario. `sizings` has one element per method.
+fn detailed_report(sizings: &[Sizing], goal: Goal<'_>) -> Report {
+    let first_scenario = &sizings[0].scenario;
+    let methods: Vec<_> = sizings.iter().map(|sizing| &sizing.results).collect();
+
+    let mut conclusion = vec![headline(sizings, goal)];
+    conclusion.extend(sizings.iter().map(|sizing| describe_sizing(sizing, goal)));
+    for sizing in sizings.iter().filter(|sizing| !sizing.is_met) {
+        conclusion.extend(comparison::describe_slo_misses(
+            &sizing.scenario,
+            &sizing.results,
+        ));
+    }
+    conclusion.extend(comparison::describe_main_miss_cause(methods[0]));
+    conclusion.extend(scenario::steady_state_warnings(first_scenario, &methods));
+
+    let mut remarks = Vec::new();
+    if sizings
+        .iter()
+        .any(|sizing| sizing.scenario.faults != first_scenario.faults)
+    {
+        remarks.push(format!(
+            "Faults scale with the fleet size. Their names and times are shown for {}.",
+            methods[0].method
+        ));
+    }
+
+    // Each model's worker pool is sized separately, and gets a separate chart.
+    let models: BTreeSet<_> = sizings[0]
+        .trials
+        .iter()
+        .map(|trial| trial.model.as_deref())
+        .collect();
+    let search_charts = models
+        .into_iter()
+        .map(|model| search_chart(sizings, model, goal))
+        .collect();
+
     Report {
         conclusion,
-        tables: comparison::tables(first, &methods),
-        remarks: Vec::from_iter(has_other_faults.then_some(remark)),
-        charts: vec![
-            ("The search".to_owned(), trials(sizings, is_load)),
-            comparison::over_time(first, &methods),
+        tables: comparison::tables(first_scenario, &methods),
+        remarks,
+        chart_sections: vec![
+            ChartSection::new("The search", search_charts),
+            comparison::time_series(first_scenario, &methods),
         ],
         ..Report::default()
     }
 }
 
-fn swept(points: &[Point<Vec<Sizing>>], is_load: bool) -> Report {
-    let (mut table, mut groups, mut report) =
-        (Table::of_results(None), Table::new([]), Report::default());
-    let cost = |point: &&Point<Vec<Sizing>>| {
-        value(&point.results[0], is_load).map_or(f64::INFINITY, |it| if is_load { -it } else { it })
-    };
-    let best = points
-        .iter()
-        .min_by(|one, other| cost(one).total_cmp(&cost(other)))
-        .filter(|best| cost(best).is_finite());
-    report.conclusion.extend(best.map(|best| {
-        format!(
-            "With {}, no value does better than {}.",
-            phrase(best.results[0].results.method),
-            best.name()
-        )
-    }));
+/// Builds the conclusion, tables and chart for a sweep, with one sentence and one table section per point.
+fn sweep_overview(points: &[SweepPoint<Vec<Sizing>>], goal: Goal<'_>) -> Report {
+    let mut report = Report::default();
+    report.conclusion.extend(describe_best_point(points, goal));
+
+    let mut results_table = Table::with_metrics(None);
+    let mut groups_table = Table::new([]);
     for point in points {
-        let (methods, name): (Vec<_>, _) = (
-            point.results.iter().map(|it| &it.results).collect(),
-            point.name(),
-        );
+        let label = point.label();
+        let methods: Vec<_> = point.results.iter().map(|sizing| &sizing.results).collect();
+
         report
             .conclusion
-            .push(format!("{name}: {}", answer(&point.results, is_load)));
-        report.remarks.extend(
-            scenario::unsteady(&point.scenario, &methods)
-                .iter()
-                .map(|it| format!("{name}: {it}")),
-        );
-        table.add_whole(&name, &methods);
-        groups.add_groups(&format!("{name}: "), &methods);
+            .push(format!("{label}: {}", headline(&point.results, goal)));
+        for warning in scenario::steady_state_warnings(&point.scenario, &methods) {
+            report.remarks.push(format!("{label}: {warning}"));
+        }
+        results_table.add_whole_run(&label, &methods);
+        groups_table.add_worker_groups(&format!("{label}: "), &methods);
     }
-    let values = |all: &Vec<Sizing>| {
-        all.iter()
-            .filter_map(|it| Some((it.results.method.to_string(), value(it, is_load)?)))
-            .collect()
-    };
-    let title = if is_load {
-        "Capacity, requests/s"
-    } else {
-        "Workers"
-    };
-    report.charts.push((
-        "Sweep".to_owned(),
-        vec![sweep::curves(title, points, values, count)],
-    ));
-    report.tables = [table, groups]
+    report.tables = [results_table, groups_table]
         .into_iter()
-        .filter(Table::has_columns)
+        .filter(Table::has_several_value_columns)
         .collect();
+
+    let title = match goal {
+        Goal::Load => "Capacity, requests/s",
+        Goal::Workers(_) => "Workers",
+    };
+    let chart = sweep::chart(title, points, count, |sizings| {
+        sizings
+            .iter()
+            .filter_map(|sizing| {
+                Some((
+                    sizing.results.method.to_string(),
+                    found_value(sizing, goal)?,
+                ))
+            })
+            .collect()
+    });
+    report
+        .chart_sections
+        .push(ChartSection::new("Sweep", vec![chart]));
     report
 }
 
-/// Returns the requests per second or the workers, if the SLO is met.
-fn value(sizing: &Sizing, is_load: bool) -> Option<f64> {
-    let value = if is_load {
-        sizing.results.mean.whole.throughput_per_s
-    } else {
-        Some(sizing.workers as f64)
-    };
-    value.filter(|_| sizing.is_met)
+/// Reports the sweep point at which the first method needs the fewest workers or sustains the highest load. Returns
+/// `None` if that method never meets the SLO.
+fn describe_best_point(points: &[SweepPoint<Vec<Sizing>>], goal: Goal<'_>) -> Option<String> {
+    let (best, _) = points
+        .iter()
+        .filter_map(|point| Some((point, found_value(&point.results[0], goal)?)))
+        .min_by(|(_, left), (_, right)| match goal {
+            Goal::Workers(_) => left.total_cmp(right),
+            Goal::Load => right.total_cmp(left),
+        })?;
+
+    let method = method_phrase(best.results[0].results.method);
+    Some(format!(
+        "With {method}, no value does better than {}.",
+        best.label()
+    ))
 }
 
-fn phrase(method: Method) -> String {
+/// Returns the requests per second or the worker count that the search found, or `None` if the SLO cannot be met.
+fn found_value(sizing: &Sizing, goal: Goal<'_>) -> Option<f64> {
+    if !sizing.is_met {
+        return None;
+    }
+    match goal {
+        Goal::Load => sizing.results.mean.whole.throughput_per_s,
+        Goal::Workers(_) => Some(sizing.workers as f64),
+    }
+}
+
+/// Returns a method's name as it should read after "with" in a sentence.
+fn method_phrase(method: Method) -> String {
     let phrases = [
         (Method::Covey, "Covey"),
         (Method::CoveyEvents, "Covey and KV events"),
         (Method::StickTable, "a stick table"),
         (Method::Hash, "a prefix hash"),
     ];
-    phrases
-        .iter()
-        .find(|(it, _)| *it == method)
-        .map_or_else(|| method.to_string(), |(_, phrase)| (*phrase).to_owned())
+
+    match phrases.into_iter().find(|(known, _)| *known == method) {
+        Some((_, phrase)) => phrase.to_owned(),
+        None => method.to_string(),
+    }
 }
 
-fn answer(sizings: &[Sizing], is_load: bool) -> String {
-    let part = |(nth, sizing): (usize, &Sizing)| {
-        let amount = match (is_load, nth) {
-            (true, 0) => or_dash(value(sizing, true), rate) + " requests/s",
-            (true, _) => or_dash(value(sizing, true), rate),
-            (false, 0) => counted(sizing.workers, "worker"),
-            (false, _) => sizing.workers.to_string(),
+/// Summarizes all methods that meet the SLO, such as "You need 4 workers with Covey, 6 with a stick table."
+fn headline(sizings: &[Sizing], goal: Goal<'_>) -> String {
+    let mut parts = Vec::new();
+    for sizing in sizings.iter().filter(|sizing| sizing.is_met) {
+        let needs_unit = parts.is_empty();
+        let amount = match goal {
+            Goal::Load if needs_unit => or_dash(found_value(sizing, goal), rate) + " requests/s",
+            Goal::Load => or_dash(found_value(sizing, goal), rate),
+            Goal::Workers(_) if needs_unit => pluralize(sizing.workers, "worker"),
+            Goal::Workers(_) => sizing.workers.to_string(),
         };
-        format!("{amount} with {}", phrase(sizing.results.method))
-    };
-    let parts: Vec<_> = sizings
-        .iter()
-        .filter(|it| it.is_met)
-        .enumerate()
-        .map(part)
-        .collect();
-    match (parts.is_empty(), is_load) {
-        (true, _) => "No method meets the SLO.".to_owned(),
-        (false, true) => format!("The fleet sustains {}.", parts.join(", ")),
-        (false, false) => format!("You need {}.", parts.join(", ")),
+        parts.push(format!(
+            "{amount} with {}",
+            method_phrase(sizing.results.method)
+        ));
+    }
+
+    if parts.is_empty() {
+        return "No method meets the SLO.".to_owned();
+    }
+    match goal {
+        Goal::Load => format!("The fleet sustains {}.", parts.join(", ")),
+        Goal::Workers(_) => format!("You need {}.", parts.join(", ")),
     }
 }
 
-fn detail(sizing: &Sizing, is_load: bool) -> String {
-    let (method, groups) = (phrase(sizing.results.method), &sizing.results.mean.groups);
-    let sizes: Vec<_> = groups
-        .iter()
-        .map(|it| format!("{} × {}", it.workers, it.name))
-        .collect();
-    let answer = match (is_load, sizes.len()) {
-        (true, _) => scenario::traffic(&sizing.scenario),
-        (false, 1) => counted(sizing.workers, "worker"),
-        (false, _) => sizes.join(", "),
+/// Describes the size or load found for one method, and what would happen with one worker fewer.
+fn describe_sizing(sizing: &Sizing, goal: Goal<'_>) -> String {
+    let method = method_phrase(sizing.results.method);
+    let groups = &sizing.results.mean.groups;
+    let amount = match goal {
+        Goal::Load => scenario::describe_traffic(&sizing.scenario),
+        Goal::Workers(_) if groups.len() == 1 => pluralize(sizing.workers, "worker"),
+        Goal::Workers(_) => {
+            let sizes: Vec<_> = groups
+                .iter()
+                .map(|group| format!("{} × {}", group.workers, group.name))
+                .collect();
+            sizes.join(", ")
+        }
     };
-    match (sizing.is_met, sizing.one_fewer) {
-        (false, _) => format!(
-            "With {method}, even {answer} miss the SLO. Relax the limits, or change the engine or the faults."
+
+    if !sizing.is_met {
+        return format!(
+            "With {method}, even {amount} miss the SLO. Relax the SLO, or change the engine or the faults."
+        );
+    }
+
+    // Trials are in ascending order. If the highest load passed, the true capacity may be higher still.
+    let is_lower_bound = matches!(goal, Goal::Load)
+        && sizing
+            .trials
+            .last()
+            .is_some_and(|trial| trial.value == sizing.load);
+    match sizing.one_fewer {
+        None if is_lower_bound => format!(
+            "With {method}: at least {amount}. To search further, raise the load in the file."
         ),
-        (true, None)
-            if sizing
-                .trials
-                .last()
-                .is_some_and(|it| is_load && it.value == sizing.load) =>
-        {
-            format!(
-                "With {method}: at least {answer}. The search ends there; raise the load in the file."
-            )
-        }
-        (true, None) => format!("With {method}: {answer}."),
-        (true, Some(Fit::Misses)) => format!("With {method}: {answer}. One fewer misses the SLO."),
-        (true, Some(Fit::Borderline | Fit::Meets)) => {
-            format!("With {method}: {answer}. One fewer is borderline: it depends on the seed.")
+        None => format!("With {method}: {amount}."),
+        Some(Fit::Misses) => format!("With {method}: {amount}. One fewer misses the SLO."),
+        Some(Fit::Borderline | Fit::Meets) => {
+            format!("With {method}: {amount}. One fewer is borderline: it depends on the seed.")
         }
     }
 }
 
-fn slo(scenario: &Scenario) -> String {
-    let mut text = format!(
-        "The SLO: {} goodput in a steady state",
-        percent(scenario.slo.target.0)
-    );
-    text.extend((!scenario.faults.is_empty()).then_some(", during each fault and after them"));
-    text.extend((scenario.plan.traffic().len() > 1).then_some(", for each workload"));
-    let expectations = scenario
-        .expectations
-        .iter()
-        .filter(|it| it.is_part_of_slo());
-    text.extend(expectations.map(|it| format!("; {}", it.text)));
+/// Describes the conditions that the search had to satisfy: the goodput target, and any entries of the scenario's
+/// `[expect]` table that count toward the SLO.
+fn describe_slo(scenario: &Scenario) -> String {
+    let target = percent(scenario.slo.target.0);
+    let mut text = format!("Target: {target} of requests meet the SLO in a steady state");
+
+    if !scenario.faults.is_empty() {
+        text += ", during each fault and afterwards";
+    }
+    if scenario.plan.traffic().len() > 1 {
+        text += ", for each workload";
+    }
+    for expectation in &scenario.expectations {
+        if expectation.is_part_of_slo() {
+            text += &format!("; {}", expectation.text);
+        }
+    }
     text + "."
 }
 
-/// Draws the lowest goodput over the workers of each pool, or over the load.
-fn trials(sizings: &[Sizing], is_load: bool) -> Vec<Chart> {
-    let models: std::collections::BTreeSet<_> =
-        sizings[0].trials.iter().map(|it| &it.model).collect();
-    let chart = |model: &Option<String>| {
-        let line = |sizing: &Sizing| Line {
-            name: sizing.results.method.to_string(),
-            points: sizing
-                .trials
-                .iter()
-                .filter(|it| it.model == *model)
-                .map(|it| (it.value, it.goodput_ratio_min))
-                .collect(),
-        };
-        let title = match model {
-            _ if is_load => "multiple of the load in the file".to_owned(),
-            Some(model) => format!("workers of {model}"),
-            None => "workers".to_owned(),
-        };
-        let mut lines: Vec<_> = sizings.iter().map(line).collect();
-        let tried = || lines.iter().flat_map(|it| &it.points).map(|it| it.0);
-        let points = [f64::min, f64::max].map(|end| {
-            (
-                tried().fold(f64::NAN, end),
-                sizings[0].scenario.slo.target.0,
-            )
-        });
+/// Plots each trial's lowest goodput against its worker count or load, with one line per method. `model` selects the
+/// worker pool if several were sized.
+fn search_chart(sizings: &[Sizing], model: Option<&str>, goal: Goal<'_>) -> Chart {
+    let mut lines = Vec::new();
+    for sizing in sizings {
+        let trials = sizing
+            .trials
+            .iter()
+            .filter(|trial| trial.model.as_deref() == model);
         lines.push(Line {
-            name: "SLO".to_owned(),
-            points: points.into(),
+            name: sizing.results.method.to_string(),
+            points: trials
+                .map(|trial| (trial.value, trial.goodput_ratio_min))
+                .collect(),
         });
-        Chart::new(
-            "Lowest goodput",
-            &Axis {
-                title,
-                ..Axis::default()
-            },
-            &lines,
-            percent,
-        )
+    }
+
+    // Draw the SLO target as a horizontal line across all trials.
+    let x_values = lines.iter().flat_map(|line| &line.points).map(|&(x, _)| x);
+    let x_min = x_values.clone().fold(f64::NAN, f64::min);
+    let x_max = x_values.fold(f64::NAN, f64::max);
+    let target = sizings[0].scenario.slo.target.0;
+    lines.push(Line {
+        name: "SLO".to_owned(),
+        points: vec![(x_min, target), (x_max, target)],
+    });
+
+    let axis = match (goal, model) {
+        (Goal::Load, _) => Axis::new("multiple of the configured load"),
+        (Goal::Workers(_), Some(model)) => Axis::new(&format!("workers for {model}")),
+        (Goal::Workers(_), None) => Axis::new("workers"),
     };
-    models.into_iter().map(chart).collect()
+    Chart::new("Lowest goodput", &axis, &lines, percent)
 }

@@ -1,151 +1,184 @@
-//! The report of a sweep: one scenario with several values of some keys.
+//! The report for a parameter sweep, which runs one scenario with every combination of the values given to `--set`.
+//!
+//! Each combination is a [`SweepPoint`]. Conclusions are about the scenario's first routing method.
 
-use covey_sim::compare::{Comparison, MethodResults};
+use std::collections::BTreeSet;
+
+use covey_sim::compare::Comparison;
 use covey_sim::scenario::file::{Scenario, Setting, describe_verdicts};
 
-use super::chart::{Axis, Chart, Line};
+use super::chart::{Axis, Chart, ChartSection, Line};
 use super::format::{or_dash, percent, time};
-use super::table::{COLUMNS, Column, Table};
+use super::table::{METRICS, Metric, Table};
 use super::{Report, scenario};
 
-/// The results for one combination of values.
-pub(crate) struct Point<T> {
-    /// The keys that have several values; empty without a sweep.
+/// One combination of swept values, with its results.
+pub(crate) struct SweepPoint<T> {
+    /// The value of each swept key. Empty if the command has no sweep.
     pub(crate) settings: Vec<Setting>,
     pub(crate) scenario: Scenario,
     pub(crate) results: T,
 }
 
-impl<T> Point<T> {
-    pub(super) fn name(&self) -> String {
-        self.settings
-            .iter()
-            .map(ToString::to_string)
-            .collect::<Vec<_>>()
-            .join(" ")
+impl<T> SweepPoint<T> {
+    /// Returns a label such as `workers=8 gateways=2`.
+    pub(super) fn label(&self) -> String {
+        let settings: Vec<_> = self.settings.iter().map(ToString::to_string).collect();
+        settings.join(" ")
     }
 }
 
-/// Returns the report of `covey-sim run` with a sweep.
-pub(crate) fn of_sweep(points: &[Point<Comparison>]) -> Report {
-    let (mut table, mut groups, mut conclusion) = (
-        Table::of_results(None),
-        Table::new([]),
-        vec![verdict(points)],
-    );
+/// Builds the report for `covey-sim run` with a sweep. `points` must not be empty.
+pub(crate) fn sweep_report(points: &[SweepPoint<Comparison>]) -> Report {
+    let mut results_table = Table::with_metrics(None);
+    let mut groups_table = Table::new([]);
+    let mut conclusion = vec![describe_slo_outcome(points)];
     let mut warnings = Vec::new();
+
     for point in points {
-        let (methods, name): (Vec<_>, _) = (point.results.methods.iter().collect(), point.name());
-        table.add_whole(&name, &methods);
-        groups.add_groups(&format!("{name}: "), &methods);
-        let whole = methods[0].mean.whole;
+        let label = point.label();
+        let methods: Vec<_> = point.results.methods.iter().collect();
+        results_table.add_whole_run(&label, &methods);
+        groups_table.add_worker_groups(&format!("{label}: "), &methods);
+
+        let whole_run = methods[0].mean.whole;
         conclusion.push(format!(
-            "{name}: {} goodput, {} hit rate, median TTFT {}.",
-            or_dash(whole.goodput_ratio, percent),
-            or_dash(whole.cache_hit_rate, percent),
-            or_dash(whole.ttft_median_s, time)
+            "{label}: {} meet the SLO, cache hit rate {}, median TTFT {}.",
+            or_dash(whole_run.goodput_ratio, percent),
+            or_dash(whole_run.cache_hit_rate, percent),
+            or_dash(whole_run.ttft_median_s, time)
         ));
-        let verdicts = describe_verdicts(&point.scenario.expectations, &point.results.expectations);
-        let all = scenario::unsteady(&point.scenario, &methods)
-            .into_iter()
-            .chain(verdicts);
-        warnings.extend(all.map(|sentence| format!("{name}: {sentence}")));
+
+        let mut sentences = scenario::steady_state_warnings(&point.scenario, &methods);
+        sentences.extend(describe_verdicts(
+            &point.scenario.expectations,
+            &point.results.expectations,
+        ));
+        for sentence in sentences {
+            warnings.push(format!("{label}: {sentence}"));
+        }
     }
     conclusion.extend(warnings);
-    let chart = |column: &Column| {
-        let value =
-            |it: &MethodResults| Some((it.method.to_string(), (column.of)(&it.mean.whole)?));
-        curves(
-            column.title,
-            points,
-            |it| it.methods.iter().filter_map(value).collect(),
-            column.show,
-        )
-    };
-    let (first, all): (_, Vec<_>) = (
-        &points[0],
-        points.iter().flat_map(|it| &it.results.methods).collect(),
-    );
+
+    let first = &points[0];
+    let all_results: Vec<_> = points
+        .iter()
+        .flat_map(|point| &point.results.methods)
+        .collect();
+    let setup = vec![
+        format!(
+            "With {}: {}",
+            first.label(),
+            scenario::describe_fleet(&first.scenario)
+        ),
+        scenario::describe_measurement(&first.scenario, &all_results),
+    ];
+    let charts = METRICS
+        .iter()
+        .map(|metric| metric_chart(metric, points))
+        .collect();
+
     Report {
         warning: None,
         conclusion,
-        setting: vec![
-            format!(
-                "With {}: {}",
-                first.name(),
-                scenario::fleet(&first.scenario)
-            ),
-            scenario::times(&first.scenario, &all),
-        ],
-        tables: [table, groups]
+        setup,
+        tables: [results_table, groups_table]
             .into_iter()
-            .filter(Table::has_columns)
+            .filter(Table::has_several_value_columns)
             .collect(),
         remarks: legend(points),
-        charts: vec![("Sweep".to_owned(), COLUMNS.iter().map(chart).collect())],
+        chart_sections: vec![ChartSection::new("Sweep", charts)],
     }
 }
 
-/// Returns the legends of all points, without repetitions.
-pub(super) fn legend<T>(points: &[Point<T>]) -> Vec<String> {
-    let mut seen = std::collections::BTreeSet::new();
+/// Merges the legends of all points, removing duplicate sentences.
+pub(super) fn legend<T>(points: &[SweepPoint<T>]) -> Vec<String> {
+    let mut seen = BTreeSet::new();
     points
         .iter()
-        .flat_map(|it| scenario::legend(&it.scenario))
-        .filter(|it| seen.insert(it.clone()))
+        .flat_map(|point| scenario::legend(&point.scenario))
+        .filter(|sentence| seen.insert(sentence.clone()))
         .collect()
 }
 
-/// States the values with which the first method meets the SLO.
-fn verdict(points: &[Point<Comparison>]) -> String {
-    let is_met = |point: &&Point<Comparison>| {
-        let mut workloads = point.results.methods[0].mean.workloads.iter();
-        workloads.all(|it| it.meets_slo(&point.scenario) == Some(true))
+/// Returns a sentence that lists the swept values for which the first method meets the SLO.
+fn describe_slo_outcome(points: &[SweepPoint<Comparison>]) -> String {
+    let passing: Vec<_> = points
+        .iter()
+        .filter(|point| meets_slo(point))
+        .map(SweepPoint::label)
+        .collect();
+    let values = if passing.is_empty() {
+        "none of these values".to_owned()
+    } else if passing.len() == points.len() {
+        "all these values".to_owned()
+    } else {
+        passing.join(", ")
     };
-    let met: Vec<_> = points.iter().filter(is_met).map(Point::name).collect();
-    let values = match met.len() {
-        0 => "none of these values".to_owned(),
-        all if all == points.len() => "all these values".to_owned(),
-        _ => met.join(", "),
-    };
-    match points[0].scenario.methods[0] {
-        method if points.iter().all(|it| it.scenario.methods[0] == method) => {
-            format!("With {method}, the SLO is met for {values}.")
-        }
-        _ => format!("The first method meets the SLO for {values}."),
+
+    // The routing method can itself be a swept key.
+    let method = points[0].scenario.methods[0];
+    if points
+        .iter()
+        .all(|point| point.scenario.methods[0] == method)
+    {
+        format!("With {method}, the SLO is met for {values}.")
+    } else {
+        format!("The first method meets the SLO for {values}.")
     }
 }
 
-/// Draws a result of each method over the first key. The values of further keys get lines of their own.
-pub(super) fn curves<T>(
+/// Returns whether the first method meets the SLO for every workload.
+fn meets_slo(point: &SweepPoint<Comparison>) -> bool {
+    let workloads = &point.results.methods[0].mean.workloads;
+    workloads
+        .iter()
+        .all(|workload| workload.meets_slo(&point.scenario) == Some(true))
+}
+
+/// Plots each method's mean for one metric across the sweep.
+fn metric_chart(metric: &Metric, points: &[SweepPoint<Comparison>]) -> Chart {
+    chart(metric.title, points, metric.format, |comparison| {
+        let mut values = Vec::new();
+        for results in &comparison.methods {
+            if let Some(value) = (metric.value)(&results.mean.whole) {
+                values.push((results.method.to_string(), value));
+            }
+        }
+        values
+    })
+}
+
+/// Draws a chart with the first swept key on the x-axis, and one line for each combination of a method and the other
+/// swept keys. `values_by_method` extracts (method name, y value) pairs from a point's results.
+pub(super) fn chart<T>(
     title: &str,
-    points: &[Point<T>],
-    values: impl Fn(&T) -> Vec<(String, f64)>,
-    show: fn(f64) -> String,
+    points: &[SweepPoint<T>],
+    format: fn(f64) -> String,
+    values_by_method: impl Fn(&T) -> Vec<(String, f64)>,
 ) -> Chart {
-    let mut axis = Axis {
-        title: points[0].settings[0].key.clone(),
-        ..Axis::default()
-    };
+    let mut axis = Axis::new(&points[0].settings[0].key);
     let mut lines = Vec::<Line>::new();
+
     for point in points {
-        axis.names.push(point.settings[0].value_text());
-        axis.names.dedup();
-        for (mut name, value) in values(&point.results) {
-            name.extend(
-                point.settings[1..]
-                    .iter()
-                    .map(|setting| format!(" {setting}")),
-            );
-            let at = ((axis.names.len() - 1) as f64, value);
+        // The first key varies slowest, so points with the same x value are adjacent.
+        axis.categories.push(point.settings[0].value_text());
+        axis.categories.dedup();
+        let x = (axis.categories.len() - 1) as f64;
+
+        for (mut name, y) in values_by_method(&point.results) {
+            for setting in &point.settings[1..] {
+                name += &format!(" {setting}");
+            }
             match lines.iter_mut().find(|line| line.name == name) {
-                Some(line) => line.points.push(at),
+                Some(line) => line.points.push((x, y)),
                 None => lines.push(Line {
                     name,
-                    points: vec![at],
+                    points: vec![(x, y)],
                 }),
             }
         }
     }
-    Chart::new(title, &axis, &lines, show)
+
+    Chart::new(title, &axis, &lines, format)
 }

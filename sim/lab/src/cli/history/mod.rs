@@ -1,98 +1,101 @@
-//! Converts a run to the snapshots that the dashboard shows, at a fixed interval. The snapshots contain the reports of
-//! all gateways, or the view of one of them.
+//! Records a simulated run as a series of dashboard snapshots. Recording never affects the run.
 //!
-//! Recording does not change a run.
+//! A [`Plan`] specifies the run, and a [`World`] is its current state. By default, a snapshot combines the status
+//! reports of all gateways. If one gateway is chosen as the *viewer*, the snapshot shows only what that gateway knows.
 
 use std::collections::BTreeMap;
 
+use anyhow::{Result, bail};
 use clap::Args;
 use covey_mesh::summary::GatewayReport;
-use covey_status::{FaultView, MeshSnapshot, SnapshotBuilder, SnapshotInput, Source, Viewer};
-
-use super::units::moment_us;
 use covey_sim::check::trace::node_name;
 use covey_sim::scenario::Plan;
 use covey_sim::world::{Outcome, Watch, World, WorldSnapshot};
+use covey_status::{FaultView, MeshSnapshot, SnapshotBuilder, SnapshotInput, Source, Viewer};
 
-/// Largest number of snapshots. The rest of a longer run is not recorded.
+use super::units::parse_micros;
+
+/// The maximum number of snapshots in a recording. The rest of a longer run is not recorded.
 pub const SNAPSHOTS_MAX: usize = 20_000;
-/// Default time between two snapshots in milliseconds.
-const EVERY_MS: u64 = 250;
-/// By default, a longer run has about this number of snapshots, so that the page loads quickly.
-const SNAPSHOTS_GOAL: u64 = 600;
+/// The default snapshot interval is a multiple of this value.
+const BASE_INTERVAL_MS: u64 = 250;
+const INTERVAL_MS_MIN: u64 = 10;
+/// The default interval limits long runs to about this many snapshots, so that the dashboard loads quickly.
+const SNAPSHOTS_TARGET: u64 = 600;
 
-/// Arguments for the recording of snapshots.
+/// Arguments that control how snapshots are recorded.
 #[derive(Args, Clone, Debug)]
 pub(super) struct HistoryArgs {
-    /// Virtual time between two snapshots; at least 10ms [default: 250ms, and more in long runs]
-    #[arg(long, value_name = "TIME", value_parser = moment_us, requires = "watch")]
-    every: Option<u64>,
-    /// Show the view of this gateway, for example gw-2 [default: the reports of all gateways]
+    /// Virtual time between snapshots, at least 10ms [default: 250ms, or more for long runs]
+    #[arg(long = "every", value_name = "TIME", value_parser = parse_micros, requires = "watch")]
+    interval_us: Option<u64>,
+    /// Show the mesh as this gateway sees it, for example gw-2 [default: combine all gateways' reports]
     #[arg(long = "as", value_name = "NAME", requires = "watch")]
     viewer: Option<String>,
 }
 
 impl HistoryArgs {
-    /// Returns the milliseconds between snapshots and the number of the viewer.
-    pub(super) fn check(&self, plan: &Plan) -> Result<(u64, Option<usize>), String> {
-        let default_ms = plan.faults_ms.div_ceil(SNAPSHOTS_GOAL * EVERY_MS) * EVERY_MS;
-        let every_ms = self.every.map_or(default_ms, |us| us / 1_000);
-        if every_ms < 10 {
-            return Err("--every must be at least 10ms".to_owned());
-        }
-        let Some(name) = &self.viewer else {
-            return Ok((every_ms, None));
+    /// Returns the virtual time between snapshots. Fails if `--every` is too short.
+    pub(super) fn interval_ms(&self, plan: &Plan) -> Result<u64> {
+        let interval_ms = match self.interval_us {
+            Some(us) => us / 1_000,
+            None => plan.faults_ms.div_ceil(SNAPSHOTS_TARGET * BASE_INTERVAL_MS) * BASE_INTERVAL_MS,
         };
-        let found = (0..plan.nodes).find(|node| node_name(*node) == *name);
-        let last = node_name(plan.nodes - 1);
-        found
-            .map(|node| (every_ms, Some(node)))
-            .ok_or(format!("--as {name}: the scenario has gw-0 to {last}"))
+
+        if interval_ms < INTERVAL_MS_MIN {
+            bail!("--every must be at least {INTERVAL_MS_MIN}ms");
+        }
+        Ok(interval_ms)
+    }
+
+    /// Returns the index of the gateway selected by `--as`, if any. Fails if the plan has no such gateway.
+    pub(super) fn viewer(&self, plan: &Plan) -> Result<Option<usize>> {
+        let Some(name) = &self.viewer else {
+            return Ok(None);
+        };
+
+        let Some(index) = (0..plan.nodes).find(|index| node_name(*index) == *name) else {
+            let last = node_name(plan.nodes - 1);
+            bail!("--as {name}: the scenario has gw-0 to {last}");
+        };
+        Ok(Some(index))
     }
 }
 
-/// Converts states of a run to snapshots.
+/// Converts successive simulation states to dashboard snapshots.
 pub struct SnapshotRecorder {
     seed: u64,
     viewer: Option<usize>,
     builder: SnapshotBuilder,
-    /// Present faults with their start times.
-    faults: Vec<FaultView>,
-    /// Last report of each gateway, with its time in milliseconds.
-    reports: BTreeMap<String, (u64, GatewayReport)>,
+    /// The faults that were active in the latest snapshot.
+    active_faults: Vec<FaultView>,
+    /// Each gateway's latest report, by gateway name.
+    last_reports: BTreeMap<String, TimedReport>,
+}
+
+struct TimedReport {
+    at_ms: u64,
+    report: GatewayReport,
 }
 
 impl SnapshotRecorder {
-    /// Creates a recorder for the view of `viewer`, or for the reports of all gateways.
+    /// Creates a recorder. `viewer` is the index of the gateway whose view is shown, or `None` for all gateways.
     #[must_use]
     pub fn new(seed: u64, viewer: Option<usize>) -> Self {
         Self {
             seed,
             viewer,
             builder: SnapshotBuilder::default(),
-            faults: Vec::new(),
-            reports: BTreeMap::new(),
+            active_faults: Vec::new(),
+            last_reports: BTreeMap::new(),
         }
     }
 
-    /// Returns the next snapshot.
+    /// Builds a snapshot with the same builder that real gateways use. States must be passed in chronological order.
     pub fn snapshot(&mut self, mut state: WorldSnapshot) -> MeshSnapshot {
-        self.use_last_reports(&mut state);
-        let with_start = |fault: FaultView| {
-            let known = self
-                .faults
-                .iter()
-                .find(|known| (&known.kind, &known.text) == (&fault.kind, &fault.text));
-            FaultView {
-                since_ms: known.map_or(state.t_ms, |known| known.since_ms),
-                ..fault
-            }
-        };
-        let faults: Vec<FaultView> = std::mem::take(&mut state.faults)
-            .into_iter()
-            .map(with_start)
-            .collect();
-        self.faults.clone_from(&faults);
+        self.freeze_paused_reports(&mut state);
+        self.track_fault_starts(&mut state);
+
         let source = Source {
             kind: "simulated".to_owned(),
             viewer: self.viewer.map(node_name),
@@ -100,91 +103,115 @@ impl SnapshotRecorder {
             package_version: env!("CARGO_PKG_VERSION").to_owned(),
             seed: Some(self.seed),
         };
+        let viewer = state.status.as_ref().map(|status| Viewer {
+            status,
+            silent_ms: 0,
+            stats: None,
+        });
+
         self.builder.snapshot(SnapshotInput {
             t_ms: state.t_ms,
             source,
-            viewer: state.status.as_ref().map(|status| Viewer {
-                status,
-                silent_ms: 0,
-                stats: None,
-            }),
+            viewer,
             view: &state.view,
             gone: &state.stopped,
             workers: &state.workers,
             pools: &state.pools,
-            faults,
+            faults: state.faults,
         })
     }
 
-    /// Replaces the report of each suspended gateway by the last one that it sent.
-    fn use_last_reports(&mut self, state: &mut WorldSnapshot) {
+    /// Sets each active fault's start time to the time of the snapshot in which it first appeared.
+    fn track_fault_starts(&mut self, state: &mut WorldSnapshot) {
+        for fault in &mut state.faults {
+            let known = self
+                .active_faults
+                .iter()
+                .find(|known| known.kind == fault.kind && known.text == fault.text);
+            fault.since_ms = known.map_or(state.t_ms, |known| known.since_ms);
+        }
+        self.active_faults.clone_from(&state.faults);
+    }
+
+    /// Replaces each paused gateway's report with its last one before the pause. The simulator can inspect a paused
+    /// gateway, but a real dashboard would only see its report growing older.
+    fn freeze_paused_reports(&mut self, state: &mut WorldSnapshot) {
         for report in &mut state.view.gateways {
             let name = report.name.to_string();
             if !state.paused.contains(&name) {
-                self.reports.insert(name, (state.t_ms, report.clone()));
-            } else if let Some((at, last)) = self
-                .reports
-                .get(&name)
-                .filter(|(_, last)| last.replica_id == report.replica_id)
+                let latest = TimedReport {
+                    at_ms: state.t_ms,
+                    report: report.clone(),
+                };
+                self.last_reports.insert(name, latest);
+                continue;
+            }
+
+            // A different replica ID means that the saved report predates a restart.
+            if let Some(last) = self.last_reports.get(&name)
+                && last.report.replica_id == report.replica_id
             {
                 *report = GatewayReport {
-                    age_ms: state.t_ms - at,
-                    ..last.clone()
+                    age_ms: state.t_ms - last.at_ms,
+                    ..last.report.clone()
                 };
             }
         }
     }
 }
 
-/// Takes a snapshot of a run at a fixed interval.
-pub(super) struct Recorder {
-    snapshots: SnapshotRecorder,
-    every_us: u64,
-    due_us: u64,
+/// Takes snapshots at a fixed interval of virtual time.
+pub(super) struct PeriodicRecorder {
+    recorder: SnapshotRecorder,
+    interval_us: u64,
+    next_due_us: u64,
     is_stopped: bool,
 }
 
-impl Recorder {
-    pub(super) fn new(plan: &Plan, every_ms: u64, viewer: Option<usize>) -> Self {
+impl PeriodicRecorder {
+    pub(super) fn new(plan: &Plan, interval_ms: u64, viewer: Option<usize>) -> Self {
         Self {
-            snapshots: SnapshotRecorder::new(plan.seed, viewer),
-            every_us: every_ms * 1_000,
-            due_us: 0,
+            recorder: SnapshotRecorder::new(plan.seed, viewer),
+            interval_us: interval_ms * 1_000,
+            next_due_us: 0,
             is_stopped: false,
         }
     }
 
-    /// Passes a snapshot to `take` if one is due. `take` returns whether to continue recording.
-    pub(super) fn observe(&mut self, world: &World, take: impl FnOnce(MeshSnapshot) -> bool) {
-        if world.now_us() < self.due_us || self.is_stopped {
+    /// Passes a snapshot to `sink` if one is due. Recording stops permanently when `sink` returns `false`.
+    pub(super) fn observe(&mut self, world: &World, sink: impl FnOnce(MeshSnapshot) -> bool) {
+        if world.now_us() < self.next_due_us || self.is_stopped {
             return;
         }
-        self.due_us = (world.now_us() / self.every_us + 1) * self.every_us;
-        if let Some(state) = world.snapshot(self.snapshots.viewer) {
-            self.is_stopped = !take(self.snapshots.snapshot(state));
+        self.next_due_us = (world.now_us() / self.interval_us + 1) * self.interval_us;
+
+        if let Some(state) = world.snapshot(self.recorder.viewer) {
+            let wants_more = sink(self.recorder.snapshot(state));
+            self.is_stopped = !wants_more;
         }
     }
 }
 
-/// Runs a plan and records a snapshot every `every_ms` of virtual time. `take` receives each snapshot and returns
-/// whether to continue recording.
+/// Runs a plan to its end. Passes a snapshot to `sink` every `interval_ms` of virtual time, until `sink` returns
+/// `false`.
 ///
 /// # Panics
-/// If the core panics.
+/// Propagates any panic in the simulated gateways.
 pub fn record_history(
     plan: &Plan,
-    every_ms: u64,
+    interval_ms: u64,
     viewer: Option<usize>,
-    mut take: impl FnMut(MeshSnapshot) -> bool,
+    mut sink: impl FnMut(MeshSnapshot) -> bool,
 ) -> Outcome {
     let mut world = World::new(plan.clone(), Watch::default());
-    let mut recorder = Recorder::new(plan, every_ms, viewer);
+    let mut recorder = PeriodicRecorder::new(plan, interval_ms, viewer);
     while world.step() {
-        recorder.observe(&world, &mut take);
+        recorder.observe(&world, &mut sink);
     }
-    // The last snapshot shows the end of the run.
-    recorder.due_us = 0;
-    recorder.observe(&world, take);
+
+    // Force one more snapshot, so that the recording ends with the final state.
+    recorder.next_due_us = 0;
+    recorder.observe(&world, sink);
     world.finish()
 }
 

@@ -77,7 +77,7 @@ fn the_conclusion_about_an_overload_has_the_gain_and_its_price() {
         compare = ['covey', 'stick-table']";
     let (_, report) = run(text, &[]);
     assert!(
-        report.contains("The throughput is") && report.contains("Its 99th percentile is"),
+        report.contains("The throughput is") && report.contains("The p99 TTFT is"),
         "{report}"
     );
 }
