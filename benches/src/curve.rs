@@ -126,7 +126,7 @@ impl Pool {
 
     /// Returns the worker with the longest cached prefix, provided that it covers more than half of the prompt.
     fn worker_with_most_of(&self, chain: &[BlockHash]) -> Option<WorkerId> {
-        let index = self.gateway.router.link().reading();
+        let index = self.gateway.router.link().index_snapshot();
         let overlap = index.lookup(&self.gateway.keyspace, chain);
 
         let longest = overlap.steps().first()?;
@@ -160,7 +160,7 @@ impl Pool {
     /// Returns the current estimate, or `None` if there were too few requests.
     fn curve(&self) -> Option<Curve> {
         let router = &self.gateway.router;
-        let roster = router.roster();
+        let roster = router.fleet_snapshot();
         let pool = roster.models().pool(&self.gateway.keyspace.model)?;
         pool.curve(router.clock().now_us())
     }

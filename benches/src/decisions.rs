@@ -274,7 +274,7 @@ fn lane_update(lane: &LaneMeta, key: &RequestKey, first_block: usize) -> StoredL
         lane: lane.lane,
         added: vec![Added {
             skipped,
-            ..Added::of(key.chain(), first_block)
+            ..Added::from_suffix(key.chain(), first_block)
         }],
         removed: Vec::new(),
     }
@@ -338,7 +338,7 @@ pub(crate) fn keyspace(pool: usize) -> Arc<Keyspace> {
 }
 
 fn hash_prompt(keyspace: &Arc<Keyspace>, prompt: &Prompt) -> RequestKey {
-    RequestKey::of_tokens(
+    RequestKey::from_tokens(
         keyspace,
         &HashKey::ZERO,
         Scope::default(),

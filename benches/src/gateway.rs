@@ -168,7 +168,7 @@ impl Gateway {
     fn ingests_all_feeds(&self) -> bool {
         self.workers
             .iter()
-            .all(|worker| self.node.feed_role(&worker.id).ingests())
+            .all(|worker| self.node.feed_role(&worker.id).is_subscribed())
     }
 
     /// Passes an input to the node, queues its outgoing frames, and publishes its changes to the read index. Returns
@@ -241,7 +241,7 @@ impl Gateway {
             worker: self.workers[worker].id.clone(),
             keyspace: Arc::clone(&self.keyspace),
             incarnation: self.incarnation.clone(),
-            tip: Tip::of(chain),
+            tip: Tip::from_chain(chain),
             prompt_blocks: 0,
             timestamp,
         })
@@ -312,9 +312,11 @@ impl Subject for Gateway {
         let chain = &prompt.blocks[..blocks.end];
         match self.coverage {
             Coverage::Placed => self.place(worker, chain),
-            Coverage::Stored => {
-                self.append_to_feed(worker, vec![Added::of(chain, blocks.start)], Vec::new())
-            }
+            Coverage::Stored => self.append_to_feed(
+                worker,
+                vec![Added::from_suffix(chain, blocks.start)],
+                Vec::new(),
+            ),
         }
     }
 
@@ -325,7 +327,10 @@ impl Subject for Gateway {
             Coverage::Stored => self.append_to_feed(
                 worker,
                 Vec::new(),
-                vec![Removed::of(&prompt.blocks[..blocks.end], blocks.start)],
+                vec![Removed::from_suffix(
+                    &prompt.blocks[..blocks.end],
+                    blocks.start,
+                )],
             ),
         }
     }
@@ -347,7 +352,7 @@ impl Reader for IndexReader {
     fn list(&self, prompt: &Prompt, matches: &mut Matches) {
         self.router
             .link()
-            .reading()
+            .index_snapshot()
             .lookup(&self.keyspace, &prompt.blocks)
             .list(matches);
     }
@@ -357,7 +362,7 @@ impl Reader for IndexReader {
             &self
                 .router
                 .link()
-                .reading()
+                .index_snapshot()
                 .lookup(&self.keyspace, &prompt.blocks),
         );
     }

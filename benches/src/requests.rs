@@ -66,9 +66,9 @@ impl Requests {
         let keyspace = &self.gateway.keyspace;
         match keyspace.unit {
             Unit::Tokens => {
-                RequestKey::of_tokens(keyspace, &HashKey::ZERO, Scope::default(), tokens)
+                RequestKey::from_tokens(keyspace, &HashKey::ZERO, Scope::default(), tokens)
             }
-            Unit::Bytes => RequestKey::of_bytes(keyspace, &HashKey::ZERO, b"", tokens.as_bytes()),
+            Unit::Bytes => RequestKey::from_bytes(keyspace, &HashKey::ZERO, b"", tokens.as_bytes()),
         }
     }
 

@@ -15,8 +15,7 @@ impl Digest {
     /// Hashes one set element, given as its canonical bytes.
     #[inline]
     #[must_use]
-    #[deprecated = "later:of->from_content"]
-    pub fn of(bytes: &[u8]) -> Self {
+    pub fn from_content(bytes: &[u8]) -> Self {
         Self(xxh3_128(bytes))
     }
 

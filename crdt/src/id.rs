@@ -212,8 +212,7 @@ impl WorkerId {
 
     /// Returns the ID for another data-parallel rank of the same engine.
     #[must_use]
-    #[deprecated = "later:of_rank->with_rank"]
-    pub fn of_rank(&self, rank: u16) -> Self {
+    pub fn with_rank(&self, rank: u16) -> Self {
         Self::new_unchecked(self.name.clone(), rank)
     }
 

@@ -53,8 +53,7 @@ impl LaneId {
 
     /// Creates the ID for an attention group in a tier. Returns `None` unless `group` is below [`LANES_MAX`].
     #[must_use]
-    #[deprecated = "later:of->new"]
-    pub const fn of(group: u8, tier: Tier) -> Option<Self> {
+    pub const fn new(group: u8, tier: Tier) -> Option<Self> {
         if group as usize >= LANES_MAX {
             return None;
         }
@@ -158,7 +157,7 @@ impl LaneMeta {
     fn is_valid(&self, unit_tokens: u32) -> bool {
         (1..=BLOCK_UNITS_MAX).contains(&self.block_tokens)
             && self.block_tokens.is_multiple_of(unit_tokens)
-            && LaneId::of(self.lane.group(), self.lane.tier()) == Some(self.lane)
+            && LaneId::new(self.lane.group(), self.lane.tier()) == Some(self.lane)
     }
 
     /// Returns whether two lanes have the same human-readable description.
@@ -211,7 +210,7 @@ impl Layout {
             bytes.extend_from_slice(&meta.window_tokens.to_be_bytes());
             bytes.extend_from_slice(&meta.block_tokens.to_be_bytes());
         }
-        Digest::of(&bytes)
+        Digest::from_content(&bytes)
     }
 }
 
@@ -262,12 +261,12 @@ mod tests {
     fn a_lane_is_a_group_in_a_tier() {
         for group in 0..64 {
             for tier in [Tier::Device, Tier::Host, Tier::Storage] {
-                let lane = LaneId::of(group, tier).expect("a group");
+                let lane = LaneId::new(group, tier).expect("a group");
                 assert_eq!((lane.group(), lane.tier()), (group, tier));
             }
         }
-        assert_eq!(LaneId::of(0, Tier::Device), Some(LaneId::PLAIN));
-        assert_eq!(LaneId::of(64, Tier::Device), None);
+        assert_eq!(LaneId::new(0, Tier::Device), Some(LaneId::PLAIN));
+        assert_eq!(LaneId::new(64, Tier::Device), None);
     }
 
     #[test]

@@ -29,9 +29,8 @@ impl Scope<'_> {
     /// # Panics
     /// If `keyspace` does not belong to `key`.
     #[must_use]
-    #[deprecated = "later:begin->hasher"]
-    pub fn begin(&self, keyspace: &Keyspace, key: &HashKey) -> BlockHasher {
-        let mut hasher = chain_of(keyspace, key, self.adapter);
+    pub fn hasher(&self, keyspace: &Keyspace, key: &HashKey) -> BlockHasher {
+        let mut hasher = adapter_hasher(keyspace, key, self.adapter);
         if let Some(salt) = self.salt.filter(|salt| !salt.is_empty()) {
             hasher.fold(salt_key(salt).get());
         }
@@ -47,8 +46,7 @@ impl Scope<'_> {
 
 /// Returns a hasher for the start of a prompt that uses `adapter`, without a cache salt.
 #[must_use]
-#[deprecated = "later:chain_of->adapter_hasher"]
-pub fn chain_of(keyspace: &Keyspace, key: &HashKey, adapter: Option<&str>) -> BlockHasher {
+pub fn adapter_hasher(keyspace: &Keyspace, key: &HashKey, adapter: Option<&str>) -> BlockHasher {
     BlockHasher::new(keyspace, key, adapter.unwrap_or_default().as_bytes())
 }
 

@@ -99,15 +99,14 @@ impl Timestamp {
 /// A newer timestamp ranks higher. For equal timestamps, the shallower block ranks higher, so a chain is evicted from
 /// its tip towards its root.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[deprecated = "later:Rank->LruRank"]
-pub struct Rank {
+pub struct LruRank {
     /// When the block was last touched.
     pub timestamp: Timestamp,
     /// The block's position in its chain, counted from 1.
     pub depth: u32,
 }
 
-impl Rank {
+impl LruRank {
     /// Lower than the rank of every block.
     pub const LOWEST: Self = Self {
         timestamp: Timestamp::ZERO,
@@ -117,8 +116,7 @@ impl Rank {
     /// Returns the watermark that removes all blocks touched at or before `timestamp`, at any depth. Idle expiry and
     /// cache resets use such watermarks (R4).
     #[must_use]
-    #[deprecated = "later:whole->through"]
-    pub const fn whole(timestamp: Timestamp) -> Self {
+    pub const fn through(timestamp: Timestamp) -> Self {
         Self {
             timestamp,
             depth: 0,
@@ -126,7 +124,7 @@ impl Rank {
     }
 }
 
-impl Ord for Rank {
+impl Ord for LruRank {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         self.timestamp
             .cmp(&other.timestamp)
@@ -134,14 +132,14 @@ impl Ord for Rank {
     }
 }
 
-impl PartialOrd for Rank {
+impl PartialOrd for LruRank {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
 /// A cache's eviction threshold, which only ever rises. All blocks that rank at or below it are removed.
-pub type Watermark = Rank;
+pub type Watermark = LruRank;
 
 #[cfg(test)]
 mod tests {
@@ -196,23 +194,23 @@ mod tests {
             replica_id: ReplicaId(1),
         };
         assert!(
-            Rank {
+            LruRank {
                 timestamp,
                 depth: 2
-            } < Rank {
+            } < LruRank {
                 timestamp,
                 depth: 1
             }
         );
         assert!(
-            Rank {
+            LruRank {
                 timestamp,
                 depth: 1
-            } < Rank::whole(timestamp)
+            } < LruRank::through(timestamp)
         );
         assert!(
-            Rank::LOWEST
-                < Rank {
+            LruRank::LOWEST
+                < LruRank {
                     timestamp: Timestamp::ZERO,
                     depth: 9
                 }

@@ -137,7 +137,7 @@ impl Coverage {
 
         let key = &prompt.0;
         let workers = self.0.workers.read();
-        let index = self.0.member.router.link().reading();
+        let index = self.0.member.router.link().index_snapshot();
         // The index refers to workers by number, and also contains workers that only other gateways use.
         let local_id = |number| {
             index
@@ -307,7 +307,7 @@ impl PromptHasher {
     /// Hashes a prompt that has a LoRA adapter or a cache salt.
     #[must_use]
     pub fn hash_in(&self, scope: Scope<'_>, tokens: &[u32]) -> HashedPrompt {
-        HashedPrompt(RequestKey::of_tokens(
+        HashedPrompt(RequestKey::from_tokens(
             &self.keyspace,
             &self.hash_key,
             scope,

@@ -70,12 +70,12 @@ pub use covey_crdt::hash::HashKey;
 pub use covey_crdt::id::{ModelName, WorkerId};
 pub use covey_crdt::scope::Scope;
 pub use covey_mesh_net::{NetConfig, Secrets, StateConfig, derive_hash_key, load_secret};
-pub use covey_prompt::{Api, Client, Request, Subset, Work};
+pub use covey_prompt::{Api, Request, Subset, Tenant, Work};
 #[cfg(feature = "tokens")]
 pub use covey_prompt::{Tokenizer, TokenizerOptions};
 pub use covey_router::{
-    ANY_MODEL, Config, Dispatch, End, Endpoint, Failure, InvalidConfig, KeyLimits, Lease,
-    LimitReached, MeshSettings, Permit, Policy, Rejection, Role, RoutingMode, Source,
+    ANY_MODEL, Config, Dispatch, End, Endpoint, Failure, InvalidConfig, KvEventSource, Lease,
+    LimitReached, MeshSettings, Permit, Policy, RateLimits, Rejection, Role, RoutingMode,
     TokenSettings, Transfer, WorkerSpec,
 };
 

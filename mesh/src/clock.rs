@@ -20,11 +20,11 @@ use covey_crdt::timestamp::WallMs;
 
 use crate::context::Context;
 use crate::input::MonoTime;
-use crate::limits::{CLOCK_READING_TTL_MS, EPS_MS, EXCHANGE_MS};
+use crate::limits::{CLOCK_READING_TTL_MS, CLOCK_SKEW_MS_MAX, EXCHANGE_MS};
 use crate::observe::mesh_event::{ClockState, MeshEvent};
 
 /// How far the local clock may be from the median, in milliseconds.
-const TOLERANCE_MS: u64 = EPS_MS / 2;
+const TOLERANCE_MS: u64 = CLOCK_SKEW_MS_MAX / 2;
 /// Variation in the round-trip time that is too small to matter: a tenth of the tolerance, in microseconds.
 const RTT_JITTER_US: u64 = TOLERANCE_MS * 1_000 / 10;
 

@@ -13,7 +13,7 @@ use rand_chacha::rand_core::{Rng, SeedableRng};
 
 use crate::class::Class;
 use crate::input::MonoTime;
-use crate::limits::{EPS_MS, Sizes};
+use crate::limits::{CLOCK_SKEW_MS_MAX, Sizes};
 use crate::observe::mesh_event::MeshEvent;
 use crate::observe::summary::Counters;
 use crate::output::{NewReplicaId, Output};
@@ -120,7 +120,7 @@ impl Context {
 
     /// Returns whether a timestamp is further ahead of the local clock than the tolerated skew.
     pub(crate) const fn is_future(&self, timestamp: Timestamp) -> bool {
-        timestamp.hlc.ms() > self.wall.0.saturating_add(EPS_MS)
+        timestamp.hlc.ms() > self.wall.0.saturating_add(CLOCK_SKEW_MS_MAX)
     }
 
     /// Returns the time `delay_ms` from now, with ±12.5 % jitter.

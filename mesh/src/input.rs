@@ -13,7 +13,7 @@ use covey_crdt::stored::StoredOp;
 
 use crate::events::feed::FeedReport;
 
-pub use crate::observe::routing_stats::{Batch, Problem, RoutingStats, short_text};
+pub use crate::observe::routing_stats::{Batch, Problem, RoutingStats, sanitize_text};
 
 /// A monotonic instant, measured from the start of the host process. Instants from different hosts are not comparable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

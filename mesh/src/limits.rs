@@ -106,11 +106,9 @@ pub(crate) const GONE_MAX: usize = 256;
 /// How long a reading of a peer's clock stays valid.
 pub(crate) const CLOCK_READING_TTL_MS: u64 = 5_000;
 /// The tolerated clock skew. Ops whose timestamps are further in the future are held until the local clock catches up.
-#[deprecated = "later:EPS_MS->CLOCK_SKEW_MS_MAX"]
-pub const EPS_MS: u64 = 500;
+pub const CLOCK_SKEW_MS_MAX: u64 = 500;
 /// How long a joining gateway looks for peers before it becomes ready without any (R7).
-#[deprecated = "later:ALONE_MS->JOIN_ALONE_AFTER_MS"]
-pub const ALONE_MS: u64 = 3_000;
+pub const JOIN_ALONE_AFTER_MS: u64 = 3_000;
 /// How long a joining gateway waits before it becomes ready if all its peers are joining too (R7).
 pub const ALL_JOINING_MS: u64 = 1_000;
 
@@ -139,8 +137,7 @@ pub(crate) const RETRY_AFTER_MS_MAX: u64 = 10_000;
 /// A donor's rate limit for repair replies. State transfers count against it too.
 pub const REPAIR_BYTES_PER_S: u64 = 32 * 1024 * 1024;
 /// A repair session is aborted if it stalls for this long, or for eight round trips if that is longer.
-#[deprecated = "later:SESSION_MS->REPAIR_TIMEOUT_MS"]
-pub const SESSION_MS: u64 = 3_000;
+pub const REPAIR_TIMEOUT_MS: u64 = 3_000;
 /// How long a dirty replica waits without progress before it assumes that the missing ops are lost (P6).
 pub const STUCK_MS: u64 = 5_000;
 
@@ -350,7 +347,7 @@ const _: () = assert!(
 );
 const _: () = assert!(2 * REPLY_BYTES + 16 * WINDOW_WORKERS < FRAME_BYTES_MAX);
 const _: () = assert!(18 * BUCKETS_MAX + 28 < REPLY_BYTES);
-const _: () = assert!(PERMIT_IDLE_MS > 2 * RETRY_MS && PERMIT_IDLE_MS < SESSION_MS);
+const _: () = assert!(PERMIT_IDLE_MS > 2 * RETRY_MS && PERMIT_IDLE_MS < REPAIR_TIMEOUT_MS);
 const _: () = assert!(LOADS_PER_FRAME * (NAME_BYTES_MAX + 56) < FRAME_BYTES_MAX / 2);
 
 // A push fits in a frame even if each of its parts ends with an item of the maximum size. The extra eighth covers the

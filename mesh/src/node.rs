@@ -41,7 +41,7 @@ use crate::events::{Events, can_hand_off};
 use crate::idle_placements::expire_idle;
 use crate::input::{Input, Link, Local, Member, MonoTime};
 use crate::limits::{
-    ALL_FEEDS_PERIOD_MS, EPS_MS, EXPIRY_PERIOD_MS, FEEDS_PER_FRAME, MAINTENANCE_MS,
+    ALL_FEEDS_PERIOD_MS, CLOCK_SKEW_MS_MAX, EXPIRY_PERIOD_MS, FEEDS_PER_FRAME, MAINTENANCE_MS,
     REPLICA_IDS_PER_FRAME, Sizes,
 };
 use crate::load::Loads;
@@ -271,7 +271,7 @@ impl Node {
 
     /// Returns whether the node has issued or applied timestamps that are too far ahead of `wall`.
     const fn has_future_timestamps(&self, wall: WallMs) -> bool {
-        self.logs.clock().ms() > wall.0.saturating_add(EPS_MS / 2)
+        self.logs.clock().ms() > wall.0.saturating_add(CLOCK_SKEW_MS_MAX / 2)
     }
 
     /// Updates the current time, and checks whether the wall clock jumped relative to the monotonic clock.

@@ -381,7 +381,7 @@ fn hash_position(replica_id: ReplicaId, seq: u64) -> Digest {
     let mut bytes = [0; POSITION_ROW_BYTES];
     bytes[..16].copy_from_slice(&replica_id.0.to_be_bytes());
     bytes[16..].copy_from_slice(&seq.to_be_bytes());
-    Digest::of(&bytes)
+    Digest::from_content(&bytes)
 }
 
 /// Hashes a watermark. The initial watermark hashes to zero, which matches the hash of a new vector.
@@ -389,7 +389,7 @@ fn hash_watermark(watermark: ReplicaId) -> Digest {
     if watermark == ReplicaId(0) {
         Digest::default()
     } else {
-        Digest::of(&watermark.0.to_be_bytes())
+        Digest::from_content(&watermark.0.to_be_bytes())
     }
 }
 

@@ -372,7 +372,7 @@ fn publish_placement(
 
     // The op only identifies the chain's last block, its tip. Store the hashes first, and keep them pinned until the op
     // is applied.
-    let Ok((pinned_chain, tip)) = logs.replica.learn_chain(chain) else {
+    let Ok((pinned_chain, tip)) = logs.replica.insert_chain(chain) else {
         return report_dropped(ctx, DropReason::Limit);
     };
 

@@ -66,7 +66,7 @@ pub fn decode_stored(bytes: &[u8]) -> Result<StoredOp, DecodeError> {
     let op = read_op(bytes)?;
 
     let begins_mid_batch = op.begins && op.key.part > 0;
-    if op.hashes() > HASHES_PER_OP_MAX || begins_mid_batch {
+    if op.size_in_hashes() > HASHES_PER_OP_MAX || begins_mid_batch {
         return Err(DecodeError { offset: 0 });
     }
     Ok(op)
@@ -98,7 +98,7 @@ fn encoded_bytes_max(op: &StoredOp) -> usize {
     for lane in &op.lanes {
         bytes += LANE_HEADER_BYTES + lane.keyspace.model.as_str().len();
     }
-    bytes + HASH_BYTES * op.hashes()
+    bytes + HASH_BYTES * op.size_in_hashes()
 }
 
 /// Writes the worker ID, the feed position and the flags.

@@ -70,7 +70,7 @@ impl Replica {
         // Invalid chunks are skipped. If the coverage needs one of them, the merge fails.
         let mut pinned = Vec::new();
         for chunk in &section.chunks {
-            if let Ok(Some(end)) = self.learn(chunk) {
+            if let Ok(Some(end)) = self.insert_chunk(chunk) {
                 pinned.push(end);
             }
         }

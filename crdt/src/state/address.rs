@@ -128,8 +128,7 @@ impl Tip {
 
     /// Computes a chain's tip from all of its block hashes.
     #[must_use]
-    #[deprecated = "later:of->from_chain"]
-    pub fn of(chain: &[BlockHash]) -> Self {
+    pub fn from_chain(chain: &[BlockHash]) -> Self {
         Self {
             path: PathId::ROOT.extend(chain),
             depth: chain.len() as u32,

@@ -313,8 +313,7 @@ impl Chains {
 
     /// Returns a chain's hashes after depth `after`, up to and including the block `end`.
     #[must_use]
-    #[deprecated = "later:since->hashes_after"]
-    pub fn since(&self, after: u32, end: BlockRef) -> Vec<BlockHash> {
+    pub fn hashes_after(&self, after: u32, end: BlockRef) -> Vec<BlockHash> {
         let mut hashes = Vec::with_capacity(end.depth.saturating_sub(after) as usize);
         for (run, depths) in self.descend(after, end) {
             for slice in self.run(run).slices(depths) {
@@ -541,7 +540,7 @@ impl Chains {
             };
             let chunk = ChainChunk {
                 base: self.tip(base),
-                hashes: self.since(base.depth, chunk_end),
+                hashes: self.hashes_after(base.depth, chunk_end),
             };
             if chunk.bytes() > remaining_bytes && !chunks.is_empty() {
                 return MissingContent {
@@ -802,7 +801,7 @@ impl Chains {
             run: from,
             depth: run.end(),
         };
-        let hashes = self.since(run.start(), last_block);
+        let hashes = self.hashes_after(run.start(), last_block);
 
         self.append(into, &hashes, changes);
         changes.push(Change::RunMerged {

@@ -76,7 +76,7 @@ impl Placed {
         let mut blocks = BTreeMap::new();
         for segment in self.segments(None) {
             let parent = chains.ancestor(segment.end, segment.start - 1);
-            let hashes = chains.since(parent.depth, segment.end);
+            let hashes = chains.hashes_after(parent.depth, segment.end);
 
             let mut path = chains.tip(parent).path;
             for (depth, hash) in (segment.start..).zip(hashes) {

@@ -108,7 +108,7 @@ impl FeedState {
 
         shared.changes.push(Change::Feed {
             worker: op.worker.clone(),
-            feed: Some(Arc::new(FeedView::of(self))),
+            feed: Some(Arc::new(FeedView::new(self))),
         });
         shared.mark_feed_changed(&op.worker);
     }
@@ -273,7 +273,7 @@ impl FeedState {
         for set in self.lanes.values() {
             let lane_bytes: [u8; 24] =
                 concat_fields(&[&set.lane_hash.to_be_bytes(), &set.digest().0.to_be_bytes()]);
-            contents.add(Digest::of(&lane_bytes));
+            contents.add(Digest::from_content(&lane_bytes));
         }
         if let Some(layout) = &self.layout {
             contents.add(layout.digest());
@@ -285,7 +285,7 @@ impl FeedState {
         Digests {
             key,
             contents,
-            whole: Digest::of(&state_bytes),
+            whole: Digest::from_content(&state_bytes),
         }
     }
 
@@ -300,8 +300,7 @@ impl FeedState {
 impl FeedView {
     /// Summarizes a feed's current state.
     #[must_use]
-    #[deprecated = "later:of->new"]
-    pub fn of(state: &FeedState) -> Self {
+    pub fn new(state: &FeedState) -> Self {
         let first_lane = state.lanes().next();
         Self {
             key: state.key.clone(),

@@ -53,7 +53,7 @@ use crate::hash::PathId;
 use crate::lattice::Merged;
 use crate::mutant;
 use crate::table::Table;
-use crate::timestamp::{Rank, Timestamp, Watermark};
+use crate::timestamp::{LruRank, Timestamp, Watermark};
 
 /// A value in the segment map: the fields of a [`Segment`] that are not part of the key.
 #[derive(Clone, Copy, Debug)]
@@ -535,7 +535,7 @@ impl Placed {
             let mut bytes = [0; 28];
             bytes[..24].copy_from_slice(&self.watermark.timestamp.to_bytes());
             bytes[24..].copy_from_slice(&self.watermark.depth.to_be_bytes());
-            digest.add(Digest::of(&bytes));
+            digest.add(Digest::from_content(&bytes));
         }
         digest
     }
@@ -601,7 +601,7 @@ impl Placed {
             let segments = self.take_oldest(timestamp);
             let keep_depth = depth_after_evicting(&segments, self.blocks - self.capacity);
 
-            let highest_evicted = Rank {
+            let highest_evicted = LruRank {
                 timestamp,
                 depth: keep_depth + 1,
             };

@@ -71,7 +71,7 @@ impl WorkerRecord {
                 push_text(&mut bytes, label);
             }
         }
-        Digest::of(&bytes)
+        Digest::from_content(&bytes)
     }
 
     /// Merges the incarnation and the fields that belong to it. `removed_at` outlives incarnations, so it is merged

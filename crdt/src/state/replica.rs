@@ -336,8 +336,7 @@ impl Replica {
     ///
     /// # Errors
     /// [`TooDeep`] if the chain would exceed the maximum length.
-    #[deprecated = "later:learn->insert_chunk"]
-    pub fn learn(&mut self, chunk: &ChainChunk) -> Result<Option<BlockRef>, TooDeep> {
+    pub fn insert_chunk(&mut self, chunk: &ChainChunk) -> Result<Option<BlockRef>, TooDeep> {
         let chains = &mut self.shared.chains;
         let Some(base) = chains.resolve(chunk.base) else {
             return Ok(None);
@@ -354,8 +353,7 @@ impl Replica {
     ///
     /// # Errors
     /// [`TooDeep`] if the chain exceeds the maximum length.
-    #[deprecated = "later:learn_chain->insert_chain"]
-    pub fn learn_chain(&mut self, chain: &[BlockHash]) -> Result<(BlockRef, Tip), TooDeep> {
+    pub fn insert_chain(&mut self, chain: &[BlockHash]) -> Result<(BlockRef, Tip), TooDeep> {
         let end = self
             .shared
             .chains
@@ -427,8 +425,7 @@ impl Replica {
 
     /// Returns the number of updates that were rejected because of the worker limit or the keyspace limit.
     #[must_use]
-    #[deprecated = "later:over_bound->rejected_updates"]
-    pub const fn over_bound(&self) -> u64 {
+    pub const fn rejected_updates(&self) -> u64 {
         self.rejected_updates
     }
 
@@ -591,8 +588,7 @@ impl Replica {
 
     /// Exports the full state of a worker's feed as one op, which another replica can pass to [`Self::install_feed`].
     #[must_use]
-    #[deprecated = "later:whole_feed->export_feed"]
-    pub fn whole_feed(&self, worker: &WorkerId) -> Option<StoredOp> {
+    pub fn export_feed(&self, worker: &WorkerId) -> Option<StoredOp> {
         self.worker(worker)?
             .feed
             .as_ref()

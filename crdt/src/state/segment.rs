@@ -32,6 +32,6 @@ impl Segment {
         bytes[24..28].copy_from_slice(&self.start.to_be_bytes());
         bytes[28..32].copy_from_slice(&self.tip.depth.to_be_bytes());
         bytes[32..].copy_from_slice(&self.tip.path.0.to_be_bytes());
-        Digest::of(&bytes)
+        Digest::from_content(&bytes)
     }
 }

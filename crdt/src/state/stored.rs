@@ -64,7 +64,7 @@ impl StoredKey {
     /// Returns the digest of this position in a worker's feed.
     #[must_use]
     pub fn digest(&self, worker: &WorkerId) -> Digest {
-        Digest::of(&concat_fields::<56>(&[
+        Digest::from_content(&concat_fields::<56>(&[
             &worker.hashed().to_be_bytes(),
             &self.incarnation.counter.to_be_bytes(),
             &xxh3_64(self.incarnation.boot_id.as_str().as_bytes()).to_be_bytes(),
@@ -90,8 +90,7 @@ pub struct Added {
 impl Added {
     /// Creates an entry that adds `chain[from..]`. The feed must already contain the preceding block.
     #[must_use]
-    #[deprecated = "later:of->from_suffix"]
-    pub fn of(chain: &[BlockHash], from: usize) -> Self {
+    pub fn from_suffix(chain: &[BlockHash], from: usize) -> Self {
         Self {
             after: Address::ROOT.extend(&chain[..from]),
             hashes: chain[from..].to_vec(),
@@ -118,8 +117,7 @@ pub struct Removed {
 impl Removed {
     /// Creates an entry that removes `chain[from..]`.
     #[must_use]
-    #[deprecated = "later:of->from_suffix"]
-    pub fn of(chain: &[BlockHash], from: usize) -> Self {
+    pub fn from_suffix(chain: &[BlockHash], from: usize) -> Self {
         Self {
             last: Address::ROOT.extend(chain),
             blocks: (chain.len() - from) as u32,
@@ -186,8 +184,7 @@ impl StoredOp {
 
     /// Returns the op's approximate encoded size, measured in 8-byte hashes.
     #[must_use]
-    #[deprecated = "later:hashes->size_in_hashes"]
-    pub fn hashes(&self) -> usize {
+    pub fn size_in_hashes(&self) -> usize {
         let mut size = 0;
         for lane in &self.lanes {
             size += ENTRY_HASHES * (lane.added.len() + lane.removed.len());

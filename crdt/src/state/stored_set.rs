@@ -217,7 +217,7 @@ impl StoredSet {
                 let base = chains.ancestor(end, interval.start.min(known_depth.unwrap_or(0)));
                 additions.push(Added {
                     after: chains.address(base),
-                    hashes: chains.since(base.depth, end),
+                    hashes: chains.hashes_after(base.depth, end),
                     skipped: interval.start - base.depth,
                 });
 
@@ -261,7 +261,7 @@ impl StoredSet {
 
 fn digest_blocks(blocks: impl Iterator<Item = BlockHash>) -> Digest {
     let mut digest = Digest::default();
-    blocks.for_each(|block| digest.add(Digest::of(&block.0.to_be_bytes())));
+    blocks.for_each(|block| digest.add(Digest::from_content(&block.0.to_be_bytes())));
     digest
 }
 

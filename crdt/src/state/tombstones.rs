@@ -101,6 +101,6 @@ impl Tombstones {
         if self.watermark == Timestamp::ZERO {
             return Digest::default();
         }
-        Digest::of(&[&b"tombstones\0"[..], &self.watermark.to_bytes()].concat())
+        Digest::from_content(&[&b"tombstones\0"[..], &self.watermark.to_bytes()].concat())
     }
 }

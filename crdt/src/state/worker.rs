@@ -49,7 +49,7 @@ impl Holder {
         let mut bytes = [0; 24];
         bytes[..8].copy_from_slice(&self.hash.to_be_bytes());
         bytes[8..].copy_from_slice(&placed.0.to_be_bytes());
-        Digest::of(&bytes)
+        Digest::from_content(&bytes)
     }
 
     fn is_consistent(&self) -> bool {

@@ -177,7 +177,11 @@ impl Mirror {
                 lane: LaneId::PLAIN,
             };
             let of_segment = |segment: Segment| {
-                (segment.start..).zip(replica.chains().since(segment.start - 1, segment.end))
+                (segment.start..).zip(
+                    replica
+                        .chains()
+                        .hashes_after(segment.start - 1, segment.end),
+                )
             };
             let mut blocks: Vec<_> = placed.segments(None).flat_map(of_segment).collect();
             blocks.sort_unstable();

@@ -15,7 +15,7 @@ use covey_crdt::limits::CHAIN_BLOCKS_MAX;
 use covey_crdt::op::{Op, Touch, WatermarkRaise, WorkerUpdate};
 use covey_crdt::repair::{DiffRequest, ReplySizes, Walk, WalkSizes};
 use covey_crdt::replica::Replica;
-use covey_crdt::timestamp::{Rank, Timestamp};
+use covey_crdt::timestamp::{LruRank, Timestamp};
 use proptest::prelude::*;
 
 use crate::generate::{self, TIGHT, incarnation, keyspace, meta, replica_id, timestamp, worker};
@@ -82,7 +82,7 @@ proptest! {
     fn damaged_ops_and_chunks_are_rejected_or_harmless(history in generate::history(TIGHT), damage in damage()) {
         let mut replica = replica_of(&history.entries);
         let held: Vec<_> =
-            history.entries.iter().map(|entry| replica.learn_chain(&entry.chain).expect("short enough").0).collect();
+            history.entries.iter().map(|entry| replica.insert_chain(&entry.chain).expect("short enough").0).collect();
         for op in history.entries.iter().map(|entry| &entry.op) {
             if let Ok(op) = try_op(&damage.apply(encode_op(op)), op.timestamp().replica_id) {
                 let _ = replica.apply(&op);
@@ -93,7 +93,7 @@ proptest! {
         let chunks = replica.reply(&request, REPLY, &|_| 0).chunks;
         let bytes = damage.apply(encode_chunks(chunks.iter().map(|(_, chunk)| chunk)));
         for chunk in try_chunks(&bytes).iter().flatten() {
-            if let Ok(Some(end)) = replica.learn(chunk) {
+            if let Ok(Some(end)) = replica.insert_chunk(chunk) {
                 replica.release(end);
             }
         }
@@ -114,7 +114,7 @@ proptest! {
             let damaged = decode_request(&damage.apply(encode_request(&request))).unwrap_or(request);
             let answer = donor.reply(&damaged, REPLY, &|_| 0);
             let held: Vec<_> =
-                answer.chunks.iter().filter_map(|(_, chunk)| receiver.learn(chunk).ok().flatten()).collect();
+                answer.chunks.iter().filter_map(|(_, chunk)| receiver.insert_chunk(chunk).ok().flatten()).collect();
             let reply = decode_reply(&damage.apply(encode_reply(&answer.reply))).unwrap_or(answer.reply);
             let _ = walk.merge(&mut receiver, reply);
             held.into_iter().for_each(|end| receiver.release(end));
@@ -250,9 +250,9 @@ fn ops_that_are_not_valid_in_the_log_are_rejected() {
             timestamp: at,
         }))
     };
-    assert!(decode_op(&raise(Rank::whole(at)), replica_id(0)).is_ok());
+    assert!(decode_op(&raise(LruRank::through(at)), replica_id(0)).is_ok());
     assert!(
-        decode_op(&raise(Rank::whole(at)), replica_id(1)).is_err(),
+        decode_op(&raise(LruRank::through(at)), replica_id(1)).is_err(),
         "an op of another replica ID"
     );
     let later = Timestamp {
@@ -260,7 +260,7 @@ fn ops_that_are_not_valid_in_the_log_are_rejected() {
         ..at
     };
     assert!(
-        decode_op(&raise(Rank::whole(later)), replica_id(0)).is_err(),
+        decode_op(&raise(LruRank::through(later)), replica_id(0)).is_err(),
         "a watermark later than its op"
     );
 }
@@ -306,7 +306,7 @@ fn golden_ops() -> Vec<Op> {
         worker: worker.clone(),
         keyspace,
         incarnation: incarnation.clone(),
-        watermark: Rank {
+        watermark: LruRank {
             timestamp: timestamp(1_763_000_000_000, 1, 2),
             depth: 5,
         },
@@ -402,7 +402,7 @@ fn golden_repair() -> Vec<(String, Vec<u8>)> {
             answer
                 .chunks
                 .iter()
-                .filter_map(|(_, chunk)| receiver.learn(chunk).ok().flatten()),
+                .filter_map(|(_, chunk)| receiver.insert_chunk(chunk).ok().flatten()),
         );
         let _ = walk
             .merge(&mut receiver, answer.reply)

@@ -98,7 +98,7 @@ fn follow<'a>(blocks: impl Iterator<Item = &'a BlockHash>) -> Vec<Added> {
     blocks
         .map(|block| Added {
             skipped: block.0.ilog2(),
-            ..Added::of(&path(*block), 0)
+            ..Added::from_suffix(&path(*block), 0)
         })
         .collect()
 }
@@ -146,7 +146,7 @@ fn op(
             .difference(&is)
             .map(|block| Removed {
                 blocks: 1,
-                ..Removed::of(&path(*block), 0)
+                ..Removed::from_suffix(&path(*block), 0)
             })
             .collect();
         let touched = !added.is_empty() || !removed.is_empty();
@@ -374,9 +374,9 @@ fn end_of(history: &FeedHistory, ways: &[Way]) -> Replica {
         );
         assert_eq!(
             mirror.feed.as_deref(),
-            replica.feed(&worker(0)).map(FeedView::of).as_ref()
+            replica.feed(&worker(0)).map(FeedView::new).as_ref()
         );
-        if let Some(whole) = replica.whole_feed(&worker(0)) {
+        if let Some(whole) = replica.export_feed(&worker(0)) {
             let copy = joined([&decode_feed(&encode_stored(&whole)).expect("valid bytes")]);
             assert_eq!(
                 (state_of(&copy), copy.digest()),

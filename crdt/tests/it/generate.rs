@@ -13,7 +13,7 @@ use covey_crdt::hash::{BlockHash, BlockHasher, HashKey};
 use covey_crdt::id::{BootId, Incarnation, ModelName, ReplicaId, WorkerId};
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
 use covey_crdt::op::{Op, Touch, WatermarkRaise, WorkerUpdate};
-use covey_crdt::timestamp::{Hlc, Rank, Timestamp, WallMs, Watermark};
+use covey_crdt::timestamp::{Hlc, LruRank, Timestamp, WallMs, Watermark};
 use covey_crdt::worker::WorkerMeta;
 use proptest::prelude::*;
 
@@ -291,7 +291,7 @@ fn hash_blocks(naming: Naming, letters: &[u8]) -> Vec<BlockHash> {
 
 /// Returns the tip of a chain.
 pub(crate) fn tip(chain: &[BlockHash]) -> Tip {
-    Tip::of(chain)
+    Tip::from_chain(chain)
 }
 
 /// The state needed while converting actions to ops.
@@ -373,13 +373,13 @@ impl HistoryBuilder {
                 self.watermark(
                     action,
                     timestamp,
-                    Rank {
+                    LruRank {
                         timestamp: touched_at,
                         depth: *depth,
                     },
                 );
             }
-            ActionKind::Reset => self.watermark(action, timestamp, Watermark::whole(timestamp)),
+            ActionKind::Reset => self.watermark(action, timestamp, Watermark::through(timestamp)),
             ActionKind::Update {
                 capacity_tokens,
                 labels,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use covey_crdt::hash::BlockHash;
 use covey_crdt::op::{Op, Touch, WatermarkRaise, WorkerUpdate};
 use covey_crdt::replica::Replica;
-use covey_crdt::timestamp::{Rank, Timestamp, Watermark};
+use covey_crdt::timestamp::{LruRank, Timestamp, Watermark};
 
 use crate::changes::Mirror;
 use crate::generate::{incarnation, keyspace, replica_id, timestamp, tip, worker};
@@ -58,7 +58,7 @@ pub(crate) fn capacity_of(incarnation_nth: usize, blocks: u64, at: Timestamp) ->
 }
 
 pub(crate) fn apply(replica: &mut Replica, entry: &Entry) {
-    let (end, _) = replica.learn_chain(&entry.chain).expect("short enough");
+    let (end, _) = replica.insert_chain(&entry.chain).expect("short enough");
     let _ = replica.apply(&entry.op).expect("its content is stored");
     replica.release(end);
 }
@@ -109,7 +109,11 @@ fn agree(entries: &[Entry]) -> Vec<u32> {
 #[test]
 fn p1_a_watermark_belongs_to_its_incarnation() {
     // The watermark of the first incarnation is above the touch of the second one, because a clock is behind.
-    let old = watermark_of(1, Rank::whole(timestamp(90, 0, 0)), timestamp(90, 0, 0));
+    let old = watermark_of(
+        1,
+        LruRank::through(timestamp(90, 0, 0)),
+        timestamp(90, 0, 0),
+    );
     let new = touch_of(3, &[1, 2], timestamp(50, 0, 1));
     assert_eq!(agree(&[old, new]), [1, 2]);
 }
@@ -128,7 +132,11 @@ fn p1_of_two_tokens_with_one_counter_all_replicas_select_the_same() {
     let all = [
         touch_of(1, &[1], timestamp(50, 0, 0)),
         touch_of(2, &[2, 3], timestamp(40, 0, 1)),
-        watermark_of(1, Rank::whole(timestamp(60, 0, 0)), timestamp(60, 0, 0)),
+        watermark_of(
+            1,
+            LruRank::through(timestamp(60, 0, 0)),
+            timestamp(60, 0, 0),
+        ),
         capacity_of(1, 1, timestamp(61, 0, 0)),
     ];
     assert_eq!(agree(&all), [1, 2]);
@@ -157,7 +165,7 @@ fn p2_two_chains_that_share_a_64_bit_hash_are_two_blocks() {
         touch(&[2, 7, 7], timestamp(15, 0, 0)),
         watermark_of(
             1,
-            Rank {
+            LruRank {
                 timestamp: timestamp(10, 0, 0),
                 depth: 2,
             },
@@ -200,7 +208,7 @@ fn i5_a_late_touch_does_not_restore_blocks_below_the_watermark() {
         touch(&[1, 2, 8], timestamp(20, 0, 1)),
         watermark_of(
             1,
-            Rank {
+            LruRank {
                 timestamp: timestamp(10, 0, 0),
                 depth: 4,
             },
@@ -283,7 +291,7 @@ fn p16_blocks_with_one_timestamp_and_depth_are_cut_together() {
     );
     let watermark = watermark_of(
         1,
-        Rank {
+        LruRank {
             timestamp: at,
             depth: 2,
         },

@@ -9,7 +9,7 @@ use covey_crdt::codec::{
 };
 use covey_crdt::repair::{Answer, MergeError, ReplySizes, Walk, WalkSizes};
 use covey_crdt::replica::{Expanded, Replica};
-use covey_crdt::timestamp::Rank;
+use covey_crdt::timestamp::LruRank;
 use proptest::prelude::*;
 
 use crate::generate::{self, CUT_3, History, LONG, LONG_CLONED, TIGHT, TIGHT_CLONED, timestamp};
@@ -176,7 +176,7 @@ impl Session {
         for chunk in decode_chunks(&chunks).expect("valid bytes") {
             self.kept.push(
                 receiver
-                    .learn(&chunk)
+                    .insert_chunk(&chunk)
                     .expect("short enough")
                     .expect("its base is stored"),
             );
@@ -292,7 +292,7 @@ fn check_within(state: &Expanded, whole: &Expanded) {
             let is_kept = final_blocks
                 .get(path)
                 .is_some_and(|(latest, _)| latest >= timestamp);
-            let is_cut = Rank {
+            let is_cut = LruRank {
                 timestamp: *timestamp,
                 depth: *depth,
             } <= *final_watermark;

@@ -8,7 +8,7 @@ use covey_crdt::hash::PathId;
 use covey_crdt::lattice::Merged;
 use covey_crdt::op::Op;
 use covey_crdt::replica::{ApplyError, Expanded, Replica};
-use covey_crdt::timestamp::Rank;
+use covey_crdt::timestamp::LruRank;
 use proptest::prelude::*;
 
 use crate::changes::Mirror;
@@ -98,7 +98,7 @@ impl Subject {
         let mut source = Replica::default();
         let mut source_ends = BTreeMap::new();
         for entry in entries.iter().rev().filter(|entry| !entry.chain.is_empty()) {
-            let (end, tip) = source.learn_chain(&entry.chain).expect("short enough");
+            let (end, tip) = source.insert_chain(&entry.chain).expect("short enough");
             source_ends.insert(tip, end);
         }
         Self {
@@ -140,7 +140,7 @@ impl Subject {
 
         let (end, tip) = self
             .replica
-            .learn_chain(&entry.chain)
+            .insert_chain(&entry.chain)
             .expect("short enough");
         assert_eq!(tip, touch.tip);
         let merged = if matches!(way, Way::Direct) {
@@ -176,7 +176,7 @@ impl Subject {
             for (end, chunk) in missing.chunks {
                 self.pinned.push(
                     self.replica
-                        .learn(&chunk)
+                        .insert_chunk(&chunk)
                         .expect("short enough")
                         .expect("its base was sent before"),
                 );
@@ -223,7 +223,7 @@ pub(crate) fn check_state(state: &Expanded, parents: &BTreeMap<PathId, PathId>) 
     for (key, (watermark, blocks)) in &state.coverage {
         for (path, (timestamp, depth)) in blocks {
             assert!(
-                Rank {
+                LruRank {
                     timestamp: *timestamp,
                     depth: *depth
                 } > *watermark,
@@ -281,7 +281,7 @@ pub(crate) fn check_growth(before: &Expanded, after: &Expanded) {
                 .coverage
                 .get(key)
                 .cloned()
-                .unwrap_or((Rank::LOWEST, BTreeMap::new()));
+                .unwrap_or((LruRank::LOWEST, BTreeMap::new()));
             assert!(
                 new_watermark >= *watermark,
                 "I4: the watermark of {key:?} regressed"

@@ -131,7 +131,10 @@ fn removed_workers_do_not_use_up_the_registry() {
         let _ = apply(&mut replica, &start(nth, 3, timestamp(100_000, 0, 0)));
     }
     assert_eq!(
-        (replica.counts().workers as usize, replica.over_bound()),
+        (
+            replica.counts().workers as usize,
+            replica.rejected_updates()
+        ),
         (WORKERS_MAX, 1)
     );
     assert!(replica.is_consistent());

@@ -16,7 +16,7 @@ fn replica_with(
     let mut replica = Replica::default();
     let place = |replica: &mut Replica, holder: usize, chain: &[u64], ms: u64| {
         let chain: Vec<BlockHash> = chain.iter().map(|hash| BlockHash(*hash)).collect();
-        let (end, _) = replica.learn_chain(&chain).expect("short enough");
+        let (end, _) = replica.insert_chain(&chain).expect("short enough");
         let worker = covey_crdt::id::WorkerId::new(
             &format!("http://10.0.{}.{}:8000", holder / 200, holder % 200),
             0,

@@ -125,7 +125,7 @@ impl EngineCache {
         );
         if let Some(keyspace) = keyspace {
             self.hashing = Some(Hashing {
-                root_hasher: scope::chain_of(&keyspace, &self.key, None),
+                root_hasher: scope::adapter_hasher(&keyspace, &self.key, None),
                 keyspace: Arc::new(keyspace),
             });
         }
@@ -279,7 +279,7 @@ impl EngineCache {
         let mut chain = Vec::new();
         if let Some(hashing) = &self.hashing {
             Scope { adapter, salt }
-                .begin(&hashing.keyspace, &self.key)
+                .hasher(&hashing.keyspace, &self.key)
                 .tokens(tokens, &mut chain);
         }
         chain
@@ -434,7 +434,7 @@ fn is_dense(stored: &Stored) -> bool {
 
 /// Returns the lane for an attention group in a tier, or `None` if the group index is too large.
 fn lane_id(group: u32, tier: Tier) -> Option<LaneId> {
-    LaneId::of(u8::try_from(group).ok()?, tier)
+    LaneId::new(u8::try_from(group).ok()?, tier)
 }
 
 /// Returns whether the event is for a full-attention group, which is assumed if the engine reports no kind.
@@ -601,7 +601,7 @@ impl EngineCache {
         let hashing = self.hashing.as_ref()?;
         let mut hasher = match (parent, lora) {
             (NodeId::ROOT, None) => hashing.root_hasher.clone(),
-            (NodeId::ROOT, Some(_)) => scope::chain_of(&hashing.keyspace, &self.key, lora),
+            (NodeId::ROOT, Some(_)) => scope::adapter_hasher(&hashing.keyspace, &self.key, lora),
             _ => hashing
                 .root_hasher
                 .resume(self.blocks.tree[parent].mesh_hash),

@@ -65,7 +65,7 @@ pub(super) fn take_option(input: &mut &[u8]) -> Result<Option<u64>, Malformed> {
 /// Reads a lane ID, and rejects one with an unknown memory tier.
 pub(super) fn take_lane(input: &mut &[u8]) -> Result<LaneId, Malformed> {
     let lane = LaneId(input.try_get_u8()?);
-    LaneId::of(lane.group(), lane.tier())
+    LaneId::new(lane.group(), lane.tier())
         .filter(|valid| *valid == lane)
         .ok_or(Malformed)
 }

@@ -22,7 +22,9 @@ use covey_mesh::input::{Input, Local, MonoTime, RoutingStats};
 use covey_mesh::limits::SUMMARY_WORKERS;
 use covey_mesh::node::{Node, NodeConfig};
 use covey_mesh::status::Phase;
-use covey_mesh::summary::{FeedSeen, GatewayReport, PeerSeen, Reported, Summary, WorkerSeen};
+use covey_mesh::summary::{
+    FeedSummary, GatewayReport, PeerSummary, Reported, Summary, WorkerSummary,
+};
 use covey_router::{Clock, Config, Router, mix};
 use covey_status::own::{Ended, OwnResults};
 use covey_status::{SnapshotBuilder, SnapshotInput, Source, WorkerIndex, WorkerView};
@@ -102,7 +104,7 @@ fn main() {
             source: Source::default(),
             viewer: None,
             view: &view,
-            gone: &[],
+            stopped: &[],
             workers: &local,
             pools: &[],
             faults: Vec::new(),
@@ -138,7 +140,7 @@ fn simulate_traffic(results: &mut OwnResults, router: &Router, seed: u64) -> Rou
         let key = format!("key-{}", random % TENANTS);
         // The shifts yield a time to first token below 1,024 ms and fewer than 16,384 cached tokens.
         let ended = Ended {
-            key: Some(&key),
+            tenant: Some(&key),
             first_token: Some(Duration::from_millis(random >> 54)),
             duration: Duration::from_secs(3),
             prompt_tokens: Some(20_000),
@@ -257,9 +259,9 @@ fn node() -> Node {
 }
 
 /// Generates one gateway's summary of a worker's cache.
-fn worker_seen(gateway_index: u64, worker_index: u64) -> WorkerSeen {
+fn worker_seen(gateway_index: u64, worker_index: u64) -> WorkerSummary {
     let random = |field| pseudo_random([gateway_index, worker_index, field]);
-    WorkerSeen {
+    WorkerSummary {
         worker: worker(worker_index).name().into(),
         incarnation: 1,
         blocks: 60_000 + random(0) % 999,
@@ -267,28 +269,28 @@ fn worker_seen(gateway_index: u64, worker_index: u64) -> WorkerSeen {
         digest: random(1),
         watermark_ms: Some(START_MS - random(2) % 60_000),
         newest_ms: Some(START_MS - random(3) % 60_000),
-        ..WorkerSeen::default()
+        ..WorkerSummary::default()
     }
 }
 
 /// Generates a gateway's subscription to a worker's KV events, if it is one of the worker's two subscribers.
-fn feed_seen(gateway_index: u64, worker_index: u64) -> Option<FeedSeen> {
+fn feed_seen(gateway_index: u64, worker_index: u64) -> Option<FeedSummary> {
     let role = match (worker_index + gateway_index) % GATEWAYS {
         0 => Role::Publisher,
         1 => Role::Standby,
         _ => return None,
     };
-    Some(FeedSeen {
+    Some(FeedSummary {
         role,
         worker: worker(worker_index).name().into(),
-        ..FeedSeen::default()
+        ..FeedSummary::default()
     })
 }
 
 /// Generates the parts of a gateway's report that stay constant during the run.
 fn report(index: u64) -> GatewayReport {
     // Worker rows arrive one page per second, so earlier pages are older.
-    let rows: Vec<WorkerSeen> = (0..WORKERS)
+    let rows: Vec<WorkerSummary> = (0..WORKERS)
         .map(|worker| worker_seen(index, worker))
         .collect();
     let mut workers = Reported::default();
@@ -310,11 +312,11 @@ fn report(index: u64) -> GatewayReport {
 
 /// Generates the link state from gateway `index` to gateway `other`. During every fifth minute, a network partition
 /// separates the odd and even gateways.
-fn peer_seen(index: u64, other: u64, second: u64) -> PeerSeen {
+fn peer_seen(index: u64, other: u64, second: u64) -> PeerSummary {
     let is_partitioned = second / 60 % 5 == 4;
     let random = pseudo_random([index, other, second]);
 
-    PeerSeen {
+    PeerSummary {
         name: gateway(other).as_str().into(),
         linked: !is_partitioned || index % 2 == other % 2,
         left: false,

@@ -155,5 +155,6 @@ fn accepts_requests(router: &Router) -> bool {
     };
 
     // With cold starts enabled, waiting requests are what triggers the autoscaler.
-    !router.config().cold_start_timeout.is_zero() || router.roster().workers().any(is_usable)
+    !router.config().cold_start_timeout.is_zero()
+        || router.fleet_snapshot().workers().any(is_usable)
 }

@@ -118,8 +118,7 @@ impl Bits {
     }
 
     /// Removes all elements that are not in `other`.
-    #[deprecated = "later:keep->intersect"]
-    pub fn keep(&mut self, other: &Self) {
+    pub fn intersect(&mut self, other: &Self) {
         let other = other.words();
         for (index, word) in self.words_mut().iter_mut().enumerate() {
             *word &= other.get(index).copied().unwrap_or(0);
@@ -135,8 +134,7 @@ impl Bits {
 
     /// Returns whether every element is also in `other`.
     #[must_use]
-    #[deprecated = "later:is_within->is_subset"]
-    pub fn is_within(&self, other: &Self) -> bool {
+    pub fn is_subset(&self, other: &Self) -> bool {
         let other = other.words();
         self.words()
             .iter()
@@ -188,7 +186,7 @@ pub(crate) const fn word_and_bit(value: u32) -> (usize, u64) {
 
 impl PartialEq for Bits {
     fn eq(&self, other: &Self) -> bool {
-        self.is_within(other) && other.is_within(self)
+        self.is_subset(other) && other.is_subset(self)
     }
 }
 
@@ -220,10 +218,10 @@ mod tests {
             let (bits_a, bits_b): (Bits, Bits) = (a.iter().copied().collect(), b.iter().copied().collect());
             prop_assert_eq!(bits_a.iter().collect::<BTreeSet<_>>(), a.clone());
             prop_assert_eq!(bits_a.len() as usize, a.len());
-            prop_assert_eq!(bits_a.is_within(&bits_b), a.is_subset(&b));
+            prop_assert_eq!(bits_a.is_subset(&bits_b), a.is_subset(&b));
             prop_assert_eq!(bits_a == bits_b, a == b);
             let (mut both, mut rest, mut less) = (bits_a.clone(), bits_a.clone(), bits_a.clone());
-            both.keep(&bits_b);
+            both.intersect(&bits_b);
             rest.subtract(&bits_b);
             less.remove(removed);
             prop_assert_eq!(both.iter().collect::<BTreeSet<_>>(), a.intersection(&b).copied().collect());

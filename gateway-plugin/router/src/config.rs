@@ -63,8 +63,7 @@ pub struct Config {
     pub routing_mode: BTreeMap<ModelName, RoutingMode>,
     /// Whether admission control is enabled, per model or for [`ANY_MODEL`]. It queues new conversations while active
     /// ones fill the KV caches. Defaults to enabled.
-    #[deprecated = "later:admission->admission_control"]
-    pub admission: BTreeMap<ModelName, bool>,
+    pub admission_control: BTreeMap<ModelName, bool>,
     /// The default SLO for base models. Only the `covey` binary reports on SLOs.
     #[doc(hidden)]
     pub slo: Slo,
@@ -120,7 +119,7 @@ impl Config {
             host_cost: ReuseSettings::default().host_cost,
             storage_cost: ReuseSettings::default().storage_cost,
             routing_mode: BTreeMap::new(),
-            admission: BTreeMap::new(),
+            admission_control: BTreeMap::new(),
             slo: Slo::default(),
             slo_by_model: BTreeMap::new(),
             tuning: Tuning::DEFAULT,

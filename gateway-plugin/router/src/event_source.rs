@@ -1,11 +1,10 @@
-//! [`Source`] holds the ZeroMQ endpoints at which an engine publishes its KV events.
+//! [`KvEventSource`] holds the ZeroMQ endpoints at which an engine publishes its KV events.
 
 use std::fmt;
 
 /// One worker's KV event endpoints.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[deprecated = "later:Source->KvEventSource"]
-pub struct Source {
+pub struct KvEventSource {
     /// Endpoint that publishes events.
     pub events: Endpoint,
     /// The endpoint that replays missed events, if there is one.
@@ -14,7 +13,7 @@ pub struct Source {
     pub topic: String,
 }
 
-impl Source {
+impl KvEventSource {
     /// Returns a copy with the same ports, but on the host of `url`.
     pub(crate) fn at_host_of(&self, url: &str) -> Option<Self> {
         let url = url::Url::parse(url).ok()?;
@@ -83,8 +82,7 @@ impl Endpoint {
     /// Mirrors `offset_endpoint_port` in
     /// [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/distributed/kv_events.py).
     #[must_use]
-    #[deprecated = "later:of_rank->for_rank"]
-    pub fn of_rank(&self, rank: u16) -> Option<Self> {
+    pub fn for_rank(&self, rank: u16) -> Option<Self> {
         let (host, port) = self.authority.rsplit_once(':')?;
         let port = port.parse::<u16>().ok()?.checked_add(rank)?;
         Some(Self {
@@ -129,13 +127,13 @@ mod tests {
         }
         let first = Endpoint::parse("tcp://[::1]:5557").expect("an endpoint");
         assert_eq!(
-            first.of_rank(3).map(|at| at.to_string()).as_deref(),
+            first.for_rank(3).map(|at| at.to_string()).as_deref(),
             Some("tcp://[::1]:5560")
         );
         assert_eq!(
             Endpoint::parse("tcp://h:65535")
                 .expect("an endpoint")
-                .of_rank(1),
+                .for_rank(1),
             None
         );
     }

@@ -25,7 +25,7 @@ mod worker_spec;
 
 pub use self::clock::{Clock, micros};
 pub use self::config::{ANY_MODEL, Config, InvalidConfig, MeshSettings, TokenSettings, Transfer};
-pub use self::event_source::{Endpoint, EndpointError, Source};
+pub use self::event_source::{Endpoint, EndpointError, KvEventSource};
 pub use self::policy::{Policy, RoutingMode, UnknownName};
 pub use self::random::mix;
 pub use self::router::*;

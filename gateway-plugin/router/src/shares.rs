@@ -15,8 +15,7 @@ pub struct Limit {
     /// The total for all tenants, in the resource's unit.
     pub amount: u64,
     /// Whether the gateway is multi-tenant. A single tenant may use the entire resource.
-    #[deprecated = "later:is_shared->is_multi_tenant"]
-    pub is_shared: bool,
+    pub is_multi_tenant: bool,
 }
 
 /// Tracks how much of one resource each tenant holds.
@@ -48,7 +47,7 @@ impl Shares {
 
         let held = self.by_tenant.get(&tenant).copied().unwrap_or_default() + amount;
         // Allow one extra unit, so that a resource with a capacity of 1 is usable.
-        if limit.is_shared && held - 1 > free {
+        if limit.is_multi_tenant && held - 1 > free {
             return false;
         }
 
@@ -92,7 +91,7 @@ mod tests {
     fn greedy_clients_leave_room_for_others_and_an_only_client_gets_everything() {
         let limit = |is_shared| Limit {
             amount: 64,
-            is_shared,
+            is_multi_tenant: is_shared,
         };
         assert_eq!(fill(&mut Shares::default(), 1, limit(false)), 64);
         let mut shares = Shares::default();

@@ -12,19 +12,16 @@ pub struct Slo {
     pub ttft_per_1000_tokens_ms: f64,
     /// The limit for a response's mean time per output token (TPOT), in milliseconds.
     #[serde(rename = "tpot_ms", alias = "time_per_output_token_ms")]
-    #[deprecated = "later:time_per_output_token_ms->tpot_ms"]
-    pub time_per_output_token_ms: f64,
+    pub tpot_ms: f64,
     /// The fraction of requests that must meet both limits, from 0 to 1.
     #[serde(rename = "target", alias = "share")]
-    #[deprecated = "later:share->target"]
-    pub share: f64,
+    pub target: f64,
 }
 
 impl Slo {
     /// Returns the TTFT limit for a prompt of `prompt_tokens` tokens, in milliseconds.
     #[must_use]
-    #[deprecated = "later:first_token_ms->ttft_limit_ms"]
-    pub fn first_token_ms(&self, prompt_tokens: u64) -> f64 {
+    pub fn ttft_limit_ms(&self, prompt_tokens: u64) -> f64 {
         self.ttft_ms + self.ttft_per_1000_tokens_ms * prompt_tokens as f64 / 1e3
     }
 }
@@ -35,8 +32,8 @@ impl Default for Slo {
         Self {
             ttft_ms: 10_000.0,
             ttft_per_1000_tokens_ms: 500.0,
-            time_per_output_token_ms: 500.0,
-            share: 0.9,
+            tpot_ms: 500.0,
+            target: 0.9,
         }
     }
 }

@@ -5,7 +5,7 @@ use http::{HeaderValue, Uri};
 use serde::Deserialize;
 use url::{Host, Url};
 
-use crate::event_source::Source;
+use crate::event_source::KvEventSource;
 
 /// Default of SGLang's `--disaggregation-bootstrap-port`.
 const BOOTSTRAP_PORT: u16 = 8_998;
@@ -44,7 +44,7 @@ pub struct WorkerSpec {
     /// so other gateways do not get it when a worker is added at run time.
     pub authorization: Option<HeaderValue>,
     /// Overrides the KV event endpoints that the worker advertises.
-    pub events: Option<Source>,
+    pub events: Option<KvEventSource>,
 }
 
 impl WorkerSpec {

@@ -101,12 +101,12 @@ impl Replay {
         while let Some(output) = self.subscriber.poll_output() {
             match output {
                 // There are no peers to take state over from.
-                Output::AskHandOff => self.subscriber.handle(now, Input::HandedOff(None)),
+                Output::RequestHandOff => self.subscriber.handle(now, Input::HandedOff(None)),
                 Output::Publish(op) => {
                     let applied = self.replica.apply_feed(&op);
                     assert!(applied.is_ok(), "the ops of one subscriber have no gaps");
                 }
-                Output::Ask { .. }
+                Output::RequestReplay { .. }
                 | Output::Reconnect
                 | Output::Reset
                 | Output::Probe
@@ -154,7 +154,7 @@ impl Replay {
             adapter: request.adapter.as_deref(),
             salt: request.salt.as_deref(),
         };
-        let key = RequestKey::of_tokens(keyspace, &KEY, scope, &request.tokens);
+        let key = RequestKey::from_tokens(keyspace, &KEY, scope, &request.tokens);
 
         let settings = ReuseSettings {
             chunk_tokens: self.chunk_tokens,

@@ -10,8 +10,7 @@ use rustix::io::Errno;
 
 /// The idle timeout for pooled connections. It is below the engines' 5 s timeout, so that we never reuse a connection
 /// that the engine is about to close.
-#[deprecated = "later:POOL_IDLE->IDLE_CONNECTION_TIMEOUT"]
-pub const POOL_IDLE: Duration = Duration::from_secs(4);
+pub const IDLE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Reason for rejecting an https URL on a host without a CA bundle.
 const NO_CA_BUNDLE: &str = "https needs CA certificates, and this host has none; install the package ca-certificates, or set \
@@ -27,7 +26,9 @@ pub(super) fn new(connect_timeout: Option<Duration>) -> Result<reqwest::Client, 
             Some(timeout) => builder.connect_timeout(timeout),
             None => builder,
         };
-        builder.tcp_nodelay(true).pool_idle_timeout(POOL_IDLE)
+        builder
+            .tcp_nodelay(true)
+            .pool_idle_timeout(IDLE_CONNECTION_TIMEOUT)
     })
 }
 
@@ -68,8 +69,7 @@ fn builder() -> reqwest::ClientBuilder {
 /// Returns whether an error was caused by this host running out of file descriptors, ports or memory. Such errors must
 /// not count against the worker.
 #[must_use]
-#[deprecated = "later:is_local->is_local_resource_error"]
-pub fn is_local(error: &(dyn Error + 'static)) -> bool {
+pub fn is_local_resource_error(error: &(dyn Error + 'static)) -> bool {
     const EXHAUSTED: [Errno; 5] = [
         Errno::MFILE,
         Errno::NFILE,
@@ -90,7 +90,9 @@ mod tests {
 
     #[test]
     fn exhausted_local_resources_are_no_fault_of_the_worker() {
-        let of = |errno: Errno| is_local(&io::Error::from_raw_os_error(errno.raw_os_error()));
+        let of = |errno: Errno| {
+            is_local_resource_error(&io::Error::from_raw_os_error(errno.raw_os_error()))
+        };
         assert!(of(Errno::MFILE) && of(Errno::ADDRNOTAVAIL));
         assert!(!of(Errno::CONNREFUSED) && !of(Errno::HOSTUNREACH));
     }

@@ -12,10 +12,10 @@ use bytes::Bytes;
 use covey_crdt::id::WorkerId;
 use covey_mesh::status::Phase;
 use covey_mesh_net::{Mesh, Secrets};
-use covey_prompt::{Api, Client, Request, Work};
+use covey_prompt::{Api, Request, Tenant, Work};
 use covey_router::fleet::Drain;
 use covey_router::{
-    Config, Dispatch, IDLE_TICK, KeyLimits, Lease, LimitReached, Permit, Rejection, Router, TICK,
+    Config, Dispatch, IDLE_TICK, Lease, LimitReached, Permit, RateLimits, Rejection, Router, TICK,
     WorkerSpec, session,
 };
 use http::HeaderMap;
@@ -131,7 +131,7 @@ impl Covey {
     ///
     /// # Errors
     /// Returns [`LimitReached`] if the tenant is over a limit. The gateway should respond with status 429.
-    pub fn permit(&self, client: Client, limits: KeyLimits) -> Result<Permit, LimitReached> {
+    pub fn permit(&self, client: Tenant, limits: RateLimits) -> Result<Permit, LimitReached> {
         Permit::new(self.router(), client, limits)
     }
 

@@ -22,7 +22,9 @@ mod subscribers;
 #[cfg(test)]
 mod tests;
 
-pub use self::client::{POOL_IDLE, check_ca_bundle, http_client, is_local};
+pub use self::client::{
+    IDLE_CONNECTION_TIMEOUT, check_ca_bundle, http_client, is_local_resource_error,
+};
 pub use self::covey::Covey;
 pub use self::recorder::{RecordError, Recorded, Recorder};
 pub use self::registry::NOT_ALLOWED;

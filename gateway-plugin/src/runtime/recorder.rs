@@ -10,7 +10,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, Write};
 use std::time::{Duration, Instant, SystemTime};
 
-use covey_router::Source;
+use covey_router::KvEventSource;
 use covey_router::engine::{ModelList, OTHER};
 use http::header::AUTHORIZATION;
 use http::{HeaderValue, Method};
@@ -170,7 +170,7 @@ struct Engine {
 
 impl Engine {
     /// Returns the configured KV event endpoints, or else asks the engine for them.
-    async fn source(&self) -> Option<Source> {
+    async fn source(&self) -> Option<KvEventSource> {
         if self.worker.events.is_some() {
             return self.worker.events.clone();
         }

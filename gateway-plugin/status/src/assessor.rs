@@ -13,7 +13,7 @@ use covey_mesh::input::RoutingStats;
 use covey_mesh::status::Status;
 
 use super::GatewayView;
-use super::convergence::{difference, why_mesh_not_in_sync};
+use super::convergence::{why_mesh_not_in_sync, why_not_in_sync};
 use super::findings::failures::{self, FailureContext};
 use super::findings::links::Links;
 use super::findings::{Finding, replicas, reported, settings};
@@ -91,7 +91,7 @@ impl Assessor {
     /// Updates the incidents and both verdicts. The caller must advance `now_ms` and update `traffic` first.
     pub(super) fn update(&mut self, evidence: &Evidence<'_>) {
         let mut out_of_sync = match evidence.viewer {
-            Some(viewer) => difference(viewer.status),
+            Some(viewer) => why_not_in_sync(viewer.status),
             None => why_mesh_not_in_sync(evidence.gateways),
         };
 

@@ -38,8 +38,7 @@ pub struct SnapshotInput<'a> {
     /// The latest report from each gateway.
     pub view: &'a MeshView,
     /// The name and replica ID of each stopped gateway (simulator only).
-    #[deprecated = "later:gone->stopped"]
-    pub gone: &'a [(String, String)],
+    pub stopped: &'a [(String, String)],
     /// The workers as the local router sees them.
     pub workers: &'a BTreeMap<WorkerId, WorkerView>,
     /// The pools as the local router sees them.
@@ -78,7 +77,7 @@ impl SnapshotBuilder {
         let status = input.viewer.map(|viewer| viewer.status);
         let silent_ms = input.viewer.map_or(0, |viewer| viewer.silent_ms);
 
-        let mut gateways = gateways::rows(input.view, status, input.gone);
+        let mut gateways = gateways::rows(input.view, status, input.stopped);
         gateways::set_links(&mut gateways, input.view, status);
 
         // Group the gateways whose replicas are in sync with each other.

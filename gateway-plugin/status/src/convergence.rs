@@ -16,8 +16,7 @@ pub const LAG_MS_MAX: u64 = 1_000;
 
 /// Explains why a gateway is not known to be in sync with all its peers. Returns `None` if it is in sync.
 #[must_use]
-#[deprecated = "later:difference->why_not_in_sync"]
-pub fn difference(status: &Status) -> Option<String> {
+pub fn why_not_in_sync(status: &Status) -> Option<String> {
     if status.phase != Phase::Clean {
         return Some(format!("{} is {}", status.name, sync_state(status.phase)));
     }

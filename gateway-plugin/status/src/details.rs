@@ -69,10 +69,9 @@ impl WorkerDetails {
     /// Describes a router's workers, in configuration order. `overdue` is the sorted list of workers that failed to
     /// start in time.
     #[must_use]
-    #[deprecated = "later:of_all->list"]
-    pub fn of_all(router: &Router, overdue: &[WorkerId]) -> Vec<Self> {
+    pub fn list(router: &Router, overdue: &[WorkerId]) -> Vec<Self> {
         router
-            .roster()
+            .fleet_snapshot()
             .workers()
             .map(|worker| Self::new(router, worker, overdue))
             .collect()
@@ -121,7 +120,9 @@ impl WorkerDetails {
         let description = worker.description();
         let base_model = description.base();
         let settings = base_model.map(|model| router.config().reuse_settings(model));
-        let missing_rule = layout.as_ref().and_then(|layout| settings?.lacks(layout));
+        let missing_rule = layout
+            .as_ref()
+            .and_then(|layout| settings?.missing_for(layout));
 
         // The base model is unknown until the worker responds.
         let advice = match base_model {
@@ -235,16 +236,15 @@ pub struct PoolDetails {
 impl PoolDetails {
     /// Describes a router's pools, sorted by name.
     #[must_use]
-    #[deprecated = "later:of_all->list"]
-    pub fn of_all(router: &Router) -> Vec<Self> {
-        let fleet = router.roster();
+    pub fn list(router: &Router) -> Vec<Self> {
+        let fleet = router.fleet_snapshot();
         let mut details = Vec::new();
 
         for pool in fleet.models().pools() {
             let cards = fleet.models().iter().map(|model| model.card());
             let adapters_and_aliases =
                 cards.filter(|card| card.base == *pool.name() && card.name != card.base);
-            let workers = fleet.of(pool.workers());
+            let workers = fleet.resolve(pool.workers());
             let eligible = workers
                 .clone()
                 .filter(|worker| router.eligibility(worker).is_ok());
@@ -255,9 +255,9 @@ impl PoolDetails {
                 workers: pool.workers().len(),
                 eligible_workers: eligible.count(),
                 waiting_requests: pool.waiting(),
-                waiting_for_kv_cache: pool.waiting_for_room(),
+                waiting_for_kv_cache: pool.waiting_for_headroom(),
                 working_set_percent: router
-                    .working_set_share(pool)
+                    .working_set_ratio(pool)
                     .map(|fraction| (fraction * 100.0).round() as u64),
                 tokenizer: pool.tokenizer().is_some(),
                 block_tokens: pool.token_keyspace().map(|keyspace| keyspace.block_units),
@@ -295,8 +295,7 @@ pub struct SelfCheckView {
 
 impl SelfCheckView {
     /// Returns one result for each kind of request that has been checked in a pool.
-    #[deprecated = "later:of_pool->for_pool"]
-    pub fn of_pool(pool: &Arc<Pool>) -> impl Iterator<Item = Self> {
+    pub fn for_pool(pool: &Arc<Pool>) -> impl Iterator<Item = Self> {
         pool.checks().map(|(kind, result)| {
             let cause = result.state.cause();
             Self {

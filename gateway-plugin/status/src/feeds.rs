@@ -9,7 +9,7 @@
 use std::cmp::Reverse;
 
 use covey_mesh::feed::{FeedHealth, Role};
-use covey_mesh::summary::FeedSeen;
+use covey_mesh::summary::FeedSummary;
 
 use super::gateways::natural_sort_key;
 use super::worker_reports::WorkerReports;
@@ -21,7 +21,7 @@ pub(super) const FEED_MS_MAX: u64 = 2_000;
 /// A gateway that subscribes to the feed, with its latest report.
 struct Subscriber<'a> {
     gateway: &'a str,
-    feed: &'a FeedSeen,
+    feed: &'a FeedSummary,
     age_ms: u64,
 }
 

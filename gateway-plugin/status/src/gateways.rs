@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 use covey_mesh::status::{PeerStatus, Status};
-use covey_mesh::summary::{Counters, GatewayReport, MeshView, PeerSeen};
+use covey_mesh::summary::{Counters, GatewayReport, MeshView, PeerSummary};
 
 use super::{GatewayView, LinkView, RepairView, ReplicaView, RoutingView, Sent, TrafficView};
 
@@ -166,7 +166,8 @@ pub(super) fn set_links(rows: &mut [GatewayView], view: &MeshView, viewer: Optio
         let report = current_report(view, row);
         row.links = match viewer {
             Some(status) if status.name == row.name => {
-                let peers: Vec<PeerSeen> = status.peers.iter().cloned().map(Into::into).collect();
+                let peers: Vec<PeerSummary> =
+                    status.peers.iter().cloned().map(Into::into).collect();
                 links_by_index(&peers, &indices)
             }
             _ => links_by_index(report.map_or(&[], |report| &report.summary.peers), &indices),
@@ -192,7 +193,10 @@ pub(super) fn set_links(rows: &mut [GatewayView], view: &MeshView, viewer: Optio
 }
 
 /// Arranges a gateway's links by the row index of the peer at the other end.
-fn links_by_index(peers: &[PeerSeen], indices: &BTreeMap<String, usize>) -> Vec<Option<LinkView>> {
+fn links_by_index(
+    peers: &[PeerSummary],
+    indices: &BTreeMap<String, usize>,
+) -> Vec<Option<LinkView>> {
     let mut links = vec![None; indices.len()];
     // Iterate in reverse, so that the first entry wins if two peers share a name.
     for peer in peers.iter().rev() {
@@ -203,7 +207,7 @@ fn links_by_index(peers: &[PeerSeen], indices: &BTreeMap<String, usize>) -> Vec<
     links
 }
 
-fn link_view(peer: &PeerSeen) -> LinkView {
+fn link_view(peer: &PeerSummary) -> LinkView {
     LinkView {
         linked: peer.linked,
         last_seen_ms: peer.last_seen_ms,

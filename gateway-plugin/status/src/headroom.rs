@@ -111,8 +111,8 @@ impl Estimator {
 
         // Solve TPOT = step / (1 − u) for the utilization at which the slower requests just meet the SLO.
         let step_ms = (1.0 - utilization) * counts.tpot_ms().unwrap_or(0.0);
-        let target_utilization = (1.0 - TPOT_SPREAD * step_ms / slo.time_per_output_token_ms)
-            .clamp(COMPUTE_MIN, COMPUTE_MAX);
+        let target_utilization =
+            (1.0 - TPOT_SPREAD * step_ms / slo.tpot_ms).clamp(COMPUTE_MIN, COMPUTE_MAX);
         let needed_for_compute =
             (load_by_time / target_utilization).max(load_by_slots / COMPUTE_MAX);
 
@@ -153,7 +153,7 @@ impl Estimator {
 
         // Requests that time out report no token usage. That must not trick an autoscaler into removing busy workers.
         let misses = counts.slow + counts.unserved();
-        let error_budget = (1.0 - slo.share) * counts.slo_requests() as f64;
+        let error_budget = (1.0 - slo.target) * counts.slo_requests() as f64;
         if misses >= SLO_MISSES_MIN && misses as f64 > error_budget {
             return workers.min(running);
         }
@@ -276,7 +276,7 @@ mod tests {
             estimator.record(sample);
         }
         let slo = Slo {
-            time_per_output_token_ms: 48.0,
+            tpot_ms: 48.0,
             ..Slo::default()
         };
         estimator

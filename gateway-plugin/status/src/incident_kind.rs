@@ -13,7 +13,7 @@
 //! The alert must be named `Covey<Kind>`, and the runbook must follow this file's order. `make test ARGS=ops::` checks
 //! both.
 
-use covey_mesh::input::{Problem, short_text};
+use covey_mesh::input::{Problem, sanitize_text};
 use covey_mesh::limits::{GATEWAYS_MAX, SUMMARY_NAMES_MAX, SUMMARY_TEXT_BYTES_MAX};
 
 use crate::incident::{OUT_OF_SYNC_EFFECT, Severity, Text};
@@ -251,7 +251,7 @@ impl IncidentKind {
 #[must_use]
 pub fn problem(kind: IncidentKind, subject: &str, names: &[String], detail: &str) -> Problem {
     // If the detail is too long, cut it at the end of a clause rather than in the middle of a word.
-    let mut short_detail = short_text(detail).to_string();
+    let mut short_detail = sanitize_text(detail).to_string();
     if detail.len() > SUMMARY_TEXT_BYTES_MAX
         && let Some(clause_end) = short_detail.rfind([',', ';'])
     {
@@ -261,8 +261,8 @@ pub fn problem(kind: IncidentKind, subject: &str, names: &[String], detail: &str
     let first_names = names.iter().take(SUMMARY_NAMES_MAX);
     Problem {
         kind: kind.name().into(),
-        subject: short_text(subject),
-        names: first_names.map(|name| short_text(name)).collect(),
+        subject: sanitize_text(subject),
+        names: first_names.map(|name| sanitize_text(name)).collect(),
         count: u32::try_from(names.len()).unwrap_or(u32::MAX),
         detail: short_detail,
         for_ms: 0,

@@ -60,14 +60,13 @@ impl ModelView {
     /// Describes a router's pools. Results, headroom and gateway queues are left empty: the snapshot builder fills them
     /// in from all gateways' reports.
     #[must_use]
-    #[deprecated = "later:of_all->list"]
-    pub fn of_all(router: &Router) -> Vec<Self> {
-        let fleet = router.roster();
+    pub fn list(router: &Router) -> Vec<Self> {
+        let fleet = router.fleet_snapshot();
         let mut views = Vec::new();
 
         for pool in fleet.models().pools() {
             let eligible: Vec<_> = fleet
-                .of(pool.workers())
+                .resolve(pool.workers())
                 .filter(|worker| router.eligibility(worker).is_ok())
                 .collect();
             let queued_in_engines = eligible
@@ -79,8 +78,8 @@ impl ModelView {
             let usage = Usage {
                 // If the working set of live conversations is not measured, use the tokens that running requests pin.
                 cache_utilization: router
-                    .working_set_share(pool)
-                    .or_else(|| router.pinned_share(pool)),
+                    .working_set_ratio(pool)
+                    .or_else(|| router.pinned_ratio(pool)),
                 prefill_tokens_per_s: pool.prefill_tokens_per_s(),
                 slots: eligible.iter().filter_map(|worker| worker.slots()).max(),
             };

@@ -47,10 +47,9 @@ pub struct WorkerView {
 impl WorkerView {
     /// Describes a router's workers, keyed by ID. `overdue` is the sorted list of workers that failed to start in time.
     #[must_use]
-    #[deprecated = "later:of_all->by_id"]
-    pub fn of_all(router: &Router, overdue: &[WorkerId]) -> BTreeMap<WorkerId, Self> {
+    pub fn by_id(router: &Router, overdue: &[WorkerId]) -> BTreeMap<WorkerId, Self> {
         router
-            .roster()
+            .fleet_snapshot()
             .workers()
             .map(|worker| (worker.id().clone(), Self::new(router, worker, overdue)))
             .collect()
@@ -61,7 +60,7 @@ impl WorkerView {
         let spec = worker.spec();
         let description = worker.description();
         let eligibility = router.eligibility(worker);
-        let load = router.link().accounted(worker);
+        let load = router.link().mesh_load(worker);
         let is_overdue = overdue.binary_search(worker.id()).is_ok();
 
         // A configured cache size overrides the one that the engine reports.

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use covey_crdt::id::WorkerId;
-use covey_mesh::summary::{Aged, FeedSeen, GatewayReport, Row as _, WorkerSeen};
+use covey_mesh::summary::{Aged, FeedSummary, GatewayReport, Row as _, WorkerSummary};
 
 /// What all gateways report about one worker.
 #[derive(Debug)]
@@ -14,9 +14,9 @@ pub(super) struct WorkerReports<'a> {
     pub(super) name: &'a str,
     pub(super) rank: u16,
     /// The worker's coverage in each replica, indexed by gateway.
-    pub(super) coverage: Vec<Option<Aged<&'a WorkerSeen>>>,
+    pub(super) coverage: Vec<Option<Aged<&'a WorkerSummary>>>,
     /// Pairs of a gateway index and that gateway's report on the worker's feed.
-    pub(super) feeds: Vec<(usize, Aged<&'a FeedSeen>)>,
+    pub(super) feeds: Vec<(usize, Aged<&'a FeedSummary>)>,
 }
 
 /// Returns one entry per worker: first the `known` workers, and then those that appear only in reports. `reports` is

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use covey_crdt::id::WorkerId;
 use covey_mesh::feed::FeedHealth;
-use covey_mesh::summary::{Aged, MeshView, WorkerSeen};
+use covey_mesh::summary::{Aged, MeshView, WorkerSummary};
 use serde::{Deserialize, Serialize};
 
 use super::gateways::{current_report, natural_sort_key};
@@ -247,7 +247,7 @@ fn top_rows(
         .collect()
 }
 
-fn coverage_view(report: Aged<&WorkerSeen>) -> CoverageView {
+fn coverage_view(report: Aged<&WorkerSummary>) -> CoverageView {
     CoverageView {
         incarnation: report.value.incarnation,
         blocks: report.value.blocks,

@@ -26,8 +26,7 @@ pub enum Role {
 impl Role {
     /// Returns whether a gateway in this role subscribes to the worker's KV events.
     #[must_use]
-    #[deprecated = "later:ingests->is_subscribed"]
-    pub const fn ingests(self) -> bool {
+    pub const fn is_subscribed(self) -> bool {
         !matches!(self, Self::Off)
     }
 

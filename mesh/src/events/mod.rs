@@ -36,7 +36,7 @@ use covey_crdt::mutant;
 use covey_crdt::op::{Op, WatermarkRaise};
 use covey_crdt::stored::{Added, FeedGap, FeedState, StoredKey, StoredOp};
 use covey_crdt::table::Table;
-use covey_crdt::timestamp::{Hlc, Rank, Timestamp};
+use covey_crdt::timestamp::{Hlc, LruRank, Timestamp};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use self::feed::{FeedHealth, FeedReport, Role};
@@ -53,7 +53,7 @@ use crate::log::{FeedConflict, Logs};
 use crate::members::Members;
 use crate::node_config::NodeConfig;
 use crate::observe::mesh_event::MeshEvent;
-use crate::observe::summary::FeedSeen;
+use crate::observe::summary::FeedSummary;
 use crate::output::{FeedCommand, Output};
 use crate::phase::Phase;
 
@@ -232,7 +232,7 @@ impl Events {
     pub(crate) fn on_op(&mut self, ctx: &mut Context, logs: &mut Logs, op: StoredOp) {
         let worker = op.worker.clone();
         let feed = match self.feeds.get_mut(&worker) {
-            Some(feed) if feed.role.ingests() => feed,
+            Some(feed) if feed.role.is_subscribed() => feed,
             _ => return ctx.record_event(MeshEvent::FeedOpDropped),
         };
 
@@ -321,7 +321,7 @@ impl Events {
 
             if let Some(oldest) = feed.unpublished.front() {
                 let waited_ms = ctx.now.since_ms(oldest.created_at);
-                if feed.role.ingests() && waited_ms >= TAKEOVER_MS {
+                if feed.role.is_subscribed() && waited_ms >= TAKEOVER_MS {
                     overdue.push((worker.clone(), waited_ms));
                 }
             }
@@ -432,17 +432,17 @@ impl Events {
     }
 
     /// Returns a status row for each feed that this gateway subscribes to, most recently changed first.
-    pub(crate) fn summaries(&self, now: MonoTime) -> Vec<FeedSeen> {
+    pub(crate) fn summaries(&self, now: MonoTime) -> Vec<FeedSummary> {
         let mut subscribed: Vec<_> = self
             .feeds
             .iter()
-            .filter(|(_, feed)| feed.role.ingests())
+            .filter(|(_, feed)| feed.role.is_subscribed())
             .collect();
         subscribed.sort_by_key(|(worker, feed)| (std::cmp::Reverse(feed.version), *worker));
 
         subscribed
             .into_iter()
-            .map(|(worker, feed)| FeedSeen {
+            .map(|(worker, feed)| FeedSummary {
                 worker: worker.name().into(),
                 rank: worker.rank(),
                 role: feed.role,
@@ -708,7 +708,7 @@ impl Events {
             feed.report = FeedReport::default();
         }
 
-        logs.vector.set_subscribed(worker, role.ingests());
+        logs.vector.set_subscribed(worker, role.is_subscribed());
         ctx.output(Output::Feed(FeedCommand::Role {
             worker: worker.clone(),
             role,
@@ -727,7 +727,8 @@ impl Events {
         self.exports = Exports::default();
         self.eligible_since = None;
         self.next_assignment_at = now;
-        self.feeds.retain(|_, feed: &mut Feed| feed.role.ingests());
+        self.feeds
+            .retain(|_, feed: &mut Feed| feed.role.is_subscribed());
     }
 }
 
@@ -751,7 +752,7 @@ fn apply_impure_op_mutant(mut op: StoredOp, replica_id: ReplicaId) -> StoredOp {
     if mutant::is_active("feed-op-impure") {
         let extra = covey_crdt::hash::BlockHash((replica_id.0 >> 64) as u64);
         if let Some(lane) = op.lanes.first_mut() {
-            lane.added.push(Added::of(&[extra], 0));
+            lane.added.push(Added::from_suffix(&[extra], 0));
         }
     }
     op
@@ -789,7 +790,7 @@ pub(crate) fn raise_watermark(
 
     // Cap the watermark at the op's timestamp, so that it cannot remove placements made after the op.
     let timestamp = logs.next_timestamp(ctx);
-    let watermark = Rank::whole(cutoff.min(timestamp));
+    let watermark = LruRank::through(cutoff.min(timestamp));
 
     let raise = WatermarkRaise {
         worker: worker.clone(),

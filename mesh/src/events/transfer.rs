@@ -284,7 +284,7 @@ impl Events {
 
     /// Returns whether a new export can start. A hand-off also requires a running subscriber.
     fn can_export(&self, key: &StateKey) -> bool {
-        let has_source = key.kind == TransferKind::Feed || self.role(&key.worker).ingests();
+        let has_source = key.kind == TransferKind::Feed || self.role(&key.worker).is_subscribed();
         has_source && self.exports.len() < TRANSFERS_MAX
     }
 
@@ -452,7 +452,7 @@ pub(crate) fn can_hand_off(health: FeedHealth) -> bool {
 /// host, which delivers it later through [`Events::on_export`].
 fn start_export(ctx: &mut Context, logs: &Logs, to: ReplicaId, key: &StateKey, id: u64) -> Export {
     let snapshot = match key.kind {
-        TransferKind::Feed => match logs.replica.whole_feed(&key.worker) {
+        TransferKind::Feed => match logs.replica.export_feed(&key.worker) {
             Some(state) => Some(Bytes::from(encode_stored(&state))),
             None => Some(Bytes::new()),
         },

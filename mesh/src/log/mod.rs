@@ -1019,7 +1019,7 @@ impl Logs {
         let sender = self.content.peer_set(&[from]);
         let mut has_gap = false;
         for chunk in &chunks {
-            let chunk_end = match self.replica.learn(chunk) {
+            let chunk_end = match self.replica.insert_chunk(chunk) {
                 Ok(Some(chunk_end)) => chunk_end,
                 Ok(None) => {
                     has_gap = true;

@@ -12,7 +12,7 @@ use covey_crdt::id::{GatewayName, ReplicaId};
 use crate::input::MonoTime;
 use crate::limits::{GATEWAYS_MAX, GONE_MAX, GONE_MS};
 use crate::members::Members;
-use crate::observe::summary::PeerSeen;
+use crate::observe::summary::PeerSummary;
 
 /// Two sightings less than this many milliseconds apart are assumed to be the same one.
 ///
@@ -74,7 +74,7 @@ impl Directory {
     }
 
     /// Records a second-hand sighting from a peer's summary.
-    pub(crate) fn on_report(&mut self, now: MonoTime, report: &PeerSeen) {
+    pub(crate) fn on_report(&mut self, now: MonoTime, report: &PeerSummary) {
         let Some(age_ms) = report.last_seen_ms else {
             return;
         };
@@ -162,7 +162,7 @@ mod tests {
     /// are never forgotten.
     #[test]
     fn an_exchange_from_before_the_start_keeps_its_age() {
-        let seen = PeerSeen::from(PeerStatus {
+        let seen = PeerSummary::from(PeerStatus {
             name: "dead".to_owned(),
             last_seen_ms: Some(GONE_MS - 3_000),
             ..PeerStatus::default()

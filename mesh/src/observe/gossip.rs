@@ -23,7 +23,7 @@ use crate::limits::{
 use crate::log::Logs;
 use crate::observe::directory::Directory;
 use crate::observe::rows::Rows;
-use crate::observe::summary::{FeedSeen, Summary, WorkerSeen};
+use crate::observe::summary::{FeedSummary, Summary, WorkerSummary};
 use crate::wire::Message;
 
 /// A worker row expires after this many rounds without an update, because the peer must have removed the worker.
@@ -37,8 +37,8 @@ const RESEND_ROUNDS: u64 = ROW_TTL_ROUNDS + 1;
 pub(crate) struct Received {
     pub(crate) at: MonoTime,
     pub(crate) summary: Arc<Summary>,
-    pub(crate) workers: Rows<WorkerSeen>,
-    pub(crate) feeds: Rows<FeedSeen>,
+    pub(crate) workers: Rows<WorkerSummary>,
+    pub(crate) feeds: Rows<FeedSummary>,
 }
 
 impl Received {
@@ -206,7 +206,7 @@ impl Observer {
     /// Splits feed rows, given with the most recently changed first, into the pages to send now.
     ///
     /// Regular summaries include all pages. A summary that follows soon after another includes only the first page.
-    fn paginate_feeds(&mut self, now: MonoTime, feeds: Vec<FeedSeen>) -> Vec<Vec<FeedSeen>> {
+    fn paginate_feeds(&mut self, now: MonoTime, feeds: Vec<FeedSummary>) -> Vec<Vec<FeedSummary>> {
         if feeds.len() < SUMMARY_FEEDS {
             return vec![feeds];
         }
@@ -225,7 +225,7 @@ impl Observer {
     }
 
     /// Returns rows for the next [`SUMMARY_WORKERS`] workers in round-robin order.
-    fn next_worker_rows(&mut self, logs: &Logs) -> Vec<WorkerSeen> {
+    fn next_worker_rows(&mut self, logs: &Logs) -> Vec<WorkerSummary> {
         let cursor = self.last_worker.take();
         let workers_after = |after| logs.replica.workers_after(after).map(|(worker, ..)| worker);
         let mut workers: Vec<WorkerId> = workers_after(cursor.as_ref())
@@ -284,7 +284,7 @@ impl Observer {
     pub(crate) fn subscribers(
         &self,
         worker: &WorkerId,
-        predicate: impl Fn(&FeedSeen) -> bool,
+        predicate: impl Fn(&FeedSummary) -> bool,
     ) -> Vec<ReplicaId> {
         self.received
             .iter()
@@ -304,12 +304,12 @@ const fn round_ms(summary: &Summary) -> u64 {
 }
 
 /// Builds a worker's summary row from the local replica. Returns `None` if the worker is unknown.
-pub(crate) fn summarize_worker(logs: &Logs, worker: &WorkerId) -> Option<WorkerSeen> {
+pub(crate) fn summarize_worker(logs: &Logs, worker: &WorkerId) -> Option<WorkerSummary> {
     let record = logs.replica.record(worker)?;
     let totals = logs.replica.totals(worker)?;
     let feed = logs.replica.feed(worker);
 
-    Some(WorkerSeen {
+    Some(WorkerSummary {
         worker: worker.name().into(),
         rank: worker.rank(),
         incarnation: record.incarnation.counter,
@@ -333,9 +333,9 @@ mod tests {
     fn workers_that_a_peer_no_longer_has_are_forgotten() {
         let mut observer = Observer::default();
         let mut count = |second: u64, name: &str| {
-            let seen = WorkerSeen {
+            let seen = WorkerSummary {
                 worker: format!("{name}-{}", second % 50).into(),
-                ..WorkerSeen::default()
+                ..WorkerSummary::default()
             };
             let replica = ReplicaCounts {
                 workers: 50,

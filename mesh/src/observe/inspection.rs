@@ -9,7 +9,7 @@
 //! lane.
 
 use covey_crdt::id::{ReplicaId, WorkerId};
-use covey_crdt::timestamp::{Hlc, Rank, Timestamp};
+use covey_crdt::timestamp::{Hlc, LruRank, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::phase::Phase;
@@ -142,7 +142,7 @@ pub struct WatermarkRow {
     pub depth: u32,
 }
 
-impl From<WatermarkRow> for Rank {
+impl From<WatermarkRow> for LruRank {
     fn from(row: WatermarkRow) -> Self {
         Self {
             timestamp: row.timestamp.into(),
@@ -170,8 +170,7 @@ pub struct LogRow {
 
 /// The state of a node at the moment when it created a page.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[deprecated = "later:Moment->PageHeader"]
-pub struct Moment {
+pub struct PageHeader {
     /// The gateway's name.
     pub name: String,
     /// The gateway's replica ID.
@@ -238,7 +237,7 @@ pub struct HolderRow {
 pub struct StatePage {
     /// The node's state when the page was created.
     #[serde(flatten)]
-    pub at: Moment,
+    pub at: PageHeader,
     /// Workers in canonical order.
     pub workers: Vec<WorkerRow>,
     /// Whether more workers follow.
@@ -288,8 +287,7 @@ pub struct SetRow {
 
 /// A pagination cursor for stored coverage, which points at the last block of a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[deprecated = "later:AfterStored->StoredCursor"]
-pub struct AfterStored {
+pub struct StoredCursor {
     /// The ID of the set that contains the block.
     pub id: Hex64,
     /// Block hash.
@@ -301,13 +299,13 @@ pub struct AfterStored {
 pub struct StoredPage {
     /// The node's state when the page was created.
     #[serde(flatten)]
-    pub at: Moment,
+    pub at: PageHeader,
     /// The feed's state, or `None` if this incarnation has produced no KV events.
     pub feed: Option<FeedRow>,
     /// Sets in canonical order.
     pub sets: Vec<SetRow>,
     /// The cursor for the next page, or `None` on the last page.
-    pub next: Option<AfterStored>,
+    pub next: Option<StoredCursor>,
 }
 
 /// A query for one page.
@@ -323,7 +321,7 @@ pub enum Query {
         /// The worker.
         worker: WorkerId,
         /// The last block of the previous page.
-        after: Option<AfterStored>,
+        after: Option<StoredCursor>,
     },
 }
 

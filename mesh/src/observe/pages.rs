@@ -13,9 +13,9 @@ use covey_crdt::timestamp::Watermark;
 use covey_crdt::worker::WorkerRecord;
 
 use crate::observe::inspection::{
-    AfterStored, FeedRow, Hex64, Hex128, HolderRow, IncarnationRow, LogRow, Moment, PAGE_HOLDERS,
-    PAGE_STORED, PAGE_WORKERS, Page, Query, SetRow, StatePage, StoredPage, TimestampRow,
-    WatermarkRow, WorkerRow,
+    FeedRow, Hex64, Hex128, HolderRow, IncarnationRow, LogRow, PAGE_HOLDERS, PAGE_STORED,
+    PAGE_WORKERS, Page, PageHeader, Query, SetRow, StatePage, StoredCursor, StoredPage,
+    TimestampRow, WatermarkRow, WorkerRow,
 };
 use crate::observe::report::Components;
 
@@ -28,8 +28,8 @@ pub(crate) fn page(node: &Components<'_>, query: &Query) -> Page {
 }
 
 /// Captures the node's identity and replication progress, which every page includes.
-fn page_header(node: &Components<'_>) -> Moment {
-    Moment {
+fn page_header(node: &Components<'_>) -> PageHeader {
+    PageHeader {
         name: node.config.name.to_string(),
         replica_id: Hex128(node.ctx.replica_id.0),
         phase: node.repair.phase(),
@@ -94,7 +94,11 @@ fn state_page(node: &Components<'_>, after: Option<&WorkerId>) -> StatePage {
 
 /// Returns up to [`PAGE_STORED`] blocks from a worker's feed, starting after the cursor `after`. The page is empty if
 /// the worker has no feed.
-fn stored_page(node: &Components<'_>, worker: &WorkerId, after: Option<AfterStored>) -> StoredPage {
+fn stored_page(
+    node: &Components<'_>,
+    worker: &WorkerId,
+    after: Option<StoredCursor>,
+) -> StoredPage {
     let replica = &node.logs.replica;
     let mut page = StoredPage {
         at: page_header(node),
@@ -120,9 +124,9 @@ fn stored_page(node: &Components<'_>, worker: &WorkerId, after: Option<AfterStor
     page
 }
 
-fn last_block_cursor(set: &StoredPart<'_>) -> Option<AfterStored> {
+fn last_block_cursor(set: &StoredPart<'_>) -> Option<StoredCursor> {
     let last_block = set.blocks.last()?;
-    Some(AfterStored {
+    Some(StoredCursor {
         id: Hex64(set.id),
         block: Hex64(last_block.0),
     })

@@ -15,7 +15,7 @@ use crate::clock::Clock;
 use crate::context::Context;
 use crate::events::Events;
 use crate::input::MonoTime;
-use crate::limits::{EPS_MS, SUMMARY_MS, SUMMARY_PEERS_MAX, SUMMARY_PEERS_SAMPLED};
+use crate::limits::{CLOCK_SKEW_MS_MAX, SUMMARY_MS, SUMMARY_PEERS_MAX, SUMMARY_PEERS_SAMPLED};
 use crate::load::Loads;
 use crate::log::Logs;
 use crate::members::{Members, Peer};
@@ -25,7 +25,7 @@ use crate::observe::gossip::{Observer, summarize_worker};
 use crate::observe::reported::Reported;
 use crate::observe::status::{PeerStatus, Status};
 use crate::observe::summary::{
-    GatewayReport, MeshView, OmittedPeers, PeerSeen, ReplicaCounts, Summary,
+    GatewayReport, MeshView, OmittedPeers, PeerSummary, ReplicaCounts, Summary,
 };
 use crate::phase::Phase;
 use crate::repair::Repair;
@@ -201,7 +201,7 @@ impl Components<'_> {
 
     /// Returns what a peer's latest summary says about this gateway, either by name or as one of the omitted healthy
     /// peers.
-    fn row_about_us(&self, peer: ReplicaId) -> Option<PeerSeen> {
+    fn row_about_us(&self, peer: ReplicaId) -> Option<PeerSummary> {
         let summary = &self.observer.received.get(&peer)?.summary;
         let our_name = self.config.name.as_str();
 
@@ -273,7 +273,7 @@ impl Components<'_> {
         summary.peers = self
             .peer_statuses(now)
             .into_iter()
-            .map(PeerSeen::from)
+            .map(PeerSummary::from)
             .collect();
         summary.omitted = None;
 
@@ -295,7 +295,7 @@ impl Components<'_> {
 
 /// Selects the peer rows for a summary: every notable peer, plus a sample of the others that depends on `rotation`.
 /// Also returns an aggregate of the healthy peers that were left out.
-fn select_peers(peers: Vec<PeerStatus>, rotation: u64) -> (Vec<PeerSeen>, Option<OmittedPeers>) {
+fn select_peers(peers: Vec<PeerStatus>, rotation: u64) -> (Vec<PeerSummary>, Option<OmittedPeers>) {
     let (mut rows, others): (Vec<_>, Vec<_>) = peers.into_iter().partition(is_notable);
     let (mut departed, mut healthy): (Vec<_>, Vec<_>) =
         others.into_iter().partition(|peer| peer.left);
@@ -329,7 +329,7 @@ fn select_peers(peers: Vec<PeerStatus>, rotation: u64) -> (Vec<PeerSeen>, Option
     };
 
     debug_assert!(rows.len() <= SUMMARY_PEERS_MAX);
-    (rows.into_iter().map(PeerSeen::from).collect(), omitted)
+    (rows.into_iter().map(PeerSummary::from).collect(), omitted)
 }
 
 /// Aggregates the healthy peers that a summary leaves out. Returns `None` if there are none.
@@ -351,6 +351,6 @@ fn is_notable(peer: &PeerStatus) -> bool {
     let is_in_sync = peer.lag_ops == Some(0) && peer.lag_ms == Some(0);
     let has_clock_skew = peer
         .offset_ms
-        .is_some_and(|ms| ms.unsigned_abs() > EPS_MS / 2);
+        .is_some_and(|ms| ms.unsigned_abs() > CLOCK_SKEW_MS_MAX / 2);
     !peer.is_reachable() || !is_in_sync || has_clock_skew
 }

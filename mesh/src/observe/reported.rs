@@ -91,14 +91,14 @@ impl<T: Row> Reported<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::summary::WorkerSeen;
+    use crate::summary::WorkerSummary;
 
     #[test]
     fn a_later_row_replaces_only_the_earlier_row_of_its_worker() {
-        let row = |name: &str, blocks| WorkerSeen {
+        let row = |name: &str, blocks| WorkerSummary {
             worker: name.into(),
             blocks,
-            ..WorkerSeen::default()
+            ..WorkerSummary::default()
         };
         let mut reported = Reported::new(vec![row("c", 1), row("a", 2)], 900);
         reported.push(vec![row("c", 3)], 100);

@@ -110,8 +110,7 @@ impl Problem {
 
 /// Makes a string valid for [`RoutingStats`] by truncating it and replacing control characters with spaces.
 #[must_use]
-#[deprecated = "later:short_text->sanitize_text"]
-pub fn short_text(text: &str) -> SmolStr {
+pub fn sanitize_text(text: &str) -> SmolStr {
     let truncated = &text[..text.floor_char_boundary(SUMMARY_TEXT_BYTES_MAX)];
     let printable = |c: char| if c.is_control() { ' ' } else { c };
     truncated.chars().map(printable).collect()
@@ -142,6 +141,6 @@ mod tests {
             ..RoutingStats::default()
         };
         assert!(!with(&text).is_valid() && !with("a\nb").is_valid());
-        assert!(with(&short_text(&text)).is_valid());
+        assert!(with(&sanitize_text(&text)).is_valid());
     }
 }

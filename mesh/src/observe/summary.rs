@@ -48,12 +48,12 @@ pub struct Summary {
     pub routing: Option<RoutingStats>,
     /// Up to [`SUMMARY_PEERS_MAX`] peers, one per name. In a large mesh, these are the peers with a problem plus a
     /// sample of the rest.
-    pub peers: Vec<PeerSeen>,
+    pub peers: Vec<PeerSummary>,
     /// Up to [`SUMMARY_WORKERS`] workers. Successive summaries cycle through all of them.
-    pub workers: Vec<WorkerSeen>,
+    pub workers: Vec<WorkerSummary>,
     /// The feeds that the gateway subscribes to, most recently changed first. More than [`SUMMARY_FEEDS`] are split
     /// over several frames.
-    pub feeds: Vec<FeedSeen>,
+    pub feeds: Vec<FeedSummary>,
     /// The gateways that `peers` omits; `None` if there are none, or if some of them have a problem.
     #[serde(default)]
     pub omitted: Option<OmittedPeers>,
@@ -73,11 +73,11 @@ impl Summary {
             && self.counters.is_valid()
             && self.digest.as_deref().is_none_or(is_hex_digest)
             && self.peers.len() <= SUMMARY_PEERS_MAX
-            && self.peers.iter().all(PeerSeen::is_valid)
+            && self.peers.iter().all(PeerSummary::is_valid)
             && self.workers.len() <= SUMMARY_WORKERS
-            && self.workers.iter().all(WorkerSeen::is_valid)
+            && self.workers.iter().all(WorkerSummary::is_valid)
             && self.feeds.len() <= SUMMARY_FEEDS
-            && self.feeds.iter().all(FeedSeen::is_valid)
+            && self.feeds.iter().all(FeedSummary::is_valid)
             && self.routing.as_ref().is_none_or(RoutingStats::is_valid)
     }
 }
@@ -95,21 +95,20 @@ pub struct OmittedPeers {
 impl OmittedPeers {
     /// Returns an unnamed row that can stand in for any omitted peer.
     #[must_use]
-    pub fn row(self) -> PeerSeen {
-        PeerSeen {
+    pub fn row(self) -> PeerSummary {
+        PeerSummary {
             linked: true,
             last_seen_ms: Some(self.last_seen_ms.into()),
             lag_ops: Some(0),
             lag_ms: Some(0),
-            ..PeerSeen::default()
+            ..PeerSummary::default()
         }
     }
 }
 
 /// The status of a feed that a gateway subscribes to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[deprecated = "later:FeedSeen->FeedSummary"]
-pub struct FeedSeen {
+pub struct FeedSummary {
     /// The worker's name.
     pub worker: SmolStr,
     /// The worker's data-parallel rank.
@@ -120,7 +119,7 @@ pub struct FeedSeen {
     pub report: FeedReport,
 }
 
-impl FeedSeen {
+impl FeedSummary {
     fn is_valid(&self) -> bool {
         let report = &self.report;
         let numbers = [
@@ -270,8 +269,7 @@ impl Counters {
 
 /// The subset of a [`PeerStatus`] that is sent in summaries.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[deprecated = "later:PeerSeen->PeerSummary"]
-pub struct PeerSeen {
+pub struct PeerSummary {
     /// The peer's name.
     pub name: SmolStr,
     /// Whether the link is up and the peer was accepted.
@@ -290,7 +288,7 @@ pub struct PeerSeen {
     pub offset_ms: Option<i64>,
 }
 
-impl PeerSeen {
+impl PeerSummary {
     fn is_valid(&self) -> bool {
         let numbers = [
             self.last_seen_ms,
@@ -303,7 +301,7 @@ impl PeerSeen {
     }
 }
 
-impl From<PeerStatus> for PeerSeen {
+impl From<PeerStatus> for PeerSummary {
     fn from(peer: PeerStatus) -> Self {
         Self {
             name: peer.name.into(),
@@ -320,8 +318,7 @@ impl From<PeerStatus> for PeerSeen {
 
 /// What a replica knows about a worker's cache, in aggregate.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[deprecated = "later:WorkerSeen->WorkerSummary"]
-pub struct WorkerSeen {
+pub struct WorkerSummary {
     /// The worker's name.
     pub worker: SmolStr,
     /// The worker's data-parallel rank.
@@ -342,7 +339,7 @@ pub struct WorkerSeen {
     pub newest_ms: Option<u64>,
 }
 
-impl WorkerSeen {
+impl WorkerSummary {
     fn is_valid(&self) -> bool {
         let numbers = [
             self.incarnation,
@@ -355,13 +352,13 @@ impl WorkerSeen {
     }
 }
 
-impl Row for WorkerSeen {
+impl Row for WorkerSummary {
     fn worker(&self) -> (&str, u16) {
         (&self.worker, self.rank)
     }
 }
 
-impl Row for FeedSeen {
+impl Row for FeedSummary {
     fn worker(&self) -> (&str, u16) {
         (&self.worker, self.rank)
     }
@@ -379,9 +376,9 @@ pub struct GatewayReport {
     /// Milliseconds since the summary was received; 0 for the node itself.
     pub age_ms: u64,
     /// The workers that the gateway reported under this replica ID.
-    pub workers: Reported<WorkerSeen>,
+    pub workers: Reported<WorkerSummary>,
     /// The feeds that the gateway subscribes to.
-    pub feeds: Reported<FeedSeen>,
+    pub feeds: Reported<FeedSummary>,
 }
 
 /// Everything that a node knows about the mesh, for display.

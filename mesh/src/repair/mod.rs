@@ -35,7 +35,9 @@ use self::donor::Donor;
 use self::session::Session;
 use crate::context::Context;
 use crate::input::MonoTime;
-use crate::limits::{ALL_JOINING_MS, ALONE_MS, RETRY_AFTER_MS_MAX, SESSION_MS, STUCK_MS};
+use crate::limits::{
+    ALL_JOINING_MS, JOIN_ALONE_AFTER_MS, REPAIR_TIMEOUT_MS, RETRY_AFTER_MS_MAX, STUCK_MS,
+};
 use crate::log::Logs;
 use crate::members::{Members, Peer};
 use crate::observe::mesh_event::{AbortReason, MeshEvent, RepairReason};
@@ -79,7 +81,7 @@ impl Repair {
             started_at: now,
             all_joining_since: None,
             session: None,
-            overdue_ms_max: SESSION_MS,
+            overdue_ms_max: REPAIR_TIMEOUT_MS,
             targets: BTreeMap::new(),
             targets_changed_at: now,
             next_periodic_at: None,
@@ -279,7 +281,7 @@ impl Repair {
             return;
         };
         debug_assert!(session.is_done());
-        self.overdue_ms_max = SESSION_MS;
+        self.overdue_ms_max = REPAIR_TIMEOUT_MS;
 
         // Remember the digest that was merged, so that the same mismatch does not start another session.
         if let Some(digest) = session.mismatched_digest
@@ -363,7 +365,7 @@ impl Repair {
         if peer_phases.peek().is_none() {
             // We have not heard from any peer, so this may be the only gateway.
             self.all_joining_since = None;
-            if ctx.now.since_ms(self.started_at) >= ALONE_MS {
+            if ctx.now.since_ms(self.started_at) >= JOIN_ALONE_AFTER_MS {
                 self.mark_joined(ctx);
             }
         } else if peer_phases.all(|phase| phase == Phase::Joining) {
@@ -500,7 +502,7 @@ impl Repair {
             return;
         }
 
-        if session.waited_ms(ctx.now) >= donor.stall_timeout_ms(SESSION_MS) {
+        if session.waited_ms(ctx.now) >= donor.stall_timeout_ms(REPAIR_TIMEOUT_MS) {
             members.avoid_donor(session.donor, ctx.now.plus_ms(AVOID_FAILED_MS));
             return self.abort(ctx, AbortReason::Timeout);
         }

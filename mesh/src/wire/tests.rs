@@ -8,14 +8,14 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::events::feed::{FeedHealth, FeedReport, Role};
-use crate::input::{Batch, Problem, RoutingStats, short_text};
+use crate::input::{Batch, Problem, RoutingStats, sanitize_text};
 use crate::limits::{
     BATCH_BYTES_MAX, SEQ_MAX, SUMMARY_BATCHES_MAX, SUMMARY_FEEDS, SUMMARY_NAMES_MAX,
     SUMMARY_OUTCOMES_MAX, SUMMARY_PEERS_MAX, SUMMARY_PROBLEMS_MAX, SUMMARY_SETTINGS_MAX,
     SUMMARY_WORKERS,
 };
 use crate::observe::mesh_event::ClockState;
-use crate::observe::summary::{Counters, FeedSeen, PeerSeen, ReplicaCounts, WorkerSeen};
+use crate::observe::summary::{Counters, FeedSummary, PeerSummary, ReplicaCounts, WorkerSummary};
 use crate::phase::Phase;
 
 const GOLDEN: &str = include_str!("../../tests/golden/frames-6.txt");
@@ -174,7 +174,7 @@ fn messages() -> Vec<(&'static str, Message)> {
 }
 
 fn summary() -> Summary {
-    let peer = PeerSeen {
+    let peer = PeerSummary {
         name: "gw-b".into(),
         linked: true,
         left: false,
@@ -184,7 +184,7 @@ fn summary() -> Summary {
         rtt_us: Some(800),
         offset_ms: Some(-3),
     };
-    let worker = WorkerSeen {
+    let worker = WorkerSummary {
         worker: "w0".into(),
         rank: 1,
         incarnation: 2,
@@ -202,7 +202,7 @@ fn summary() -> Summary {
         lag_ms: None,
         position: 9,
     };
-    let feed = FeedSeen {
+    let feed = FeedSummary {
         worker: "w0".into(),
         rank: 1,
         role: Role::Standby,
@@ -342,7 +342,7 @@ fn a_summary_of_64_gateways_stays_small() {
 
 #[test]
 fn the_largest_summary_fits_a_frame() {
-    let text = short_text(&"x".repeat(FRAME_BYTES_MAX));
+    let text = sanitize_text(&"x".repeat(FRAME_BYTES_MAX));
     let batch = Batch {
         seq: u64::MAX,
         bytes: vec![0xff; BATCH_BYTES_MAX].into(),

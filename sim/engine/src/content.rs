@@ -20,8 +20,7 @@ pub struct BlockKey(pub u128);
 impl BlockKey {
     /// Creates the key for a workload's block ID. No hashing is needed, because the ID already identifies the prefix.
     #[must_use]
-    #[deprecated = "later:of_id->from_id"]
-    pub const fn of_id(id: u64) -> Self {
+    pub const fn from_id(id: u64) -> Self {
         Self(id as u128)
     }
 }
@@ -45,8 +44,7 @@ pub enum BlockTokens {
     /// The tokens of a real prompt.
     Listed(Box<[u32]>),
     /// Synthetic tokens for a workload that has no text. The first two tokens encode the block ID, and the rest are 0.
-    #[deprecated = "later:OfId->Synthetic"]
-    OfId {
+    Synthetic {
         /// The block's ID in the workload.
         id: u64,
         /// Number of tokens.
@@ -59,7 +57,7 @@ impl BlockTokens {
     pub fn append_to(&self, list: &mut Vec<u32>) {
         match self {
             Self::Listed(tokens) => list.extend_from_slice(tokens),
-            Self::OfId { id, count } => {
+            Self::Synthetic { id, count } => {
                 let end = list.len() + *count as usize;
                 list.extend([*id as u32, (id >> 32) as u32]);
                 list.resize(end, 0);

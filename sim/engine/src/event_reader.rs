@@ -54,7 +54,7 @@ impl EventReader {
     /// Returns the sorted hashes of the blocks that the first attention group has in `tier`.
     #[must_use]
     pub fn blocks(&self, tier: Tier) -> Vec<BlockHash> {
-        let lane = LaneId::of(0, tier).expect("a valid lane");
+        let lane = LaneId::new(0, tier).expect("a valid lane");
         let contents = self.cache.contents();
 
         let mut blocks: Vec<_> = contents

@@ -77,8 +77,7 @@ impl Job {
 
     /// Creates a job from a workload's block IDs, in constant time.
     #[must_use]
-    #[deprecated = "later:of_blocks->from_blocks"]
-    pub fn of_blocks(ids: BlockIds, prompt_tokens: u32, output_tokens: u32) -> Self {
+    pub fn from_blocks(ids: BlockIds, prompt_tokens: u32, output_tokens: u32) -> Self {
         Self {
             content: Content::Ids(ids),
             prompt_tokens: prompt_tokens.max(1),
@@ -151,8 +150,7 @@ impl Job {
 
     /// Returns the token IDs of the response.
     #[must_use]
-    #[deprecated = "later:answer->response"]
-    pub fn answer(&self) -> Cow<'_, [u32]> {
+    pub fn response(&self) -> Cow<'_, [u32]> {
         self.token_range(self.prompt_tokens as usize..self.tokens())
     }
 
@@ -218,7 +216,7 @@ impl BlockIds {
     }
 
     fn tokens(&self, index: usize) -> BlockTokens {
-        BlockTokens::OfId {
+        BlockTokens::Synthetic {
             id: self.id(index),
             count: self.block_tokens,
         }
@@ -229,7 +227,7 @@ impl Chain {
     pub(crate) fn key(&self, index: usize) -> BlockKey {
         match self {
             Self::Contents(contents) => contents[index].key,
-            Self::Ids(ids) => BlockKey::of_id(ids.id(index)),
+            Self::Ids(ids) => BlockKey::from_id(ids.id(index)),
         }
     }
 
@@ -257,10 +255,10 @@ mod tests {
             nth,
             block_tokens: 4,
         };
-        let [one, other] = [1, 2].map(|nth| Job::of_blocks(ids(nth), 6, 3));
+        let [one, other] = [1, 2].map(|nth| Job::from_blocks(ids(nth), 6, 3));
         let tokens = one.token_ids();
         assert_eq!((&tokens[..4], tokens.len()), (&[5, 7, 0, 0][..], 9));
-        assert_eq!([one.prompt(), one.answer()].concat(), tokens);
+        assert_eq!([one.prompt(), one.response()].concat(), tokens);
         assert_ne!(tokens[4..6], other.token_ids()[4..6]);
         let blocks = one.chain(4).into_iter();
         let stored: Vec<_> = blocks.flat_map(|block| block.tokens.to_vec()).collect();

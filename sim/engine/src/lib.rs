@@ -40,7 +40,7 @@ pub use hit::Hit;
 pub use job::{BlockIds, Job};
 pub use kv::{KvBatch, KvBlock, KvDescription, KvEvent, KvOffloaded, KvRemoved, KvStored, KvTruth};
 pub use pool::{BlockId, BlockPool, Change};
-pub use recency::Recency;
+pub use recency::LruSet;
 pub use request::RequestId;
 pub use stats::{Backlog, Stats};
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use super::content::{BlockContent, BlockKey};
 use super::hasher::FastMap;
-use super::recency::Recency;
+use super::recency::LruSet;
 
 /// A block's attention group index and content.
 pub(crate) type GroupBlock = (u32, Arc<BlockContent>);
@@ -34,7 +34,7 @@ pub(crate) struct HostPool {
     /// Transfers started in the current step, one per request.
     transfers: Vec<Vec<GroupBlock>>,
     /// The eviction order of all blocks, including those still in transfer.
-    order: Recency<(u32, BlockKey)>,
+    order: LruSet<(u32, BlockKey)>,
     changes: Vec<HostChange>,
 }
 
@@ -44,7 +44,7 @@ impl HostPool {
             blocks_max,
             ready: FastMap::default(),
             transfers: Vec::new(),
-            order: Recency::default(),
+            order: LruSet::default(),
             changes: Vec::new(),
         }
     }

@@ -12,8 +12,7 @@ const COMPACTION_SLACK: usize = 64;
 
 /// An LRU-ordered set. Updates take amortized constant time.
 #[derive(Clone, Debug)]
-#[deprecated = "later:Recency->LruSet"]
-pub struct Recency<T> {
+pub struct LruSet<T> {
     /// The sequence number of each item's latest use.
     last_use: FastMap<T, u64>,
     /// Numbered uses, oldest first. An entry is stale if its item was later removed or used again.
@@ -21,7 +20,7 @@ pub struct Recency<T> {
     use_count: u64,
 }
 
-impl<T> Default for Recency<T> {
+impl<T> Default for LruSet<T> {
     fn default() -> Self {
         Self {
             last_use: FastMap::default(),
@@ -31,7 +30,7 @@ impl<T> Default for Recency<T> {
     }
 }
 
-impl<T: Copy + Eq + Hash> Recency<T> {
+impl<T: Copy + Eq + Hash> LruSet<T> {
     /// Returns the number of items.
     #[expect(
         clippy::len_without_is_empty,
@@ -97,7 +96,7 @@ mod tests {
 
     #[test]
     fn removed_and_reused_items_leave_the_order_of_the_others() {
-        let mut set = Recency::default();
+        let mut set = LruSet::default();
         (0..5).for_each(|item| assert!(set.touch(item)));
         assert!(set.remove(&2) && !set.remove(&2));
         assert_eq!(set.pop_oldest(), Some(0));

@@ -30,7 +30,7 @@ fn job(blocks: &[u64], prompt_tokens: u32, output_tokens: u32) -> Job {
         nth: blocks.iter().sum(),
         block_tokens: BLOCK,
     };
-    Job::of_blocks(ids, prompt_tokens, output_tokens)
+    Job::from_blocks(ids, prompt_tokens, output_tokens)
 }
 
 /// The course of a request. Times are in microseconds.

@@ -10,8 +10,7 @@ use covey_mesh::output::NewReplicaId;
 
 /// Returns the counter name for a mesh event. Drops and repairs get a separate counter for each reason.
 #[must_use]
-#[deprecated = "later:of_event->for_mesh_event"]
-pub const fn of_event(event: &MeshEvent) -> &'static str {
+pub const fn for_mesh_event(event: &MeshEvent) -> &'static str {
     match event {
         MeshEvent::Applied { .. } => "applied",
         MeshEvent::Duplicate { .. } => "duplicate",
@@ -99,8 +98,7 @@ pub const fn of_event(event: &MeshEvent) -> &'static str {
 
 /// Returns the counter name for the reason why a gateway switched to a new replica ID.
 #[must_use]
-#[deprecated = "later:of_new_replica_id->for_new_replica_id"]
-pub const fn of_new_replica_id(why: NewReplicaId) -> &'static str {
+pub const fn for_new_replica_id(why: NewReplicaId) -> &'static str {
     match why {
         NewReplicaId::ClockStepped => "new-replica-id-clock-stepped",
         NewReplicaId::Restored => "new-replica-id-restored",
@@ -113,30 +111,39 @@ pub const fn of_new_replica_id(why: NewReplicaId) -> &'static str {
 ///
 /// A generation is one continuous numbering of those KV events. Each reason for starting a new one has its own counter.
 #[must_use]
-#[deprecated = "later:of_subscriber->for_subscriber_event"]
-pub const fn of_subscriber(event: &subscriber::SubscriberEvent) -> &'static str {
-    use subscriber::{SubscriberEvent, Why};
+pub const fn for_subscriber_event(event: &subscriber::SubscriberEvent) -> &'static str {
+    use subscriber::{GenerationReason, SubscriberEvent};
     match event {
-        SubscriberEvent::Generation { why: Why::Late, .. } => "generation-late",
-        SubscriberEvent::Generation { why: Why::Gap, .. } => "generation-gap",
         SubscriberEvent::Generation {
-            why: Why::Restart, ..
+            why: GenerationReason::Late,
+            ..
+        } => "generation-late",
+        SubscriberEvent::Generation {
+            why: GenerationReason::Gap,
+            ..
+        } => "generation-gap",
+        SubscriberEvent::Generation {
+            why: GenerationReason::Restart,
+            ..
         } => "generation-restart",
         SubscriberEvent::Generation {
-            why: Why::Recovered,
+            why: GenerationReason::Recovered,
             ..
         } => "generation-recovered",
         SubscriberEvent::Generation {
-            why: Why::Outrun, ..
+            why: GenerationReason::Outrun,
+            ..
         } => "generation-outrun",
         SubscriberEvent::Generation {
-            why: Why::Stranded, ..
+            why: GenerationReason::Stranded,
+            ..
         } => "generation-stranded",
         SubscriberEvent::Generation {
-            why: Why::Raised, ..
+            why: GenerationReason::Raised,
+            ..
         } => "generation-raised",
         SubscriberEvent::Generation {
-            why: Why::BlockSize,
+            why: GenerationReason::BlockSize,
             ..
         } => "generation-block-size",
         SubscriberEvent::Gap { .. } => "feed-gap",

@@ -21,8 +21,7 @@ const REQUESTS_MIN: u64 = 200;
 
 /// The routing state of a baseline method. One instance serves all gateways.
 #[derive(Debug)]
-#[deprecated = "later:Rival->BaselineRouter"]
-pub(crate) struct Rival {
+pub(crate) struct BaselineRouter {
     rule: Rule,
     /// The worker that last served each session. The map is never iterated, so its order cannot affect a run.
     sessions: HashMap<u64, usize>,
@@ -66,10 +65,9 @@ struct RoutedPrompt {
     blocks: Arc<[u64]>,
 }
 
-impl Rival {
+impl BaselineRouter {
     /// Creates the baseline router for a plan. Returns `None` if the plan's method uses Covey's router.
-    #[deprecated = "later:of->for_plan"]
-    pub(crate) fn of(plan: &Plan, serving: &Serving, block_tokens: u32) -> Option<Self> {
+    pub(crate) fn for_plan(plan: &Plan, serving: &Serving, block_tokens: u32) -> Option<Self> {
         let rule = Rule::for_method(serving.method)?;
         let syncer =
             (serving.method == Method::LlmDSyncer).then(|| Syncer::new(plan, block_tokens));

@@ -21,7 +21,7 @@ use super::results::{
     FaultResults, GatewayCost, GroupResults, Period, Results, Sample, Unsettled, WorkloadResults,
 };
 use crate::scenario::Plan;
-use crate::scenario::file::{CALM_MS, FaultWindow, Scenario, seconds};
+use crate::scenario::file::{CALM_MS, FaultWindow, Scenario, to_file_seconds};
 use crate::workload::{Arrivals, Traffic};
 use crate::world::{Served, World};
 
@@ -80,7 +80,7 @@ impl<'a> Run<'a> {
         on_tick: &mut dyn FnMut(&World),
         should_abort: &dyn Fn(&[bool]) -> bool,
     ) -> Option<Self> {
-        let is_automatic = scenario.settles;
+        let is_automatic = scenario.has_automatic_warmup;
         let mut history = History::new(&plan);
         let mut world = World::measuring(plan, is_automatic);
 
@@ -160,7 +160,7 @@ impl<'a> Run<'a> {
                 for (_, node, _) in world.running() {
                     peak_memory_bytes = peak_memory_bytes.max(memory_bytes(node));
                 }
-                if self.scenario.settles && self.has_all_results() {
+                if self.scenario.has_automatic_warmup && self.has_all_results() {
                     break;
                 }
             }
@@ -250,7 +250,7 @@ impl<'a> Run<'a> {
                 .map(|(index, traffic)| self.workload_results(index, traffic))
                 .collect(),
             groups,
-            warmup_s: seconds(self.measured_us.start / 1_000),
+            warmup_s: to_file_seconds(self.measured_us.start / 1_000),
             measured_s: (self.measured_us.end - self.measured_us.start) as f64 / 1e6,
             over_time: self.time_series(whole.requests as usize),
             gateway: None,
@@ -348,7 +348,10 @@ impl<'a> Run<'a> {
         for bucket in 0..buckets {
             let window_us = boundary_us(bucket)..boundary_us(bucket + 1);
             let midpoint_ms = window_us.start.midpoint(window_us.end) / 1_000 - self.shift_ms;
-            series.push((seconds(midpoint_ms), self.period(&[window_us], None)));
+            series.push((
+                to_file_seconds(midpoint_ms),
+                self.period(&[window_us], None),
+            ));
         }
         series
     }

@@ -15,7 +15,7 @@ mod sizing;
 mod statistics;
 mod workload_swarm;
 
-pub(crate) use baseline::{Candidate, Rival};
+pub(crate) use baseline::{BaselineRouter, Candidate};
 pub use measure::{InvariantError, measure};
 pub use method::Method;
 pub use prefix_lru::PrefixLru;

@@ -2,13 +2,13 @@
 //!
 //! A *chain* is a prompt's list of block IDs. Simulated engines use the more detailed cache in [`covey_engine`].
 
-use covey_engine::Recency;
+use covey_engine::LruSet;
 
 /// A bounded set of block IDs. Chains are evicted from the end, so a block's whole prefix is always present.
 #[derive(Clone, Debug)]
 pub struct PrefixLru {
     blocks_max: usize,
-    blocks: Recency<u64>,
+    blocks: LruSet<u64>,
 }
 
 impl PrefixLru {
@@ -16,7 +16,7 @@ impl PrefixLru {
     pub fn new(blocks_max: usize) -> Self {
         Self {
             blocks_max,
-            blocks: Recency::default(),
+            blocks: LruSet::default(),
         }
     }
 
@@ -37,7 +37,7 @@ impl PrefixLru {
     }
 
     pub(super) fn clear(&mut self) {
-        self.blocks = Recency::default();
+        self.blocks = LruSet::default();
     }
 }
 

@@ -86,8 +86,7 @@ impl Random {
     }
 
     /// Returns a log-uniform probability, rounded to millionths so that printing and parsing preserve it.
-    #[deprecated = "later:share->log_uniform_probability"]
-    pub fn share(&mut self, from: f64, to: f64) -> f64 {
+    pub fn log_uniform_probability(&mut self, from: f64, to: f64) -> f64 {
         (self.log_uniform(from, to) * 1e6).round() / 1e6
     }
 

@@ -23,8 +23,7 @@ pub struct RecordingConfig {
     /// The maximum pause before a request. Longer pauses are shortened.
     pub gap_max: Duration,
     /// The maximum response length in four-byte tokens, at least 1. Longer responses are truncated.
-    #[deprecated = "later:answer_tokens_max->response_tokens_max"]
-    pub answer_tokens_max: usize,
+    pub response_tokens_max: usize,
 }
 
 /// Recorded sessions, ready for replay.
@@ -37,8 +36,7 @@ pub struct Recording {
     /// Number of requests that were skipped because their prompt is empty.
     pub skipped: usize,
     /// Number of truncated responses.
-    #[deprecated = "later:answers_cut->truncated_responses"]
-    pub answers_cut: usize,
+    pub truncated_responses: usize,
 }
 
 /// One recorded request.
@@ -65,7 +63,7 @@ impl Recording {
         }
 
         let skipped = recorded_count - requests.len();
-        let response_bytes_max = config.answer_tokens_max.saturating_mul(TOKEN_BYTES);
+        let response_bytes_max = config.response_tokens_max.saturating_mul(TOKEN_BYTES);
         let truncated = requests
             .iter()
             .filter(|request| request.output.len() > response_bytes_max)
@@ -81,7 +79,7 @@ impl Recording {
             name: file_name.to_string_lossy().into_owned(),
             workload: Workload { sessions },
             skipped,
-            answers_cut: truncated,
+            truncated_responses: truncated,
         })
     }
 }
@@ -131,7 +129,7 @@ fn build_turn(gap_us: f64, request: Line, config: &RecordingConfig) -> Turn {
     } else {
         request.output
     };
-    let bytes_max = config.answer_tokens_max.saturating_mul(TOKEN_BYTES);
+    let bytes_max = config.response_tokens_max.saturating_mul(TOKEN_BYTES);
     response.truncate(response.floor_char_boundary(bytes_max));
 
     Turn {
@@ -140,7 +138,7 @@ fn build_turn(gap_us: f64, request: Line, config: &RecordingConfig) -> Turn {
             role: "user",
             content: request.input,
         }],
-        answer: response,
+        response,
     }
 }
 
@@ -151,7 +149,7 @@ mod tests {
 
     const CONFIG: RecordingConfig = RecordingConfig {
         gap_max: Duration::from_millis(500),
-        answer_tokens_max: 3,
+        response_tokens_max: 3,
     };
 
     /// Session b starts first. The requests of a are not in order, and one of them has no prompt.
@@ -207,7 +205,7 @@ mod tests {
         assert_eq!(
             (
                 recording.skipped,
-                recording.answers_cut,
+                recording.truncated_responses,
                 recording.workload.requests()
             ),
             (1, 1, 4)
@@ -215,7 +213,7 @@ mod tests {
         let answers: Vec<_> = recording.workload.sessions[1]
             .turns
             .iter()
-            .map(|turn| &turn.answer[..])
+            .map(|turn| &turn.response[..])
             .collect();
         assert_eq!(
             answers,

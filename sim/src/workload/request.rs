@@ -29,8 +29,7 @@ pub struct ClientRequest {
     /// Whether the request continues an earlier conversation.
     pub is_followup: bool,
     /// The tenant's ID.
-    #[deprecated = "later:client->tenant"]
-    pub client: u64,
+    pub tenant: u64,
     /// IDs of the complete blocks in the prompt and the response. Each ID identifies the whole prefix up to its block.
     ///
     /// The list can be longer than the request, which lets a session's turns share one list. If it is shorter, the
@@ -46,7 +45,7 @@ impl ClientRequest {
     /// Converts the request to an engine job. `request_number` makes the tokens beyond [`Self::blocks`] unique.
     #[must_use]
     pub fn job(&self, request_number: u64, block_tokens: u32) -> Job {
-        Job::of_blocks(
+        Job::from_blocks(
             self.block_ids(request_number, block_tokens),
             self.prompt_tokens,
             self.output_tokens,

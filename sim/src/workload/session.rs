@@ -54,8 +54,7 @@ pub struct Turn {
     /// New messages of this turn.
     pub messages: Vec<Message>,
     /// The response that the worker should generate.
-    #[deprecated = "later:answer->response"]
-    pub answer: String,
+    pub response: String,
 }
 
 /// A chat message.
@@ -138,7 +137,7 @@ impl Session {
             messages.extend_from_slice(&earlier.messages);
             messages.push(Message {
                 role: "assistant",
-                content: earlier.answer.clone(),
+                content: earlier.response.clone(),
             });
         }
 
@@ -187,7 +186,7 @@ impl TextGenerator {
         Turn {
             think: Duration::from_micros(outline.pause_us),
             messages,
-            answer: self.response(number, outline.output_tokens as usize * TOKEN_BYTES),
+            response: self.response(number, outline.output_tokens as usize * TOKEN_BYTES),
         }
     }
 

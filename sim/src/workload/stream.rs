@@ -231,7 +231,7 @@ impl SessionStream {
         let client = &self.traffic.client;
         for turn in &mut turns {
             if let Some(tenant) = client.key {
-                turn.client = tenant;
+                turn.tenant = tenant;
             }
             if !client.has_session_ids {
                 turn.session = None;

@@ -120,7 +120,7 @@ fn a_prompt_starts_with_the_previous_one_and_its_response() {
     let session = &workload(3, 1).sessions[0];
     let (before, after) = (session.messages(1), session.messages(2));
     assert_eq!(after[..before.len()], before[..]);
-    assert_eq!(after[before.len()].content, session.turns[1].answer);
+    assert_eq!(after[before.len()].content, session.turns[1].response);
 }
 
 #[test]

@@ -214,14 +214,13 @@ impl Traffic {
     }
 
     /// Returns the IDs of the workload's tenants, possibly with duplicates.
-    #[deprecated = "later:keys->tenant_ids"]
-    pub(crate) fn keys(&self) -> Vec<u64> {
+    pub(crate) fn tenant_ids(&self) -> Vec<u64> {
         match (self.client.key, self.trace()) {
             (None, Some(trace)) => trace
                 .requests()
                 .list
                 .iter()
-                .map(|request| request.client)
+                .map(|request| request.tenant)
                 .collect(),
             (key, _) => vec![key.unwrap_or(0)],
         }

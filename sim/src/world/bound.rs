@@ -4,8 +4,8 @@
 //! an anti-entropy transfer, in which a gateway fetches missing state from a peer called the donor.
 
 use covey_mesh::limits::{
-    ALL_JOINING_MS, ALONE_MS, EXCHANGE_MS, PERMIT_RETRY_MS, SESSION_MS, SETTLE_MS, STUCK_MS, Sizes,
-    TAKEOVER_MS,
+    ALL_JOINING_MS, EXCHANGE_MS, JOIN_ALONE_AFTER_MS, PERMIT_RETRY_MS, REPAIR_TIMEOUT_MS,
+    SETTLE_MS, STUCK_MS, Sizes, TAKEOVER_MS,
 };
 
 use crate::scenario::{Defect, Plan};
@@ -19,9 +19,9 @@ const RECONNECT_MS: u64 = 1_500;
 /// repair session to time out, and replicas to give up twice on operations that were lost (rule P6).
 pub const CONVERGE_MS: u64 = LINKS_DOWN_MS
     + RECONNECT_MS
-    + ALONE_MS
+    + JOIN_ALONE_AFTER_MS
     + ALL_JOINING_MS
-    + SESSION_MS
+    + REPAIR_TIMEOUT_MS
     + PERMIT_RETRY_MS
     + 2 * STUCK_MS
     + 4 * EXCHANGE_MS;
@@ -34,7 +34,7 @@ const FEEDS_MS: u64 = 2 * SETTLE_MS + TAKEOVER_MS + 20_000;
 pub(super) fn initial_ms(plan: &Plan) -> u64 {
     let defect_delays_ms = plan.broken.iter().filter_map(|broken| match broken.defect {
         // A stalled donor is abandoned after the session timeout, and each stall can outlast that timeout.
-        Defect::Slow { for_ms, .. } => Some(for_ms + SESSION_MS),
+        Defect::Slow { for_ms, .. } => Some(for_ms + REPAIR_TIMEOUT_MS),
 
         // A gateway cannot tell by itself that its clock is ahead. Its peers defer its operations until their clocks
         // catch up with the timestamps.

@@ -9,10 +9,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use covey_mesh::limits::EPS_MS;
+use covey_mesh::limits::CLOCK_SKEW_MS_MAX;
 use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
-use covey_status::difference;
+use covey_status::why_not_in_sync;
 
 use super::World;
 use super::event::Event;
@@ -182,7 +182,7 @@ impl World {
         for &slot_index in nodes {
             let slot = &self.slots[slot_index];
             if let Some(node) = &slot.node {
-                states.push(NodeState::of(slot.name.to_string(), node));
+                states.push(NodeState::from_node(slot.name.to_string(), node));
             }
         }
 
@@ -234,7 +234,7 @@ impl World {
             return;
         };
 
-        let limit_ms = self.wall_time(slot_index).0 + EPS_MS + 10;
+        let limit_ms = self.wall_time(slot_index).0 + CLOCK_SKEW_MS_MAX + 10;
         let newest_per_holder = node.replica().holders().map(|(worker, _, placed)| {
             let last = placed
                 .segments(None)
@@ -337,7 +337,7 @@ impl World {
 
         let mut violations =
             invariants::check_status(&status, &self.status_truth(slot_index, node, &status));
-        let is_converged = difference(&status).is_none();
+        let is_converged = why_not_in_sync(&status).is_none();
         violations.extend(invariants::check_mesh_view(
             &status,
             &view,

@@ -59,9 +59,9 @@ impl World {
         let mut snapshot = WorldSnapshot {
             t_ms: (self.now_us / 1_000).checked_sub(start_ms)?,
             workers: router
-                .map(|router| WorkerView::of_all(router, &[]))
+                .map(|router| WorkerView::by_id(router, &[]))
                 .unwrap_or_default(),
-            pools: router.map(ModelView::of_all).unwrap_or_default(),
+            pools: router.map(ModelView::list).unwrap_or_default(),
             faults: self.faults(),
             ..WorldSnapshot::default()
         };

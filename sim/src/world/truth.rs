@@ -268,7 +268,7 @@ impl World {
         }
 
         StatusTruth {
-            own: ReplicaMoment::of(node),
+            own: ReplicaMoment::from_node(node),
             unapplied,
             peers,
         }

@@ -68,7 +68,7 @@ impl World {
             self.oracle.record_process(node, slot.process);
         }
         if self.watch.checks > Checks::Digests {
-            let moment = invariants::ReplicaMoment::of(node);
+            let moment = invariants::ReplicaMoment::from_node(node);
             if slot.moment != Some((node.replica_id(), moment)) {
                 slot.moment = Some((node.replica_id(), moment));
                 self.truth
@@ -220,7 +220,7 @@ impl World {
         why: NewReplicaId,
         after_ms: u64,
     ) {
-        self.increment_counter(coverage_counters::of_new_replica_id(why));
+        self.increment_counter(coverage_counters::for_new_replica_id(why));
         if self.replica_ids[slot_index] == Some(old) {
             self.change_replica_id(slot_index, after_ms);
         }
@@ -250,7 +250,7 @@ impl World {
         }
 
         self.check_event(slot_index, event);
-        self.increment_counter(coverage_counters::of_event(event));
+        self.increment_counter(coverage_counters::for_mesh_event(event));
 
         let Some(node) = &self.slots[slot_index].node else {
             return;

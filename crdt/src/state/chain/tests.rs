@@ -11,7 +11,7 @@ fn hashes(values: impl IntoIterator<Item = u64>) -> Vec<BlockHash> {
 
 fn learn(replica: &mut Replica, values: impl IntoIterator<Item = u64>) -> BlockRef {
     replica
-        .learn_chain(&hashes(values))
+        .insert_chain(&hashes(values))
         .expect("short enough")
         .0
 }
@@ -46,7 +46,11 @@ fn two_chains_that_share_a_64_bit_hash_stay_two_chains_p2() {
     let mut replica = Replica::default();
     let ends = [learn(&mut replica, [1, 7]), learn(&mut replica, [2, 7])];
     learn(&mut replica, [3]);
-    let resolve = |first| replica.chains().resolve(Tip::of(&hashes([first, 7])));
+    let resolve = |first| {
+        replica
+            .chains()
+            .resolve(Tip::from_chain(&hashes([first, 7])))
+    };
     assert_eq!([1, 2, 3].map(resolve), [Some(ends[0]), Some(ends[1]), None]);
 }
 
@@ -90,7 +94,7 @@ fn the_most_recent_unused_blocks_stay_up_to_the_bound() {
     let is_stored = |first| {
         replica
             .chains()
-            .resolve(Tip::of(&hashes(first..first + 100)))
+            .resolve(Tip::from_chain(&hashes(first..first + 100)))
             .is_some()
     };
     assert_eq!([700, 800, 900].map(is_stored), [false, true, true]);
@@ -128,15 +132,15 @@ proptest! {
         for (chain, end) in all.iter().rev() {
             for (last, chunk) in chains.missing(*end, &|run| sent.get(&run).copied().unwrap_or(0), usize::MAX).chunks {
                 let before = peer.chains().blocks();
-                prop_assert!(peer.learn(&chunk).expect("short enough").is_some());
+                prop_assert!(peer.insert_chunk(&chunk).expect("short enough").is_some());
                 prop_assert_eq!(peer.chains().blocks() - before, chunk.hashes.len() as u64, "no hash is sent twice");
                 sent.insert(last.run, last.depth);
             }
             for prefix in (0..=chain.len()).map(|depth| &chain[..depth]) {
                 for store in [chains, peer.chains()] {
-                    let at = store.resolve(Tip::of(prefix)).expect("the prefix is stored");
-                    prop_assert_eq!(store.since(0, at), prefix);
-                    prop_assert_eq!((store.tip(at), store.address(at)), (Tip::of(prefix), Address::ROOT.extend(prefix)));
+                    let at = store.resolve(Tip::from_chain(prefix)).expect("the prefix is stored");
+                    prop_assert_eq!(store.hashes_after(0, at), prefix);
+                    prop_assert_eq!((store.tip(at), store.address(at)), (Tip::from_chain(prefix), Address::ROOT.extend(prefix)));
                 }
             }
         }

@@ -27,7 +27,7 @@ fn a_gap_is_never_guessed_and_an_older_generation_has_no_effect() {
 #[test]
 fn an_op_with_too_many_hashes_is_rejected() {
     let mut op = golden_op();
-    op.lanes[0].added = vec![Added::of(&[BlockHash(1); HASHES_PER_OP_MAX], 0)];
+    op.lanes[0].added = vec![Added::from_suffix(&[BlockHash(1); HASHES_PER_OP_MAX], 0)];
     assert!(
         decode_stored(&encode_stored(&op)).is_err(),
         "its address counts, too"
@@ -63,7 +63,7 @@ fn a_feed_is_not_affected_by_another_one_with_the_same_hash_after_other_blocks()
         op(
             worker(nth),
             0,
-            vec![Added::of(&chain(nth as u64), 0)],
+            vec![Added::from_suffix(&chain(nth as u64), 0)],
             Vec::new(),
         )
     }));
@@ -72,7 +72,7 @@ fn a_feed_is_not_affected_by_another_one_with_the_same_hash_after_other_blocks()
             worker(1),
             1,
             Vec::new(),
-            vec![Removed::of(&chain(1), 0)]
+            vec![Removed::from_suffix(&chain(1), 0)]
         )),
         Ok(Merged::Changed)
     );

@@ -12,7 +12,7 @@ pub(super) fn golden_op() -> StoredOp {
     let lane = |lane, added: &[u64]| StoredLane {
         keyspace: keyspace(1),
         lane: LaneId(lane),
-        added: vec![Added::of(
+        added: vec![Added::from_suffix(
             &[6].iter()
                 .chain(added)
                 .copied()
@@ -41,7 +41,7 @@ pub(crate) fn golden() -> Vec<(String, Vec<u8>)> {
     };
     op.lanes[0]
         .removed
-        .push(Removed::of(&path(BlockHash(1 << 20)), 2));
+        .push(Removed::from_suffix(&path(BlockHash(1 << 20)), 2));
     let meta = |lane, kind, window_tokens| LaneMeta {
         lane: LaneId(lane),
         kind,

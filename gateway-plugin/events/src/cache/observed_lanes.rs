@@ -113,7 +113,7 @@ impl ObservedLanes {
 
     /// Describes the device lane in the same attention group as `lane`, or returns `None` if it has not been seen.
     pub(super) fn describe_device_lane(&self, lane: LaneId) -> Option<LaneMeta> {
-        let lane = LaneId::of(lane.group(), Tier::Device)?;
+        let lane = LaneId::new(lane.group(), Tier::Device)?;
         let observed = self.0.get(&lane)?;
 
         let kind = match observed.kind {
@@ -142,7 +142,7 @@ impl ObservedLanes {
     /// attention reveals this ratio, because it stores every block.
     fn block_size_ratio(&self, tier: Tier) -> Option<u32> {
         let device = self.full_attention()?;
-        let offloaded = self.0.get(&LaneId::of(device.lane.group(), tier)?)?;
+        let offloaded = self.0.get(&LaneId::new(device.lane.group(), tier)?)?;
 
         let is_reliable = offloaded.end_samples >= ENDS_MIN
             && offloaded.block_tokens > 0

@@ -97,7 +97,7 @@ fn the_stored_part_of_a_prompt_is_found() {
     let chain = cache.chain(&[1, 2, 3, 4, 5, 6], None, None);
     assert_eq!(
         changed[0].added,
-        [Added::of(&chain, 0)],
+        [Added::from_suffix(&chain, 0)],
         "names of the mesh, in their order"
     );
     assert_eq!(prefix(&cache, &[1, 2, 3, 4, 5, 6, 7]), 3);

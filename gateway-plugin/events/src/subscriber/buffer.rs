@@ -50,7 +50,7 @@ impl ReorderBuffer {
     /// buffered, returns the new batch instead of inserting it.
     pub(super) fn insert(&mut self, batch: Batch) -> Option<Batch> {
         if let Some(existing) = self.batches.get(&batch.seq) {
-            let is_conflict = existing.print != batch.print;
+            let is_conflict = existing.fingerprint != batch.fingerprint;
             return is_conflict.then_some(batch);
         }
 
@@ -105,7 +105,7 @@ impl Fingerprints {
     /// Returns whether a different batch with the same sequence number was applied, which proves an engine restart.
     pub(super) fn conflicts_with(&self, batch: &Batch) -> bool {
         self.get(batch.seq)
-            .is_some_and(|applied| applied != batch.print)
+            .is_some_and(|applied| applied != batch.fingerprint)
     }
 
     /// Returns the last `count` entries.

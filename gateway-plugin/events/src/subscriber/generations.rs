@@ -20,7 +20,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::super::cache::{EngineCache, LaneChange};
 use super::buffer::Fingerprints;
-use super::{Batch, OpKind, Output, Subscriber, SubscriberEvent, Why};
+use super::{Batch, GenerationReason, OpKind, Output, Subscriber, SubscriberEvent};
 
 /// The minimum time between two attempts by a publisher to override another gateway's generation.
 const OVERRIDE_COOLDOWN_MS: u64 = 5_000;
@@ -54,7 +54,7 @@ impl Subscriber {
 
         if position > 0 {
             self.cache.set_incomplete();
-            self.start_generation(Why::Late);
+            self.start_generation(GenerationReason::Late);
             return;
         }
 
@@ -63,13 +63,13 @@ impl Subscriber {
             self.publish(&[], OpKind::NewGeneration);
         } else {
             // Replicas have moved past the default generation, and would ignore its ops.
-            self.start_generation(Why::Recovered);
+            self.start_generation(GenerationReason::Recovered);
         }
     }
 
     /// Starts a generation that is higher than all known ones, and publishes the current cache contents as its first
     /// ops.
-    pub(super) fn start_generation(&mut self, why: Why) {
+    pub(super) fn start_generation(&mut self, why: GenerationReason) {
         let contents = self.cache.contents();
         self.generation = self
             .highest_generation()
@@ -106,7 +106,7 @@ impl Subscriber {
     }
 
     /// Jumps to the sequence number `position`, and starts a new generation there.
-    pub(super) fn start_generation_at(&mut self, position: u64, why: Why) {
+    pub(super) fn start_generation_at(&mut self, position: u64, why: GenerationReason) {
         self.position = position;
         self.fingerprints = Fingerprints::default();
         self.start_generation(why);
@@ -122,7 +122,7 @@ impl Subscriber {
         self.discard_state();
         self.has_state = true;
         self.is_verified = true;
-        self.start_generation_at(0, Why::Restart);
+        self.start_generation_at(0, GenerationReason::Restart);
 
         self.request_replay(now);
         if let Some(batch) = batch {
@@ -153,11 +153,11 @@ impl Subscriber {
 
         if self.role == Role::Publisher && is_up_to_date && has_cooled_down {
             self.last_override_at = Some(now);
-            self.start_generation(Why::Outrun);
+            self.start_generation(GenerationReason::Outrun);
             // The other gateway may have received a batch that never arrived here.
             self.expedite_check(now);
         } else {
-            self.request_hand_off(now, Some(Why::Outrun));
+            self.request_hand_off(now, Some(GenerationReason::Outrun));
         }
     }
 }

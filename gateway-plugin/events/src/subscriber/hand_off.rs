@@ -4,8 +4,8 @@
 //! subscriber requests a hand-off in three situations:
 //!
 //! - It has just started, and has no state yet.
-//! - It missed batches that the engine can no longer replay ([`Why::Gap`]).
-//! - Another gateway has started a higher generation of the feed ([`Why::Outrun`]).
+//! - It missed batches that the engine can no longer replay ([`GenerationReason::Gap`]).
+//! - Another gateway has started a higher generation of the feed ([`GenerationReason::Outrun`]).
 //!
 //! The *feed* is the replicated sequence of ops that mirrors the engine's events, and one gateway is its *publisher*. A
 //! *generation* is a gapless stretch of the feed. Starting a new one is the last resort if no gateway can help.
@@ -27,7 +27,7 @@ use super::super::fields::{
 };
 use super::buffer::{FINGERPRINTS_MAX, Fingerprints};
 use super::replay::RETRY_DELAY_MS;
-use super::{Output, Subscriber, SubscriberEvent, Why};
+use super::{GenerationReason, Output, Subscriber, SubscriberEvent};
 
 /// The version of the export format.
 const VERSION: u8 = 3;
@@ -43,7 +43,7 @@ const HAND_OFF_TIMEOUT_MS: u64 = 2_000;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct HandOff {
     /// The reason for the request, and for the new generation if it fails. `None` if the subscriber has just started.
-    why: Option<Why>,
+    why: Option<GenerationReason>,
     deadline: MonoTime,
     /// When to ask again, after a response without a state.
     retry_at: Option<MonoTime>,
@@ -77,7 +77,7 @@ impl Subscriber {
     pub fn export(&self) -> Option<Vec<u8>> {
         let is_overtaken = self
             .hand_off
-            .is_some_and(|hand_off| hand_off.why == Some(Why::Outrun));
+            .is_some_and(|hand_off| hand_off.why == Some(GenerationReason::Outrun));
         if !self.has_state || !self.is_verified || is_overtaken {
             return None;
         }
@@ -148,14 +148,14 @@ impl Subscriber {
     }
 
     /// Requests another gateway's state, unless a request is already outstanding. See [`HandOff::why`] for `why`.
-    pub(super) fn request_hand_off(&mut self, now: MonoTime, why: Option<Why>) {
+    pub(super) fn request_hand_off(&mut self, now: MonoTime, why: Option<GenerationReason>) {
         if self.hand_off.is_none() {
             self.hand_off = Some(HandOff {
                 why,
                 deadline: now.plus_ms(HAND_OFF_TIMEOUT_MS),
                 retry_at: None,
             });
-            self.outputs.push_back(Output::AskHandOff);
+            self.outputs.push_back(Output::RequestHandOff);
         }
     }
 
@@ -189,7 +189,7 @@ impl Subscriber {
             && hand_off.retry_at.is_some_and(|retry_at| retry_at <= now)
         {
             hand_off.retry_at = None;
-            self.outputs.push_back(Output::AskHandOff);
+            self.outputs.push_back(Output::RequestHandOff);
         }
     }
 
@@ -248,7 +248,7 @@ impl Subscriber {
         let is_publisher = self.role == Role::Publisher;
         let has_time_left = now < hand_off.deadline;
 
-        if hand_off.why == Some(Why::Outrun) {
+        if hand_off.why == Some(GenerationReason::Outrun) {
             // Wait for the full timeout. If gateways responded to a higher generation immediately, they would overtake
             // each other forever.
             if has_time_left {
@@ -275,7 +275,7 @@ impl Subscriber {
     }
 
     /// Proceeds without help from another gateway. What that takes depends on `why` the hand-off was requested.
-    fn continue_alone(&mut self, now: MonoTime, why: Option<Why>) {
+    fn continue_alone(&mut self, now: MonoTime, why: Option<GenerationReason>) {
         match why {
             // Build the initial state from the engine's replay or, failing that, from the live batches.
             None => {
@@ -283,11 +283,14 @@ impl Subscriber {
                 self.start_without_replay(now);
             }
             // The lost batches may have evicted any block, so start an empty generation after the gap.
-            Some(Why::Gap) => {
+            Some(GenerationReason::Gap) => {
                 self.skip_gaps();
                 self.cache.remove_copies();
                 let first_buffered = self.buffer.first_seq();
-                self.start_generation_at(first_buffered.unwrap_or(self.position), Why::Gap);
+                self.start_generation_at(
+                    first_buffered.unwrap_or(self.position),
+                    GenerationReason::Gap,
+                );
 
                 // A buffered batch comes from the connected process, so it verifies the new position. If the position
                 // is still unverified, let the next batch start a new state.

@@ -38,8 +38,7 @@ pub struct Batch {
     pub seq: u64,
     /// A hash of the payload. Two batches with the same sequence number but different hashes come from different engine
     /// processes.
-    #[deprecated = "later:print->fingerprint"]
-    pub print: u64,
+    pub fingerprint: u64,
     /// When the engine created the batch, in Unix seconds according to its clock.
     pub ts: f64,
     /// The engine's data-parallel rank, if reported.
@@ -61,7 +60,7 @@ impl Batch {
         let decoded = decode(payload);
         Self {
             seq,
-            print: xxh3_64(payload),
+            fingerprint: xxh3_64(payload),
             ts: decoded.ts,
             rank: decoded.rank,
             events: decoded.events,
@@ -76,11 +75,9 @@ impl Batch {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplayEnd {
     /// The engine sent all requested batches that it still has, followed by the end marker.
-    #[deprecated = "later:Marked->Complete"]
-    Marked,
+    Complete,
     /// The connection failed or timed out.
-    #[deprecated = "later:Cut->Interrupted"]
-    Cut,
+    Interrupted,
 }
 
 /// An event that a subscriber handles.
@@ -89,34 +86,29 @@ pub enum Input {
     /// The subscription was established.
     Connected,
     /// The subscription's connection was lost.
-    #[deprecated = "later:Lost->Disconnected"]
-    Lost,
+    Disconnected,
     /// The engine published a batch.
     Message(Box<Batch>),
     /// The engine replayed a batch.
     Replayed {
         /// The ID of the replay request.
-        #[deprecated = "later:ask->request_id"]
-        ask: u64,
+        request_id: u64,
         /// The batch.
         batch: Box<Batch>,
     },
     /// A replay ended.
     ReplayEnded {
         /// The ID of the replay request.
-        #[deprecated = "later:ask->request_id"]
-        ask: u64,
+        request_id: u64,
         /// Whether the replay was complete.
-        #[deprecated = "later:how->outcome"]
-        how: ReplayEnd,
+        outcome: ReplayEnd,
     },
     /// The worker's replicated incarnation. Send this at startup and after every change.
     Incarnation(Incarnation),
     /// The worker's replicated feed. Send this at startup and after every change.
     Feed(Option<FeedView>),
     /// The mesh cannot publish the current generation's ops, so the subscriber must start a new generation.
-    #[deprecated = "later:Restart->StartGeneration"]
-    Restart,
+    StartGeneration,
     /// This gateway's role for the feed. Until it is set, the gateway is not the publisher.
     Role(Role),
     /// The gateway has taken a new replica ID.
@@ -132,17 +124,14 @@ pub enum Input {
 #[must_use = "a dropped output is a lost op or request"]
 pub enum Output {
     /// Request a replay from the engine over a new connection, and cancel any earlier replay.
-    #[deprecated = "later:Ask->RequestReplay"]
-    Ask {
+    RequestReplay {
         /// The ID to pass back with the replayed batches.
-        #[deprecated = "later:ask->request_id"]
-        ask: u64,
+        request_id: u64,
         /// The first sequence number to replay.
         from: u64,
     },
     /// Request another gateway's state, and respond with [`Input::HandedOff`].
-    #[deprecated = "later:AskHandOff->RequestHandOff"]
-    AskHandOff,
+    RequestHandOff,
     /// Close and reopen the subscription, because the engine restarted.
     Reconnect,
     /// Publish an op.
@@ -169,8 +158,7 @@ pub struct SubscriberState {
 /// The reason for starting a new generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
-#[deprecated = "later:Why->GenerationReason"]
-pub enum Why {
+pub enum GenerationReason {
     /// The subscriber joined late, and the engine's first batches are no longer available.
     Late,
     /// Batches are missing, and neither the engine nor a gateway has them.
@@ -191,7 +179,7 @@ pub enum Why {
     BlockSize,
 }
 
-impl Why {
+impl GenerationReason {
     /// Returns the name used in logs.
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -205,7 +193,7 @@ pub enum SubscriberEvent {
     /// A new generation was started.
     Generation {
         /// The reason for the new generation.
-        why: Why,
+        why: GenerationReason,
         /// The next batch's sequence number.
         position: u64,
     },

@@ -44,8 +44,8 @@ use covey_mesh::input::MonoTime;
 use self::buffer::{Fingerprints, ReorderBuffer};
 use self::hand_off::HandOff;
 pub use self::interface::{
-    Batch, Counters, FeedHealth, FeedView, Input, Output, ReplayEnd, SubscriberConfig,
-    SubscriberEvent, SubscriberState, Why,
+    Batch, Counters, FeedHealth, FeedView, GenerationReason, Input, Output, ReplayEnd,
+    SubscriberConfig, SubscriberEvent, SubscriberState,
 };
 use self::replay::Replay;
 use super::cache::{EngineCache, LaneChange, split_into_ops};
@@ -163,10 +163,16 @@ impl Subscriber {
     pub fn handle(&mut self, now: MonoTime, input: Input) {
         match input {
             Input::Connected => self.on_connected(now),
-            Input::Lost => self.on_disconnected(now),
+            Input::Disconnected => self.on_disconnected(now),
             Input::Message(batch) => self.on_message(now, *batch),
-            Input::Replayed { ask, batch } => self.on_replayed(now, ask, *batch),
-            Input::ReplayEnded { ask, how } => self.on_replay_ended(now, ask, how),
+            Input::Replayed {
+                request_id: ask,
+                batch,
+            } => self.on_replayed(now, ask, *batch),
+            Input::ReplayEnded {
+                request_id: ask,
+                outcome: how,
+            } => self.on_replay_ended(now, ask, how),
             Input::Incarnation(incarnation) => self.on_incarnation(now, incarnation),
             Input::Feed(feed) => {
                 self.feed = feed;
@@ -176,8 +182,10 @@ impl Subscriber {
                 self.role = role;
                 self.check_generation(now);
             }
-            Input::Restart if self.has_state => self.start_generation(Why::Stranded),
-            Input::Restart | Input::Elapsed => {}
+            Input::StartGeneration if self.has_state => {
+                self.start_generation(GenerationReason::Stranded)
+            }
+            Input::StartGeneration | Input::Elapsed => {}
             Input::ReplicaId(replica_id) => self.config.replica_id = replica_id,
             Input::HandedOff(state) => self.on_handed_off(now, state.as_deref()),
         }
@@ -286,7 +294,7 @@ impl Subscriber {
         if batch.seq == self.position {
             self.has_live_batch = true;
         }
-        if self.fingerprints.get(batch.seq) == Some(batch.print) {
+        if self.fingerprints.get(batch.seq) == Some(batch.fingerprint) {
             self.counters.duplicates += 1;
         }
         self.receive(now, batch);
@@ -306,7 +314,7 @@ impl Subscriber {
             }
             Ordering::Less => match self.fingerprints.get(batch.seq) {
                 // Duplicates are normal, because a replay can overlap with the subscription.
-                Some(applied) if applied == batch.print => {}
+                Some(applied) if applied == batch.fingerprint => {}
                 // The batch is too old to compare. A replay will show whether the engine restarted.
                 None if self.supports_replay() => self.expedite_check(now),
                 Some(_) | None => self.on_engine_restart(now, Some(batch)),
@@ -339,7 +347,7 @@ impl Subscriber {
     fn apply(&mut self, batch: Batch) {
         debug_assert_eq!(batch.seq, self.position);
         self.position = batch.seq + 1;
-        self.fingerprints.push(batch.seq, batch.print);
+        self.fingerprints.push(batch.seq, batch.fingerprint);
         self.rank = self.rank.or(batch.rank);
         self.counters.batches += 1;
         self.counters.refused_events += batch.refused;
@@ -363,7 +371,7 @@ impl Subscriber {
 
         if old_block_tokens.is_some() && old_block_tokens != self.cache.block_tokens() {
             // A new block size invalidates every block hash that has been published so far.
-            self.start_generation(Why::BlockSize);
+            self.start_generation(GenerationReason::BlockSize);
         } else if old_layout.as_ref() != self.cache.layout() {
             self.publish(&changes, OpKind::NewLayout);
         } else {
@@ -426,7 +434,7 @@ impl Subscriber {
         if is_same_process {
             // An operator raised the incarnation. The engine's cache is unchanged, so publish its contents again.
             if self.has_state && !mutant::is_active("raised-continues") {
-                self.start_generation(Why::Raised);
+                self.start_generation(GenerationReason::Raised);
             }
             return;
         }

@@ -16,7 +16,7 @@
 use covey_mesh::feed::Role;
 use covey_mesh::input::MonoTime;
 
-use super::{Batch, Output, ReplayEnd, Subscriber, SubscriberEvent, Why};
+use super::{Batch, GenerationReason, Output, ReplayEnd, Subscriber, SubscriberEvent};
 
 /// How long to wait for a replay's next message. An idle engine responds within 100 ms.
 const REPLAY_TIMEOUT_MS: u64 = 2_000;
@@ -128,7 +128,10 @@ impl Subscriber {
             awaits_retry: false,
             deadline: now.plus_ms(REPLAY_TIMEOUT_MS),
         });
-        self.outputs.push_back(Output::Ask { ask: id, from });
+        self.outputs.push_back(Output::RequestReplay {
+            request_id: id,
+            from,
+        });
         self.schedule_check(now);
     }
 
@@ -177,7 +180,7 @@ impl Subscriber {
                 self.buffer_batch(now, batch);
                 if is_first_batch {
                     self.outputs.push_back(Output::Probe);
-                    self.request_hand_off(now, Some(Why::Gap));
+                    self.request_hand_off(now, Some(GenerationReason::Gap));
                 }
                 return;
             }
@@ -216,7 +219,7 @@ impl Subscriber {
             return;
         };
 
-        if outcome == ReplayEnd::Marked {
+        if outcome == ReplayEnd::Complete {
             self.last_seen_at = now;
             self.on_replay_complete(now, &replay);
             return;
@@ -247,7 +250,7 @@ impl Subscriber {
             self.replay = None;
             self.attempt_replay(now, failed_attempts);
         } else {
-            self.on_replay_ended(now, replay.id, ReplayEnd::Cut);
+            self.on_replay_ended(now, replay.id, ReplayEnd::Interrupted);
         }
     }
 
@@ -294,7 +297,7 @@ impl Subscriber {
             if replay.has_progress {
                 self.request_replay(now);
             } else {
-                self.request_hand_off(now, Some(Why::Gap));
+                self.request_hand_off(now, Some(GenerationReason::Gap));
             }
             return;
         }
@@ -312,7 +315,7 @@ impl Subscriber {
             .feed_position
             .is_some_and(|feed_position| feed_position > self.position);
         if self.role == Role::Publisher && is_feed_ahead {
-            self.start_generation(Why::Stranded);
+            self.start_generation(GenerationReason::Stranded);
             return;
         }
 
@@ -333,13 +336,13 @@ impl Subscriber {
         if !self.is_verified {
             // Without a replay, a restart cannot be ruled out, so the state is unsafe to continue from.
             self.outputs.push_back(Output::Probe);
-            self.request_hand_off(now, Some(Why::Gap));
+            self.request_hand_off(now, Some(GenerationReason::Gap));
             return;
         }
 
         match self.buffer.first_seq() {
             Some(first_buffered) if first_buffered <= self.position => self.apply_buffered(now),
-            Some(_) => self.request_hand_off(now, Some(Why::Gap)),
+            Some(_) => self.request_hand_off(now, Some(GenerationReason::Gap)),
             None => {}
         }
     }

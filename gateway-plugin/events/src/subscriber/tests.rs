@@ -213,7 +213,7 @@ fn a_gap_that_cannot_be_filled_starts_a_generation_without_old_blocks() {
         world
             .subscriber_events(0)
             .contains(&SubscriberEvent::Generation {
-                why: Why::Gap,
+                why: GenerationReason::Gap,
                 position: 2
             })
     );
@@ -334,9 +334,9 @@ fn a_generation_that_cannot_be_published_is_replaced() {
     let mut subscriber = begun(false);
     subscriber.handle(MonoTime::from_ms(2), batch(0));
     let _before = outputs(&mut subscriber);
-    subscriber.handle(MonoTime::from_ms(3), Input::Restart);
+    subscriber.handle(MonoTime::from_ms(3), Input::StartGeneration);
     let event = Output::SubscriberEvent(SubscriberEvent::Generation {
-        why: Why::Stranded,
+        why: GenerationReason::Stranded,
         position: 1,
     });
     assert!(outputs(&mut subscriber).contains(&event));
@@ -378,7 +378,7 @@ fn begun(has_replay: bool) -> Subscriber {
 fn batch(seq: u64) -> Input {
     Input::Message(Box::new(Batch {
         seq,
-        print: seq + 100,
+        fingerprint: seq + 100,
         ..Batch::default()
     }))
 }
@@ -402,7 +402,7 @@ fn without_replays_a_lost_connection_removes_all_blocks() {
     let mut subscriber = begun(false);
     subscriber.handle(MonoTime::from_ms(2), batch(0));
     subscriber.handle(MonoTime::from_ms(3), batch(1));
-    subscriber.handle(MonoTime::from_ms(4), Input::Lost);
+    subscriber.handle(MonoTime::from_ms(4), Input::Disconnected);
     subscriber.handle(MonoTime::from_ms(5), Input::Connected);
     assert_eq!(
         subscriber.state().health,
@@ -430,8 +430,8 @@ fn a_silent_or_disconnected_engine_is_stale() {
     subscriber.handle(
         MonoTime::from_ms(10),
         Input::ReplayEnded {
-            ask: 1,
-            how: ReplayEnd::Marked,
+            request_id: 1,
+            outcome: ReplayEnd::Complete,
         },
     );
     assert_eq!(subscriber.state().health, FeedHealth::Exact);
@@ -448,7 +448,7 @@ fn a_silent_or_disconnected_engine_is_stale() {
     );
     let mut gone = begun(false);
     gone.handle(MonoTime::from_ms(5), batch(0));
-    gone.handle(MonoTime::from_ms(20), Input::Lost);
+    gone.handle(MonoTime::from_ms(20), Input::Disconnected);
     assert_eq!(gone.state().health, FeedHealth::Gap, "at once");
     gone.handle(MonoTime::from_ms(1_020), Input::Elapsed);
     assert_eq!(gone.state().health, FeedHealth::Stale);

@@ -135,8 +135,7 @@ impl Subscriber {
 
     /// Returns the milliseconds since the engine last showed a sign of life.
     #[must_use]
-    #[deprecated = "later:proven_ms->silence_ms"]
-    pub const fn proven_ms(&self, now: MonoTime) -> u64 {
+    pub const fn silence_ms(&self, now: MonoTime) -> u64 {
         now.since_ms(self.last_seen_at)
     }
 

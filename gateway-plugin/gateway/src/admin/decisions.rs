@@ -53,7 +53,7 @@ pub(crate) async fn serve_last(
     if let Some(name) = worker
         && !gateway
             .router()
-            .roster()
+            .fleet_snapshot()
             .workers()
             .any(|worker| worker.id().to_string() == name)
     {
@@ -197,7 +197,7 @@ async fn run_query(gateway: &Arc<Gateway>, query: &[u8]) -> Vec<u8> {
                 serde_json::to_vec(&decisions.rows(&name, order == Order::Slow, REQUESTS_MAX))
             }
             PeerQuery::Request(id) => {
-                let mut found = decisions.of_request(&id);
+                let mut found = decisions.for_request(&id);
                 for decision in &mut found {
                     decision.gateway = Some(name.clone());
                 }

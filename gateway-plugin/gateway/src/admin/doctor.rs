@@ -46,7 +46,7 @@ impl DoctorReport {
         let assessment = Assessment::from_snapshot(history.latest().as_deref(), unix_ms());
         let router = gateway.router();
         let config = gateway.config();
-        let roster = router.roster();
+        let roster = router.fleet_snapshot();
         let untokenized = router.untokenized().filter(|(_, count)| *count > 0);
         let warnings = config.warnings().into_iter();
 
@@ -57,13 +57,13 @@ impl DoctorReport {
                 .chain(gateway.lifecycle.refused_workers())
                 .collect(),
             models_without_workers: models_without_workers(&config, roster.models()),
-            models: PoolDetails::of_all(router),
+            models: PoolDetails::list(router),
             checks: roster
                 .models()
                 .pools()
-                .flat_map(SelfCheckView::of_pool)
+                .flat_map(SelfCheckView::for_pool)
                 .collect(),
-            workers: WorkerDetails::of_all(router, &history.overdue_workers()),
+            workers: WorkerDetails::list(router, &history.overdue_workers()),
             untokenized: untokenized
                 .map(|(reason, count)| (reason.to_owned(), count))
                 .collect(),

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use covey_mesh::input::{Problem, RoutingStats, short_text};
+use covey_mesh::input::{Problem, RoutingStats, sanitize_text};
 use covey_mesh::limits::SEQ_MAX;
 use covey_mesh::status::Status;
 use covey_mesh_net::{LinkFailure, NetSnapshot, RefusalCause, SavedState, WireVersions};
@@ -46,7 +46,7 @@ impl LocalReporter {
         }
         let expects_workers = expects_workers(gateway, &failed);
 
-        let setting = |(name, value): (&str, String)| (name.into(), short_text(&value));
+        let setting = |(name, value): (&str, String)| (name.into(), sanitize_text(&value));
         let batches = gateway.telemetry.results.lock().batches(gateway.router());
         RoutingStats {
             measured: counters.measured_requests.get(),

@@ -159,8 +159,8 @@ impl MeshReport {
             silent_ms: u64::try_from(gateway.mesh().silent_for().as_millis()).unwrap_or(u64::MAX),
             config: config(gateway),
             rollout: Rollout::collect(status, &gateway.mesh().view()),
-            pools: PoolDetails::of_all(gateway.router()),
-            workers: WorkerDetails::of_all(gateway.router(), &history.overdue_workers()),
+            pools: PoolDetails::list(gateway.router()),
+            workers: WorkerDetails::list(gateway.router(), &history.overdue_workers()),
             outcomes: Outcome::VARIANTS
                 .iter()
                 .map(|outcome| {

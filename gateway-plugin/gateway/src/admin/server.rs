@@ -17,7 +17,7 @@ use tower::Service as _;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::http::budget::Budget;
-use crate::http::connections::Slot;
+use crate::http::connections::ConnectionPermit;
 use crate::http::listener::{accept, set_send_timeout};
 
 /// How long a client may take to send its next request headers or to accept data. Longer than typical scrape intervals.
@@ -41,7 +41,7 @@ pub(crate) async fn serve(
 /// `slot` is the connection's entry in the budget.
 async fn serve_connection(
     stream: TcpStream,
-    slot: Arc<Slot>,
+    slot: Arc<ConnectionPermit>,
     router: Router,
     mut stopped: watch::Receiver<bool>,
 ) {

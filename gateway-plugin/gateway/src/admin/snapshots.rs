@@ -173,7 +173,7 @@ fn record_snapshot(
     let mut workers = WorkerIndex {
         results: WorkerResults::default(),
         view: gateway.mesh().view(),
-        local: WorkerView::of_all(gateway.router(), &overdue),
+        local: WorkerView::by_id(gateway.router(), &overdue),
         overdue,
         silent_ms: viewer.silent_ms,
     };
@@ -183,9 +183,9 @@ fn record_snapshot(
         source: source(gateway),
         viewer: Some(viewer),
         view: &workers.view,
-        gone: &[],
+        stopped: &[],
         workers: &workers.local,
-        pools: &ModelView::of_all(gateway.router()),
+        pools: &ModelView::list(gateway.router()),
         faults: Vec::new(),
     });
 

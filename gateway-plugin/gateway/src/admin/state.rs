@@ -9,7 +9,7 @@ use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use covey_crdt::id::WorkerId;
-use covey_mesh::inspection::{AfterStored, Hex64, Page, Query as MeshQuery};
+use covey_mesh::inspection::{Hex64, Page, Query as MeshQuery, StoredCursor};
 use serde::Deserialize;
 
 use crate::gateway::Gateway;
@@ -49,7 +49,7 @@ pub(super) async fn serve_stored(
 ) -> Response {
     let after = match (query.id, query.block) {
         (None, None) => None,
-        (Some(id), Some(block)) => Some(AfterStored { id, block }),
+        (Some(id), Some(block)) => Some(StoredCursor { id, block }),
         (None, Some(_)) | (Some(_), None) => {
             return (
                 StatusCode::BAD_REQUEST,

@@ -59,7 +59,7 @@ type Reply = (StatusCode, String);
 fn find_workers(gateway: &Gateway, name: &str) -> Vec<WorkerId> {
     let router = gateway.router();
     let mut ids: Vec<_> = router
-        .roster()
+        .fleet_snapshot()
         .workers()
         .map(|worker| worker.id().clone())
         .collect();
@@ -250,10 +250,10 @@ fn active_requests(router: &Router, worker: &Arc<Worker>) -> u32 {
     let is_down = worker.health().is_down();
 
     // Refresh the engine's count for the caller's next poll.
-    worker.want_report();
+    worker.request_report();
 
     let is_listed = router
-        .roster()
+        .fleet_snapshot()
         .workers()
         .any(|listed| listed.id() == worker.id());
     let in_flight = router.link().in_flight(worker);
@@ -283,7 +283,7 @@ pub(super) async fn serve_add(
     };
     let ids: Vec<_> = gateway
         .router()
-        .roster()
+        .fleet_snapshot()
         .workers()
         .filter(|known| is_requested(known))
         .map(|known| known.id().clone())

@@ -57,7 +57,9 @@ pub fn init(args: &InitArgs) -> Result<String, String> {
     // Validate the settings and the worker list before writing anything.
     let is_multi_host = local_address.is_none();
     Settings::parse(&config)
-        .and_then(|settings| WorkerList::new(&settings, is_multi_host)?.with(&Found::new()))
+        .and_then(|settings| {
+            WorkerList::new(&settings, is_multi_host)?.with_discovered(&Found::new())
+        })
         .map_err(|error| error.to_string())?;
 
     let paths = ["covey.toml", "mesh.secret", "hash.key"].map(|name| args.path(name));

@@ -10,7 +10,7 @@ use std::fmt::Write as _;
 
 use covey_mesh::status::{PeerStatus, Phase};
 use covey_status::text::{duration, list};
-use covey_status::{FeedCounts, Verdict, difference, sync_state};
+use covey_status::{FeedCounts, Verdict, sync_state, why_not_in_sync};
 
 use super::client::{AdminClient, ToolError};
 use super::fleet::{pool_line, worker_table};
@@ -88,7 +88,7 @@ fn verdicts(report: &MeshReport) -> String {
 
     // The verdict has hysteresis but the gateway table does not, so explain any apparent contradiction.
     if mesh.verdict == Verdict::Converged
-        && let Some(problem) = difference(&report.status)
+        && let Some(problem) = why_not_in_sync(&report.status)
     {
         let _ = writeln!(
             text,

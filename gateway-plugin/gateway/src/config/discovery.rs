@@ -119,8 +119,7 @@ impl WorkerList {
     ///
     /// # Errors
     /// [`ConfigError`] if two workers conflict.
-    #[deprecated = "later:with->with_discovered"]
-    pub fn with(&self, found: &Found) -> Result<Vec<WorkerSpec>, ConfigError> {
+    pub fn with_discovered(&self, found: &Found) -> Result<Vec<WorkerSpec>, ConfigError> {
         let mut entries = self.static_workers.clone();
         let mut seen_urls: BTreeSet<String> = entries
             .iter()
@@ -179,7 +178,7 @@ impl WorkerList {
 
     /// Returns the workers that should replace those in `current`.
     ///
-    /// Usually this is [`Self::with`]. But if no new worker could generate responses while a service is still waiting
+    /// Usually this is [`Self::with_discovered`]. But if no new worker could generate responses while a service is still waiting
     /// for its first lookup, the current workers are kept.
     ///
     /// # Errors
@@ -196,7 +195,7 @@ impl WorkerList {
             return Err(ConfigError::new("workers", problem));
         }
 
-        let workers = self.with(found)?;
+        let workers = self.with_discovered(found)?;
         let is_pending = self.services().any(|service| !found.contains_key(service));
         if is_pending && !workers.iter().any(|worker| worker.role.generates()) {
             return Ok(current.workers.clone());

@@ -392,7 +392,7 @@ fn library_config(
     }
 
     let worker_key = engines.api_key_file.as_deref();
-    let mut config = covey::Config::new(worker_list.with(&Found::new())?);
+    let mut config = covey::Config::new(worker_list.with_discovered(&Found::new())?);
     config.adapters = models::adapters("adapters", &settings.adapters, &models)?;
     config.models = models;
     config.expected_models = worker_list.expected_models()?;
@@ -409,7 +409,7 @@ fn library_config(
 
     config.policy = settings.policy;
     settings.slo.apply(&mut config)?;
-    config.admission = models::admission_control(&settings.admission_control)?;
+    config.admission_control = models::admission_control(&settings.admission_control)?;
     config.routing_mode = models::routing_modes(&settings.routing_mode)?;
 
     config.transfer = engines.transfer;

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use axum::http::HeaderValue;
-use covey::{Client, KeyLimits};
+use covey::{RateLimits, Tenant};
 use covey_crdt::id::ModelName;
 use covey_router::fleet::ModelCard;
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
@@ -56,7 +56,7 @@ pub struct ApiKey {
     /// The key.
     pub secret: Secret,
     /// Rate and concurrency limits, across all gateways.
-    pub limits: KeyLimits,
+    pub limits: RateLimits,
     /// The tenant's weight in fair queueing.
     pub weight: f64,
     /// The models, adapters and aliases that the tenant may use, or `None` for all.
@@ -75,11 +75,10 @@ impl ApiKey {
     /// Returns the tenant as the router sees it. Its ID is derived from the name, so the tenant keeps access to its
     /// stored responses when the secret is rotated.
     #[must_use]
-    #[deprecated = "later:client->tenant"]
-    pub fn client(&self) -> Client {
-        let mut client = Client::new(xxh3_64(self.name.as_bytes()));
+    pub fn tenant(&self) -> Tenant {
+        let mut client = Tenant::new(xxh3_64(self.name.as_bytes()));
         client.priority_min = self.priority;
-        client.is_alone = self.is_only_key;
+        client.is_single_tenant = self.is_only_key;
         client.weight = self.weight;
         client
     }
@@ -191,7 +190,7 @@ pub(super) fn api_keys(entries: &[KeySettings]) -> Result<Vec<ApiKey>, ConfigErr
         keys.push(ApiKey {
             name: key.name.clone(),
             secret,
-            limits: KeyLimits {
+            limits: RateLimits {
                 requests_max: key.max_requests.and_then(NonZeroU64::new),
                 requests_per_minute: key.requests_per_minute.and_then(NonZeroU64::new),
                 tokens_per_minute: key.tokens_per_minute.and_then(NonZeroU64::new),

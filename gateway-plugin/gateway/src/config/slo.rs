@@ -55,10 +55,8 @@ impl SloSettings {
             ttft_per_1000_tokens_ms: self
                 .ttft_per_1000_tokens
                 .map_or(defaults.ttft_per_1000_tokens_ms, as_millis),
-            time_per_output_token_ms: self
-                .tpot
-                .map_or(defaults.time_per_output_token_ms, as_millis),
-            share: self.target.unwrap_or(defaults.share),
+            tpot_ms: self.tpot.map_or(defaults.tpot_ms, as_millis),
+            target: self.target.unwrap_or(defaults.target),
         }
     }
 }
@@ -110,7 +108,7 @@ mod tests {
         assert_eq!(
             of("big"),
             Slo {
-                share: 0.99,
+                target: 0.99,
                 ..of("small")
             }
         );

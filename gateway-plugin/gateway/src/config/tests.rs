@@ -450,7 +450,7 @@ fn the_workers_of_a_service_get_its_overrides() {
     let addresses = Addresses::from([(SocketAddr::from(([10, 0, 0, 1], 8000)), state)]);
     let workers = config
         .workers
-        .with(&Found::from([(service.clone(), addresses)]));
+        .with_discovered(&Found::from([(service.clone(), addresses)]));
     let worker = &workers.expect("valid")[0];
     assert_eq!(
         (

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use axum::http::HeaderValue;
 use covey::{Role, WorkerSpec};
 use covey_crdt::id::{ModelName, WorkerId};
-use covey_router::{Endpoint, Source};
+use covey_router::{Endpoint, KvEventSource};
 use url::Url;
 
 use super::error::ConfigError;
@@ -49,7 +49,7 @@ pub(super) fn parse(
 
         for rank in 0..ranks {
             let mut worker = spec.clone();
-            worker.id = spec.id.of_rank(rank);
+            worker.id = spec.id.with_rank(rank);
             worker.ranks = ranks;
             if workers
                 .iter()
@@ -135,7 +135,7 @@ fn source(
     entry: &WorkerSettings,
     engines: &EngineSettings,
     worker: &WorkerSpec,
-) -> Result<Option<Source>, ConfigError> {
+) -> Result<Option<KvEventSource>, ConfigError> {
     if !matches!(worker.role, Role::Both | Role::Prefill) {
         // The caches of decode and encode workers do not affect routing.
         return Ok(None);
@@ -144,7 +144,7 @@ fn source(
     let events = event_endpoint(worker, entry.events.as_deref(), engines.events_port)?;
     let replay = event_endpoint(worker, entry.replay.as_deref(), engines.replay_port)?;
     match events {
-        Some(events) => Ok(Some(Source {
+        Some(events) => Ok(Some(KvEventSource {
             events,
             replay,
             topic: engines.events_topic.clone(),
@@ -174,7 +174,7 @@ fn event_endpoint(
     };
 
     let base = Endpoint::parse(&text).map_err(|cause| error(&worker.id, &cause.to_string()))?;
-    let Some(endpoint) = base.of_rank(worker.id.rank()) else {
+    let Some(endpoint) = base.for_rank(worker.id.rank()) else {
         let problem = format!("its events would be above port 65535: rank 0 is at {base}");
         return Err(error(&worker.id, &problem));
     };

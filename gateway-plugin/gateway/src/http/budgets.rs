@@ -20,7 +20,7 @@ const STREAMED_BODIES_MIN: u64 = 16;
 /// Memory for responses that the gateway generates itself. A connection with a short error on every stream needs 1 MiB.
 const LOCAL_RESPONSES: Limit = Limit {
     amount: 16 << 20,
-    is_shared: true,
+    is_multi_tenant: true,
 };
 
 /// The bounded resources of a gateway.
@@ -70,7 +70,7 @@ impl Budgets {
     pub(crate) fn operator_connections(&self) -> Budget {
         Budget::new(Limit {
             amount: (self.files / 16).clamp(4, OPERATOR_CONNECTIONS_MAX),
-            is_shared: true,
+            is_multi_tenant: true,
         })
     }
 }
@@ -105,7 +105,7 @@ fn budget_limits(config: &Config, files: u64) -> BudgetLimits {
     let streamed_bodies = (wanted.body_memory / BYTES_PER_STREAMED_BODY).max(STREAMED_BODIES_MIN);
     let limit = |amount| Limit {
         amount,
-        is_shared: config.keys.len() > 1,
+        is_multi_tenant: config.keys.len() > 1,
     };
     BudgetLimits {
         connections: limit(connections),

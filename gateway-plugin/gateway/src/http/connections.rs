@@ -45,8 +45,7 @@ struct Unprotected {
 
 /// Counts one connection against the limit until it is dropped.
 #[derive(Debug)]
-#[deprecated = "later:Slot->ConnectionPermit"]
-pub(crate) struct Slot {
+pub(crate) struct ConnectionPermit {
     connections: Arc<Connections>,
     number: u64,
     evicted: Arc<Notify>,
@@ -63,7 +62,7 @@ impl Connections {
     }
 
     /// Waits until a newly accepted connection fits within the limit. Only one task may call this.
-    pub(crate) async fn admit(self: &Arc<Self>) -> Slot {
+    pub(crate) async fn admit(self: &Arc<Self>) -> ConnectionPermit {
         loop {
             // Subscribe before trying, so that a connection closing in between is not missed.
             let closed = self.closed.notified();
@@ -76,7 +75,7 @@ impl Connections {
 
     /// Admits a connection if the port is below its limit. Otherwise, signals the oldest evictable connection to close,
     /// and returns the latest time at which to try again.
-    fn try_admit(self: &Arc<Self>) -> Result<Slot, Instant> {
+    fn try_admit(self: &Arc<Self>) -> Result<ConnectionPermit, Instant> {
         let limit = self.budget.limit().amount;
         let now = Instant::now();
         let mut state = self.state.lock();
@@ -102,7 +101,7 @@ impl Connections {
         };
         state.unprotected.insert(number, entry);
 
-        Ok(Slot {
+        Ok(ConnectionPermit {
             connections: Arc::clone(self),
             number,
             evicted,
@@ -111,7 +110,7 @@ impl Connections {
     }
 }
 
-impl Slot {
+impl ConnectionPermit {
     /// Returns the connection's number, which is unique on its port.
     pub(crate) const fn number(&self) -> u64 {
         self.number
@@ -141,7 +140,7 @@ impl Slot {
     }
 }
 
-impl Drop for Slot {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         drop(self.protection.take());
         let mut state = self.connections.state.lock();
@@ -163,7 +162,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_oldest_connection_without_protection_is_replaced_after_its_grace() {
         let (amount, is_shared) = (4, true);
-        let connections = Connections::new(Budget::new(Limit { amount, is_shared }));
+        let connections = Connections::new(Budget::new(Limit {
+            amount,
+            is_multi_tenant: is_shared,
+        }));
         let mut tasks = Vec::new();
         // The first one is silent, and the last one exceeds the share of its key.
         for tenant_id in [None, Some(1), Some(1), Some(1)] {

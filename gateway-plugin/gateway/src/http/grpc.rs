@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::{Request, Response};
-use covey::Client;
+use covey::Tenant;
 use futures_util::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
@@ -17,7 +17,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tracing::debug;
 
-use super::connections::Slot;
+use super::connections::ConnectionPermit;
 use super::listener::Protocol;
 use super::outbox::{Delivery, Outbox, ResponseKind};
 use super::streams::Streams;
@@ -74,7 +74,7 @@ impl Protocol for GrpcServer {
     async fn serve(
         self: Arc<Self>,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-        permit: Arc<Slot>,
+        permit: Arc<ConnectionPermit>,
         outbox: Arc<Outbox>,
         stopped: impl Future<Output = ()> + Send,
     ) {
@@ -86,7 +86,7 @@ impl Protocol for GrpcServer {
         let window_bytes = self.window_bytes;
         let service = service_fn(move |request| {
             // These ports have no API keys, so any call protects its connection from being evicted as idle.
-            permit.protect(Client::ANONYMOUS.id);
+            permit.protect(Tenant::ANONYMOUS.id);
             Arc::clone(&self).respond(Arc::clone(&outbox), request)
         });
 

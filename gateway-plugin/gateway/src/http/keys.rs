@@ -11,7 +11,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
-use covey::{KeyLimits, LimitReached, Permit, Request};
+use covey::{LimitReached, Permit, RateLimits, Request};
 use covey_router::Router;
 use tokio::sync::Notify;
 
@@ -79,11 +79,11 @@ impl Key {
         let limits = self.settings.limits;
         let counters = &self.usage.counters;
 
-        let is_unlimited = limits == KeyLimits::default();
+        let is_unlimited = limits == RateLimits::default();
         let permit = if is_unlimited {
             None
         } else {
-            let result = Permit::new(router, self.settings.client(), limits);
+            let result = Permit::new(router, self.settings.tenant(), limits);
             if result.is_err() {
                 counters.rejected.inc();
             }
@@ -117,7 +117,7 @@ impl Key {
         let allowances = self
             .settings
             .limits
-            .allowances(router, self.settings.client());
+            .allowances(router, self.settings.tenant());
         for ([limit, remaining, reset], allowance) in NAMES.into_iter().zip(allowances) {
             let Some(allowance) = allowance else { continue };
             headers.insert(limit, allowance.limit.get().into());

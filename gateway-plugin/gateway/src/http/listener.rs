@@ -19,7 +19,7 @@ use tokio_rustls::TlsAcceptor;
 use tracing::{debug, warn};
 
 use super::budget::Budget;
-use super::connections::{Connections, Slot};
+use super::connections::{ConnectionPermit, Connections};
 use super::outbox::Outbox;
 use crate::config::SharedConfig;
 use crate::telemetry::counters::Counters;
@@ -39,7 +39,7 @@ pub(crate) trait Protocol: Send + Sync + 'static {
     fn serve(
         self: Arc<Self>,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-        permit: Arc<Slot>,
+        permit: Arc<ConnectionPermit>,
         outbox: Arc<Outbox>,
         stopped: impl Future<Output = ()> + Send,
     ) -> impl Future<Output = ()> + Send;
@@ -78,7 +78,7 @@ impl Listener {
     async fn serve_connection<P: Protocol>(
         mut self,
         stream: TcpStream,
-        permit: Arc<Slot>,
+        permit: Arc<ConnectionPermit>,
         protocol: Arc<P>,
     ) {
         // Use twice the send timeout, so that the application-level timeout fires first and shows up in the metrics.
@@ -116,7 +116,7 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send + 'static>(
     listener: TcpListener,
     budget: Budget,
     stopped: watch::Receiver<bool>,
-    serve: impl Fn(TcpStream, Arc<Slot>) -> F,
+    serve: impl Fn(TcpStream, Arc<ConnectionPermit>) -> F,
 ) {
     // The socket and the open connections survive a restart of the accept loop.
     let connections = Connections::new(budget);
@@ -137,7 +137,7 @@ async fn accept_until_stopped<F: Future<Output = ()> + Send + 'static>(
     connections: &Arc<Connections>,
     tasks: &Mutex<JoinSet<()>>,
     mut stopped: watch::Receiver<bool>,
-    serve: &impl Fn(TcpStream, Arc<Slot>) -> F,
+    serve: &impl Fn(TcpStream, Arc<ConnectionPermit>) -> F,
 ) {
     loop {
         let admitted = async {
@@ -207,7 +207,7 @@ mod tests {
         let address = socket.local_addr()?;
         let budget = Budget::new(Limit {
             amount: 4,
-            is_shared: false,
+            is_multi_tenant: false,
         });
         let (_stop, stopped) = watch::channel(false);
         tokio::spawn(accept(socket, budget, stopped, echo));

@@ -48,8 +48,7 @@ impl RequestIds {
     }
 
     /// Returns the client's ID if it is valid, or a new one.
-    #[deprecated = "later:of->for_request"]
-    pub(crate) fn of(&self, client: &HeaderMap) -> RequestId {
+    pub(crate) fn for_request(&self, client: &HeaderMap) -> RequestId {
         let client_id = client
             .get(headers::REQUEST_ID)
             .and_then(|value| value.to_str().ok());
@@ -83,7 +82,7 @@ mod tests {
             headers::REQUEST_ID,
             HeaderValue::from_bytes(client_id).expect("a header can carry it"),
         );
-        ids.of(&client).to_string()
+        ids.for_request(&client).to_string()
     }
 
     #[test]
@@ -109,7 +108,7 @@ mod tests {
         ] {
             assert!(generated.insert(of(&ids, invalid)), "{invalid:?}");
         }
-        generated.insert(ids.of(&HeaderMap::new()).to_string());
+        generated.insert(ids.for_request(&HeaderMap::new()).to_string());
         assert_eq!(generated.len(), 7);
         assert!(
             generated.iter().all(|id| id.len() == 32 && is_valid(id)),

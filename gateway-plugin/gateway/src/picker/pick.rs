@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use axum::http::{HeaderMap, Method, Response, StatusCode};
 use bytes::Bytes;
-use covey::{Client, Dispatch, End, Lease, Request};
+use covey::{Dispatch, End, Lease, Request, Tenant};
 use covey_router::Router;
 use tokio::time::Instant;
 use tracing::Instrument as _;
@@ -71,7 +71,7 @@ pub(super) async fn pick(
     let config = frontend.config.load_full();
     let router = &frontend.router;
     let route = routes::resolve(&received.path, &config.allowed_paths);
-    let context = RequestContext::enter(frontend, record, Client::ANONYMOUS, None);
+    let context = RequestContext::enter(frontend, record, Tenant::ANONYMOUS, None);
     let context = context.map_err(|fault| record.refuse(fault))?;
     if let Some(response) = local_response(frontend, route, &received).await {
         return Err(Box::new(response));
@@ -85,7 +85,7 @@ pub(super) async fn pick(
     }
     let subset = allowed_subset(&received, config.conformance_testing);
     request.subset = Some(endpoints::usable(subset));
-    record.requested(router, &request);
+    record.on_parsed(router, &request);
 
     let mut dispatch = router.dispatch(request);
     let needs_encoder = dispatch.has_encoders() && body.chunks.iter().any(|chunk| has_media(chunk));
@@ -121,7 +121,7 @@ pub(super) async fn pick(
     let observer = Observer::new(&context, lease);
     let sidecar_leases = [prefill, encode];
     for lease in sidecar_leases.iter().flatten() {
-        record.sent(lease.decision());
+        record.start_attempt(lease.decision());
     }
     let deadline = dispatch
         .first_token_timeout()
@@ -163,7 +163,8 @@ async fn parse_request(
         is_multi_tenant: false,
         removes_transfers: !config.allows_transfer_fields,
         // Prefill workers make the body mandatory, which cannot be enforced if Envoy does not send it.
-        has_prefill_workers: frontend.router.roster().has_transfers() && received.buffer.is_some(),
+        has_prefill_workers: frontend.router.fleet_snapshot().has_transfers()
+            && received.buffer.is_some(),
     };
     let complete_body = if received.overflow.is_none() {
         received.buffer.take()
@@ -218,7 +219,7 @@ impl Picked {
     ) {
         // If Envoy failed over to another endpoint, move the request's load to that worker.
         if served.is_some() && served != endpoint(&self.observer.worker().spec().url) {
-            let roster = self.observer.router().roster();
+            let roster = self.observer.router().fleet_snapshot();
             let worker = roster
                 .workers()
                 .find(|worker| endpoint(&worker.spec().url) == served);

@@ -87,7 +87,7 @@ impl Received {
     pub(super) fn add(&mut self, memory: &Budget, chunk: Bytes) -> bool {
         let content_length = self.content_length();
         let buffer = self.buffer.get_or_insert_with(|| {
-            Buffer::new(memory.empty_allocation(covey::Client::ANONYMOUS.id))
+            Buffer::new(memory.empty_allocation(covey::Tenant::ANONYMOUS.id))
         });
 
         if !buffer.push(&chunk, content_length) {

@@ -26,7 +26,7 @@ use super::body::ClientBody;
 use super::forward;
 use super::frontend::Frontend;
 use super::tunnel::Tunnel;
-use crate::http::connections::Slot;
+use crate::http::connections::ConnectionPermit;
 use crate::http::listener::Protocol;
 use crate::http::outbox::{Delivery, Outbox, ResponseKind};
 use crate::http::streams::Streams;
@@ -49,7 +49,7 @@ const SEND_BUFFER_BYTES: usize = 64 << 10;
 /// State that the requests of one connection share.
 struct ClientConnection {
     frontend: Arc<Frontend>,
-    permit: Arc<Slot>,
+    permit: Arc<ConnectionPermit>,
     outbox: Arc<Outbox>,
     streams: Streams,
     /// Notified if an HTTP/2 client should open its next connection to another gateway.
@@ -65,7 +65,7 @@ impl Protocol for Frontend {
     async fn serve(
         self: Arc<Self>,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-        permit: Arc<Slot>,
+        permit: Arc<ConnectionPermit>,
         outbox: Arc<Outbox>,
         stopped: impl Future<Output = ()> + Send,
     ) {

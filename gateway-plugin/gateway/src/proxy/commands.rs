@@ -48,7 +48,8 @@ pub(crate) async fn broadcast<B: From<String>>(
 
     let model = requested_model(&path, &body)
         .map(|name| alias::target(&name, &config.aliases).unwrap_or(name));
-    if command.needs_model && model.is_none() && router.roster().models().pools().len() > 1 {
+    if command.needs_model && model.is_none() && router.fleet_snapshot().models().pools().len() > 1
+    {
         let message = "The gateway has several models, and this command applies to only one. Add `?model=NAME` to the URL.";
         return error(
             StatusCode::BAD_REQUEST,

@@ -13,7 +13,7 @@ use std::time::Duration;
 use axum::http::uri::{Authority, Scheme};
 use axum::http::{Request, Response, StatusCode};
 use bytes::Bytes;
-use covey::internal::POOL_IDLE;
+use covey::internal::IDLE_CONNECTION_TIMEOUT;
 use covey::internal::supervise;
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
@@ -119,7 +119,7 @@ impl ConnectionPool {
     /// Takes the most recently used connection to a worker, unless it has expired.
     pub(crate) fn take(&self, address: &WorkerAddress) -> Option<Connection> {
         let (connection, since) = self.lock().get_mut(address)?.pop()?;
-        (since.elapsed() < POOL_IDLE).then_some(connection)
+        (since.elapsed() < IDLE_CONNECTION_TIMEOUT).then_some(connection)
     }
 
     /// Returns a connection to the pool, starting the sweeper task if necessary.
@@ -147,8 +147,10 @@ impl ConnectionPool {
             let mut expired = Vec::new();
             let mut by_worker = pool.lock();
             by_worker.retain(|_, connections| {
-                expired
-                    .extend(connections.extract_if(.., |(_, since)| since.elapsed() >= POOL_IDLE));
+                expired.extend(
+                    connections
+                        .extract_if(.., |(_, since)| since.elapsed() >= IDLE_CONNECTION_TIMEOUT),
+                );
                 // Each new pod has a new address, so empty lists would accumulate (I9: memory is bounded).
                 !connections.is_empty()
             });
@@ -278,10 +280,10 @@ mod tests {
             for nth in 0..10 {
                 pool.keep(address(nth), connected().await.0);
             }
-            sleep(POOL_IDLE / 2).await;
+            sleep(IDLE_CONNECTION_TIMEOUT / 2).await;
             assert_eq!((pool.lock().len(), expiry_tasks()), (10, 1));
             assert!(pool.take(&address(0)).is_some());
-            sleep(POOL_IDLE).await;
+            sleep(IDLE_CONNECTION_TIMEOUT).await;
             assert_eq!((pool.lock().len(), expiry_tasks()), (0, 0));
         }
     }

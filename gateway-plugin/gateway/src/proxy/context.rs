@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::http::Response;
 use axum::http::header::RETRY_AFTER;
-use covey::{Api, Client, Dispatch, Rejection};
+use covey::{Api, Dispatch, Rejection, Tenant};
 use tracing::{debug, warn};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -31,7 +31,7 @@ impl RequestContext {
     pub(crate) fn enter(
         frontend: &Arc<Frontend>,
         record: &Arc<RequestRecord>,
-        tenant: Client,
+        tenant: Tenant,
         key: Option<KeyGuard>,
     ) -> Result<Self, Fault> {
         Ok(Self {

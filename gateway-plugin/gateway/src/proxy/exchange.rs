@@ -303,7 +303,7 @@ async fn hold_until_output(
 /// need the tokenizer threads. See `chat_completion_stream_generator` in
 /// <https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/openai/chat_completion/serving.py>.
 async fn read_past_role(data: &mut Bytes, body: &mut ResponseBody) -> Result<(), AttemptError> {
-    let mut output = Output::of(Api::Chat);
+    let mut output = Output::for_api(Api::Chat);
     let mut parsed_len = 0;
 
     while data.len() <= ROLE_BYTES_MAX {

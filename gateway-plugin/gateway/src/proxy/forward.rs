@@ -14,7 +14,7 @@ use axum::http::header::{ACCEPT_ENCODING, USER_AGENT};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Version};
 use bytes::Bytes;
-use covey::{Client, Dispatch, Failure, Lease, LimitReached, Rejection, Work};
+use covey::{Dispatch, Failure, Lease, LimitReached, Rejection, Tenant, Work};
 use covey_router::Decision;
 use covey_router::engine::EngineKind;
 use covey_router::fleet::Worker;
@@ -36,7 +36,7 @@ use super::rules::Rules;
 use super::worker_body::WorkerBody;
 use super::{commands, cors, models, prefill, websocket};
 use crate::config::Config;
-use crate::http::connections::Slot;
+use crate::http::connections::ConnectionPermit;
 use crate::http::fault::{self, Fault, error, text};
 use crate::http::headers::{self, Authorization};
 use crate::http::keys::Key;
@@ -53,7 +53,7 @@ const DESCRIPTION_POLL: Duration = Duration::from_millis(20);
 /// Handles a client request. CORS preflights and health probes are served here, without authentication.
 pub(crate) async fn handle(
     frontend: &Arc<Frontend>,
-    connection: &Slot,
+    connection: &ConnectionPermit,
     request: Request<Incoming>,
 ) -> Response {
     let config = frontend.config.load_full();
@@ -112,7 +112,7 @@ pub(crate) fn rejected<B: From<String>>(method: &Method, path: &str) -> axum::ht
 /// Authenticates, admits and serves a request, then adds the request ID and rate limit headers to the response.
 async fn forward(
     frontend: &Arc<Frontend>,
-    connection: &Slot,
+    connection: &ConnectionPermit,
     route: Route,
     request: Request<Incoming>,
 ) -> Response {
@@ -153,7 +153,7 @@ async fn forward(
 /// Checks the tenant's rate limits and the gateway's request limit. The error is the response for the client.
 fn admit(
     frontend: &Arc<Frontend>,
-    connection: &Slot,
+    connection: &ConnectionPermit,
     record: &Arc<RequestRecord>,
     key: Option<&Key>,
 ) -> Result<RequestContext, Box<Response>> {
@@ -162,8 +162,8 @@ fn admit(
         .transpose()
         .map_err(|limit| limit_reached(record, limit))?;
     let tenant = match &guard {
-        Some(guard) => guard.settings().client(),
-        None => Client::ANONYMOUS,
+        Some(guard) => guard.settings().tenant(),
+        None => Tenant::ANONYMOUS,
     };
 
     // A valid request protects its connection from being evicted at the connection limit.
@@ -244,7 +244,7 @@ async fn route_request(
         Ok(prepared) => prepared,
         Err(fault) => return context.record.refuse(fault),
     };
-    context.record.requested(router, &request);
+    context.record.on_parsed(router, &request);
     if matches!(outgoing.body, Upload::Streamed(_))
         && !can_route_streamed_body(&request, config, router)
     {
@@ -309,7 +309,7 @@ async fn prepare(
         key: context.in_flight.key().cloned(),
         is_multi_tenant: config.keys.len() > 1,
         removes_transfers: !config.allows_transfer_fields,
-        has_prefill_workers: context.frontend.router.roster().has_transfers(),
+        has_prefill_workers: context.frontend.router.fleet_snapshot().has_transfers(),
     };
     let client_sent_id = parts.headers.contains_key(headers::REQUEST_ID);
     rules.edit_headers(&mut parts.headers);
@@ -401,7 +401,7 @@ fn can_route_streamed_body(
 ) -> bool {
     match &request.model {
         Some(name) => !config.aliases.contains_key(name),
-        None => router.roster().models().pools().len() <= 1,
+        None => router.fleet_snapshot().models().pools().len() <= 1,
     }
 }
 

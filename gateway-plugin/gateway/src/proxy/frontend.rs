@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use covey::Client;
+use covey::Tenant;
 use covey_router::Router;
 
 use super::in_flight::InFlight;
@@ -28,7 +28,7 @@ pub(crate) struct Frontend {
 
 impl Frontend {
     /// Counts a request as in flight. Returns `None` if its tenant has used up its fair share of `limits.requests`.
-    pub(super) fn enter(&self, tenant: Client, key: Option<KeyGuard>) -> Option<Arc<InFlight>> {
+    pub(super) fn enter(&self, tenant: Tenant, key: Option<KeyGuard>) -> Option<Arc<InFlight>> {
         let allocation = self.budgets.requests.take_one(tenant.id)?;
         let gauge = self.telemetry.counters.in_flight.clone();
         Some(Arc::new(InFlight::new(tenant, key, allocation, gauge)))

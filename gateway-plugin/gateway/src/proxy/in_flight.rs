@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use covey::Client;
+use covey::Tenant;
 use prometheus_client::metrics::gauge::Gauge;
 
 use crate::config::ApiKey;
@@ -12,7 +12,7 @@ use crate::http::keys::KeyGuard;
 /// Counts a request as in flight until dropped.
 #[derive(Debug)]
 pub(super) struct InFlight {
-    pub(super) tenant: Client,
+    pub(super) tenant: Tenant,
     pub(super) key: Option<KeyGuard>,
     gauge: Gauge,
     _allocation: Allocation,
@@ -20,7 +20,7 @@ pub(super) struct InFlight {
 
 impl InFlight {
     pub(super) fn new(
-        tenant: Client,
+        tenant: Tenant,
         key: Option<KeyGuard>,
         allocation: Allocation,
         gauge: Gauge,

@@ -19,7 +19,7 @@ pub(crate) fn respond<B: From<String>>(
     key: Option<&Arc<ApiKey>>,
     id: Option<&str>,
 ) -> Option<Response<B>> {
-    let roster = frontend.router.roster();
+    let roster = frontend.router.fleet_snapshot();
     let config = frontend.config.load();
     let models = roster.models();
     let created = frontend.lifecycle.started_unix;

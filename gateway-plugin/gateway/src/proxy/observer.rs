@@ -48,7 +48,7 @@ impl Observer {
     pub(crate) fn new(context: &RequestContext, lease: Lease) -> Self {
         Self {
             stage: context.record.spans.first_byte(lease.worker().id()),
-            attempt: context.record.sent(lease.decision()),
+            attempt: context.record.start_attempt(lease.decision()),
             status: None,
             failure: None,
             is_compressed: false,
@@ -290,7 +290,7 @@ impl Observer {
             self.attempt.first_token.get_or_init(|| now);
             // Close the old span before opening the new one, so that they do not overlap.
             self.stage = Span::none();
-            self.stage = self.context.record.spans.answer();
+            self.stage = self.context.record.spans.response();
         }
     }
 
@@ -390,7 +390,7 @@ impl Observer {
             } else {
                 None
             },
-            tokens: Tokens::of(&lease),
+            tokens: Tokens::from_lease(&lease),
             is_unread: self.is_compressed || (processed_prompt && output.is_partial()),
         });
         self.context.record.add_output(&lease);

@@ -132,7 +132,7 @@ impl Prefilled {
 
     /// Returns the status of an error event in the first response chunk, if there is one.
     pub(crate) fn error_status(&self, first: &[u8]) -> Option<u16> {
-        let mut output = Output::of(self.api);
+        let mut output = Output::for_api(self.api);
         output.read(first, false);
         output.error_status()
     }

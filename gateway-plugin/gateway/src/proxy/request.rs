@@ -171,7 +171,7 @@ fn finish_and_authorize(
     head: &Head<'_>,
     checked: Checked,
 ) -> Result<(), Fault> {
-    request.client = context.in_flight.tenant;
+    request.tenant = context.in_flight.tenant;
     if !checked.has_priority
         && let Some(key) = &rules.key
     {
@@ -222,7 +222,7 @@ fn allows_model(key: &ApiKey, context: &RequestContext, request: &Request) -> bo
         return true;
     }
 
-    let roster = context.frontend.router.roster();
+    let roster = context.frontend.router.fleet_snapshot();
     let config = context.frontend.config.load();
     let requested = request.model.as_deref();
     let resolved = roster.models().find(requested);
@@ -233,12 +233,12 @@ fn allows_model(key: &ApiKey, context: &RequestContext, request: &Request) -> bo
 
 /// Returns the engine type to assume when checking cache salt support, or `None` if the model has no workers.
 fn engine(router: &Router, request: &Request) -> Option<&'static covey_router::engine::EngineKind> {
-    let roster = router.roster();
+    let roster = router.fleet_snapshot();
     let model = roster.models().find(request.model.as_deref())?;
 
     // Any worker in a mixed pool could get the request, so assume the worst: an engine that ignores the salt.
     let mut kinds = roster
-        .of(model.workers())
+        .resolve(model.workers())
         .map(|worker| worker.description().engine);
     let unsalted = kinds.find(|kind| !kind.reads_cache_salt);
     (!model.workers().is_empty()).then(|| unsalted.unwrap_or(model.pool().engine()))

@@ -66,7 +66,8 @@ impl SilenceTimeout {
     /// down still finishes its requests after it has failed them or is no longer checked.
     fn probe(&self) {
         // A busy engine may respond to a metrics scrape sooner than to a health check.
-        self.worker.want(covey_router::fleet::Probe::Metrics);
+        self.worker
+            .request_probe(covey_router::fleet::Probe::Metrics);
 
         let router = Arc::clone(&self.router);
         let upstream = Arc::clone(&self.upstream);

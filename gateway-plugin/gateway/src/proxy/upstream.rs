@@ -10,7 +10,7 @@ use std::time::Duration;
 use axum::http::header::{HOST, HeaderValue};
 use axum::http::uri::{Scheme, Uri};
 use axum::http::{Request, Response};
-use covey::internal::is_local;
+use covey::internal::is_local_resource_error;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::connect::HttpConnector;
 use rustls::{ClientConfig, RootCertStore};
@@ -134,7 +134,7 @@ impl Upstream {
 
 /// Classifies a failure to connect. Running out of local resources, such as ports, is not the worker's fault.
 fn connect_error(error: &(dyn Error + 'static)) -> SendError {
-    let fault = if is_local(error) {
+    let fault = if is_local_resource_error(error) {
         Fault::Resources
     } else {
         Fault::Connect

@@ -91,7 +91,7 @@ impl Reloader {
         let config = self.config.load();
         self.keys.replace(&config.keys);
         for key in &config.keys {
-            key.limits.apply(self.covey.router(), key.client());
+            key.limits.apply(self.covey.router(), key.tenant());
         }
 
         self.services.reloaded.notify_one();

@@ -130,8 +130,7 @@ pub(crate) struct Tokens {
 impl Tokens {
     /// Returns the token counts that the router's `lease` observed in the response. Missing counts are estimated only
     /// if the worker generated output.
-    #[deprecated = "later:of->from_lease"]
-    pub(crate) fn of(lease: &Lease) -> Self {
+    pub(crate) fn from_lease(lease: &Lease) -> Self {
         let counts = lease.output().tokens();
         let reported_prompt = counts.reported_prompt(lease.request());
         let cached = lease.output().usage().and_then(|usage| usage.cached_tokens);

@@ -59,8 +59,7 @@ impl Decisions {
 
     /// Returns a request's decisions, oldest first. There is one per worker tried.
     #[must_use]
-    #[deprecated = "later:of_request->for_request"]
-    pub fn of_request(&self, id: &str) -> Vec<DecisionView> {
+    pub fn for_request(&self, id: &str) -> Vec<DecisionView> {
         self.latest(PER_REQUEST_MAX, |attempt| attempt.request_id.as_str() == id)
     }
 

@@ -93,7 +93,7 @@ impl RequestRecord {
         let route = api.map_or(OTHER_ROUTE, Api::path);
         Arc::new(Self {
             telemetry: Arc::clone(telemetry),
-            id: telemetry.request_ids.of(headers),
+            id: telemetry.request_ids.for_request(headers),
             spans: Spans::new(route, headers),
             route,
             key,
@@ -111,9 +111,8 @@ impl RequestRecord {
     }
 
     /// Records the parsed request: its model, its SLO and the pool whose statistics it counts toward.
-    #[deprecated = "later:requested->on_parsed"]
-    pub(crate) fn requested(&self, router: &Router, request: &Request) {
-        let roster = router.roster();
+    pub(crate) fn on_parsed(&self, router: &Router, request: &Request) {
+        let roster = router.fleet_snapshot();
         let models = roster.models();
         let card = models
             .find(request.model.as_deref())
@@ -137,8 +136,7 @@ impl RequestRecord {
     }
 
     /// Records that the request is being sent to a worker. The caller stores the result in the returned attempt.
-    #[deprecated = "later:sent->start_attempt"]
-    pub(crate) fn sent(&self, decision: &Arc<Decision>) -> Arc<Attempt> {
+    pub(crate) fn start_attempt(&self, decision: &Arc<Decision>) -> Arc<Attempt> {
         let attempt = Arc::new(Attempt::new(
             self.id.clone(),
             self.key.as_ref().map(|key| Arc::clone(&key.name)),
@@ -188,7 +186,7 @@ impl RequestRecord {
     /// Adds the finished request to the dashboard statistics for its pool, tenant and workers.
     fn count_results(&self, summary: &Summary<'_>) {
         let mut ended = Ended {
-            key: self.key.as_ref().map(|key| &*key.name),
+            tenant: self.key.as_ref().map(|key| &*key.name),
             ..summary.for_client()
         };
 
@@ -197,21 +195,24 @@ impl RequestRecord {
             && let Some(fingerprints) = &summary.facts.fingerprints
             && let Some(decision) = ended.decision
         {
-            let tenant_hash = xxh3_64(ended.key.unwrap_or_default().as_bytes());
-            ended.repeated_share =
+            let tenant_hash = xxh3_64(ended.tenant.unwrap_or_default().as_bytes());
+            ended.repeated_fraction =
                 self.telemetry
                     .repeats
                     .compare(tenant_hash, fingerprints, decision);
         }
 
-        let is_rejected = matches!(ended.fate, Fate::Broken(_) | Fate::Shed(_) | Fate::Limited);
+        let is_rejected = matches!(
+            ended.fate,
+            Fate::Broken(_) | Fate::Shed(_) | Fate::RateLimited
+        );
         let mut results = self.telemetry.results.lock();
         match &summary.facts.target {
             Target::Pool(model) => results.count(Some(model), &ended),
             Target::NoPools => results.count(None, &ended),
             // An inference request that was rejected before parsing still counts, although its model is unknown.
             Target::Unread if is_rejected && self.route != OTHER_ROUTE => {
-                results.count_unread(&ended)
+                results.count_without_model(&ended)
             }
             Target::Unread | Target::UnknownModel | Target::NoWork => return,
         }

@@ -40,7 +40,7 @@ impl RepeatDetector {
             .ok()?;
 
         // A panic while parsing the prompt must not fail the request (I11).
-        let sample = catch_unwind(|| Fingerprints::of(api, body)).ok()?;
+        let sample = catch_unwind(|| Fingerprints::from_body(api, body)).ok()?;
         self.next_sample_us.fetch_max(
             now_us + PAUSE_US_PER_HASH * sample.hashes.len() as u64,
             Ordering::Relaxed,
@@ -57,7 +57,7 @@ impl RepeatDetector {
         decision: &Decision,
     ) -> Option<f64> {
         let known_fraction =
-            decision.origin?.known_tokens as f64 / decision.prompt_tokens.max(1) as f64;
+            decision.miss_evidence?.known_tokens as f64 / decision.prompt_tokens.max(1) as f64;
         Some(self.repeated_fraction(tenant_hash, sample, known_fraction))
     }
 
@@ -112,7 +112,7 @@ mod tests {
             serde_json::json!({"messages": [{"role": "system", "content": text}]}).to_string();
         repeats.repeated_fraction(
             tenant_hash,
-            &Fingerprints::of(Api::Chat, body.as_bytes()),
+            &Fingerprints::from_body(Api::Chat, body.as_bytes()),
             known_fraction,
         )
     }

@@ -69,8 +69,7 @@ impl Spans {
     }
 
     /// Starts the span for the rest of the response.
-    #[deprecated = "later:answer->response"]
-    pub(crate) fn answer(&self) -> Span {
+    pub(crate) fn response(&self) -> Span {
         debug_span!(target: DECISION_TARGET, parent: &self.request, "response", otel.status_code = Empty, covey.fault = Empty)
     }
 

@@ -151,10 +151,10 @@ impl<'a> Summary<'a> {
             // The gateway shed the request under overload.
             (Some(error), 429) => Fate::Shed(error),
             (Some(error), _) => Fate::Broken(error),
-            (None, CLIENT_CLOSED) => Fate::Left,
+            (None, CLIENT_CLOSED) => Fate::Disconnected,
             (None, ..400) => Fate::Completed,
             // The tenant exceeded a rate limit or quota.
-            (None, _) if self.fault == Some(Fault::KeyLimit) => Fate::Limited,
+            (None, _) if self.fault == Some(Fault::KeyLimit) => Fate::RateLimited,
             (None, 429) => Fate::Shed("status 429"),
             (None, _) => Fate::Invalid,
         };
@@ -184,7 +184,7 @@ impl<'a> Summary<'a> {
         let result = attempt.result.get()?;
         let fate = match result.ending {
             Ending::Completed | Ending::Unread => Fate::Completed,
-            Ending::Aborted => Fate::Left,
+            Ending::Aborted => Fate::Disconnected,
             // A status below 500 blames the request, not the worker.
             Ending::Refused if result.status < Some(500) => Fate::Invalid,
             Ending::Refused | Ending::Failed(_) => Fate::Broken(""),

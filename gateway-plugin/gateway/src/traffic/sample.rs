@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use covey::{Client, Lease, Request, Work};
+use covey::{Lease, Request, Tenant, Work};
 use covey_crdt::hash::BlockHash;
 use covey_mesh::inspection::Hex64;
 use covey_router::fleet::ModelCard;
@@ -34,11 +34,11 @@ impl Sample {
         }
 
         let key = request.prompt.key();
-        let tenant_id = request.client.id;
+        let tenant_id = request.tenant.id;
         let line = TracedRequest {
             model: card.map(|card| ModelCard::base(&card.base).id()),
             session: request.session.map(Hex64),
-            client: (tenant_id != Client::ANONYMOUS.id).then_some(Hex64(tenant_id)),
+            client: (tenant_id != Tenant::ANONYMOUS.id).then_some(Hex64(tenant_id)),
             prompt_tokens: request.prompt.tokens(),
             prompt_blocks: key.length().units() as f64 / f64::from(key.keyspace().block_units),
             ..TracedRequest::default()
@@ -54,7 +54,10 @@ impl Sample {
     pub(crate) fn ended(&mut self, lease: &Lease) {
         self.line.prompt_tokens = lease.decision().prompt_tokens;
         if self.line.model.is_some() {
-            self.chain = lease.request().prompt.blocks_with(lease.output().answer());
+            self.chain = lease
+                .request()
+                .prompt
+                .blocks_with(lease.output().completion());
         }
     }
 

@@ -1,4 +1,4 @@
-//! [`Answer`] accumulates the text, reasoning and tool calls that a model generates.
+//! [`Completion`] accumulates the text, reasoning and tool calls that a model generates.
 //!
 //! The engine caches its output along with the prompt, and the client sends that output back in the next turn. The
 //! gateway collects it to predict the next turn's prefix. Collection stops for good at the size limit or at the first
@@ -7,8 +7,7 @@
 use serde_json::Value;
 
 /// The most output that is collected per response, in bytes. Truncated output is still a prefix of the next turn.
-#[deprecated = "later:ANSWER_BYTES_MAX->COMPLETION_BYTES_MAX"]
-pub const ANSWER_BYTES_MAX: usize = 4 << 20;
+pub const COMPLETION_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of tool calls in a response.
 const CALLS_MAX: usize = 256;
 
@@ -62,8 +61,7 @@ impl Item {
 
 /// The generated output that has been received so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[deprecated = "later:Answer->Completion"]
-pub struct Answer {
+pub struct Completion {
     pub(super) reasoning: String,
     pub(super) content: String,
     pub(super) calls: Vec<Call>,
@@ -75,23 +73,21 @@ pub struct Answer {
     is_closed: bool,
 }
 
-impl Answer {
+impl Completion {
     /// Returns the size of the collected output, in bytes.
     pub(crate) const fn memory_bytes(&self) -> usize {
         self.bytes
     }
 
     /// Appends generated text.
-    #[deprecated = "later:content->push_content"]
-    pub fn content(&mut self, text: &str) {
+    pub fn push_content(&mut self, text: &str) {
         if self.try_reserve(text.len()) {
             self.content.push_str(text);
         }
     }
 
     /// Appends the IDs of generated tokens, for engines that report them.
-    #[deprecated = "later:token_ids->push_token_ids"]
-    pub fn token_ids(&mut self, ids: &[u32]) {
+    pub fn push_token_ids(&mut self, ids: &[u32]) {
         if self.try_reserve(size_of_val(ids)) {
             self.token_ids.extend_from_slice(ids);
         }
@@ -107,16 +103,14 @@ impl Answer {
     }
 
     /// Appends reasoning text.
-    #[deprecated = "later:reasoning->push_reasoning"]
-    pub fn reasoning(&mut self, text: &str) {
+    pub fn push_reasoning(&mut self, text: &str) {
         if self.try_reserve(text.len()) {
             self.reasoning.push_str(text);
         }
     }
 
     /// Merges `delta` into the tool call at its index.
-    #[deprecated = "later:tool_call->push_tool_call"]
-    pub fn tool_call(&mut self, delta: &ToolCallDelta) {
+    pub fn push_tool_call(&mut self, delta: &ToolCallDelta) {
         if delta.index >= CALLS_MAX {
             self.close();
             return;
@@ -200,7 +194,7 @@ impl Answer {
 
     /// Counts `bytes` against the size limit, and returns whether they may be stored.
     fn try_reserve(&mut self, bytes: usize) -> bool {
-        self.is_closed |= self.bytes + bytes > ANSWER_BYTES_MAX;
+        self.is_closed |= self.bytes + bytes > COMPLETION_BYTES_MAX;
         if !self.is_closed {
             self.bytes += bytes;
         }

@@ -26,8 +26,7 @@ pub struct Fingerprints {
 impl Fingerprints {
     /// Fingerprints the prompt in a request body. This is several times slower than computing its block hashes.
     #[must_use]
-    #[deprecated = "later:of->from_body"]
-    pub fn of(api: Api, bytes: &[u8]) -> Self {
+    pub fn from_body(api: Api, bytes: &[u8]) -> Self {
         let document = Document::scan(bytes);
         let body = Body::parse(api, document.root());
 

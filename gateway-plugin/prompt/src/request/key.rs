@@ -30,8 +30,12 @@ impl RequestKey {
     /// # Panics
     /// If the unit of `keyspace` is tokens, or if it was created for a different hash key.
     #[must_use]
-    #[deprecated = "later:of_bytes->from_bytes"]
-    pub fn of_bytes(keyspace: &Arc<Keyspace>, key: &HashKey, salt: &[u8], rendered: &[u8]) -> Self {
+    pub fn from_bytes(
+        keyspace: &Arc<Keyspace>,
+        key: &HashKey,
+        salt: &[u8],
+        rendered: &[u8],
+    ) -> Self {
         assert_eq!(
             keyspace.unit,
             Unit::Bytes,
@@ -50,8 +54,7 @@ impl RequestKey {
     /// # Panics
     /// If the unit of `keyspace` is bytes, or if it was created for a different hash key.
     #[must_use]
-    #[deprecated = "later:of_tokens->from_tokens"]
-    pub fn of_tokens(
+    pub fn from_tokens(
         keyspace: &Arc<Keyspace>,
         key: &HashKey,
         scope: Scope<'_>,
@@ -63,7 +66,7 @@ impl RequestKey {
             "token ids belong to a token keyspace"
         );
 
-        let mut hasher = scope.begin(keyspace, key);
+        let mut hasher = scope.hasher(keyspace, key);
         let mut chain = Vec::with_capacity(tokens.len() / keyspace.block_units as usize + 1);
         hasher.tokens(tokens, &mut chain);
 
@@ -236,7 +239,7 @@ mod tests {
     fn the_affinity_key_is_equal_in_later_turns() {
         let (keyspace, key) = (keyspace(Unit::Bytes, 16), HashKey::ZERO);
         let text: Vec<u8> = (0..16 * 200_u32).map(|n| (n * n / 7) as u8).collect();
-        let of = |blocks: usize| RequestKey::of_bytes(&keyspace, &key, b"", &text[..16 * blocks]);
+        let of = |blocks: usize| RequestKey::from_bytes(&keyspace, &key, b"", &text[..16 * blocks]);
         let named = |blocks: usize| of(blocks).affinity_key(0);
         assert_eq!([0, 1].map(named), [None, None]);
         for (blocks, affinity_key) in [
@@ -261,9 +264,9 @@ mod tests {
     fn a_response_continues_the_chain_of_its_prompt() {
         let keyspace = keyspace(Unit::Bytes, 16);
         let text: Vec<u8> = (0..200).collect();
-        let whole = RequestKey::of_bytes(&keyspace, &HashKey::ZERO, b"", &text);
+        let whole = RequestKey::from_bytes(&keyspace, &HashKey::ZERO, b"", &text);
         for cut in [1, 15, 16, 17, 100, 199] {
-            let prompt = RequestKey::of_bytes(&keyspace, &HashKey::ZERO, b"", &text[..cut]);
+            let prompt = RequestKey::from_bytes(&keyspace, &HashKey::ZERO, b"", &text[..cut]);
             assert_eq!(
                 prompt.extended(&text[cut..]),
                 *whole.chain(),
@@ -276,12 +279,12 @@ mod tests {
     #[test]
     fn the_last_token_is_never_reusable() {
         let bytes =
-            RequestKey::of_bytes(&keyspace(Unit::Bytes, 256), &HashKey::ZERO, b"", &[7; 512]);
+            RequestKey::from_bytes(&keyspace(Unit::Bytes, 256), &HashKey::ZERO, b"", &[7; 512]);
         assert_eq!((bytes.prompt_tokens(), bytes.chain().len()), (128, 2));
         assert_eq!(bytes.reusable_tokens(1), 64);
         assert_eq!(bytes.reusable_tokens(2), 127);
         assert_eq!(bytes.reusable_tokens(900), 127);
-        let tokens = RequestKey::of_tokens(
+        let tokens = RequestKey::from_tokens(
             &keyspace(Unit::Tokens, 16),
             &HashKey::ZERO,
             Scope::default(),
@@ -291,7 +294,7 @@ mod tests {
             (tokens.reusable_tokens(0), tokens.reusable_tokens(2)),
             (0, 32)
         );
-        let even = RequestKey::of_tokens(
+        let even = RequestKey::from_tokens(
             &keyspace(Unit::Tokens, 16),
             &HashKey::ZERO,
             Scope::default(),
@@ -302,7 +305,7 @@ mod tests {
             (32, 16),
             "engines reuse whole blocks alone"
         );
-        let empty = RequestKey::of_bytes(&keyspace(Unit::Bytes, 256), &HashKey::ZERO, b"", b"");
+        let empty = RequestKey::from_bytes(&keyspace(Unit::Bytes, 256), &HashKey::ZERO, b"", b"");
         assert_eq!((empty.prompt_tokens(), empty.reusable_tokens(3)), (1, 0));
     }
 
@@ -319,7 +322,7 @@ mod tests {
             (None, Some("s")),
             (Some("lora"), Some("s")),
         ] {
-            let key = RequestKey::of_tokens(
+            let key = RequestKey::from_tokens(
                 &keyspace,
                 &HashKey::ZERO,
                 Scope { adapter, salt },
@@ -338,6 +341,6 @@ mod tests {
     #[test]
     #[should_panic(expected = "byte keyspace")]
     fn bytes_are_never_judged_in_tokens() {
-        let _ = RequestKey::of_bytes(&keyspace(Unit::Tokens, 16), &HashKey::ZERO, b"", b"text");
+        let _ = RequestKey::from_bytes(&keyspace(Unit::Tokens, 16), &HashKey::ZERO, b"", b"text");
     }
 }

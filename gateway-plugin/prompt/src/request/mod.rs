@@ -38,7 +38,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 pub use self::api::Api;
 use self::body::Body;
-pub use self::completion::{ANSWER_BYTES_MAX, Answer, ToolCallDelta};
+pub use self::completion::{COMPLETION_BYTES_MAX, Completion, ToolCallDelta};
 pub use self::fingerprints::Fingerprints;
 pub(crate) use self::input_estimate::AUDIO_TOKENS_PER_SECOND;
 use self::json::Document;
@@ -53,7 +53,7 @@ pub use self::tokenize_error::TokenizeError;
 pub use self::tokenizer::Tokenizer;
 #[cfg(feature = "tokens")]
 pub use self::tokenizer::{LoadTokenizer, TokenizerOptions};
-pub use self::view::AnswerForm;
+pub use self::view::CompletionForm;
 use self::view::Prompts;
 
 /// An allowance for the tokens that a chat template adds to a prompt.
@@ -82,8 +82,7 @@ pub struct Request {
     /// Requests with lower numbers leave the queue first.
     pub priority: i32,
     /// The tenant that sent the request.
-    #[deprecated = "later:client->tenant"]
-    pub client: Client,
+    pub tenant: Tenant,
     /// The ID of a stored response that the request continues or reads. Only one worker has that response.
     pub stored_response: Option<String>,
     /// The kind of work that the engine has to do.
@@ -133,7 +132,7 @@ impl Request {
             is_stream: false,
             session: None,
             priority: 0,
-            client: Client::ANONYMOUS,
+            tenant: Tenant::ANONYMOUS,
             stored_response: None,
             work: Work::Generation,
             is_repeatable: true,
@@ -313,25 +312,23 @@ impl Request {
 /// The party that rate limits and fair queueing apply to. A tenant usually corresponds to one API key.
 #[derive(Clone, Copy, Debug, PartialEq)]
 #[non_exhaustive]
-#[deprecated = "later:Client->Tenant"]
-pub struct Client {
+pub struct Tenant {
     /// A unique ID, which must be the same on all gateways. Queue capacity and stored responses are tracked per ID.
     pub id: u64,
     /// The most urgent priority that the tenant may request. Lower numbers are more urgent.
     pub priority_min: i32,
     /// Whether this is the gateway's only tenant, in which case it may use the entire queue capacity.
-    #[deprecated = "later:is_alone->is_single_tenant"]
-    pub is_alone: bool,
+    pub is_single_tenant: bool,
     /// The tenant's weight in weighted fair queueing among requests of equal priority. Must be positive. Defaults to 1.
     pub weight: f64,
 }
 
-impl Client {
+impl Tenant {
     /// The tenant that all requests belong to when the gateway has no API keys.
     pub const ANONYMOUS: Self = Self {
         id: 0,
         priority_min: i32::MIN,
-        is_alone: true,
+        is_single_tenant: true,
         weight: 1.0,
     };
 
@@ -340,7 +337,7 @@ impl Client {
     pub const fn new(id: u64) -> Self {
         Self {
             id,
-            is_alone: false,
+            is_single_tenant: false,
             ..Self::ANONYMOUS
         }
     }

@@ -19,10 +19,10 @@ use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::scope::Scope;
 
 use super::body::Body;
-use super::completion::Answer;
+use super::completion::Completion;
 use super::json::Json;
 use super::key::{KeyBuilder, RequestKey};
-use super::view::{self, AnswerForm, Prompts};
+use super::view::{self, CompletionForm, Prompts};
 use super::{Api, RequestKind, TokenizeError, Tokenizer};
 use crate::EngineDialect;
 
@@ -92,7 +92,7 @@ pub struct Prompt {
 /// What the client sent, which determines how the generated output extends the hash chain.
 #[derive(Debug)]
 enum Form {
-    Text(AnswerForm),
+    Text(CompletionForm),
     /// Token IDs. The tokenizer encodes the output if the engine does not report the output IDs.
     Ids(Option<Arc<Tokenizer>>),
     /// Token IDs that do not fully describe the engine's prompt: a batch, a truncated body, or IDs combined with media
@@ -104,14 +104,18 @@ impl Prompt {
     /// Wraps a key that was computed elsewhere. Generated text does not extend such a prompt.
     pub(super) fn hashed(key: RequestKey) -> Self {
         match key.keyspace().unit {
-            Unit::Bytes => Self::new(key, Form::Text(AnswerForm::Opaque), RequestKind::Completion),
+            Unit::Bytes => Self::new(
+                key,
+                Form::Text(CompletionForm::Opaque),
+                RequestKind::Completion,
+            ),
             Unit::Tokens => Self::new(key, Form::Ids(None), RequestKind::TokenIds),
         }
     }
 
     /// Creates an empty prompt, for a request that cannot be looked up in the index.
     pub(super) fn unread(format: &PromptFormat) -> Self {
-        let key = RequestKey::of_bytes(&format.text_keyspace, &format.hash_key, b"", b"");
+        let key = RequestKey::from_bytes(&format.text_keyspace, &format.hash_key, b"", b"");
         Self {
             is_scorable: false,
             ..Self::hashed(key)
@@ -182,7 +186,7 @@ impl Prompt {
         format: &PromptFormat,
     ) -> Self {
         let (keyspace, mut hasher) = match &format.token_keyspace {
-            Some(keyspace) => (keyspace, scope.begin(keyspace, &format.hash_key)),
+            Some(keyspace) => (keyspace, scope.hasher(keyspace, &format.hash_key)),
             None => (&format.text_keyspace, text_hasher(body, format)),
         };
 
@@ -240,7 +244,7 @@ impl Prompt {
 
         match ids {
             Ok(ids) => {
-                let key = RequestKey::of_tokens(keyspace, &format.hash_key, scope, &ids);
+                let key = RequestKey::from_tokens(keyspace, &format.hash_key, scope, &ids);
                 self.tokenized = Some(key);
                 self.tokenize_us = Some(now_us() - start_us);
             }
@@ -313,7 +317,7 @@ impl Prompt {
     }
 
     /// Returns the hash chain of the prompt followed by the generated `output`.
-    pub fn extended(&self, output: &Answer) -> Arc<[BlockHash]> {
+    pub fn extended(&self, output: &Completion) -> Arc<[BlockHash]> {
         match &self.form {
             Form::Text(form) => self.key.extended(&form.render(output)),
             // Tokenize the output only if the engine reported no IDs, because re-encoding text is less accurate.
@@ -331,7 +335,7 @@ impl Prompt {
 
     /// Like [`Self::extended`], but leaves out the output if tokenizing it would be slow.
     #[must_use]
-    pub fn blocks_with(&self, output: &Answer) -> Arc<[BlockHash]> {
+    pub fn blocks_with(&self, output: &Completion) -> Arc<[BlockHash]> {
         if self.is_slow_to_extend(output) {
             return Arc::clone(self.key.chain());
         }
@@ -339,7 +343,7 @@ impl Prompt {
     }
 
     /// Returns whether extending the prompt would delay other requests.
-    pub fn is_slow_to_extend(&self, output: &Answer) -> bool {
+    pub fn is_slow_to_extend(&self, output: &Completion) -> bool {
         matches!(self.form, Form::Ids(Some(_))) && output.content.len() > SHORT_OUTPUT_BYTES_MAX
     }
 }

@@ -7,7 +7,7 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::EventSummary;
-use crate::request::{Answer, ToolCallDelta};
+use crate::request::{Completion, ToolCallDelta};
 
 /// One stream event, or a whole non-streaming body.
 #[derive(Deserialize)]
@@ -91,7 +91,7 @@ impl UsageOnly {
 impl Chunk {
     /// Appends the chunk's output to `completion`, and returns its status and usage. Only the first choice is
     /// collected, because a conversation continues with a single response.
-    pub(super) fn read(self, completion: &mut Answer) -> EventSummary {
+    pub(super) fn read(self, completion: &mut Completion) -> EventSummary {
         let choices = self.choices.unwrap_or_default();
 
         // Most errors are nested in an `error` field, but older engines send the error object at the top level.
@@ -189,17 +189,17 @@ impl Choice {
     }
 
     /// Appends the choice's reasoning, text, tool calls and token IDs to `completion`.
-    fn read(self, completion: &mut Answer) {
+    fn read(self, completion: &mut Completion) {
         if let Some(delta) = self.delta.or(self.message) {
             let reasoning = delta.reasoning_content.or(delta.reasoning);
-            completion.reasoning(reasoning.as_deref().unwrap_or_default());
-            completion.content(delta.content.as_deref().unwrap_or_default());
+            completion.push_reasoning(reasoning.as_deref().unwrap_or_default());
+            completion.push_content(delta.content.as_deref().unwrap_or_default());
 
             for (position, call) in delta.tool_calls.into_iter().flatten().enumerate() {
                 let (name, arguments) = call
                     .function
                     .map_or((None, None), |function| (function.name, function.arguments));
-                completion.tool_call(&ToolCallDelta {
+                completion.push_tool_call(&ToolCallDelta {
                     index: call.index.unwrap_or(position),
                     id: call.id,
                     name,
@@ -208,8 +208,8 @@ impl Choice {
             }
         }
 
-        completion.content(self.text.as_deref().unwrap_or_default());
-        completion.token_ids(self.token_ids.as_deref().unwrap_or_default());
+        completion.push_content(self.text.as_deref().unwrap_or_default());
+        completion.push_token_ids(self.token_ids.as_deref().unwrap_or_default());
 
         if self.finish_reason.is_some() {
             completion.finish();

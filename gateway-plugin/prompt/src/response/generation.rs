@@ -7,7 +7,7 @@
 use memchr::memchr_iter;
 
 use super::EventSummary;
-use crate::request::Answer;
+use crate::request::Completion;
 use crate::request::json::{Document, Json};
 
 /// The parser state for one response.
@@ -22,7 +22,7 @@ impl Generation {
     /// whose token counts are summed.
     ///
     /// Incremental output is appended to `completion` immediately. Cumulative output is held until [`Self::flush`].
-    pub(super) fn read(&mut self, data: &[u8], completion: &mut Answer) -> EventSummary {
+    pub(super) fn read(&mut self, data: &[u8], completion: &mut Completion) -> EventSummary {
         let mut summary = EventSummary::default();
         let document = Document::scan(data);
         let results =
@@ -70,7 +70,7 @@ impl Generation {
     }
 
     /// Appends the held cumulative event, if any, to `completion`.
-    pub(super) fn flush(&mut self, completion: &mut Answer) {
+    pub(super) fn flush(&mut self, completion: &mut Completion) {
         if self.cumulative.is_empty() {
             return;
         }
@@ -88,12 +88,12 @@ fn add_count(sum: &mut Option<u64>, count: Json<'_>) {
 }
 
 /// Decodes one result, and appends its text and token IDs to `completion`.
-fn append(result: Json<'_>, completion: &mut Answer) {
+fn append(result: Json<'_>, completion: &mut Completion) {
     let [text, ids, meta] = result.fields(["text", "output_ids", "meta_info"]);
 
     // An engine without a tokenizer sends no text.
-    completion.content(&serde_json::from_slice::<String>(text.bytes()).unwrap_or_default());
-    completion.token_ids(&serde_json::from_slice::<Vec<u32>>(ids.bytes()).unwrap_or_default());
+    completion.push_content(&serde_json::from_slice::<String>(text.bytes()).unwrap_or_default());
+    completion.push_token_ids(&serde_json::from_slice::<Vec<u32>>(ids.bytes()).unwrap_or_default());
 
     let [finish] = meta.fields(["finish_reason"]);
     if !finish.is_missing() {

@@ -6,7 +6,7 @@
 use serde_json::Value;
 
 use super::EventSummary;
-use crate::request::Answer;
+use crate::request::Completion;
 use crate::request::json::Document;
 
 /// Returns a string field, or an empty string if the field is missing.
@@ -34,7 +34,7 @@ pub(super) fn response_id(event: &[u8]) -> Option<String> {
 }
 
 /// Reads a Responses API event or body. Appends any finished output to `completion`, and returns the status and usage.
-pub(super) fn read_responses_event(event: &Value, completion: &mut Answer) -> EventSummary {
+pub(super) fn read_responses_event(event: &Value, completion: &mut Completion) -> EventSummary {
     let event_type = text(event, "type");
     let has_error = event_type == "response.failed" || is_error(event);
 
@@ -77,7 +77,7 @@ pub(super) fn read_responses_event(event: &Value, completion: &mut Answer) -> Ev
 }
 
 /// Reads a Messages API event or body. Appends its output to `completion`, and returns the status and usage.
-pub(super) fn read_messages_event(event: &Value, completion: &mut Answer) -> EventSummary {
+pub(super) fn read_messages_event(event: &Value, completion: &mut Completion) -> EventSummary {
     let mut usage = &event["usage"];
     let mut summary = EventSummary {
         has_begun: true,
@@ -128,7 +128,7 @@ pub(super) fn read_messages_event(event: &Value, completion: &mut Answer) -> Eve
 }
 
 /// Appends a delta to the current content block. An unknown delta type ends the collection of output.
-fn append_block_delta(delta: &Value, completion: &mut Answer) {
+fn append_block_delta(delta: &Value, completion: &mut Completion) {
     match text(delta, "type") {
         "text_delta" => completion.continue_item("text", text(delta, "text")),
         "thinking_delta" => completion.continue_item("thinking", text(delta, "thinking")),

@@ -21,7 +21,7 @@ use self::generation::Generation;
 pub use self::meter::{TokenCounts, TokenMeter};
 pub use self::sse::{Overlong, SseParser};
 use crate::request::json::has_small_tree;
-use crate::request::{Answer, Api, Request, Work};
+use crate::request::{Api, Completion, Request, Work};
 
 /// The largest non-streaming body that is buffered, in bytes. The output of a larger body is not collected.
 const BODY_BYTES_MAX: usize = 16 << 20;
@@ -71,7 +71,7 @@ pub struct Output {
     /// The parser state for SGLang's native API.
     generation: Generation,
     format: Format,
-    completion: Answer,
+    completion: Completion,
     usage: Option<Usage>,
     /// `None` if the tokens cannot be counted. Boxed, because an `Output` is moved often.
     meter: Option<Box<TokenMeter>>,
@@ -101,8 +101,7 @@ enum Format {
 impl Output {
     /// Creates a reader for a response in the format of `api`.
     #[must_use]
-    #[deprecated = "later:of->for_api"]
-    pub fn of(api: Api) -> Self {
+    pub fn for_api(api: Api) -> Self {
         Self {
             api: Some(api),
             meter: Some(Box::default()),
@@ -114,7 +113,7 @@ impl Output {
     #[must_use]
     pub fn for_request(request: &Request) -> Self {
         match request.api {
-            Some(api) => Self::of(api),
+            Some(api) => Self::for_api(api),
             // The usage in a stored response was counted when that response was generated.
             None if request.work == Work::Information => Self::ignored(),
             None => Self {
@@ -173,7 +172,9 @@ impl Output {
                 self.on_event(data);
                 self.format = Format::Ignored;
             }
-            Format::Json(buffer) if buffer.len() + data.len() > BODY_BYTES_MAX => self.give_up(),
+            Format::Json(buffer) if buffer.len() + data.len() > BODY_BYTES_MAX => {
+                self.stop_collecting()
+            }
             Format::Json(buffer) => {
                 buffer.extend_from_slice(data);
                 self.has_begun = true;
@@ -205,7 +206,7 @@ impl Output {
         self.format = Format::Events(parser);
 
         if !succeeded {
-            self.give_up();
+            self.stop_collecting();
         }
     }
 
@@ -306,8 +307,7 @@ impl Output {
     }
 
     /// Stops collecting output and frees the buffered data. Tokens are still counted.
-    #[deprecated = "later:give_up->stop_collecting"]
-    pub fn give_up(&mut self) {
+    pub fn stop_collecting(&mut self) {
         if let Format::Json(start) = std::mem::replace(&mut self.format, Format::Ignored) {
             self.find_id(&start);
         }
@@ -383,15 +383,13 @@ impl Output {
 
     /// Returns the output collected so far. This excludes cumulative SGLang output that a later event may replace.
     #[must_use]
-    #[deprecated = "later:answer->completion"]
-    pub const fn answer(&self) -> &Answer {
+    pub const fn completion(&self) -> &Completion {
         &self.completion
     }
 
     /// Returns all collected output.
     #[must_use]
-    #[deprecated = "later:into_answer->into_completion"]
-    pub fn into_answer(mut self) -> Answer {
+    pub fn into_completion(mut self) -> Completion {
         self.generation.flush(&mut self.completion);
         self.completion
     }

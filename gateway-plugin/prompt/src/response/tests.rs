@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::*;
-use crate::request::AnswerForm;
+use crate::request::CompletionForm;
 
 fn read(events: &[&str]) -> Output {
     let mut output = Output::default();
@@ -15,7 +15,7 @@ fn read(events: &[&str]) -> Output {
 }
 
 fn render(output: Output) -> Vec<u8> {
-    AnswerForm::Message.render(&output.into_answer())
+    CompletionForm::Message.render(&output.into_completion())
 }
 
 const WHOLE: &str = r#"{"choices":[{"index":0,"message":{"role":"assistant","content":"Hello","tool_calls":[{"id":"c1","type":"function",
@@ -60,7 +60,10 @@ fn completions_contain_text() {
         r#"{"choices":[{"index":0,"text":" wor"}]}"#,
         r#"{"choices":[{"text":"ld","finish_reason":"stop"}]}"#,
     ]);
-    assert_eq!(AnswerForm::Text.render(&output.into_answer()), b" world");
+    assert_eq!(
+        CompletionForm::Text.render(&output.into_completion()),
+        b" world"
+    );
 }
 
 /// Valid responses of llama.cpp, TGI and others. The text before the unreadable part stays.
@@ -101,11 +104,11 @@ fn unusual_parts_end_the_text_and_nothing_else() {
 
 #[test]
 fn other_apis_report_the_same_response() {
-    let texts = |api: Api, events: &[Value], form: AnswerForm| {
+    let texts = |api: Api, events: &[Value], form: CompletionForm| {
         let output = stream(api, events);
         let usage = output.usage();
         (
-            form.render(&output.into_answer()),
+            form.render(&output.into_completion()),
             usage.map(|usage| (usage.prompt_tokens, usage.cached_tokens)),
         )
     };
@@ -128,10 +131,10 @@ fn other_apis_report_the_same_response() {
         json!({"type": "response.completed", "response": whole}),
     ];
     assert_eq!(
-        texts(Api::Responses, &streamed, AnswerForm::Items),
+        texts(Api::Responses, &streamed, CompletionForm::Items),
         expected
     );
-    let mut named = Output::of(Api::Responses);
+    let mut named = Output::for_api(Api::Responses);
     named.read(
         b"data: {\"type\":\"response.created\",\"response\":{\"id\":\"resp_1\"}}\n\n",
         false,
@@ -140,8 +143,8 @@ fn other_apis_report_the_same_response() {
         (named.take_id().as_deref(), named.take_id()),
         (Some("resp_1"), None)
     );
-    let answer = body(Api::Responses, &whole).into_answer();
-    assert_eq!(AnswerForm::Items.render(&answer), expected.0);
+    let answer = body(Api::Responses, &whole).into_completion();
+    assert_eq!(CompletionForm::Items.render(&answer), expected.0);
 
     let expected = (b"Hello\xF9f\xF8{\"a\":1}\xF7c1\xFD".to_vec(), expected.1);
     let usage = json!({"input_tokens": 5, "cache_read_input_tokens": 4});
@@ -157,13 +160,13 @@ fn other_apis_report_the_same_response() {
         json!({"type": "message_stop"}),
     ];
     assert_eq!(
-        texts(Api::Messages, &streamed, AnswerForm::Blocks),
+        texts(Api::Messages, &streamed, CompletionForm::Blocks),
         expected
     );
     let call = json!({"type": "tool_use", "id": "c1", "name": "f", "input": {"a": 1}});
     let whole = json!({"type": "message", "content": [{"type": "text", "text": "Hello"}, call], "usage": usage});
-    let answer = body(Api::Messages, &whole).into_answer();
-    assert_eq!(AnswerForm::Blocks.render(&answer), expected.0);
+    let answer = body(Api::Messages, &whole).into_completion();
+    assert_eq!(CompletionForm::Blocks.render(&answer), expected.0);
 }
 
 #[test]
@@ -204,8 +207,8 @@ fn all_forms_of_sglangs_native_response_have_the_same_output() {
             (Some((9, Some(4))), 3)
         );
         assert!(output.has_begun() && !output.has_error());
-        let answer = output.into_answer();
-        assert_eq!(AnswerForm::Text.render(&answer), b"aab");
+        let answer = output.into_completion();
+        assert_eq!(CompletionForm::Text.render(&answer), b"aab");
         assert_eq!(
             (answer.computed_ids(), answer.is_finished()),
             (&[1, 1][..], true)
@@ -226,7 +229,7 @@ fn an_error_in_the_response_is_detected() {
 }
 
 fn stream(api: Api, events: &[Value]) -> Output {
-    let mut output = Output::of(api);
+    let mut output = Output::for_api(api);
     for event in events {
         output.read(format!("data: {event}\n\n").as_bytes(), false);
     }
@@ -234,7 +237,7 @@ fn stream(api: Api, events: &[Value]) -> Output {
 }
 
 fn body(api: Api, body: &Value) -> Output {
-    let mut output = Output::of(api);
+    let mut output = Output::for_api(api);
     output.read(body.to_string().as_bytes(), true);
     output
 }

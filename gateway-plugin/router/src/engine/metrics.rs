@@ -65,8 +65,7 @@ pub(super) struct Sample<'a> {
 impl Metrics {
     /// Parses a `/metrics` response. Returns `None` if the body is not in the Prometheus text format.
     #[must_use]
-    #[deprecated = "later:of_response->from_response"]
-    pub fn of_response(headers: &HeaderMap, body: &[u8]) -> Option<Self> {
+    pub fn from_response(headers: &HeaderMap, body: &[u8]) -> Option<Self> {
         let text = String::from_utf8_lossy(body);
         if !is_prometheus_text(&text) {
             return None;
@@ -272,7 +271,11 @@ impl Metrics {
 
     /// Returns the rank whose cache sizes apply to `rank`, which is `None` if the sizes have no rank label.
     fn capacity_rank(&self, rank: Option<u16>) -> Option<u16> {
-        if self.is_shared(rank) { None } else { rank }
+        if self.lacks_rank_capacity(rank) {
+            None
+        } else {
+            rank
+        }
     }
 
     /// Fills in what a filtered scrape ([`EngineKind::short_metrics`]) omits, using an earlier `full` scrape. Returns
@@ -316,8 +319,7 @@ impl Metrics {
     }
 
     /// Returns whether `rank` falls back to the engine-wide cache size, because no reported size has a rank label.
-    #[deprecated = "later:is_shared->lacks_rank_capacity"]
-    pub fn is_shared(&self, rank: Option<u16>) -> bool {
+    pub fn lacks_rank_capacity(&self, rank: Option<u16>) -> bool {
         let with_size = self
             .by_rank
             .iter()

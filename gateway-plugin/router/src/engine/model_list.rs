@@ -95,8 +95,7 @@ impl ModelList {
 
     /// Returns the listed cards, followed by cards for the model aliases that `engine` accepts but does not list.
     #[must_use]
-    #[deprecated = "later:cards_at->cards_with_aliases"]
-    pub fn cards_at(&self, engine: &EngineKind) -> Vec<ModelCard> {
+    pub fn cards_with_aliases(&self, engine: &EngineKind) -> Vec<ModelCard> {
         let mut seen: BTreeSet<_> = self.cards.iter().map(|card| card.name.clone()).collect();
         let aliases = self
             .cards

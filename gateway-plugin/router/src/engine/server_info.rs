@@ -11,7 +11,7 @@ use url::Url;
 
 use super::EngineKind;
 use super::capacity::Offload;
-use crate::event_source::{Endpoint, Source};
+use crate::event_source::{Endpoint, KvEventSource};
 
 /// Maximum number of data-parallel ranks.
 pub(super) const RANKS_MAX: u16 = 1_024;
@@ -24,7 +24,7 @@ pub struct ServerInfo {
     /// The engine kind, if the response reveals it.
     pub engine: Option<&'static EngineKind>,
     /// The KV event endpoints per data-parallel rank, or `None` for a rank without a usable endpoint.
-    pub(super) sources: BTreeMap<u16, Option<Source>>,
+    pub(super) sources: BTreeMap<u16, Option<KvEventSource>>,
     /// Cache size of one rank, and the number of ranks.
     pub(super) capacity: Option<(u64, u16)>,
     /// The block size of the KV events, in tokens.
@@ -66,7 +66,7 @@ impl ServerInfo {
     }
 
     /// Returns the KV event endpoints of a data-parallel rank. Pass `None` if the gateway does not choose the rank.
-    pub fn events(&self, rank: Option<u16>) -> Option<Source> {
+    pub fn events(&self, rank: Option<u16>) -> Option<KvEventSource> {
         match rank {
             Some(rank) => self.sources.get(&rank)?.clone(),
             // Behind an external load balancer, a server lists only its own rank, with any number.
@@ -97,7 +97,7 @@ pub(super) fn event_source(
     events_port: u16,
     replay_port: Option<u16>,
     topic: &Value,
-) -> Option<Source> {
+) -> Option<KvEventSource> {
     let url = Url::parse(url).ok()?;
     let endpoint = |port: u16| Endpoint::parse(&format!("tcp://{}:{port}", url.host_str()?)).ok();
 
@@ -106,7 +106,7 @@ pub(super) fn event_source(
         return None;
     }
 
-    Some(Source {
+    Some(KvEventSource {
         events: endpoint(events_port)?,
         replay: replay_port.and_then(endpoint),
         topic: topic.to_owned(),

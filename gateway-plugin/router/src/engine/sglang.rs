@@ -7,7 +7,7 @@ use super::capacity::Offload;
 use super::metrics::{Metrics, Sample};
 use super::server_info::{InfoRoute, Purpose, RANKS_MAX, ServerInfo, event_source, positive};
 use super::{Advice, EngineKind};
-use crate::event_source::Source;
+use crate::event_source::KvEventSource;
 
 /// [SGLang](https://github.com/sgl-project/sglang/tree/v0.5.23).
 pub static SGLANG: EngineKind = EngineKind {
@@ -82,7 +82,7 @@ fn rank_count(object: &Value) -> u16 {
 }
 
 /// Returns the KV event endpoints of one data-parallel rank.
-fn rank_source(events: &Value, url: &str, rank: u16) -> Option<Source> {
+fn rank_source(events: &Value, url: &str, rank: u16) -> Option<KvEventSource> {
     let events_port = rank_port(&events["endpoint_port_base"], rank)?;
     let replay_port = rank_port(&events["replay_endpoint_port_base"], rank);
     event_source(url, events_port, replay_port, &events["topic"])

@@ -10,7 +10,7 @@ use super::deferral::AdapterDemand;
 use super::metrics::{Metrics, Sample};
 use super::server_info::{InfoRoute, Purpose, RANKS_MAX, ServerInfo, event_source};
 use super::{Advice, EngineKind};
-use crate::event_source::Source;
+use crate::event_source::KvEventSource;
 
 /// [vLLM](https://github.com/vllm-project/vllm/tree/v0.32.0).
 pub static VLLM: EngineKind = EngineKind {
@@ -70,7 +70,7 @@ fn parse_event_sources(document: &Value, url: &str) -> Option<ServerInfo> {
 }
 
 /// Returns a rank's KV event endpoints, or `None` if it does not publish events over TCP.
-fn rank_source(config: &Value, url: &str) -> Option<Source> {
+fn rank_source(config: &Value, url: &str) -> Option<KvEventSource> {
     if config["enable_kv_cache_events"] == false || config["publisher"] == "null" {
         return None;
     }

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::config::{Config, any_model};
 use crate::engine::EngineKind;
-use crate::event_source::Source;
+use crate::event_source::KvEventSource;
 use crate::worker_spec::WorkerSpec;
 
 /// What a worker serves.
@@ -18,7 +18,7 @@ pub struct Description {
     /// Maximum length of a prompt with its output, in tokens.
     pub context_tokens: Option<u64>,
     /// Endpoints of its KV events.
-    pub events: Option<Source>,
+    pub events: Option<KvEventSource>,
     /// Number of requests that it runs at the same time. If it is `None`, the router estimates it.
     pub slots: Option<u32>,
     /// The program that it runs.
@@ -151,7 +151,7 @@ mod tests {
 
     #[test]
     fn a_reported_endpoint_of_events_stays_at_the_host_of_the_worker() {
-        let source = |host: &str| Source {
+        let source = |host: &str| KvEventSource {
             events: Endpoint::parse(&format!("tcp://{host}:5557")).expect("an endpoint"),
             replay: Endpoint::parse(&format!("tcp://{host}:6557")).ok(),
             topic: "kv".to_owned(),

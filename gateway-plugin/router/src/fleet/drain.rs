@@ -31,8 +31,7 @@ impl Drain {
 
     /// Returns the drain in a record.
     #[must_use]
-    #[deprecated = "later:of->from_record"]
-    pub fn of(record: &WorkerView) -> Option<Self> {
+    pub fn from_record(record: &WorkerView) -> Option<Self> {
         record
             .labels
             .iter()

@@ -103,7 +103,7 @@ pub(crate) fn eligibility(
         Ineligible::Removed,
     )?;
     // A drain waits for the conversations that only this worker can continue.
-    let is_drained = worker.is_drained() || record.and_then(Drain::of).is_some();
+    let is_drained = worker.is_drained() || record.and_then(Drain::from_record).is_some();
     reject_if(
         is_drained && ![needs.only, needs.in_grace].contains(&Some(worker.no())),
         Ineligible::Drained,

@@ -12,7 +12,7 @@ use super::description::{Description, ModelCard};
 use super::optional_probe::OptionalProbe;
 use super::report::Report;
 use crate::engine::EngineKind;
-use crate::event_source::{Endpoint, Source};
+use crate::event_source::{Endpoint, KvEventSource};
 use crate::registers::{VALUE_BYTES_MAX, encode};
 
 /// The register of one owner. Its existence is the claim to be an owner.
@@ -80,7 +80,7 @@ pub(crate) fn encode_description(it: &Description) -> Option<Arc<[u8]>> {
         is_adapter: card.is_adapter,
         json: card.entry.as_ref().map(ToString::to_string),
     };
-    let source = |it: &Source| SharedSource {
+    let source = |it: &KvEventSource| SharedSource {
         events: it.events.to_string(),
         replay: it.replay.as_ref().map(ToString::to_string),
         topic: it.topic.clone(),
@@ -122,7 +122,7 @@ pub(crate) fn decode_description(register: &[u8]) -> Option<Description> {
     };
     let endpoint = |text: String| Endpoint::parse(&text).ok();
     let source = |it: SharedSource| {
-        Some(Source {
+        Some(KvEventSource {
             events: endpoint(it.events)?,
             replay: it.replay.and_then(endpoint),
             topic: it.topic,

@@ -15,7 +15,7 @@
 //! | How long is a conversation live, and how much do the caches really hold? | `working_set` |
 //! | Would a pooled or a larger cache have more hits? | `curve` |
 //!
-//! Requests load an immutable [`Roster`] without a lock. Changes copy it under a lock. A worker's number is reused only
+//! Requests load an immutable [`FleetSnapshot`] without a lock. Changes copy it under a lock. A worker's number is reused only
 //! if nothing refers to the worker, so that the numbers stay small (I9).
 
 mod adapter_load;
@@ -82,7 +82,7 @@ pub use self::probing::Probe;
 pub(crate) use self::probing::{Probing, REQUESTED_PAUSE_US, Situation};
 pub(crate) use self::queue::{Aging, Headroom, Offer, Queue, QueueEntry, QueueHandle};
 pub use self::report::{Deferred, Hits, Report, Requests};
-pub use self::roster::Roster;
+pub use self::roster::FleetSnapshot;
 pub(crate) use self::signal::Signal;
 pub use self::worker::{Worker, WorkerNo};
 pub(crate) use self::working_set::{LiveReuse, Protection};
@@ -91,7 +91,7 @@ use crate::config::Config;
 /// The workers that this gateway lists, and those that it knows from the mesh.
 #[derive(Debug, Default)]
 pub struct Fleet {
-    roster: ArcSwap<Roster>,
+    roster: ArcSwap<FleetSnapshot>,
     /// Its lock also serializes the changes of `roster`.
     by_id: Mutex<Table<WorkerId, Arc<Worker>>>,
     /// Whether a worker has changed since the pools were built.
@@ -107,13 +107,12 @@ pub struct Fleet {
 impl Fleet {
     /// Returns the current workers and pools.
     #[must_use]
-    #[deprecated = "later:roster->snapshot"]
-    pub fn roster(&self) -> Arc<Roster> {
+    pub fn snapshot(&self) -> Arc<FleetSnapshot> {
         self.roster.load_full()
     }
 
     /// Returns them without counting a reference, for the duration of one decision.
-    pub(crate) fn peek(&self) -> Guard<Arc<Roster>> {
+    pub(crate) fn peek(&self) -> Guard<Arc<FleetSnapshot>> {
         self.roster.load()
     }
 
@@ -148,8 +147,9 @@ impl Fleet {
     /// Returns the workers at which this gateway has load or pending prompts.
     pub(crate) fn active(&self) -> Vec<Arc<Worker>> {
         let mut active = self.active.lock();
-        active
-            .retain(|_, worker| worker.own_load().requests > 0 || worker.load.pending().is_some());
+        active.retain(|_, worker| {
+            worker.local_load().requests > 0 || worker.load.pending().is_some()
+        });
         active.values().cloned().collect()
     }
 
@@ -175,9 +175,10 @@ impl Fleet {
         let is_outdated = self.is_outdated();
         if is_outdated {
             let _changing = self.by_id.lock();
-            self.publish(Roster::clone(&self.roster.load()), |roster, changed| {
-                roster.update_pools(changed, config)
-            });
+            self.publish(
+                FleetSnapshot::clone(&self.roster.load()),
+                |roster, changed| roster.update_pools(changed, config),
+            );
         }
         is_outdated
     }
@@ -239,7 +240,7 @@ impl Fleet {
             .pool_of(&worker)
             .map_or(&[][..], |pool| pool.workers());
         let mut sizes = roster
-            .of(pool)
+            .resolve(pool)
             .filter_map(|other| other.event_block_tokens());
         match (
             sizes.find(|size| *size != block_tokens),
@@ -271,11 +272,11 @@ impl Fleet {
         let is_failing = |other: &&Arc<Worker>| {
             other.no() == worker.no() || other.ejection.is_failing(scope, now_us)
         };
-        if 2 * roster.of(pool.workers()).filter(is_failing).count() > pool.workers().len() {
+        if 2 * roster.resolve(pool.workers()).filter(is_failing).count() > pool.workers().len() {
             // The requests are at fault, or there is no better worker. Envoy has the same limit:
             // https://www.envoyproxy.io/docs/envoy/latest/intro/arch_overview/upstream/outlier
             roster
-                .of(pool.workers())
+                .resolve(pool.workers())
                 .for_each(|worker| worker.ejection.readmit(scope));
             return None;
         }
@@ -290,12 +291,16 @@ impl Fleet {
         }
     }
 
-    fn publish(&self, mut roster: Roster, build: impl FnOnce(&mut Roster, &BTreeSet<WorkerNo>)) {
+    fn publish(
+        &self,
+        mut roster: FleetSnapshot,
+        build: impl FnOnce(&mut FleetSnapshot, &BTreeSet<WorkerNo>),
+    ) {
         // Before the workers are read, so that a later change is not lost.
         self.is_outdated.store(false, Ordering::SeqCst);
         let changed = std::mem::take(&mut *self.changed.lock());
         build(&mut roster, &changed);
-        let (new, old) = (Arc::new(roster), self.roster());
+        let (new, old) = (Arc::new(roster), self.snapshot());
         self.roster.store(Arc::clone(&new));
         let removed = old
             .models()
@@ -305,10 +310,10 @@ impl Fleet {
     }
 
     /// Copies the roster, and frees the numbers of the workers that nothing else refers to.
-    fn copy_without_unused(&self, by_id: &mut Table<WorkerId, Arc<Worker>>) -> Roster {
+    fn copy_without_unused(&self, by_id: &mut Table<WorkerId, Arc<Worker>>) -> FleetSnapshot {
         /// `by_id`, the current roster, and the copy.
         const OWNERS: usize = 3;
-        let mut roster = Roster::clone(&self.roster.load());
+        let mut roster = FleetSnapshot::clone(&self.roster.load());
         roster.retain_unlisted(|worker| {
             Arc::strong_count(worker) > OWNERS || by_id.remove(worker.id()).is_none()
         });
@@ -340,7 +345,7 @@ mod tests {
             "b is in use, c is new"
         );
         assert_eq!(fleet.intern(&id("d")).no(), WorkerNo(2), "c is not in use");
-        assert!(fleet.roster().is_listed(WorkerNo(0)) && !fleet.roster().is_listed(b.no()));
+        assert!(fleet.snapshot().is_listed(WorkerNo(0)) && !fleet.snapshot().is_listed(b.no()));
         drop(b);
         fleet.configure(&Config::new(Vec::new()));
         assert_eq!(fleet.intern(&id("e")).no(), WorkerNo(0));

@@ -48,7 +48,7 @@ impl Model {
             .unwrap_or_default();
         let admission = names
             .into_iter()
-            .find_map(|name| config.admission.get(name).copied());
+            .find_map(|name| config.admission_control.get(name).copied());
         // Engines keep the blocks of an adapter separate. A second name uses the blocks of its model.
         let text_name = if card.is_adapter {
             &card.name

@@ -201,8 +201,7 @@ impl Pool {
 
     /// Returns how many of them need room in a cache.
     #[must_use]
-    #[deprecated = "later:waiting_for_room->waiting_for_headroom"]
-    pub fn waiting_for_room(&self) -> usize {
+    pub fn waiting_for_headroom(&self) -> usize {
         self.state.queue.waiting_for_room()
     }
 }

@@ -17,7 +17,7 @@ use std::task::{Context, Poll, Waker};
 
 use covey_crdt::id::ReplicaId;
 use covey_crdt::table::Table;
-use covey_prompt::Client;
+use covey_prompt::Tenant;
 use parking_lot::Mutex;
 
 use self::head::{HEAD_LEN, Head, remember};
@@ -45,7 +45,7 @@ const UNFAIR_RATIO: f64 = 1.1;
 /// A request that has to wait.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct QueueEntry {
-    pub(crate) tenant: Client,
+    pub(crate) tenant: Tenant,
     pub(crate) priority: i32,
     /// Room that it needs in a cache; 0 if it only needs a slot.
     pub(crate) tokens: u64,
@@ -192,7 +192,7 @@ impl Queue {
     }
 
     /// Returns whether a new request of a key with this recent work would be before all that wait.
-    pub(crate) fn would_lead(&self, tenant: Client, priority: i32, work: f64, now: Now) -> bool {
+    pub(crate) fn would_lead(&self, tenant: Tenant, priority: i32, work: f64, now: Now) -> bool {
         let state = &mut *self.state.lock();
         let virtual_time = Some(virtual_time(work, state.stamp(now)));
         let leads = |first: &Ticket| {
@@ -209,7 +209,7 @@ impl Queue {
 
     /// Returns whether a conversation of a key with this recent work gives its room to a key with less. That happens only if
     /// no request has got room for `still_us`, as with conversations that never end.
-    pub(crate) fn preempts(&self, tenant: Client, work: f64, still_us: u64, now: Now) -> bool {
+    pub(crate) fn preempts(&self, tenant: Tenant, work: f64, still_us: u64, now: Now) -> bool {
         let state = &mut *self.state.lock();
         let virtual_time = Some(virtual_time(work / UNFAIR_RATIO, state.stamp(now)));
         let is_short_of_share = |first: &Ticket| {
@@ -280,7 +280,7 @@ impl Queue {
     /// this gateway's requests at the workers.
     pub(crate) fn expected_wait_us(
         &self,
-        tenant: Client,
+        tenant: Tenant,
         priority: i32,
         in_flight: impl FnOnce() -> u64,
         now_us: u64,

@@ -1,4 +1,4 @@
-//! [`Roster`]: the workers and pools of a gateway at one moment.
+//! [`FleetSnapshot`]: the workers and pools of a gateway at one moment.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,8 +14,7 @@ use crate::worker_spec::Role;
 
 /// An immutable list of workers, with their pools.
 #[derive(Clone, Debug, Default)]
-#[deprecated = "later:Roster->FleetSnapshot"]
-pub struct Roster {
+pub struct FleetSnapshot {
     by_no: Vec<Option<Arc<Worker>>>,
     /// The workers of this gateway's configuration, in its order, and as a set.
     listed: Arc<[WorkerNo]>,
@@ -24,15 +23,14 @@ pub struct Roster {
     has_transfers: bool,
 }
 
-impl Roster {
+impl FleetSnapshot {
     /// Returns the workers that this gateway lists, in the order of the configuration.
     pub fn workers(&self) -> impl Iterator<Item = &Arc<Worker>> + Clone {
-        self.of(&self.listed)
+        self.resolve(&self.listed)
     }
 
     /// Returns the workers with these numbers.
-    #[deprecated = "later:of->resolve"]
-    pub fn of<'a>(
+    pub fn resolve<'a>(
         &'a self,
         numbers: &'a [WorkerNo],
     ) -> impl Iterator<Item = &'a Arc<Worker>> + Clone {
@@ -40,8 +38,7 @@ impl Roster {
     }
 
     /// Returns the listed workers at one URL: the data-parallel ranks of an engine.
-    #[deprecated = "later:at->workers_at_url"]
-    pub fn at<'a>(&'a self, url: &'a str) -> impl Iterator<Item = &'a Arc<Worker>> {
+    pub fn workers_at_url<'a>(&'a self, url: &'a str) -> impl Iterator<Item = &'a Arc<Worker>> {
         self.workers()
             .filter(move |worker| worker.peek_spec().url == url)
     }
@@ -126,7 +123,7 @@ impl Roster {
             let rebuilt = || {
                 let pool = self.models.pool(&base?)?;
                 let described: Vec<_> = self
-                    .of(pool.workers())
+                    .resolve(pool.workers())
                     .map(|it| (&**it, it.describe(config)))
                     .collect();
                 self.models.with_pool(pool, &described, config)

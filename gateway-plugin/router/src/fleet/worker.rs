@@ -185,8 +185,7 @@ impl Worker {
 
     /// Returns whether this gateway is one of those that probe it for all.
     #[must_use]
-    #[deprecated = "later:is_owned->is_probe_owner"]
-    pub fn is_owned(&self) -> bool {
+    pub fn is_probe_owner(&self) -> bool {
         self.probing.lock().is_owner
     }
 
@@ -195,15 +194,13 @@ impl Worker {
     }
 
     /// Makes this gateway send a probe now, also if it is no owner.
-    #[deprecated = "later:want->request_probe"]
-    pub fn want(&self, probe: Probe) {
+    pub fn request_probe(&self, probe: Probe) {
         self.probing.lock().want(probe, 0);
         self.probing_changed.raise();
     }
 
     /// Makes its first owner read its metrics soon, if that is this gateway.
-    #[deprecated = "later:want_report->request_report"]
-    pub fn want_report(&self) {
+    pub fn request_report(&self) {
         if self.is_first_owner() && !self.is_report_wanted.swap(true, Ordering::Relaxed) {
             self.probing_changed.raise();
         }
@@ -215,7 +212,7 @@ impl Worker {
             || self.load.slots.has_fair_limit(now_us)
             || self.may_only_seem_full(requests)
         {
-            self.want_report();
+            self.request_report();
         }
     }
 
@@ -247,8 +244,7 @@ impl Worker {
 
     /// Returns the load that this gateway has at the worker.
     #[must_use]
-    #[deprecated = "later:own_load->local_load"]
-    pub fn own_load(&self) -> Load {
+    pub fn local_load(&self) -> Load {
         self.load.own()
     }
 

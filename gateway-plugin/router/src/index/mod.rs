@@ -18,5 +18,5 @@ mod tests;
 mod walk;
 
 pub use overlap::{Overlap, Step, Version};
-pub use publish::{Index, IndexWriter, LOG_OPS_MAX, PUBLISH_RETRY, Reading};
+pub use publish::{Index, IndexSnapshot, IndexWriter, LOG_OPS_MAX, PUBLISH_RETRY};
 pub use reuse::{Reuse, ReuseLimit, ReuseLookup, ReuseSettings, UnknownRule, with_commas};

@@ -51,8 +51,8 @@ impl Index {
 
     /// Returns a snapshot of the index. Hold it for only one decision, because the writer needs to reuse its memory.
     #[must_use]
-    pub fn load(&self) -> Reading {
-        Reading(self.published.load())
+    pub fn load(&self) -> IndexSnapshot {
+        IndexSnapshot(self.published.load())
     }
 
     /// Clears the index and returns a writer for a new mesh node. Earlier writers are fenced off, and have no further
@@ -79,10 +79,9 @@ impl Index {
 }
 
 /// An immutable snapshot of the index.
-#[deprecated = "later:Reading->IndexSnapshot"]
-pub struct Reading(Guard<Arc<Tables>>);
+pub struct IndexSnapshot(Guard<Arc<Tables>>);
 
-impl Reading {
+impl IndexSnapshot {
     /// Returns the version.
     #[must_use]
     pub fn version(&self) -> Version {
@@ -157,8 +156,7 @@ impl Reading {
 
     /// Returns the total load that the other live gateways put on a worker.
     #[must_use]
-    #[deprecated = "later:others->peer_load"]
-    pub fn others(&self, worker: WorkerNo) -> Load {
+    pub fn peer_load(&self, worker: WorkerNo) -> Load {
         self.0.peer_load(worker)
     }
 

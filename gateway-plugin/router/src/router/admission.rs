@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use covey_prompt::{Client, Request};
+use covey_prompt::{Request, Tenant};
 
 use super::caches::{Cache, Caches};
 use super::mesh_link::MeshLink;
@@ -20,9 +20,9 @@ use super::reserve::Reserve;
 use crate::clock::{Clock, Now, micros};
 use crate::config::Config;
 use crate::fleet::{
-    Aging, Headroom, Model, Needs, Offer, Pool, Roster, Worker, WorkerNo, eligibility,
+    Aging, FleetSnapshot, Headroom, Model, Needs, Offer, Pool, Worker, WorkerNo, eligibility,
 };
-use crate::index::Reading;
+use crate::index::IndexSnapshot;
 use crate::registers::Topic;
 use crate::shares::Limit;
 use crate::worker_spec::Role;
@@ -122,7 +122,7 @@ impl Footprint {
 #[derive(Clone, Copy)]
 pub(super) struct Admission<'a> {
     pub(super) pool: &'a Pool,
-    pub(super) roster: &'a Roster,
+    pub(super) roster: &'a FleetSnapshot,
     pub(super) link: &'a MeshLink,
     pub(super) reserve: Reserve<'a>,
 }
@@ -136,12 +136,12 @@ impl Admission<'_> {
         has_slot: bool,
         clock: &Clock,
     ) -> Gate {
-        let (state, tenant, now_us) = (&self.pool.state, request.client, clock.now_us());
+        let (state, tenant, now_us) = (&self.pool.state, request.tenant, clock.now_us());
         state
             .is_multi_tenant
-            .store(!tenant.is_alone, Ordering::Relaxed);
+            .store(!tenant.is_single_tenant, Ordering::Relaxed);
         let leads = !state.queue.is_awaited()
-            || (!tenant.is_alone
+            || (!tenant.is_single_tenant
                 && state.queue.would_lead(
                     tenant,
                     request.priority,
@@ -163,13 +163,13 @@ impl Admission<'_> {
     /// Returns whether a warm conversation with these tokens has to give its room to another key.
     pub(super) fn preempts(
         self,
-        tenant: Client,
+        tenant: Tenant,
         tokens: u64,
         horizon_us: u64,
         clock: &Clock,
     ) -> bool {
         let queue = &self.pool.state.queue;
-        !tenant.is_alone && queue.is_awaited() && {
+        !tenant.is_single_tenant && queue.is_awaited() && {
             // Its room becomes free only after the horizon.
             let still_us = horizon_us
                 .max((self.turn_us_per_token(self.pool.workers().len()) * tokens as f64) as u64);
@@ -190,10 +190,10 @@ impl Admission<'_> {
     }
 
     fn has_slot(self, model: &Model, standing: Standing, now_us: u64) -> bool {
-        let reading = self.link.reading();
+        let reading = self.link.index_snapshot();
         let mut eligible = self
             .roster
-            .of(model.workers())
+            .resolve(model.workers())
             .filter(|it| is_eligible(it, Role::Both, &reading, now_us))
             .peekable();
         let is_rival =
@@ -208,14 +208,18 @@ impl Admission<'_> {
 
     /// Returns whether no worker of the pool can get a request.
     pub(super) fn is_cold(self, now_us: u64) -> bool {
-        self.eligible(Role::Both, &self.link.reading(), now_us)
+        self.eligible(Role::Both, &self.link.index_snapshot(), now_us)
             .next()
             .is_none()
     }
 
     /// Exchanges the head of the queue with the other gateways, and admits the requests that the workers can take.
     pub(super) fn tick(self, config: &Config, now: Now) {
-        let (state, reading, none) = (&self.pool.state, self.link.reading(), BTreeMap::new());
+        let (state, reading, none) = (
+            &self.pool.state,
+            self.link.index_snapshot(),
+            BTreeMap::new(),
+        );
         let registers = reading
             .registers(&self.pool.register)
             .filter(|_| !self.link.is_stale());
@@ -248,7 +252,7 @@ impl Admission<'_> {
 
     /// Offers the free slots of one worker without waiting for the next tick.
     pub(super) fn offer_slots(self, worker: &Worker, now: Now) {
-        let reading = self.link.reading();
+        let reading = self.link.index_snapshot();
         let room = self.room(worker, &reading, 0, now.us);
         if room.slots > 0
             && self.roster.is_listed(worker.no())
@@ -269,12 +273,12 @@ impl Admission<'_> {
     pub(super) fn expected_wait(self, request: &Request, now_us: u64) -> Option<Duration> {
         let in_flight = || {
             self.roster
-                .of(self.pool.workers())
-                .map(|it| u64::from(it.own_load().requests))
+                .resolve(self.pool.workers())
+                .map(|it| u64::from(it.local_load().requests))
                 .sum()
         };
         let us = self.pool.state.queue.expected_wait_us(
-            request.client,
+            request.tenant,
             request.priority,
             in_flight,
             now_us,
@@ -284,7 +288,7 @@ impl Admission<'_> {
 
     /// Returns the working set as a share of the caches; `None` if they are not protected.
     pub(super) fn working_set_share(self, now_us: u64) -> Option<f64> {
-        let reading = self.link.reading();
+        let reading = self.link.index_snapshot();
         let caches = Caches::new(self.pool, &reading, self.link.view(), now_us)?;
         let all = self
             .eligible(self.pool.cache_role, &reading, now_us)
@@ -295,7 +299,7 @@ impl Admission<'_> {
         (size > 0.0).then(|| live / size)
     }
 
-    fn offer(self, reading: &Reading, config: &Config, now: Now) {
+    fn offer(self, reading: &IndexSnapshot, config: &Config, now: Now) {
         let (queue, now_us) = (&self.pool.state.queue, now.us);
         let is_on = || {
             self.roster
@@ -341,7 +345,7 @@ impl Admission<'_> {
         );
     }
 
-    fn room(self, worker: &Worker, reading: &Reading, tokens: i64, now_us: u64) -> Headroom {
+    fn room(self, worker: &Worker, reading: &IndexSnapshot, tokens: i64, now_us: u64) -> Headroom {
         Headroom {
             tokens,
             id_hash: worker.id_hash(),
@@ -353,13 +357,13 @@ impl Admission<'_> {
     fn free_slots(
         self,
         worker: &Worker,
-        reading: &Reading,
+        reading: &IndexSnapshot,
         standing: Standing,
         now_us: u64,
     ) -> u32 {
         let (slots, own, view) = (
             &worker.load.slots,
-            worker.own_load().requests,
+            worker.local_load().requests,
             self.link.view(),
         );
         let is_shared = self.pool.state.is_multi_tenant.load(Ordering::Relaxed);
@@ -381,7 +385,7 @@ impl Admission<'_> {
                 free
             }
         };
-        let free = free_with(own.saturating_add(reading.others(worker.no()).requests));
+        let free = free_with(own.saturating_add(reading.peer_load(worker.no()).requests));
         if free > 0
             || !(view.is_partitioned() || worker.load.doubts_others() || self.link.is_stale())
         {
@@ -394,22 +398,27 @@ impl Admission<'_> {
     fn eligible<'a>(
         &'a self,
         role: Role,
-        reading: &'a Reading,
+        reading: &'a IndexSnapshot,
         now_us: u64,
     ) -> impl Iterator<Item = &'a Arc<Worker>> {
         self.roster
-            .of(self.pool.workers())
+            .resolve(self.pool.workers())
             .filter(move |worker| is_eligible(worker, role, reading, now_us))
     }
 
     /// Returns `None` unless all caches can be measured. Otherwise, the others would get every request without room.
-    fn mean_cache_tokens(self, reading: &Reading) -> Option<f64> {
+    fn mean_cache_tokens(self, reading: &IndexSnapshot) -> Option<f64> {
         let (workers, mut sum, mut count) = (self.pool.workers(), 0.0, 0.0);
         let is_holder = |it: &&Arc<Worker>| {
             it.role() == self.pool.cache_role
                 || (self.pool.cache_role == Role::Both && it.role().generates())
         };
-        for worker in self.roster.of(workers).filter(is_holder).take(SIZE_SAMPLES) {
+        for worker in self
+            .roster
+            .resolve(workers)
+            .filter(is_holder)
+            .take(SIZE_SAMPLES)
+        {
             if worker.role() == Role::Decode {
                 return None;
             }
@@ -445,16 +454,16 @@ pub(super) fn starvation_limit_us(config: &Config) -> u64 {
 }
 
 /// Returns the number of requests that can wait for one pool.
-pub(super) fn places(roster: &Roster, config: &Config, tenant: Client) -> Limit {
+pub(super) fn places(roster: &FleetSnapshot, config: &Config, tenant: Tenant) -> Limit {
     // An overloaded pool must leave room for the requests of the others.
     let parts = roster.models().pools().len().clamp(1, 2);
     Limit {
         amount: config.waiting_max.div_ceil(parts) as u64,
-        is_shared: !tenant.is_alone,
+        is_multi_tenant: !tenant.is_single_tenant,
     }
 }
 
-fn is_eligible(worker: &Worker, role: Role, reading: &Reading, now_us: u64) -> bool {
+fn is_eligible(worker: &Worker, role: Role, reading: &IndexSnapshot, now_us: u64) -> bool {
     let needs = Needs {
         role: Some(role),
         now_us,

@@ -12,7 +12,7 @@ use covey_mesh::input::Load;
 
 use super::view::View;
 use crate::fleet::{Hits, Pool, Protection, Worker};
-use crate::index::Reading;
+use crate::index::IndexSnapshot;
 
 /// Share of the requests at unreachable gateways from which a gateway knows too little about the caches.
 const EXTERNAL_SHARE_MAX: f64 = 0.2;
@@ -21,7 +21,7 @@ const EXTERNAL_SHARE_MAX: f64 = 0.2;
 #[derive(Clone, Copy)]
 pub(super) struct Caches<'a> {
     pool: &'a Pool,
-    reading: &'a Reading,
+    reading: &'a IndexSnapshot,
     pub(super) protection: Protection,
     /// The time as a timestamp of placements.
     now_ms: u64,
@@ -45,7 +45,7 @@ impl<'a> Caches<'a> {
     /// Returns `None` if the pool's caches are not protected.
     pub(super) fn new(
         pool: &'a Pool,
-        reading: &'a Reading,
+        reading: &'a IndexSnapshot,
         view: &View,
         now_us: u64,
     ) -> Option<Self> {
@@ -69,8 +69,8 @@ impl<'a> Caches<'a> {
             .capacity_tokens
             .filter(|_| worker.role() == self.pool.cache_role)?;
         let (state, tuning) = (&self.pool.state, &self.pool.tuning);
-        let others = (!worker.load.doubts_others()).then(|| self.reading.others(worker.no()));
-        let load = worker.own_load().plus(others.unwrap_or_default());
+        let others = (!worker.load.doubts_others()).then(|| self.reading.peer_load(worker.no()));
+        let load = worker.local_load().plus(others.unwrap_or_default());
         let mut recent = 0.0;
         for (keyspace, profile) in self
             .reading

@@ -15,9 +15,9 @@ use super::rejection::Rejection;
 use super::score::{Scored, Workers};
 use super::sources::Trust;
 use crate::fleet::{
-    CheckState, Ineligible, Model, Needs, Pool, Roster, Worker, WorkerNo, eligibility,
+    CheckState, FleetSnapshot, Ineligible, Model, Needs, Pool, Worker, WorkerNo, eligibility,
 };
-use crate::index::Reading;
+use crate::index::IndexSnapshot;
 use crate::tuning::Tuning;
 use crate::worker_spec::Role;
 
@@ -48,8 +48,8 @@ pub(super) struct Moment {
 /// The workers of one model as a decision sees them.
 #[derive(Clone, Copy)]
 pub(super) struct Candidates<'a> {
-    pub(super) roster: &'a Roster,
-    pub(super) reading: &'a Reading,
+    pub(super) roster: &'a FleetSnapshot,
+    pub(super) reading: &'a IndexSnapshot,
     pub(super) model: &'a Model,
     pub(super) needs: Needs<'a>,
     /// Whether the load of other gateways counts.
@@ -63,8 +63,8 @@ pub(super) struct Candidates<'a> {
 impl<'a> Candidates<'a> {
     /// Returns the candidates of an attempt, with the strictest needs that the model's workers could meet.
     pub(super) fn new(
-        roster: &'a Roster,
-        reading: &'a Reading,
+        roster: &'a FleetSnapshot,
+        reading: &'a IndexSnapshot,
         model: &'a Model,
         request: &'a Request,
         attempt: &Attempt<'a>,
@@ -86,7 +86,7 @@ impl<'a> Candidates<'a> {
             subset: request.subset.as_ref(),
             tried: attempt.tried,
             is_administrative: request.work == Work::Administration,
-            tenant: request.client.id,
+            tenant: request.tenant.id,
             ignores_health: false,
             now_us: moment.now_us,
             random: moment.random,
@@ -109,7 +109,7 @@ impl<'a> Candidates<'a> {
 
     fn checks(&self) -> impl Iterator<Item = Result<(), Ineligible>> {
         self.roster
-            .of(self.model.workers())
+            .resolve(self.model.workers())
             .map(|worker| self.check(worker))
     }
 
@@ -141,7 +141,7 @@ impl<'a> Candidates<'a> {
             if self.needs.ignores_health && self.any() {
                 return Ok(self);
             }
-            let workers = self.roster.of(self.model.workers());
+            let workers = self.roster.resolve(self.model.workers());
             let too_short =
                 workers.filter(|worker| self.check(worker) == Err(Ineligible::ContextTooShort));
             match too_short.map(|worker| worker.context_tokens()).max() {
@@ -200,12 +200,12 @@ impl Workers for Candidates<'_> {
     }
 
     fn own_load(&self, worker: WorkerNo) -> Load {
-        self.worker(worker).own_load()
+        self.worker(worker).local_load()
     }
 
     fn others_load(&self, worker: WorkerNo) -> Load {
         if self.counts_others {
-            self.reading.others(worker)
+            self.reading.peer_load(worker)
         } else {
             Load::default()
         }
@@ -276,7 +276,7 @@ impl Workers for Candidates<'_> {
 }
 
 /// Returns whether the feed of a worker shows its whole cache now, in the blocks by which its pool is looked up.
-pub(super) fn has_exact_feed(worker: &Worker, pool: &Pool, reading: &Reading) -> bool {
+pub(super) fn has_exact_feed(worker: &Worker, pool: &Pool, reading: &IndexSnapshot) -> bool {
     reading.feed(worker.no()).is_some_and(|feed| {
         let is_comparable =
             feed.keyspace.is_none() || feed.keyspace.as_ref() == pool.token_keyspace();

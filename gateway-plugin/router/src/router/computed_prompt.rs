@@ -8,7 +8,7 @@ use std::sync::Arc;
 use covey_crdt::hash::BlockHash;
 use covey_crdt::id::Incarnation;
 use covey_crdt::limits::BYTES_PER_TOKEN;
-use covey_prompt::{Answer, Prompt, Request};
+use covey_prompt::{Completion, Prompt, Request};
 
 use super::mesh_link::MeshLink;
 use crate::fleet::Worker;
@@ -33,7 +33,7 @@ pub(super) struct ComputedPrompt {
 
 impl ComputedPrompt {
     /// Publishes the prompt, and the output if there is one.
-    pub(super) fn publish(self, link: &Arc<MeshLink>, output: Option<Answer>) {
+    pub(super) fn publish(self, link: &Arc<MeshLink>, output: Option<Completion>) {
         match output {
             Some(output) if self.request.prompt.is_slow_to_extend(&output) => {
                 let later = Arc::clone(link);
@@ -43,7 +43,7 @@ impl ComputedPrompt {
         }
     }
 
-    fn place(&self, link: &MeshLink, output: Option<&Answer>) {
+    fn place(&self, link: &MeshLink, output: Option<&Completion>) {
         let prompt = &self.request.prompt;
         let (keyspace, chain) = (prompt.key.keyspace(), prompt.key.chain());
         let blocks_max = self.units_max(prompt) / u64::from(keyspace.block_units);

@@ -2,12 +2,12 @@
 
 use covey_crdt::change::Touched;
 
-use crate::fleet::{Pool, Roster};
-use crate::index::{Index, Reading};
+use crate::fleet::{FleetSnapshot, Pool};
+use crate::index::{Index, IndexSnapshot};
 use crate::worker_spec::Role;
 
 /// Counts a placement. Placements of models that this gateway does not serve are ignored.
-pub(super) fn record(touched: &Touched, roster: &Roster, index: &Index, now_us: u64) {
+pub(super) fn record(touched: &Touched, roster: &FleetSnapshot, index: &Index, now_us: u64) {
     let keyspace = &touched.keyspace;
     let model = roster.models().find(Some(keyspace.model.as_str()));
     if let Some(model) = model.filter(|_| keyspace.is_kv_cache()) {
@@ -19,9 +19,9 @@ pub(super) fn record(touched: &Touched, roster: &Roster, index: &Index, now_us: 
 
 /// Returns the capacity of the workers that get placements; `None` if none of them reports one. The others count with
 /// the mean.
-fn capacity_tokens(pool: &Pool, roster: &Roster, reading: &Reading) -> Option<u64> {
+fn capacity_tokens(pool: &Pool, roster: &FleetSnapshot, reading: &IndexSnapshot) -> Option<u64> {
     let records = roster
-        .of(pool.workers())
+        .resolve(pool.workers())
         .filter(|worker| matches!(worker.role(), Role::Both | Role::Prefill))
         .filter_map(|worker| reading.worker(worker.no()));
     let (mut workers, mut known, mut tokens) = (0, 0, 0_u64);

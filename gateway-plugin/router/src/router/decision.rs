@@ -5,7 +5,7 @@ use std::time::Duration;
 use covey_crdt::id::{ModelName, WorkerId};
 use covey_prompt::RequestKind;
 
-use super::origins::Origin;
+use super::origins::MissEvidence;
 use crate::fleet::CheckState;
 use crate::index::{Reuse, Version};
 use crate::policy::Policy;
@@ -33,8 +33,7 @@ pub struct Decision {
     /// How the cached tokens of the selected worker were predicted.
     pub prediction: Prediction,
     /// Where its prompt was computed before; `None` without a lookup.
-    #[deprecated = "later:origin->miss_evidence"]
-    pub origin: Option<Origin>,
+    pub miss_evidence: Option<MissEvidence>,
     /// Class of the request.
     pub kind: RequestKind,
     /// Result of the self-check for this class; `None` if the engine's tokens of this request are unknown.
@@ -79,15 +78,14 @@ pub struct Candidate {
     /// Queued tokens that it has not computed yet, without a weight.
     pub queued_tokens: u64,
     /// The terms of the score.
-    pub terms: Terms,
+    pub terms: ScoreTerms,
     /// Sum of the terms. Lower is better.
     pub score: u64,
 }
 
 /// The costs of a request at one worker, in tokens. They include their weights, so their sum is the score.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[deprecated = "later:Terms->ScoreTerms"]
-pub struct Terms {
+pub struct ScoreTerms {
     /// Tokens of other requests that the worker computes first.
     pub queued: u64,
     /// Tokens of the prompt that it has to compute.
@@ -101,7 +99,7 @@ pub struct Terms {
     pub busy: u64,
 }
 
-impl Terms {
+impl ScoreTerms {
     /// Returns the score.
     #[must_use]
     pub fn sum(&self) -> u64 {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use covey_crdt::id::ModelName;
-use covey_prompt::Client;
+use covey_prompt::Tenant;
 use parking_lot::Mutex;
 
 use crate::shares::{Limit, Shares};
@@ -38,15 +38,19 @@ impl Demands {
         self: &Arc<Self>,
         model: ModelName,
         is_known: bool,
-        tenant: Client,
+        tenant: Tenant,
     ) -> Option<Demand> {
         let entries = &mut *self.0.lock();
         if !is_known && !entries.demand.contains_key(&model) {
-            let (amount, is_shared) = (UNKNOWN_MODELS_MAX, !tenant.is_alone);
-            if !entries
-                .unknown_shares
-                .take(tenant.id, 1, Limit { amount, is_shared })
-            {
+            let (amount, is_shared) = (UNKNOWN_MODELS_MAX, !tenant.is_single_tenant);
+            if !entries.unknown_shares.take(
+                tenant.id,
+                1,
+                Limit {
+                    amount,
+                    is_multi_tenant: is_shared,
+                },
+            ) {
                 return None;
             }
             entries.unknown.insert(model.clone(), tenant.id);

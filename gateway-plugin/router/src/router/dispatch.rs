@@ -12,7 +12,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use covey_crdt::change::Coverage;
-use covey_prompt::{Client, Request, Work};
+use covey_prompt::{Request, Tenant, Work};
 
 use super::admission::Gate;
 use super::candidates::{Attempt, Candidates, Moment};
@@ -27,7 +27,7 @@ use super::selection::{Unselected, in_grace, select, select_or_hold};
 use super::{Router, admission};
 use crate::clock::{Now, micros};
 use crate::fleet::{
-    Model, ModelCard, Pool, Queue, QueueEntry, QueueHandle, Roster, Worker, WorkerNo,
+    FleetSnapshot, Model, ModelCard, Pool, Queue, QueueEntry, QueueHandle, Worker, WorkerNo,
 };
 use crate::random::mix;
 use crate::worker_spec::Role;
@@ -197,7 +197,7 @@ impl Dispatch {
         let Some(worker) = self.current.clone().filter(|_| may_repeat) else {
             return false;
         };
-        let roster = self.router.fleet.roster();
+        let roster = self.router.fleet.snapshot();
         let Some(model) = roster.models().find(self.model_name().as_deref()) else {
             return false;
         };
@@ -325,7 +325,7 @@ impl Dispatch {
         let model = roster.models().find(self.model_name().as_deref());
         model.is_some_and(|model| {
             roster
-                .of(model.workers())
+                .resolve(model.workers())
                 .any(|worker| worker.role() == Role::Encode)
         })
     }
@@ -498,7 +498,7 @@ impl Dispatch {
 
     /// Lets the request wait until it looks for a worker again. It keeps its `place`, also in a full queue.
     fn await_worker(&mut self, mut place: Option<QueueHandle>) -> Result<(), Rejection> {
-        let (roster, now_us) = (self.router.roster(), self.router.clock.now_us());
+        let (roster, now_us) = (self.router.fleet_snapshot(), self.router.clock.now_us());
         let deadline_us =
             now_us + (now_us.saturating_sub(self.arrived_us) / 8).clamp(PAUSE_US_MIN, PAUSE_US_MAX);
         // In the queue of a cold pool, the first slots go to the most urgent requests.
@@ -557,7 +557,7 @@ impl Dispatch {
             work: self
                 .router
                 .reserve(&pool)
-                .work(self.request.client.id, now_us),
+                .work(self.request.tenant.id, now_us),
             ..self.applicant(now_us.saturating_add(micros(config.queue_timeout)))
         };
         if is_warm {
@@ -568,7 +568,11 @@ impl Dispatch {
         {
             return Err(Rejection::QueueTimeout);
         }
-        self.waited_for = Some(if tokens > 0 { Wait::Headroom } else { Wait::Slot });
+        self.waited_for = Some(if tokens > 0 {
+            Wait::Headroom
+        } else {
+            Wait::Slot
+        });
         self.join(&pool.state.queue, applicant)
     }
 
@@ -577,7 +581,7 @@ impl Dispatch {
         let (request, key) = (&self.request, &self.request.prompt.key);
         let tip = key.chain().last().map_or(0, |hash| hash.0);
         QueueEntry {
-            tenant: request.client,
+            tenant: request.tenant,
             priority: request.priority,
             tokens: 0,
             work: 0.0,
@@ -591,7 +595,7 @@ impl Dispatch {
             awaits_worker: false,
             head_start_us: micros(self.waited),
             deadline_us,
-            fingerprint: mix(mix(request.client.id ^ tip) ^ key.length().units()),
+            fingerprint: mix(mix(request.tenant.id ^ tip) ^ key.length().units()),
             seed: self.router.seed,
         }
     }
@@ -614,7 +618,7 @@ impl Dispatch {
 
     /// Returns whether the known workers of the model were unreachable, while others may serve it
     /// that have not described themselves yet.
-    fn has_only_unknown_left(&self, roster: &Roster, model: &Model) -> bool {
+    fn has_only_unknown_left(&self, roster: &FleetSnapshot, model: &Model) -> bool {
         self.retries.attempts() > 0
             && !self.retries.was_rejected()
             && !self.has_healthy(roster, model, &self.retries.next())
@@ -628,10 +632,10 @@ impl Dispatch {
         let (Some(id), None) = (&self.request.stored_response, &self.holder) else {
             return Ok(false);
         };
-        self.holder = self.router.holder_of_response(self.request.client, id);
+        self.holder = self.router.holder_of_response(self.request.tenant, id);
         if self.holder.is_some() || now_us < self.arrived_us + STORED_RESPONSE_WAIT_US {
             Ok(self.holder.is_none())
-        } else if self.request.client.id == Client::ANONYMOUS.id {
+        } else if self.request.tenant.id == Tenant::ANONYMOUS.id {
             // Any worker can try it: there are no other clients whose responses it could return.
             Ok(false)
         } else if self.router.link.is_stale() {
@@ -643,7 +647,12 @@ impl Dispatch {
     }
 
     /// Returns whether the request waits for a healthy worker of its model, and counts it as demand if so.
-    fn awaits_cold_start(&mut self, roster: &Roster, model: Option<&Model>, now_us: u64) -> bool {
+    fn awaits_cold_start(
+        &mut self,
+        roster: &FleetSnapshot,
+        model: Option<&Model>,
+        now_us: u64,
+    ) -> bool {
         let timeout_us = micros(self.router.config.load().cold_start_timeout);
         let needs_model = matches!(self.request.work, Work::Generation | Work::Computation);
         let may_wait = needs_model && self.holder.is_none() && !self.retries.was_rejected();
@@ -670,7 +679,7 @@ impl Dispatch {
             ),
         };
         if self.demand.is_none() {
-            let tenant = self.request.client;
+            let tenant = self.request.tenant;
             self.demand =
                 name.and_then(|name| self.router.demands.add(name, model.is_some(), tenant));
         } else if name.is_none() {
@@ -685,9 +694,9 @@ impl Dispatch {
     }
 
     /// Returns whether the worker is one of several ranks, and another engine could take the request.
-    fn has_other_engine(&self, worker: &Worker, roster: &Roster, model: &Model) -> bool {
+    fn has_other_engine(&self, worker: &Worker, roster: &FleetSnapshot, model: &Model) -> bool {
         let (spec, next) = (worker.spec(), self.retries.next());
-        let ranks = roster.at(&spec.url).map(|rank| rank.no());
+        let ranks = roster.workers_at_url(&spec.url).map(|rank| rank.no());
         let tried = &Vec::from_iter(ranks.chain(next.tried.iter().copied()));
         spec.ranks > 1 && self.has_healthy(roster, model, &Attempt { tried, ..next })
     }
@@ -697,7 +706,7 @@ impl Dispatch {
         if !self.router.link.view().may_have_grace(&self.router.clock) {
             return false;
         }
-        let (key, reading) = (&self.request.prompt.key, self.router.link.reading());
+        let (key, reading) = (&self.request.prompt.key, self.router.link.index_snapshot());
         let placed = reading.lookup_in(Coverage::Placed, key.keyspace(), key.chain());
         let holder = in_grace(
             &self.router,
@@ -710,8 +719,11 @@ impl Dispatch {
         self.retries.attempts() == 0 && holder.is_some_and(|it| !it.health().is_down())
     }
 
-    fn has_healthy(&self, roster: &Roster, model: &Model, attempt: &Attempt<'_>) -> bool {
-        let (reading, now_us) = (self.router.link.reading(), self.router.clock.now_us());
+    fn has_healthy(&self, roster: &FleetSnapshot, model: &Model, attempt: &Attempt<'_>) -> bool {
+        let (reading, now_us) = (
+            self.router.link.index_snapshot(),
+            self.router.clock.now_us(),
+        );
         Candidates::new(
             roster,
             &reading,
@@ -732,7 +744,7 @@ impl Dispatch {
         &mut self,
         decode: &Worker,
         is_prefill_at_fault: bool,
-        roster: &Roster,
+        roster: &FleetSnapshot,
         model: &Model,
     ) {
         self.prefill.record_failed_transfer();
@@ -769,7 +781,7 @@ impl Dispatch {
 /// Counts a retry, if the budget of the pool allows it.
 fn withdraw_retry(router: &Router, pool: &Pool, request: &Request) -> bool {
     let (roster, now_us) = (router.fleet.peek(), router.clock.now_us());
-    let workers = roster.of(pool.workers());
-    let in_flight = workers.map(|it| u64::from(it.own_load().requests)).sum();
-    (pool.state.retries).withdraw(request.client.id, in_flight, now_us)
+    let workers = roster.resolve(pool.workers());
+    let in_flight = workers.map(|it| u64::from(it.local_load().requests)).sum();
+    (pool.state.retries).withdraw(request.tenant.id, in_flight, now_us)
 }

@@ -8,13 +8,13 @@ use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::limits::BYTES_PER_TOKEN;
 
 use crate::fleet::WorkerNo;
-use crate::index::Reading;
+use crate::index::IndexSnapshot;
 
 /// Returns the cost in tokens of the evictions that new tokens cause at a worker; 0 if its capacity is unknown.
 /// `tokens` counts new tokens from now on, so those before its start arrive first.
 #[must_use]
 pub fn eviction_cost(
-    reading: &Reading,
+    reading: &IndexSnapshot,
     worker: WorkerNo,
     keyspace: &Arc<Keyspace>,
     tokens: Range<u64>,

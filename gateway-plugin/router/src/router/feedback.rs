@@ -66,7 +66,7 @@ impl Feedback<'_> {
             block_tokens,
             kind: prompt.kind,
             known_tokens: cached.known_tokens,
-            tenant: self.request.client.id,
+            tenant: self.request.tenant.id,
         };
         predictions.record(observation);
         self.worker.observe(observation, self.now_us);
@@ -100,7 +100,7 @@ impl Feedback<'_> {
         let is_hit = reported_tokens as f64 + f64::from(block_tokens)
             >= prompt_share * self.usage.prompt_tokens as f64;
         let reuse = LiveReuse {
-            tenant: self.request.client.id,
+            tenant: self.request.tenant.id,
             fill,
             is_hit,
             prefill_share: self.prefill_share,

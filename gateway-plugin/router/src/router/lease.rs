@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 
 use covey_crdt::id::{Incarnation, ModelName};
 use covey_mesh::input::Load;
-use covey_prompt::{Answer, Output, Request, RequestKey, TokenCounts, TokenMeter, Usage, Work};
+use covey_prompt::{Completion, Output, Request, RequestKey, TokenCounts, TokenMeter, Usage, Work};
 
 use super::Router;
 use super::candidates::has_exact_feed;
@@ -123,7 +123,7 @@ impl Lease {
             had_exact_events: decision.check.is_some()
                 && decision.outcome.is_of_lookup()
                 && decision.prediction.stored.unknown.is_none()
-                && has_exact_feed(worker, pool, &router.link.reading()),
+                && has_exact_feed(worker, pool, &router.link.index_snapshot()),
             router: Arc::clone(router),
             request: Arc::clone(request),
             worker: Arc::clone(worker),
@@ -175,7 +175,7 @@ impl Lease {
             self.pending = pending.add(
                 &self.worker,
                 &self.incarnation,
-                self.request.client.id,
+                self.request.tenant.id,
                 &key.chain()[..key.chain().len().min(blocks_max)],
                 is_new,
             );
@@ -198,8 +198,8 @@ impl Lease {
             Role::Decode => output_tokens,
             Role::Encode => 0,
         };
-        let (tenant, before) = (self.request.client, self.work.replace(work));
-        if tenant.is_alone {
+        let (tenant, before) = (self.request.tenant, self.work.replace(work));
+        if tenant.is_single_tenant {
             return;
         }
         let (reserve, now) = (
@@ -380,7 +380,7 @@ impl Lease {
         }
         if let Some(id) = self.output.take_id().filter(|_| self.request.is_stored) {
             // Every gateway finds the worker of a stored response by this placement.
-            let key = self.router.response_key(self.request.client, &id);
+            let key = self.router.response_key(self.request.tenant, &id);
             let (link, chain) = (&self.router.link, Arc::clone(key.chain()));
             link.place(
                 self.worker.id(),
@@ -417,7 +417,7 @@ impl Lease {
     /// Stops reading the response body, because there is no memory for it. The output so far becomes coverage.
     #[doc(hidden)]
     pub fn give_up_output(&mut self) {
-        self.output.give_up();
+        self.output.stop_collecting();
     }
 
     /// Stops counting the request as load, because its engine has finished it. The response can still be read.
@@ -554,7 +554,7 @@ impl Lease {
         }
     }
 
-    fn place(&mut self, usage: Option<Usage>, output: Option<Answer>) {
+    fn place(&mut self, usage: Option<Usage>, output: Option<Completion>) {
         if self.is_holder() {
             let computed = ComputedPrompt {
                 is_repeated: std::mem::replace(&mut self.is_placed, true),
@@ -602,8 +602,8 @@ impl Lease {
 
     /// Returns the clients for which the failures of this request can eject a worker.
     fn ejection_scope(&self) -> u64 {
-        let tenant = self.request.client;
-        if tenant.is_alone {
+        let tenant = self.request.tenant;
+        if tenant.is_single_tenant {
             ALL_CLIENTS
         } else {
             tenant.id
@@ -729,7 +729,7 @@ impl Drop for Lease {
         let usage = self.usage();
         usage.inspect(|usage| self.record_usage(*usage, end));
         if self.is_computed(end) {
-            let output = std::mem::take(&mut self.output).into_answer();
+            let output = std::mem::take(&mut self.output).into_completion();
             // The output of a prefill worker is not part of the conversation.
             self.place(usage, (self.decision.role == Role::Both).then_some(output));
             self.start_check(usage, now_us);

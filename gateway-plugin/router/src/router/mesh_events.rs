@@ -112,8 +112,7 @@ pub struct MeshEventCounts {
 impl MeshEventCounts {
     /// Returns the value of the counter with these labels, or 0 if there is none.
     #[must_use]
-    #[deprecated = "later:of->get"]
-    pub fn of(&self, kind: &str, reason: &str) -> u64 {
+    pub fn get(&self, kind: &str, reason: &str) -> u64 {
         self.counts
             .iter()
             .find(|(known_kind, known_reason, _)| *known_kind == kind && *known_reason == reason)
@@ -346,15 +345,15 @@ mod tests {
         );
         assert_eq!(
             (
-                snapshot.of("repair_reply_bytes", ""),
-                snapshot.of("sent_bytes", "push")
+                snapshot.get("repair_reply_bytes", ""),
+                snapshot.get("sent_bytes", "push")
             ),
             (40, 10)
         );
         assert_eq!(
             (
-                snapshot.of("duplicate_ops", ""),
-                snapshot.of("clock", "ahead")
+                snapshot.get("duplicate_ops", ""),
+                snapshot.get("clock", "ahead")
             ),
             (2, 1)
         );

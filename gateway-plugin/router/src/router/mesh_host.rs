@@ -121,7 +121,7 @@ impl MeshHost {
             worker.feed_lag.advanced(self.clock.now_us());
         }
         if let Change::Worker(record) = &change {
-            self.view.record_drain(Drain::of(record));
+            self.view.record_drain(Drain::from_record(record));
         }
         if let Change::Worker(record) = &change
             && let Some(worker) = self.fleet.find(&record.worker)
@@ -206,7 +206,7 @@ impl MeshHost {
                 ..Load::default()
             };
             progress.added(
-                others_before.plus(worker.own_load()),
+                others_before.plus(worker.local_load()),
                 added,
                 &prefill_rate,
                 now_us,
@@ -248,8 +248,8 @@ impl MeshHost {
             .for_each(|worker| worker.probing_changed.raise());
         for worker in self.new_loads.drain(..) {
             let load = worker
-                .own_load()
-                .plus(self.index.load().others(worker.no()));
+                .local_load()
+                .plus(self.index.load().peer_load(worker.no()));
             worker.record_requests(load.requests, self.clock.now_us());
         }
         if std::mem::take(&mut self.has_new_queue) {
@@ -348,7 +348,7 @@ impl Host for MeshHost {
             self.fleet
                 .active()
                 .iter()
-                .map(|worker| (worker.id().clone(), worker.own_load())),
+                .map(|worker| (worker.id().clone(), worker.local_load())),
         );
     }
 }

@@ -16,7 +16,7 @@ use covey_mesh::input::{Load, Local};
 use super::sink::Sink;
 use super::view::{VIEW_AGE_MAX, View};
 use crate::fleet::{Drain, Fleet, Worker};
-use crate::index::{Index, Reading, Step};
+use crate::index::{Index, IndexSnapshot, Step};
 use crate::registers::{Registers, Topic, encode};
 
 /// The router's side of the mesh.
@@ -53,8 +53,7 @@ impl MeshLink {
 
     /// Returns the current version of the index.
     #[must_use]
-    #[deprecated = "later:reading->index_snapshot"]
-    pub fn reading(&self) -> Reading {
+    pub fn index_snapshot(&self) -> IndexSnapshot {
         self.index.load()
     }
 
@@ -105,7 +104,7 @@ impl MeshLink {
         if self.is_stale() {
             return None;
         }
-        let reading = self.reading();
+        let reading = self.index_snapshot();
         let of_step = |step: &Step| {
             let ids = step
                 .iter()
@@ -125,7 +124,7 @@ impl MeshLink {
     /// Returns the records of all workers, including removed ones.
     #[must_use]
     pub fn records(&self) -> Vec<WorkerView> {
-        self.reading().records().cloned().collect()
+        self.index_snapshot().records().cloned().collect()
     }
 
     /// Returns the worker's incarnation in the replica, or [`Incarnation::unknown`] without a record.
@@ -138,7 +137,7 @@ impl MeshLink {
     /// Returns the worker's drain in the replica.
     #[must_use]
     pub fn drain(&self, worker: &WorkerId) -> Option<Drain> {
-        self.with_record(worker, Drain::of)?
+        self.with_record(worker, Drain::from_record)?
     }
 
     /// Starts, replaces or ends the worker's drain on all gateways. Returns the same as [`Self::submit`].
@@ -158,7 +157,7 @@ impl MeshLink {
     }
 
     fn with_record<T>(&self, worker: &WorkerId, read: impl FnOnce(&WorkerView) -> T) -> Option<T> {
-        let reading = self.reading();
+        let reading = self.index_snapshot();
         let record = match self.fleet.find(worker) {
             Some(worker) => reading.record(&worker),
             None => reading.tombstone(worker),
@@ -169,28 +168,29 @@ impl MeshLink {
     /// Returns the state of the worker's feed in the replica; `None` without events of the current incarnation.
     #[must_use]
     pub fn feed(&self, worker: &WorkerId) -> Option<FeedView> {
-        let reading = self.reading();
+        let reading = self.index_snapshot();
         reading.feed(self.fleet.find(worker)?.no()).cloned()
     }
 
     /// Returns the load that all connected gateways have at the worker.
     #[must_use]
-    #[deprecated = "later:accounted->mesh_load"]
-    pub fn accounted(&self, worker: &Worker) -> Load {
-        worker.own_load().plus(self.reading().others(worker.no()))
+    pub fn mesh_load(&self, worker: &Worker) -> Load {
+        worker
+            .local_load()
+            .plus(self.index_snapshot().peer_load(worker.no()))
     }
 
     /// Returns what a stop of the worker would interrupt: the requests and WebSocket sessions of all connected
     /// gateways.
     #[must_use]
     pub fn in_flight(&self, worker: &Worker) -> u32 {
-        let requests = self.accounted(worker).requests;
+        let requests = self.mesh_load(worker).requests;
         requests.saturating_add(self.websockets(worker))
     }
 
     /// Returns the WebSocket sessions of all connected gateways at the worker.
     pub(super) fn websockets(&self, worker: &Worker) -> u32 {
-        let (reading, own) = (self.reading(), *worker.load.websockets.lock());
+        let (reading, own) = (self.index_snapshot(), *worker.load.websockets.lock());
         let others = reading.registers(&Topic::WebSockets(worker.id_hash()).name());
         (others.into_iter().flat_map(|it| it.values()))
             .filter_map(|value| rmp_serde::from_slice(value).ok())
@@ -208,7 +208,7 @@ impl MeshLink {
 
     /// Reports all listed workers again, for a node that started with an empty replica.
     pub fn report_listed(&self) {
-        for worker in self.fleet.roster().workers() {
+        for worker in self.fleet.snapshot().workers() {
             self.submit(Local::Listed {
                 worker: worker.id().clone(),
                 is_listed: true,

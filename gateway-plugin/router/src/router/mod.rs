@@ -75,19 +75,21 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use self::admission::Admission;
 use self::candidates::Attempt;
-pub use self::decision::{Candidate, Decision, Outcome, Prediction, Reason, Shadow, Terms, Wait};
+pub use self::decision::{
+    Candidate, Decision, Outcome, Prediction, Reason, ScoreTerms, Shadow, Wait,
+};
 pub use self::dispatch::Dispatch;
 pub use self::eviction::eviction_cost;
 pub use self::lease::{End, Lease};
 pub use self::mesh_events::{DELAY_BOUNDS_MS, MeshEventCounters, MeshEventCounts};
 pub use self::mesh_host::MeshHost;
 pub use self::mesh_link::MeshLink;
-pub use self::origins::{Causes, Origin};
+pub use self::origins::{MissEvidence, MissesByCause};
 use self::owners::Owners;
 pub use self::pending::PendingCounts;
 use self::pending::PendingPrompts;
-pub use self::permit::{Allowance, KeyLimits, LimitReached, Permit};
-pub use self::predictions::{ERROR_BUCKETS_TOKENS, Outcomes, Predictions};
+pub use self::permit::{Allowance, LimitReached, Permit, RateLimits};
+pub use self::predictions::{ERROR_BUCKETS_TOKENS, PredictionStats, Predictions};
 use self::prefixes::Prefixes;
 pub use self::probes::{Probes, REGISTERS_SETTLE};
 pub use self::rejection::Rejection;
@@ -98,14 +100,14 @@ use self::self_checks::SelfChecks;
 pub use self::sink::Sink;
 pub use self::subscriptions::Subscriptions;
 pub use self::view::{VIEW_AGE_MAX, View};
-use covey_prompt::{Api, Client, Object, PromptFormat, Request, RequestKey, TokenizeError};
+use covey_prompt::{Api, Object, PromptFormat, Request, RequestKey, Tenant, TokenizeError};
 
 use self::demands::Demands;
 use crate::accounts::Accounts;
 use crate::clock::{Clock, Now};
 use crate::config::{Config, InvalidConfig, any_model};
 use crate::fleet::{
-    Fleet, Ineligible, ModelCard, Needs, Pool, Queue, Roster, Worker, WorkerNo, eligibility,
+    Fleet, FleetSnapshot, Ineligible, ModelCard, Needs, Pool, Queue, Worker, WorkerNo, eligibility,
 };
 use crate::policy::Policy;
 use crate::random::mix;
@@ -202,7 +204,7 @@ impl Router {
     /// [`InvalidConfig`] if the settings contradict each other, or one needs a restart. Nothing has changed then.
     pub fn configure(&self, mut config: Config) -> Result<(), InvalidConfig> {
         let _configuring = self.configuring.lock();
-        let (old, before) = (self.config(), self.roster());
+        let (old, before) = (self.config(), self.fleet_snapshot());
         if let Some(setting) = config.keep_fixed(&old) {
             return Err(InvalidConfig::NeedsRestart(setting));
         }
@@ -210,12 +212,12 @@ impl Router {
         self.fleet.configure(&config);
         self.config.store(Arc::new(config));
         self.remove_unused_registers();
-        self.roster()
+        self.fleet_snapshot()
             .workers()
             .for_each(|worker| worker.probing_changed.raise());
         self.want_tick();
         // If no gateway lists a worker for a minute, it is removed from the mesh.
-        let after = self.roster();
+        let after = self.fleet_snapshot();
         if after
             .workers()
             .any(|worker| worker.description().base().is_none())
@@ -253,7 +255,7 @@ impl Router {
         body: &[u8],
         object: Option<&Object<'_>>,
     ) -> Request {
-        let roster = self.roster();
+        let roster = self.fleet_snapshot();
         let format_of = |name: Option<&str>| match roster.models().find(name) {
             Some(model) => Cow::Borrowed(&model.format),
             None => {
@@ -323,7 +325,7 @@ impl Router {
         }
         self.self_checks.poll(&self.link, now_us);
         let (roster, config, now) = (
-            self.roster(),
+            self.fleet_snapshot(),
             self.config.load(),
             Now::from_clock(&self.clock),
         );
@@ -356,7 +358,7 @@ impl Router {
     pub fn close(&self) {
         self.is_closed.store(true, Ordering::Release);
         self.unassigned.admit_all();
-        for pool in self.roster().models().pools() {
+        for pool in self.fleet_snapshot().models().pools() {
             pool.state.queue.admit_all();
         }
     }
@@ -373,7 +375,7 @@ impl Router {
 
     /// Withdraws the registers about pools and workers that this gateway no longer has.
     fn remove_unused_registers(&self) {
-        let roster = self.roster();
+        let roster = self.fleet_snapshot();
         let pools = roster.models().pools().map(|pool| pool.id);
         let ids: BTreeSet<u64> = pools
             .chain(roster.workers().map(|it| it.probing.lock().topic))
@@ -429,9 +431,8 @@ impl Router {
 
     /// Returns the current workers, models and pools.
     #[must_use]
-    #[deprecated = "later:roster->fleet_snapshot"]
-    pub fn roster(&self) -> Arc<Roster> {
-        self.fleet.roster()
+    pub fn fleet_snapshot(&self) -> Arc<FleetSnapshot> {
+        self.fleet.snapshot()
     }
 
     /// Returns a worker, also if only other gateways list it.
@@ -445,10 +446,10 @@ impl Router {
     /// # Errors
     /// [`Rejection`] if the model is unknown, or there are no such workers.
     pub fn workers_of_pool(&self, model: Option<&str>) -> Result<Vec<Arc<Worker>>, Rejection> {
-        let roster = self.roster();
+        let roster = self.fleet_snapshot();
         let workers: Vec<_> = match model.map(|name| roster.models().find(Some(name))) {
             None => roster.workers().cloned().collect(),
-            Some(Some(model)) => roster.of(model.pool().workers()).cloned().collect(),
+            Some(Some(model)) => roster.resolve(model.pool().workers()).cloned().collect(),
             Some(None) => return Err(selection::unknown_model(self, &roster, model)),
         };
         if workers.is_empty() {
@@ -467,14 +468,14 @@ impl Router {
             now_us: self.clock.now_us(),
             ..Needs::default()
         };
-        eligibility(worker, self.link.reading().record(worker), &needs)
+        eligibility(worker, self.link.index_snapshot().record(worker), &needs)
     }
 
     /// Returns the number of listed workers whose first health check and probe have not been applied yet.
     #[must_use]
     pub fn unchecked_workers(&self) -> usize {
         let unchecked = self
-            .roster()
+            .fleet_snapshot()
             .workers()
             .filter(|worker| !worker.is_known())
             .count();
@@ -491,7 +492,7 @@ impl Router {
     #[must_use]
     pub fn external_load(&self, worker: &Worker) -> Load {
         worker.load.external(
-            self.link.accounted(worker).queued_tokens,
+            self.link.mesh_load(worker).queued_tokens,
             &worker.prefill_rate(),
             self.clock.now_us(),
         )
@@ -500,24 +501,22 @@ impl Router {
     /// Returns the tokens of a pool's live conversations as a share of its caches. `None`: their sizes are unknown, or
     /// too few conversations return soon.
     #[must_use]
-    #[deprecated = "later:working_set_share->working_set_ratio"]
-    pub fn working_set_share(&self, pool: &Pool) -> Option<f64> {
+    pub fn working_set_ratio(&self, pool: &Pool) -> Option<f64> {
         self.admission(pool, &self.fleet.peek())
             .working_set_share(self.clock.now_us())
     }
 
     /// Returns the tokens of the requests in flight as a share of a pool's caches; `None` if their sizes are unknown.
     #[must_use]
-    #[deprecated = "later:pinned_share->pinned_ratio"]
-    pub fn pinned_share(&self, pool: &Pool) -> Option<f64> {
+    pub fn pinned_ratio(&self, pool: &Pool) -> Option<f64> {
         let (roster, reading, mut pinned, mut size) =
-            (self.roster(), self.link.reading(), 0.0, 0.0);
+            (self.fleet_snapshot(), self.link.index_snapshot(), 0.0, 0.0);
         for worker in roster
-            .of(pool.workers())
+            .resolve(pool.workers())
             .filter(|it| self.eligibility(it).is_ok())
         {
             size += reading.worker(worker.no())?.capacity_tokens? as f64;
-            pinned += self.link.accounted(worker).pinned_tokens as f64;
+            pinned += self.link.mesh_load(worker).pinned_tokens as f64;
         }
         (size > 0.0).then(|| pinned / size)
     }
@@ -536,7 +535,7 @@ impl Router {
 
     /// Returns the comparison of predicted and reported cached tokens.
     #[must_use]
-    pub fn predictions(&self) -> Outcomes {
+    pub fn predictions(&self) -> PredictionStats {
         self.predictions.snapshot()
     }
 
@@ -558,7 +557,7 @@ impl Router {
             .zip(counts)
     }
 
-    fn admission<'a>(&'a self, pool: &'a Pool, roster: &'a Roster) -> Admission<'a> {
+    fn admission<'a>(&'a self, pool: &'a Pool, roster: &'a FleetSnapshot) -> Admission<'a> {
         Admission {
             pool,
             roster,
@@ -587,9 +586,9 @@ impl Router {
     }
 
     /// Returns the key of the record that a client has created a stored response. Other clients cannot find it.
-    fn response_key(&self, tenant: Client, id: &str) -> RequestKey {
+    fn response_key(&self, tenant: Tenant, id: &str) -> RequestKey {
         let block = format!("{:032x}", xxh3_128(id.as_bytes()));
-        RequestKey::of_bytes(
+        RequestKey::from_bytes(
             &self.responses,
             &self.config.load().mesh.hash_key,
             &tenant.id.to_le_bytes(),
@@ -598,8 +597,8 @@ impl Router {
     }
 
     /// Returns the worker that has a stored response, also if the view is stale.
-    fn holder_of_response(&self, tenant: Client, id: &str) -> Option<Arc<Worker>> {
-        let (key, reading) = (self.response_key(tenant, id), self.link.reading());
+    fn holder_of_response(&self, tenant: Tenant, id: &str) -> Option<Arc<Worker>> {
+        let (key, reading) = (self.response_key(tenant, id), self.link.index_snapshot());
         let holder = reading
             .lookup(key.keyspace(), key.chain())
             .steps()

@@ -11,7 +11,7 @@ use covey_crdt::change::Touched;
 use covey_crdt::hash::BlockHash;
 
 use crate::fleet::{Worker, WorkerNo};
-use crate::index::Reading;
+use crate::index::IndexSnapshot;
 
 const ENTRIES: usize = 1 << 18;
 /// A chain has `2^GRID_BITS` samples for each doubling of its length.
@@ -22,8 +22,7 @@ const ERROR_TOKENS: f64 = 64.0;
 
 /// Where the start of a prompt was computed before, at the time of a decision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[deprecated = "later:Origin->MissEvidence"]
-pub struct Origin {
+pub struct MissEvidence {
     /// The most tokens that another eligible worker has.
     pub elsewhere_tokens: u64,
     /// The most tokens that any worker has, or had.
@@ -38,8 +37,7 @@ pub struct Origin {
 
 /// The computed tokens of a prompt by their cause.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[deprecated = "later:Causes->MissesByCause"]
-pub struct Causes {
+pub struct MissesByCause {
     /// No earlier request had them.
     pub new: u64,
     /// A cache has dropped them.
@@ -50,12 +48,11 @@ pub struct Causes {
     pub lost: u64,
 }
 
-impl Causes {
+impl MissesByCause {
     /// Explains the numbers that a worker has reported for a prompt, whose length the decision had estimated.
     #[must_use]
-    #[deprecated = "later:of->attribute"]
-    pub fn of(
-        origin: Origin,
+    pub fn attribute(
+        origin: MissEvidence,
         estimated_tokens: u64,
         prompt_tokens: u64,
         cached_tokens: u64,
@@ -94,7 +91,7 @@ impl LastHolders {
         &self,
         touched: &Touched,
         worker: &Worker,
-        reading: &Reading,
+        reading: &IndexSnapshot,
         now_us: u64,
     ) {
         let value = process(worker, reading) << 32
@@ -141,7 +138,7 @@ impl LastHolder {
     }
 
     /// Returns whether the worker with its number is still the same process.
-    pub(super) fn is(self, worker: &Worker, reading: &Reading) -> bool {
+    pub(super) fn is(self, worker: &Worker, reading: &IndexSnapshot) -> bool {
         self.0 >> 32 & 0xff == process(worker, reading)
     }
 
@@ -167,7 +164,7 @@ const fn seconds(us: u64) -> u16 {
     (us / 1_000_000) as u16
 }
 
-fn process(worker: &Worker, reading: &Reading) -> u64 {
+fn process(worker: &Worker, reading: &IndexSnapshot) -> u64 {
     let incarnation = reading
         .worker(worker.no())
         .map_or(0, |it| it.incarnation.counter);

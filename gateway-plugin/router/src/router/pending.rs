@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use crate::fleet::{Worker, WorkerNo};
-use crate::index::{Overlap, Reading};
+use crate::index::{IndexSnapshot, Overlap};
 
 /// Time for which a prompt stays after its placement, which other gateways receive within milliseconds. KV events can
 /// take longer.
@@ -88,7 +88,7 @@ impl Table {
     pub(super) fn lookup(
         &self,
         chain: &[BlockHash],
-        others: &Reading,
+        others: &IndexSnapshot,
         has_restarted: impl Fn(WorkerNo) -> bool,
     ) -> Overlap {
         let mut overlap = Overlap::default();
@@ -234,7 +234,7 @@ impl Table {
     }
 
     /// Returns whether the engine has not restarted since it got its prompts.
-    fn is_current(&self, worker: WorkerNo, reading: &Reading) -> bool {
+    fn is_current(&self, worker: WorkerNo, reading: &IndexSnapshot) -> bool {
         let now = reading
             .worker(worker)
             .map_or(0, |record| record.incarnation.counter);

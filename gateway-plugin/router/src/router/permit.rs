@@ -10,7 +10,7 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey_prompt::{Client, Request, Work};
+use covey_prompt::{Request, Tenant, Work};
 use parking_lot::Mutex;
 
 use super::Router;
@@ -26,8 +26,7 @@ const CHARGE_MINUTES_MAX: u64 = 60;
 
 /// The limits of an API key, for all connected gateways together. `None` is no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[deprecated = "later:KeyLimits->RateLimits"]
-pub struct KeyLimits {
+pub struct RateLimits {
     /// Requests in flight, including those that wait.
     pub requests_max: Option<NonZeroU64>,
     /// Requests in a minute.
@@ -74,10 +73,10 @@ impl Allowance {
     }
 }
 
-impl KeyLimits {
+impl RateLimits {
     /// Returns the state of the tenant's request bucket and of its token bucket. Each is `None` without such a limit.
     #[must_use]
-    pub fn allowances(&self, router: &Router, tenant: Client) -> [Option<Allowance>; 2] {
+    pub fn allowances(&self, router: &Router, tenant: Tenant) -> [Option<Allowance>; 2] {
         if self.rates() == Rates::default() {
             return [None, None];
         }
@@ -99,7 +98,7 @@ impl KeyLimits {
     }
 
     /// Applies changed limits to the tenant's buckets now. Otherwise, they take effect with the tenant's next request.
-    pub fn apply(&self, router: &Router, tenant: Client) {
+    pub fn apply(&self, router: &Router, tenant: Tenant) {
         router
             .accounts
             .set_rates(tenant.id, self.rates(), Now::from_clock(&router.clock));
@@ -165,7 +164,7 @@ impl KeyLimits {
 pub struct Permit {
     router: Arc<Router>,
     tenant: u64,
-    limits: KeyLimits,
+    limits: RateLimits,
     tokens: Mutex<Tokens>,
 }
 
@@ -184,8 +183,8 @@ impl Permit {
     /// [`LimitReached`] for the first limit that is used up.
     pub fn new(
         router: &Arc<Router>,
-        tenant: Client,
-        limits: KeyLimits,
+        tenant: Tenant,
+        limits: RateLimits,
     ) -> Result<Self, LimitReached> {
         let now = Now::from_clock(&router.clock);
         router.accounts.set_rates(tenant.id, limits.rates(), now);

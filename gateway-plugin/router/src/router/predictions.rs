@@ -14,8 +14,7 @@ pub const ERROR_BUCKETS_TOKENS: [u64; 7] = [0, 16, 64, 256, 1_024, 4_096, 16_384
 
 /// Results of all comparisons.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[deprecated = "later:Outcomes->PredictionStats"]
-pub struct Outcomes {
+pub struct PredictionStats {
     /// Numbers of requests with an exact, a too high and a too low prediction.
     pub requests: [u64; 3],
     /// Numbers of tokens that were predicted and reported, only predicted, and only reported.
@@ -62,9 +61,9 @@ impl Predictions {
 
     /// Returns the counters.
     #[must_use]
-    pub fn snapshot(&self) -> Outcomes {
+    pub fn snapshot(&self) -> PredictionStats {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        Outcomes {
+        PredictionStats {
             requests: self.requests.each_ref().map(read),
             tokens: self.tokens.each_ref().map(read),
             errors: self.errors.each_ref().map(read),

@@ -101,12 +101,12 @@ impl Probes<'_> {
         };
         let newest = measured.max_by_key(|(owner, it)| (has_read(it), owner.measurement_version));
         let is_confirmed = newest.is_none_or(|(owner, it)| {
-            self.follow_findings(worker, probing, it, owner.measurement_version)
+            self.apply_probe_results(worker, probing, it, owner.measurement_version)
         });
         if is_up && !health.is_checked() {
             self.apply(worker, health.record_check(Check::Passed, now_us));
         }
-        worker.record_requests(link.accounted(worker).requests, now_us);
+        worker.record_requests(link.mesh_load(worker).requests, now_us);
         let at = Situation {
             config: &config,
             health,
@@ -185,8 +185,7 @@ impl Probes<'_> {
     }
 
     /// Applies the metrics that an owner has read. Returns `false` if the replica has another process of the engine.
-    #[deprecated = "later:follow_findings->apply_probe_results"]
-    fn follow_findings(
+    fn apply_probe_results(
         self,
         worker: &Worker,
         probing: &mut Probing,
@@ -197,7 +196,7 @@ impl Probes<'_> {
             return true;
         };
         let is_in_replica = link
-            .reading()
+            .index_snapshot()
             .worker(worker.no())
             .is_some_and(|it| it.incarnation.boot_id.as_str() == new.report.boot_id);
         let is_own = probing
@@ -220,7 +219,7 @@ impl Probes<'_> {
         {
             // The owner may reach gateways that this one does not.
             let accounted = if link.view().is_partitioned() {
-                link.accounted(worker).requests
+                link.mesh_load(worker).requests
             } else {
                 u32::MAX
             };
@@ -280,7 +279,7 @@ impl Probes<'_> {
     /// Records the metrics of the worker. `started_at` is its incarnation *before* they were requested.
     pub fn record_report(self, worker: &Worker, report: &Report, started_at: &Incarnation) {
         self.change(worker, |probing, now_us| {
-            let sent = self.0.link.accounted(worker).requests;
+            let sent = self.0.link.mesh_load(worker).requests;
             let roster = self.0.fleet.peek();
             let pool = roster.pool_of(worker).filter(|_| sent > 0);
             let competing = report
@@ -364,7 +363,7 @@ impl Probes<'_> {
 
             worker.load.check_others(
                 requests.all(),
-                router.link.reading().others(worker.no()).requests,
+                router.link.index_snapshot().peer_load(worker.no()).requests,
             );
             worker.load.slots.reported(requests.running, waiting);
             // Requests must be able to wait for a few reports.
@@ -392,7 +391,7 @@ impl Probes<'_> {
         // The gauges of a stalled engine stand still, too, so the gateways' own requests also count. Those of other
         // gateways count while they have queued tokens.
         let has_sent =
-            worker.own_load().requests > 0 || router.link.accounted(worker).queued_tokens > 0;
+            worker.local_load().requests > 0 || router.link.mesh_load(worker).queued_tokens > 0;
         // The requests of a decode worker can still be at their prefill workers.
         let is_loaded = reported > websockets || (has_sent && worker.role() != Role::Decode);
         let timeout_us = micros(router.config.load().stall_timeout());
@@ -406,8 +405,12 @@ impl Probes<'_> {
         let (link, roster) = (&self.0.link, self.0.fleet.peek());
         if hits.loaded_tokens > 0
             && let Some((pool, before)) = roster.pool_of(worker).zip(worker.last_report())
-            && let Some(caches) =
-                Caches::new(pool, &link.reading(), link.view(), self.0.clock.now_us())
+            && let Some(caches) = Caches::new(
+                pool,
+                &link.index_snapshot(),
+                link.view(),
+                self.0.clock.now_us(),
+            )
         {
             caches.record_hits(worker, hits.since(before.hits));
         }
@@ -455,7 +458,7 @@ impl Probes<'_> {
     /// that new requests of other gateways are included.
     pub fn record_total(self, worker: &Worker, requests: u32, accounted_before: u32) {
         let external =
-            requests.saturating_sub(accounted_before.max(self.0.link.accounted(worker).requests));
+            requests.saturating_sub(accounted_before.max(self.0.link.mesh_load(worker).requests));
         self.apply_total(worker, requests, external);
         self.change(worker, |it, _| {
             (it.own.external, it.has_total) = (external, true)
@@ -477,7 +480,7 @@ impl Probes<'_> {
             return;
         }
         let (mut own, mut reported, mut external) = (Load::default(), 0_u32, 0_u32);
-        for load in roster.of(pool.workers()).map(|worker| &worker.load) {
+        for load in roster.resolve(pool.workers()).map(|worker| &worker.load) {
             let (at_worker, counts) = (load.own(), load.external.counts(now_us));
             own = own.plus(Load {
                 queued_tokens: load
@@ -499,9 +502,9 @@ impl Probes<'_> {
         if unreachable > 0.0 && view.unreachable_share() == 0.0 {
             // From now on, only the workers report the load of the unreachable gateways.
             self.0
-                .roster()
+                .fleet_snapshot()
                 .workers()
-                .for_each(|worker| worker.want_report());
+                .for_each(|worker| worker.request_report());
         }
         let has_changed = unreachable != view.unreachable_share();
         view.set_unreachable_share(unreachable);
@@ -549,7 +552,7 @@ impl Probes<'_> {
 
     /// Stops using all ranks of the worker's engine, because no connection can be established.
     pub fn record_unreachable(self, worker: &Worker) {
-        for rank in self.0.fleet.roster().at(&worker.spec().url) {
+        for rank in self.0.fleet.snapshot().workers_at_url(&worker.spec().url) {
             self.apply(rank, rank.health().record_unreachable());
         }
     }
@@ -598,7 +601,7 @@ impl Probes<'_> {
             roster
                 .workers()
                 .filter(is_outdated)
-                .for_each(|worker| worker.want(Probe::Models));
+                .for_each(|worker| worker.request_probe(Probe::Models));
         }
         false
     }

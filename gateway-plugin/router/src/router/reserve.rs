@@ -4,11 +4,11 @@
 //! streams are slow, and smaller batches everywhere would cost more than I15 allows. So only a few workers get smaller
 //! batches. New conversations of heavy keys fill them up to that size, and otherwise use the other workers.
 
-use covey_prompt::Client;
+use covey_prompt::Tenant;
 
 use crate::accounts::{Accounts, Charge};
 use crate::clock::Now;
-use crate::fleet::{Pool, Roster, Worker, WorkerNo};
+use crate::fleet::{FleetSnapshot, Pool, Worker, WorkerNo};
 
 /// Accounts of a whole pool: its tokens, those of light keys, and the tokens multiplied by the recent work of their key.
 /// No key has such an ID by chance.
@@ -42,12 +42,12 @@ pub(super) struct Reserve<'a> {
 
 impl<'a> Reserve<'a> {
     /// Charges a key with tokens of work, or returns some.
-    pub(super) fn charge(self, tenant: Client, tokens: f64, now: Now) {
+    pub(super) fn charge(self, tenant: Tenant, tokens: f64, now: Now) {
         self.add(tenant.id, tokens / tenant.weight, now);
     }
 
     /// Adds the estimated tokens of a request to the accounts of the pool.
-    pub(super) fn count(self, tenant: Client, tokens: f64, now: Now) {
+    pub(super) fn count(self, tenant: Tenant, tokens: f64, now: Now) {
         if self.is_light(tenant, now.us) {
             self.add(LIGHT, tokens, now);
         }
@@ -55,8 +55,8 @@ impl<'a> Reserve<'a> {
         self.add(BY_WORK, tokens * self.work(tenant.id, now.us), now);
     }
 
-    pub(super) fn is_light(self, tenant: Client, now_us: u64) -> bool {
-        !tenant.is_alone
+    pub(super) fn is_light(self, tenant: Tenant, now_us: u64) -> bool {
+        !tenant.is_single_tenant
             && self.work(tenant.id, now_us) * self.work(ALL, now_us)
                 < LIGHT_RATIO * self.work(BY_WORK, now_us)
     }
@@ -92,11 +92,11 @@ impl<'a> Reserve<'a> {
     }
 
     /// Returns the number of requests up to which heavy keys can fill a worker; `None` if it is not reserved.
-    pub(super) fn limit(self, worker: &Worker, roster: &Roster, now_us: u64) -> Option<f64> {
+    pub(super) fn limit(self, worker: &Worker, roster: &FleetSnapshot, now_us: u64) -> Option<f64> {
         let reserved = Some(self.workers(now_us)).filter(|it| it.contains(&worker.no()))?;
         let (tuning, all) = (&self.pool.tuning, &self.pool.ring);
         let others = roster
-            .of(&all[reserved.len()..])
+            .resolve(&all[reserved.len()..])
             .filter(|it| !it.health().is_down());
         let (mut count, mut running, mut tokens_per_s) = (0.0, 0.0, 0.0);
         for other in others.take(SAMPLES).map(|it| *it.load.decoding.lock()) {

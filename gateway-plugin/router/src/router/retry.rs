@@ -12,7 +12,7 @@ use std::sync::Arc;
 use covey_prompt::{Request, Work};
 
 use super::candidates::Attempt;
-use crate::fleet::{Model, Probe, Roster, Worker, WorkerNo};
+use crate::fleet::{FleetSnapshot, Model, Probe, Worker, WorkerNo};
 
 /// Workers that are tried for one request.
 const ATTEMPTS_MAX: u32 = 8;
@@ -126,10 +126,13 @@ impl Retries {
     }
 
     /// Excludes all data-parallel ranks of the worker's engine.
-    pub(super) fn exclude_engine(&mut self, worker: &Worker, roster: &Roster) {
+    pub(super) fn exclude_engine(&mut self, worker: &Worker, roster: &FleetSnapshot) {
         self.exclude(worker);
-        self.tried
-            .extend(roster.at(&worker.spec().url).map(|rank| rank.no()));
+        self.tried.extend(
+            roster
+                .workers_at_url(&worker.spec().url)
+                .map(|rank| rank.no()),
+        );
     }
 
     /// Allows the workers that were unreachable again, because the request waits until one of them has started.
@@ -160,7 +163,7 @@ impl Retries {
             Failure::Status(404)
                 if request.api.is_some() && request.model.is_some() && !is_bound =>
             {
-                worker.want(Probe::Models);
+                worker.request_probe(Probe::Models);
                 true
             }
             Failure::Status(_)

@@ -5,7 +5,7 @@
 //! score = queued + 2 × uncached + 4 × evicted + delay + busy
 //! ```
 //!
-//! [`Terms`] explains the terms. Not all workers are compared, because load is some milliseconds old and many gateways
+//! [`ScoreTerms`] explains the terms. Not all workers are compared, because load is some milliseconds old and many gateways
 //! would select the same worker. The session's worker is compared, too, and wins ties. While some gateways are
 //! unreachable, so is the prompt's fallback worker.
 //!
@@ -13,7 +13,7 @@
 
 use covey_mesh::input::Load;
 
-use super::decision::{Prediction, Reason, Terms};
+use super::decision::{Prediction, Reason, ScoreTerms};
 use super::sources::{HOLDERS, Source, Sources, Trust};
 use crate::fleet::WorkerNo;
 use crate::index::Step;
@@ -104,7 +104,7 @@ pub(super) struct Scored {
     /// Queued tokens that are not computed yet, without a weight.
     pub(super) queued: u64,
     /// The terms of the score.
-    pub(super) terms: Terms,
+    pub(super) terms: ScoreTerms,
     /// Sum of the terms. Lower is better.
     pub(super) score: u64,
 }
@@ -159,9 +159,10 @@ pub(super) fn rank(
     match (policy, query.session) {
         (Policy::CacheAware, _) | (Policy::Sticky, None) => scorer.deepest_or_lighter(&mut rng),
         (Policy::LeastLoad, _) => scorer.least_loaded(&mut rng),
-        (Policy::RoundRobin, _) => {
-            scorer.alone(scorer.eligible_where(query.turn, |_| true)?, Reason::RoundRobin)
-        }
+        (Policy::RoundRobin, _) => scorer.alone(
+            scorer.eligible_where(query.turn, |_| true)?,
+            Reason::RoundRobin,
+        ),
         (Policy::Sticky, Some(session)) => {
             scorer.alone(scorer.highest(session, usize::MAX)?, Reason::Session)
         }
@@ -470,7 +471,7 @@ impl<'a, F: Workers> Scorer<'a, F> {
         let waiting = self
             .fleet
             .waiting_tokens(worker, requests.saturating_add(1));
-        let terms = Terms {
+        let terms = ScoreTerms {
             queued: queued_cost as u64,
             uncached: uncached_cost as u64,
             evicted: (tuning.evicted_weight * self.fleet.evicted(worker, queued, added)) as u64,

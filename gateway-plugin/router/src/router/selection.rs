@@ -19,14 +19,14 @@ use super::candidates::{Attempt, Candidates, Moment};
 use super::decision::{Decision, Outcome, Reason, Shadow};
 use super::feedback::ExpectedHit;
 use super::lease::Lease;
-use super::origins::Origin;
+use super::origins::MissEvidence;
 use super::prefixes::History;
 use super::rejection::Rejection;
 use super::score::{Fallback, Query, Ranking, Scored, Workers, rank};
 use super::sources::{Lookups, Sources};
 use crate::clock::micros;
-use crate::fleet::{CheckState, Drain, Ineligible, Roster, WorkerNo};
-use crate::index::{Reading, Step};
+use crate::fleet::{CheckState, Drain, FleetSnapshot, Ineligible, WorkerNo};
+use crate::index::{IndexSnapshot, Step};
 use crate::policy::{Policy, RoutingMode};
 
 /// Time after which a worker that has never answered counts as dead, and no longer as starting.
@@ -74,7 +74,7 @@ pub(super) fn select_or_hold(
 ) -> Result<Lease, Unselected> {
     let now_us = router.clock.now_us();
     // The index is loaded before the roster, so that the numbers of its workers are not reused.
-    let (reading, roster) = (router.link.reading(), router.fleet.peek());
+    let (reading, roster) = (router.link.index_snapshot(), router.fleet.peek());
     let model = roster
         .models()
         .find(model)
@@ -132,7 +132,7 @@ pub(super) fn select_or_hold(
         incarnation,
         pool,
         decision,
-        reading.others(worker.no()),
+        reading.peer_load(worker.no()),
     );
     lease.expected_hit = expected_hit;
     if model.card().is_adapter {
@@ -284,7 +284,7 @@ impl<'a> Selection<'a> {
             .then(|| Caches::new(pool, workers.reading, view, now_us))
             .flatten();
         let protected = caches.filter(|_| workers.model.has_admission);
-        if gate != Gate::Open && !self.request.client.is_alone {
+        if gate != Gate::Open && !self.request.tenant.is_single_tenant {
             self.respect_reserve(ranking);
         }
         let fits = protected.is_none_or(|caches| self.prefer_room(ranking, &caches));
@@ -299,7 +299,7 @@ impl<'a> Selection<'a> {
                 }
             ) && footprint.is_warm()
                 && admission.preempts(
-                    self.request.client,
+                    self.request.tenant,
                     footprint.own,
                     caches.protection.horizon_us,
                     &self.router.clock,
@@ -374,12 +374,12 @@ impl<'a> Selection<'a> {
         let is_light = self
             .router
             .reserve(self.workers.model.pool())
-            .is_light(self.request.client, self.workers.needs.now_us);
+            .is_light(self.request.tenant, self.workers.needs.now_us);
         let suits = |it: &Scored| {
             let load = &self.workers.worker(it.worker).load;
             let requests = load
                 .own()
-                .plus(self.workers.reading.others(it.worker))
+                .plus(self.workers.reading.peer_load(it.worker))
                 .requests;
             // Light keys can exceed the limit by a half, while heavy ones drain.
             if is_light {
@@ -423,13 +423,13 @@ impl<'a> Selection<'a> {
     }
 
     /// Returns where the prompt was computed before.
-    fn origin(&self, chosen: &Scored) -> Origin {
+    fn origin(&self, chosen: &Scored) -> MissEvidence {
         let (workers, sources) = (self.workers, &self.query.sources);
         let tokens = |blocks| sources.length().reusable_tokens(blocks);
-        let mut origin = Origin {
+        let mut origin = MissEvidence {
             elsewhere_tokens: self.elsewhere_tokens(chosen),
             is_first_turn: self.request.prompt.is_first_turn,
-            ..Origin::default()
+            ..MissEvidence::default()
         };
         let held = origin.elsewhere_tokens.max(chosen.cached.claimed_tokens);
         origin.known_tokens = held
@@ -501,7 +501,7 @@ impl<'a> Selection<'a> {
             prompt_tokens: query.sources.tokens(),
             shared_tokens: query.shared_tokens,
             prediction: chosen.cached,
-            origin: self.looked_up.is_ok().then(|| self.origin(chosen)),
+            miss_evidence: self.looked_up.is_ok().then(|| self.origin(chosen)),
             kind: request.prompt.kind,
             check: workers.check,
             shadow: shadow.map(|shadow| Shadow {
@@ -537,7 +537,7 @@ fn reserved_worker(
     let reserved = router.reserve(pool).workers(workers.needs.now_us);
     let side = if router
         .reserve(pool)
-        .is_light(request.client, workers.needs.now_us)
+        .is_light(request.tenant, workers.needs.now_us)
     {
         reserved
     } else {
@@ -547,7 +547,11 @@ fn reserved_worker(
 }
 
 /// Returns the rejection of a request whose model has no pool.
-pub(super) fn unknown_model(router: &Router, roster: &Roster, name: Option<&str>) -> Rejection {
+pub(super) fn unknown_model(
+    router: &Router,
+    roster: &FleetSnapshot,
+    name: Option<&str>,
+) -> Rejection {
     // The model may be that of an engine that is still loading its weights.
     let is_new = router.clock.since(router.listed_us.load(Ordering::Relaxed)) < ENGINE_START_MAX;
     let starting = roster
@@ -616,12 +620,12 @@ pub(super) fn in_grace(
     router: &Router,
     request: &Request,
     deepest: Option<&Step>,
-    reading: &Reading,
+    reading: &IndexSnapshot,
 ) -> Option<WorkerNo> {
     // A new conversation must start elsewhere, also if only this worker has its system prompt.
     let holders = deepest.filter(|_| !request.prompt.is_first_turn)?;
     let is_in_grace = |no| {
-        let drain = reading.worker(no).and_then(Drain::of);
+        let drain = reading.worker(no).and_then(Drain::from_record);
         drain.is_some_and(|drain| drain.is_in_grace(&router.clock))
     };
     holders

@@ -63,7 +63,7 @@ impl SelfChecks {
 impl SelfCheck {
     /// Records the result, if there is one by now. Returns whether the check has ended.
     fn conclude(&self, link: &MeshLink, now_us: u64) -> bool {
-        let reading = link.reading();
+        let reading = link.index_snapshot();
         let Some(feed) = reading.feed(self.worker.no()).filter(|_| !link.is_stale()) else {
             return true;
         };

@@ -9,7 +9,7 @@ use covey_prompt::{Prompt, PromptLength};
 use super::decision::Prediction;
 use super::pending::PendingPrompts;
 use crate::fleet::{Correction, Pool, WorkerNo};
-use crate::index::{Overlap, Reading, Reuse, ReuseLookup, ReuseSettings, Step};
+use crate::index::{IndexSnapshot, Overlap, Reuse, ReuseLookup, ReuseSettings, Step};
 
 /// Number of compared workers that have the most of the prompt. It results from simulations (`docs/policy.md`).
 pub(super) const HOLDERS: usize = 2;
@@ -34,7 +34,7 @@ impl<'a> Lookups<'a> {
     /// incarnation, so they do not count at workers that have just restarted.
     pub(super) fn new(
         prompt: &Prompt,
-        reading: &'a Reading,
+        reading: &'a IndexSnapshot,
         settings: &ReuseSettings,
         own: &PendingPrompts,
         has_restarted: impl Fn(WorkerNo) -> bool,

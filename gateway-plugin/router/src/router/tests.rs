@@ -105,7 +105,7 @@ fn on_a_clock(config: Config) -> (Arc<Router>, Arc<AtomicU64>) {
 }
 
 fn key(text: &[u8]) -> RequestKey {
-    RequestKey::of_bytes(&keyspace(16), &HashKey::ZERO, b"", text)
+    RequestKey::from_bytes(&keyspace(16), &HashKey::ZERO, b"", text)
 }
 
 /// Returns a prompt of 100 different blocks with 4 tokens each.
@@ -165,7 +165,7 @@ fn the_last_token_of_a_cached_prompt_is_computed() {
         ),
         (399, 400)
     );
-    assert_eq!(again.worker().own_load().queued_tokens, 1);
+    assert_eq!(again.worker().local_load().queued_tokens, 1);
 }
 
 /// A placement needs a worker that accepted the request.
@@ -306,9 +306,9 @@ fn workers_of_other_gateways_are_not_selected() {
 fn block_sizes_have_separate_keyspaces() {
     let mut rig = Rig::with_workers(Policy::CacheAware, &["a", "b"]);
     rig.serve(&prompt(1));
-    let other = RequestKey::of_bytes(&keyspace(32), &HashKey::ZERO, b"", &prompt(1));
+    let other = RequestKey::from_bytes(&keyspace(32), &HashKey::ZERO, b"", &prompt(1));
     assert_eq!(rig.route(&other).decision().outcome, Outcome::None);
-    let salted = RequestKey::of_bytes(&keyspace(16), &HashKey::ZERO, b"lora", &prompt(1));
+    let salted = RequestKey::from_bytes(&keyspace(16), &HashKey::ZERO, b"lora", &prompt(1));
     assert_eq!(rig.route(&salted).decision().outcome, Outcome::None);
 }
 

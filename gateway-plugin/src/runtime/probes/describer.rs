@@ -256,7 +256,7 @@ impl<'a> Describer<'a> {
         if !known.has_capacity {
             // The metrics probe publishes the cache size, so run it again now that the server info may supply one.
             for worker in self.engine.ranks() {
-                worker.want(Probe::Metrics);
+                worker.request_probe(Probe::Metrics);
             }
         }
 
@@ -285,7 +285,7 @@ impl<'a> Describer<'a> {
 
             let engine = known.engine_kind().unwrap_or(shared.engine);
             let description = Description {
-                models: models.cards_at(engine),
+                models: models.cards_with_aliases(engine),
                 context_tokens: models
                     .context_tokens
                     .or_else(|| info?.context_tokens)

@@ -214,7 +214,7 @@ impl Engine {
 
     /// Returns whether this gateway probes the engine on behalf of the whole mesh.
     pub(super) fn is_owned(&self) -> bool {
-        self.ranks().any(|worker| worker.is_owned())
+        self.ranks().any(|worker| worker.is_probe_owner())
     }
 
     pub(super) fn kind(&self) -> &'static EngineKind {

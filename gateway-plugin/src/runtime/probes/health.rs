@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use super::describer::{Describer, FAILURES_MAX};
 use super::engine::Engine;
 use super::reporter::Reporter;
-use crate::runtime::client::is_local;
+use crate::runtime::client::is_local_resource_error;
 
 /// Timeout of a health check.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -94,7 +94,7 @@ async fn check(engine: &Engine, lacks_idle_route: &mut bool) -> Option<Check> {
     match result {
         // A 404 passes too, because an engine without a health endpoint is still alive.
         Some(Ok(response)) if !response.status().is_server_error() => Some(Check::Passed),
-        Some(Err(error)) if is_local(&error) => None,
+        Some(Err(error)) if is_local_resource_error(&error) => None,
         Some(_) => Some(Check::Failed),
         None => Some(Check::TimedOut { started_us }),
     }
@@ -105,7 +105,7 @@ fn is_idle(engine: &Engine) -> bool {
     engine.is_up()
         && engine
             .ranks()
-            .all(|worker| engine.router().link().accounted(worker).requests == 0)
+            .all(|worker| engine.router().link().mesh_load(worker).requests == 0)
 }
 
 /// Refreshes what we know about an engine that is about to be marked as up. Returns `false` if it should stay down for

@@ -55,7 +55,7 @@ async fn follow_workers(context: &Arc<Context>, mut changes: watch::Receiver<()>
         while tasks.try_join_next().is_some() {}
 
         let mut engines: BTreeMap<String, Vec<Arc<Worker>>> = BTreeMap::new();
-        for worker in context.router.roster().workers() {
+        for worker in context.router.fleet_snapshot().workers() {
             engines
                 .entry(worker.spec().url.clone())
                 .or_default()

@@ -105,7 +105,7 @@ impl<'a> Reporter<'a> {
 
     async fn fetch_page(&self, path: &str) -> Result<Metrics, FetchError> {
         let (headers, body) = self.engine.fetch(path, METRICS_TIMEOUT).await?;
-        Metrics::of_response(&headers, &body).ok_or(FetchError::Malformed)
+        Metrics::from_response(&headers, &body).ok_or(FetchError::Malformed)
     }
 
     /// Scrapes the metrics, and reports the engine's request count next to the count that the gateways account for. The
@@ -115,7 +115,7 @@ impl<'a> Reporter<'a> {
         let accounted: Vec<_> = self
             .engine
             .ranks()
-            .map(|worker| (worker, router.link().accounted(worker).requests))
+            .map(|worker| (worker, router.link().mesh_load(worker).requests))
             .collect();
 
         let start = Instant::now();
@@ -283,14 +283,18 @@ impl<'a> Reporter<'a> {
         let reported = reported_capacity(&report, metrics.offload(rank), server_info.as_ref());
         let capacity = reported.with_settings(configured, offload_tokens).tokens();
         // Only owners read the server info. Other gateways could underestimate the size, which can never be raised.
-        let published_capacity = if worker.is_owned() { capacity } else { None };
+        let published_capacity = if worker.is_probe_owner() {
+            capacity
+        } else {
+            None
+        };
         router
             .probes()
             .publish_boot_id(worker, started_at, boot_id, published_capacity);
 
         // Do not warn about a missing cache size while the server info could still supply it.
         if !history.has_warned && (capacity.is_some() || server_info.is_some()) {
-            let is_shared = configured.is_none() && metrics.is_shared(rank);
+            let is_shared = configured.is_none() && metrics.lacks_rank_capacity(rank);
             history.has_warned = warn_if_incomplete(worker, &report, capacity, is_shared);
         }
     }

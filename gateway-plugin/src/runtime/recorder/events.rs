@@ -9,7 +9,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use covey_router::{Endpoint, Source};
+use covey_router::{Endpoint, KvEventSource};
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -25,7 +25,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// A subscription whose batches are written to a capture.
 pub(super) struct Events {
-    source: Source,
+    source: KvEventSource,
     messages: mpsc::Receiver<io::Result<Vec<Bytes>>>,
     /// The socket is read in a separate task, because reads are not cancel-safe.
     _reader: JoinSet<()>,
@@ -37,7 +37,7 @@ pub(super) struct Events {
 
 impl Events {
     /// Connects to the event endpoint and starts buffering its messages.
-    pub(super) async fn subscribe(source: Source) -> Result<Self, RecordError> {
+    pub(super) async fn subscribe(source: KvEventSource) -> Result<Self, RecordError> {
         let socket =
             ZmtpSocket::subscribe(source.events.authority(), source.topic.as_bytes()).await;
         let mut socket =

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use covey_crdt::change::WorkerView;
 use covey_crdt::id::ModelName;
 use covey_crdt::limits::NAME_BYTES_MAX;
-use covey_router::{Endpoint, Role, Source, WorkerSpec};
+use covey_router::{Endpoint, KvEventSource, Role, WorkerSpec};
 
 /// Keys of the labels that describe an added worker.
 const KEYS: [&str; 12] = [
@@ -88,7 +88,7 @@ pub(super) fn decode(record: &WorkerView) -> Option<WorkerSpec> {
     spec.bootstrap_port = value("bootstrap")
         .and_then(|port| port.parse().ok())
         .unwrap_or(spec.bootstrap_port);
-    spec.events = endpoint("events").map(|events| Source {
+    spec.events = endpoint("events").map(|events| KvEventSource {
         events,
         replay: endpoint("replay"),
         topic: value("topic").unwrap_or_default().to_owned(),
@@ -139,7 +139,7 @@ mod tests {
         let name = |name| ModelName::new(name).expect("a name");
         let plain = WorkerSpec::parse("http://10.0.0.9:8000").expect("a URL");
         let mut full = plain.clone();
-        full.events = Some(Source {
+        full.events = Some(KvEventSource {
             events: endpoint(5557),
             replay: Some(endpoint(5558)),
             topic: "kv".to_owned(),

@@ -73,7 +73,7 @@ impl FeedBoard {
 
     /// Returns the status of every worker that has a KV event endpoint.
     pub(in crate::runtime) fn views(&self, router: &Router) -> Vec<SubscriberView> {
-        let roster = router.roster();
+        let roster = router.fleet_snapshot();
         let workers = roster
             .workers()
             .filter(|worker| worker.description().events.is_some());

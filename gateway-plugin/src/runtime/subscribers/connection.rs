@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use covey_events::subscriber::{Batch, Input, ReplayEnd};
 use covey_events::zmtp::ZmtpSocket;
-use covey_router::{Endpoint, Source};
+use covey_router::{Endpoint, KvEventSource};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -43,7 +43,7 @@ pub(super) struct Connection {
 
 impl Connection {
     /// Subscribes to the events of an engine, and reconnects when the connection is lost.
-    pub(super) fn subscribe(source: Source) -> Self {
+    pub(super) fn subscribe(source: KvEventSource) -> Self {
         let (sender, signals) = mpsc::channel(MESSAGES_MAX);
         let mut task = JoinSet::new();
         task.spawn(subscribe(source, sender));
@@ -56,11 +56,18 @@ impl Connection {
         let mut task = JoinSet::new();
         task.spawn(async move {
             let how = if replay(&endpoint, ask, from, &sender).await.is_ok() {
-                ReplayEnd::Marked
+                ReplayEnd::Complete
             } else {
-                ReplayEnd::Cut
+                ReplayEnd::Interrupted
             };
-            send(&sender, Input::ReplayEnded { ask, how }).await;
+            send(
+                &sender,
+                Input::ReplayEnded {
+                    request_id: ask,
+                    outcome: how,
+                },
+            )
+            .await;
         });
         Self { signals, task }
     }
@@ -87,7 +94,7 @@ async fn send(signals: &mpsc::Sender<Signal>, input: Input) {
 }
 
 /// Maintains a subscription forever, reporting each failure and reconnecting with backoff.
-async fn subscribe(source: Source, signals: mpsc::Sender<Signal>) {
+async fn subscribe(source: KvEventSource, signals: mpsc::Sender<Signal>) {
     let mut failures = 0;
     loop {
         let socket =
@@ -100,7 +107,7 @@ async fn subscribe(source: Source, signals: mpsc::Sender<Signal>) {
                 send(&signals, Input::Connected).await;
 
                 let error = forward_batches(&mut socket, &signals).await;
-                send(&signals, Input::Lost).await;
+                send(&signals, Input::Disconnected).await;
                 if connected.elapsed() >= STABLE {
                     failures = 0;
                 }
@@ -159,7 +166,14 @@ async fn replay(
             return Ok(());
         }
         if let Some(batch) = read(&frames) {
-            send(signals, Input::Replayed { ask, batch }).await;
+            send(
+                signals,
+                Input::Replayed {
+                    request_id: ask,
+                    batch,
+                },
+            )
+            .await;
         }
     }
 }

@@ -14,7 +14,7 @@ use covey_crdt::change::{FeedView, WorkerView};
 use covey_crdt::id::{Incarnation, ModelName, ReplicaId, WorkerId};
 use covey_mesh::feed::Role;
 use covey_mesh::output::FeedCommand;
-use covey_router::{Source, Subscriptions};
+use covey_router::{KvEventSource, Subscriptions};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -26,7 +26,7 @@ const EXPORTS_MAX: usize = 16;
 pub(super) struct Target {
     /// Model to which the events belong.
     pub(super) model: ModelName,
-    pub(super) source: Source,
+    pub(super) source: KvEventSource,
     /// The data-parallel rank, or `None` if the engine has only one.
     pub(super) rank: Option<u16>,
 }
@@ -182,7 +182,7 @@ impl Subscriptions for Inbox {
         match command {
             FeedCommand::Role { worker, role } => self.post(&worker, |unread| {
                 unread.role = Some(role);
-                if !role.ingests() {
+                if !role.is_subscribed() {
                     // The subscriber is about to stop, so drop the commands that were meant for it.
                     unread.was_stopped = true;
                     unread.handed_off = None;
@@ -226,7 +226,7 @@ mod tests {
         let events = Endpoint::parse("tcp://h:1").expect("an endpoint");
         let target = Target {
             model: ModelName::new("m").expect("a name"),
-            source: Source {
+            source: KvEventSource {
                 events,
                 replay: None,
                 topic: String::new(),

@@ -60,7 +60,7 @@ async fn follow_workers(
         let mut tasks = tasks.lock();
         while tasks.try_join_next().is_some() {}
 
-        let roster = context.router.roster();
+        let roster = context.router.fleet_snapshot();
         let targets: BTreeMap<_, _> = roster
             .workers()
             .filter_map(|worker| Some((worker.id().clone(), target(worker)?)))

@@ -12,7 +12,7 @@ use covey_events::subscriber::{
     Counters, Input, Output, Subscriber, SubscriberConfig, SubscriberState,
 };
 use covey_mesh::input::MonoTime;
-use covey_router::{Source, micros};
+use covey_router::{KvEventSource, micros};
 use tokio::time::sleep_until;
 
 use super::connection::{Connection, Signal};
@@ -44,7 +44,7 @@ pub(super) struct RunnerReport {
 /// A subscriber and its connections. Dropping it closes them.
 pub(super) struct Runner {
     subscriber: Subscriber,
-    source: Source,
+    source: KvEventSource,
     started: Instant,
     subscription: Connection,
     replay: Option<Connection>,
@@ -54,7 +54,7 @@ pub(super) struct Runner {
 
 impl Runner {
     /// Starts connecting immediately. Events are only applied after the first [`Input::Incarnation`].
-    pub(super) fn start(config: SubscriberConfig, source: Source) -> Self {
+    pub(super) fn start(config: SubscriberConfig, source: KvEventSource) -> Self {
         let started = Instant::now();
         Self {
             subscriber: Subscriber::new(config),
@@ -104,7 +104,10 @@ impl Runner {
     pub(super) fn poll_output(&mut self) -> Option<Output> {
         let output = self.subscriber.poll_output()?;
         match output {
-            Output::Ask { ask, from } => {
+            Output::RequestReplay {
+                request_id: ask,
+                from,
+            } => {
                 let endpoint = self.source.replay.clone();
                 self.replay = endpoint.map(|endpoint| Connection::replay(endpoint, ask, from));
             }
@@ -113,7 +116,7 @@ impl Runner {
                 self.replay = None;
             }
             Output::State(_) => self.report_at = Instant::now(),
-            Output::AskHandOff
+            Output::RequestHandOff
             | Output::Publish(_)
             | Output::Reset
             | Output::Probe
@@ -141,7 +144,7 @@ impl Runner {
             key: self.subscriber.key(),
             block_tokens: self.subscriber.cache().block_tokens(),
             lag_ms: self.subscriber.lag_ms(now, wall_ms),
-            proven_ms: self.subscriber.proven_ms(now),
+            proven_ms: self.subscriber.silence_ms(now),
             counters: self.subscriber.counters().clone(),
             trouble: self.trouble.clone(),
         })

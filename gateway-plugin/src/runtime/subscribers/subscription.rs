@@ -12,7 +12,9 @@ use std::sync::Arc;
 
 use covey_crdt::change::FeedView;
 use covey_crdt::id::{Incarnation, ReplicaId, WorkerId};
-use covey_events::subscriber::{Input, Output, SubscriberConfig, SubscriberEvent, Why};
+use covey_events::subscriber::{
+    GenerationReason, Input, Output, SubscriberConfig, SubscriberEvent,
+};
 use covey_mesh::feed::{FeedHealth, FeedReport, Role};
 use covey_mesh::input::Local;
 use covey_mesh_net::Mesh;
@@ -181,14 +183,14 @@ impl Subscription {
             self.handle(Input::Feed(feed));
         }
 
-        if let Some(role) = unread.role.filter(|role| role.ingests()) {
+        if let Some(role) = unread.role.filter(|role| role.is_subscribed()) {
             self.take_role(role);
         }
         if let Some(state) = unread.handed_off {
             self.handle(Input::HandedOff(state));
         }
         if unread.needs_generation {
-            self.handle(Input::Restart);
+            self.handle(Input::StartGeneration);
         }
 
         // Publish pending updates first, so that an exported state is never ahead of the feed.
@@ -287,7 +289,7 @@ impl Subscription {
         let worker = &self.worker;
         match output {
             Output::Publish(op) => return Some(Local::FeedOp(Box::new(op))),
-            Output::AskHandOff => {
+            Output::RequestHandOff => {
                 return Some(Local::RequestHandOff {
                     worker: worker.clone(),
                 });
@@ -298,9 +300,13 @@ impl Subscription {
                     worker: worker.clone(),
                 });
             }
-            Output::Probe => self.context.router.worker(worker)?.want(Probe::Metrics),
+            Output::Probe => self
+                .context
+                .router
+                .worker(worker)?
+                .request_probe(Probe::Metrics),
             Output::SubscriberEvent(event) => log(worker, event),
-            Output::Ask { .. } | Output::Reconnect | Output::State(_) => {}
+            Output::RequestReplay { .. } | Output::Reconnect | Output::State(_) => {}
         }
         None
     }
@@ -355,18 +361,22 @@ fn log(worker: &WorkerId, event: SubscriberEvent) {
 }
 
 /// Logs why the feed started over. A conflict with another gateway's generation is logged as a warning.
-fn log_generation(worker: &WorkerId, why: Why, position: u64) {
+fn log_generation(worker: &WorkerId, why: GenerationReason, position: u64) {
     let text = match why {
-        Why::Restart => "the engine restarted: starting a new feed generation",
-        Why::Raised => "an operator removed the worker's coverage: starting a new feed generation",
-        Why::BlockSize => {
+        GenerationReason::Restart => "the engine restarted: starting a new feed generation",
+        GenerationReason::Raised => {
+            "an operator removed the worker's coverage: starting a new feed generation"
+        }
+        GenerationReason::BlockSize => {
             "the block size is larger than the first events suggested: starting a new generation"
         }
-        Why::Recovered => "the full event history is available again: starting a new generation",
-        Why::Late | Why::Gap => {
+        GenerationReason::Recovered => {
+            "the full event history is available again: starting a new generation"
+        }
+        GenerationReason::Late | GenerationReason::Gap => {
             "events are missing after a restart or a gap: starting a new generation"
         }
-        Why::Outrun | Why::Stranded => {
+        GenerationReason::Outrun | GenerationReason::Stranded => {
             let text = "a competing feed generation was replicated: starting a higher one";
             return warn!(%worker, position, why = why.name(), "{text}");
         }

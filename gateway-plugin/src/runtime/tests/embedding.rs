@@ -36,5 +36,5 @@ async fn a_large_request_has_its_session_and_one_call_reports_its_failure() {
     let lease = dispatch.lease().await.expect("a worker");
     assert_eq!(lease.target().url, engine.url);
     assert!(dispatch.retry(lease, Failure::Unreachable));
-    assert!(worker.health().is_down() && worker.own_load().requests == 0);
+    assert!(worker.health().is_down() && worker.local_load().requests == 0);
 }

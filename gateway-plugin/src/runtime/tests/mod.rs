@@ -30,7 +30,7 @@ fn config(engine: &FakeEngine) -> Config {
 async fn start(config: Config) -> (Covey, Arc<Worker>) {
     let covey = Covey::start(config).expect("a gateway");
     until("the gateway is ready", || covey.is_ready()).await;
-    let worker = covey.router().roster().workers().next().cloned();
+    let worker = covey.router().fleet_snapshot().workers().next().cloned();
     (covey, worker.expect("a worker"))
 }
 

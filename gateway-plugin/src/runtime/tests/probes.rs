@@ -38,7 +38,7 @@ async fn a_requested_report_reads_only_the_metrics() {
     config.probe_interval = NEVER;
     let (_covey, worker) = start(config).await;
     let report = || async {
-        worker.want_report();
+        worker.request_report();
         engine.await_requests("/metrics", 1).await;
     };
     // The probes of the start can still be running.
@@ -156,7 +156,10 @@ async fn place(covey: &Covey, worker: &Worker) -> impl Fn() -> Option<usize> {
         router.link().incarnation(worker.id()).counter > 0
     })
     .await;
-    until("a pool", || router.roster().pool_of(worker).is_some()).await;
+    until("a pool", || {
+        router.fleet_snapshot().pool_of(worker).is_some()
+    })
+    .await;
     let body = json!({"model": "a", "prompt": "word ".repeat(500)}).to_string();
     let request = Arc::new(router.read(Some(Api::Completions), body.as_bytes()));
     let mut lease = router.route(&request).expect("a worker");

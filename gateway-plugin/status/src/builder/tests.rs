@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use covey_crdt::id::{GatewayName, ReplicaId};
 use covey_mesh::status::{PeerStatus, Phase};
-use covey_mesh::summary::{Counters, GatewayReport, PeerSeen, Reported, Summary, WorkerSeen};
+use covey_mesh::summary::{Counters, GatewayReport, PeerSummary, Reported, Summary, WorkerSummary};
 
 use super::*;
 use crate::{WorkerIndex, WorkerState};
@@ -19,21 +19,21 @@ fn worker(name: &str) -> WorkerId {
 
 /// Returns the report of a clean gateway that is connected to `others` and has three blocks of one worker.
 fn report(name: &str, replica_id: u128, others: &[&str]) -> GatewayReport {
-    let peer = |name: &&str| PeerSeen {
+    let peer = |name: &&str| PeerSummary {
         name: (*name).into(),
         linked: true,
         last_seen_ms: Some(100),
         lag_ops: Some(0),
         lag_ms: Some(0),
         rtt_us: Some(700),
-        ..PeerSeen::default()
+        ..PeerSummary::default()
     };
-    let seen = WorkerSeen {
+    let seen = WorkerSummary {
         worker: "w".into(),
         incarnation: 1,
         blocks: 3,
         digest: 5,
-        ..WorkerSeen::default()
+        ..WorkerSummary::default()
     };
     let summary = Summary {
         phase: Phase::Clean,
@@ -113,7 +113,7 @@ fn input<'a>(
             stats: None,
         }),
         view,
-        gone: &[],
+        stopped: &[],
         workers: none,
         pools: &[],
         faults: Vec::new(),
@@ -299,10 +299,10 @@ fn the_list_of_workers_is_bounded_and_starts_with_differences() {
         let id = worker(&format!("x{nth}"));
         for (which, report) in view.gateways.iter_mut().enumerate() {
             let digest = u64::from(which == 1 && nth == WORKERS_TOO_MANY - 1);
-            let seen = WorkerSeen {
+            let seen = WorkerSummary {
                 worker: id.name().into(),
                 digest,
-                ..WorkerSeen::default()
+                ..WorkerSummary::default()
             };
             report.workers.push(vec![seen], 0);
         }

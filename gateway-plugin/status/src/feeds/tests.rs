@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
 use covey_mesh::feed::FeedReport;
-use covey_mesh::summary::{GatewayReport, Reported, Summary, WorkerSeen};
+use covey_mesh::summary::{GatewayReport, Reported, Summary, WorkerSummary};
 
 use super::*;
 use crate::{FeedCounts, worker_reports};
@@ -33,7 +33,7 @@ fn report(name: &str, feed: Option<(Role, FeedHealth)>, age_ms: u64) -> GatewayR
             lag_ms: Some(3),
             position: 9,
         };
-        FeedSeen {
+        FeedSummary {
             worker: "w".into(),
             rank: 0,
             role,
@@ -51,11 +51,11 @@ fn report(name: &str, feed: Option<(Role, FeedHealth)>, age_ms: u64) -> GatewayR
 }
 
 fn stores(report: &mut GatewayReport, stored: Option<u64>, is_complete: bool, age_ms: u64) {
-    let of = WorkerSeen {
+    let of = WorkerSummary {
         worker: "w".into(),
         stored,
         is_complete,
-        ..WorkerSeen::default()
+        ..WorkerSummary::default()
     };
     report.workers.push(vec![of], age_ms);
 }

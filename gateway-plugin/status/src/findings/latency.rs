@@ -100,7 +100,7 @@ fn excessive_slo_miss_rate(
     }
 
     // The cap keeps the threshold below 100 % when the SLO target is low.
-    let target = pool.slo.share;
+    let target = pool.slo.target;
     let threshold = (BURN_RATE * (1.0 - target)).min(1.0 - target / 2.0);
     fraction(misses, recent.slo_requests()).filter(|rate| *rate > threshold)
 }

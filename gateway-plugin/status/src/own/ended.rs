@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use covey_mesh::input::short_text;
-use covey_router::{Causes, Decision, Slo, Wait, micros};
+use covey_mesh::input::sanitize_text;
+use covey_router::{Decision, MissesByCause, Slo, Wait, micros};
 
 use crate::results::counts::Counts;
 
@@ -28,11 +28,9 @@ pub enum Fate<'a> {
     /// Load shedding rejected the request with this error code.
     Shed(&'a str),
     /// The client disconnected.
-    #[deprecated = "later:Left->Disconnected"]
-    Left,
+    Disconnected,
     /// The tenant exceeded a rate limit or quota.
-    #[deprecated = "later:Limited->RateLimited"]
-    Limited,
+    RateLimited,
     /// The request was invalid.
     Invalid,
 }
@@ -43,8 +41,7 @@ pub struct Ended<'a> {
     /// The routing decision that selected the worker that prefilled the prompt.
     pub decision: Option<&'a Decision>,
     /// The tenant's name, or `None` if no API keys are configured.
-    #[deprecated = "later:key->tenant"]
-    pub key: Option<&'a str>,
+    pub tenant: Option<&'a str>,
     /// The SLO of the requested model.
     pub slo: Slo,
     /// How the request ended.
@@ -63,8 +60,7 @@ pub struct Ended<'a> {
     pub output_tokens: Option<u64>,
     /// The fraction of the prompt that repeats earlier prompts, but only after a difference that defeats the prefix
     /// cache. `None` if this request was not sampled.
-    #[deprecated = "later:repeated_share->repeated_fraction"]
-    pub repeated_share: Option<f64>,
+    pub repeated_fraction: Option<f64>,
 }
 
 impl Ended<'_> {
@@ -96,21 +92,23 @@ impl Ended<'_> {
             Fate::Completed => counts.slow = 1,
             Fate::Broken(error) => {
                 counts.broken = 1;
-                counts.last_error = short_text(error);
+                counts.last_error = sanitize_text(error);
             }
             Fate::Shed(error) => {
                 counts.shed = 1;
-                counts.last_error = short_text(error);
+                counts.last_error = sanitize_text(error);
             }
-            Fate::Left if self.is_abandoned() => counts.abandoned = 1,
-            Fate::Limited => counts.rate_limited = 1,
-            Fate::Left | Fate::Invalid => {}
+            Fate::Disconnected if self.is_abandoned() => counts.abandoned = 1,
+            Fate::RateLimited => counts.rate_limited = 1,
+            Fate::Disconnected | Fate::Invalid => {}
         }
     }
 
     /// Returns whether the client gave up waiting for the first token.
     fn is_abandoned(&self) -> bool {
-        self.fate == Fate::Left && self.first_token.is_none() && self.duration >= ABANDONED_AFTER
+        self.fate == Fate::Disconnected
+            && self.first_token.is_none()
+            && self.duration >= ABANDONED_AFTER
     }
 
     /// Records the TTFT, and splits the duration into queueing, prefill and decode.
@@ -139,7 +137,7 @@ impl Ended<'_> {
 
     /// Returns whether the request met the SLO's limits on both TTFT and time per output token.
     fn is_within_slo(&self) -> bool {
-        let mut ttft_limit_ms = self.slo.first_token_ms(self.prompt_tokens.unwrap_or(0));
+        let mut ttft_limit_ms = self.slo.ttft_limit_ms(self.prompt_tokens.unwrap_or(0));
         // An operator who enables cold starts expects requests to wait for a worker, so that wait is excused.
         let is_cold_start = self
             .decision
@@ -150,7 +148,7 @@ impl Ended<'_> {
 
         // Images, audio and compressed responses have no token count, and therefore no decode limit.
         let decode_limit_ms = match self.output_tokens {
-            Some(tokens) => tokens as f64 * self.slo.time_per_output_token_ms,
+            Some(tokens) => tokens as f64 * self.slo.tpot_ms,
             None => f64::INFINITY,
         };
 
@@ -201,11 +199,12 @@ impl Ended<'_> {
         let Some(decision) = self.decision else {
             return;
         };
-        let Some(origin) = decision.origin else {
+        let Some(origin) = decision.miss_evidence else {
             return;
         };
 
-        let causes = Causes::of(origin, decision.prompt_tokens, prompt_tokens, cached_tokens);
+        let causes =
+            MissesByCause::attribute(origin, decision.prompt_tokens, prompt_tokens, cached_tokens);
         counts.looked_up_tokens = prompt_tokens;
         counts.new_tokens = causes.new;
         counts.evicted_tokens = causes.evicted;
@@ -226,7 +225,7 @@ impl Ended<'_> {
         }
 
         // A prompt has an unstable prefix if over a quarter of it looked new to the cache, but repeats earlier text.
-        if let Some(repeated) = self.repeated_share {
+        if let Some(repeated) = self.repeated_fraction {
             counts.sampled_tokens = prompt_tokens;
             counts.repeated_tokens = causes.new.min((repeated * prompt_tokens as f64) as u64);
             if 4 * counts.repeated_tokens > prompt_tokens {

@@ -40,7 +40,7 @@ impl OwnProblems {
 
         // A placement records that a worker has cached a prompt. Count only those dropped for lack of capacity: clock
         // skew raises a separate incident, and drops after a worker restart are expected.
-        let lost = router.link().dropped() + router.mesh_events().of("dropped", "limit");
+        let lost = router.link().dropped() + router.mesh_events().get("dropped", "limit");
         if self.lost_placements.update(lost, now_us) {
             problems.push(problem(IncidentKind::PlacementsLost, "", &[], ""));
         }
@@ -72,7 +72,7 @@ impl OwnProblems {
 /// Returns the warnings that `/readyz` prints. Unlike incidents, they appear immediately and cover only this gateway.
 #[must_use]
 pub fn warnings(router: &Router, status: &Status) -> Vec<String> {
-    let fleet = router.roster();
+    let fleet = router.fleet_snapshot();
     let now_us = router.clock().now_us();
     let mut warnings = Vec::new();
 

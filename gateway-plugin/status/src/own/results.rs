@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 
 use covey_crdt::id::{ModelName, WorkerId};
-use covey_mesh::input::{Batch, short_text};
+use covey_mesh::input::{Batch, sanitize_text};
 use covey_mesh::limits::BATCH_BYTES_MAX;
 use covey_router::fleet::ModelCard;
 use covey_router::{ANY_MODEL, Router};
@@ -54,7 +54,7 @@ impl OwnResults {
     /// pools.
     pub fn count(&mut self, pool: Option<&ModelName>, ended: &Ended<'_>) {
         let pool = pool.map_or(ANY_MODEL.into(), pool_name);
-        if let Some(tenant) = ended.key
+        if let Some(tenant) = ended.tenant
             && self.last_pool_by_tenant.len() < SUBJECTS_MAX
         {
             self.last_pool_by_tenant.insert(tenant.into(), pool.clone());
@@ -66,10 +66,9 @@ impl OwnResults {
 
     /// Counts a request that was rejected before its model was parsed. The request is attributed to the pool that its
     /// tenant used last, which spreads the rejections over the pools in proportion to their traffic.
-    #[deprecated = "later:count_unread->count_without_model"]
-    pub fn count_unread(&mut self, ended: &Ended<'_>) {
+    pub fn count_without_model(&mut self, ended: &Ended<'_>) {
         let pool = ended
-            .key
+            .tenant
             .and_then(|tenant| self.last_pool_by_tenant.get(tenant))
             .or(self.last_pool.as_ref());
         self.count_for(pool.cloned().unwrap_or(ANY_MODEL.into()), ended);
@@ -102,8 +101,11 @@ impl OwnResults {
 
     fn count_for(&mut self, pool: SmolStr, ended: &Ended<'_>) {
         let counts = ended.counts();
-        if let Some(tenant) = ended.key {
-            self.add(Subject::Tenant(pool.clone(), short_text(tenant)), &counts);
+        if let Some(tenant) = ended.tenant {
+            self.add(
+                Subject::Tenant(pool.clone(), sanitize_text(tenant)),
+                &counts,
+            );
         }
         self.add(Subject::Pool(pool), &counts);
     }
@@ -195,7 +197,7 @@ fn pool_name(base_model: &ModelName) -> SmolStr {
 
 /// Returns a row for each pool that has requests queued at this gateway.
 fn queue_rows(router: &Router) -> Vec<Row> {
-    let fleet = router.roster();
+    let fleet = router.fleet_snapshot();
     let config = router.config();
     let now_us = router.clock().now_us();
 
@@ -204,7 +206,7 @@ fn queue_rows(router: &Router) -> Vec<Row> {
         let ttft_limit_us = (config.slo_of(pool.name()).ttft_ms * 1e3) as u64;
         let queue = QueueView {
             gateways: pool.waiting() as u32,
-            for_kv_cache: pool.waiting_for_room() as u32,
+            for_kv_cache: pool.waiting_for_headroom() as u32,
             overdue: pool.waiting_since(now_us.saturating_sub(ttft_limit_us)) as u32,
             // Every gateway already knows the engines' queue lengths, so sending them would count them twice.
             engines: 0,

@@ -49,7 +49,7 @@ fn format_per_model<'a, T: Copy + PartialEq + Display>(
 
 fn admission_control(config: &Config) -> String {
     let values = config
-        .admission
+        .admission_control
         .iter()
         .map(|(model, is_on)| (model, if *is_on { "on" } else { "off" }));
     format_per_model(values, "on")

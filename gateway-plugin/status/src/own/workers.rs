@@ -23,7 +23,7 @@ pub(super) struct WorkerProblems {
 impl WorkerProblems {
     /// Returns the current problems. An empty worker list counts as one only if `expects_workers` is set.
     pub(super) fn find(&mut self, router: &Router, expects_workers: bool) -> Vec<Problem> {
-        let fleet = router.roster();
+        let fleet = router.fleet_snapshot();
         let now_us = router.clock().now_us();
         self.update_starting(router, now_us);
 
@@ -38,7 +38,7 @@ impl WorkerProblems {
         let mut is_any_pool_usable = false;
         for pool in fleet.models().pools() {
             let model = ModelCard::base(pool.name()).id();
-            let workers = fleet.of(pool.workers());
+            let workers = fleet.resolve(pool.workers());
 
             let whole_pool = self.classify(router, workers.clone());
             is_any_pool_usable |= whole_pool.has_usable_worker;
@@ -81,7 +81,7 @@ impl WorkerProblems {
     /// Starts the grace period for new workers that are down, and forgets the workers that came up or were removed.
     fn update_starting(&mut self, router: &Router, now_us: u64) {
         let previous = std::mem::take(&mut self.starting_since_us);
-        for worker in router.roster().workers() {
+        for worker in router.fleet_snapshot().workers() {
             // A pod that is not ready counts as drained rather than down, so its grace period starts once it is ready.
             if worker.health().is_down()
                 && !worker.health().was_up()

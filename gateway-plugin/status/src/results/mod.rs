@@ -9,7 +9,7 @@ pub(crate) mod view;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use covey_mesh::input::short_text;
+use covey_mesh::input::sanitize_text;
 use serde::Deserialize as _;
 use smol_str::SmolStr;
 
@@ -163,21 +163,21 @@ impl Results {
 
     /// Adds counts to a subject's window. All strings come from a peer, so `short_text` truncates and sanitizes them.
     fn add(&mut self, subject: &Subject, mut counts: Counts) {
-        counts.last_error = short_text(&counts.last_error);
+        counts.last_error = sanitize_text(&counts.last_error);
         let step_start_ms = self.now_ms - self.now_ms % STEP_MS;
 
         match subject {
             Subject::Pool(name) => {
                 let fits = self.pools.len() < POOLS_MAX || self.pools.contains_key(name);
-                let name = short_text(if fits { name } else { OTHER_POOLS });
+                let name = sanitize_text(if fits { name } else { OTHER_POOLS });
                 add_bounded(&mut self.pools, name, self.now_ms, &counts);
             }
             Subject::Tenant(pool, name) => {
-                let key = (short_text(pool), short_text(name));
+                let key = (sanitize_text(pool), sanitize_text(name));
                 add_bounded(&mut self.tenants, key, step_start_ms, &counts);
             }
             Subject::Worker(id) => {
-                add_bounded(&mut self.workers, short_text(id), step_start_ms, &counts)
+                add_bounded(&mut self.workers, sanitize_text(id), step_start_ms, &counts)
             }
         }
     }

@@ -9,7 +9,7 @@ use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
 
 use super::*;
 use crate::input::{Input, Local};
-use crate::limits::{ALONE_MS, Sizes};
+use crate::limits::{JOIN_ALONE_AFTER_MS, Sizes};
 use crate::node::NodeConfig;
 use crate::phase::Phase;
 
@@ -167,10 +167,14 @@ fn saved_workers_outlast_a_long_failure_of_discovery() {
 fn a_long_merge_does_not_use_up_the_time_for_finding_peers() {
     let mut restored = node(2, true);
     assert_eq!(
-        restore(&mut restored, 2 * ALONE_MS, &sections(&saved_node())),
+        restore(
+            &mut restored,
+            2 * JOIN_ALONE_AFTER_MS,
+            &sections(&saved_node())
+        ),
         Ok(())
     );
-    handle(&mut restored, 2 * ALONE_MS + 200, Input::Elapsed);
+    handle(&mut restored, 2 * JOIN_ALONE_AFTER_MS + 200, Input::Elapsed);
     assert_eq!(restored.phase(), Phase::Joining);
     assert!(restored.start_save().is_none());
 }

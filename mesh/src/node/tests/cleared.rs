@@ -20,7 +20,7 @@ fn remove(net: &mut Net, block: u64) {
     op.lanes[0].added.clear();
     op.lanes[0].removed = vec![removal(1_000 + block)];
     for nth in 0..net.nodes.len() {
-        if net.nodes[nth].feed_role(&worker()).ingests() {
+        if net.nodes[nth].feed_role(&worker()).is_subscribed() {
             ingest(net, nth, op.clone());
         }
     }

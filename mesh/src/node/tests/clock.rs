@@ -230,6 +230,6 @@ fn an_op_that_follows_another_has_a_later_timestamp_although_its_clock_is_slower
         net.nodes[1]
             .replica()
             .chains()
-            .since(0, placed.segments(None).last().expect("two").end)[0]
+            .hashes_after(0, placed.segments(None).last().expect("two").end)[0]
     );
 }

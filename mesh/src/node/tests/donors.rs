@@ -273,7 +273,7 @@ fn one_segment_of_50_000_takes_few_bytes() {
         };
         for node in &mut net.nodes[usize::from(nth == 30_000)..] {
             let replica = &mut node.logs.replica;
-            let (end, _) = replica.learn_chain(&[BlockHash(nth)]).expect("one block");
+            let (end, _) = replica.insert_chain(&[BlockHash(nth)]).expect("one block");
             let _ = replica.place(&worker(), &keyspace(), &incarnation, end, timestamp);
             replica.release(end);
         }

@@ -13,13 +13,13 @@ pub(super) fn prompt(blocks: impl IntoIterator<Item = u64>) -> Vec<Added> {
     if chain.is_empty() {
         Vec::new()
     } else {
-        vec![Added::of(&chain, 0)]
+        vec![Added::from_suffix(&chain, 0)]
     }
 }
 
 /// Returns the removal of a single-block prompt.
 pub(super) fn removal(block: u64) -> Removed {
-    Removed::of(&[BlockHash(block)], 0)
+    Removed::from_suffix(&[BlockHash(block)], 0)
 }
 
 /// Returns the op for the engine's batch number `position`, which stores one block and evicts the one stored three
@@ -117,7 +117,7 @@ pub(super) fn ingest(net: &mut Net, nth: usize, op: StoredOp) {
 /// Passes batch number `position` to every subscribed node.
 pub(super) fn read(net: &mut Net, position: u64) {
     for nth in 0..net.nodes.len() {
-        if net.nodes[nth].feed_role(&worker()).ingests() {
+        if net.nodes[nth].feed_role(&worker()).is_subscribed() {
             let op = op(net, position);
             ingest(net, nth, op);
         }

@@ -166,7 +166,7 @@ fn a_lost_op_is_repaired_although_vectors_are_never_equal_p13() {
     // The effect of an op that no vector counts.
     let chain = [BlockHash(77), BlockHash(78)];
     let (incarnation, logs) = (net.incarnation(0), &mut net.nodes[0].logs);
-    let (end, _) = logs.replica.learn_chain(&chain).expect("a short chain");
+    let (end, _) = logs.replica.insert_chain(&chain).expect("a short chain");
     let timestamp = Timestamp {
         hlc: Hlc::new(EPOCH_MS, 0),
         replica_id: ReplicaId(9),

@@ -3,7 +3,9 @@
 use super::*;
 use crate::input::{Batch, RoutingStats};
 use crate::limits::SUMMARY_WORKERS;
-use crate::observe::summary::{Counters, GatewayReport, MeshView, PeerSeen, Summary, WorkerSeen};
+use crate::observe::summary::{
+    Counters, GatewayReport, MeshView, PeerSummary, Summary, WorkerSummary,
+};
 
 fn report<'a>(view: &'a MeshView, name: &str) -> &'a GatewayReport {
     view.gateways
@@ -177,14 +179,14 @@ fn a_summary_beyond_its_limits_closes_the_link_and_is_not_stored() {
     let mut net = Net::mesh(&["a", "b"]);
     net.run(1_300);
     let good = view(&net, 0);
-    let peer = |name: &str, last_seen_ms| PeerSeen {
+    let peer = |name: &str, last_seen_ms| PeerSummary {
         name: name.into(),
         last_seen_ms,
-        ..PeerSeen::default()
+        ..PeerSummary::default()
     };
-    let row = WorkerSeen {
+    let row = WorkerSummary {
         worker: "w".into(),
-        ..WorkerSeen::default()
+        ..WorkerSummary::default()
     };
     let outcomes = vec![("a b".to_owned(), 1)];
     let bad = [

@@ -160,7 +160,7 @@ fn chunks_and_replies_that_were_not_requested_change_nothing() {
         };
         net.deliver(1, 0, &Message::TransferChunk(chunk));
     }
-    let feeds = [worker(), worker().of_rank(9)]
+    let feeds = [worker(), worker().with_rank(9)]
         .map(|worker| FeedRow::new(&worker, None, 0))
         .to_vec();
     net.deliver(

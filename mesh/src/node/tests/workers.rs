@@ -150,7 +150,7 @@ fn a_worker_that_returns_after_its_tombstone_was_cut_is_removed_again_r5() {
             ..Sizes::default()
         },
     );
-    let kept = worker().of_rank(1);
+    let kept = worker().with_rank(1);
     net.probe(0, "t");
     let started_at = Incarnation::unknown();
     let probed = Local::Probed {

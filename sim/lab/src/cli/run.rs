@@ -13,7 +13,7 @@ use anyhow::{Result, bail};
 use clap::Args;
 use covey_sim::check::run::CheckedRun;
 use covey_sim::compare::{Comparison, compare};
-use covey_sim::scenario::file::{EXAMPLE, Overrides, Scenario, Setting, seconds};
+use covey_sim::scenario::file::{EXAMPLE, Overrides, Scenario, Setting, to_file_seconds};
 use covey_sim::world::World;
 use parking_lot::Mutex;
 use serde_json::json;
@@ -178,7 +178,7 @@ fn run_comparison(
 fn progress_ms(scenario: &Scenario, world: &World) -> u64 {
     let now_ms = world.now_us() / 1_000;
     let planned_ms = scenario.plan.faults_ms;
-    let has_automatic_warmup = scenario.settles;
+    let has_automatic_warmup = scenario.has_automatic_warmup;
     if !has_automatic_warmup {
         return now_ms;
     }
@@ -232,7 +232,7 @@ fn to_json(point: &SweepPoint<Comparison>) -> serde_json::Value {
     let first_run = &comparison.methods[0].runs[0].results;
 
     // An automatic warm-up delays all faults by however long it took.
-    let has_automatic_warmup = scenario.settles;
+    let has_automatic_warmup = scenario.has_automatic_warmup;
     let delay_s = if has_automatic_warmup {
         first_run.warmup_s
     } else {
@@ -242,8 +242,8 @@ fn to_json(point: &SweepPoint<Comparison>) -> serde_json::Value {
     for fault in &scenario.faults {
         faults.push(json!({
             "name": fault.name,
-            "from_s": seconds(fault.during_ms.start) + delay_s,
-            "to_s": seconds(fault.during_ms.end) + delay_s,
+            "from_s": to_file_seconds(fault.during_ms.start) + delay_s,
+            "to_s": to_file_seconds(fault.during_ms.end) + delay_s,
         }));
     }
 

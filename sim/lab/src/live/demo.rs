@@ -30,7 +30,7 @@ use crate::launch::directory;
 /// Limits for replaying recorded conversations. Longer pauses and responses are shortened.
 const RECORDING: RecordingConfig = RecordingConfig {
     gap_max: Duration::from_millis(500),
-    answer_tokens_max: 512,
+    response_tokens_max: 512,
 };
 /// How many times more conversations run during overload. With the defaults, about half of them fit in the caches.
 const OVERLOAD_FACTOR: usize = 4;
@@ -308,7 +308,7 @@ fn read_conversations(file: &Path) -> Result<Workload> {
         name,
         workload,
         skipped,
-        answers_cut,
+        truncated_responses: answers_cut,
     } = Recording::read(file, &RECORDING)?;
 
     let requests = workload.requests();

@@ -237,7 +237,7 @@ impl Player<'_> {
         let chat = Chat {
             model: &self.targets.model,
             messages: &messages,
-            answer: &session.turns[turn].answer,
+            answer: &session.turns[turn].response,
         };
         let client = self.client.in_session(self.session_header, session.index);
 

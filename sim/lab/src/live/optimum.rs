@@ -63,7 +63,7 @@ fn compute(load: &Load, order: &[(usize, usize)], cache_tokens: u64) -> Result<R
         let chat = Chat {
             model: MODEL,
             messages: &session.messages(turn),
-            answer: &session.turns[turn].answer,
+            answer: &session.turns[turn].response,
         };
         let job = chat_job(chat.body(Form::Streamed)?.to_string().as_bytes())?;
         let prompt_tokens = u64::from(job.prompt_tokens());

@@ -60,8 +60,7 @@ pub(super) fn run(scenario: &str, trace: Option<&Path>, real: &Run) -> Result<Ru
         trace,
         ..Overrides::default()
     };
-    let scenario =
-        Scenario::parse(scenario, Path::new("the demo"), overrides)?;
+    let scenario = Scenario::parse(scenario, Path::new("the demo"), overrides)?;
     let comparison = compare(&scenario, &|_, _| ())?;
 
     // The scenario has only one method. Take its metrics over the whole run.

@@ -6,7 +6,7 @@
 //! limits: time to first token (TTFT) and time per output token (TPOT).
 
 use covey_sim::compare::{Comparison, MethodResults, Period, Results};
-use covey_sim::scenario::file::{Scenario, describe_verdicts, seconds};
+use covey_sim::scenario::file::{Scenario, describe_verdicts, to_file_seconds};
 
 use super::chart::{Axis, Chart, ChartSection, Line};
 use super::format::{count, or_dash, percent, time};
@@ -282,8 +282,8 @@ pub(super) fn tables(scenario: &Scenario, methods: &[&MethodResults]) -> Vec<Tab
         });
     }
     for (index, fault) in scenario.faults.iter().enumerate() {
-        let from_s = seconds(fault.during_ms.start);
-        let to_s = seconds(fault.during_ms.end);
+        let from_s = to_file_seconds(fault.during_ms.start);
+        let to_s = to_file_seconds(fault.during_ms.end);
         let heading = format!("{}, {from_s} s to {to_s} s", fault.name);
         table.add_section(&heading, methods, |method| fault_row(method, index));
     }
@@ -344,7 +344,7 @@ pub(super) fn time_series(scenario: &Scenario, methods: &[&MethodResults]) -> Ch
 
     let mut axis = Axis::new("seconds");
     for fault in &scenario.faults {
-        let during_s = seconds(fault.during_ms.start)..seconds(fault.during_ms.end);
+        let during_s = to_file_seconds(fault.during_ms.start)..to_file_seconds(fault.during_ms.end);
         axis.faults.push((fault.name.clone(), during_s));
     }
 

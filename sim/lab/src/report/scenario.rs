@@ -121,7 +121,7 @@ fn overload_warning(results: &MethodResults, growth_per_s: f64) -> String {
 
 /// Suggests a change to the scenario file that would let the runs settle.
 fn warmup_advice(scenario: &Scenario) -> &'static str {
-    let has_automatic_warmup = scenario.settles;
+    let has_automatic_warmup = scenario.has_automatic_warmup;
     let workloads = scenario.plan.traffic();
     let finite_workload = workloads.iter().find(|workload| workload.is_finite());
 

@@ -70,7 +70,7 @@ async fn clients_need_a_key_and_workers_never_get_it() {
         (429, Some("key_limit")),
         "the third request in a minute"
     );
-    worker.answer(|_| vec![Step::Await, chat_json("hi")]);
+    worker.set_script(|_| vec![Step::Await, chat_json("hi")]);
     let before = worker.requests().len();
     let second = async {
         until("the first is in flight", || {

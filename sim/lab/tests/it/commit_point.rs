@@ -102,7 +102,7 @@ impl Fleet {
         for worker in &self.workers {
             worker.state().requests.clear();
             let attempts = Arc::clone(&attempts);
-            worker.answer(move |request| {
+            worker.set_script(move |request| {
                 match attempts.fetch_add(1, Ordering::Relaxed) < failures {
                     true => failure(request.path()),
                     false => serves(request),
@@ -356,7 +356,7 @@ async fn a_worker_that_rejects_the_gateways_key_fails_no_request_and_is_an_incid
 async fn a_request_that_breaks_prefill_workers_reaches_only_two() {
     for transfer in ["vllm", "sglang"] {
         let workers = join_all((0..4).map(|_| FakeWorker::start(|_| vec![]))).await;
-        workers[3].answer(|_| vec![sse_head(), Step::Await]);
+        workers[3].set_script(|_| vec![sse_head(), Step::Await]);
         let roles =
             "w0.role = 'prefill'\nw1.role = 'prefill'\nw2.role = 'prefill'\nw3.role = 'decode'";
         let gateway = gateway_at(

@@ -115,7 +115,7 @@ async fn ollama_serves_a_model_without_its_default_tag_and_doctor_names_its_limi
         until("it has both names", || {
             gateway
                 .router()
-                .roster()
+                .fleet_snapshot()
                 .models()
                 .find(Some(short))
                 .is_some()
@@ -193,7 +193,7 @@ async fn an_isolated_key_does_not_reach_such_an_engine_after_a_cold_start() {
             !gateway.router().cold_start_demand().is_empty()
         })
         .await;
-        worker.answer(|request| match request.path() {
+        worker.set_script(|request| match request.path() {
             "/health" | CHAT => json_page(&json!({})),
             "/v1/models" => {
                 let page =
@@ -256,7 +256,7 @@ async fn requests_beyond_the_stated_slots_wait_in_the_gateway_and_a_hopeless_one
     let waiting = || {
         gateway
             .router()
-            .roster()
+            .fleet_snapshot()
             .models()
             .pools()
             .map(|it| it.waiting())

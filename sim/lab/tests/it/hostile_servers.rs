@@ -55,7 +55,7 @@ async fn endless_bodies_are_read_within_bounds() {
         );
     }
     let head = "HTTP/1.1 503 Unavailable\r\nconnection: close\r\n\r\n";
-    server.answer(move |_| vec![Step::Send(head.into()), Step::Forever(b"not yet ".to_vec())]);
+    server.set_script(move |_| vec![Step::Send(head.into()), Step::Forever(b"not yet ".to_vec())]);
     let (code, _, log) = run(&["status", "--admin", &admin, "--timeout", "90s"]);
     assert!(
         code == Some(2) && log.contains("replied: not yet not yet") && log.len() < 650,
@@ -140,7 +140,7 @@ async fn escape_sequences_of_a_server_do_not_reach_the_terminal() {
     state["name"] = evil.clone().into();
     state["logs"][0]["name"] = evil.clone().into();
     state["workers"][0]["holders"][0]["model"] = evil.clone().into();
-    server.answer(move |request| match request.head.contains("/mesh/state") {
+    server.set_script(move |request| match request.head.contains("/mesh/state") {
         true => json_reply(&state),
         false => json_reply(&report),
     });

@@ -152,7 +152,7 @@ async fn a_reset_cancels_its_request_and_no_other() {
     let kept = send(&sender, chat(true)).await;
     drop(send(&sender, chat(true)).await);
     until("a stream is cancelled", || worker.hangups() == 1).await;
-    worker.answer(|_| vec![Step::Await]);
+    worker.set_script(|_| vec![Step::Await]);
     let before_head = sender.clone().send_request(chat(false));
     until("the worker has it", || worker.requests().len() == 3).await;
     drop(before_head);
@@ -175,7 +175,7 @@ async fn a_reset_during_an_upload_is_not_a_fault_of_the_worker() {
     let mut sender = connect(&gateway).await;
     let response = sender.send_request(request.expect("a request"));
     let worker = &gateway.workers()[0];
-    until("it is being sent", || worker.own_load().requests == 1).await;
+    until("it is being sent", || worker.local_load().requests == 1).await;
     drop(reset);
     assert!(response.await.is_err());
     let counters = gateway.running.gateway().counters();
@@ -194,7 +194,7 @@ async fn a_broken_worker_resets_the_stream_and_the_connection_stays() {
     body.frame().await.expect("an event").expect("no error");
     worker.release(1);
     assert!(body.collect().await.is_err(), "the end must not look whole");
-    worker.answer(|_| vec![Step::Send("HTTP/1.1 101 Switching\r\n\r\n".into())]);
+    worker.set_script(|_| vec![Step::Send("HTTP/1.1 101 Switching\r\n\r\n".into())]);
     assert_eq!(send(&sender, chat(false)).await.status(), 502);
     let response = send(&sender, empty(Method::HEAD, "/healthz")).await;
     assert_eq!(response.status(), 200);

@@ -190,7 +190,7 @@ async fn only_errors_of_the_fleet_count_as_failed_requests() {
     let unknown = json!({"model": "unknown", "messages": []});
     assert_eq!(gateway.chat(&unknown).await.status(), 404);
     assert_eq!(gateway.chat(&chat_body("a", false)).await.status(), 400);
-    worker.answer(|_| vec![reply("500 Internal Server Error", "text/plain", "no")]);
+    worker.set_script(|_| vec![reply("500 Internal Server Error", "text/plain", "no")]);
     let information = gateway.post("/tokenize");
     let information = information.body(json!({"model": MODEL, "prompt": "a"}).to_string());
     information.send().await.expect("answered");

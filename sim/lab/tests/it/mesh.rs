@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use covey_status::{IncidentKind, difference};
+use covey_status::{IncidentKind, why_not_in_sync};
 use serde_json::Value;
 
 use crate::kit::*;
@@ -226,7 +226,7 @@ async fn a_gateway_of_another_cluster_is_refused_and_works_alone_and_another_blo
     for process in [&one, &blocks] {
         until("the other two are equal, and name the setting", || {
             has_incident(process, IncidentKind::SettingsDiffer)
-                && difference(&report(process).1.status).is_none()
+                && why_not_in_sync(&report(process).1.status).is_none()
         })
         .await;
     }

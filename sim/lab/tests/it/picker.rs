@@ -78,7 +78,7 @@ async fn health_is_ignored_if_the_subset_has_no_healthy_worker() {
     until("the worker is down", || {
         picker
             .router()
-            .roster()
+            .fleet_snapshot()
             .workers()
             .filter(|worker| worker.health().is_down())
             .count()
@@ -289,7 +289,7 @@ async fn a_worker_without_an_address_is_never_selected() {
             .router()
             .worker(&named)
             .expect("it was added")
-            .own_load()
+            .local_load()
             .requests,
         0
     );
@@ -391,7 +391,7 @@ async fn health_is_reported_under_the_names_of_the_extension() {
     until("the worker is down", || {
         picker
             .router()
-            .roster()
+            .fleet_snapshot()
             .workers()
             .filter(|worker| worker.health().is_down())
             .count()

@@ -152,7 +152,7 @@ async fn the_decode_worker_computes_the_prompt_if_the_transfer_fails() {
     }
     assert_eq!(gateway.faults(covey_gateway::http::Fault::Transfer), 12);
     // Without any prefill worker, nothing is transferred.
-    prefill.answer(|_| vec![reply("503 Service Unavailable", "text/plain", "")]);
+    prefill.set_script(|_| vec![reply("503 Service Unavailable", "text/plain", "")]);
     assert_eq!(gateway.chat(&long(true)).await.status(), 200);
     drop(prefill);
     assert_eq!(gateway.chat(&long(false)).await.status(), 200);

@@ -116,7 +116,7 @@ async fn a_request_that_its_worker_rejects_is_neither_repeated_nor_placed() {
         FakeWorker::start(move |_| vec![reply("400 Bad Request", "application/json", body)]).await;
     let other = FakeWorker::start(|_| vec![chat_json("never")]).await;
     let gateway = gateway(&[&worker, &other], &["policy = 'sticky'"]).await;
-    other.answer(move |_| vec![reply("400 Bad Request", "application/json", body)]);
+    other.set_script(move |_| vec![reply("400 Bad Request", "application/json", body)]);
     let response = gateway.chat(&chat_body(&"x".repeat(2_000), false)).await;
     assert_eq!(response.status(), 400);
     assert_eq!(response.text().await.expect("a body"), body);

@@ -18,7 +18,7 @@ async fn without_a_reachable_worker_the_error_is_temporary_and_contains_no_addre
     until("the worker is down", || {
         gateway
             .router()
-            .roster()
+            .fleet_snapshot()
             .workers()
             .all(|worker| worker.health().is_down())
     })

@@ -48,7 +48,7 @@ async fn prompts_that_the_engine_rejects_or_fails_change_no_coverage_on_any_gate
     let has_all = |gateway: &TestGateway| blocks(gateway) >= 20 * 7;
     until("all have the placements", || gateways.iter().all(has_all)).await;
     let error = r#"{"error":{"message":"the prompt is too long"}}"#;
-    worker.answer(move |request| {
+    worker.set_script(move |request| {
         let body: Value = serde_json::from_slice(&request.body).expect("JSON");
         let failed = Step::Send(format!("data: {error}\n\n{DONE}").into());
         match body["stream"].as_bool() {
@@ -75,7 +75,7 @@ async fn prompts_that_the_engine_rejects_or_fails_change_no_coverage_on_any_gate
         assert_eq!(response.status(), 400);
     }
     assert_eq!(gateways[0].placements() + gateways[1].placements(), 20);
-    worker.answer(|_| vec![chat_json_for(500, "hi")]);
+    worker.set_script(|_| vec![chat_json_for(500, "hi")]);
     for (nth, gateway) in (0..20).zip(gateways.iter().cycle()) {
         let response = gateway.chat(&conversation(nth)).await;
         assert_eq!(header(&response, "x-covey-outcome"), "hit", "{nth}");
@@ -100,13 +100,13 @@ async fn another_gateway_finds_a_prompt_that_has_no_response_yet() {
     };
     let follow_up = async {
         let link = gateways[1].router().link();
-        until("it has arrived", || link.reading().has_pending()).await;
+        until("it has arrived", || link.index_snapshot().has_pending()).await;
         worker_of(&gateways[1], &next).await
     };
     let (first, next, ()) = tokio::join!(worker_of(&gateways[0], &first), follow_up, release);
     assert_eq!(first, next);
     for gateway in &gateways {
         let link = gateway.router().link();
-        until("it has ended", || !link.reading().has_pending()).await;
+        until("it has ended", || !link.index_snapshot().has_pending()).await;
     }
 }

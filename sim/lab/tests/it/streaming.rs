@@ -96,7 +96,7 @@ async fn a_disconnect_before_the_first_byte_cancels_the_request() {
 }
 
 fn load(gateway: &TestGateway) -> Load {
-    gateway.workers()[0].own_load()
+    gateway.workers()[0].local_load()
 }
 
 /// Agents that do not stream send their next request within a millisecond after the response, and through another

@@ -49,7 +49,7 @@ async fn a_waiting_stream_gets_keep_alives_of_its_api_and_can_still_change_its_w
         let has_it = || workers.iter().position(|it| !it.requests().is_empty());
         until("a worker has it", || has_it().is_some()).await;
         let first = has_it().unwrap();
-        workers[1 - first].answer(move |_| vec![sse_head(), raw(&served(path))]);
+        workers[1 - first].set_script(move |_| vec![sse_head(), raw(&served(path))]);
         workers[first].release(1);
         let rest = response.text().await.expect("a stream");
         assert_eq!(rest.replace(&keep_alive, ""), served(path));
@@ -95,7 +95,7 @@ async fn a_late_error_is_an_event_of_its_api_and_counts_with_its_status() {
     for error in [&failed["error"], &failed["response"]["error"]] {
         assert_eq!(error["code"], "context_length_exceeded");
     }
-    worker.answer(|_| vec![Step::Await]);
+    worker.set_script(|_| vec![Step::Await]);
     assert_eq!(late(CHAT).await["error"]["code"], "broken");
     for (status, count) in [("400", 4.0), ("502", 1.0), ("200", 0.0)] {
         until_metric(
@@ -115,7 +115,7 @@ async fn a_client_that_leaves_a_waiting_stream_cancels_it_and_others_get_no_earl
     let worker = FakeWorker::start(move |_| vec![pause.clone(), error.clone()]).await;
     let gateway = gateway(&[&worker], &[EARLY_HEAD]).await;
     assert_eq!(gateway.chat(&chat_body("x", false)).await.status(), 422);
-    worker.answer(|_| vec![Step::Await]);
+    worker.set_script(|_| vec![Step::Await]);
     let response = gateway.chat(&stream_of(0)).await;
     until("the worker has it", || worker.requests().len() == 2).await;
     drop(response);

@@ -78,7 +78,7 @@ async fn a_session_passes_bytes_both_ways_and_is_in_flight_until_it_closes() {
         assert_eq!(sent.header("upgrade"), Some("websocket"));
         assert_eq!(sent.header("sec-websocket-key"), Some(KEY));
         assert_echoes(&mut stream, 1 << 20).await;
-        let load = gateway.workers()[0].own_load();
+        let load = gateway.workers()[0].local_load();
         assert_eq!((load.requests, load.queued_tokens), (0, 0));
         assert_eq!(gateway.chat(&chat_body("x", false)).await.status(), 429);
         drop(stream);

@@ -136,6 +136,6 @@ impl Fixture {
     }
 
     pub(crate) fn state(&self, name: &str) -> NodeState {
-        NodeState::of(name.to_owned(), &self.node)
+        NodeState::from_node(name.to_owned(), &self.node)
     }
 }

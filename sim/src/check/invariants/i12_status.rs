@@ -26,8 +26,7 @@ pub struct ReplicaMoment {
 impl ReplicaMoment {
     /// Captures the current values of `node`.
     #[must_use]
-    #[deprecated = "later:of->from_node"]
-    pub fn of(node: &Node) -> Self {
+    pub fn from_node(node: &Node) -> Self {
         Self {
             phase: node.phase(),
             digest: node.replica().digest(),

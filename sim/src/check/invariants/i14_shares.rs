@@ -8,25 +8,26 @@ use super::Violation;
 
 /// The occupancy of one of a gateway's queues, just before a request tries to enter it.
 #[derive(Clone, Copy, Debug)]
-#[deprecated = "later:Places->QueueOccupancy"]
-pub struct Places {
+pub struct QueueOccupancy {
     /// The maximum number of waiting requests.
     pub limit: usize,
     /// Whether the gateway serves several tenants.
-    #[deprecated = "later:is_shared->is_multi_tenant"]
-    pub is_shared: bool,
+    pub is_multi_tenant: bool,
     /// The number of waiting requests from all tenants.
     pub taken: usize,
     /// The number of waiting requests from the new request's tenant.
-    #[deprecated = "later:own->taken_by_tenant"]
-    pub own: usize,
+    pub taken_by_tenant: usize,
 }
 
-impl Places {
+impl QueueOccupancy {
     /// Returns whether the tenant may queue another request. On a multi-tenant gateway, it must leave at least as many
     /// entries free as it already holds.
     const fn is_within_fair_share(self) -> bool {
-        let reserved = if self.is_shared { self.own } else { 0 };
+        let reserved = if self.is_multi_tenant {
+            self.taken_by_tenant
+        } else {
+            0
+        };
         self.taken + reserved < self.limit
     }
 
@@ -85,12 +86,12 @@ impl Published {
 mod tests {
     use super::*;
 
-    const fn places(taken: usize, own: usize) -> Places {
-        Places {
+    const fn places(taken: usize, own: usize) -> QueueOccupancy {
+        QueueOccupancy {
             limit: 8,
-            is_shared: true,
+            is_multi_tenant: true,
             taken,
-            own,
+            taken_by_tenant: own,
         }
     }
 
@@ -98,7 +99,7 @@ mod tests {
     fn a_flood_gets_half_of_the_places_and_a_modest_key_is_not_refused() {
         assert_eq!(places(3, 3).check_granted("gw-0"), None);
         assert!(places(4, 4).check_granted("gw-0").is_some());
-        let refused = |queue| Places::check_refused(&[queue, places(0, 0)], "gw-0");
+        let refused = |queue| QueueOccupancy::check_refused(&[queue, places(0, 0)], "gw-0");
         assert_eq!(refused(places(4, 4)), None);
         assert!(refused(places(4, 0)).is_some());
     }

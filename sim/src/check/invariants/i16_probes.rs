@@ -43,8 +43,12 @@ pub(crate) struct View {
 impl View {
     /// Captures what the gateway believes about `worker` now. `previous` is the view from the previous check.
     #[must_use]
-    #[deprecated = "later:of->observe"]
-    pub(crate) fn of(worker: &Worker, truth: &Truth, previous: Option<Self>, now_us: u64) -> Self {
+    pub(crate) fn observe(
+        worker: &Worker,
+        truth: &Truth,
+        previous: Option<Self>,
+        now_us: u64,
+    ) -> Self {
         let is_down = worker.health().is_down();
         let is_boot_id_correct = truth.is_down
             || worker

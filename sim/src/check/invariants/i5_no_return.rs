@@ -3,7 +3,7 @@
 //! A block's *rank* is its position in the eviction order, given by its timestamp and its depth in the prompt. Each
 //! cache has a *watermark*: all blocks ranked at or below it are evicted.
 
-use covey_crdt::timestamp::Rank;
+use covey_crdt::timestamp::LruRank;
 
 use super::{NodeState, Violation};
 
@@ -16,7 +16,7 @@ pub(super) fn check(node: &NodeState) -> Vec<Violation> {
         let worker = &key.worker;
         let evicted = blocks
             .values()
-            .map(|&(timestamp, depth)| Rank { timestamp, depth })
+            .map(|&(timestamp, depth)| LruRank { timestamp, depth })
             .filter(|rank| rank <= watermark)
             .count();
         if evicted > 0 {
@@ -53,7 +53,7 @@ mod tests {
                 .map(|(timestamp, _)| *timestamp)
                 .min()
                 .expect("blocks");
-            *watermark = Rank::whole(oldest);
+            *watermark = LruRank::through(oldest);
         }
         let found = check(&below);
         assert!(

@@ -16,7 +16,7 @@ use covey_crdt::replica::Expanded;
 use covey_engine::Hit;
 use covey_mesh::input::{Load, PendingHashes};
 use covey_router::fleet::Fleet;
-use covey_router::index::{Index, IndexWriter, Reading};
+use covey_router::index::{Index, IndexSnapshot, IndexWriter};
 
 use super::{EngineStates, IndexedFeed, PeerPending, Violation, i8_reuse};
 use crate::world::caches::Prompt;
@@ -131,7 +131,7 @@ impl ReadIndex {
     }
 
     /// Checks that the index has the total load that all other gateways put on each worker.
-    fn check_loads(&self, name: &str, snapshot: &Reading, loads: &Loads) -> Vec<Violation> {
+    fn check_loads(&self, name: &str, snapshot: &IndexSnapshot, loads: &Loads) -> Vec<Violation> {
         let mut totals: BTreeMap<&WorkerId, Load> = BTreeMap::new();
         for ((replica_id, worker), load) in loads {
             let total = totals.entry(worker).or_default();
@@ -145,7 +145,7 @@ impl ReadIndex {
             let actual = self
                 .workers
                 .find(worker)
-                .map_or_else(Load::default, |worker| snapshot.others(worker.no()));
+                .map_or_else(Load::default, |worker| snapshot.peer_load(worker.no()));
             if actual != expected {
                 let what = format!(
                     "{name}: the index has {actual:?} on {worker}, the registers have {expected:?}"
@@ -160,7 +160,7 @@ impl ReadIndex {
 /// Checks that a lookup lists each matching worker exactly once, with the same prefix length as a brute-force search.
 fn check_lookup(
     name: &str,
-    snapshot: &Reading,
+    snapshot: &IndexSnapshot,
     state: &Expanded,
     (keyspace, chain): &Query,
 ) -> Option<Violation> {

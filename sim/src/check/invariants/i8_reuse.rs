@@ -14,7 +14,7 @@ use covey_crdt::replica::ExpandedFeed;
 use covey_crdt::stored::Generation;
 use covey_engine::Hit;
 use covey_router::fleet::WorkerNo;
-use covey_router::index::{Reading, ReuseSettings};
+use covey_router::index::{IndexSnapshot, ReuseSettings};
 
 use super::Violation;
 use super::i7_stored::{self, EngineStates};
@@ -39,7 +39,7 @@ pub struct IndexedFeed<'a> {
 /// # Errors
 /// Returns an I7 violation if the feed matches no engine process, and an I8 violation if a prediction is wrong.
 pub(super) fn check(
-    snapshot: &Reading,
+    snapshot: &IndexSnapshot,
     number: Option<WorkerNo>,
     indexed: IndexedFeed<'_>,
     engines: &EngineStates<'_>,
@@ -102,7 +102,11 @@ impl Prediction {
 }
 
 /// Looks up each prompt in the index. A worker that the index does not know is predicted to reuse nothing.
-fn predict(snapshot: &Reading, number: Option<WorkerNo>, prompts: &[Prompt]) -> Vec<Prediction> {
+fn predict(
+    snapshot: &IndexSnapshot,
+    number: Option<WorkerNo>,
+    prompts: &[Prompt],
+) -> Vec<Prediction> {
     let keyspace = keyspace();
     let settings = ReuseSettings::default();
 

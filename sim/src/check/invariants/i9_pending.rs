@@ -14,7 +14,7 @@ use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_mesh::input::PendingHashes;
 use covey_mesh::limits::{PENDING_HASHES_MAX, PENDING_HASHES_PER_WORKER_MAX};
 use covey_router::fleet::Fleet;
-use covey_router::index::Reading;
+use covey_router::index::IndexSnapshot;
 
 use super::Violation;
 
@@ -131,7 +131,7 @@ impl PeerPending {
     pub(super) fn check_index(
         &self,
         name: &str,
-        snapshot: &Reading,
+        snapshot: &IndexSnapshot,
         workers: &Fleet,
     ) -> Option<Violation> {
         // A worker that the index does not know becomes `None`, which matches no lookup result.

@@ -43,7 +43,7 @@ pub use i9_pending::{OwnPending, PENDING_NUMBERS, PeerPending, PendingSet};
 pub use i11_requests::{Unrouted, check as check_unrouted};
 pub use i12_status::{PeerTruth, ReplicaMoment, StatusTruth, check as check_status};
 pub use i12_summaries::{MeshTruth, WorkerTruth, check as check_mesh_view};
-pub use i14_shares::{Places, Published};
+pub use i14_shares::{Published, QueueOccupancy};
 
 /// A violation of an invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,8 +78,7 @@ pub struct NodeState {
 impl NodeState {
     /// Takes a snapshot of `node`.
     #[must_use]
-    #[deprecated = "later:of->from_node"]
-    pub fn of(name: String, node: &Node) -> Self {
+    pub fn from_node(name: String, node: &Node) -> Self {
         Self {
             name,
             is_clean: node.phase() == Phase::Clean,

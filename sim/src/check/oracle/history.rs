@@ -13,7 +13,7 @@ use covey_crdt::id::{Incarnation, ReplicaId, WorkerId};
 use covey_crdt::keyspace::Keyspace;
 use covey_crdt::lane::LaneId;
 use covey_crdt::op::Op;
-use covey_crdt::timestamp::{Rank, Timestamp, Watermark};
+use covey_crdt::timestamp::{LruRank, Timestamp, Watermark};
 
 use super::Coverage;
 use super::paths::{PathNumber, Paths, ROOT};
@@ -50,7 +50,7 @@ pub(super) struct IncarnationHistory {
 /// Ops about one holder.
 #[derive(Clone, Debug, Default)]
 pub(super) struct HolderHistory {
-    watermarks: Vec<(Rank, OpId)>,
+    watermarks: Vec<(LruRank, OpId)>,
     /// The tip of every touch, by timestamp.
     touches: BTreeMap<Timestamp, Vec<(PathNumber, OpId)>>,
 }
@@ -168,7 +168,7 @@ impl HolderHistory {
     fn coverage(&self, vector: &VersionVector, paths: &Paths, capacity_blocks: usize) -> Coverage {
         let watermark = counted_values(&self.watermarks, vector)
             .max()
-            .unwrap_or(Rank::LOWEST);
+            .unwrap_or(LruRank::LOWEST);
 
         let mut visited = BTreeSet::new();
         let mut blocks = Coverage::new();
@@ -184,7 +184,7 @@ impl HolderHistory {
 
                 for number in new_blocks.into_iter().rev() {
                     let path = paths.get(number);
-                    let rank = Rank {
+                    let rank = LruRank {
                         timestamp,
                         depth: path.depth,
                     };
@@ -244,7 +244,7 @@ impl HolderHistory {
                 }
 
                 for (_, path) in paths.ancestors(tip) {
-                    let rank = Rank {
+                    let rank = LruRank {
                         timestamp,
                         depth: path.depth,
                     };

@@ -8,7 +8,7 @@ use covey_crdt::id::{BootId, ModelName};
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
 use covey_crdt::lane::LaneId;
 use covey_crdt::op::{Touch, WatermarkRaise, WorkerUpdate};
-use covey_crdt::timestamp::{Hlc, Rank};
+use covey_crdt::timestamp::{Hlc, LruRank};
 
 use super::*;
 use crate::kernel::Random;
@@ -59,7 +59,7 @@ fn generate(seed: u64) -> Generated {
         let incarnation = incarnation(1 + random.below(20) / 19);
         let op = match random.below(12) {
             0 => {
-                let watermark = Rank {
+                let watermark = LruRank {
                     timestamp: Timestamp {
                         hlc: Hlc::new(at / 2, 0),
                         replica_id,
@@ -94,7 +94,7 @@ fn generate(seed: u64) -> Generated {
                 });
                 let tip = Tip {
                     path,
-                    ..Tip::of(&chain)
+                    ..Tip::from_chain(&chain)
                 };
                 made.chains.insert(path, ids);
                 Op::Touch(Touch {
@@ -135,7 +135,7 @@ fn recompute(
         Op::Worker(update) => update.incarnation.clone(),
     };
     let newest = ops.iter().map(|op| of(op)).max();
-    let (mut blocks, mut watermark, mut capacity) = (Coverage::new(), Rank::LOWEST, None::<u64>);
+    let (mut blocks, mut watermark, mut capacity) = (Coverage::new(), LruRank::LOWEST, None::<u64>);
     for op in ops.into_iter().filter(|op| Some(of(op)) == newest) {
         match op {
             Op::Touch(touch) => {
@@ -150,9 +150,9 @@ fn recompute(
             }
         }
     }
-    let mut ranks: Vec<Rank> = blocks
+    let mut ranks: Vec<LruRank> = blocks
         .values()
-        .map(|(timestamp, depth)| Rank {
+        .map(|(timestamp, depth)| LruRank {
             timestamp: *timestamp,
             depth: *depth,
         })
@@ -161,7 +161,7 @@ fn recompute(
     ranks.sort_unstable_by(|one, other| other.cmp(one));
     ranks.truncate(keyspace().capacity_blocks(capacity) as usize);
     blocks.retain(|_, (timestamp, depth)| {
-        ranks.contains(&Rank {
+        ranks.contains(&LruRank {
             timestamp: *timestamp,
             depth: *depth,
         })
@@ -230,7 +230,7 @@ fn bounds_accept_uncounted_ops_and_find_missing_and_invented_blocks() {
     let blocks = coverage.pop_first().expect("a holder").1;
     let lowest = blocks
         .values()
-        .map(|(timestamp, depth)| Rank {
+        .map(|(timestamp, depth)| LruRank {
             timestamp: *timestamp,
             depth: *depth,
         })

@@ -16,7 +16,7 @@ impl Plan {
             self.network.jitter_ms = random.magnitude(1, 200);
         }
         if random.chance(0.5) {
-            self.network.break_chance = random.share(0.000_02, 0.005);
+            self.network.break_chance = random.log_uniform_probability(0.000_02, 0.005);
         }
     }
 

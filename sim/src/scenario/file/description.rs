@@ -219,7 +219,7 @@ impl Description {
             checks: keys.expect.checks(keys.check)?,
             methods: keys.compare.clone(),
             seeds,
-            settles: schedule.has_automatic_warmup,
+            has_automatic_warmup: schedule.has_automatic_warmup,
             measured_ms: schedule.measured_ms,
             faults: schedule.timeline.windows,
             slo: keys.slo,

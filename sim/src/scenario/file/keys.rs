@@ -310,8 +310,8 @@ impl From<SloKeys> for covey_router::Slo {
         Self {
             ttft_ms: keys.ttft.us as f64 / 1e3,
             ttft_per_1000_tokens_ms: keys.ttft_per_1000_tokens.us as f64 / 1e3,
-            time_per_output_token_ms: keys.tpot.us as f64 / 1e3,
-            share: keys.target.0,
+            tpot_ms: keys.tpot.us as f64 / 1e3,
+            target: keys.target.0,
         }
     }
 }

@@ -37,7 +37,7 @@ pub use faults::{CALM_MS, FaultWindow};
 pub use groups::WORKERS_MAX;
 pub use keys::SloKeys;
 pub use renames::Rename;
-pub use schedule::seconds;
+pub use schedule::to_file_seconds;
 pub use setting::{Setting, SettingError};
 
 /// The scenario that runs without a file.
@@ -70,8 +70,7 @@ pub struct Scenario {
     /// Number of runs per method.
     pub seeds: u64,
     /// Whether each run first warms up until it reaches a steady state, which delays all scheduled times.
-    #[deprecated = "later:settles->has_automatic_warmup"]
-    pub settles: bool,
+    pub has_automatic_warmup: bool,
     /// The measurement window in milliseconds. Only requests that arrive during it are counted.
     pub measured_ms: Range<u64>,
     /// The faults in file order.

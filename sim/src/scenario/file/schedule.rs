@@ -181,8 +181,8 @@ impl Schedule {
             ));
         }
 
-        let warmup_s = seconds(self.measured_ms.start);
-        let duration_s = seconds(self.measured_ms.end);
+        let warmup_s = to_file_seconds(self.measured_ms.start);
+        let duration_s = to_file_seconds(self.measured_ms.end);
         if self.measured_ms.is_empty() {
             return reject(format!(
                 "{duration_s} s leaves no time after the warm-up of {warmup_s} s; raise it, or shorten `warmup`"
@@ -203,8 +203,8 @@ impl Schedule {
 
     /// Checks that every fault lies within the measurement window, and starts while there is still traffic.
     fn check_faults(&self, workloads: &[Traffic]) -> Result<(), KeyError> {
-        let warmup_s = seconds(self.measured_ms.start);
-        let duration_s = seconds(self.measured_ms.end);
+        let warmup_s = to_file_seconds(self.measured_ms.start);
+        let duration_s = to_file_seconds(self.measured_ms.end);
         let trace_end_s = match longest_trace_ms(workloads) {
             Some(trace_ms) if workloads.iter().all(Traffic::is_finite) => trace_ms as f64 / 1e3,
             _ => f64::INFINITY,
@@ -212,8 +212,8 @@ impl Schedule {
 
         for (index, fault) in self.timeline.windows.iter().enumerate() {
             let table = format!("fault[{index}]");
-            let start_s = seconds(fault.during_ms.start);
-            let end_s = seconds(fault.during_ms.end);
+            let start_s = to_file_seconds(fault.during_ms.start);
+            let end_s = to_file_seconds(fault.during_ms.end);
 
             if start_s < warmup_s {
                 let problem = format!(
@@ -242,8 +242,7 @@ impl Schedule {
 
 /// Converts milliseconds on the plan's timeline to seconds on the scenario file's timeline.
 #[must_use]
-#[deprecated = "later:seconds->to_file_seconds"]
-pub fn seconds(plan_ms: u64) -> f64 {
+pub fn to_file_seconds(plan_ms: u64) -> f64 {
     (plan_ms - START_MS) as f64 / 1e3
 }
 

@@ -184,7 +184,7 @@ fn to_client_requests(
         requests.push(ClientRequest {
             at_us: line.at_us,
             session: line.session.map(|session| session.0),
-            client: tenant,
+            tenant,
             blocks,
             prompt_tokens: line.prompt_tokens as u32,
             output_tokens: output_tokens as u32,

@@ -42,7 +42,7 @@ pub fn chain(session: u64, depth: u64) -> Vec<BlockHash> {
     let mut chain = Vec::new();
     for &id in &*short::conversation(session, depth) {
         let count = BLOCK_TOKENS;
-        hasher.tokens(&BlockTokens::OfId { id, count }.to_vec(), &mut chain);
+        hasher.tokens(&BlockTokens::Synthetic { id, count }.to_vec(), &mut chain);
     }
     chain
 }
@@ -54,7 +54,7 @@ pub(super) fn blocks_of(
     mesh_hashes: &HashMap<BlockKey, BlockHash>,
 ) -> Vec<LaneBlock> {
     let blocks = engine.contents().map(|(tier, group, content)| {
-        let lane = LaneId::of(group as u8, tier).expect("plans have few groups");
+        let lane = LaneId::new(group as u8, tier).expect("plans have few groups");
         (lane, mesh_hashes[&content.key])
     });
     blocks.collect()
@@ -89,8 +89,7 @@ pub fn any_prompt(random: &mut Random) -> Prompt {
 #[derive(Clone, Debug)]
 pub struct Cache {
     /// The boot number that identifies the engine process.
-    #[deprecated = "later:token->boot_number"]
-    pub token: u64,
+    pub boot_number: u64,
     groups: Vec<Group>,
     /// Generates cache activity. `None` if the engine serves clients instead.
     turns: Option<Box<Turns>>,
@@ -128,7 +127,7 @@ impl Cache {
     #[must_use]
     pub fn recording(boot_number: u64, groups: &[Group], kept_max: usize) -> Self {
         Self {
-            token: boot_number,
+            boot_number,
             groups: groups.to_vec(),
             turns: None,
             kept: VecDeque::new(),
@@ -193,7 +192,7 @@ impl Cache {
         prompt_tokens: u32,
     ) -> Hit {
         let holds = |tier, group, index: u32| {
-            LaneId::of(group as u8, tier)
+            LaneId::new(group as u8, tier)
                 .is_some_and(|lane| blocks.contains(&(lane, chain[index as usize])))
         };
         Hit::find(&self.groups, BLOCK_TOKENS, prompt_tokens, &holds)

@@ -29,7 +29,7 @@ const OVERLAP_CHANCE: f64 = 0.25;
 static MESH_HASHES: LazyLock<HashMap<BlockKey, BlockHash>> = LazyLock::new(|| {
     let hashes = (0..SESSIONS).flat_map(|session| {
         let ids = short::conversation(session, BLOCKS_MAX).to_vec();
-        let keys = ids.into_iter().map(BlockKey::of_id);
+        let keys = ids.into_iter().map(BlockKey::from_id);
         keys.zip(chain(session, BLOCKS_MAX))
     });
     hashes.collect()

@@ -45,7 +45,7 @@ impl World {
                 .node
                 .as_ref()
                 .map_or(Role::Off, |node| node.feed_role(&worker));
-            if role.ingests() {
+            if role.is_subscribed() {
                 self.set_role(node, &worker, role);
             }
         }
@@ -125,7 +125,7 @@ impl World {
                 (worker, SubscriberInput::HandedOff(state))
             }
             Task::Command(FeedCommand::OpenGeneration { worker }) => {
-                (worker, SubscriberInput::Restart)
+                (worker, SubscriberInput::StartGeneration)
             }
             Task::Feed(worker, feed) => (worker, SubscriberInput::Feed(feed)),
             Task::Incarnation(worker, incarnation) => {
@@ -172,7 +172,7 @@ impl World {
         let model = self.model_of(worker_index);
         let Some(feeds) = &mut self.feeds else { return };
 
-        if !role.ingests() {
+        if !role.is_subscribed() {
             feeds
                 .subscribers
                 .entry(worker_index)
@@ -206,7 +206,7 @@ impl World {
             );
         }
         let feed = replica.and_then(|replica| replica.feed(worker));
-        inner.handle(mono, SubscriberInput::Feed(feed.map(FeedView::of)));
+        inner.handle(mono, SubscriberInput::Feed(feed.map(FeedView::new)));
 
         feeds.connections += 1;
         let subscriber = SimSubscriber {

@@ -24,7 +24,7 @@ fn batch(seq: u64, process: u64, events: &[KvEvent]) -> Box<Batch> {
     let print = xxhash_rust::xxh3::xxh3_64_with_seed(&seq.to_le_bytes(), process);
     Box::new(Batch {
         seq,
-        print,
+        fingerprint: print,
         events: events.to_vec(),
         bytes: 100,
         ..Batch::default()
@@ -217,7 +217,7 @@ impl World {
                 worker,
                 Signal::ReplayEnded {
                     ask,
-                    how: ReplayEnd::Marked,
+                    how: ReplayEnd::Complete,
                 },
             );
         }

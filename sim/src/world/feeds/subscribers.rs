@@ -94,15 +94,23 @@ impl World {
                 .inner
                 .handle(mono, SubscriberInput::Message(batch)),
             Signal::Replayed { ask, batch } => {
-                subscriber
-                    .inner
-                    .handle(mono, SubscriberInput::Replayed { ask, batch });
+                subscriber.inner.handle(
+                    mono,
+                    SubscriberInput::Replayed {
+                        request_id: ask,
+                        batch,
+                    },
+                );
             }
-            Signal::ReplayEnded { ask, how } => subscriber
-                .inner
-                .handle(mono, SubscriberInput::ReplayEnded { ask, how }),
+            Signal::ReplayEnded { ask, how } => subscriber.inner.handle(
+                mono,
+                SubscriberInput::ReplayEnded {
+                    request_id: ask,
+                    outcome: how,
+                },
+            ),
             Signal::ConnectionLost => {
-                subscriber.inner.handle(mono, SubscriberInput::Lost);
+                subscriber.inner.handle(mono, SubscriberInput::Disconnected);
                 self.reconnect(node, worker);
             }
             Signal::Timer => {
@@ -168,8 +176,11 @@ impl World {
 
             let id = self.worker_ids.get(worker);
             match output {
-                SubscriberOutput::Ask { ask, from } => self.replay(node, worker, ask, from),
-                SubscriberOutput::AskHandOff => {
+                SubscriberOutput::RequestReplay {
+                    request_id: ask,
+                    from,
+                } => self.replay(node, worker, ask, from),
+                SubscriberOutput::RequestHandOff => {
                     self.handle(node, Input::Local(Local::RequestHandOff { worker: id }))
                 }
                 SubscriberOutput::Reconnect => self.reconnect(node, worker),
@@ -182,7 +193,7 @@ impl World {
                 SubscriberOutput::Probe => self.probe_one(node, worker),
                 SubscriberOutput::State(_) => self.report_progress(node, worker),
                 SubscriberOutput::SubscriberEvent(event) => {
-                    self.increment_counter(coverage_counters::of_subscriber(&event))
+                    self.increment_counter(coverage_counters::for_subscriber_event(&event))
                 }
             }
         }

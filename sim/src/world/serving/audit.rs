@@ -19,7 +19,7 @@ use covey_router::{Rejection, Router};
 
 use super::super::{Checks, World};
 use super::exchange::{Exchange, token_key};
-use crate::check::invariants::{Places, Published, Query, Unrouted, check_unrouted};
+use crate::check::invariants::{Published, Query, QueueOccupancy, Unrouted, check_unrouted};
 use crate::scenario::{Fault, WorkerRole};
 use crate::workload::MODEL;
 
@@ -102,10 +102,10 @@ impl World {
             return;
         };
 
-        let roster = router.roster();
+        let roster = router.fleet_snapshot();
         let model = roster.models().find(Some(self.requested_model(request_id)));
         let queued = model.map_or(0, |model| model.pool().waiting());
-        let needs_headroom = model.is_some_and(|model| model.pool().waiting_for_room() > 0);
+        let needs_headroom = model.is_some_and(|model| model.pool().waiting_for_headroom() > 0);
 
         // The occupancy excludes this request. If the router's queue is longer, this request must be in it.
         let [queue, workers] = self.occupancy(request_id, node, router, false);
@@ -133,7 +133,7 @@ impl World {
             }
 
             // A tenant with nothing queued got in, although other tenants have filled half of the queue.
-            if occupancy.own == 0 && 2 * occupancy.taken >= occupancy.limit {
+            if occupancy.taken_by_tenant == 0 && 2 * occupancy.taken >= occupancy.limit {
                 self.increment_counter("key-passed-flood");
             }
         }
@@ -156,7 +156,8 @@ impl World {
         if *why == Rejection::QueueFull {
             // Include woken requests: one that waited for a cold start occupies its place until it is polled again.
             let occupancy = self.occupancy(request_id, node, router, true);
-            let violations = Places::check_refused(&occupancy, self.slots[node].name.as_str());
+            let violations =
+                QueueOccupancy::check_refused(&occupancy, self.slots[node].name.as_str());
             self.outcome.violations.extend(violations);
             self.increment_counter("queue-full");
         }
@@ -280,20 +281,20 @@ impl World {
         node: usize,
         router: &Router,
         include_woken: bool,
-    ) -> [Places; 2] {
+    ) -> [QueueOccupancy; 2] {
         let service = self.service.as_ref().expect("a service");
         let config = router.config();
 
         // With several pools, each may use half of the limit.
-        let parts = router.roster().models().pools().len().clamp(1, 2);
-        let mut occupancy = [Places {
+        let parts = router.fleet_snapshot().models().pools().len().clamp(1, 2);
+        let mut occupancy = [QueueOccupancy {
             limit: config.waiting_max.div_ceil(parts),
-            is_shared: service.clients.is_multi_tenant,
+            is_multi_tenant: service.clients.is_multi_tenant,
             taken: 0,
-            own: 0,
+            taken_by_tenant: 0,
         }; 2];
 
-        let tenant = |request_id: usize| service.in_flight[&request_id].sent.request.client;
+        let tenant = |request_id: usize| service.in_flight[&request_id].sent.request.tenant;
         for (&other, state) in &service.audit.requests {
             let RequestState::Waiting {
                 node: waiting_at,
@@ -312,7 +313,8 @@ impl World {
 
             if other != request_id && is_here && (kind == WaitList::Workers || is_in_same_queue) {
                 occupancy[kind as usize].taken += 1;
-                occupancy[kind as usize].own += usize::from(tenant(other) == tenant(request_id));
+                occupancy[kind as usize].taken_by_tenant +=
+                    usize::from(tenant(other) == tenant(request_id));
             }
         }
         occupancy
@@ -330,7 +332,7 @@ impl World {
         }
 
         let usable_workers = router
-            .roster()
+            .fleet_snapshot()
             .workers()
             .filter(|worker| {
                 worker.spec().role.generates()

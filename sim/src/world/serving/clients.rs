@@ -53,7 +53,7 @@ impl Clients {
     /// Creates the clients, with one session stream per workload.
     pub(super) fn new(traffic: Vec<Traffic>, seed: u64) -> Self {
         let block_tokens = Traffic::block_tokens(&traffic);
-        let tenants: BTreeSet<u64> = traffic.iter().flat_map(Traffic::keys).collect();
+        let tenants: BTreeSet<u64> = traffic.iter().flat_map(Traffic::tenant_ids).collect();
         let stream =
             |(workload, traffic)| SessionStream::new(traffic, workload, seed, block_tokens);
 

@@ -12,7 +12,7 @@ use covey_crdt::hash::{BlockHash, HashKey};
 use covey_crdt::id::{ModelName, WorkerId};
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::scope::Scope;
-use covey_prompt::{Api, Client, Request, RequestKey};
+use covey_prompt::{Api, Request, RequestKey, Tenant};
 use covey_router::{Decision, Dispatch, End, Failure, Lease, Rejection, Router};
 use parking_lot::Mutex;
 
@@ -93,16 +93,16 @@ impl Exchange {
                 let mut routed = Request::hashed(hash_tokens());
                 routed.api = Some(Api::Completions);
                 routed.model = Some(plan.model.clone());
-                (routed, Response::TokenIds(job.answer().into_owned()))
+                (routed, Response::TokenIds(job.response().into_owned()))
             }
         };
 
         routed.is_stream = sent.is_stream;
         routed.session = request.session;
         routed.priority = plan.priority;
-        routed.client = Client::new(request.client);
-        routed.client.weight = plan.weight.unwrap_or(1.0);
-        routed.client.is_alone = !clients.is_multi_tenant;
+        routed.tenant = Tenant::new(request.tenant);
+        routed.tenant.weight = plan.weight.unwrap_or(1.0);
+        routed.tenant.is_single_tenant = !clients.is_multi_tenant;
 
         let waiter = Waiter {
             request_id,
@@ -242,7 +242,7 @@ pub(super) fn token_key(model: &str, block_tokens: u32, tokens: &[u32]) -> Reque
     let model = ModelName::new(model).expect("the plan is checked");
     let keyspace = Keyspace::new(model, Unit::Tokens, block_tokens, HashKey::ZERO.id());
     let keyspace = Arc::new(keyspace.expect("a workload has a valid block size"));
-    RequestKey::of_tokens(&keyspace, &HashKey::ZERO, Scope::default(), tokens)
+    RequestKey::from_tokens(&keyspace, &HashKey::ZERO, Scope::default(), tokens)
 }
 
 /// Feeds an OpenAI-style response body to a lease and finishes it. `output` is the JSON field with the generated

@@ -37,7 +37,7 @@ use exchange::Woken;
 
 use super::event::Event;
 use super::{GroupGauges, Served, WorkloadGauges, World};
-use crate::compare::{Method, Rival};
+use crate::compare::{BaselineRouter, Method};
 use crate::kernel::Random;
 use crate::scenario::{Plan, Serving, WorkerGroup};
 use crate::workload::Source;
@@ -63,7 +63,7 @@ pub(super) struct Service {
     /// Routers that are finishing their requests after a graceful shutdown.
     departed: Vec<Arc<Router>>,
     /// The baseline algorithm that replaces Covey's routers, if one is being benchmarked.
-    baseline: Option<Rival>,
+    baseline: Option<BaselineRouter>,
     /// The virtual time that all routers read, in microseconds.
     clock: Arc<AtomicU64>,
     balancer: Random,
@@ -88,7 +88,7 @@ impl Service {
         // Only Covey's full routing methods use admission control.
         if !matches!(serving.method, Method::Covey | Method::CoveyEvents) {
             let any_model = covey_router::ANY_MODEL;
-            config.admission.insert(
+            config.admission_control.insert(
                 covey_crdt::id::ModelName::new(any_model).expect("a valid name"),
                 false,
             );
@@ -115,7 +115,7 @@ impl Service {
             woken: Woken::default(),
             postponed: Vec::new(),
             departed: Vec::new(),
-            baseline: Rival::of(plan, serving, block_tokens),
+            baseline: BaselineRouter::for_plan(plan, serving, block_tokens),
             clock: Arc::default(),
             balancer: Random::new(plan.seed, "load balancer"),
             origins: None,

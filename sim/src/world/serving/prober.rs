@@ -38,9 +38,12 @@ impl Wake for Task {
 impl Prober {
     /// Wakes the task of every configured worker, which also starts tasks for new workers.
     pub(super) fn list(&self, router: &Router) {
-        self.agenda
-            .lock()
-            .extend(router.roster().workers().map(|worker| (0, worker.no())));
+        self.agenda.lock().extend(
+            router
+                .fleet_snapshot()
+                .workers()
+                .map(|worker| (0, worker.no())),
+        );
     }
 
     /// Returns the next due probe and records its start, or returns `None` if no probe is due.
@@ -52,7 +55,7 @@ impl Prober {
                 .lock()
                 .extract_if(..(now_us + 1, WorkerNo(0)), |_| true)
                 .next()?;
-            let roster = router.roster();
+            let roster = router.fleet_snapshot();
             let Some(worker) = roster.worker(worker_no) else {
                 continue;
             };

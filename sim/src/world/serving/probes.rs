@@ -69,7 +69,7 @@ impl World {
         let is_owner = |node: &usize| {
             self.router(*node)
                 .and_then(|router| router.worker(&self.worker_ids.get(worker)))
-                .is_some_and(|listed| listed.is_owned())
+                .is_some_and(|listed| listed.is_probe_owner())
         };
         (0..self.slots.len()).filter(is_owner).take(2).collect()
     }
@@ -129,7 +129,7 @@ impl World {
             node,
             worker,
             requests: requests.all(),
-            accounted: link.accounted(listed).requests,
+            accounted: link.mesh_load(listed).requests,
         };
         self.signal_at(now_us + micros(REGISTERS_SETTLE), total);
 
@@ -174,7 +174,7 @@ impl World {
                 continue;
             }
 
-            let roster = gateway.router.roster();
+            let roster = gateway.router.fleet_snapshot();
             let mut views = BTreeMap::new();
             for listed in roster.workers() {
                 let Some(worker) = self.worker_ids.number(listed.id()) else {
@@ -191,7 +191,7 @@ impl World {
                 };
 
                 let before = gateway.prober.views.get(&worker).copied();
-                let view = View::of(listed, &truth, before, self.now_us);
+                let view = View::observe(listed, &truth, before, self.now_us);
                 self.outcome.violations.extend(view.check(
                     slot.name.as_str(),
                     worker,

@@ -217,7 +217,7 @@ impl World {
             if let Some(gateway) = node.and_then(|node| self.slots[node].gateway.as_mut()) {
                 gateway.keeps_pending_until_us = self.now_us + PENDING_AFTER_ABORT_US;
             }
-            self.end_request(request_id, Ending::Unserved(Fate::Left));
+            self.end_request(request_id, Ending::Unserved(Fate::Disconnected));
         }
     }
 
@@ -576,7 +576,7 @@ impl World {
         let exchange = request.exchange.as_ref()?;
         let clients = &service.clients;
         let served = &clients.served[request.sent.served];
-        let tenant = format!("key-{}", request.sent.request.client);
+        let tenant = format!("key-{}", request.sent.request.tenant);
 
         let since_arrival =
             |at_us: u64| Duration::from_micros(at_us.saturating_sub(request.arrived_us));
@@ -592,7 +592,7 @@ impl World {
 
         let ended = Ended {
             decision: exchange.prefill_decision.as_deref().or(exchange.decision()),
-            key: clients.is_multi_tenant.then_some(&tenant),
+            tenant: clients.is_multi_tenant.then_some(&tenant),
             fate: match ending {
                 Ending::Completed => Fate::Completed,
                 Ending::Unserved(fate) => fate,

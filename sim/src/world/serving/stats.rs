@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey_crdt::id::{ModelName, WorkerId};
-use covey_mesh::input::{RoutingStats, short_text};
+use covey_mesh::input::{RoutingStats, sanitize_text};
 use covey_router::Router;
 use covey_status::own::{Ended, OwnProblems, OwnResults, shared_settings};
 
@@ -76,7 +76,7 @@ impl World {
             in_flight,
             batches: stats.results.batches(router),
             settings: settings
-                .map(|(name, value)| (name.into(), short_text(&value)))
+                .map(|(name, value)| (name.into(), sanitize_text(&value)))
                 .collect(),
             problems: stats.problems.report(router, true, Vec::new()),
             ..stats.sums.clone()

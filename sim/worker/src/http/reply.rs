@@ -210,7 +210,8 @@ impl Reply {
     /// Adds the unsent IDs among the first `emitted` output tokens to `choice`, if the client wants token IDs.
     fn with_token_ids(&mut self, mut choice: Value, emitted: u32) -> Value {
         if self.request.returns_ids {
-            choice["token_ids"] = json!(self.request.job.answer()[self.sent_ids..emitted as usize]);
+            choice["token_ids"] =
+                json!(self.request.job.response()[self.sent_ids..emitted as usize]);
             self.sent_ids = emitted as usize;
         }
         choice

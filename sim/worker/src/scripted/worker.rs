@@ -121,8 +121,7 @@ impl FakeWorker {
     }
 
     /// Replaces the script.
-    #[deprecated = "later:answer->set_script"]
-    pub fn answer(&self, script: impl Fn(&Recorded) -> Vec<Step> + Send + Sync + 'static) {
+    pub fn set_script(&self, script: impl Fn(&Recorded) -> Vec<Step> + Send + Sync + 'static) {
         *self.shared.script.lock() = Some(Arc::new(script));
     }
 }

@@ -102,7 +102,7 @@ impl Process {
         let seq = self.batches.len() as u64;
         let batch = Batch {
             seq,
-            print: process_number as u64 * 1_000_000 + seq,
+            fingerprint: process_number as u64 * 1_000_000 + seq,
             events,
             bytes: 10,
             ..Batch::default()

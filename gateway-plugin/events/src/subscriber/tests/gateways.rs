@@ -56,13 +56,13 @@ fn a_generation_of_an_isolated_gateway_does_not_replace_a_complete_feed() {
     assert_eq!(publisher.state().health, FeedHealth::Exact);
     publisher.handle(MonoTime::from_ms(6), view(&publisher, 5));
     assert!(
-        outputs(&mut publisher).contains(&Output::AskHandOff),
+        outputs(&mut publisher).contains(&Output::RequestHandOff),
         "two publishers do not overtake each other forever"
     );
     let mut standby = overtaken(Role::Standby);
     standby.handle(MonoTime::from_ms(5), view(&standby, 3));
     assert!(
-        outputs(&mut standby).contains(&Output::AskHandOff),
+        outputs(&mut standby).contains(&Output::RequestHandOff),
         "a standby adopts the state of the other gateway"
     );
 }
@@ -77,8 +77,8 @@ fn a_standby_that_is_behind_waits_for_the_state_of_the_publisher() {
         standby.handle(
             MonoTime::from_ms(1),
             Input::ReplayEnded {
-                ask: 1,
-                how: ReplayEnd::Marked,
+                request_id: 1,
+                outcome: ReplayEnd::Complete,
             },
         );
         standby.handle(MonoTime::from_ms(2), batch(0));
@@ -102,7 +102,7 @@ fn a_standby_that_is_behind_waits_for_the_state_of_the_publisher() {
             let outputs = outputs(&mut standby);
             requests += outputs
                 .iter()
-                .filter(|output| **output == Output::AskHandOff)
+                .filter(|output| **output == Output::RequestHandOff)
                 .count();
             assert!(!outputs.iter().any(opens), "after {second} s");
         }
@@ -117,7 +117,10 @@ fn a_standby_that_is_behind_waits_for_the_state_of_the_publisher() {
         );
         if has_replay {
             let ask = now.iter().find_map(|output| {
-                if let Output::Ask { ask, .. } = output {
+                if let Output::RequestReplay {
+                    request_id: ask, ..
+                } = output
+                {
                     Some(*ask)
                 } else {
                     None
@@ -127,12 +130,18 @@ fn a_standby_that_is_behind_waits_for_the_state_of_the_publisher() {
             let Input::Message(batch) = batch(0) else {
                 unreachable!("a batch")
             };
-            standby.handle(MonoTime::from_ms(14_001), Input::Replayed { ask, batch });
+            standby.handle(
+                MonoTime::from_ms(14_001),
+                Input::Replayed {
+                    request_id: ask,
+                    batch,
+                },
+            );
             standby.handle(
                 MonoTime::from_ms(14_002),
                 Input::ReplayEnded {
-                    ask,
-                    how: ReplayEnd::Marked,
+                    request_id: ask,
+                    outcome: ReplayEnd::Complete,
                 },
             );
             assert!(
@@ -172,12 +181,15 @@ fn overtaken_gateways_do_not_overtake_each_other_without_end() {
 fn a_batch_that_the_adopted_state_lacks_is_requested_soon() {
     let mut giver = begun(false);
     giver.handle(MonoTime::from_ms(2), batch(0));
-    giver.handle(MonoTime::from_ms(3), Input::Restart);
-    let (ask, how) = (1, ReplayEnd::Marked);
+    giver.handle(MonoTime::from_ms(3), Input::StartGeneration);
+    let (ask, how) = (1, ReplayEnd::Complete);
     let view = complete_feed(giver.key().expect("open"));
     let mut taker = begun(true);
     for input in [
-        Input::ReplayEnded { ask, how },
+        Input::ReplayEnded {
+            request_id: ask,
+            outcome: how,
+        },
         batch(0),
         batch(1),
         Input::Feed(Some(view)),
@@ -188,7 +200,7 @@ fn a_batch_that_the_adopted_state_lacks_is_requested_soon() {
     assert_eq!(taker.key(), giver.key());
     let _before = outputs(&mut taker);
     taker.handle(MonoTime::from_ms(500), Input::Elapsed);
-    let is_request = |output: &Output| matches!(output, Output::Ask { .. });
+    let is_request = |output: &Output| matches!(output, Output::RequestReplay { .. });
     assert!(outputs(&mut taker).iter().any(is_request));
 }
 
@@ -215,7 +227,10 @@ fn incomplete_states_of_gateways_are_rejected() {
         let outputs = outputs(&mut taker);
         assert!(
             outputs.contains(&Output::SubscriberEvent(SubscriberEvent::HandOffRefused))
-                && outputs.contains(&Output::Ask { ask: 1, from: 0 })
+                && outputs.contains(&Output::RequestReplay {
+                    request_id: 1,
+                    from: 0
+                })
         );
     }
 }

@@ -227,7 +227,7 @@ impl World {
     fn reconnect(&mut self, to: usize) -> Result<(), String> {
         self.sides[to].in_flight.clear();
         self.sides[to].replay_request = None;
-        self.send_input(to, Input::Lost)?;
+        self.send_input(to, Input::Disconnected)?;
         self.send_input(to, Input::Connected)
     }
 
@@ -246,7 +246,7 @@ impl World {
             self.send_input(
                 to,
                 Input::Replayed {
-                    ask,
+                    request_id: ask,
                     batch: Box::new(batch),
                 },
             )?;
@@ -254,11 +254,17 @@ impl World {
 
         // The end marker follows the last batch.
         let how = match (ends, is_cut) {
-            (Ends::Marked, false) => ReplayEnd::Marked,
-            (Ends::Marked | Ends::Cut, _) => ReplayEnd::Cut,
+            (Ends::Marked, false) => ReplayEnd::Complete,
+            (Ends::Marked | Ends::Cut, _) => ReplayEnd::Interrupted,
             (Ends::Silent, _) => return Ok(()),
         };
-        self.send_input(to, Input::ReplayEnded { ask, how })
+        self.send_input(
+            to,
+            Input::ReplayEnded {
+                request_id: ask,
+                outcome: how,
+            },
+        )
     }
 
     fn hand_off(&mut self, to: usize, has: bool) -> Result<(), String> {
@@ -309,8 +315,11 @@ impl World {
         while let Some(output) = self.sides[to].subscriber.poll_output() {
             let side = &mut self.sides[to];
             match output {
-                Output::Ask { ask, from } => side.replay_request = Some((ask, from)),
-                Output::AskHandOff => side.requests_state = true,
+                Output::RequestReplay {
+                    request_id: ask,
+                    from,
+                } => side.replay_request = Some((ask, from)),
+                Output::RequestHandOff => side.requests_state = true,
                 Output::Reconnect => {
                     side.in_flight.clear();
                     self.send_input(to, Input::Connected)?;
@@ -363,7 +372,7 @@ impl World {
 
     pub(super) fn feed(&self) -> Option<FeedView> {
         let state = self.state()?;
-        Some(FeedView::of(state))
+        Some(FeedView::new(state))
     }
 
     fn cached_blocks(&self, to: usize) -> BTreeSet<BlockHash> {

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use covey_mesh::inspection::{Hex64, Hex128, Moment, StatePage, WatermarkRow};
+use covey_mesh::inspection::{Hex64, Hex128, PageHeader, StatePage, WatermarkRow};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::cli::client::{AdminClient, ToolError};
@@ -42,9 +42,9 @@ pub(super) struct Part {
 pub(super) struct Reading {
     pub(super) admin: String,
     /// Replication progress at the first page. Every page reflects at least these updates.
-    pub(super) first: Moment,
+    pub(super) first: PageHeader,
     /// Replication progress at the last page. No page reflects any later update.
-    pub(super) last: Moment,
+    pub(super) last: PageHeader,
     pub(super) parts: BTreeMap<PartId, Part>,
 }
 

@@ -11,7 +11,7 @@ use std::path::Path;
 use axum::http::HeaderValue;
 use covey::WorkerSpec;
 use covey::internal::{RecordError, Recorded, Recorder};
-use covey_router::Source;
+use covey_router::KvEventSource;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
@@ -136,7 +136,7 @@ fn resolve_worker(args: &RecordArgs) -> Result<(WorkerSpec, Option<HeaderValue>)
     };
 
     if let Some(events) = &args.events {
-        worker.events = Some(Source {
+        worker.events = Some(KvEventSource {
             events: events.clone(),
             replay: args.replay.clone(),
             topic: settings.engines.events_topic,

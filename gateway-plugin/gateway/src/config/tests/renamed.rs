@@ -15,7 +15,7 @@ fn old_keys_have_the_same_effect_as_new_ones() {
     )
     .expect("valid");
 
-    assert_eq!(old.covey.admission, new.covey.admission);
+    assert_eq!(old.covey.admission_control, new.covey.admission_control);
     assert_eq!(old.covey.slo, new.covey.slo);
     assert_eq!(old.covey.slo_by_model, new.covey.slo_by_model);
     assert_eq!(old.warnings().len(), 6);

@@ -6,7 +6,7 @@ use axum::http::{HeaderMap, HeaderValue};
 use covey::{ModelName, Policy, Role};
 use covey_crdt::id::WorkerId;
 use covey_router::index::Version;
-use covey_router::{Candidate, Decision, Outcome, Reason, Terms};
+use covey_router::{Candidate, Decision, Outcome, Reason, ScoreTerms};
 
 use super::*;
 use crate::http::fault::Fault;
@@ -29,10 +29,10 @@ fn store(ring: &Decisions, id: &str, to: &str) -> Arc<Attempt> {
             worker: worker(to),
             predicted_tokens: 900,
             queued_tokens: 50,
-            terms: Terms {
+            terms: ScoreTerms {
                 queued: 50,
                 uncached: 100,
-                ..Terms::default()
+                ..ScoreTerms::default()
             },
             score: 150,
         },
@@ -40,17 +40,17 @@ fn store(ring: &Decisions, id: &str, to: &str) -> Arc<Attempt> {
             worker: worker("other"),
             predicted_tokens: 10,
             queued_tokens: 400,
-            terms: Terms {
+            terms: ScoreTerms {
                 queued: 400,
                 uncached: 990,
-                ..Terms::default()
+                ..ScoreTerms::default()
             },
             score: 1_390,
         }],
         model: ModelName::new("m").expect("a name"),
         attempt: 1,
         prediction: covey_router::Prediction::default(),
-        origin: None,
+        miss_evidence: None,
         kind: covey_prompt::RequestKind::Chat,
         check: None,
         policy: Policy::CacheAware,
@@ -70,7 +70,7 @@ fn store(ring: &Decisions, id: &str, to: &str) -> Arc<Attempt> {
         lookup_us: 21,
     };
     let attempt = Arc::new(Attempt::new(
-        RequestIds::new(1).of(&client),
+        RequestIds::new(1).for_request(&client),
         None,
         Arc::new(decision),
     ));
@@ -104,13 +104,13 @@ fn the_last_decisions_are_found_in_order_by_request_and_by_worker() {
     assert_eq!(names(&ring.last(None, 2)), ["r4", "r5"]);
     assert_eq!(names(&ring.last(Some("a"), 20)), ["r3", "r4"]);
     assert_eq!(
-        ring.of_request("r3")
+        ring.for_request("r3")
             .iter()
             .map(|one| one.chosen.worker.as_str())
             .collect::<Vec<_>>(),
         ["a", "b"]
     );
-    assert!(ring.of_request("r1").is_empty());
+    assert!(ring.for_request("r1").is_empty());
     let none = Decisions::new(0);
     store(&none, "r1", "a");
     assert!(none.last(None, 20).is_empty());
@@ -120,7 +120,7 @@ fn the_last_decisions_are_found_in_order_by_request_and_by_worker() {
 fn each_part_of_the_result_is_shown_immediately() {
     let ring = Decisions::new(4);
     let attempt = store(&ring, "r1", "a");
-    let response = || ring.of_request("r1").remove(0).response;
+    let response = || ring.for_request("r1").remove(0).response;
     assert_eq!(
         (response().state.as_str(), response().ttft_ms),
         ("waiting", None)

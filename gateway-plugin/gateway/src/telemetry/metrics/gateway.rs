@@ -62,7 +62,7 @@ pub(super) fn write(
 /// Writes each worker's health, cache capacity and load.
 pub(super) fn workers(page: &mut Page<'_>, covey: &Covey) -> Result<(), Error> {
     let router = covey.router();
-    let roster = router.roster();
+    let roster = router.fleet_snapshot();
     let ids: Vec<String> = roster
         .workers()
         .map(|worker| worker.id().to_string())
@@ -90,7 +90,7 @@ pub(super) fn workers(page: &mut Page<'_>, covey: &Covey) -> Result<(), Error> {
     gauges(
         "covey_worker_owned",
         "1 if this gateway probes the worker on behalf of all gateways",
-        &|worker| Some(flag(worker.is_owned())),
+        &|worker| Some(flag(worker.is_probe_owner())),
     )?;
 
     let configured_capacity = router.config().worker_capacity_tokens;
@@ -114,7 +114,7 @@ pub(super) fn workers(page: &mut Page<'_>, covey: &Covey) -> Result<(), Error> {
     gauges(
         "covey_worker_requests_in_flight",
         "Requests in flight from this gateway to the worker",
-        &|worker| Some(worker.own_load().requests.into()),
+        &|worker| Some(worker.local_load().requests.into()),
     )?;
     gauges(
         "covey_worker_external_requests",
@@ -124,7 +124,7 @@ pub(super) fn workers(page: &mut Page<'_>, covey: &Covey) -> Result<(), Error> {
     gauges(
         "covey_worker_queued_tokens",
         "Prompt tokens from this gateway that are waiting for prefill on the worker",
-        &|worker| Some(worker.own_load().queued_tokens as f64),
+        &|worker| Some(worker.local_load().queued_tokens as f64),
     )?;
 
     problems(page, router, &workers)?;

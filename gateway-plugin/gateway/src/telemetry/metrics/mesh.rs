@@ -260,7 +260,7 @@ fn replica(page: &mut Page<'_>, status: &Status) -> Result<(), Error> {
 
 /// Writes the mesh event counters, which accumulate over the process's lifetime.
 pub(super) fn events(page: &mut Page<'_>, mesh_events: &MeshEventCounts) -> Result<(), Error> {
-    let count = |kind: &str| mesh_events.of(kind, "");
+    let count = |kind: &str| mesh_events.get(kind, "");
     for (name, help, kind) in PLAIN_COUNTERS {
         page.counter(name, help, count(kind))?;
     }

@@ -16,7 +16,7 @@ pub(super) fn requests(
     router: &Router,
     counters: &CountersByModel,
 ) -> Result<(), Error> {
-    let roster = router.roster();
+    let roster = router.fleet_snapshot();
     let exists = |id: &str| {
         roster
             .models()
@@ -54,14 +54,14 @@ pub(super) fn requests(
 
 /// Writes each model's worker count and the requests that are waiting for those workers.
 pub(super) fn demand(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
-    let roster = router.roster();
+    let roster = router.fleet_snapshot();
     let wildcard = roster.models().find(Some(ANY_MODEL));
 
     let mut cold_starts = BTreeMap::new();
     let mut workers = Vec::new();
     for model in roster.models().iter().chain(wildcard) {
         let eligible = roster
-            .of(model.workers())
+            .resolve(model.workers())
             .filter(|worker| router.eligibility(worker).is_ok())
             .count();
         workers.push((model.card().id(), "eligible", eligible));
@@ -107,7 +107,7 @@ pub(super) fn demand(page: &mut Page<'_>, router: &Router) -> Result<(), Error> 
 
 /// Writes the queue depths, and the working set size on which admission control is based.
 fn queues(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
-    let roster = router.roster();
+    let roster = router.fleet_snapshot();
     let waiting: Vec<_> = roster
         .models()
         .pools()
@@ -138,7 +138,7 @@ fn queues(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
         "model",
         pools
             .iter()
-            .map(|&(model, pool)| (model, pool.waiting_for_room() as f64)),
+            .map(|&(model, pool)| (model, pool.waiting_for_headroom() as f64)),
     )?;
     page.gauges(
         "covey_model_working_set_ratio",
@@ -146,6 +146,6 @@ fn queues(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
         "model",
         pools
             .iter()
-            .filter_map(|&(model, pool)| Some((model, router.working_set_share(pool)?))),
+            .filter_map(|&(model, pool)| Some((model, router.working_set_ratio(pool)?))),
     )
 }

@@ -7,7 +7,7 @@
 use std::fmt::Error;
 use std::sync::Arc;
 
-use covey_router::fleet::{CURVE_SIZES, Mismatch, ModelCard, Pool, Roster};
+use covey_router::fleet::{CURVE_SIZES, FleetSnapshot, Mismatch, ModelCard, Pool};
 use covey_router::index::UnknownRule;
 use covey_router::{ERROR_BUCKETS_TOKENS, Router};
 use strum::VariantArray as _;
@@ -43,7 +43,7 @@ pub(super) fn write(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
     )?;
 
     write_curves(page, router)?;
-    write_pools(page, &router.roster())?;
+    write_pools(page, &router.fleet_snapshot())?;
     write_accuracy(page, router)?;
     write_mismatches(page, router)
 }
@@ -90,7 +90,7 @@ fn write_accuracy(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
 /// Writes the diagnosed cause of mispredictions for each worker that has measured requests.
 fn write_mismatches(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
     let mut diagnoses = Vec::new();
-    for worker in router.roster().workers() {
+    for worker in router.fleet_snapshot().workers() {
         let diagnosis = worker.detector().diagnose();
         if diagnosis.requests > 0 {
             diagnoses.push((worker.id().to_string(), diagnosis.mismatch));
@@ -115,7 +115,7 @@ fn write_mismatches(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
 }
 
 /// Writes each pool's learned token size and self-check results.
-fn write_pools(page: &mut Page<'_>, roster: &Roster) -> Result<(), Error> {
+fn write_pools(page: &mut Page<'_>, roster: &FleetSnapshot) -> Result<(), Error> {
     let with_model_id = |pool: &Arc<Pool>| (ModelCard::base(pool.name()).id(), Arc::clone(pool));
     let pools: Vec<_> = roster.models().pools().map(with_model_id).collect();
 
@@ -150,7 +150,7 @@ fn write_pools(page: &mut Page<'_>, roster: &Roster) -> Result<(), Error> {
 
 /// Writes each pool's hit rate curve, which estimates the cache hit rate at other cache sizes.
 fn write_curves(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
-    let roster = router.roster();
+    let roster = router.fleet_snapshot();
     let now_us = router.clock().now_us();
     let with_model_id =
         |pool: &Arc<Pool>| Some((ModelCard::base(pool.name()).id(), pool.curve(now_us)?));

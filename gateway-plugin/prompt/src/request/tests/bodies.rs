@@ -185,7 +185,7 @@ fn native_prompts_have_the_chains_of_completions() {
         adapter: None,
         salt: Some("s"),
     };
-    let expected = RequestKey::of_tokens(keyspace, &HashKey::ZERO, scope, &ids);
+    let expected = RequestKey::from_tokens(keyspace, &HashKey::ZERO, scope, &ids);
     for (api, body) in [
         (
             Api::Completions,
@@ -256,13 +256,13 @@ fn token_ids_are_compared_without_a_block_size() {
         (RequestKind::TokenIds, Some(100))
     );
     assert!(first.prompt.engine_key().is_none());
-    let mut output = Output::of(Api::VllmGenerate);
+    let mut output = Output::for_api(Api::VllmGenerate);
     let response =
         json!({"choices": [{"index": 0, "token_ids": vec![7; 101], "finish_reason": "stop"}]});
     output.read(response.to_string().as_bytes(), true);
     let next = read(Api::VllmGenerate, &json!({"token_ids": vec![7; 200]}));
     assert_eq!(
-        first.prompt.extended(&output.into_answer()),
+        first.prompt.extended(&output.into_completion()),
         *next.prompt.key.chain()
     );
 }

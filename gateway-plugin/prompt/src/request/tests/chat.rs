@@ -78,24 +78,24 @@ fn pieces(text: &str, count: usize) -> Vec<String> {
 
 impl Turn {
     /// Returns the response of a stream.
-    fn streamed(&self) -> Answer {
-        let mut answer = Answer::default();
+    fn streamed(&self) -> Completion {
+        let mut answer = Completion::default();
         pieces(&self.reasoning, self.pieces)
             .iter()
-            .for_each(|piece| answer.reasoning(piece));
+            .for_each(|piece| answer.push_reasoning(piece));
         pieces(&self.content, self.pieces)
             .iter()
-            .for_each(|piece| answer.content(piece));
+            .for_each(|piece| answer.push_content(piece));
         for (index, call) in self.calls.iter().enumerate() {
             let (id, name) = (Some(call.id.clone()), Some(call.name.clone()));
-            answer.tool_call(&ToolCallDelta {
+            answer.push_tool_call(&ToolCallDelta {
                 index,
                 id,
                 name,
                 arguments: None,
             });
             for piece in pieces(&call.arguments, self.pieces) {
-                answer.tool_call(&ToolCallDelta {
+                answer.push_tool_call(&ToolCallDelta {
                     index,
                     id: None,
                     name: None,
@@ -206,18 +206,18 @@ proptest! {
     #[test]
     fn an_incomplete_response_is_a_prefix_of_the_complete_one(turn in turn(), take in 0..8usize) {
         let mut whole = chat(&turn.said).bytes;
-        whole.extend(AnswerForm::Message.render(&turn.streamed()));
-        let mut answer = Answer::default();
-        answer.reasoning(&turn.reasoning);
-        pieces(&turn.content, 4).iter().take(take).for_each(|piece| answer.content(piece));
+        whole.extend(CompletionForm::Message.render(&turn.streamed()));
+        let mut answer = Completion::default();
+        answer.push_reasoning(&turn.reasoning);
+        pieces(&turn.content, 4).iter().take(take).for_each(|piece| answer.push_content(piece));
         if take > 4 {
             for (index, call) in turn.calls.iter().enumerate().take(take - 4) {
                 let (id, name) = (Some(call.id.clone()), Some(call.name.clone()));
-                answer.tool_call(&ToolCallDelta { index, id, name, arguments: Some(call.arguments.clone()) });
+                answer.push_tool_call(&ToolCallDelta { index, id, name, arguments: Some(call.arguments.clone()) });
             }
         }
         let mut part = chat(&turn.said).bytes;
-        part.extend(AnswerForm::Message.render(&answer));
+        part.extend(CompletionForm::Message.render(&answer));
         prop_assert!(whole.starts_with(&part));
     }
 
@@ -237,8 +237,8 @@ proptest! {
     #[test]
     fn a_completion_continues_its_prompt(prompt_text in text(), answer_text in text()) {
         let first = view_of(Api::Completions, &json!({"prompt": prompt_text}));
-        let mut answer = Answer::default();
-        answer.content(&answer_text);
+        let mut answer = Completion::default();
+        answer.push_content(&answer_text);
         answer.finish();
         let mut before = first.bytes.clone();
         before.extend(first.form.render(&answer));
@@ -281,27 +281,27 @@ fn reasoning_does_not_continue_an_open_message() {
         (open.bytes.as_slice(), open.form),
         (
             b"\xFFassistant\xFEOnce".as_slice(),
-            AnswerForm::Continuation
+            CompletionForm::Continuation
         )
     );
-    let mut answer = Answer::default();
-    answer.content(" upon");
+    let mut answer = Completion::default();
+    answer.push_content(" upon");
     answer.finish();
     assert_eq!(open.form.render(&answer), b" upon\xFD");
-    answer.reasoning("hm");
+    answer.push_reasoning("hm");
     assert!(open.form.render(&answer).is_empty());
 }
 
 #[test]
 fn only_the_start_of_a_long_response_is_used() {
-    let mut answer = Answer::default();
-    answer.content("short");
-    answer.content(&"x".repeat(ANSWER_BYTES_MAX));
-    answer.content("late");
-    answer.tool_call(&ToolCallDelta {
+    let mut answer = Completion::default();
+    answer.push_content("short");
+    answer.push_content(&"x".repeat(COMPLETION_BYTES_MAX));
+    answer.push_content("late");
+    answer.push_tool_call(&ToolCallDelta {
         index: usize::MAX,
         ..ToolCallDelta::default()
     });
     answer.finish();
-    assert_eq!(AnswerForm::Message.render(&answer), b"short");
+    assert_eq!(CompletionForm::Message.render(&answer), b"short");
 }

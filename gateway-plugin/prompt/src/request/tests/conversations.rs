@@ -280,12 +280,12 @@ impl Style {
     }
 }
 
-fn answer(api: Api, events: &[Value]) -> Answer {
-    let mut output = Output::of(api);
+fn answer(api: Api, events: &[Value]) -> Completion {
+    let mut output = Output::for_api(api);
     for event in events {
         output.read(format!("data: {event}\n\n").as_bytes(), false);
     }
-    output.into_answer()
+    output.into_completion()
 }
 
 proptest! {
@@ -340,7 +340,7 @@ proptest! {
             let mut body = style.body(api, &[turn.said(api), turn.response(api).0].concat()).into_bytes();
             let at = at.index(body.len());
             let cut = view_of_bytes(api, &body[..at]);
-            prop_assert!(cut.form == AnswerForm::Opaque || body[at..].trim_ascii().is_empty());
+            prop_assert!(cut.form == CompletionForm::Opaque || body[at..].trim_ascii().is_empty());
             body[at] = byte;
             view_of_bytes(api, &body);
         }

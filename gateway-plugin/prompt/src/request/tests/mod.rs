@@ -21,7 +21,7 @@ const BLOCK_BYTES: u32 = 256;
 #[derive(Debug, PartialEq, Eq)]
 struct TextView {
     bytes: Vec<u8>,
-    form: AnswerForm,
+    form: CompletionForm,
 }
 
 fn view_of_bytes(api: Api, body: &[u8]) -> TextView {

@@ -6,12 +6,12 @@
 use super::content;
 use super::frame::{NAME, RESULT_CALL_ID};
 use super::writer::{ASSISTANT, ViewWriter};
-use crate::request::AnswerForm;
+use crate::request::CompletionForm;
 use crate::request::body::Body;
 use crate::request::json::Json;
 
 /// Writes the conversation, and returns how the generated output will continue it.
-pub(super) fn write(writer: &mut ViewWriter<'_>, body: &Body<'_>) -> AnswerForm {
+pub(super) fn write(writer: &mut ViewWriter<'_>, body: &Body<'_>) -> CompletionForm {
     let messages = body.messages.records([
         "role",
         "content",
@@ -47,13 +47,13 @@ pub(super) fn write(writer: &mut ViewWriter<'_>, body: &Body<'_>) -> AnswerForm 
     }
 
     if body.continue_final_message.flag() == Some(true) {
-        AnswerForm::Continuation
+        CompletionForm::Continuation
     } else if body.add_generation_prompt.flag() == Some(false) {
         writer.end_message();
-        AnswerForm::Opaque
+        CompletionForm::Opaque
     } else {
         writer.start_message(ASSISTANT.root());
-        AnswerForm::Message
+        CompletionForm::Message
     }
 }
 

@@ -7,7 +7,7 @@
 use super::content;
 use super::frame::{PART, RESULT_CALL_ID};
 use super::writer::{ASSISTANT, SYSTEM, ViewWriter};
-use crate::request::AnswerForm;
+use crate::request::CompletionForm;
 use crate::request::body::Body;
 use crate::request::json::{Json, Text};
 
@@ -15,7 +15,7 @@ use crate::request::json::{Json, Text};
 const BILLING_HEADER: &[u8] = b"x-anthropic-billing-header";
 
 /// Writes the conversation, and opens the assistant message that the generated output will continue.
-pub(super) fn write(writer: &mut ViewWriter<'_>, body: &Body<'_>) -> AnswerForm {
+pub(super) fn write(writer: &mut ViewWriter<'_>, body: &Body<'_>) -> CompletionForm {
     write_system(writer, body.system);
 
     for (message, [role, content]) in body.messages.records(["role", "content"]) {
@@ -33,7 +33,7 @@ pub(super) fn write(writer: &mut ViewWriter<'_>, body: &Body<'_>) -> AnswerForm 
     }
 
     writer.start_message(ASSISTANT.root());
-    AnswerForm::Blocks
+    CompletionForm::Blocks
 }
 
 /// Writes a system message, unless all of its blocks are dropped.

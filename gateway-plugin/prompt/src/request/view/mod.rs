@@ -24,12 +24,12 @@ pub(super) use self::prompts::Prompts;
 use self::writer::{Digest, ViewWriter};
 use super::body::Body;
 use super::json::Json;
-use super::{Answer, Api};
+use super::{Api, Completion};
 
 /// What was learned about a prompt while writing its view.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ViewSummary {
-    pub(super) form: AnswerForm,
+    pub(super) form: CompletionForm,
     /// The size of the media placeholders in the view.
     pub(super) media_bytes: u64,
     /// The size of the media in the request body.
@@ -56,7 +56,7 @@ pub(super) fn write(
             form: if body.is_complete {
                 form
             } else {
-                AnswerForm::Opaque
+                CompletionForm::Opaque
             },
             media_bytes: writer.media.view_bytes,
             media_body_bytes: writer.media.body_bytes,
@@ -66,7 +66,7 @@ pub(super) fn write(
 }
 
 /// Writes the template options, the tools and the messages. Returns how the generated output will continue the view.
-fn write_conversation(writer: &mut ViewWriter<'_>, api: Api, body: &Body<'_>) -> AnswerForm {
+fn write_conversation(writer: &mut ViewWriter<'_>, api: Api, body: &Body<'_>) -> CompletionForm {
     // The options have the same tag and are identified by position, so write either all of them or none.
     let options = [
         body.chat_template,
@@ -102,8 +102,7 @@ pub(super) fn digest(values: &[Json<'_>]) -> Option<u128> {
 
 /// How the generated output continues the prompt's text view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[deprecated = "later:AnswerForm->CompletionForm"]
-pub enum AnswerForm {
+pub enum CompletionForm {
     /// The output is the content of a new assistant message, which the prompt opened.
     Message,
     /// The output extends the prompt's last message (`continue_final_message`).
@@ -118,11 +117,11 @@ pub enum AnswerForm {
     Opaque,
 }
 
-impl AnswerForm {
+impl CompletionForm {
     /// Returns the bytes that `completion` appends to the prompt's text view. The result is empty if the next turn
     /// cannot be predicted.
     #[must_use]
-    pub fn render(self, completion: &Answer) -> Vec<u8> {
+    pub fn render(self, completion: &Completion) -> Vec<u8> {
         output::render(completion, self)
     }
 }

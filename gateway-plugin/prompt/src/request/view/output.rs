@@ -8,28 +8,30 @@ use super::frame::{ARGUMENTS, CALL, CALL_ID};
 use super::writer::ViewWriter;
 use super::{messages, responses};
 use crate::request::json::Document;
-use crate::request::{Answer, AnswerForm};
+use crate::request::{Completion, CompletionForm};
 
 /// Returns the bytes that `completion` appends to the prompt's view. The result is empty if the next turn cannot be
 /// predicted.
-pub(super) fn render(completion: &Answer, form: AnswerForm) -> Vec<u8> {
+pub(super) fn render(completion: &Completion, form: CompletionForm) -> Vec<u8> {
     let mut view = Vec::new();
     let mut out = |piece: &[u8]| view.extend_from_slice(piece);
 
     ViewWriter::with(&mut out, |writer| match form {
-        AnswerForm::Opaque => {}
-        AnswerForm::Text => writer.value(Document::scan(&json_string(&completion.content)).root()),
+        CompletionForm::Opaque => {}
+        CompletionForm::Text => {
+            writer.value(Document::scan(&json_string(&completion.content)).root())
+        }
         // Reasoning belongs before the message's content, which the prompt already started.
-        AnswerForm::Continuation if !completion.reasoning.is_empty() => {}
-        AnswerForm::Message | AnswerForm::Continuation => {
+        CompletionForm::Continuation if !completion.reasoning.is_empty() => {}
+        CompletionForm::Message | CompletionForm::Continuation => {
             write_message(writer, completion);
             end_if_whole(writer, completion.is_whole());
         }
-        AnswerForm::Items => {
+        CompletionForm::Items => {
             let (items, _) = completion.items();
             responses::write_output(writer, Document::scan(&items).root());
         }
-        AnswerForm::Blocks => {
+        CompletionForm::Blocks => {
             let (blocks, has_all) = completion.items();
             messages::write_blocks(writer, Document::scan(&blocks).root());
             end_if_whole(writer, has_all && completion.is_whole());
@@ -39,7 +41,7 @@ pub(super) fn render(completion: &Answer, form: AnswerForm) -> Vec<u8> {
 }
 
 /// Writes the reasoning, content and tool calls of a chat response.
-fn write_message(writer: &mut ViewWriter<'_>, completion: &Answer) {
+fn write_message(writer: &mut ViewWriter<'_>, completion: &Completion) {
     writer.reasoning(Document::scan(&json_string(&completion.reasoning)).root());
     writer.value(Document::scan(&json_string(&completion.content)).root());
 

@@ -10,7 +10,7 @@ use super::frame::PART;
 use super::writer::{Digest, ViewWriter};
 use crate::request::body::Body;
 use crate::request::json::{Json, Text};
-use crate::request::{AnswerForm, Api};
+use crate::request::{Api, CompletionForm};
 
 /// Words that identify media placeholders, such as `<image>`, `<|image_pad|>`, `<start_of_image>` and `<IMG_CONTEXT>`.
 const PLACEHOLDER_WORDS: [&str; 4] = ["image", "img", "video", "audio"];
@@ -67,7 +67,7 @@ impl<'a> Prompts<'a> {
     }
 
     /// Writes all prompts and their media, and returns how the generated output will continue the view.
-    pub(super) fn write(self, writer: &mut ViewWriter<'_>, body: &Body<'_>) -> AnswerForm {
+    pub(super) fn write(self, writer: &mut ViewWriter<'_>, body: &Body<'_>) -> CompletionForm {
         let media_lists = [body.image_data, body.video_data, body.audio_data];
         let mut media = media_lists.into_iter().flat_map(Json::items).peekable();
 
@@ -94,9 +94,9 @@ impl<'a> Prompts<'a> {
         }
 
         if self.count > 1 || has_unplaced_media || body.echo.flag() == Some(true) {
-            AnswerForm::Opaque
+            CompletionForm::Opaque
         } else {
-            AnswerForm::Text
+            CompletionForm::Text
         }
     }
 }

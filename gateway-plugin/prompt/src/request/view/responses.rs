@@ -8,7 +8,7 @@
 use super::content;
 use super::frame::{BODY, REASONING, RESULT_CALL_ID};
 use super::writer::{ASSISTANT, Digest, SYSTEM, ViewWriter};
-use crate::request::AnswerForm;
+use crate::request::CompletionForm;
 use crate::request::body::Body;
 use crate::request::json::{Document, Json};
 
@@ -18,7 +18,7 @@ static TOOL: Document<'static> = Document::literal("\"tool\"");
 const IGNORED_MEMBERS: [&str; 2] = ["id", "status"];
 
 /// Writes the instructions and the input, and opens the assistant message that the generated output will continue.
-pub(super) fn write(writer: &mut ViewWriter<'_>, body: &Body<'_>) -> AnswerForm {
+pub(super) fn write(writer: &mut ViewWriter<'_>, body: &Body<'_>) -> CompletionForm {
     if !body.instructions.is_empty() {
         writer.start_message(SYSTEM.root());
         content::write(writer, body.instructions);
@@ -27,7 +27,7 @@ pub(super) fn write(writer: &mut ViewWriter<'_>, body: &Body<'_>) -> AnswerForm 
     let mut items = ItemWriter::new(writer, false);
     items.write(body.input);
     items.assistant_message();
-    AnswerForm::Items
+    CompletionForm::Items
 }
 
 /// Writes a response's output items into the assistant message that the prompt opened.

@@ -155,7 +155,7 @@ fn usage_is_found_anywhere_in_a_body_but_not_in_echoed_input() {
 fn counting_continues_where_the_text_cannot_be_collected() {
     let padding = "x".repeat(5 << 20);
     let text = words(100);
-    let mut output = Output::of(Api::Chat);
+    let mut output = Output::for_api(Api::Chat);
 
     for event in [
         format!(r#"{{"choices":[{{"score":NaN,"delta":{{"content":"\ud800{text}"}}}}]}}"#),

@@ -36,17 +36,17 @@ fn each_rank_has_its_own_capacity_or_else_that_of_all_ranks() {
         [None, Some(0), Some(1), Some(2)].map(capacity),
         [Some(121_600), Some(120_000), Some(1_600), None]
     );
-    assert!(!metrics.is_shared(Some(0)));
+    assert!(!metrics.lacks_rank_capacity(Some(0)));
     let whole =
         Metrics::parse("vllm:cache_config_info{block_size=\"16\",num_gpu_blocks=\"100\"} 1.0\n");
     assert_eq!(
         (
             whole.report(Some(3)).capacity_tokens,
-            whole.is_shared(Some(3))
+            whole.lacks_rank_capacity(Some(3))
         ),
         (Some(1_600), true)
     );
-    assert!(!whole.is_shared(None));
+    assert!(!whole.lacks_rank_capacity(None));
 }
 
 #[test]

@@ -2,21 +2,21 @@
 
 use super::*;
 
-const A: Client = tenant(1, -9);
-const B: Client = tenant(2, -9);
-const LOW: Client = tenant(3, 0);
+const A: Tenant = tenant(1, -9);
+const B: Tenant = tenant(2, -9);
+const LOW: Tenant = tenant(3, 0);
 const TURNS: Aging = Aging {
     after_us: 100_000_000,
     us_per_token: 1_000.0,
 };
 
-const fn tenant(id: u64, priority_min: i32) -> Client {
-    let mut tenant = Client::new(id);
+const fn tenant(id: u64, priority_min: i32) -> Tenant {
+    let mut tenant = Tenant::new(id);
     tenant.priority_min = priority_min;
     tenant
 }
 
-const fn request(tenant: Client, priority: i32, tokens: u64) -> QueueEntry {
+const fn request(tenant: Tenant, priority: i32, tokens: u64) -> QueueEntry {
     QueueEntry {
         tenant,
         priority,
@@ -63,7 +63,7 @@ impl Mesh {
         self.ms += 1;
         let places = Limit {
             amount: 100,
-            is_shared: true,
+            is_multi_tenant: true,
         };
         let place = self.queues[gateway].join(
             QueueEntry {
@@ -137,7 +137,7 @@ impl Mesh {
 }
 
 /// Returns the order of admission, and checks that it does not depend on where the requests arrive (I16).
-fn admitted(requests: &[(Client, i32)]) -> Vec<usize> {
+fn admitted(requests: &[(Tenant, i32)]) -> Vec<usize> {
     let orders = [(1, 0), (2, 0), (3, 0), (3, 3_600_000)].map(|(gateways, ahead_ms)| {
         let mut mesh = Mesh {
             ahead_ms: [0, ahead_ms, 0],
@@ -328,7 +328,7 @@ fn a_warm_request_gets_a_slot_behind_any_number_of_requests_without_room() {
                 request(A, 0, tokens),
                 Limit {
                     amount: 999,
-                    is_shared: false,
+                    is_multi_tenant: false,
                 },
                 now,
             )

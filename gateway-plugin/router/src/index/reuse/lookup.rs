@@ -165,7 +165,7 @@ impl<'a> ReuseLookup<'a> {
                 // Workers that also have a hit in a faster tier move to a new class if this tier extends that hit.
                 for index in 0..faster_classes {
                     let mut in_both = classes[index].clone();
-                    in_both.workers.keep(&workers);
+                    in_both.workers.intersect(&workers);
                     workers.subtract(&in_both.workers);
 
                     if depth > in_both.depth && !in_both.workers.is_empty() {
@@ -213,7 +213,7 @@ impl<'a> ReuseLookup<'a> {
             unknown: if rule.is_known {
                 None
             } else {
-                self.settings.lacks(layout)
+                self.settings.missing_for(layout)
             },
             ..Reuse::default()
         };

@@ -51,8 +51,7 @@ impl Default for ReuseSettings {
 impl ReuseSettings {
     /// Returns what is missing to predict cache hits for `layout`, or `None` if everything is known.
     #[must_use]
-    #[deprecated = "later:lacks->missing_for"]
-    pub fn lacks(&self, layout: &Layout) -> Option<UnknownRule> {
+    pub fn missing_for(&self, layout: &Layout) -> Option<UnknownRule> {
         layout.lanes().iter().find_map(|meta| match meta.kind {
             LaneKind::Unknown(_) => Some(UnknownRule::Kind),
             LaneKind::SlidingWindow if meta.window_tokens == 0 => Some(UnknownRule::Window),

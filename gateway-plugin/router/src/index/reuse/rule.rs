@@ -299,7 +299,7 @@ fn device_lanes(layout: &Layout) -> impl Iterator<Item = &LaneMeta> + Clone {
 
 /// Returns the index of the lane in `tier` that belongs to the same attention group as `device_lane`.
 fn find_lane(layout: &Layout, device_lane: &LaneMeta, tier: Tier) -> Option<usize> {
-    let lane = LaneId::of(device_lane.lane.group(), tier)?;
+    let lane = LaneId::new(device_lane.lane.group(), tier)?;
     layout.lanes().iter().position(|meta| meta.lane == lane)
 }
 
@@ -332,7 +332,7 @@ impl Rule {
 
         Self {
             stages,
-            is_known: ReuseSettings::default().lacks(layout).is_none(),
+            is_known: ReuseSettings::default().missing_for(layout).is_none(),
             common_stride: strides.fold(1, lcm),
             sparsest: sparsest_lane.map(|meta| meta.lane.group()),
         }

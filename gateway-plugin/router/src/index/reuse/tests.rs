@@ -84,7 +84,7 @@ fn a_gateway_that_joins_gets_the_layout_with_the_blocks() {
     let (mut rig, prompt) = (windowed(1), chain(1, 0, 200));
     compute(&mut rig, 0, &prompt, 32);
     rig.set((0, lane(1, Tier::Device)), &prompt, 33..=50, true);
-    let state = rig.replica.whole_feed(&Rig::id(0)).expect("a feed");
+    let state = rig.replica.export_feed(&Rig::id(0)).expect("a feed");
     let state = covey_crdt::codec::decode_feed(&covey_crdt::codec::encode_stored(&state));
     let mut joined = Rig::new(64);
     let _ = joined.replica.install_feed(&state.expect("a valid state"));
@@ -175,7 +175,7 @@ fn unknown_kinds_and_missing_sizes_give_no_prediction() {
 fn nothing_stays_in_the_index_when_the_engine_restarts() {
     let (mut rig, prompt) = (windowed(1), chain(1, 0, 200));
     compute(&mut rig, 0, &prompt, 32);
-    let mut state = rig.replica.whole_feed(&Rig::id(0)).expect("a feed");
+    let mut state = rig.replica.export_feed(&Rig::id(0)).expect("a feed");
     state.key.incarnation.counter += 1;
     (state.layout, state.lanes) = (None, Vec::new());
     let _ = rig.replica.install_feed(&state);

@@ -60,7 +60,7 @@ impl World {
         found
     }
 
-    fn assert_answers(&self, reading: &Reading, keyspace_no: u64, query: &[u64]) {
+    fn assert_answers(&self, reading: &IndexSnapshot, keyspace_no: u64, query: &[u64]) {
         let overlap = reading.lookup(&keyspace(keyspace_no), &hashes(chained(query)));
         let all = self.brute_force(keyspace_no, query);
         let (visible, hidden): (BTreeMap<_, _>, BTreeMap<_, _>) = all

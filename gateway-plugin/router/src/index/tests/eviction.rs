@@ -1,7 +1,7 @@
 //! The cost of evictions through a real replica, compared with the sum over all blocks.
 
 use covey_crdt::replica::Replica;
-use covey_crdt::timestamp::{Hlc, Rank, Timestamp};
+use covey_crdt::timestamp::{Hlc, LruRank, Timestamp};
 use covey_crdt::worker::WorkerRecord;
 
 use super::*;
@@ -59,7 +59,7 @@ impl Rig {
 
     fn place(&mut self, no: u64, chain: impl Iterator<Item = u64>, ms: u64) {
         let replica = &mut self.replica;
-        let (end, _) = replica.learn_chain(&hashes(chain)).expect("a short chain");
+        let (end, _) = replica.insert_chain(&hashes(chain)).expect("a short chain");
         let _ = replica.place(&worker(no), &keyspace(0), &self.incarnation, end, at(ms));
         replica.release(end);
         self.publish();
@@ -140,7 +140,7 @@ fn capacities_watermarks_and_restarts_change_the_cost_at_once() {
     let other = crate::eviction_cost(&rig.index.load(), WorkerNo(0), &keyspace(1), 0..1 << 20);
     assert_eq!(other, 0.0, "another keyspace");
 
-    let (id, all) = (worker(0), Rank::whole(at(0)));
+    let (id, all) = (worker(0), LruRank::through(at(0)));
     let _ = (rig.replica).raise_watermark(&id, &keyspace(0), &rig.incarnation, all);
     rig.publish();
     assert_eq!(rig.evicted(0, 130), 0.0);

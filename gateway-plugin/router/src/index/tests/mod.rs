@@ -169,7 +169,7 @@ fn only_the_load_of_other_live_gateways_is_included() {
     writer.load(ReplicaId(2), &worker(0), load(3));
     assert_eq!(writer.publish(), None);
     assert_eq!(
-        index.load().others(WorkerNo(0)),
+        index.load().peer_load(WorkerNo(0)),
         Load {
             requests: 5,
             queued_tokens: 200,
@@ -178,7 +178,7 @@ fn only_the_load_of_other_live_gateways_is_included() {
     );
     writer.load(ReplicaId(1), &worker(0), Load::default());
     assert_eq!(writer.publish(), None);
-    assert_eq!(index.load().others(WorkerNo(0)), load(3));
+    assert_eq!(index.load().peer_load(WorkerNo(0)), load(3));
 }
 
 #[test]
@@ -231,7 +231,7 @@ fn tombstones_keep_no_workers() {
             assert_eq!(writer.publish(), None);
         }
     }
-    assert!(workers.roster().all().count() < 8);
+    assert!(workers.snapshot().all().count() < 8);
     assert_eq!(index.load().records().count(), 500);
 
     // A worker that is listed again stays removed until it has a new incarnation.

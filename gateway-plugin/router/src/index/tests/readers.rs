@@ -106,7 +106,7 @@ fn the_queue_of_the_writer_is_bounded() {
     assert!(longest <= LOG_OPS_MAX + 1, "{longest} ops waited");
     assert_eq!(writer.publish(), None);
     assert_eq!(
-        index.load().others(WorkerNo(0)),
+        index.load().peer_load(WorkerNo(0)),
         load(3 * LOG_OPS_MAX as u32)
     );
 }

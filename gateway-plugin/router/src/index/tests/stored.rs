@@ -102,7 +102,7 @@ impl Rig {
         has.position += 1;
         let stored = |block: &u64| Added {
             skipped: path(*block).len() as u32 - 1,
-            ..Added::of(&hashes(path(*block)), 0)
+            ..Added::from_suffix(&hashes(path(*block)), 0)
         };
         let key = StoredKey {
             incarnation: Self::incarnation(),
@@ -118,7 +118,7 @@ impl Rig {
                 .into_iter()
                 .map(|block| Removed {
                     blocks: 1,
-                    ..Removed::of(&hashes(path(block)), 0)
+                    ..Removed::from_suffix(&hashes(path(block)), 0)
                 })
                 .collect(),
         };
@@ -164,7 +164,7 @@ impl Rig {
                 };
                 let (end, _) = self
                     .replica
-                    .learn_chain(&hashes(path(block)))
+                    .insert_chain(&hashes(path(block)))
                     .expect("a short chain");
                 let _ = self.replica.place(
                     &worker(no as u64),
@@ -199,7 +199,7 @@ fn runs_are_merged_when_the_branches_between_them_are_evicted() {
     let (chain, chains) = (hashes(path(BLOCKS)), rig.replica.chains());
     assert!(
         chains
-            .ascend(chains.resolve(Tip::of(&chain)).expect("placed"))
+            .ascend(chains.resolve(Tip::from_chain(&chain)).expect("placed"))
             .count()
             > 3
     );

@@ -208,7 +208,10 @@ fn the_deepest_holder_is_selected_unless_its_queue_exceeds_the_saved_tokens() {
     (fleet.others[3], fleet.others[5]) = (queued(180 * 64), queued(180 * 64));
     let choice =
         rank(Policy::CacheAware, &query(Some(&overlap)), &fleet, 1).expect("all are eligible");
-    assert_eq!((depth(&choice.chosen), choice.reason), (0, Reason::LessLoaded));
+    assert_eq!(
+        (depth(&choice.chosen), choice.reason),
+        (0, Reason::LessLoaded)
+    );
 }
 
 #[test]

@@ -77,13 +77,16 @@ fn a_new_conversation_waits_until_live_ones_end_although_its_prefix_is_cached() 
         assert!(poll(&mut new).is_none());
         agents.converse(12);
     }
-    let (router, roster) = (Arc::clone(&agents.rig.router), agents.rig.router.roster());
+    let (router, roster) = (
+        Arc::clone(&agents.rig.router),
+        agents.rig.router.fleet_snapshot(),
+    );
     let pool = roster.models().pools().next().expect("a pool");
     let share = router
-        .working_set_share(pool)
+        .working_set_ratio(pool)
         .expect("conversations return");
     assert!(
-        (0.92..0.97).contains(&share) && pool.waiting_for_room() == 1,
+        (0.92..0.97).contains(&share) && pool.waiting_for_headroom() == 1,
         "the prefix counts once: {share}"
     );
     (0..3).for_each(|_| agents.converse(6));
@@ -99,7 +102,7 @@ fn nothing_waits_if_there_is_room_or_the_size_is_unknown_or_admission_is_off() {
     let mut agents = Agents::new(12, Some(17_500));
     let (mut waiting, mut config) = (agents.send(98), Config::clone(&agents.rig.router.config()));
     assert!(poll(&mut waiting).is_none());
-    config.admission.insert(model("m"), false);
+    config.admission_control.insert(model("m"), false);
     agents.rig.router.configure(config).expect("valid settings");
     agents.converse(12);
     assert!(poll(&mut waiting).is_some() && poll(&mut agents.send(99)).is_some());
@@ -136,7 +139,7 @@ fn streams_that_share_a_long_prefix_use_all_workers() {
         };
         let _running: Vec<_> = (0..48).map(start).collect();
         let requests =
-            ["a", "b", "c", "d"].map(|name| worker(&rig.router, name).own_load().requests);
+            ["a", "b", "c", "d"].map(|name| worker(&rig.router, name).local_load().requests);
         assert!(
             requests.iter().all(|it| (10..=14).contains(it)),
             "{requests:?}"

@@ -41,7 +41,7 @@ fn feed(block_tokens: Option<u32>) -> FeedView {
 
 fn used(router: &Router, name: &str) -> Option<u32> {
     router.tick();
-    let roster = router.roster();
+    let roster = router.fleet_snapshot();
     roster
         .models()
         .pool(&model(name))

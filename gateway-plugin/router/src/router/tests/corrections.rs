@@ -1,6 +1,6 @@
 //! Reported cached tokens correct the estimates.
 
-use covey_prompt::Client;
+use covey_prompt::Tenant;
 use serde_json::json;
 
 use super::placements::{predict, serve, serve_request, text};
@@ -93,7 +93,7 @@ fn the_misses_of_one_key_change_nothing_for_most_other_keys() {
     let body = json!({"prompt": text(1, 4_000)}).to_string();
     let request = |rig: &Rig, id| {
         let mut request = rig.router.read(Some(Api::Completions), body.as_bytes());
-        request.client = Client::new(id);
+        request.tenant = Tenant::new(id);
         Arc::new(request)
     };
     let hostile = request(&rig, 1_000);

@@ -93,7 +93,7 @@ impl Traffic {
 
     /// Returns the curve after some seconds without requests.
     fn curve_after(&self, seconds: u64) -> Option<Curve> {
-        let (roster, clock) = (self.rig.router.roster(), self.rig.router.clock());
+        let (roster, clock) = (self.rig.router.fleet_snapshot(), self.rig.router.clock());
         roster
             .models()
             .pool(&model("m"))?
@@ -148,7 +148,7 @@ fn the_curve_is_unknown_without_a_capacity_at_first_and_after_hours_without_requ
 fn a_curve_that_starts_late_is_not_below_the_actual_ratio() {
     let mut traffic = Traffic::new(Some(WORKER_TOKENS));
     traffic.run(300);
-    let roster = traffic.rig.router.roster();
+    let roster = traffic.rig.router.fleet_snapshot();
     let pool = roster.models().pool(&model("m")).expect("a pool");
     *pool.state.curve.lock() = Default::default();
     traffic.run(60);

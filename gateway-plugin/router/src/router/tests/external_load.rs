@@ -15,7 +15,7 @@ fn additional_requests_of_workers_count_until_the_report_expires() {
     } else {
         (b, a)
     };
-    assert_eq!(router.link().accounted(&busy).requests, 1);
+    assert_eq!(router.link().mesh_load(&busy).requests, 1);
 
     router.probes().record_total(&busy, 1, 1);
     assert_eq!(

@@ -3,31 +3,31 @@
 use std::num::NonZeroU64;
 use std::task::{Context, Poll, Waker};
 
-use covey_prompt::Client;
+use covey_prompt::Tenant;
 
 use super::gateways::Gateways;
 use super::*;
 
-fn limits([requests_max, requests_per_minute, tokens_per_minute]: [u64; 3]) -> KeyLimits {
+fn limits([requests_max, requests_per_minute, tokens_per_minute]: [u64; 3]) -> RateLimits {
     let of = NonZeroU64::new;
-    KeyLimits {
+    RateLimits {
         requests_max: of(requests_max),
         requests_per_minute: of(requests_per_minute),
         tokens_per_minute: of(tokens_per_minute),
     }
 }
 
-fn enter(mesh: &Gateways, nth: usize, limits: KeyLimits) -> Option<Permit> {
+fn enter(mesh: &Gateways, nth: usize, limits: RateLimits) -> Option<Permit> {
     Permit::new(
         &mesh.all[nth % mesh.all.len()].router,
-        Client::new(7),
+        Tenant::new(7),
         limits,
     )
     .ok()
 }
 
 /// Serves a request that is estimated at about 260 tokens, and has `tokens`.
-fn serve(mesh: &Gateways, nth: usize, limits: KeyLimits, tokens: u64) -> Option<()> {
+fn serve(mesh: &Gateways, nth: usize, limits: RateLimits, tokens: u64) -> Option<()> {
     let (permit, router) = (enter(mesh, nth, limits)?, &mesh.all[nth].router);
     let request = router.read(Some(Api::Completions), br#"{"prompt":"hello"}"#);
     permit.reserve(&request).ok()?;
@@ -135,7 +135,7 @@ fn a_debt_is_repaid_at_the_raised_limit_from_the_moment_of_the_change() {
 
     // The third gateway never sees the key.
     for gateway in &mesh.all[..2] {
-        limits([0, 0, 6_000]).apply(&gateway.router, Client::new(7));
+        limits([0, 0, 6_000]).apply(&gateway.router, Tenant::new(7));
     }
     mesh.wait_ms(100_000);
     mesh.start();
@@ -168,7 +168,7 @@ fn lowering_a_limit_neither_creates_nor_prolongs_a_debt() {
         mesh.wait_ms(10);
 
         for gateway in &mesh.all {
-            limits([0, 0, 600]).apply(&gateway.router, Client::new(7));
+            limits([0, 0, 600]).apply(&gateway.router, Tenant::new(7));
         }
         mesh.wait_ms(10);
 
@@ -187,7 +187,7 @@ fn a_limit_that_only_an_idle_gateway_had_leaves_no_difference() {
     serve(&mesh, 0, limits([0, 0, 600]), 30_000).expect("the bucket is full");
 
     for limit in [600, 6_000, 600] {
-        limits([0, 0, limit]).apply(&mesh.all[1].router, Client::new(7));
+        limits([0, 0, limit]).apply(&mesh.all[1].router, Tenant::new(7));
         mesh.wait_ms(4_000);
     }
 

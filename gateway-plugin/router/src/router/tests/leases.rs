@@ -8,7 +8,7 @@ use super::*;
 fn prompts_are_queued_until_the_first_token() {
     let rig = Rig::with_workers(Policy::CacheAware, &["a"]);
     let key = key(&prompt(1));
-    let load = || worker(&rig.router, "a").own_load();
+    let load = || worker(&rig.router, "a").local_load();
     let mut lease = rig.route(&key);
     lease.responded(200);
     assert_eq!(
@@ -57,7 +57,7 @@ fn a_request_that_ends_before_the_first_token_leaves_no_load() {
         let placed = usize::from(end == Some(End::Completed));
         assert_eq!(rig.placed_workers().len(), placed, "{end:?}");
         assert_eq!(
-            worker(&rig.router, "a").own_load(),
+            worker(&rig.router, "a").local_load(),
             Load::default(),
             "{end:?}"
         );
@@ -91,7 +91,7 @@ proptest! {
                 let queued_tokens = mine().filter(|lease| !lease.has_first_token()).count() as u64 * 400;
                 let (context_tokens, pinned_tokens) = (u64::from(requests) * 400, u64::from(requests) * 400);
                 let load = Load { requests, queued_tokens, context_tokens, pinned_tokens, ..Load::default() };
-                prop_assert_eq!(worker(&router, name).own_load(), load);
+                prop_assert_eq!(worker(&router, name).local_load(), load);
             }
         }
         let _in_use = worker(&router, "a");
@@ -100,7 +100,7 @@ proptest! {
         let mut sampled = Vec::new();
         router.mesh_host(ReplicaId(1), None).sample_load(&mut sampled);
         prop_assert_eq!(sampled, []);
-        prop_assert!(router.roster().all().all(|it| it.own_load() == Load::default()));
+        prop_assert!(router.fleet_snapshot().all().all(|it| it.local_load() == Load::default()));
     }
 }
 
@@ -110,7 +110,7 @@ fn each_sequence_of_a_request_counts_as_load() {
     let body = serde_json::json!({"prompt": "a".repeat(400), "n": 64}).to_string();
     let request = rig.router.read(Some(Api::Completions), body.as_bytes());
     let lease = rig.router.route(&Arc::new(request)).expect("a is eligible");
-    let load = || worker(&rig.router, "a").own_load();
+    let load = || worker(&rig.router, "a").local_load();
     assert_eq!((load().requests, load().queued_tokens), (64, 100));
     drop(lease);
     assert_eq!(load(), Load::default());

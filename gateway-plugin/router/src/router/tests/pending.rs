@@ -133,7 +133,7 @@ fn each_key_has_a_share_of_the_bounded_table() {
         let rig = Rig::with_workers(Policy::CacheAware, &names);
         let of = |tenant, seed| {
             let mut request = Request::hashed(key(&prompt(seed)[..160]));
-            request.client.id = tenant;
+            request.tenant.id = tenant;
             rig.router.route(&Arc::new(request)).expect("eligible")
         };
         let flood = |seeds: std::ops::Range<u32>| seeds.for_each(|seed| drop(of(1, seed)));

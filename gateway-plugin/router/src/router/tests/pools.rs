@@ -111,7 +111,7 @@ fn names_and_adapters_lead_to_their_workers() {
     ] {
         assert_eq!(reached(&router, name, 10), workers, "{name:?}");
     }
-    assert_eq!(router.roster().models().pools().len(), 2);
+    assert_eq!(router.fleet_snapshot().models().pools().len(), 2);
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn an_unknown_model_is_rejected_after_the_workers_were_asked_again() {
     let (router, now_us) = on_a_clock(serving(&[("a", "m"), ("b", "n")]));
     let mut dispatch = router.dispatch(request(&router, "typo", 10));
     assert!(poll(&mut dispatch).is_pending());
-    router.roster().workers().for_each(|worker| {
+    router.fleet_snapshot().workers().for_each(|worker| {
         router
             .probes()
             .record_probe_end(worker, router.clock().now_us())
@@ -326,7 +326,7 @@ fn a_full_pool_does_not_delay_another_one() {
     );
     let waiting = || {
         router
-            .roster()
+            .fleet_snapshot()
             .models()
             .pools()
             .map(|pool| pool.waiting())
@@ -352,7 +352,7 @@ fn a_key_that_floods_a_full_pool_leaves_places_for_another_one() {
     let flood = |tenant| {
         let waiting = (0..8).filter_map(|_| {
             let mut request = request(&router, "m", 10);
-            request.client = covey_prompt::Client::new(tenant);
+            request.tenant = covey_prompt::Tenant::new(tenant);
             let mut dispatch = router.dispatch(request);
             poll(&mut dispatch).is_pending().then_some(dispatch)
         });
@@ -531,7 +531,7 @@ fn a_request_that_would_wait_too_long_is_rejected_at_once() {
 fn break_first(router: &Arc<Router>, tokens: usize, is_served: bool) {
     let attempts = |_| {
         let mut request = request(router, "m", tokens);
-        request.client = covey_prompt::Client::new(7);
+        request.tenant = covey_prompt::Tenant::new(7);
         let mut dispatch = router.dispatch(request);
         let first = now(&mut dispatch).expect("a worker");
         (first.worker().id() == &id("a")).then_some((dispatch, first))
@@ -600,11 +600,15 @@ fn a_new_adapter_and_a_request_cause_no_work_for_other_pools() {
             .record_description(&worker(&router, "a"), description);
         router.tick();
         assert_eq!(
-            router.roster().models().find(Some("lora")).is_some(),
+            router
+                .fleet_snapshot()
+                .models()
+                .find(Some("lora"))
+                .is_some(),
             count == 2
         );
         router
-            .roster()
+            .fleet_snapshot()
             .models()
             .pool(&model("n"))
             .cloned()

@@ -103,7 +103,7 @@ impl Fleet {
         let payload = rmp_serde::to_vec(&json!([0.0, events])).expect("plain data");
         let batch = Batch {
             seq: engine.seq,
-            print: xxh3_64(&payload),
+            fingerprint: xxh3_64(&payload),
             ts: 0.0,
             rank: None,
             events: covey_events::decode(&payload).events,
@@ -118,7 +118,7 @@ impl Fleet {
         while let Some(output) = engine.subscriber.poll_output() {
             if let subscriber::Output::Publish(op) = output {
                 self.rig.router.link().submit(Local::FeedOp(Box::new(op)));
-            } else if matches!(output, subscriber::Output::AskHandOff) {
+            } else if matches!(output, subscriber::Output::RequestHandOff) {
                 engine
                     .subscriber
                     .handle(now, subscriber::Input::HandedOff(None));
@@ -189,7 +189,7 @@ impl Fleet {
     }
 
     fn state(&self) -> CheckState {
-        let roster = self.rig.router.roster();
+        let roster = self.rig.router.fleet_snapshot();
         let pool = roster.models().pool(&model("m")).expect("a pool");
         pool.state.checks.state(RequestKind::Chat)
     }

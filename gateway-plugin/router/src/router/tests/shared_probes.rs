@@ -130,7 +130,7 @@ fn the_probes_of_an_idle_or_dead_worker_do_not_grow_with_the_gateways_and_cause_
             assert_eq!(
                 (
                     probed.mesh.changes,
-                    probed.gateways_where(Worker::is_owned).len()
+                    probed.gateways_where(Worker::is_probe_owner).len()
                 ),
                 (0, 2)
             );
@@ -186,7 +186,8 @@ fn all_gateways_notice_a_change_about_as_soon_as_one_alone() {
         let worst_ms = |gateways, lost_owners| {
             let ms = |settle_ms| {
                 let mut probed = Probed::new(gateways, settle_ms);
-                probed.stalled = probed.gateways_where(Worker::is_owned)[..lost_owners].to_vec();
+                probed.stalled =
+                    probed.gateways_where(Worker::is_probe_owner)[..lost_owners].to_vec();
                 change(&mut probed);
                 probed.ms_until(is_noticed)
             };
@@ -209,7 +210,7 @@ fn all_gateways_notice_a_change_about_as_soon_as_one_alone() {
 #[test]
 fn owners_that_cannot_reach_a_worker_yield_and_take_it_from_no_other_gateway() {
     let mut probed = Probed::new(8, 5_000);
-    probed.blocked = probed.gateways_where(Worker::is_owned);
+    probed.blocked = probed.gateways_where(Worker::is_probe_owner);
     for _ in 0..500 {
         probed.step();
         assert!(
@@ -221,7 +222,7 @@ fn owners_that_cannot_reach_a_worker_yield_and_take_it_from_no_other_gateway() {
     }
     assert_eq!(
         probed
-            .gateways_where(|it| it.is_owned() && !it.health().is_down())
+            .gateways_where(|it| it.is_probe_owner() && !it.health().is_down())
             .len(),
         2
     );

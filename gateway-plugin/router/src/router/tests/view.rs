@@ -75,7 +75,7 @@ fn a_view_is_clean_only_after_publication() {
             ..Load::default()
         }),
     );
-    let held = rig.router.link().reading();
+    let held = rig.router.link().index_snapshot();
     assert_eq!(last.publish(), None, "to the copy without readers");
     last.load(
         ReplicaId(9),

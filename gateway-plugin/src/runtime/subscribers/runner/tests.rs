@@ -21,7 +21,7 @@ struct Rig {
 
 impl Rig {
     fn start(events: Endpoint, replay: Endpoint) -> Self {
-        let source = Source {
+        let source = KvEventSource {
             events,
             replay: Some(replay),
             topic: "kv".into(),
@@ -48,11 +48,11 @@ impl Rig {
                 while let Some(output) = self.runner.poll_output() {
                     match output {
                         Output::Publish(op) => self.positions.push(op.key.position),
-                        Output::AskHandOff => {
+                        Output::RequestHandOff => {
                             assert!(self.runner.export().is_none());
                             self.runner.handle(Input::HandedOff(None));
                         }
-                        Output::Ask { .. }
+                        Output::RequestReplay { .. }
                         | Output::Reconnect
                         | Output::Reset
                         | Output::Probe

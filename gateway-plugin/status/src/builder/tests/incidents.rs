@@ -536,7 +536,7 @@ fn a_worker_with_several_models_is_counted_once() {
     };
     let config = Config::new(vec![spec("http://w0:1"), spec("http://w1:1")]);
     let router = Router::new(config, 1, Clock::new(|| 1)).expect("valid settings");
-    let workers: Vec<_> = router.roster().workers().cloned().collect();
+    let workers: Vec<_> = router.fleet_snapshot().workers().cloned().collect();
     for worker in &workers {
         router.probes().record_check(worker, Check::Passed);
     }
@@ -547,8 +547,8 @@ fn a_worker_with_several_models_is_counted_once() {
             summary.routing.get_or_insert_default().problems = problems
         });
         builder.snapshot(SnapshotInput {
-            pools: &ModelView::of_all(&router),
-            ..input(t_ms, &view, None, &WorkerView::of_all(&router, &[]))
+            pools: &ModelView::list(&router),
+            ..input(t_ms, &view, None, &WorkerView::by_id(&router, &[]))
         })
     };
     assert_eq!(snapshot(0).serving.why, "2 of 2 workers take requests");

@@ -114,7 +114,7 @@ impl SnapshotRecorder {
             source,
             viewer,
             view: &state.view,
-            gone: &state.stopped,
+            stopped: &state.stopped,
             workers: &state.workers,
             pools: &state.pools,
             faults: state.faults,

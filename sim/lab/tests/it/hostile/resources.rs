@@ -33,7 +33,7 @@ async fn no_body_takes_much_more_memory_than_its_size() {
     let idle_kib = gateway.process.memory_kib("VmRSS");
     for (path, body) in expensive_bodies(4 << 20) {
         // The response repeats the request, as that of the responses API does.
-        decode.answer(|request| {
+        decode.set_script(|request| {
             vec![reply(
                 "200 OK",
                 "application/json",

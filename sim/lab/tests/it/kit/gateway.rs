@@ -159,7 +159,7 @@ impl TestGateway {
 
     /// Returns the workers in configuration order.
     pub(crate) fn workers(&self) -> Vec<Arc<Worker>> {
-        self.router().roster().workers().cloned().collect()
+        self.router().fleet_snapshot().workers().cloned().collect()
     }
 
     /// Waits until every worker that reports metrics is registered in the index. Earlier placements would be dropped.

@@ -7,7 +7,7 @@ use std::process::{Command, Output};
 
 use covey_gateway::admin::MeshReport;
 use covey_lab::launch::{Child, Gateway, Mesh, Settings, Wait};
-use covey_status::{IncidentKind, difference};
+use covey_status::{IncidentKind, why_not_in_sync};
 use covey_worker::scripted::FakeWorker;
 use rustix::process::Signal;
 
@@ -239,7 +239,7 @@ pub(crate) fn status(admin: &str, extra: &[&str]) -> Output {
 pub(crate) fn has_converged(gateway: &Process, peers: usize) -> bool {
     let (code, report) = report(gateway);
     let present = report.status.peers.iter().filter(|peer| !peer.left);
-    code == Some(0) && present.count() == peers && difference(&report.status).is_none()
+    code == Some(0) && present.count() == peers && why_not_in_sync(&report.status).is_none()
 }
 
 /// Returns the exit code and the report of `covey status`.

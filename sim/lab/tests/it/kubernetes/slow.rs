@@ -182,7 +182,7 @@ impl Clients {
         // The requests in flight end first.
         self.advance(2).await;
         for engine in engines {
-            engine.answer(|_| {
+            engine.set_script(|_| {
                 vec![reply(
                     "422 Unprocessable",
                     "text/plain",
@@ -210,11 +210,11 @@ async fn warm_up(gateway: &TestGateway) -> Vec<(RequestKey, WorkerId)> {
         until("the worker is recorded", || {
             // If its first metrics are late, the real boot ID replaces a provisional one, and its coverage with it.
             router.link().incarnation(worker.id()).boot_id.as_str() == "1764400000.5"
-                && router.roster().pool_of(&worker).is_some()
+                && router.fleet_snapshot().pool_of(&worker).is_some()
         })
         .await;
         let url = worker.spec().url.clone();
-        let key = RequestKey::of_bytes(&keyspace, hash_key, b"", url.repeat(50).as_bytes());
+        let key = RequestKey::from_bytes(&keyspace, hash_key, b"", url.repeat(50).as_bytes());
         let mut request = Request::hashed(key.clone());
         request.subset = Some(Subset::new(move |other| other == url));
         router

@@ -29,11 +29,11 @@ async fn the_second_turn_reuses_the_first_one_and_its_response() {
         let chat = Chat {
             model: "demo",
             messages: &messages,
-            answer: &session.turns[turn].answer,
+            answer: &session.turns[turn].response,
         };
         replies.push(client.chat(&served.engine.url(), chat).await.unwrap());
     }
-    let answer_tokens = session.turns[0].answer.len() as u64 / 4;
+    let answer_tokens = session.turns[0].response.len() as u64 / 4;
     assert_eq!(replies[0].cached_tokens, 0);
     let reachable = replies[0].prompt_tokens + answer_tokens;
     let missed = reachable - replies[1].cached_tokens;

@@ -27,7 +27,7 @@ fn texts_have_the_lengths_of_the_simulated_requests() {
         let chat = Chat {
             model: "m",
             messages: &session.messages(nth),
-            answer: &session.turns[nth].answer,
+            answer: &session.turns[nth].response,
         };
         let body = chat.body(Form::Streamed).expect("a body").to_string();
         let job = chat_job(body.as_bytes()).expect("a valid request");

@@ -225,7 +225,7 @@ impl Cluster {
         let [first, rest @ ..] = &*self.nodes else {
             return Ok(());
         };
-        let state = NodeState::of(first.replica_id().to_string(), first);
+        let state = NodeState::from_node(first.replica_id().to_string(), first);
         if rest
             .iter()
             .any(|node| node.replica().expand() != state.state)

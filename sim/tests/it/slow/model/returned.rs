@@ -7,7 +7,7 @@
 use covey_crdt::change::HolderKey;
 use covey_crdt::id::Incarnation;
 use covey_crdt::op::Op;
-use covey_crdt::timestamp::{Rank, Timestamp, Watermark};
+use covey_crdt::timestamp::{LruRank, Timestamp, Watermark};
 use covey_sim::check::invariants::{NodeState, Violation};
 use covey_sim::check::oracle::Oracle;
 
@@ -25,7 +25,7 @@ pub(crate) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
         };
         let watermark = watermark(node, oracle, key, &record.incarnation);
         for (timestamp, depth) in blocks.values() {
-            if (Rank {
+            if (LruRank {
                 timestamp: *timestamp,
                 depth: *depth,
             }) <= watermark

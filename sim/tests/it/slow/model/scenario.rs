@@ -6,7 +6,7 @@ use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{BootId, Incarnation, ModelName, WorkerId};
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
 use covey_mesh::input::{Input, Local};
-use covey_mesh::limits::{PUSH_DELAY_MS, SESSION_MS, Sizes};
+use covey_mesh::limits::{PUSH_DELAY_MS, REPAIR_TIMEOUT_MS, Sizes};
 use covey_mesh::node::Node;
 use covey_sim::check::oracle::Oracle;
 
@@ -91,7 +91,7 @@ pub(crate) const ABORTED: Scenario = Scenario {
     actions: [
         &[Action::Place(0, &[1, 8])],
         &[],
-        &[Action::Wait(SESSION_MS)],
+        &[Action::Wait(REPAIR_TIMEOUT_MS)],
     ],
     breaks: 0,
     has_sessions: true,
@@ -232,7 +232,8 @@ fn keyspace() -> Arc<Keyspace> {
 impl Scenario {
     /// Returns whether a gateway waits until a session times out.
     pub(crate) fn aborts_sessions(&self) -> bool {
-        let waits = |action: &Action| matches!(action, Action::Wait(ms) if *ms >= SESSION_MS);
+        let waits =
+            |action: &Action| matches!(action, Action::Wait(ms) if *ms >= REPAIR_TIMEOUT_MS);
         self.actions.iter().any(|actions| actions.iter().any(waits))
     }
 }

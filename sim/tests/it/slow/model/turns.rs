@@ -165,7 +165,7 @@ impl Turns {
         if let Some(known) = self.states.get(&fingerprint) {
             return (Arc::clone(known), Vec::new());
         }
-        let content = NodeState::of(node.replica_id().to_string(), &node);
+        let content = NodeState::from_node(node.replica_id().to_string(), &node);
         let mut violations = returned::check(&content, oracle);
         if !node.replica().is_consistent() {
             let what = format!(

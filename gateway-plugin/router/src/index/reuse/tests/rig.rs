@@ -22,7 +22,7 @@ pub(super) fn chain(name: u64, shared: u32, blocks: u32) -> Vec<BlockHash> {
 }
 
 pub(super) fn lane(group: usize, tier: Tier) -> LaneId {
-    LaneId::of(group as u8, tier).expect("a group")
+    LaneId::new(group as u8, tier).expect("a group")
 }
 
 /// Returns the lanes of groups (kind, block size, window) in each of `tiers`.
@@ -129,14 +129,14 @@ impl Rig {
         let (chain, before) = (&chain[..*depths.end() as usize], depths.start() - 1);
         let added = Added {
             skipped: before,
-            ..Added::of(chain, 0)
+            ..Added::from_suffix(chain, 0)
         };
         let change = StoredLane {
             keyspace: Arc::clone(&self.keyspace),
             lane,
             added: is_held.then_some(added).into_iter().collect(),
             removed: (!is_held)
-                .then(|| Removed::of(chain, before as usize))
+                .then(|| Removed::from_suffix(chain, before as usize))
                 .into_iter()
                 .collect(),
         };

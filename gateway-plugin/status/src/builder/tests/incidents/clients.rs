@@ -8,7 +8,7 @@ use crate::results::counts::{Counts, Subject};
 /// Returns a stream of 100 tokens.
 fn stream(key: Option<&str>, first_token_ms: u64, token_ms: u64) -> Ended<'_> {
     Ended {
-        key,
+        tenant: key,
         first_token: Some(Duration::from_millis(first_token_ms)),
         duration: Duration::from_millis(first_token_ms + 100 * token_ms),
         prompt_tokens: Some(2_000),
@@ -20,8 +20,8 @@ fn stream(key: Option<&str>, first_token_ms: u64, token_ms: u64) -> Ended<'_> {
 
 fn left_after(key: Option<&str>, ms: u64) -> Ended<'_> {
     Ended {
-        key,
-        fate: Fate::Left,
+        tenant: key,
+        fate: Fate::Disconnected,
         duration: Duration::from_millis(ms),
         ..Ended::default()
     }
@@ -106,8 +106,8 @@ fn the_aborts_and_limits_of_one_key_are_an_alarm_only_if_the_others_suffer_too()
                 1,
                 20,
                 &Ended {
-                    key: Some("a"),
-                    fate: Fate::Limited,
+                    tenant: Some("a"),
+                    fate: Fate::RateLimited,
                     ..Ended::default()
                 },
             );
@@ -195,7 +195,7 @@ fn a_worker_at_which_all_clients_time_out_is_slow_unless_load_explains_it() {
     };
     let (fast, unanswered) = (stream(None, 100, 10), left_after(None, 10_000));
     let cut_off = Ended {
-        fate: Fate::Left,
+        fate: Fate::Disconnected,
         ..stream(None, 100, 100)
     };
     for ended in [unanswered, cut_off] {
@@ -249,8 +249,8 @@ fn thousands_of_keys_and_workers_give_bounded_reports_that_lose_no_request() {
         2,
         1,
         &Ended {
-            key: Some("limited"),
-            fate: Fate::Limited,
+            tenant: Some("limited"),
+            fate: Fate::RateLimited,
             ..Ended::default()
         },
     );
