@@ -1,6 +1,6 @@
 # `make docs` builds the site from the pages that stage.py has prepared.
 site_name: Covey
-site_description: A cache-aware gateway for fleets of LLM workers
+site_description: A KV-cache-aware gateway for LLM inference
 site_url: !ENV [SITE_URL, ""]
 docs_dir: ../../../target/site-pages
 site_dir: ../../../target/site
@@ -56,13 +56,15 @@ nav:
       - teams.md
       - Benchmark with AIPerf: aiperf.md
   - Operate:
-      - Gateways: gateways.md
-      - Engines and KV events: engines.md
-      - Status and monitoring: operations.md
-      - Retries and timeouts: failures.md
+      - gateways.md
+      - engines.md
+      - operations.md
+      - failures.md
+      - autoscaling.md
       - sizing.md
-      - Upgrades and secrets: upgrade.md
-      - Restarts: restart.md
+      - upgrade.md
+      - restart.md
+      - troubleshooting.md
       - runbook.md
   - Integrate:
       - Client compatibility: clients.md
@@ -73,12 +75,13 @@ nav:
       - benchmarks.md
       - simulator.md
       - Presets and calibration: calibrate.md
-      - Cost of the index: index-cost.md
+      - index-cost.md
       - limitations.md
       - Security: security.md
   - Reference:
       - Settings: settings.md
       - Commands: commands.md
+      - HTTP API: http-api.md
       - Metrics: metrics.md
       - Scenario keys: scenario-keys.md
   - Project:
