@@ -5,7 +5,7 @@
 
 use covey::Api;
 use covey_fuzz::{MEMORY_BYTES_MAX, join, split, with_case, with_memory_limit, write_seeds};
-use covey_prompt::AnswerForm;
+use covey_prompt::CompletionForm;
 use covey_prompt::{Output, SseParser};
 use libfuzzer_sys::fuzz_target;
 
@@ -26,12 +26,12 @@ const EVENTS: [&str; 15] = [
     r#"{"text":"Héllo","output_ids":[1,2],"meta_info":{"completion_tokens":2,"finish_reason":{"type":"stop"}}}"#,
     "[DONE]",
 ];
-const FORMS: [AnswerForm; 5] = [
-    AnswerForm::Message,
-    AnswerForm::Continuation,
-    AnswerForm::Items,
-    AnswerForm::Blocks,
-    AnswerForm::Text,
+const FORMS: [CompletionForm; 5] = [
+    CompletionForm::Message,
+    CompletionForm::Continuation,
+    CompletionForm::Items,
+    CompletionForm::Blocks,
+    CompletionForm::Text,
 ];
 
 fuzz_target!(init: write_seeds(seeds()), |input: &[u8]| {
@@ -65,19 +65,19 @@ fn check(input: &[u8]) {
     let pieces: Vec<_> = split(rest).collect();
     assert_eq!(events(&pieces), events(&[&pieces.concat()]));
 
-    let mut output = Output::of(Api::ALL[usize::from(*case) % Api::ALL.len()]);
+    let mut output = Output::for_api(Api::ALL[usize::from(*case) % Api::ALL.len()]);
     for (index, piece) in pieces.iter().enumerate() {
         let is_last = index + 1 == pieces.len();
         output.read(piece, is_last);
     }
     output.end();
 
-    let mut unsplit = Output::of(Api::Chat);
+    let mut unsplit = Output::for_api(Api::Chat);
     unsplit.read(&pieces.concat(), true);
     assert_eq!(output.tokens(), unsplit.tokens());
 
     // Rendering the parsed response in any format must not panic.
-    let response = output.into_answer();
+    let response = output.into_completion();
     std::hint::black_box((
         response.computed_ids(),
         FORMS.map(|form| form.render(&response)),

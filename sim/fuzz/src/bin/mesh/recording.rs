@@ -330,7 +330,7 @@ fn feed_op(incarnation: Incarnation, position: u64) -> StoredOp {
     let chain_at = |position: u64| [BlockHash(1_000 + position)];
     let mut removed = Vec::new();
     if position >= 2 {
-        removed.push(Removed::of(&chain_at(position - 2), 0));
+        removed.push(Removed::from_suffix(&chain_at(position - 2), 0));
     }
 
     StoredOp {
@@ -348,7 +348,7 @@ fn feed_op(incarnation: Incarnation, position: u64) -> StoredOp {
         lanes: vec![StoredLane {
             keyspace: keyspace(),
             lane: LaneId::PLAIN,
-            added: vec![Added::of(&chain_at(position), 0)],
+            added: vec![Added::from_suffix(&chain_at(position), 0)],
             removed,
         }],
     }
