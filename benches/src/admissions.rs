@@ -22,7 +22,8 @@ impl Admissions {
     /// Creates a pool of workers with four slots each, and submits requests until `queue_length` of them are waiting.
     pub(crate) fn new(workers: usize, queue_length: usize) -> Self {
         let config = Config::new((0..workers).map(worker_spec).collect());
-        let router = Router::new(config, 1, Clock::new(|| 0)).expect("valid settings");
+        let router =
+            Router::new(config, 1, Clock::new(|| 0)).expect("the router settings should be valid");
         let mut pool = Self {
             router,
             running: VecDeque::new(),
@@ -43,11 +44,18 @@ impl Admissions {
 
     /// Ends the oldest running requests until the head of the queue is admitted, then refills the queue.
     pub(crate) fn admit_one(&mut self) {
-        let mut head = self.waiting.pop_front().expect("a request is waiting");
+        let mut head = self
+            .waiting
+            .pop_front()
+            .expect("a request should be waiting");
         let lease = loop {
             match poll(&mut head) {
                 Poll::Ready(lease) => break lease,
-                Poll::Pending => drop(self.running.pop_front().expect("a request is running")),
+                Poll::Pending => drop(
+                    self.running
+                        .pop_front()
+                        .expect("a request should be running"),
+                ),
             }
         };
         self.running.push_back(lease);
@@ -79,5 +87,5 @@ fn worker_spec(index: usize) -> WorkerSpec {
 fn poll(dispatch: &mut Dispatch) -> Poll<Lease> {
     dispatch
         .poll_lease(&mut Context::from_waker(Waker::noop()))
-        .map(|lease| lease.expect("the queue is not full"))
+        .map(|lease| lease.expect("the queue should not be full"))
 }

@@ -217,7 +217,9 @@ fn count_curve() {
     }
 
     count_each(|_| {
-        let change = measured.next().expect("one change per call");
+        let change = measured
+            .next()
+            .expect("there should be one change per call");
         pool.host.on(Output::Changed(change))
     });
 }
@@ -259,7 +261,7 @@ fn profile_case(program: &Path, case: &str) -> Result<u64> {
     let total = callgrind::total_instructions(&profile).unwrap_or(0);
     ensure!(
         status.success() && total > 0,
-        "valgrind counted nothing for {case} ({status})"
+        "valgrind counted no instructions for {case} ({status})"
     );
     Ok(total / CALLS as u64)
 }
@@ -296,7 +298,8 @@ fn measure(committed: &CommittedCounts) -> Result<Counts> {
     );
 
     let mut counts = Counts::new();
-    let program = std::env::current_exe().context("cannot find this program")?;
+    let program =
+        std::env::current_exe().context("cannot determine the path of this executable")?;
     for case in CASES {
         let instructions = profile_case(&program, case)?;
         print_row(case, instructions, committed);
@@ -304,7 +307,9 @@ fn measure(committed: &CommittedCounts) -> Result<Counts> {
     }
 
     // The proxy cases run the real gateway binary, which is built into the same directory.
-    let build_directory = program.parent().expect("a program is in a directory");
+    let build_directory = program
+        .parent()
+        .expect("the executable should have a parent directory");
     for (case, instructions) in proxy::count_all(build_directory)? {
         print_row(case, instructions, committed);
         counts.insert(case.to_owned(), instructions);

@@ -51,7 +51,10 @@ impl Pool {
     pub(crate) fn new(worker_count: usize) -> Self {
         let mut gateway = Gateway::start("first", 0, false);
         let workers: Vec<_> = (0..worker_count)
-            .map(|index| WorkerId::new(&format!("http://worker-{index}"), 0).expect("a name"))
+            .map(|index| {
+                WorkerId::new(&format!("http://worker-{index}"), 0)
+                    .expect("the worker ID should be valid")
+            })
             .collect();
 
         // Replace the gateway's router with one that follows this pool's virtual clock.
@@ -59,15 +62,15 @@ impl Pool {
         let clock_ms = Arc::clone(&now_ms);
         let clock = Clock::new(move || clock_ms.load(Ordering::Relaxed) * 1_000);
         let specs = workers.iter().map(|id| gateway.worker_spec(id.clone()));
-        gateway.router =
-            Router::new(Config::new(specs.collect()), 0, clock).expect("valid settings");
+        gateway.router = Router::new(Config::new(specs.collect()), 0, clock)
+            .expect("the router settings should be valid");
 
         let mut pool = Self {
             host: gateway.router.mesh_host(gateway.node.replica_id(), None),
             gateway,
             now_ms,
             workers,
-            boot_id: BootId::new("boot").expect("a boot ID"),
+            boot_id: BootId::new("boot").expect("the boot ID should be valid"),
             round_robin: 0,
         };
         for worker in pool.workers.clone() {
@@ -152,7 +155,7 @@ impl Pool {
 
             let notification = self
                 .place(turn * TURN_INTERVAL_MS, &chain)
-                .expect("a new placement");
+                .expect("each turn should create a new placement");
             on_placement(&mut self.host, notification);
         }
     }
@@ -160,8 +163,8 @@ impl Pool {
     /// Returns the current estimate, or `None` if there were too few requests.
     fn curve(&self) -> Option<Curve> {
         let router = &self.gateway.router;
-        let roster = router.fleet_snapshot();
-        let pool = roster.models().pool(&self.gateway.keyspace.model)?;
+        let fleet_snapshot = router.fleet_snapshot();
+        let pool = fleet_snapshot.models().pool(&self.gateway.keyspace.model)?;
         pool.curve(router.clock().now_us())
     }
 }
@@ -193,7 +196,11 @@ pub(crate) fn measure(report: &mut Report) {
         pool.run_conversations(40_000, |host, change| {
             times.push(timed(|| host.on(Output::Changed(change))));
         });
-        let megabytes = pool.curve().expect("enough requests").memory_bytes as f64 / 1e6;
+        let megabytes = pool
+            .curve()
+            .expect("the pool should have seen enough requests for a curve")
+            .memory_bytes as f64
+            / 1e6;
 
         let prefix = format!("curve_{workers}_workers");
         report.add(&format!("{prefix}_mean"), "ns", mean(&times), None);

@@ -136,7 +136,7 @@ impl Decisions {
             assert_eq!(decision.outcome, Outcome::Hit);
             assert!(
                 decision.chosen.predicted_tokens > (SHARED_BLOCKS * BLOCK_TOKENS) as u64,
-                "the selected worker has more than the system prompt"
+                "the selected worker should have cached more than the system prompt"
             );
         }
         decisions
@@ -157,7 +157,7 @@ impl Decisions {
     pub(crate) fn route(&self, index: usize) -> Lease {
         self.router
             .route(&self.requests[index])
-            .expect("all workers are eligible")
+            .expect("all workers should be eligible")
     }
 }
 
@@ -187,8 +187,8 @@ fn new_router(keyspaces: &[Arc<Keyspace>], workers: usize) -> Arc<Router> {
         spec
     });
 
-    let router =
-        Router::new(Config::new(specs.collect()), 1, Clock::new(|| 0)).expect("valid settings");
+    let router = Router::new(Config::new(specs.collect()), 1, Clock::new(|| 0))
+        .expect("the router settings should be valid");
     router.link().connect(|_| true);
     router
 }
@@ -291,13 +291,13 @@ impl Mesh {
     fn new(router: &Router) -> Self {
         let config = NodeConfig {
             placement_ttl_ms: 900_000,
-            ..NodeConfig::new(GatewayName::new("first").expect("a name"))
+            ..NodeConfig::new(GatewayName::new("first").expect("the gateway name should be valid"))
         };
         let replica_id = ReplicaId::new(WALL_TIME.0, 1);
         Self {
             node: Node::new(config, replica_id, 1, NOW, WALL_TIME),
             host: router.mesh_host(replica_id, None),
-            boot_id: BootId::new("1764400000.5").expect("a boot ID"),
+            boot_id: BootId::new("1764400000.5").expect("the boot ID should be valid"),
         }
     }
 
@@ -330,10 +330,11 @@ impl Mesh {
 
 /// Returns the keyspace of the pool with the given index.
 pub(crate) fn keyspace(pool: usize) -> Arc<Keyspace> {
-    let model = ModelName::new(&format!("model-{pool:02}")).expect("a name");
+    let model =
+        ModelName::new(&format!("model-{pool:02}")).expect("the model name should be valid");
     Arc::new(
         Keyspace::new(model, Unit::Tokens, BLOCK_TOKENS as u32, HashKey::ZERO.id())
-            .expect("a block size"),
+            .expect("the block size should be valid"),
     )
 }
 

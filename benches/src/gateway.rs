@@ -42,14 +42,15 @@ pub(crate) const fn wall(now_ms: u64) -> WallMs {
 /// Returns a distinct, realistic worker ID for each index.
 pub(crate) fn worker_id(index: usize) -> WorkerId {
     let url = format!("http://10.0.{}.{}:8000", index / 250, index % 250);
-    WorkerId::new(&url, 0).expect("a valid name")
+    WorkerId::new(&url, 0).expect("the worker ID should be valid")
 }
 
 /// Returns the benchmark model's keyspace (its hashing parameters) for blocks of `block_units` tokens or bytes.
 pub(crate) fn keyspace(unit: Unit, block_units: usize) -> Arc<Keyspace> {
-    let model = ModelName::new("bench").expect("a name");
+    let model = ModelName::new("bench").expect("the model name should be valid");
     Arc::new(
-        Keyspace::new(model, unit, block_units as u32, HashKey::ZERO.id()).expect("a block size"),
+        Keyspace::new(model, unit, block_units as u32, HashKey::ZERO.id())
+            .expect("the block size should be valid"),
     )
 }
 
@@ -88,7 +89,7 @@ impl Gateway {
         gateway
             .router
             .configure(config.clone())
-            .expect("worker IDs are unique");
+            .expect("worker IDs should be unique");
         for spec in config.workers {
             gateway.add_worker(spec.id);
         }
@@ -117,11 +118,11 @@ impl Gateway {
         let config = NodeConfig {
             placement_ttl_ms: 900_000,
             expect_peers,
-            ..NodeConfig::new(GatewayName::new(name).expect("a name"))
+            ..NodeConfig::new(GatewayName::new(name).expect("the gateway name should be valid"))
         };
         let replica_id = ReplicaId::new(WALL_MS + now_ms, 1);
-        let router =
-            Router::new(Config::new(Vec::new()), 0, Clock::default()).expect("valid settings");
+        let router = Router::new(Config::new(Vec::new()), 0, Clock::default())
+            .expect("the router settings should be valid");
         let now = MonoTime::from_ms(now_ms);
 
         Self {
@@ -134,7 +135,7 @@ impl Gateway {
             is_published: true,
             coverage: Coverage::Placed,
             incarnation: Incarnation::unknown()
-                .next(BootId::new("1764400000.5").expect("a boot ID")),
+                .next(BootId::new("1764400000.5").expect("the boot ID should be valid")),
             workers: Vec::new(),
         }
     }
@@ -255,7 +256,7 @@ impl Gateway {
             .node
             .replica()
             .totals(&worker)
-            .expect("a known worker")
+            .expect("the replica should know the worker")
             .blocks;
         let capacity_tokens =
             Some(blocks.strict_add_signed(spare_blocks as i64) * BLOCK_TOKENS as u64);

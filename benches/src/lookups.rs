@@ -42,8 +42,8 @@ pub(crate) fn measure(report: &mut Report, baseline: Option<Baseline>) {
     let workload = Workload::new();
     let Workload { short, long, .. } = &workload;
     // Load the workload in three ways: as whole placements, as growing placements, and as KV events.
-    let mut placed = Gateway::with_workload(&workload, Coverage::Placed, LONG_BLOCKS);
-    let grown = Gateway::with_workload(&workload, Coverage::Placed, EVENT_BLOCKS);
+    let mut with_placements = Gateway::with_workload(&workload, Coverage::Placed, LONG_BLOCKS);
+    let with_grown_placements = Gateway::with_workload(&workload, Coverage::Placed, EVENT_BLOCKS);
     let mut events = Gateway::with_workload(&workload, Coverage::Stored, EVENT_BLOCKS);
     let mut baseline = baseline.map(|baseline| workload.load_baseline(baseline));
     let mut rows = Rows {
@@ -51,21 +51,26 @@ pub(crate) fn measure(report: &mut Report, baseline: Option<Baseline>) {
         baseline: baseline.as_ref().map(|index| index.reader()),
     };
 
-    rows.add("lookup_128_steps", &placed, short, time_warm);
-    rows.add("lookup_128_pairs", &placed, short, time_listing);
-    rows.add("lookup_1250", &placed, long, time_warm);
-    rows.add("lookup_1250_grown", &grown, long, time_warm);
+    rows.add("lookup_128_steps", &with_placements, short, time_warm);
+    rows.add("lookup_128_pairs", &with_placements, short, time_listing);
+    rows.add("lookup_1250", &with_placements, long, time_warm);
+    rows.add("lookup_1250_grown", &with_grown_placements, long, time_warm);
     rows.add("lookup_1250_events", &events, long, time_warm);
     rows.add(
         "lookup_1250_partial",
-        &placed,
+        &with_placements,
         &diverging_after(long, LONG_BLOCKS / 2),
         time_warm,
     );
-    rows.add("lookup_none", &placed, &diverging_after(long, 0), time_warm);
+    rows.add(
+        "lookup_none",
+        &with_placements,
+        &diverging_after(long, 0),
+        time_warm,
+    );
 
     // Add very long prompts and multi-turn conversations to each index.
-    let huge = prompts(3, 100, 5_000);
+    let huge_prompts = prompts(3, 100, 5_000);
     let histories = prompts(
         4,
         CONVERSATIONS,
@@ -73,21 +78,32 @@ pub(crate) fn measure(report: &mut Report, baseline: Option<Baseline>) {
     );
     let next_turns = prompts(4, CONVERSATIONS, LONG_BLOCKS);
     let mut edited = Vec::new();
-    let gateways: [&mut dyn Subject; 2] = [&mut placed, &mut events];
+    let gateways: [&mut dyn Subject; 2] = [&mut with_placements, &mut events];
     for subject in gateways.into_iter().chain(baseline.as_deref_mut()) {
-        store_interleaved(subject, huge.iter().enumerate(), EVENT_BLOCKS);
+        store_interleaved(subject, huge_prompts.iter().enumerate(), EVENT_BLOCKS);
         store_interleaved(subject, histories.iter().enumerate(), TURN_BLOCKS);
         edited = store_edited_conversations(subject);
     }
 
-    rows.add("lookup_5000_events", &events, &huge, time_warm);
-    rows.add("lookup_turn21", &placed, &next_turns, time_warm);
-    rows.add("lookup_turn21_cold", &placed, &next_turns, time_cold);
-    rows.add("lookup_turn21_edited", &placed, &edited, time_warm);
+    rows.add("lookup_5000_events", &events, &huge_prompts, time_warm);
+    rows.add("lookup_turn21", &with_placements, &next_turns, time_warm);
+    rows.add(
+        "lookup_turn21_cold",
+        &with_placements,
+        &next_turns,
+        time_cold,
+    );
+    rows.add("lookup_turn21_edited", &with_placements, &edited, time_warm);
 
-    let mut both = Gateway::with_workload(&workload, Coverage::Stored, EVENT_BLOCKS);
-    both.place_all(&workload);
-    rows.add("lookup_1250_events_and_placements", &both, long, time_warm);
+    let mut with_events_and_placements =
+        Gateway::with_workload(&workload, Coverage::Stored, EVENT_BLOCKS);
+    with_events_and_placements.place_all(&workload);
+    rows.add(
+        "lookup_1250_events_and_placements",
+        &with_events_and_placements,
+        long,
+        time_warm,
+    );
 
     let written = prompts(6, 2_000, SHARED_BLOCKS + EVENT_BLOCKS);
     let mut subjects: Vec<&mut dyn Subject> = vec![&mut events];

@@ -87,14 +87,17 @@ pub(crate) fn measure_fleet(report: &mut Report) {
 
 /// Calls [`run`] in a new process, and returns the numbers that it prints.
 fn run_in_child(case: &str, environment: &[(&str, &str)]) -> Vec<f64> {
-    let output = Command::new(std::env::current_exe().expect("this program has a path"))
-        .args(["--resident", case])
-        .envs(environment.iter().copied())
-        .stderr(Stdio::inherit())
-        .output()
-        .expect("this program can start itself");
+    let output = Command::new(
+        std::env::current_exe().expect("the path of this executable should be available"),
+    )
+    .args(["--resident", case])
+    .envs(environment.iter().copied())
+    .stderr(Stdio::inherit())
+    .output()
+    .expect("this executable should be able to start itself");
 
-    serde_json::from_slice(&output.stdout).expect("the case prints its results")
+    serde_json::from_slice(&output.stdout)
+        .expect("the benchmark case should print its results as JSON")
 }
 
 /// Runs one case in this process, and prints its results as a JSON array.
@@ -123,13 +126,13 @@ fn resident_bytes() -> f64 {
     let value = status
         .lines()
         .find_map(|line| line.strip_prefix("RssAnon:"))
-        .expect("the kernel reports RssAnon");
+        .expect("the kernel should report RssAnon");
 
     let kib: f64 = value
         .trim_end_matches("kB")
         .trim()
         .parse()
-        .expect("RssAnon is a number");
+        .expect("RssAnon should be a number");
     kib * 1_024.0
 }
 

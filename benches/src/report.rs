@@ -67,7 +67,7 @@ impl Report {
 
         fs::create_dir_all(DIRECTORY).with_context(|| format!("cannot create {DIRECTORY}"))?;
         fs::write(&path, text).with_context(|| format!("cannot write {path}"))?;
-        println!("written to {path}");
+        println!("results written to {path}");
         Ok(())
     }
 }

@@ -79,10 +79,10 @@ impl Requests {
             .gateway
             .router
             .route(&request)
-            .expect("all workers are eligible");
+            .expect("all workers should be eligible");
         assert!(
             lease.decision().chosen.predicted_tokens > 0,
-            "the request finds a cached prefix"
+            "the request should find a cached prefix"
         );
 
         lease.first_token();

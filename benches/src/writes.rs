@@ -217,7 +217,7 @@ fn time_events(cache: &mut EngineCache, events: impl Iterator<Item = Event>) -> 
 
 /// Returns a KV event subscriber's view of an engine that has cached the shared prefix.
 pub(crate) fn engine_cache() -> EngineCache {
-    let model = ModelName::new("bench").expect("a valid name");
+    let model = ModelName::new("bench").expect("the model name should be valid");
     let mut cache = EngineCache::new(model, HashKey::ZERO, None);
     cache.apply(&[Prompt::new(0, SHARED_BLOCKS).store_event(0..SHARED_BLOCKS)]);
     cache

@@ -109,7 +109,7 @@ impl BlockHasher {
         assert_eq!(
             key.id(),
             keyspace.key_id,
-            "a keyspace is hashed with its own key"
+            "the hash key must match the keyspace's key ID"
         );
 
         let mut seed_input = b"covey/root/1\0".to_vec();

@@ -80,7 +80,8 @@ async fn chat(State(proxy): State<Arc<Proxy>>, headers: HeaderMap, body: Bytes) 
         let lease = match dispatch.lease().await {
             Ok(lease) => lease,
             Err(rejection) => {
-                let status = StatusCode::from_u16(rejection.status()).expect("a valid status");
+                let status = StatusCode::from_u16(rejection.status())
+                    .expect("a rejection should have a valid HTTP status");
                 return (status, rejection.to_string()).into_response();
             }
         };

@@ -139,9 +139,9 @@ impl Coverage {
         let workers = self.0.workers.read();
         let index = self.0.member.router.link().index_snapshot();
         // The index refers to workers by number, and also contains workers that only other gateways use.
-        let local_id = |number| {
+        let local_id = |worker_no| {
             index
-                .id(number)
+                .id(worker_no)
                 .filter(|id| workers.capacity_tokens.contains_key(id))
         };
 
@@ -153,22 +153,22 @@ impl Coverage {
         let tie_breaker = key.chain().last().map_or(0, |block| block.0);
         stored.find_holders(
             HYBRID_HOLDERS,
-            |number| local_id(number).is_some(),
+            |worker_no| local_id(worker_no).is_some(),
             tie_breaker,
         );
 
         // Each step of a lookup result is a group of workers with the same match length.
         let steps = placed.steps().iter().chain(stored.holders().steps());
-        let found: BTreeSet<_> = steps.flat_map(Step::iter).collect();
+        let matching_workers: BTreeSet<_> = steps.flat_map(Step::iter).collect();
 
         let mut holders = Vec::new();
-        for number in found {
+        for worker_no in matching_workers {
             // Take the longer match, because the caller's tokens may differ from the engine's. Letting events override
             // placements could then lose cache hits (I13: KV events never make routing worse).
-            let placed_tokens = key.reusable_tokens(placed.depth_of(number));
-            let cached_tokens = placed_tokens.max(stored.at(number).tokens);
+            let placed_tokens = key.reusable_tokens(placed.depth_of(worker_no));
+            let cached_tokens = placed_tokens.max(stored.at(worker_no).tokens);
             if cached_tokens > 0
-                && let Some(worker) = local_id(number)
+                && let Some(worker) = local_id(worker_no)
             {
                 holders.push(Holder {
                     worker: worker.clone(),
@@ -240,7 +240,7 @@ impl Shared {
         let known_capacity = record.and_then(|record| record.capacity_tokens);
         let incarnation = if current.counter == 0 || current.is_removed() {
             // The worker is new or was removed. We never contact it, so its boot ID is a placeholder.
-            current.next(BootId::new(UNTRACKED).expect("a valid name"))
+            current.next(BootId::new(UNTRACKED).expect("the placeholder boot ID should be valid"))
         } else if known_capacity.is_some_and(|known| known <= capacity_tokens) {
             return Some(current);
         } else {

@@ -71,8 +71,12 @@ impl Member {
 
     /// Starts a graceful shutdown on a separate thread, so that both sync and async callers can wait for it.
     pub(crate) fn leave(&self) -> Leaving {
-        let saves = self.router.config().mesh.state.is_some();
-        let timeout = if saves { SAVE_TIMEOUT } else { LEAVE_TIMEOUT };
+        let saves_replica = self.router.config().mesh.state.is_some();
+        let timeout = if saves_replica {
+            SAVE_TIMEOUT
+        } else {
+            LEAVE_TIMEOUT
+        };
 
         let mesh = self.mesh.clone();
         let (sender, result) = oneshot::channel();

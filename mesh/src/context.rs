@@ -90,7 +90,7 @@ impl Context {
     pub(crate) fn send_frame(&mut self, to: ReplicaId, class: Class, bytes: Bytes) {
         self.record_event(MeshEvent::Sent {
             class,
-            bytes: u32::try_from(bytes.len()).expect("frames are bounded"),
+            bytes: u32::try_from(bytes.len()).expect("the frame length should fit in a u32"),
         });
         self.outbox.push_back(Output::Send { to, class, bytes });
     }

@@ -131,7 +131,7 @@ impl Listings {
         is_free
             .iter()
             .position(|is_free| *is_free)
-            .expect("there is a column for every link")
+            .expect("a free column should exist for every new link")
     }
 
     /// Clears a peer's column and frees it for reuse.

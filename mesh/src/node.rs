@@ -427,10 +427,10 @@ impl Node {
         self.on_link_down(replica_id);
 
         if self.members.peers.len() >= self.ctx.sizes.peers {
-            let linked = self.members.peers.keys().copied();
-            let newest = linked.fold(replica_id, Ord::max);
-            self.close_excess_link(newest);
-            if newest == replica_id {
+            let linked_peers = self.members.peers.keys().copied();
+            let newest_peer = linked_peers.fold(replica_id, Ord::max);
+            self.close_excess_link(newest_peer);
+            if newest_peer == replica_id {
                 return;
             }
         }
@@ -709,7 +709,8 @@ impl Node {
             .gateways
             .retained_from(&replica_id, from)
             .map(|retained| {
-                let op = decode_op(&retained.bytes, replica_id).expect("this node encoded the op");
+                let op = decode_op(&retained.bytes, replica_id)
+                    .expect("a locally encoded op should decode");
                 (retained.position, op)
             })
             .collect()
@@ -1144,17 +1145,18 @@ impl Node {
         let Some(peer) = self.members.peers.get_mut(&from) else {
             return;
         };
-        let Some(theirs) = peer.last_exchange else {
+        let Some(their_exchange) = peer.last_exchange else {
             return;
         };
 
         let our_digest = self.logs.replica.digest();
-        let both_clean = self.repair.phase() == Phase::Clean && theirs.phase == Phase::Clean;
-        let has_diverged = both_clean && theirs.digest != Some(our_digest);
+        let both_clean =
+            self.repair.phase() == Phase::Clean && their_exchange.phase == Phase::Clean;
+        let has_diverged = both_clean && their_exchange.digest != Some(our_digest);
 
         // Clean replicas with equal version vectors must have equal digests (I1). A mismatch means that an op was lost
         // when its writer failed, or that there is a bug.
-        let is_mismatch = has_diverged && theirs.vector_hash == self.logs.vector.hash();
+        let is_mismatch = has_diverged && their_exchange.vector_hash == self.logs.vector.hash();
         if is_mismatch {
             self.ctx
                 .record_event(MeshEvent::DigestMismatch { peer: from });
@@ -1163,7 +1165,7 @@ impl Node {
         // A lost op can also keep the vectors apart forever. For example, an engine restart removes the feed's entry,
         // and a removal cannot be pulled. To guarantee convergence (I10), also repair any difference that stops
         // changing.
-        let digests = match theirs.digest {
+        let digests = match their_exchange.digest {
             Some(their_digest) if has_diverged => Some([our_digest, their_digest]),
             _ => None,
         };

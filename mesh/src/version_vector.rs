@@ -203,7 +203,7 @@ impl VersionVector {
             .keys()
             .nth(excess - 1)
             .copied()
-            .expect("the excess is at most the length");
+            .expect("the excess should not exceed the entry count");
         self.raise_watermark(newest_to_remove)
     }
 

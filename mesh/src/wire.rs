@@ -364,8 +364,7 @@ impl Message {
     pub(crate) fn encode(&self) -> Bytes {
         let mut bytes = Vec::with_capacity(192);
         bytes.extend_from_slice(&WIRE_VERSION.to_le_bytes());
-        rmp_serde::encode::write(&mut bytes, self)
-            .expect("an envelope of plain fields always encodes");
+        rmp_serde::encode::write(&mut bytes, self).expect("encoding an envelope should not fail");
 
         assert!(
             bytes.len() <= FRAME_BYTES_MAX,
@@ -458,7 +457,7 @@ impl RowReader<'_> {
         let (head, rest) = self
             .0
             .split_first_chunk()
-            .expect("rows have a fixed layout");
+            .expect("the row should be long enough for all its fields");
         self.0 = rest;
         *head
     }

@@ -179,8 +179,8 @@ impl Workers {
 
         // Within an incarnation, the capacity can only shrink.
         let known_capacity = record.and_then(|record| record.capacity_tokens);
-        if let Some(probed) = capacity_tokens
-            && known_capacity.is_none_or(|known| probed < known)
+        if let Some(probed_capacity) = capacity_tokens
+            && known_capacity.is_none_or(|known| probed_capacity < known)
         {
             let incarnation = current.clone();
             publish_update(ctx, logs, worker, incarnation, capacity_tokens, None);
@@ -210,7 +210,7 @@ impl Workers {
             .retain(|worker, _| unlisted.binary_search(worker).is_ok());
 
         for worker in unlisted {
-            let since = *self.unlisted_since.entry(worker.clone()).or_insert(ctx.now);
+            let unlisted_since = *self.unlisted_since.entry(worker.clone()).or_insert(ctx.now);
 
             // Restored workers get more time, because service discovery can be down for a while after a full cluster
             // restart.
@@ -220,7 +220,7 @@ impl Workers {
                 UNLISTED_MS
             };
 
-            if ctx.now.since_ms(since) >= grace_ms && is_owner(config, members, &worker) {
+            if ctx.now.since_ms(unlisted_since) >= grace_ms && is_owner(config, members, &worker) {
                 self.remove(ctx, logs, worker.clone());
                 ctx.record_event(MeshEvent::RemovedAgain { worker });
             }

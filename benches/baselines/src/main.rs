@@ -56,7 +56,9 @@ fn new_subject() -> Box<dyn Subject> {
     for number in 0..WORKERS {
         let url = format!("http://10.0.0.{number}:8000");
         workers.push(Worker {
-            id: index.intern_worker(&url).expect("the index is not full"),
+            id: index
+                .intern_worker(&url)
+                .expect("the index should have room for another worker"),
             blocks: ChainBlockMap::new(),
         });
     }
@@ -72,7 +74,7 @@ impl Subject for ChainSubject {
         timed(|| {
             self.index
                 .apply_stored(worker.id, &blocks, parent, &mut worker.blocks)
-                .expect("the worker has the parent")
+                .expect("the worker should have the parent block")
         })
     }
 

@@ -46,7 +46,7 @@ impl CommittedCounts {
     pub(super) fn check(&self, platform: &str, counts: &Counts) -> Result<()> {
         ensure!(
             platform == self.platform,
-            "the committed counts are for {}, but this is {platform}: select that compiler with RUSTUP_TOOLCHAIN",
+            "the committed counts are for {}, but this build uses {platform}: select the matching compiler with RUSTUP_TOOLCHAIN",
             self.platform
         );
 
@@ -60,7 +60,7 @@ impl CommittedCounts {
 
         ensure!(
             failures.is_empty(),
-            "{}: `make check-costs ARGS=--write` records lower counts, and ARGS='--write REASON' higher ones",
+            "{}: run `make check-costs ARGS=--write` to record lower counts, or use ARGS='--write REASON' for higher counts",
             failures.join(", ")
         );
         Ok(())

@@ -200,6 +200,6 @@ impl ByteWriter {
 
     /// Writes the length of a list.
     pub(super) fn count(&mut self, count: usize) {
-        self.u32(u32::try_from(count).expect("blobs have far fewer than 4 Gi elements"));
+        self.u32(u32::try_from(count).expect("the element count should fit in a u32"));
     }
 }

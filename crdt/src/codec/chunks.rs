@@ -14,7 +14,9 @@ pub fn encode_chunks<'a>(chunks: impl IntoIterator<Item = &'a ChainChunk>) -> Ve
     for chunk in chunks {
         writer.bytes.reserve(chunk.bytes());
         writer.tip(chunk.base);
-        writer.u16(u16::try_from(chunk.hashes.len()).expect("a chunk is part of one run"));
+        writer.u16(
+            u16::try_from(chunk.hashes.len()).expect("a chunk should be no longer than one run"),
+        );
         writer.hashes(&chunk.hashes);
     }
     writer.bytes

@@ -141,7 +141,7 @@ impl WriteNames for ByteWriter {
     }
 
     fn text(&mut self, text: &str) {
-        self.u16(u16::try_from(text.len()).expect("names are bounded"));
+        self.u16(u16::try_from(text.len()).expect("a name's length should fit in a u16"));
         self.bytes.extend_from_slice(text.as_bytes());
     }
 

@@ -31,7 +31,7 @@ pub(super) fn write_capacity_and_meta(
     }
     if let Some(meta) = meta {
         writer.timestamp(meta.timestamp);
-        writer.u8(u8::try_from(meta.labels.len()).expect("labels are bounded"));
+        writer.u8(u8::try_from(meta.labels.len()).expect("the label count should fit in a u8"));
         for label in &meta.labels {
             writer.text(label);
         }

@@ -191,26 +191,32 @@ fn describe_buckets(
         .chain(std::iter::once((None, 0)));
 
     let mut buckets = Vec::new();
-    let mut combined = 0;
+    let mut combined_count = 0;
     for (end, donor_sum) in donor_buckets {
         if budget.is_spent() && !buckets.is_empty() {
             break;
         }
 
-        let held = take_bucket(&mut segments, end, seed);
-        if end.is_some() && fingerprint_sum(&held) == donor_sum {
-            combined = push_matching_bucket(&mut buckets, combined, end, donor_sum);
-            let is_new_entry = combined == 1;
+        let local_entries = take_bucket(&mut segments, end, seed);
+        if end.is_some() && fingerprint_sum(&local_entries) == donor_sum {
+            combined_count = push_matching_bucket(&mut buckets, combined_count, end, donor_sum);
+            let is_new_entry = combined_count == 1;
             if is_new_entry {
                 budget.spend(BUCKET_BYTES, 0);
             }
             continue;
         }
 
-        combined = 0;
+        combined_count = 0;
         let expected_reply_bytes = if end.is_some() { donor_bucket_bytes } else { 0 };
         budget.spend(BUCKET_BYTES, expected_reply_bytes);
-        if !push_differing_bucket(&mut buckets, end, &held, donor_bucket_bytes, budget) {
+        if !push_differing_bucket(
+            &mut buckets,
+            end,
+            &local_entries,
+            donor_bucket_bytes,
+            budget,
+        ) {
             break;
         }
     }
@@ -224,57 +230,62 @@ fn average_bucket_bytes(outline: &Outline) -> usize {
 
 /// Adds a bucket that is the same on both sides, combining it with the previous entry if possible.
 ///
-/// `combined` is the number of matching buckets in the last entry, or 0 if that entry did not match. Returns the
+/// `combined_count` is the number of matching buckets in the last entry, or 0 if that entry did not match. Returns the
 /// updated number.
 fn push_matching_bucket(
     buckets: &mut Vec<QuestionBucket>,
-    combined: usize,
+    combined_count: usize,
     end: Option<Timestamp>,
     sum: u64,
 ) -> usize {
-    if (1..COMBINED_BUCKETS_MAX).contains(&combined)
+    if (1..COMBINED_BUCKETS_MAX).contains(&combined_count)
         && let Some((previous_end, Held::Sum(previous_sum))) = buckets.last_mut()
     {
         *previous_end = end;
         *previous_sum = previous_sum.wrapping_add(sum);
-        return combined + 1;
+        return combined_count + 1;
     }
 
     buckets.push((end, Held::Sum(sum)));
     1
 }
 
-/// Adds a bucket that differs, as a list of the segments that are `held` locally.
+/// Adds a bucket that differs, as a list of the segments in `local_entries`.
 ///
 /// Returns whether the whole list fit in the budget. If not, the bucket ends at the last listed segment, and the budget
 /// is marked as exhausted.
 fn push_differing_bucket(
     buckets: &mut Vec<QuestionBucket>,
     end: Option<Timestamp>,
-    held: &[BucketEntry],
+    local_entries: &[BucketEntry],
     donor_bucket_bytes: usize,
     budget: &mut RequestBudget,
 ) -> bool {
     // If the list would be larger than the donor's segments, it is cheaper to request all of them.
-    if end.is_some() && LISTED_SEGMENT_BYTES * held.len() > donor_bucket_bytes {
+    if end.is_some() && LISTED_SEGMENT_BYTES * local_entries.len() > donor_bucket_bytes {
         buckets.push((end, Held::List(Vec::new())));
         return true;
     }
 
     // Bucket boundaries are timestamps, so the list must not end between segments that share a timestamp.
-    let affordable = (budget.request_bytes / LISTED_SEGMENT_BYTES).max(1);
-    let mut count = held.len().min(affordable);
-    while count < held.len() && held[count].timestamp == held[count - 1].timestamp {
+    let count_max = (budget.request_bytes / LISTED_SEGMENT_BYTES).max(1);
+    let mut count = local_entries.len().min(count_max);
+    while count < local_entries.len()
+        && local_entries[count].timestamp == local_entries[count - 1].timestamp
+    {
         count += 1;
     }
     budget.spend(LISTED_SEGMENT_BYTES * count, 0);
 
-    let fingerprints = held[..count]
+    let fingerprints = local_entries[..count]
         .iter()
         .map(BucketEntry::short_fingerprint)
         .collect();
-    if count < held.len() {
-        buckets.push((Some(held[count - 1].timestamp), Held::List(fingerprints)));
+    if count < local_entries.len() {
+        buckets.push((
+            Some(local_entries[count - 1].timestamp),
+            Held::List(fingerprints),
+        ));
         budget.request_bytes = 0;
         return false;
     }

@@ -47,7 +47,10 @@ impl Replica {
         while let Some((id, worker)) = workers.next() {
             builder.add_record(id, &worker.record);
             let flow = builder.add_holders(id, worker, None);
-            debug_assert!(flow.is_continue(), "the budget is unlimited");
+            debug_assert!(
+                flow.is_continue(),
+                "an unlimited budget should never run out"
+            );
 
             if builder.spent_bytes() >= bytes && workers.peek().is_some() {
                 resume_after = Some(id.clone());

@@ -205,24 +205,24 @@ impl Chains {
         self.schedule_compaction(id);
     }
 
-    /// Records that a holder's deepest block in a run moved from depth `before` to depth `after`. A depth equal to the
+    /// Records that a holder's deepest block in a run moved from `old_depth` to `new_depth`. A depth equal to the
     /// run's start means that the holder has no block in the run.
     pub(crate) fn set_holder_depth(
         &mut self,
         id: RunId,
         slot: HolderSlot,
-        before: u32,
-        after: u32,
+        old_depth: u32,
+        new_depth: u32,
     ) {
-        if before == after {
+        if old_depth == new_depth {
             return;
         }
 
         let run = self.run_mut(id);
-        run.has_lost_user |= after < before;
-        run.holders.remove(before, slot);
-        if after > run.start() {
-            run.holders.insert(after, slot);
+        run.has_lost_user |= new_depth < old_depth;
+        run.holders.remove(old_depth, slot);
+        if new_depth > run.start() {
+            run.holders.insert(new_depth, slot);
         }
         self.schedule_compaction(id);
     }
@@ -753,7 +753,7 @@ impl Chains {
         assert_eq!(
             holders.len() + children.len(),
             0,
-            "a freed run has no users"
+            "a freed run must have no holders or children"
         );
 
         self.run_mut(parent.run).children.remove(parent.depth, id);

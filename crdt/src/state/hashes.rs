@@ -156,7 +156,7 @@ fn concat_page(first: &[BlockHash], second: &[BlockHash]) -> Page {
     }
     let mut page: Page = std::iter::repeat_n(BlockHash(0), first.len() + second.len()).collect();
     let (head, tail) = Arc::get_mut(&mut page)
-        .expect("the page is new")
+        .expect("a newly allocated page should not be shared")
         .split_at_mut(first.len());
     head.copy_from_slice(first);
     tail.copy_from_slice(second);

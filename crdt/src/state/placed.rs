@@ -350,7 +350,7 @@ impl Placed {
         let moved_marks = self
             .marks
             .remove(&from)
-            .expect("a holder of a run has marks in it");
+            .expect("a run's holder should have marks in that run");
         let start = shared.chains.start(from);
         let end = moved_marks[moved_marks.len() - 1].end;
 
@@ -429,8 +429,8 @@ impl Placed {
         for index in 0..segments.len() {
             let Segment { end, timestamp, .. } = segments[index];
             let mut start = self.first_depth_not_newer(chains, end, timestamp);
-            for larger in &segments[..index] {
-                start = start.max(chains.common_depth(end, larger.end) + 1);
+            for preceding_segment in &segments[..index] {
+                start = start.max(chains.common_depth(end, preceding_segment.end) + 1);
             }
             segments[index].start = start;
         }
@@ -670,7 +670,9 @@ impl Placed {
             .marks
             .get_mut(&run)
             .expect("a segment has a mark in each run of its path");
-        let last_mark = marks.pop().expect("a run without marks has no entry");
+        let last_mark = marks
+            .pop()
+            .expect("a run's mark list should never be empty");
         assert_eq!(
             last_mark.timestamp, timestamp,
             "only the least recent blocks of a run are removed"

@@ -167,16 +167,16 @@ impl Replica {
             return Merged::Unchanged;
         }
 
-        let mut adopted = Merged::Unchanged;
+        let mut adoption_result = Merged::Unchanged;
         let worker = match self.workers.get_mut(id) {
             Some(worker) if worker.record.incarnation == *incarnation => worker,
             Some(worker) if worker.supersedes(incarnation) => return Merged::Unchanged,
             _ => {
-                adopted = self.adopt_incarnation(id, incarnation);
+                adoption_result = self.adopt_incarnation(id, incarnation);
                 match self.workers.get_mut(id) {
                     Some(worker) if worker.record.incarnation >= *incarnation => worker,
                     // The adoption failed, because the replica is at its worker limit.
-                    _ => return adopted,
+                    _ => return adoption_result,
                 }
             }
         };
@@ -184,9 +184,9 @@ impl Replica {
         let Some(merged) = worker.update_placed(id, keyspace, &mut self.shared, update) else {
             // The worker is at its keyspace limit.
             self.rejected_updates += 1;
-            return adopted;
+            return adoption_result;
         };
-        adopted.or(merged)
+        adoption_result.or(merged)
     }
 
     /// Returns whether the worker already has a newer incarnation than the given one.
@@ -395,7 +395,7 @@ impl Replica {
                 let worker = self
                     .workers
                     .get_mut(&holder.worker)
-                    .expect("a holder belongs to a worker");
+                    .expect("the holder's worker should exist");
                 let lane_key = (holder.keyspace, holder.lane);
                 worker.move_run(&mut self.shared, &lane_key, coverage, from, into);
             }
@@ -563,17 +563,17 @@ impl Replica {
         }
 
         // The adoption fails if the replica is at its worker limit.
-        let adopted = self.adopt_incarnation(id, &key.incarnation);
+        let adoption_result = self.adopt_incarnation(id, &key.incarnation);
         let worker = match self.workers.get_mut(id) {
             Some(worker) if worker.record.incarnation == key.incarnation => worker,
-            _ => return adopted,
+            _ => return adoption_result,
         };
         if worker
             .feed
             .as_ref()
             .is_some_and(|current| current.key >= *key)
         {
-            return adopted;
+            return adoption_result;
         }
 
         worker.feed = Some(FeedState::begin(worker.feed.take(), &mut self.shared, op));

@@ -101,7 +101,7 @@ impl StoredSet {
     fn set_range(&mut self, shared: &mut Shared, run: RunId, depths: Depths, presence: Presence) {
         let run_start = shared.chains.start(run);
         let intervals = self.runs.entry(run).or_default();
-        let before = extent(intervals, run_start);
+        let old_extent = extent(intervals, run_start);
 
         // Clear the range even when adding, so that blocks that are already held are not counted twice.
         for removed in remove_range(intervals, &depths) {
@@ -116,18 +116,18 @@ impl StoredSet {
             insert_range(intervals, depths.clone());
         }
 
-        let after = extent(intervals, run_start);
+        let new_extent = extent(intervals, run_start);
         if intervals.is_empty() {
             self.runs.remove(&run);
         }
 
         shared
             .chains
-            .set_holder_depth(run, self.slot, before.deepest, after.deepest);
+            .set_holder_depth(run, self.slot, old_extent.deepest, new_extent.deepest);
         if self.reports_spans {
             self.report_span(shared, run, depths, presence);
         } else {
-            shared.report_reach(run, self.slot, before.reach, after.reach);
+            shared.report_reach(run, self.slot, old_extent.reach, new_extent.reach);
         }
     }
 

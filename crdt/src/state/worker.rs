@@ -251,7 +251,7 @@ impl Worker {
                 let holder = self
                     .holders
                     .get_mut(keyspace, *lane)
-                    .expect("a used slot has a holder");
+                    .expect("an allocated slot should have a holder");
                 holder.placed.move_run(shared, from, into);
             }
             Coverage::Stored => {
@@ -259,7 +259,7 @@ impl Worker {
                     .feed
                     .as_mut()
                     .and_then(|feed| feed.lanes.get_mut(keyspace, *lane))
-                    .expect("a used slot has a holder");
+                    .expect("an allocated slot should have a holder");
                 set.move_run(shared, from, into);
             }
         }

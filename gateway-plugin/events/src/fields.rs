@@ -9,7 +9,7 @@ use covey_crdt::lane::LaneId;
 use super::Malformed;
 
 pub(super) fn put_count(out: &mut Vec<u8>, count: usize) {
-    out.put_u32_le(u32::try_from(count).expect("all tables are bounded"));
+    out.put_u32_le(u32::try_from(count).expect("the table size should fit in a u32"));
 }
 
 pub(super) fn put_text(out: &mut Vec<u8>, text: &str) {

@@ -249,7 +249,7 @@ async fn read_header(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<(u8, u
     let flags = stream.read_u8().await?;
     if flags & !(MORE | LONG | COMMAND) != 0 {
         return Err(protocol_error(format!(
-            "a frame has the unknown flags {flags:#04x}"
+            "a frame has unknown flags {flags:#04x}"
         )));
     }
 
@@ -281,20 +281,20 @@ async fn read_body(stream: &mut (impl AsyncRead + Unpin), bytes: u64) -> io::Res
 #[must_use]
 pub fn read_zmtp(bytes: &[u8]) -> usize {
     let mut stream = tokio::io::join(bytes, tokio::io::sink());
-    let mut messages = 0;
+    let mut message_count = 0;
 
-    let reading = async {
+    let read_all = async {
         if handshake(&mut stream, SocketTypes::SUBSCRIPTION)
             .await
             .is_ok()
         {
             while receive(&mut stream).await.is_ok() {
-                messages += 1;
+                message_count += 1;
             }
         }
     };
-    futures_util::FutureExt::now_or_never(reading).expect("all bytes are available");
-    messages
+    futures_util::FutureExt::now_or_never(read_all).expect("reading from memory should not block");
+    message_count
 }
 
 #[cfg(test)]

@@ -104,7 +104,7 @@ pub fn violations(program: &Command, foreign_flags: &[&str]) -> Vec<String> {
         for fragment in help.split(['`', '\n']) {
             for flag in flags(fragment) {
                 if !is_known_flag(program, fragment, flag, foreign_flags) {
-                    problems.push(format!("the help names the unknown --{flag}"));
+                    problems.push(format!("the help mentions the unknown flag --{flag}"));
                 }
             }
         }
@@ -143,20 +143,23 @@ fn argument_violation(argument: &Arg) -> Option<String> {
     let (is_valid, rule) = match argument.get_long() {
         Some("admin") => (
             uses_admin_variable && is_list && argument.get_default_values() == [ADMIN_DEFAULT],
-            "--admin is a list with the common variable and default",
+            "--admin is expected to be a list with the common environment variable and default",
         ),
         Some("json") => (
             matches!(argument.get_action(), ArgAction::SetTrue),
-            "--json is a switch",
+            "--json is expected to take no value",
         ),
         Some("trace") => (
             has_value_name("FILE") && help.is_some_and(|help| help.contains("`covey trace`")),
-            "--trace reads a file of `covey trace`",
+            "--trace reads recordings, so it must take a FILE and its help must mention `covey trace`",
         ),
-        Some(_) => (!uses_admin_variable, "only --admin names a gateway"),
+        Some(_) => (
+            !uses_admin_variable,
+            "only --admin may take a gateway's address",
+        ),
         None => (
             !uses_admin_variable && (argument.is_hide_set() || !has_value_name("ADDR:PORT")),
-            "only --admin names a gateway",
+            "only --admin may take a gateway's address",
         ),
     };
     (!is_valid).then(|| rule.to_owned())

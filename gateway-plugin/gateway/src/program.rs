@@ -202,11 +202,11 @@ type LogLayer = Box<dyn Layer<Registry> + Send + Sync>;
 /// Builds the layer that formats log lines, including one for each span that closes. `writer` uses a background thread,
 /// so a blocked standard error drops lines instead of stalling requests.
 fn log_lines(config: &Config, writer: NonBlocking) -> LogLayer {
-    let filter =
-        EnvFilter::try_new(&config.log.filter).expect("the filter of a configuration is valid");
+    let filter = EnvFilter::try_new(&config.log.filter)
+        .expect("the log filter should have been validated with the configuration");
     // The access log depends only on `log.access`, so the level filter must let it through.
     let access = format!("{ACCESS_TARGET}=info").parse();
-    let filter = filter.add_directive(access.expect("a valid directive"));
+    let filter = filter.add_directive(access.expect("the access log directive should be valid"));
 
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(writer)

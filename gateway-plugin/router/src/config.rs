@@ -282,7 +282,7 @@ impl MeshSettings {
 impl Default for MeshSettings {
     fn default() -> Self {
         Self {
-            name: GatewayName::new("alone").expect("a valid name"),
+            name: GatewayName::new("alone").expect("the default gateway name should be valid"),
             cluster: "covey".to_owned(),
             hash_key: HashKey::ZERO,
             block_bytes: 256,
@@ -324,5 +324,5 @@ impl TokenSettings {
 
 /// Returns [`ANY_MODEL`] as a name.
 pub(crate) fn any_model() -> ModelName {
-    ModelName::new(ANY_MODEL).expect("a valid name")
+    ModelName::new(ANY_MODEL).expect("the model name should be valid")
 }

@@ -83,7 +83,9 @@ struct LocalRegisters {
 
 /// Encodes a register value.
 pub(crate) fn encode(value: &impl Serialize) -> Arc<[u8]> {
-    rmp_serde::to_vec(value).expect("plain data").into()
+    rmp_serde::to_vec(value)
+        .expect("a register value should serialize to MessagePack")
+        .into()
 }
 
 impl Registers {

@@ -68,10 +68,10 @@ impl Shares {
         let held = self
             .by_tenant
             .get_mut(&tenant)
-            .expect("the tenant acquired this amount");
+            .expect("a tenant should acquire before it releases");
         *held = held
             .checked_sub(amount)
-            .expect("the tenant acquired this amount");
+            .expect("a tenant should not release more than it acquired");
         if *held == 0 {
             self.by_tenant.remove(&tenant);
         }

@@ -178,17 +178,17 @@ fn validate_url(url: &Url) -> Result<(), &'static str> {
 
     if !url.username().is_empty() || url.password().is_some() {
         return Err(
-            "it must not contain a user name or password; clients' Authorization headers are passed through",
+            "the URL must not contain a user name or password; clients' Authorization headers are passed through",
         );
     }
     if url.query().is_some() || url.fragment().is_some() {
-        return Err("it must not contain a query or fragment");
+        return Err("the URL must not contain a query or fragment");
     }
 
     if matches!(url.host(), Some(Host::Ipv4(ip)) if ip.is_unspecified())
         || matches!(url.host(), Some(Host::Ipv6(ip)) if ip.is_unspecified())
     {
-        return Err("a wildcard address cannot be connected to");
+        return Err("the host must not be a wildcard address");
     }
 
     Ok(())

@@ -48,13 +48,13 @@ impl Replay {
     /// Sets up the pipeline for a single placeholder worker.
     pub(super) fn new(chunk_tokens: Option<NonZeroU32>) -> Self {
         let fleet = Arc::<Fleet>::default();
-        let id = WorkerId::new("capture", 0).expect("a valid name");
+        let id = WorkerId::new("capture", 0).expect("the worker ID should be valid");
         let index = Arc::new(Index::new(Arc::clone(&fleet)));
         let mut replay = Self {
             worker: fleet.intern(&id),
             subscriber: Subscriber::new(SubscriberConfig {
                 worker: id,
-                model: ModelName::new("capture").expect("a valid name"),
+                model: ModelName::new("capture").expect("the model name should be valid"),
                 key: KEY,
                 replica_id: REPLICA_ID,
                 rank: None,
@@ -71,7 +71,7 @@ impl Replay {
         };
 
         // Send the inputs that a live subscriber receives before its first event.
-        let boot_id = BootId::new("capture").expect("a valid boot ID");
+        let boot_id = BootId::new("capture").expect("the boot ID should be valid");
         replay.send_input(Input::Role(Role::Publisher));
         replay.send_input(Input::Incarnation(Incarnation {
             counter: 1,
@@ -104,7 +104,10 @@ impl Replay {
                 Output::RequestHandOff => self.subscriber.handle(now, Input::HandedOff(None)),
                 Output::Publish(op) => {
                     let applied = self.replica.apply_feed(&op);
-                    assert!(applied.is_ok(), "the ops of one subscriber have no gaps");
+                    assert!(
+                        applied.is_ok(),
+                        "a single subscriber's ops should have no gaps"
+                    );
                 }
                 Output::RequestReplay { .. }
                 | Output::Reconnect
@@ -119,7 +122,10 @@ impl Replay {
             self.writer.changed(change);
         }
         let retry = self.writer.publish();
-        assert!(retry.is_none(), "no index snapshot outlives its request");
+        assert!(
+            retry.is_none(),
+            "no index snapshot should outlive its request"
+        );
     }
 
     /// Applies a batch of events, and uses it to explain any mismatches since the previous batch.
@@ -160,8 +166,8 @@ impl Replay {
             chunk_tokens: self.chunk_tokens,
             ..ReuseSettings::default()
         };
-        let reading = self.index.load();
-        reading
+        let snapshot = self.index.load();
+        snapshot
             .reuse(keyspace, key.chain(), key.prompt_tokens(), &settings)
             .at(self.worker.no())
     }
@@ -242,7 +248,7 @@ impl Replay {
         };
 
         // A feed without an explicit layout has a single full-attention lane.
-        let plain = [LaneMeta {
+        let default_lanes = [LaneMeta {
             lane: feed
                 .lanes()
                 .next()
@@ -254,7 +260,7 @@ impl Replay {
         let lanes = feed
             .layout
             .as_ref()
-            .map_or(&plain[..], |layout| layout.lanes());
+            .map_or(&default_lanes[..], |layout| layout.lanes());
         lanes.iter().map(|meta| lane_report(feed, meta)).collect()
     }
 
@@ -277,13 +283,13 @@ fn has_extra_keys(event: &Event) -> bool {
 }
 
 fn lane_report(feed: &FeedState, meta: &LaneMeta) -> LaneReport {
-    let sets = feed.lanes().filter(|((_, lane), _)| *lane == meta.lane);
+    let block_sets = feed.lanes().filter(|((_, lane), _)| *lane == meta.lane);
     LaneReport {
         group: meta.lane.group(),
         kind: meta.kind.name(),
         tier: meta.lane.tier().name(),
         block_tokens: meta.block_tokens,
         window_tokens: (meta.window_tokens > 0).then_some(meta.window_tokens),
-        blocks: sets.map(|(_, set)| set.count()).sum(),
+        blocks: block_sets.map(|(_, set)| set.count()).sum(),
     }
 }

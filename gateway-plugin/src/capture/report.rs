@@ -89,7 +89,7 @@ pub enum Cause {
     #[strum(serialize = "the chunk size is unknown")]
     UnknownChunk,
     /// An attention group's kind or window is missing from the events, or its kind is unsupported.
-    #[strum(serialize = "the rule of a lane is unknown")]
+    #[strum(serialize = "a lane's reuse rule is unknown")]
     UnknownRule,
     /// The request has a cache salt, but no event included one. Older versions of vLLM omit salts.
     #[strum(serialize = "the events contain no salts")]

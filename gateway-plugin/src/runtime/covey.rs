@@ -68,18 +68,18 @@ impl Covey {
         // The ticker signals `ticks` after every router tick, and `changes` when the workers or settings change.
         let ticks = watch::Sender::new(());
         let changes = watch::Sender::new(());
-        let probing = probes::Context {
+        let probe_context = probes::Context {
             router: Arc::clone(&router),
             client,
             registry: Arc::clone(&registry),
             ticks: ticks.subscribe(),
             starts: Semaphore::new(probes::STARTS_MAX),
         };
-        let subscribing = subscribers::Context::new(&router, mesh, inbox, &feeds);
+        let subscriber_context = subscribers::Context::new(&router, mesh, inbox, &feeds);
 
         let mut tasks = JoinSet::new();
-        tasks.spawn(probes::run(probing, changes.subscribe()));
-        tasks.spawn(subscribers::run(subscribing, changes.subscribe()));
+        tasks.spawn(probes::run(probe_context, changes.subscribe()));
+        tasks.spawn(subscribers::run(subscriber_context, changes.subscribe()));
         tasks.spawn(supervise("peer status", {
             let router = Arc::clone(&router);
             let mesh = mesh.clone();
@@ -261,7 +261,7 @@ impl Covey {
 async fn tick(router: Arc<Router>, ticks: watch::Sender<()>, changes: watch::Sender<()>) {
     let mut previous_config = None;
     loop {
-        let ticked = Instant::now();
+        let last_tick = Instant::now();
         let config = router.config();
         let config_changed =
             previous_config.is_none_or(|previous| !Arc::ptr_eq(&previous, &config));
@@ -276,7 +276,7 @@ async fn tick(router: Arc<Router>, ticks: watch::Sender<()>, changes: watch::Sen
         // Tick every `IDLE_TICK`, or sooner if the router asks for it, but at most once per `TICK`.
         let requested = timeout(IDLE_TICK, poll_fn(|cx| router.poll_tick(cx))).await;
         if requested.is_ok() {
-            sleep_until(ticked + TICK).await;
+            sleep_until(last_tick + TICK).await;
         }
     }
 }

@@ -66,10 +66,12 @@ impl Encoded {
     /// Serializes a snapshot. The events are taken out temporarily, but the snapshot is unchanged on return.
     pub fn new(snapshot: &mut MeshSnapshot) -> Self {
         let events = std::mem::take(&mut snapshot.events);
-        let json = serde_json::to_string(snapshot).expect("plain data serializes");
+        let json = serde_json::to_string(snapshot).expect("the snapshot should serialize to JSON");
         snapshot.events.clone_from(&events);
 
-        let key_offset = json.rfind(EVENTS_KEY).expect("a snapshot has events");
+        let key_offset = json
+            .rfind(EVENTS_KEY)
+            .expect("a serialized snapshot should have an `events` key");
         Self {
             seq: snapshot.seq,
             t_ms: snapshot.t_ms,
@@ -96,13 +98,13 @@ impl Encoded {
         let body: &[u8] = if self.is_compressed {
             DeflateDecoder::new(&self.body[..])
                 .read_to_end(&mut inflated)
-                .expect("this process compressed the bytes");
+                .expect("bytes that this process compressed should decompress");
             &inflated
         } else {
             &self.body
         };
 
-        let events = serde_json::to_vec(&self.events).expect("plain data serializes");
+        let events = serde_json::to_vec(&self.events).expect("the events should serialize to JSON");
         let events_without_brackets = &events[1..events.len() - 1];
 
         // Replace the body's opening brace, so that `merged` can be spliced in as the first field.
@@ -128,12 +130,16 @@ impl Encoded {
     }
 
     fn compress(&mut self) {
-        debug_assert!(!self.is_compressed, "a snapshot is compressed only once");
+        debug_assert!(
+            !self.is_compressed,
+            "a snapshot should be compressed only once"
+        );
         let mut encoder = DeflateEncoder::new(Vec::new(), Compression::fast());
         let compressed = encoder
             .write_all(&self.body)
             .and_then(|()| encoder.finish());
-        self.body = Bytes::copy_from_slice(&compressed.expect("writing to memory succeeds"));
+        self.body =
+            Bytes::copy_from_slice(&compressed.expect("compressing into memory should not fail"));
         self.is_compressed = true;
     }
 
@@ -283,7 +289,7 @@ impl Archive {
         } = self
             .recent
             .pop_front()
-            .expect("there are at least two recent snapshots");
+            .expect("there should be at least two recent snapshots");
 
         let budget = if snapshot.is_change && self.changes.can_spend(at_ms) {
             &mut self.changes

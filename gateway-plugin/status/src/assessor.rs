@@ -272,12 +272,14 @@ impl Assessor {
         };
 
         // Adding up the pool sizes would count a worker once for each of its models.
-        let pooled = evidence
+        let pooled_workers = evidence
             .workers
             .values()
             .filter(|worker| worker.pool.is_some());
-        let total = pooled.clone().count();
-        let eligible = pooled.filter(|worker| worker.ineligible.is_none()).count();
+        let total = pooled_workers.clone().count();
+        let eligible = pooled_workers
+            .filter(|worker| worker.ineligible.is_none())
+            .count();
         if eligible == 0 {
             let reason = format!(
                 "no worker takes requests: they are starting, drained or asleep{starting_note}"

@@ -182,12 +182,12 @@ impl SnapshotBuilder {
 
     /// Returns the assessor's verdict on whether the replicas are in sync, with the numbers that support it.
     fn verdict_view(&mut self, t_ms: u64, lag: Lag, links: &Links<'_>) -> VerdictView {
-        let stable = &self.assessor.mesh.word;
-        let verdict = stable.value;
-        let unchanged_ms = self.assessor.now_ms - stable.changed_ms;
+        let stable_verdict = &self.assessor.mesh.word;
+        let verdict = stable_verdict.value;
+        let unchanged_ms = self.assessor.now_ms - stable_verdict.changed_ms;
 
         // Hysteresis keeps showing "converged" through brief problems, but those moments do not count as in sync.
-        if verdict == Verdict::Converged && stable.is_current() {
+        if verdict == Verdict::Converged && stable_verdict.is_current() {
             self.converged_ms = Some(t_ms);
         }
 
@@ -350,10 +350,10 @@ struct Lag {
 /// Returns the highest lag between any two gateways. The two maxima may come from different pairs.
 fn worst_lag(rows: &[GatewayView], has_fresh_state: &[bool], viewer: Option<&Status>) -> Lag {
     // A lone gateway cannot lag. In a larger mesh, the lag is unknown until some link reports it.
-    let initial = if rows.len() == 1 { Some(0) } else { None };
+    let initial_lag = if rows.len() == 1 { Some(0) } else { None };
     let mut worst = Lag {
-        ops: initial,
-        ms: initial,
+        ops: initial_lag,
+        ms: initial_lag,
     };
 
     for (row, &is_fresh) in rows.iter().zip(has_fresh_state) {

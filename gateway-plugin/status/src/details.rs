@@ -194,7 +194,7 @@ fn engine_advice(engine: &EngineKind, diagnosis: &Diagnosis) -> Vec<String> {
     if diagnosis.requests > 0 && diagnosis.reported == 0 {
         let explanation = engine.advice.cached_tokens;
         notes.push(format!(
-            "it has never reported cached tokens: {explanation}"
+            "the engine has never reported cached tokens: {explanation}"
         ));
     }
     notes.extend(engine.advice.caveat.map(str::to_owned));

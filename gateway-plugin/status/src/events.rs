@@ -309,8 +309,8 @@ impl<'a> Diff<'a> {
     fn compare_faults(&mut self) {
         let old = &self.old.faults;
         let new = &self.new.faults;
-        for (faults, others, change) in [(new, old, "started"), (old, new, "ended")] {
-            for fault in faults.iter().filter(|fault| !others.contains(fault)) {
+        for (faults, other_faults, change) in [(new, old, "started"), (old, new, "ended")] {
+            for fault in faults.iter().filter(|fault| !other_faults.contains(fault)) {
                 let text = format!("{} {change}: {}", fault.kind, fault.text);
                 self.add(only_name(&fault.gateways), "fault", Warn, text);
             }

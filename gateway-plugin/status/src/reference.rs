@@ -55,8 +55,8 @@ fn reformat(definition: &str) -> String {
 
 /// Infers the TypeScript type of a struct of numbers and booleans from its JSON.
 fn flat_struct<T: Default + Serialize>() -> String {
-    let fields: BTreeMap<String, Value> =
-        serde_json::from_value(json!(T::default())).expect("a struct");
+    let fields: BTreeMap<String, Value> = serde_json::from_value(json!(T::default()))
+        .expect("the type should serialize as a JSON object");
     let mut definition = "{\n".to_owned();
     for (name, value) in fields {
         assert!(value.is_boolean() || value.is_number(), "{name}: {value}");
@@ -120,10 +120,10 @@ fn typescript() -> String {
 fn the_dashboard_types_are_up_to_date() {
     let expected = typescript();
     if std::env::var_os("COVEY_WRITE_GOLDEN").is_some() {
-        fs::write(PATH, &expected).expect("the file is writable");
+        fs::write(PATH, &expected).expect("the generated file should be writable");
     }
 
-    let committed = fs::read_to_string(PATH).expect("the file is committed");
+    let committed = fs::read_to_string(PATH).expect("the generated file should exist");
     assert!(
         committed == expected,
         "{PATH} is stale: run this test with COVEY_WRITE_GOLDEN=1"

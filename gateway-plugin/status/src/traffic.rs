@@ -147,12 +147,12 @@ impl Traffic {
 
 /// Returns the local pools by name, plus a blank entry for each pool that appears only in the results.
 fn all_pools(results: &Results, local: &[ModelView]) -> BTreeMap<String, ModelView> {
-    let blanks = results.pools.keys().map(|name| ModelView {
+    let empty_views = results.pools.keys().map(|name| ModelView {
         name: name.to_string(),
         ..ModelView::default()
     });
     // Later entries overwrite earlier ones with the same name.
-    blanks
+    empty_views
         .chain(local.iter().cloned())
         .map(|pool| (pool.name.clone(), pool))
         .collect()

@@ -127,9 +127,9 @@ impl NetContext {
     }
 
     /// Applies the log rate limit to a connection problem, and returns whether to log it.
-    pub(crate) fn may_log(&self, address: SocketAddr, why: LinkFailure) -> bool {
+    pub(crate) fn may_log(&self, address: SocketAddr, failure: LinkFailure) -> bool {
         let now = Duration::from_micros(self.now().us);
-        self.log_limiter.lock().check((address, why), now) == LogDecision::Write
+        self.log_limiter.lock().check((address, failure), now) == LogDecision::Write
     }
 
     /// Spawns a task that is aborted when the network closes.

@@ -72,7 +72,7 @@ pub(crate) struct Recorder(Mutex<Histogram<u64>>);
 impl Default for Recorder {
     fn default() -> Self {
         Self(Mutex::new(
-            Histogram::new(3).expect("three significant digits are allowed"),
+            Histogram::new(3).expect("the histogram precision should be valid"),
         ))
     }
 }
@@ -81,7 +81,7 @@ impl Recorder {
     pub(crate) fn record(&self, value: u64) {
         // `saturating_record` would not grow the histogram, but clamp the value to its initial range.
         let recorded = self.0.lock().record(value.min(VALUE_MAX));
-        recorded.expect("the histogram grows up to the largest value");
+        recorded.expect("the histogram should grow to fit the value");
     }
 
     fn read(&self) -> Quantiles {

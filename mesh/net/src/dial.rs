@@ -96,12 +96,12 @@ async fn dial(
     let (replica_id, result) =
         match try_dial(&context, &endpoint, address, first_reply_timeout).await {
             Ok(replica_id) => (Some(replica_id), Ok(())),
-            Err(failed) => (failed.replica_id, Err(failed.why)),
+            Err(error) => (error.replica_id, Err(error.why)),
         };
-    if let Err(why) = result {
-        context.counters().dials_failed.add(why);
-        record_refusal(&context, address, why);
-        log_failure(&context, address, why, Side::Client);
+    if let Err(failure) = result {
+        context.counters().dials_failed.add(failure);
+        record_refusal(&context, address, failure);
+        log_failure(&context, address, failure, Side::Client);
     }
 
     let is_own_address = context
@@ -124,7 +124,7 @@ async fn try_dial(
     let mut connecting = endpoint
         .connect_with(config, reachable(address, context.local.bound), SERVER_NAME)
         .map_err(|error| {
-            debug!(%address, %error, "cannot dial");
+            debug!(%address, %error, "cannot dial the peer");
             ConnectError::unidentified(LinkFailure::Unreachable)
         })?;
 
@@ -199,8 +199,8 @@ async fn try_accept(
 }
 
 /// Records a failure for the status report if it points to a misconfiguration, such as a wrong secret.
-fn record_refusal(context: &NetContext, address: SocketAddr, why: LinkFailure) {
-    if let Some(cause) = RefusalCause::from_failure(why) {
+fn record_refusal(context: &NetContext, address: SocketAddr, failure: LinkFailure) {
+    if let Some(cause) = RefusalCause::from_failure(failure) {
         let refusals = &context.shared.refusals;
         refusals.record(address, cause, context.now());
     }
@@ -232,7 +232,7 @@ fn log_failure(context: &NetContext, address: SocketAddr, why: LinkFailure, side
              check NTP on both (certificates tolerate one hour behind and one day ahead)"
         ),
         LinkFailure::Protocol => {
-            warn!(%address, dialled, "{address} is not a covey gateway, or an incompatible version");
+            warn!(%address, dialled, "{address} is not a covey gateway, or runs an incompatible version");
         }
         LinkFailure::Unreachable => {
             warn!(%address, dialled, "the listening address cannot send to {address}")

@@ -367,8 +367,8 @@ impl<'a> Driver<'a> {
 
         if end == End::Stopped {
             links.close_queues();
-            let until = self.now().plus_ms(FLUSH_MS);
-            while is_graceful() && !links.are_drained() && self.now() < until {
+            let flush_deadline = self.now().plus_ms(FLUSH_MS);
+            while is_graceful() && !links.are_drained() && self.now() < flush_deadline {
                 tokio::time::sleep(FLUSH_POLL).await;
                 self.setup.state.heartbeat(self.now());
             }
@@ -659,7 +659,7 @@ async fn recv_or_pending<T>(source: Option<&mut mpsc::Receiver<T>>) -> T {
         Some(source) => source
             .recv()
             .await
-            .expect("the replica ID ends before its channels"),
+            .expect("the channel should stay open while its replica ID is in use"),
         None => pending().await,
     }
 }

@@ -96,7 +96,7 @@ fn line(event: &MeshEvent) -> Option<(Level, String)> {
             Warn.line(format!("replica {peer} sent an invalid frame"))
         }
         MeshEvent::NewerVersion { peer, got } => Warn.line(format!("replica {peer} uses the newer wire version {got}")),
-        MeshEvent::HeldOpsDropped { .. } => Warn.line("the buffer of held ops is full: dropped ops are pulled again"),
+        MeshEvent::HeldOpsDropped { .. } => Warn.line("the buffer for held ops is full; dropped ops will be pulled again"),
 
         MeshEvent::RepairStarted { donor, why } => (
             repair_level(*why),
@@ -110,7 +110,7 @@ fn line(event: &MeshEvent) -> Option<(Level, String)> {
             )),
 
         MeshEvent::TargetsDropped { .. } => Warn.line("ops were lost with the gateways that wrote them"),
-        MeshEvent::VectorCut { .. } => Info.line("the oldest replica IDs were removed from the vector"),
+        MeshEvent::VectorCut { .. } => Info.line("the oldest replica IDs were removed from the version vector"),
         MeshEvent::Joined => Info.line("joined the mesh, or found no peers to sync with"),
         MeshEvent::Clean => Info.line("the replica is in sync"),
         MeshEvent::Dirty => Debug.line("the replica is catching up with the state that it merged"),
@@ -120,17 +120,17 @@ fn line(event: &MeshEvent) -> Option<(Level, String)> {
                 "worker {worker} appears to restart constantly, so its restarts are ignored: do two engines share its URL?"
             )),
         MeshEvent::RemovedAgain { worker } => Info.line(format!("removed worker {worker} again: no gateway lists it")),
-        MeshEvent::Generation { worker } => Info.line(format!("the events of worker {worker} start a new generation")),
+        MeshEvent::Generation { worker } => Info.line(format!("started a new generation of KV events for worker {worker}")),
         MeshEvent::FeedConflict { worker, peer } => Error.line(format!(
                 "replica {peer} has a different state for the same event of worker {worker}: please report this"
             )),
-        MeshEvent::TakenOver { worker } => Info.line(format!("published events of worker {worker} that its publisher missed")),
+        MeshEvent::TakenOver { worker } => Info.line(format!("published KV events for worker {worker} that the assigned publisher missed")),
         MeshEvent::FeedFetched { worker, .. } => Debug.line(format!("fetched all stored coverage of worker {worker}")),
     })
 }
 
-fn dropped(why: DropReason) -> Option<(Level, String)> {
-    match why {
+fn dropped(reason: DropReason) -> Option<(Level, String)> {
+    match reason {
         DropReason::UnknownWorker | DropReason::Incarnation => None,
         DropReason::Clock => {
             Some(Level::Warn.line("not publishing updates, because the local clock is ahead"))
@@ -152,8 +152,8 @@ fn other_block_size(name: &GatewayName, theirs: u32) -> String {
 }
 
 /// Periodic repairs are routine and rarely find anything, so they are logged at debug level.
-fn repair_level(why: RepairReason) -> Level {
-    if why == RepairReason::Periodic {
+fn repair_level(reason: RepairReason) -> Level {
+    if reason == RepairReason::Periodic {
         Level::Debug
     } else {
         Level::Info
@@ -168,14 +168,14 @@ fn repair_done(donor: ReplicaId, cost: &RepairCost) -> (Level, String) {
         Level::Info
     };
 
-    let new = cost.segments_new;
-    let all = cost.segments;
+    let new_segments = cost.segments_new;
+    let total_segments = cost.segments;
     let replies = cost.replies;
     let bytes = cost.request_bytes + cost.reply_bytes + cost.content_bytes;
     (
         level,
         format!(
-            "repair from replica {donor} is complete: {new} of {all} segments new, {bytes} bytes, {replies} replies"
+            "repair from replica {donor} is complete: {new_segments} of {total_segments} segments new, {bytes} bytes, {replies} replies"
         ),
     )
 }
@@ -185,7 +185,8 @@ fn clock(state: ClockState) -> (Level, String) {
         ClockState::Good => (Level::Info, "the clock agrees with the mesh".to_owned()),
         ClockState::Ahead => (
             Level::Warn,
-            "the clock is ahead of the mesh: this gateway publishes nothing".to_owned(),
+            "the clock is ahead of the mesh: this gateway has stopped publishing updates"
+                .to_owned(),
         ),
         ClockState::Behind => (Level::Warn, "the clock is behind the mesh".to_owned()),
     }

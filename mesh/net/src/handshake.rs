@@ -54,7 +54,7 @@ pub(crate) async fn establish(
 ) -> Result<ReplicaId, ConnectError> {
     let (peer, version) = identify(context, &connection).await?;
     let replica_id = peer.replica_id;
-    let failed = |why| ConnectError {
+    let connect_error = |why| ConnectError {
         why,
         replica_id: Some(replica_id),
     };
@@ -62,20 +62,20 @@ pub(crate) async fn establish(
     // Abandon the dial if we already have a link to this peer that takes precedence.
     if dial.is_some() && context.plan().keeps_link(replica_id, context.now()) {
         connection.close(CloseCode::Duplicate.code(), b"");
-        return Err(failed(LinkFailure::Duplicate));
+        return Err(connect_error(LinkFailure::Duplicate));
     }
 
     let greeting = greet(context, &connection, peer, version, dial);
     let Ok(greeted) = timeout(HANDSHAKE_TIMEOUT, greeting).await else {
         connection.close(CloseCode::Protocol.code(), b"no hello");
-        return Err(failed(LinkFailure::TimedOut));
+        return Err(connect_error(LinkFailure::TimedOut));
     };
-    let greeted = greeted.map_err(failed)?;
+    let greeted = greeted.map_err(connect_error)?;
 
-    // The task that serves the streams waits on `kept` until the driver loop accepts the link.
+    // The task that serves the streams waits on `acceptance` until the driver loop accepts the link.
     let id = LinkId(context.next_number());
     let queues = Arc::new(Queues::new());
-    let (is_kept, kept) = oneshot::channel();
+    let (is_kept, acceptance) = oneshot::channel();
     let link = Link {
         id,
         peer: greeted.peer.clone(),
@@ -95,7 +95,7 @@ pub(crate) async fn establish(
             connection,
             greeted,
             queues,
-            kept,
+            acceptance,
         )),
     };
 
@@ -107,7 +107,7 @@ pub(crate) async fn establish(
         .events
         .send(event)
         .await
-        .map_err(|_| failed(LinkFailure::Closed))?;
+        .map_err(|_| connect_error(LinkFailure::Closed))?;
     Ok(replica_id)
 }
 
@@ -151,17 +151,21 @@ async fn refuse_mismatch(context: &NetContext, connection: &Connection, peer: &I
 
     // Negotiation needs a common version and the same hash key. If the versions overlap, the key must differ.
     let name = &peer.name;
-    let ours = context.local.identity.versions;
-    let theirs = peer.versions;
-    let (cause, problem) = if ours.overlaps(theirs) {
+    let our_versions = context.local.identity.versions;
+    let their_versions = peer.versions;
+    let (cause, problem) = if our_versions.overlaps(their_versions) {
         let problem = "has an accepted mesh secret but a different hash key; use the same hash key file on every gateway";
         (RefusalCause::HashKey, problem.to_owned())
     } else {
-        let age = if theirs.max < ours.min { "old" } else { "new" };
+        let age = if their_versions.max < our_versions.min {
+            "old"
+        } else {
+            "new"
+        };
         let problem = format!(
-            "is too {age}: it has {theirs}, and this gateway has {ours}; upgrade the older one, without skipping a wire version"
+            "is too {age}: it has {their_versions}, and this gateway has {our_versions}; upgrade the older gateway, without skipping a wire version"
         );
-        (RefusalCause::Version(theirs), problem)
+        (RefusalCause::Version(their_versions), problem)
     };
 
     let refusals = &context.shared.refusals;

@@ -214,7 +214,7 @@ impl Links {
                 let peer = &undecided.link.peer;
                 warn!(
                     peer = %peer.name, %replica_id, address = %undecided.link.remote(),
-                    "two processes use the same replica ID, for example after a machine was cloned; refusing the second one"
+                    "two processes use the same replica ID, for example after a machine was cloned; refusing the second process"
                 );
                 undecided.link.close(CloseCode::ReplicaIdTaken);
             } else {
@@ -224,9 +224,9 @@ impl Links {
     }
 
     /// Removes a closed link. If an undecided connection from the same peer is waiting, it takes over.
-    fn on_closed(&mut self, replica_id: ReplicaId, why: LinkFailure, is_refused: bool) {
-        self.remove(replica_id, why, is_refused);
-        if why == LinkFailure::ReplicaIdTaken {
+    fn on_closed(&mut self, replica_id: ReplicaId, failure: LinkFailure, is_refused: bool) {
+        self.remove(replica_id, failure, is_refused);
+        if failure == LinkFailure::ReplicaIdTaken {
             self.inputs.push_back(Input::ReplicaIdTaken);
         }
         if let Some(undecided) = self.undecided.remove(&replica_id) {

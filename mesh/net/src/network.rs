@@ -182,7 +182,10 @@ impl Network {
                 self.endpoint.set_server_config(Some(server_config(&tls)));
                 self.context.client.store(Arc::new(client_config(&tls)));
             }
-            Err(error) => warn!(error, "cannot issue a new certificate; keeping the old one"),
+            Err(error) => warn!(
+                error,
+                "cannot issue a new certificate; keeping the old certificate"
+            ),
         }
     }
 

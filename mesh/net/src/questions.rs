@@ -138,7 +138,7 @@ impl Questions {
             .await
             .recv()
             .await
-            .expect("`self` holds the sender")
+            .expect("the channel should be open, because `self` holds a sender")
     }
 
     /// Reads a peer's stream, passing questions to the application and answers to the callers waiting for them.

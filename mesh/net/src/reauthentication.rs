@@ -30,13 +30,13 @@ pub(crate) async fn send_proofs(
     context: Arc<NetContext>,
     connection: Connection,
 ) -> Result<(), FrameError> {
-    let mut changes = context.shared.secrets.subscribe();
-    changes.mark_changed();
+    let mut secret_changes = context.shared.secrets.subscribe();
+    secret_changes.mark_changed();
     let mut stream: Option<SendStream> = None;
 
-    while changes.changed().await.is_ok() {
+    while secret_changes.changed().await.is_ok() {
         // The value is `None` until the secrets change for the first time.
-        let Some(secrets) = changes.borrow_and_update().clone() else {
+        let Some(secrets) = secret_changes.borrow_and_update().clone() else {
             continue;
         };
         let channel_binding = channel_binding(&connection, connection.side());
@@ -66,26 +66,26 @@ pub(crate) async fn read_proofs(
     }
 }
 
-/// Closes the connection once the peer's secret is no longer accepted. `latest` holds the peer's most recent proof, and
+/// Closes the connection once the peer's secret is no longer accepted. `latest_proof` holds the peer's last proof, and
 /// is empty until one arrives.
 pub(crate) async fn enforce(
     context: Arc<NetContext>,
     connection: Connection,
-    mut latest: watch::Receiver<Bytes>,
+    mut latest_proof: watch::Receiver<Bytes>,
 ) -> Result<(), FrameError> {
-    let mut changes = context.shared.secrets.subscribe();
+    let mut secret_changes = context.shared.secrets.subscribe();
     // The last valid proof, which supersedes the certificate. Falling back to it keeps the connection open if the peer
     // switches to a new secret before we accept that secret.
-    let mut proven = None;
+    let mut last_valid_proof = None;
 
     loop {
-        let secrets = changes.borrow_and_update().clone();
-        let proof = latest.borrow_and_update().clone();
+        let secrets = secret_changes.borrow_and_update().clone();
+        let proof = latest_proof.borrow_and_update().clone();
         // Until our secrets change for the first time, the TLS handshake is sufficient.
         if let Some(secrets) = secrets {
             if is_accepted(&connection, &secrets, Some(&proof)) {
-                proven = Some(proof);
-            } else if !is_accepted(&connection, &secrets, proven.as_ref()) {
+                last_valid_proof = Some(proof);
+            } else if !is_accepted(&connection, &secrets, last_valid_proof.as_ref()) {
                 let address = canonical(connection.remote_address());
                 warn!(%address, "the peer's secret is no longer accepted; closing the link");
                 connection.close(CloseCode::Revoked.code(), b"");
@@ -95,8 +95,8 @@ pub(crate) async fn enforce(
 
         tokio::select! {
             biased;
-            Ok(()) = changes.changed() => {}
-            Ok(()) = latest.changed() => {}
+            Ok(()) = secret_changes.changed() => {}
+            Ok(()) = latest_proof.changed() => {}
             else => return Ok(()),
         }
     }

@@ -36,8 +36,8 @@ pub enum RefusalCause {
 
 impl RefusalCause {
     /// Returns the misconfiguration that a failed handshake reveals, if any.
-    pub(crate) const fn from_failure(why: LinkFailure) -> Option<Self> {
-        match why {
+    pub(crate) const fn from_failure(failure: LinkFailure) -> Option<Self> {
+        match failure {
             LinkFailure::Secret => Some(Self::Secret),
             LinkFailure::Clock => Some(Self::Clock),
             // A port scanner also causes a mismatch. Real mismatches are recorded once the peer is authenticated.

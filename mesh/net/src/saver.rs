@@ -98,8 +98,8 @@ impl Saver {
             return;
         };
 
-        let before = self.labels.remove(&record.worker).unwrap_or_default();
-        self.is_urgent |= before != record.labels;
+        let previous_labels = self.labels.remove(&record.worker).unwrap_or_default();
+        self.is_urgent |= previous_labels != record.labels;
         if !record.labels.is_empty() {
             self.labels
                 .insert(record.worker.clone(), record.labels.clone());
@@ -198,8 +198,11 @@ impl Saver {
         let dir = self.config.dir.clone();
         let shared = Arc::clone(&self.shared);
         let header = Header::new(node.config(), shared.platform.wall());
-        let run = move || report(&shared, &dir, write(&dir, &header, &sections));
-        match thread::Builder::new().name("covey-save".into()).spawn(run) {
+        let write_and_report = move || report(&shared, &dir, write(&dir, &header, &sections));
+        match thread::Builder::new()
+            .name("covey-save".into())
+            .spawn(write_and_report)
+        {
             Ok(writer) => {
                 self.open = Some((save, sender));
                 self.writer = Some(writer);
@@ -274,7 +277,7 @@ fn report(shared: &Shared, dir: &Path, result: io::Result<Option<u64>>) {
         Err(error) => {
             let error = Some(error.to_string());
             if error != previous_error {
-                warn!(%dir, error, "the replica cannot be saved; check the free space and permissions of state_dir");
+                warn!(%dir, error, "cannot save the replica; check the free space and permissions of state_dir");
             }
             update_stats(shared, |state| {
                 state.failures += 1;
@@ -319,7 +322,7 @@ pub(crate) fn restore(
             info!(%file, "there is no saved replica yet")
         }
         Err(error) => {
-            warn!(%file, "the saved replica is ignored: {error}. The next save replaces it");
+            warn!(%file, "the saved replica is ignored: {error}. The next save will replace the file");
             update_stats(shared, |state| state.ignored = Some(error.to_string()));
         }
     }

@@ -184,8 +184,8 @@ impl Shared {
     }
 
     /// Asks the mesh thread and the watchdog to stop, without waiting for them.
-    pub(crate) fn request_stop(&self, how: Stop) {
-        self.stop.fetch_max(how as u8, Ordering::AcqRel);
+    pub(crate) fn request_stop(&self, mode: Stop) {
+        self.stop.fetch_max(mode as u8, Ordering::AcqRel);
         self.wake.notify_one();
         if let Some(watchdog) = self.watchdog.get() {
             watchdog.unpark();

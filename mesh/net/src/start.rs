@@ -34,12 +34,12 @@ pub fn start(config: MeshConfig) -> Result<Mesh, StartError> {
         None => None,
     };
 
-    let first = ThreadState::new(
+    let initial_state = ThreadState::new(
         new_replica_id(&*platform, 0),
         config.node.name.as_str(),
         platform.mono(),
     );
-    let shared = Arc::new(Shared::new(platform, Arc::new(first)));
+    let shared = Arc::new(Shared::new(platform, Arc::new(initial_state)));
     let bound = resources.as_ref().map(|resources| resources.bound);
     let advertised = resources.as_ref().map(|resources| resources.advertised);
 
@@ -63,12 +63,12 @@ pub(crate) fn open_resources(
     let secrets = Secrets::new(&net.secret, &net.accepted_secrets)?;
     check_addresses(net)?;
 
-    let failed = |error| StartError::Listen {
+    let listen_error = |error| StartError::Listen {
         address: net.listen,
         error,
     };
-    let port = platform.bind(net.listen).map_err(failed)?;
-    let bound = port.address().map_err(failed)?;
+    let port = platform.bind(net.listen).map_err(listen_error)?;
+    let bound = port.address().map_err(listen_error)?;
 
     let mut advertised = net.advertise.unwrap_or(bound);
     if advertised.port() == 0 {

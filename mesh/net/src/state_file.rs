@@ -237,8 +237,8 @@ fn temporary_path(dir: &Path) -> PathBuf {
     dir.join(NAME).with_extension("new")
 }
 
-fn invalid(why: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why.into())
+fn invalid(message: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message.into())
 }
 
 pub(crate) fn damaged() -> io::Error {

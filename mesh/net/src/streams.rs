@@ -57,21 +57,21 @@ pub(crate) fn close_for_violation(context: &NetContext, connection: &Connection,
 
 /// Runs a connection's stream tasks until it closes, and then notifies the driver loop.
 ///
-/// Nothing starts until the driver loop confirms through `kept` that it wants this connection.
+/// Nothing starts until the driver loop confirms through `acceptance` that it wants this connection.
 pub(crate) async fn serve(
     context: Arc<NetContext>,
     id: LinkId,
     connection: Connection,
     greeted: Greeted,
     queues: Arc<Queues>,
-    kept: oneshot::Receiver<bool>,
+    acceptance: oneshot::Receiver<bool>,
 ) {
-    if kept.await != Ok(true) {
+    if acceptance.await != Ok(true) {
         return;
     }
 
     let replica_id = greeted.peer.replica_id;
-    let (outbox, frames) = context.shared.questions.add_link(greeted.peer.name);
+    let (outbox, question_frames) = context.shared.questions.add_link(greeted.peer.name);
     let streams = Arc::new(Streams {
         outbox,
         context,
@@ -89,7 +89,7 @@ pub(crate) async fn serve(
     let connection = &streams.connection;
     let proof = streams.proof.subscribe();
     tasks.spawn(enforce(Arc::clone(context), connection.clone(), proof));
-    tasks.spawn(questions::write(connection.clone(), frames));
+    tasks.spawn(questions::write(connection.clone(), question_frames));
     tasks.spawn(send_proofs(Arc::clone(context), connection.clone()));
 
     tasks.spawn(Arc::clone(&streams).write(Class::Control, Some(greeted.control_out)));
@@ -101,10 +101,10 @@ pub(crate) async fn serve(
 
     let membership = Arc::clone(&streams.context.membership);
     let peer = canonical(greeted.hello.advertised);
-    let served = membership.serve(streams.connection.clone(), greeted.is_dialler, peer);
+    let membership_task = membership.serve(streams.connection.clone(), greeted.is_dialler, peer);
     // The membership stream must stay open as long as the connection, so even a clean end is an error.
     tasks.spawn(async move {
-        match served.await {
+        match membership_task.await {
             Err(FrameError::Finished) => Err(FrameError::Cut),
             result => result,
         }

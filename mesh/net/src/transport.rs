@@ -96,7 +96,11 @@ pub(crate) fn endpoint(
     let reset_key = derive(secret, b"covey/reset/v1", &[name]);
     let reset_key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &reset_key);
     let id_key = derive(secret, b"covey/connection-id/v1", &[name]);
-    let id_key = u64::from_le_bytes(id_key[..8].try_into().expect("8 of 32 bytes"));
+    let id_key = u64::from_le_bytes(
+        id_key[..8]
+            .try_into()
+            .expect("the slice should be 8 bytes long"),
+    );
 
     let mut config = EndpointConfig::new(Arc::new(reset_key));
     config.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(id_key)));
@@ -134,7 +138,11 @@ fn transport_config() -> TransportConfig {
 
     let mut config = TransportConfig::default();
     config
-        .max_idle_timeout(Some(IDLE_TIMEOUT.try_into().expect("seconds fit")))
+        .max_idle_timeout(Some(
+            IDLE_TIMEOUT
+                .try_into()
+                .expect("the idle timeout should be within QUIC's range"),
+        ))
         .keep_alive_interval(Some(KEEP_ALIVE))
         .initial_rtt(INITIAL_RTT)
         .congestion_controller_factory(Arc::new(congestion))

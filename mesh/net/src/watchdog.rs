@@ -67,27 +67,27 @@ impl Watchdog {
     /// Supervises the mesh thread until a stop is requested, restarting it with exponential backoff.
     fn watch(self) {
         let mut running = self.start_thread(self.shared.current.load_full());
-        let mut stalled: Vec<MeshThread> = Vec::new();
+        let mut stalled_threads: Vec<MeshThread> = Vec::new();
         let mut backoff_ms = BACKOFF_MS_MIN;
         let mut start_at = MonoTime::default();
         let mut stop_by = None;
         let mut was_woken = false;
 
         loop {
-            let before = self.shared.platform.mono();
-            let pause = self.next_pause(running.as_ref(), was_woken, before);
+            let parked_at = self.shared.platform.mono();
+            let pause = self.next_pause(running.as_ref(), was_woken, parked_at);
             thread::park_timeout(pause);
             let now = self.shared.platform.mono();
-            was_woken = Duration::from_micros(now.us.saturating_sub(before.us)) < pause;
+            was_woken = Duration::from_micros(now.us.saturating_sub(parked_at.us)) < pause;
 
-            stalled.retain(|thread| !thread.is_finished());
-            if let Some(ended) =
-                running.take_if(|run| run.thread.is_finished() || self.has_stalled(run, now))
-            {
+            stalled_threads.retain(|thread| !thread.is_finished());
+            if let Some(ended) = running.take_if(|mesh_thread| {
+                mesh_thread.thread.is_finished() || self.has_stalled(mesh_thread, now)
+            }) {
                 if now.since_ms(ended.since) >= STABLE_MS {
                     backoff_ms = BACKOFF_MS_MIN;
                 }
-                self.replace(ended, &mut stalled);
+                self.replace(ended, &mut stalled_threads);
                 start_at = now.plus_ms(backoff_ms);
                 backoff_ms = (backoff_ms * 2).min(BACKOFF_MS_MAX);
             }
@@ -95,10 +95,10 @@ impl Watchdog {
             if self.shared.stop() == Stop::Now {
                 let stop_by = *stop_by.get_or_insert(now.plus_ms(STOP_WAIT_MS));
                 if now >= stop_by
-                    && let Some(run) = running.take()
+                    && let Some(mesh_thread) = running.take()
                 {
                     warn!("the mesh thread is not responding; stopping without it");
-                    run.state.replace();
+                    mesh_thread.state.replace();
                 }
             }
             if running.is_none() && self.shared.stop() != Stop::No {
@@ -109,7 +109,7 @@ impl Watchdog {
                 return;
             }
 
-            if running.is_none() && now >= start_at && stalled.len() < STALLED_MAX {
+            if running.is_none() && now >= start_at && stalled_threads.len() < STALLED_MAX {
                 running = self.start_next_thread();
                 start_at = now.plus_ms(backoff_ms);
             }
@@ -181,28 +181,28 @@ impl Watchdog {
     }
 
     /// Marks a thread that has ended or stalled as replaced, and reports the reason.
-    fn replace(&self, run: Running, stalled: &mut Vec<MeshThread>) {
-        run.state.replace();
+    fn replace(&self, mesh_thread: Running, stalled_threads: &mut Vec<MeshThread>) {
+        mesh_thread.state.replace();
         let counters = &self.shared.counters;
-        let replica_id = run.state.replica_id();
+        let replica_id = mesh_thread.state.replica_id();
 
-        if !run.thread.is_finished() {
+        if !mesh_thread.thread.is_finished() {
             counters.restarts_stalled.add(1);
             let stall_ms = self.config.stall_after.as_millis();
-            error!(%replica_id, stall_ms, "the mesh thread stalled; starting another one");
-            stalled.push(run.thread);
+            error!(%replica_id, stall_ms, "the mesh thread stalled; starting a new mesh thread");
+            stalled_threads.push(mesh_thread.thread);
             return;
         }
 
-        match run.thread.join() {
+        match mesh_thread.thread.join() {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
                 counters.restarts_failed.add(1);
-                error!(%replica_id, error, "the mesh thread failed; starting another one");
+                error!(%replica_id, error, "the mesh thread failed; starting a new mesh thread");
             }
             Err(panic) => {
                 counters.restarts_panicked.add(1);
-                error!(%replica_id, panic = panic_text(&*panic), "the mesh thread panicked; starting another one");
+                error!(%replica_id, panic = panic_text(&*panic), "the mesh thread panicked; starting a new mesh thread");
             }
         }
     }

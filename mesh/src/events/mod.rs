@@ -359,7 +359,7 @@ impl Events {
             .iter_mut()
             .filter(|(_, feed)| feed.role == Role::Publisher);
 
-        let mut stuck = BTreeSet::new();
+        let mut stuck_workers = BTreeSet::new();
         for (worker, feed) in published_feeds {
             let report = feed.current_report(ctx.now);
             let replicated_position = logs.feed_head(worker).map_or(0, |head| head.position);
@@ -369,15 +369,15 @@ impl Events {
                 && !self.fetches.contains_feed(worker);
 
             track_since(&mut feed.ahead_since, is_ahead, ctx.now);
-            if let Some(since) = feed.ahead_since
-                && ctx.now.since_ms(since) >= FEED_STUCK_MS
+            if let Some(ahead_since) = feed.ahead_since
+                && ctx.now.since_ms(ahead_since) >= FEED_STUCK_MS
             {
                 feed.ahead_since = None;
-                stuck.insert(worker.clone());
+                stuck_workers.insert(worker.clone());
             }
         }
 
-        for worker in stuck {
+        for worker in stuck_workers {
             request_generation(ctx, worker);
         }
     }

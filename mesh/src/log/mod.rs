@@ -610,8 +610,8 @@ impl Logs {
     ) {
         // Fast path: after a restart, every peer reports every feed, and almost all are already known. Checking the
         // version vector causes fewer CPU cache misses than checking the replica.
-        if let Some(ours) = self.vector.feed(worker)
-            && (key < ours.key || (key == ours.key && digest == ours.digest))
+        if let Some(local_entry) = self.vector.feed(worker)
+            && (key < local_entry.key || (key == local_entry.key && digest == local_entry.digest))
         {
             self.feeds.forget_claim(from, worker);
             return;

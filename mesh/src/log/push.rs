@@ -290,18 +290,18 @@ impl Logs {
         frame.pending = pending_rows;
 
         let peers = self.content.peer_set(&group.peers);
-        let sent = self.send_ops(ctx, peers, Class::Push, &frame, &chains);
+        let outcome = self.send_ops(ctx, peers, Class::Push, &frame, &chains);
 
         // A peer that lacks more block hashes than fit in one frame was sent only hashes, so its cursor stays put.
-        let advanced = Cursor {
+        let next_cursor = Cursor {
             next_op,
             loads_version,
             registers_version,
             pending,
         };
-        for peer in self.content.peers(sent.ops_sent_to) {
-            self.push_queue.cursors.insert(peer, advanced.clone());
+        for peer in self.content.peers(outcome.ops_sent_to) {
+            self.push_queue.cursors.insert(peer, next_cursor.clone());
         }
-        sent.encoded_bytes
+        outcome.encoded_bytes
     }
 }

@@ -119,7 +119,7 @@ impl Node {
             targets: ByteBuf::from(encode_positions(self.repair.unmet_targets())),
             is_last: save.is_complete,
         };
-        Some(rmp_serde::to_vec(&saved).expect("byte buffers always encode"))
+        Some(rmp_serde::to_vec(&saved).expect("encoding byte buffers should not fail"))
     }
 
     /// Merges the next section of a saved replica. All sections must be restored before the node's first input. The

@@ -84,7 +84,8 @@ impl Directory {
         let seen_at_ms = signed_ms(now) - age_ms.cast_signed();
 
         let Some(entry) = self.entries.get_mut(report.name.as_str()) else {
-            let name = GatewayName::new(&report.name).expect("summaries are validated first");
+            let name = GatewayName::new(&report.name)
+                .expect("the gateway name should have been validated");
             let entry = KnownGateway {
                 replica_id: None,
                 seen_at_ms,

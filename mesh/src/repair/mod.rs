@@ -618,10 +618,10 @@ fn most_advanced_donor(
         return None;
     }
 
-    let best: Vec<_> = leads
+    let best_donors: Vec<_> = leads
         .into_iter()
         .filter(|(_, lead)| *lead == largest_lead)
         .map(|(id, _)| id)
         .collect();
-    ctx.pick_random(&best)
+    ctx.pick_random(&best_donors)
 }

@@ -104,9 +104,9 @@ impl Session {
         &mut self,
         ctx: &mut Context,
         logs: &Logs,
-        failed: &RepairReply,
+        failed_reply: &RepairReply,
     ) {
-        self.expects_stale_replies = failed.more;
+        self.expects_stale_replies = failed_reply.more;
 
         let mut request = self.start_request(ctx.now, logs);
         request.resend_content = true;

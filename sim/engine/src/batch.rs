@@ -380,7 +380,7 @@ impl Engine {
 
     /// Schedules the next step's work, running requests first, and sets the step's end time.
     fn start_step(&mut self, start: MonoTime) {
-        debug_assert!(self.step_end.is_none(), "steps never overlap");
+        debug_assert!(self.step_end.is_none(), "steps should never overlap");
         self.timer.start(&self.config);
         self.host.complete_transfers();
 
@@ -439,7 +439,7 @@ impl Engine {
 
     /// Releases the newest running request's blocks, and returns that request to the front of the queue.
     fn preempt_newest(&mut self) {
-        let mut newest = self.running.pop().expect("a request is running");
+        let mut newest = self.running.pop().expect("a request should be running");
         newest.release(&mut self.pool, &mut self.host);
         self.events.push_back(Event::Preempted { id: newest.id });
         self.stats.preempted += 1;
@@ -471,7 +471,10 @@ impl Engine {
 
     /// Starts the first waiting request, whose blocks are already allocated, with a prefill chunk of `chunk_tokens`.
     fn run_first_waiting(&mut self, chunk_tokens: u32) {
-        let mut request = self.waiting.pop_front().expect("an admitted request");
+        let mut request = self
+            .waiting
+            .pop_front()
+            .expect("the admitted request should be in the queue");
         self.availability_needed = 0;
 
         // A request that resumes after preemption was already reported.

@@ -80,7 +80,7 @@ impl BlockTokens {
 /// If the text is larger than 16 GiB.
 #[must_use]
 pub fn tokens_in(bytes: usize) -> u32 {
-    u32::try_from(bytes.div_ceil(TOKEN_BYTES)).expect("a text below 16 GiB")
+    u32::try_from(bytes.div_ceil(TOKEN_BYTES)).expect("the text should be smaller than 16 GiB")
 }
 
 /// Converts text to token IDs. Each ID is four bytes read in little-endian order, and the last one is zero-padded.

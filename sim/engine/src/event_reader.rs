@@ -30,12 +30,12 @@ impl EventReader {
     /// If the decoder does not support this block size.
     #[must_use]
     pub fn with_key(block_tokens: u32, key: HashKey) -> Self {
-        let model = ModelName::new(MODEL).expect("a valid name");
+        let model = ModelName::new(MODEL).expect("the model name should be valid");
         let cache = EngineCache::new(model, key, Some(block_tokens));
         assert_eq!(
             cache.block_tokens(),
             Some(block_tokens),
-            "an invalid block size"
+            "the block size should be valid"
         );
 
         Self {
@@ -54,7 +54,7 @@ impl EventReader {
     /// Returns the sorted hashes of the blocks that the first attention group has in `tier`.
     #[must_use]
     pub fn blocks(&self, tier: Tier) -> Vec<BlockHash> {
-        let lane = LaneId::new(0, tier).expect("a valid lane");
+        let lane = LaneId::new(0, tier).expect("the lane ID should be valid");
         let contents = self.cache.contents();
 
         let mut blocks: Vec<_> = contents

@@ -134,7 +134,10 @@ impl Lookup<'_> {
                 shared_blocks = shared_blocks.max(candidate);
             }
 
-            debug_assert!(candidate <= previous, "the candidate never grows");
+            debug_assert!(
+                candidate <= previous,
+                "the candidate hit length should never grow"
+            );
             if candidate == previous {
                 return DeviceHit {
                     reusable_blocks: candidate,

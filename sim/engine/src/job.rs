@@ -56,7 +56,7 @@ impl Job {
         let response = if response.is_empty() { &[0] } else { response };
 
         let tokens: Arc<[u32]> = [prompt, response].concat().into();
-        u32::try_from(tokens.len()).expect("fewer than 4 billion tokens");
+        u32::try_from(tokens.len()).expect("the token count should fit in a u32");
 
         let salt = salt.into();
         Self {
@@ -173,7 +173,10 @@ impl Job {
         match &self.content {
             Content::Tokens { tokens, salt } => Chain::Contents(chain(salt, tokens, block_tokens)),
             Content::Ids(ids) => {
-                assert_eq!(ids.block_tokens, block_tokens, "tokens per block");
+                assert_eq!(
+                    ids.block_tokens, block_tokens,
+                    "the job and the engine should use the same block size"
+                );
                 Chain::Ids(ids.clone())
             }
         }

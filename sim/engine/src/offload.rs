@@ -113,7 +113,10 @@ impl HostPool {
         let mut evicted = Vec::with_capacity(victims.len());
         for &(group, key) in victims {
             self.order.remove(&(group, key));
-            let content = self.ready.remove(&(group, key)).expect("victims are ready");
+            let content = self
+                .ready
+                .remove(&(group, key))
+                .expect("an eviction victim should be a ready block");
             evicted.push((group, content));
         }
 

@@ -275,9 +275,12 @@ impl BlockPool {
         let block = self
             .free
             .pop_oldest()
-            .expect("the caller checked that enough blocks are free");
+            .expect("the caller should have checked that enough blocks are free");
         let previous = std::mem::take(&mut self.blocks[block.0 as usize]);
-        debug_assert_eq!(previous.refs, 0, "a referenced block is never evicted");
+        debug_assert_eq!(
+            previous.refs, 0,
+            "a referenced block should never be evicted"
+        );
         self.blocks[block.0 as usize].refs = 1;
 
         let Some((group, content)) = previous.content else {
@@ -286,7 +289,7 @@ impl BlockPool {
 
         // Unlink the block from its content's copy list.
         let Entry::Occupied(mut head) = self.cached.entry((group, content.key)) else {
-            unreachable!("cached content always has a copy list");
+            unreachable!("cached content should have a copy list");
         };
         let oldest = *head.get();
         if oldest != block {
@@ -310,7 +313,7 @@ impl BlockPool {
             if following == next {
                 return copy;
             }
-            copy = following.expect("each copy is in the list of its content");
+            copy = following.expect("each copy should be in its content's copy list");
         }
     }
 

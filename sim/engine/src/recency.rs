@@ -34,7 +34,7 @@ impl<T: Copy + Eq + Hash> LruSet<T> {
     /// Returns the number of items.
     #[expect(
         clippy::len_without_is_empty,
-        reason = "callers compare it with a capacity"
+        reason = "callers only compare the length with a capacity"
     )]
     pub fn len(&self) -> usize {
         self.last_use.len()

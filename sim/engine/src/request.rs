@@ -262,7 +262,10 @@ impl Sequence {
         host: &HostPool,
         budget: u32,
     ) -> Result<u32, Shortage> {
-        debug_assert!(self.tables.is_empty(), "a waiting request holds no blocks");
+        debug_assert!(
+            self.tables.is_empty(),
+            "a waiting request should hold no blocks"
+        );
         self.hit = self.find_hit(pool, host);
 
         // Blocks received from a prefill worker do not survive preemption.
@@ -314,7 +317,7 @@ impl Sequence {
         let mut blocks = vec![None; skipped];
         blocks.extend((skipped..hit_end).map(|index| {
             let block = pool.find(group as u32, self.chain.key(index));
-            Some(block.expect("a hit includes every block that its groups need"))
+            Some(block.expect("a hit should include every block that its groups need"))
         }));
 
         BlockTable {
@@ -469,7 +472,7 @@ impl Sequence {
             // Treat these tokens as a single step: its inputs must exist beforehand, and it generates one more token.
             self.emitted += tokens - 1;
             let fits = self.grow(pool, tokens);
-            assert!(fits, "a single request always fits into the cache");
+            assert!(fits, "a single request should always fit in the cache");
             self.fill(pool, host, tokens);
             self.computed += tokens;
             self.emitted += 1;

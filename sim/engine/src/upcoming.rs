@@ -27,7 +27,9 @@ impl Upcoming {
             match self.0.entry(block) {
                 Entry::Occupied(entry) if *entry.get() == 1 => _ = entry.remove(),
                 Entry::Occupied(mut entry) => *entry.get_mut() -= 1,
-                Entry::Vacant(_) => unreachable!("a request only removes blocks that it added"),
+                Entry::Vacant(_) => {
+                    unreachable!("a request should only remove blocks that it added")
+                }
             }
         }
     }

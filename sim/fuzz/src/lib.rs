@@ -20,7 +20,10 @@ const SEPARATOR: &[u8] = b"\xfe\xfd\xfc";
 /// If the peak exceeds `bytes_max`. libFuzzer has a similar limit, but that only works with a sanitizer.
 pub fn with_memory_limit(bytes_max: u64, decode: impl FnOnce()) {
     let bytes = allocation_counter::measure(decode).bytes_max;
-    assert!(bytes <= bytes_max, "{bytes} bytes were allocated");
+    assert!(
+        bytes <= bytes_max,
+        "decoding allocated {bytes} bytes, but the limit is {bytes_max}"
+    );
 }
 
 /// Splits a fuzz input into messages.
@@ -56,14 +59,14 @@ pub fn write_seeds(inputs: impl IntoIterator<Item = impl AsRef<[u8]>>) {
 
     for (number, input) in inputs.into_iter().enumerate() {
         let file = Path::new(&corpus).join(format!("seed-{number}"));
-        fs::write(file, input).expect("the corpus can be written");
+        fs::write(file, input).expect("the corpus directory should be writable");
     }
 }
 
 /// Loads the fixtures of the tokenizer tests: tokenizers, models and requests.
 pub fn token_cases() -> Value {
     let text = include_str!("../../../gateway-plugin/tests/tokens/cases.json");
-    serde_json::from_str(text).expect("JSON")
+    serde_json::from_str(text).expect("cases.json should be valid JSON")
 }
 
 /// Returns seed request bodies for every API, each with its API's index in [`Api::ALL`]. Combines hand-written examples
@@ -108,7 +111,10 @@ pub fn requests() -> Vec<(usize, String)> {
         ),
     ];
 
-    for case in token_cases()["cases"].as_array().expect("a list") {
+    for case in token_cases()["cases"]
+        .as_array()
+        .expect("`cases` should be an array")
+    {
         let api = match case["api"].as_str() {
             Some("chat") => Api::Chat,
             _ => Api::Completions,
@@ -126,5 +132,5 @@ fn api_index(api: Api) -> usize {
     Api::ALL
         .iter()
         .position(|listed| *listed == api)
-        .expect("every API is listed")
+        .expect("`Api::ALL` should list every API")
 }

@@ -98,8 +98,8 @@ pub const fn for_mesh_event(event: &MeshEvent) -> &'static str {
 
 /// Returns the counter name for the reason why a gateway switched to a new replica ID.
 #[must_use]
-pub const fn for_new_replica_id(why: NewReplicaId) -> &'static str {
-    match why {
+pub const fn for_new_replica_id(reason: NewReplicaId) -> &'static str {
+    match reason {
         NewReplicaId::ClockStepped => "new-replica-id-clock-stepped",
         NewReplicaId::Restored => "new-replica-id-restored",
         NewReplicaId::Cloned => "new-replica-id-cloned",

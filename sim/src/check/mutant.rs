@@ -71,7 +71,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "no-periodic-repair",
         seed: None,
-        description: "P13 off: a gateway starts repair sessions only if vectors or digests give a reason",
+        description: "P13 off: a gateway starts repair sessions only if vectors or digests differ",
     },
     Mutant {
         name: "vector-cut-locally",
@@ -107,7 +107,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "held-ops-unbounded",
         seed: Some(115),
-        description: "I9: the buffer for ops from beyond the tolerance of the clock has no bound",
+        description: "I9: the buffer for ops with timestamps beyond the clock tolerance is unbounded",
     },
     Mutant {
         name: "capacity-grows",
@@ -118,13 +118,12 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "held-counted",
         seed: Some(1),
-        description: "the vector counts held ops, so they are considered applied and never are",
+        description: "the vector counts held ops, so they are considered applied but never take effect",
     },
     Mutant {
         name: "future-slice-accepted",
         seed: Some(18),
-        description: "rule (c) off: repair accepts timestamps and watermarks from beyond the tolerance of the \
-            clock",
+        description: "rule (c) off: repair accepts timestamps and watermarks beyond the clock tolerance",
     },
     Mutant {
         name: "adopts-v-end",
@@ -183,7 +182,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "dead-incarnation-applied",
         seed: Some(0),
-        description: "an op of an older incarnation is applied to the present one",
+        description: "an op from an older incarnation is applied to the current incarnation",
     },
     Mutant {
         name: "touch-ignores-watermark",
@@ -210,8 +209,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "layout-not-repaired",
         seed: Some(16),
-        description: "the whole state of a feed lacks the layout, so a gateway that joins cannot score hybrid \
-            workers",
+        description: "an exported feed lacks the layout, so a joining gateway cannot score hybrid workers",
     },
 ];
 

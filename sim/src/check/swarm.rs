@@ -183,7 +183,7 @@ fn run_seed(
 /// Runs `work` in a Rayon pool with `jobs` threads, or with one thread per core if `jobs` is 0.
 pub fn on_threads<T: Send>(jobs: usize, work: impl FnOnce() -> T + Send) -> T {
     let pool = rayon::ThreadPoolBuilder::new().num_threads(jobs).build();
-    pool.expect("threads can be started").install(work)
+    pool.expect("the thread pool should start").install(work)
 }
 
 /// Runs a plan with an optional tracer.
@@ -269,13 +269,13 @@ fn check_determinism(
         collector.take()
     });
     let difference = first_difference(&first_trace, &second_trace)
-        .unwrap_or_else(|| "the runs were equal when they were repeated with traces".to_owned());
+        .unwrap_or_else(|| "the runs were identical when repeated with tracing".to_owned());
 
-    let what = format!(
+    let message = format!(
         "two runs have the traces {:016x} and {:016x}; {difference}",
         first.trace, second.trace
     );
-    Some(Violation::new("determinism", what))
+    Some(Violation::new("determinism", message))
 }
 
 /// Returns the CPU time of this thread in seconds.

@@ -95,7 +95,7 @@ pub fn node_name(node: usize) -> String {
 /// Returns the plan's hash as 16 hex digits.
 #[must_use]
 pub fn plan_hash(plan: &Plan) -> String {
-    let text = serde_json::to_string(plan).expect("plain fields can be encoded");
+    let text = serde_json::to_string(plan).expect("the plan should be serializable");
 
     // The `covey` methods used to be called `mesh`. Hashing the old name keeps earlier failure reports comparable.
     let text = text.replace(r#""method":"covey"#, r#""method":"mesh"#);

@@ -130,7 +130,7 @@ impl<'a> Run<'a> {
             .plan()
             .serving
             .clone()
-            .expect("a comparison has requests");
+            .expect("a comparison's plan should serve requests");
         let mut convergences: Vec<_> = self
             .faults
             .iter()
@@ -460,7 +460,7 @@ pub fn measure(
     mut on_tick: impl FnMut(&World),
 ) -> Result<Results, InvariantError> {
     Run::warm_up(scenario, plan, &mut on_tick, &|_| false)
-        .expect("the callback never aborts the run")
+        .expect("the callback should never abort the run")
         .finish(&mut on_tick)
 }
 

@@ -83,7 +83,7 @@ impl fmt::Display for Method {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(
             self.to_possible_value()
-                .expect("no method is hidden")
+                .expect("every method should have a command-line name")
                 .get_name(),
         )
     }

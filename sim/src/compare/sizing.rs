@@ -608,7 +608,7 @@ fn apportion_workers(workers: &mut [usize], groups: &[usize], total: usize) {
             .iter()
             .copied()
             .max_by_key(|&group| (weights[group] << FIXED_POINT_BITS) / (2 * workers[group] + 1))
-            .expect("a pool has a group");
+            .expect("a pool should have at least one group");
         workers[most_underserved] += 1;
     }
 }

@@ -43,7 +43,7 @@ impl<T> EventQueue<T> {
         self.free.push(index);
         let item = self.items[index]
             .take()
-            .expect("each queued index has an item");
+            .expect("every queued index should refer to an item");
         Some((at_us, item))
     }
 }

@@ -57,7 +57,7 @@ impl Plan {
                 return reject(&format!("events[{index}].at_ms"), problem);
             }
 
-            let fault = serde_json::to_value(event.fault).expect("plain fields can be encoded");
+            let fault = serde_json::to_value(event.fault).expect("the plan should be serializable");
             self.check_fault(&format!("events[{index}].fault"), &fault)?;
         }
         Ok(())

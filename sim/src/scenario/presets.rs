@@ -24,7 +24,7 @@ impl Preset {
     #[must_use]
     pub fn scenario(&self) -> Scenario {
         Scenario::parse(self.text, Path::new(self.name), Overrides::default())
-            .expect("a test parses each built-in file")
+            .expect("every built-in scenario should be valid")
     }
 }
 

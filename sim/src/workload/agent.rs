@@ -63,7 +63,7 @@ impl AgentRequests {
         } else if api == Api::Responses {
             json!({"model": model, "instructions": SYSTEM_PROMPT, "input": messages, "tools": tools})
         } else {
-            assert_eq!(api, Api::Chat, "the API has no conversations");
+            assert_eq!(api, Api::Chat, "the API should support conversations");
             messages.insert(0, json!({"role": "system", "content": SYSTEM_PROMPT}));
             json!({"model": model, "messages": messages, "tools": tools})
         };
@@ -72,7 +72,7 @@ impl AgentRequests {
         let body = body.to_string();
         let (before, after) = body
             .rsplit_once(QUESTION)
-            .expect("the placeholder was added above");
+            .expect("the body should contain the question placeholder");
         Self {
             before: before.to_owned(),
             after: after.to_owned(),

@@ -50,7 +50,7 @@ pub(super) enum TraceProblem {
     UnknownFormat,
     #[error("it is empty, or ends within its first line")]
     Empty,
-    #[error("it has no successful requests")]
+    #[error("the file has no successful requests")]
     NoRequests,
     #[error("all prompts are empty")]
     NoPrompts,

@@ -217,7 +217,11 @@ impl TextGenerator {
         while text.len() < bytes {
             let (path, source) = self.pick_file();
             let line = self.random.index(source.lines().count());
-            let words = source.lines().nth(line).expect("a line of the file").trim();
+            let words = source
+                .lines()
+                .nth(line)
+                .expect("the line index should be within the file")
+                .trim();
             let _ = write!(text, " {path}:{line} says `{words}`.");
         }
         text.truncate(text.floor_char_boundary(bytes));

@@ -61,7 +61,7 @@ impl SessionStream {
     pub fn new(traffic: Traffic, number: usize, seed: u64, block_tokens: u32) -> Self {
         // Each workload has a separate random stream, so that removing one does not affect the others.
         let label = match (&traffic.sessions, traffic.client.key) {
-            (Sessions::Short, Some(key)) => format!("requests of key {key}"),
+            (Sessions::Short, Some(tenant)) => format!("requests of key {tenant}"),
             _ if number == 0 => "sessions".to_owned(),
             _ => format!("sessions {number}"),
         };
@@ -213,7 +213,10 @@ impl SessionStream {
             Sessions::Generated(shape) => shape.session(self.started as u64, &mut self.random),
             Sessions::Short => vec![short::request(&mut self.random)],
             Sessions::Recorded(trace) => {
-                let start = self.starts.pop().expect("a trace has sessions");
+                let start = self
+                    .starts
+                    .pop()
+                    .expect("a trace should have at least one session");
                 replay_salt = (self.passes - 1) << PASS_SALT_SHIFT | start.copy;
                 trace.session(start.session)
             }

@@ -222,7 +222,7 @@ impl Traffic {
                 .iter()
                 .map(|request| request.tenant)
                 .collect(),
-            (key, _) => vec![key.unwrap_or(0)],
+            (tenant, _) => vec![tenant.unwrap_or(0)],
         }
     }
 

@@ -130,23 +130,23 @@ impl World {
 
     /// Returns the replica IDs whose announcements may reach `observer` late, because they belong to permanently slow
     /// gateways.
-    pub(super) fn late_writers(&self, observer: ReplicaId) -> BTreeSet<ReplicaId> {
-        let mut late = BTreeSet::new();
-        for (writer, slot, node) in self.nodes() {
-            let is_slow = matches!(self.plan.defect(writer), Some(Defect::Slow { .. }));
+    pub(super) fn slow_peers(&self, observer: ReplicaId) -> BTreeSet<ReplicaId> {
+        let mut slow_peers = BTreeSet::new();
+        for (peer_index, slot, node) in self.nodes() {
+            let is_slow = matches!(self.plan.defect(peer_index), Some(Defect::Slow { .. }));
             if !is_slow || node.replica_id() == observer {
                 continue;
             }
-            late.insert(node.replica_id());
+            slow_peers.insert(node.replica_id());
 
             // Include the gateway's previous replica ID, unless a clone is still using it.
             if let Some(previous) = slot.ended
                 && !self.replica_ids.contains(&Some(previous))
             {
-                late.insert(previous);
+                slow_peers.insert(previous);
             }
         }
-        late
+        slow_peers
     }
 
     /// Compares the peer loads known to a healthy gateway with the loads that its peers announced. Describes the
@@ -155,12 +155,15 @@ impl World {
     /// Loads from stopped or unreachable peers must have been dropped. Loads from slow peers are ignored.
     fn load_mismatch(&self, slot: &Slot, node: &Node) -> String {
         let mut expected: PeerLoads<'_> = BTreeMap::new();
-        let late = self.late_writers(node.replica_id());
-        for (writer, peer_slot, peer) in self.nodes() {
+        let slow_peers = self.slow_peers(node.replica_id());
+        for (peer_index, peer_slot, peer) in self.nodes() {
             if peer.replica_id() == node.replica_id() {
                 continue;
             }
-            if matches!(self.plan.defect(writer), None | Some(Defect::Clock { .. })) {
+            if matches!(
+                self.plan.defect(peer_index),
+                None | Some(Defect::Clock { .. })
+            ) {
                 let loads = peer_slot
                     .own_loads
                     .iter()
@@ -170,7 +173,7 @@ impl World {
         }
 
         let seen = slot.peer_loads.iter().filter(|((replica_id, _), load)| {
-            **load != Load::default() && !late.contains(replica_id)
+            **load != Load::default() && !slow_peers.contains(replica_id)
         });
         let seen: BTreeMap<_, _> = seen
             .map(|((replica_id, worker), load)| ((*replica_id, worker), *load))
@@ -182,7 +185,7 @@ impl World {
         let unexpected = self.describe_unmatched_loads(&seen, &expected);
         let missing = self.describe_unmatched_loads(&expected, &seen);
         format!(
-            "{} has the loads {unexpected:?}, but {missing:?} were written",
+            "{} has the loads {unexpected:?}, but its peers announced {missing:?}",
             slot.name
         )
     }

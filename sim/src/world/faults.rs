@@ -117,7 +117,7 @@ impl World {
     /// Applies a fault or an operator action that targets workers.
     #[expect(
         clippy::wildcard_enum_match_arm,
-        reason = "`fault` handles the other faults"
+        reason = "`inject_fault` handles the other faults"
     )]
     fn inject_worker_fault(&mut self, fault: Fault) {
         match fault {

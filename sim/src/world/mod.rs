@@ -317,7 +317,8 @@ impl World {
 
     /// Adds a gateway's machine, and schedules its start and its periodic events.
     fn add_slot(&mut self, index: usize) {
-        let name = GatewayName::new(&format!("gw-{index}")).expect("a valid name");
+        let name =
+            GatewayName::new(&format!("gw-{index}")).expect("the gateway name should be valid");
         let offset_ms = self.plan.offsets_ms.get(index).copied().unwrap_or(0);
         let drift_ppm = self.plan.drifts_ppm.get(index).copied().unwrap_or(0);
         self.slots

@@ -84,7 +84,10 @@ impl OpenSessions {
             session.worker = self.random.index(self.workers);
         }
 
-        let turn = session.turns.next().expect("a session has a turn");
+        let turn = session
+            .turns
+            .next()
+            .expect("an open session should have a remaining turn");
         let depth = (turn.prompt_tokens + turn.output_tokens) / BLOCK_TOKENS;
         let hash = |id: &u64| BlockHash(xxh3_64_with_seed(&id.to_le_bytes(), self.seed));
         let chain = turn.blocks[..depth as usize].iter().map(hash).collect();

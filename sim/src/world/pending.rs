@@ -49,7 +49,8 @@ impl World {
         if is_oversized && random.chance(BURST_CHANCE / self.plan.nodes as f64) {
             // These workers are deliberately unconfigured: a gateway may announce workers unknown to its peers.
             for index in 0..BURST_WORKERS {
-                let worker = WorkerId::new(&format!("burst-{index}"), 0).expect("a valid name");
+                let worker = WorkerId::new(&format!("burst-{index}"), 0)
+                    .expect("the worker name should be valid");
                 let set =
                     draw_pending_set(random, sets.get(&worker), hashes_max / 2..hashes_max + 1);
                 sets.insert(worker, set);
@@ -118,9 +119,9 @@ impl World {
     }
 
     /// Checks that a gateway dropped a peer's pending prompts after losing contact with that peer.
-    pub(super) fn check_withdrawn(&mut self, slot: usize, lost: ReplicaId) {
+    pub(super) fn check_withdrawn(&mut self, slot: usize, lost_peer: ReplicaId) {
         let slot = &self.slots[slot];
-        if slot.peer_pending.peers().any(|peer| peer == lost) {
+        if slot.peer_pending.peers().any(|peer| peer == lost_peer) {
             let message = format!("{} keeps the pending prompts of a lost peer", slot.name);
             self.report_violation("withdrawal", message);
         }
@@ -151,19 +152,22 @@ impl World {
             .peers()
             .map(|peer| (peer, &empty))
             .collect();
-        for (writer, peer_slot, node) in self
+        for (peer_index, peer_slot, node) in self
             .nodes()
             .filter(|(_, _, peer)| peer.replica_id() != local_id)
         {
-            if matches!(self.plan.defect(writer), None | Some(Defect::Clock { .. })) {
+            if matches!(
+                self.plan.defect(peer_index),
+                None | Some(Defect::Clock { .. })
+            ) {
                 expected.insert(node.replica_id(), &peer_slot.own_pending);
             }
         }
 
         // Slow peers are exempt, because their announcements may still be on the way.
-        let late = self.late_writers(local_id);
-        let mut mismatches = expected.into_iter().filter(|(peer, written)| {
-            !late.contains(peer) && !slot.peer_pending.is_current(*peer, written)
+        let slow_peers = self.slow_peers(local_id);
+        let mut mismatches = expected.into_iter().filter(|(peer, announced)| {
+            !slow_peers.contains(peer) && !slot.peer_pending.is_current(*peer, announced)
         });
         mismatches.next().map_or_else(String::new, |(peer, _)| {
             format!(

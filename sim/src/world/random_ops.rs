@@ -180,6 +180,9 @@ impl RandomOps {
 
 /// Returns a keyspace that hashes a model's prompts in 256-byte blocks.
 fn byte_keyspace(model: &str) -> Arc<Keyspace> {
-    let model = ModelName::new(model).expect("a valid name");
-    Arc::new(Keyspace::new(model, Unit::Bytes, 256, HashKeyId(0)).expect("a valid block size"))
+    let model = ModelName::new(model).expect("the model name should be valid");
+    Arc::new(
+        Keyspace::new(model, Unit::Bytes, 256, HashKeyId(0))
+            .expect("the block size should be valid"),
+    )
 }

@@ -208,9 +208,9 @@ impl World {
             return;
         };
 
-        let has_unique_ops = node.vector().replica_ids().any(|(writer, seq)| {
+        let has_unique_ops = node.vector().replica_ids().any(|(origin_id, seq)| {
             let mut healthy = self.nodes().filter(|(index, ..)| self.is_healthy(*index));
-            healthy.all(|(_, _, other)| other.vector().seq(writer) < seq)
+            healthy.all(|(_, _, other)| other.vector().seq(origin_id) < seq)
         });
         if has_unique_ops {
             self.needs_slow_donor = true;

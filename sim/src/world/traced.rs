@@ -32,7 +32,7 @@ impl World {
                 let frame = self
                     .network
                     .next(*route)
-                    .expect("an event without a frame is outdated");
+                    .expect("a delivery event should have a frame unless it is outdated");
                 let kind = covey_mesh::frame_kind(&frame.bytes).unwrap_or("unreadable");
                 let text = format!(
                     "frame {kind} from {}, {} bytes",

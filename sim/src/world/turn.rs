@@ -170,8 +170,8 @@ impl World {
         ));
 
         // Change the replica ID last, because the outputs above belong to the old ID.
-        if let Some((why, after_ms)) = new_replica_id {
-            self.adopt_replica_id(slot_index, replica_id, why, after_ms);
+        if let Some((reason, after_ms)) = new_replica_id {
+            self.adopt_replica_id(slot_index, replica_id, reason, after_ms);
         }
     }
 
@@ -217,10 +217,10 @@ impl World {
         &mut self,
         slot_index: usize,
         old: ReplicaId,
-        why: NewReplicaId,
+        reason: NewReplicaId,
         after_ms: u64,
     ) {
-        self.increment_counter(coverage_counters::for_new_replica_id(why));
+        self.increment_counter(coverage_counters::for_new_replica_id(reason));
         if self.replica_ids[slot_index] == Some(old) {
             self.change_replica_id(slot_index, after_ms);
         }

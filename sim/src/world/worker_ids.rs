@@ -52,10 +52,10 @@ impl WorkerIds {
     /// Returns the boot ID of an engine process. Boot IDs are hashed so that gateways cannot rely on their order.
     pub(super) fn boot_id(&self, worker: usize, process: u64) -> BootId {
         let hash = xxh3_64_with_seed(&(worker as u64).to_le_bytes(), self.seed ^ process);
-        BootId::new(&format!("{hash:x}")).expect("a valid boot ID")
+        BootId::new(&format!("{hash:x}")).expect("the boot ID should be valid")
     }
 }
 
 fn worker_id(name: &str) -> WorkerId {
-    WorkerId::new(name, 0).expect("a valid name")
+    WorkerId::new(name, 0).expect("the worker name should be valid")
 }

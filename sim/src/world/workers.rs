@@ -64,7 +64,10 @@ impl Engine {
     }
 
     pub(super) fn boot_id(&self) -> u64 {
-        *self.boot_ids.last().expect("an engine has a boot ID")
+        *self
+            .boot_ids
+            .last()
+            .expect("an engine should have at least one boot ID")
     }
 
     /// Returns an upper bound on the number of incarnations that gateways have seen.
@@ -355,7 +358,7 @@ impl World {
             .service
             .as_ref()
             .map_or(MODEL, |service| &service.group(worker).model);
-        ModelName::new(name).expect("the plan is checked")
+        ModelName::new(name).expect("model names should have been validated with the plan")
     }
 
     /// Keeps a worker out of the fleet until it is added.

@@ -53,7 +53,7 @@ impl GatewayProcess {
         }
 
         let mut child = command.spawn()?;
-        let clock_commands = child.stdin.take().expect("standard input is piped");
+        let clock_commands = child.stdin.take().expect("standard input should be piped");
         Ok(Self {
             child,
             clock_commands,

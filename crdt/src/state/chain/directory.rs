@@ -37,7 +37,7 @@ impl Directory {
         for key in blocks.map(|(depth, hash)| key(depth, tag(hash))) {
             self.0
                 .find_entry(table_hash(key), |entry| *entry == (key, run))
-                .expect("the block is indexed")
+                .expect("the block should be in the directory")
                 .remove();
         }
     }

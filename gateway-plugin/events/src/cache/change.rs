@@ -104,12 +104,12 @@ pub(super) fn contents(blocks: &Blocks) -> Vec<LaneChange> {
 
     let mut changes = Vec::new();
     for lane in blocks.lanes() {
-        let held: Vec<NodeId> = all_nodes
+        let held_nodes: Vec<NodeId> = all_nodes
             .iter()
             .copied()
             .filter(|node| blocks.is_held(lane, *node))
             .collect();
-        let added = additions(blocks, lane, &held, |_| false);
+        let added = additions(blocks, lane, &held_nodes, |_| false);
         if !added.is_empty() {
             changes.push(LaneChange {
                 lane,

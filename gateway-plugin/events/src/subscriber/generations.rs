@@ -106,10 +106,10 @@ impl Subscriber {
     }
 
     /// Jumps to the sequence number `position`, and starts a new generation there.
-    pub(super) fn start_generation_at(&mut self, position: u64, why: GenerationReason) {
+    pub(super) fn start_generation_at(&mut self, position: u64, reason: GenerationReason) {
         self.position = position;
         self.fingerprints = Fingerprints::default();
-        self.start_generation(why);
+        self.start_generation(reason);
     }
 
     /// Starts over with an empty cache after the event stream has revealed an engine restart. `batch` is the batch from

@@ -274,9 +274,9 @@ impl Subscriber {
         }
     }
 
-    /// Proceeds without help from another gateway. What that takes depends on `why` the hand-off was requested.
-    fn continue_alone(&mut self, now: MonoTime, why: Option<GenerationReason>) {
-        match why {
+    /// Proceeds without help from another gateway. What that takes depends on the `reason` for the hand-off.
+    fn continue_alone(&mut self, now: MonoTime, reason: Option<GenerationReason>) {
+        match reason {
             // Build the initial state from the engine's replay or, failing that, from the live batches.
             None => {
                 self.request_replay(now);
@@ -299,8 +299,8 @@ impl Subscriber {
                 self.apply_buffered(now);
             }
             // The local state is intact, and only needs a higher generation.
-            Some(why) => {
-                self.start_generation(why);
+            Some(reason) => {
+                self.start_generation(reason);
                 self.resume(now);
             }
         }

@@ -165,14 +165,11 @@ impl Subscriber {
             Input::Connected => self.on_connected(now),
             Input::Disconnected => self.on_disconnected(now),
             Input::Message(batch) => self.on_message(now, *batch),
-            Input::Replayed {
-                request_id: ask,
-                batch,
-            } => self.on_replayed(now, ask, *batch),
+            Input::Replayed { request_id, batch } => self.on_replayed(now, request_id, *batch),
             Input::ReplayEnded {
-                request_id: ask,
-                outcome: how,
-            } => self.on_replay_ended(now, ask, how),
+                request_id,
+                outcome,
+            } => self.on_replay_ended(now, request_id, outcome),
             Input::Incarnation(incarnation) => self.on_incarnation(now, incarnation),
             Input::Feed(feed) => {
                 self.feed = feed;

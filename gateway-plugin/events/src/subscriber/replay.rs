@@ -156,10 +156,14 @@ impl Subscriber {
         }
     }
 
-    /// Handles one batch from the replay with this `id`. If necessary, the batch first initializes or verifies the
+    /// Handles one batch from replay `request_id`. If necessary, the batch first initializes or verifies the
     /// state.
-    pub(super) fn on_replayed(&mut self, now: MonoTime, id: u64, batch: Batch) {
-        let Some(replay) = self.replay.as_mut().filter(|replay| replay.id == id) else {
+    pub(super) fn on_replayed(&mut self, now: MonoTime, request_id: u64, batch: Batch) {
+        let Some(replay) = self
+            .replay
+            .as_mut()
+            .filter(|replay| replay.id == request_id)
+        else {
             return;
         };
         let requested_seq = replay.from;
@@ -201,20 +205,24 @@ impl Subscriber {
         self.receive(now, batch);
 
         // Look the replay up again, because the batch may have revealed a restart and triggered a new request.
-        if let Some(replay) = self.replay.as_mut().filter(|replay| replay.id == id) {
+        if let Some(replay) = self
+            .replay
+            .as_mut()
+            .filter(|replay| replay.id == request_id)
+        {
             replay.has_progress |= self.position > old_position;
         }
         self.apply_buffered(now);
     }
 
-    /// Handles the end of the replay with this `id`.
+    /// Handles the end of the replay with this `request_id`.
     ///
     /// An interrupted replay is retried immediately if it made progress. Otherwise, it is retried after a delay, until
     /// [`ATTEMPTS_MAX`] attempts have failed.
-    pub(super) fn on_replay_ended(&mut self, now: MonoTime, id: u64, outcome: ReplayEnd) {
+    pub(super) fn on_replay_ended(&mut self, now: MonoTime, request_id: u64, outcome: ReplayEnd) {
         let Some(mut replay) = self
             .replay
-            .take_if(|replay| replay.id == id && !replay.awaits_retry)
+            .take_if(|replay| replay.id == request_id && !replay.awaits_retry)
         else {
             return;
         };

@@ -157,7 +157,7 @@ async fn query_all_gateways<T: DeserializeOwned>(
     gateway: &Arc<Gateway>,
     query: PeerQuery,
 ) -> (Vec<T>, Vec<String>) {
-    let query = serde_json::to_vec(&query).expect("plain data");
+    let query = serde_json::to_vec(&query).expect("plain data should serialize to JSON");
     let (local, peers) = tokio::join!(run_query(gateway, &query), gateway.mesh().ask(&query));
 
     let mut results = serde_json::from_slice::<Vec<T>>(&local).unwrap_or_default();

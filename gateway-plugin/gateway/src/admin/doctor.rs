@@ -46,7 +46,7 @@ impl DoctorReport {
         let assessment = Assessment::from_snapshot(history.latest().as_deref(), unix_ms());
         let router = gateway.router();
         let config = gateway.config();
-        let roster = router.fleet_snapshot();
+        let fleet = router.fleet_snapshot();
         let untokenized = router.untokenized().filter(|(_, count)| *count > 0);
         let warnings = config.warnings().into_iter();
 
@@ -56,9 +56,9 @@ impl DoctorReport {
             warnings: warnings
                 .chain(gateway.lifecycle.refused_workers())
                 .collect(),
-            models_without_workers: models_without_workers(&config, roster.models()),
+            models_without_workers: models_without_workers(&config, fleet.models()),
             models: PoolDetails::list(router),
-            checks: roster
+            checks: fleet
                 .models()
                 .pools()
                 .flat_map(SelfCheckView::for_pool)

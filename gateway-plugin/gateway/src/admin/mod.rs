@@ -175,8 +175,8 @@ async fn serve_plain(
 
 /// Lists this gateway's KV event subscribers.
 async fn serve_feeds(State(gateway): State<Arc<Gateway>>) -> Response {
-    let body =
-        serde_json::to_string(&gateway.covey().subscribers()).expect("plain data serializes");
+    let body = serde_json::to_string(&gateway.covey().subscribers())
+        .expect("plain data should serialize to JSON");
     ([(CONTENT_TYPE, "application/json")], body).into_response()
 }
 
@@ -184,6 +184,6 @@ async fn serve_feeds(State(gateway): State<Arc<Gateway>>) -> Response {
 async fn serve_mesh(State((gateway, history)): State<(Arc<Gateway>, Arc<History>)>) -> Response {
     let status = gateway.status().await;
     let report = MeshReport::collect(&gateway, &status, &history);
-    let body = serde_json::to_string(&report).expect("plain data serializes");
+    let body = serde_json::to_string(&report).expect("plain data should serialize to JSON");
     ([(CONTENT_TYPE, "application/json")], body).into_response()
 }

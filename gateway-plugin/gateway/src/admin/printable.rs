@@ -45,8 +45,9 @@ pub(crate) fn printable(text: &str) -> String {
 
 /// Returns a copy of `report` with every string sanitized, by round-tripping it through JSON.
 pub(crate) fn printable_report<T: Serialize + DeserializeOwned>(report: &T) -> T {
-    let json = serde_json::to_value(report).expect("plain data serializes");
-    serde_json::from_value(printable_json(json)).expect("the types of all fields are unchanged")
+    let json = serde_json::to_value(report).expect("plain data should serialize to JSON");
+    serde_json::from_value(printable_json(json))
+        .expect("replacing characters should not change any field's type")
 }
 
 fn printable_json(value: Value) -> Value {
@@ -63,7 +64,7 @@ fn printable_json(value: Value) -> Value {
 
 /// Returns the report as one line of JSON in which unprintable characters are escaped.
 pub(crate) fn json_line(report: &impl Serialize) -> String {
-    let json = serde_json::to_string(report).expect("plain data serializes");
+    let json = serde_json::to_string(report).expect("plain data should serialize to JSON");
 
     let mut out = String::with_capacity(json.len() + 1);
     for c in json.chars() {

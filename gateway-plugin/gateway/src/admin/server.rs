@@ -32,16 +32,16 @@ pub(crate) async fn serve(
     router: Router,
     stopped: watch::Receiver<bool>,
 ) {
-    let serve = |stream, slot| serve_connection(stream, slot, router.clone(), stopped.clone());
+    let serve = |stream, permit| serve_connection(stream, permit, router.clone(), stopped.clone());
     accept(listener, budget, stopped.clone(), serve).await;
 }
 
 /// Serves HTTP/1 on one connection until it closes. On shutdown, the current request is allowed to finish.
 ///
-/// `slot` is the connection's entry in the budget.
+/// `permit` is the connection's entry in the budget.
 async fn serve_connection(
     stream: TcpStream,
-    slot: Arc<ConnectionPermit>,
+    permit: Arc<ConnectionPermit>,
     router: Router,
     mut stopped: watch::Receiver<bool>,
 ) {
@@ -52,7 +52,7 @@ async fn serve_connection(
         .map_or(0, |peer| xxh3_64(peer.ip().to_string().as_bytes()));
     let service = service_fn(move |request: axum::http::Request<hyper::body::Incoming>| {
         // After a valid request, the connection counts toward its IP address's part of the budget.
-        slot.protect(peer);
+        permit.protect(peer);
         router.clone().call(request)
     });
 

@@ -41,6 +41,6 @@ fn inject(fault: fn(&mut Node)) -> MethodRouter<Mesh> {
 }
 
 fn stall(_: &mut Node) {
-    warn!("a test hook stalls the mesh thread");
+    warn!("a test hook is stalling the mesh thread");
     std::thread::sleep(STALL);
 }

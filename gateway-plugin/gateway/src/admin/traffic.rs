@@ -21,7 +21,7 @@ use crate::traffic::recorders::{Message, RECORDERS_MAX};
 /// are running.
 pub(super) async fn serve_start(State(gateway): State<Arc<Gateway>>) -> Response {
     let Some(recorder) = gateway.telemetry.recorders.start() else {
-        let reason = format!("{RECORDERS_MAX} recordings are running already: stop one of them\n");
+        let reason = format!("{RECORDERS_MAX} recordings are already running: stop one of them\n");
         return (StatusCode::SERVICE_UNAVAILABLE, reason).into_response();
     };
 
@@ -30,7 +30,7 @@ pub(super) async fn serve_start(State(gateway): State<Arc<Gateway>>) -> Response
         Some((recorder.next().await?, recorder))
     });
     let lines = start.chain(rest).map(|message| {
-        let line = serde_json::to_string(&message).expect("plain data serializes");
+        let line = serde_json::to_string(&message).expect("plain data should serialize to JSON");
         Ok::<_, Infallible>(line + "\n")
     });
 

@@ -311,7 +311,7 @@ pub(super) async fn serve_add(
             (
                 StatusCode::OK,
                 format!(
-                    "{worker} is added; the other gateways use it when this one has reached it\n"
+                    "{worker} is added; the other gateways will use it once this gateway has reached it\n"
                 ),
             )
         }

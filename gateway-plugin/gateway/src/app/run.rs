@@ -269,7 +269,7 @@ impl Running {
         };
         let hint =
             if config.workers.is_empty() && gateway_config.workers.services().next().is_none() {
-                " (name them with --worker URL, or add them with `covey workers add`)"
+                " (specify them with --worker URL, or add them with `covey workers add`)"
             } else {
                 ""
             };
@@ -310,7 +310,9 @@ impl Running {
         self.gateway.telemetry.recorders.stop_all();
         self.background_tasks.shutdown().await;
         if !self.gateway.covey().leave().await {
-            warn!("leaving the mesh took too long: the other gateways detect it by a timeout");
+            warn!(
+                "leaving the mesh took too long: the other gateways will detect the shutdown by a timeout"
+            );
         }
 
         self.history.close();

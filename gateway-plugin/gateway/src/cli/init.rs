@@ -239,8 +239,9 @@ fn single_machine_instructions(start: &str, first: SocketAddr, seeds: &[Seed]) -
         shell_quote(address.to_string())
     );
 
-    let text =
-        format!("Start a gateway:\n  {start}\nStart a second one on this machine:\n  {second}\n");
+    let text = format!(
+        "Start a gateway:\n  {start}\nStart a second gateway on this machine:\n  {second}\n"
+    );
     Instructions {
         commands: vec![start.to_owned(), second],
         text,
@@ -262,7 +263,7 @@ fn multi_host_instructions(start: &str, seeds: &[Seed]) -> Instructions {
     commands.dedup();
 
     let text = format!(
-        "Copy them to each host, preserving permissions (scp -p). Then start one gateway per host, using that host's IP address:\n  {}\n\
+        "Copy these files to each host, preserving permissions (scp -p). Then start one gateway per host, using that host's IP address:\n  {}\n\
          Allow UDP between these addresses. If host names are not unique, add --mesh-name NAME.\n\
          Only clients on the same host can connect. For others, add --listen {PLACEHOLDER}:8080.\n",
         commands.join("\n  ")
@@ -275,7 +276,7 @@ fn random_key() -> Result<String, &'static str> {
     let mut bytes = [0_u8; 32];
     SystemRandom::new()
         .fill(&mut bytes)
-        .map_err(|_| "the operating system provides no random numbers")?;
+        .map_err(|_| "cannot get random numbers from the operating system")?;
     Ok(bytes.map(|byte| format!("{byte:02x}")).concat() + "\n")
 }
 

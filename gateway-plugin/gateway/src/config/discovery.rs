@@ -191,7 +191,7 @@ impl WorkerList {
         if self.static_workers.is_empty() && self.services.is_empty() && !current.workers.is_empty()
         {
             // The file may only look empty because it is being rewritten.
-            let problem = "a reload cannot remove all of them; drain them, or restart the gateway";
+            let problem = "a reload cannot remove all workers; drain them, or restart the gateway";
             return Err(ConfigError::new("workers", problem));
         }
 
@@ -245,7 +245,9 @@ fn parse_service(worker: &WorkerSettings) -> Result<Service, ConfigError> {
 
     let url = Url::parse(&worker.url).map_err(|cause| error(&cause.to_string()))?;
     let Some(Host::Domain(name)) = url.host() else {
-        return Err(error("`discover` needs a name"));
+        return Err(error(
+            "`discover` needs a name in the URL, not an IP address",
+        ));
     };
     if url.scheme() != "http" || !["", "/v1"].contains(&url.path().trim_end_matches('/')) {
         return Err(error("with `discover`, the URL must be http://NAME:PORT"));

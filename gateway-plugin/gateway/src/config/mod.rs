@@ -369,7 +369,7 @@ fn check_values(settings: &Settings) -> Result<(), ConfigError> {
     if settings.decisions > DECISIONS_MAX {
         return Err(ConfigError::new(
             "decisions",
-            "must be at most 100000; 0 keeps none",
+            "must be at most 100000; use 0 to store no decisions",
         ));
     }
     EnvFilter::try_new(&settings.log.filter)
@@ -387,7 +387,8 @@ fn library_config(
     } = settings;
     let models = models::names("models", &settings.models)?;
     if models.is_empty() && !settings.adapters.is_empty() {
-        let problem = "their base model is missing; set `models`, or set `adapters` of a worker";
+        let problem =
+            "the adapters' base model is missing; set `models`, or set a worker's `adapters`";
         return Err(ConfigError::new("adapters", problem));
     }
 

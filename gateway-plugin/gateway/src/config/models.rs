@@ -28,10 +28,10 @@ fn name(setting: &str, name: &str) -> Result<ModelName, ConfigError> {
 }
 
 /// Parses a list of model names and removes duplicates.
-pub(super) fn names(setting: &str, given: &[String]) -> Result<Vec<ModelName>, ConfigError> {
+pub(super) fn names(setting: &str, entries: &[String]) -> Result<Vec<ModelName>, ConfigError> {
     let mut names = Vec::new();
-    for given in given {
-        let name = name(setting, given)?;
+    for entry in entries {
+        let name = name(setting, entry)?;
         if !names.contains(&name) {
             names.push(name);
         }
@@ -42,10 +42,10 @@ pub(super) fn names(setting: &str, given: &[String]) -> Result<Vec<ModelName>, C
 /// Parses a list of LoRA adapter names, none of which may also be in `models`.
 pub(super) fn adapters(
     setting: &str,
-    given: &[String],
+    entries: &[String],
     models: &[ModelName],
 ) -> Result<Vec<ModelName>, ConfigError> {
-    let adapters = names(setting, given)?;
+    let adapters = names(setting, entries)?;
 
     if let Some(name) = adapters.iter().find(|adapter| models.contains(adapter)) {
         let problem = format!(
@@ -59,21 +59,22 @@ pub(super) fn adapters(
 
 /// Parses the model aliases. An alias must not shadow a configured model or point to another alias.
 pub(super) fn aliases(
-    given: &BTreeMap<String, String>,
+    entries: &BTreeMap<String, String>,
     config: &covey::Config,
 ) -> Result<BTreeMap<String, ModelName>, ConfigError> {
     let served = configured(config);
     let mut aliases = BTreeMap::new();
 
-    for (alias, model) in given {
+    for (alias, model) in entries {
         if served.contains(&&name("aliases", alias)?) {
             let problem = format!(
                 "{alias:?} is the name of a model that the workers serve; choose another alias"
             );
             return Err(ConfigError::new("aliases", problem));
         }
-        if given.contains_key(model) {
-            let problem = format!("{alias:?} stands for the alias {model:?}; name a model");
+        if entries.contains_key(model) {
+            let problem =
+                format!("{alias:?} stands for the alias {model:?}; point it to a model instead");
             return Err(ConfigError::new("aliases", problem));
         }
         aliases.insert(alias.clone(), name("aliases", model)?);
@@ -92,10 +93,10 @@ fn configured(config: &covey::Config) -> Vec<&ModelName> {
 }
 
 pub(super) fn routing_modes(
-    given: &BTreeMap<String, String>,
+    entries: &BTreeMap<String, String>,
 ) -> Result<BTreeMap<ModelName, RoutingMode>, ConfigError> {
     let mut modes = BTreeMap::new();
-    for (model, mode) in given {
+    for (model, mode) in entries {
         let key = key("routing_mode", model)?;
         let mode = mode
             .parse()
@@ -106,9 +107,9 @@ pub(super) fn routing_modes(
 }
 
 pub(super) fn admission_control(
-    given: &BTreeMap<String, bool>,
+    entries: &BTreeMap<String, bool>,
 ) -> Result<BTreeMap<ModelName, bool>, ConfigError> {
-    given
+    entries
         .iter()
         .map(|(model, is_on)| Ok((key("admission_control", model)?, *is_on)))
         .collect()

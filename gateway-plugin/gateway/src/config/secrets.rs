@@ -32,7 +32,11 @@ pub struct Secret([u8; SHA256_OUTPUT_LEN]);
 impl Secret {
     pub(crate) fn new(text: impl AsRef<[u8]>) -> Self {
         let hash = digest(&SHA256, text.as_ref());
-        Self(hash.as_ref().try_into().expect("the length of SHA-256"))
+        Self(
+            hash.as_ref()
+                .try_into()
+                .expect("a SHA-256 digest should have 32 bytes"),
+        )
     }
 
     /// Returns whether the text is the secret.
@@ -76,11 +80,11 @@ impl ApiKey {
     /// stored responses when the secret is rotated.
     #[must_use]
     pub fn tenant(&self) -> Tenant {
-        let mut client = Tenant::new(xxh3_64(self.name.as_bytes()));
-        client.priority_min = self.priority;
-        client.is_single_tenant = self.is_only_key;
-        client.weight = self.weight;
-        client
+        let mut tenant = Tenant::new(xxh3_64(self.name.as_bytes()));
+        tenant.priority_min = self.priority;
+        tenant.is_single_tenant = self.is_only_key;
+        tenant.weight = self.weight;
+        tenant
     }
 
     /// Returns whether the tenant may use a model or adapter. Allowing an alias allows the model it points to.
@@ -184,7 +188,9 @@ pub(super) fn api_keys(entries: &[KeySettings]) -> Result<Vec<ApiKey>, ConfigErr
 
         let secret = Secret::new(read_credential("keys", &key.file)?);
         if let Some(other) = names_by_secret.insert(secret.clone(), &key.name) {
-            return Err(error(&format!("it is the same key as {other:?}")));
+            return Err(error(&format!(
+                "the file contains the same key as {other:?}"
+            )));
         }
 
         keys.push(ApiKey {
@@ -243,7 +249,7 @@ pub(super) fn admin_token(path: &Path) -> Result<Secret, ConfigError> {
 pub(super) fn authorization(setting: &str, path: &Path) -> Result<HeaderValue, ConfigError> {
     let key = read_credential(setting, path)?;
     let mut value = HeaderValue::try_from(format!("Bearer {key}"))
-        .expect("the key consists of graphic characters");
+        .expect("the key should contain only printable ASCII characters");
     value.set_sensitive(true);
     Ok(value)
 }
@@ -272,7 +278,7 @@ fn server_config(
         ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
     let builder = builder
         .with_safe_default_protocol_versions()
-        .expect("the provider supports these versions");
+        .expect("the crypto provider should support these TLS versions");
 
     let config = builder.with_no_client_auth().with_single_cert(chain, key);
     let mut config = config.map_err(|cause| {

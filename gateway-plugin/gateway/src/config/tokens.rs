@@ -13,8 +13,8 @@ use super::settings::{EngineSettings, Settings};
 
 /// Validates the `[tokens]` table and loads its tokenizers from disk.
 pub(super) fn parse(settings: &Settings) -> Result<Tokens, ConfigError> {
-    let given = &settings.tokens;
-    if given
+    let token_settings = &settings.tokens;
+    if token_settings
         .block_tokens
         .is_some_and(|size| !(1..=BLOCK_UNITS_MAX).contains(&size))
     {
@@ -22,9 +22,9 @@ pub(super) fn parse(settings: &Settings) -> Result<Tokens, ConfigError> {
         return Err(ConfigError::new("tokens.block_tokens", problem));
     }
     let mut tokens = Tokens::default();
-    tokens.block_tokens = given.block_tokens;
+    tokens.block_tokens = token_settings.block_tokens;
 
-    for (model, &chunk_tokens) in &given.attention_chunks {
+    for (model, &chunk_tokens) in &token_settings.attention_chunks {
         let setting = "tokens.attention_chunks";
         let Some(chunk_tokens) = NonZeroU32::new(chunk_tokens) else {
             let problem = "must be at least 1: the attention_chunk_size in the model's config.json";
@@ -35,10 +35,10 @@ pub(super) fn parse(settings: &Settings) -> Result<Tokens, ConfigError> {
     }
 
     let options = TokenizerOptions {
-        cache_bytes: usize::try_from(given.cache).unwrap_or(usize::MAX),
-        trust_request_template: given.trust_request_chat_template,
+        cache_bytes: usize::try_from(token_settings.cache).unwrap_or(usize::MAX),
+        trust_request_template: token_settings.trust_request_chat_template,
     };
-    for (model, path) in &given.tokenizers {
+    for (model, path) in &token_settings.tokenizers {
         let setting = "tokens.tokenizers";
         let tokenizer =
             Tokenizer::load(path, options).map_err(|error| ConfigError::new(setting, error))?;

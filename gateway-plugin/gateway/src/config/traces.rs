@@ -23,16 +23,17 @@ impl Traces {
                 "must be 0 to 1, the fraction of requests to trace",
             ));
         }
-        let Some(given) = &settings.endpoint else {
+        let Some(endpoint_text) = &settings.endpoint else {
             return Ok(None);
         };
 
         let error = |problem: &str| ConfigError::new("traces.endpoint", problem);
-        let Some(mut endpoint) = Url::parse(given).ok().filter(is_http_url) else {
-            let problem = format!("{given:?} is not a URL; for example, use http://collector:4318");
+        let Some(mut endpoint) = Url::parse(endpoint_text).ok().filter(is_http_url) else {
+            let problem =
+                format!("{endpoint_text:?} is not a URL; for example, use http://collector:4318");
             return Err(error(&problem));
         };
-        covey::internal::check_ca_bundle(given).map_err(error)?;
+        covey::internal::check_ca_bundle(endpoint_text).map_err(error)?;
         if !cfg!(feature = "otel") {
             return Err(error(
                 "this binary was built without traces; build it with --features otel",

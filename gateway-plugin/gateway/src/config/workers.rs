@@ -35,7 +35,7 @@ pub(super) fn parse(
         if workers.iter().any(|other| other.url == spec.url) {
             return Err(error(
                 &spec.id,
-                &format!("{} is listed twice; one engine is one worker", spec.url),
+                &format!("{} is listed twice; list each engine only once", spec.url),
             ));
         }
 
@@ -43,7 +43,7 @@ pub(super) fn parse(
         if !(1..=RANKS_MAX).contains(&ranks) {
             return Err(error(
                 &spec.id,
-                &format!("data_parallel must be 1 to {RANKS_MAX}, the size that the engine has"),
+                &format!("data_parallel must be 1 to {RANKS_MAX}, the engine's data-parallel size"),
             ));
         }
 
@@ -102,11 +102,12 @@ pub(super) struct ModelOverrides {
 /// Validates the settings that override what a worker reports about itself.
 pub(super) fn overrides(entry: &WorkerSettings) -> Result<ModelOverrides, ConfigError> {
     if entry.context_tokens == Some(0) {
-        let problem = "must be at least 1; without this setting, the worker reports it";
+        let problem =
+            "must be at least 1; without this setting, the worker reports its context length";
         return Err(ConfigError::new("workers.context_tokens", problem));
     }
     if entry.slots == Some(0) {
-        let problem = "must be at least 1; without this setting, it is reported or estimated";
+        let problem = "must be at least 1; without this setting, the slot count is reported by the worker or estimated";
         return Err(ConfigError::new("workers.slots", problem));
     }
 
@@ -150,7 +151,7 @@ fn source(
             topic: engines.events_topic.clone(),
         })),
         None if entry.replay.is_some() => {
-            Err(error(&worker.id, "it has `replay`, but not `events`"))
+            Err(error(&worker.id, "`replay` is set, but not `events`"))
         }
         None => Ok(None),
     }
@@ -175,7 +176,8 @@ fn event_endpoint(
 
     let base = Endpoint::parse(&text).map_err(|cause| error(&worker.id, &cause.to_string()))?;
     let Some(endpoint) = base.for_rank(worker.id.rank()) else {
-        let problem = format!("its events would be above port 65535: rank 0 is at {base}");
+        let problem =
+            format!("the KV event endpoints would be above port 65535: rank 0 is at {base}");
         return Err(error(&worker.id, &problem));
     };
     Ok(Some(endpoint))

@@ -26,7 +26,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Why a refresh produced no addresses.
 #[derive(Debug, thiserror::Error)]
 enum RefreshError {
-    #[error("it has no addresses in DNS")]
+    #[error("the name has no addresses in DNS")]
     NoRecords,
     #[error("no response within {:?}", LOOKUP_TIMEOUT)]
     Timeout,

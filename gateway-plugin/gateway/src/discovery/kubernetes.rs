@@ -55,10 +55,9 @@ pub(super) async fn watch(services: Arc<Services>, service: Service) {
         match client(services.config.load_full().kubeconfig.as_deref()).await {
             Ok(client) => break client,
             Err(error) => {
-                let why =
-                    format!("there is no access to Kubernetes (setting `kubeconfig`): {error}");
-                warn!(service.name, "{why}");
-                lookup.fail(why);
+                let reason = format!("cannot access Kubernetes (setting `kubeconfig`): {error}");
+                warn!(service.name, "{reason}");
+                lookup.fail(reason);
             }
         }
         sleep(CONFIG_RETRY_DELAY).await;

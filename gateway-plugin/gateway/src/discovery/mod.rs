@@ -60,7 +60,9 @@ async fn watch_service(services: Arc<Services>, service: Service) {
         #[cfg(feature = "kubernetes")]
         Discovery::Endpoints | Discovery::Pool => kubernetes::watch(services, service).await,
         #[cfg(not(feature = "kubernetes"))]
-        Discovery::Endpoints | Discovery::Pool => unreachable!("the configuration was checked"),
+        Discovery::Endpoints | Discovery::Pool => {
+            unreachable!("validation rejects Kubernetes discovery without the `kubernetes` feature")
+        }
     }
 }
 

@@ -146,7 +146,7 @@ impl Fault {
                 "No worker can be reached. Retry later."
             }
             Self::ModelNotFound => {
-                "The model does not exist, or this API key cannot use it. GET /v1/models lists those that it can."
+                "The model does not exist, or this API key cannot use it. GET /v1/models lists the available models."
             }
             Self::ContextLengthExceeded => "The prompt exceeds the model's maximum context length.",
             Self::FirstTokenTimeout => "The worker did not generate the first token in time.",

@@ -115,7 +115,10 @@ fn join_cookies(headers: &mut HeaderMap) {
     let cookies: Vec<&[u8]> = cookies.map(HeaderValue::as_bytes).collect();
     if cookies.len() > 1 {
         let joined = HeaderValue::from_bytes(&cookies.join(&b"; "[..]));
-        headers.insert(COOKIE, joined.expect("all parts are valid header values"));
+        headers.insert(
+            COOKIE,
+            joined.expect("joining valid header values should produce a valid one"),
+        );
     }
 }
 

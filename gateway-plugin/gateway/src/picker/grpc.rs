@@ -79,7 +79,7 @@ async fn call(frontend: Arc<Frontend>, request: Request<Incoming>) -> Response<B
 async fn check(lifecycle: Arc<Lifecycle>, request: Request<Incoming>) -> Response<Body> {
     let path = request.uri().path();
     if path != "/grpc.health.v1.Health/Check" {
-        let message = format!("this port of the picker has no method {path:.200}");
+        let message = format!("this picker port has no method {path:.200}");
         return Status::unimplemented(message).into_http();
     }
 

@@ -219,8 +219,8 @@ impl Picked {
     ) {
         // If Envoy failed over to another endpoint, move the request's load to that worker.
         if served.is_some() && served != endpoint(&self.observer.worker().spec().url) {
-            let roster = self.observer.router().fleet_snapshot();
-            let worker = roster
+            let fleet = self.observer.router().fleet_snapshot();
+            let worker = fleet
                 .workers()
                 .find(|worker| endpoint(&worker.spec().url) == served);
             match worker.and_then(|worker| self.dispatch.redirected(worker)) {

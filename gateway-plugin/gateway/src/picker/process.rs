@@ -322,7 +322,7 @@ impl Exchange {
         if let Some(mut picked) = self.picked.take() {
             picked.observer.failed(
                 Fault::FirstTokenTimeout,
-                &"it sent no token within limits.first_token_timeout",
+                &"the worker sent no token within limits.first_token_timeout",
             );
         }
         self.respond_locally(Fault::FirstTokenTimeout.response())

@@ -29,7 +29,8 @@ pub(crate) fn resolve(body: &mut Vec<u8>, aliases: &BTreeMap<String, ModelName>)
             replace_range(body, range, model.into_bytes());
         }
     } else if let Some((range, model)) = find_in_json(body, aliases) {
-        let model = serde_json::to_vec(&ModelCard::base(model).id()).expect("text serializes");
+        let model = serde_json::to_vec(&ModelCard::base(model).id())
+            .expect("a string should serialize to JSON");
         replace_range(body, range, model);
     }
 }

@@ -155,11 +155,11 @@ async fn send(
 ) -> Option<Response<String>> {
     let result = timeout(time_limit, round_trip(upstream, outgoing, engine))
         .await
-        .unwrap_or_else(|_| Err("it did not respond in time".to_owned()));
+        .unwrap_or_else(|_| Err("the worker did not respond in time".to_owned()));
 
     let reason = match &result {
         Ok(response) if response.status().is_success() => return result.ok(),
-        Ok(response) => &format!("it refused with status {}", response.status()),
+        Ok(response) => &format!("the worker refused with status {}", response.status()),
         Err(reason) => reason,
     };
     let path = outgoing.path.split('?').next().unwrap_or_default();
@@ -185,7 +185,7 @@ async fn round_trip(
     let has_refused =
         serde_json::from_slice::<Value>(&body).is_ok_and(|body| body["success"] == false);
     if head.status.is_success() && has_refused {
-        return Err("it refused, perhaps because requests are running".to_owned());
+        return Err("the worker refused, perhaps because requests are running".to_owned());
     }
 
     let mut response = Response::new(String::from_utf8_lossy(&body).into_owned());

@@ -93,7 +93,8 @@ impl AttemptError {
     fn transfer(cause: Fault) -> Self {
         Self {
             cause,
-            detail: "it did not receive the KV blocks of the prefill worker".to_owned(),
+            detail: "the decode worker did not receive the KV blocks from the prefill worker"
+                .to_owned(),
             fault: Fault::Transfer,
         }
     }
@@ -119,9 +120,11 @@ pub(super) async fn exchange(
     let started = tokio::select! {
         biased;
         started = run_until_commit(upstream, dispatch, outgoing, prefilled.as_deref_mut(), &mut observer) => started,
-        () = silence.expired() => Err(AttemptError::new(Fault::Silent, "it sent nothing and answered no probe")),
+        () = silence.expired() => {
+            Err(AttemptError::new(Fault::Silent, "the worker sent nothing and did not respond to probes"))
+        }
         () = timed_out => {
-            let detail = "it sent no token within limits.first_token_timeout";
+            let detail = "the worker sent no token within limits.first_token_timeout";
             Err(AttemptError::new(Fault::FirstTokenTimeout, detail))
         }
     };
@@ -266,9 +269,9 @@ async fn hold_until_output(
     while let Some(data) = &mut next {
         if may_refuse_after_role && !data.is_empty() {
             // Box the future, so that other requests do not pay for its size.
-            let reading = Box::pin(timeout(ROLE_TIMEOUT, read_past_role(data, &mut body)));
+            let read_output = Box::pin(timeout(ROLE_TIMEOUT, read_past_role(data, &mut body)));
             // A timeout is not an error: one of the engine's output parsers is withholding the first tokens.
-            reading.await.unwrap_or(Ok(()))?;
+            read_output.await.unwrap_or(Ok(()))?;
         }
 
         let is_last = body.is_end_stream();
@@ -290,7 +293,7 @@ async fn hold_until_output(
     if is_event_stream && !observer.finish_stream() {
         return Err(AttemptError::new(
             Fault::Broken,
-            "its stream ended without output",
+            "the worker's stream ended without output",
         ));
     }
     observer.end();
@@ -331,7 +334,7 @@ async fn complete_upgrade(
     let client = outgoing.upgrade.clone();
     let worker = head.extensions.remove::<OnUpgrade>();
     let Some((client, worker)) = client.zip(worker) else {
-        let detail = "it switched protocols without a request";
+        let detail = "the worker switched protocols without an upgrade request";
         return Err(AttemptError::new(Fault::Broken, detail));
     };
     let worker = worker

@@ -19,9 +19,9 @@ pub(crate) fn respond<B: From<String>>(
     key: Option<&Arc<ApiKey>>,
     id: Option<&str>,
 ) -> Option<Response<B>> {
-    let roster = frontend.router.fleet_snapshot();
+    let fleet = frontend.router.fleet_snapshot();
     let config = frontend.config.load();
-    let models = roster.models();
+    let models = fleet.models();
     let created = frontend.lifecycle.started_unix;
 
     let restricted_key = key.filter(|key| key.models.is_some());

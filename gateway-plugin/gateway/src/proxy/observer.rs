@@ -206,7 +206,7 @@ impl Observer {
         self.status = Some(status.as_u16());
         self.failed(
             Fault::WorkerUnauthorized,
-            &"it rejects the gateway's key (its api_key_file, or engines.api_key_file)",
+            &"the worker rejects the gateway's key (check its api_key_file, or engines.api_key_file)",
         );
     }
 

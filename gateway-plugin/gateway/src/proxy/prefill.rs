@@ -389,7 +389,9 @@ async fn send(
     };
     let result = tokio::select! {
         result = exchange => result,
-        () = silence.expired() => Err((Fault::Silent, "it sent nothing and answered no probe".to_owned())),
+        () = silence.expired() => {
+            Err((Fault::Silent, "the worker sent nothing and did not respond to probes".to_owned()))
+        }
     };
 
     match result {
@@ -473,7 +475,7 @@ fn random_room() -> u64 {
     let mut bytes = [0; 8];
     SystemRandom::new()
         .fill(&mut bytes)
-        .expect("the operating system has random numbers");
+        .expect("the operating system should provide random numbers");
     u64::from_be_bytes(bytes) >> 2
 }
 

@@ -202,7 +202,7 @@ impl State {
     fn poll_keep_alive(&mut self, cx: &mut Context<'_>) -> Poll<Bytes> {
         debug_assert!(
             self.buffered.is_empty(),
-            "the client has all that the meter has read"
+            "buffered output should be sent to the client before a keep-alive"
         );
         let (Some(timer), Some(meter)) = (&mut self.keep_alive, self.observer.meter()) else {
             return Poll::Pending;
@@ -269,13 +269,16 @@ impl State {
         {
             timer.as_mut().reset(deadline.into());
             if timer.as_mut().poll(cx).is_ready() {
-                let detail = "it sent no token within limits.inter_token_timeout";
+                let detail = "the worker sent no token within limits.inter_token_timeout";
                 return Poll::Ready((Fault::InterTokenTimeout, detail));
             }
         }
 
         ready!(self.silence.poll_expired(cx));
-        Poll::Ready((Fault::Silent, "it sent nothing and answered no probe"))
+        Poll::Ready((
+            Fault::Silent,
+            "the worker sent nothing and did not respond to probes",
+        ))
     }
 
     /// Buffers whatever the worker has sent, until the memory budget is exhausted.

@@ -222,10 +222,10 @@ fn allows_model(key: &ApiKey, context: &RequestContext, request: &Request) -> bo
         return true;
     }
 
-    let roster = context.frontend.router.fleet_snapshot();
+    let fleet = context.frontend.router.fleet_snapshot();
     let config = context.frontend.config.load();
     let requested = request.model.as_deref();
-    let resolved = roster.models().find(requested);
+    let resolved = fleet.models().find(requested);
 
     let allows = |id: &str| key.allows_model(id, &config.aliases);
     requested.is_some_and(allows) || resolved.is_some_and(|model| allows(&model.card().id()))
@@ -233,11 +233,11 @@ fn allows_model(key: &ApiKey, context: &RequestContext, request: &Request) -> bo
 
 /// Returns the engine type to assume when checking cache salt support, or `None` if the model has no workers.
 fn engine(router: &Router, request: &Request) -> Option<&'static covey_router::engine::EngineKind> {
-    let roster = router.fleet_snapshot();
-    let model = roster.models().find(request.model.as_deref())?;
+    let fleet = router.fleet_snapshot();
+    let model = fleet.models().find(request.model.as_deref())?;
 
     // Any worker in a mixed pool could get the request, so assume the worst: an engine that ignores the salt.
-    let mut kinds = roster
+    let mut kinds = fleet
         .resolve(model.workers())
         .map(|worker| worker.description().engine);
     let unsalted = kinds.find(|kind| !kind.reads_cache_salt);

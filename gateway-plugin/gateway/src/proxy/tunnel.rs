@@ -122,7 +122,7 @@ async fn copy_observed(
             }
             len = worker.read(&mut buffer[..read_limit]) => len?,
             () = silence.expired() => {
-                observer.failed(Fault::Silent, &"it sent nothing and answered no probe");
+                observer.failed(Fault::Silent, &"the worker sent nothing and did not respond to probes");
                 0
             }
         };

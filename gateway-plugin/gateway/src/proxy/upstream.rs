@@ -162,7 +162,7 @@ fn host(uri: &Uri) -> HeaderValue {
         Some(port) => HeaderValue::try_from(format!("{host}:{port}")),
         None => HeaderValue::from_str(host),
     };
-    value.expect("the host of a URI is a valid header value")
+    value.expect("a URI's host should be a valid header value")
 }
 
 fn tcp_connector(connect_timeout: Duration) -> HttpConnector {

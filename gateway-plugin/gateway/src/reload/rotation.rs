@@ -108,7 +108,7 @@ impl Rotation {
             let fingerprints = self.fingerprints();
             info!(
                 fingerprints,
-                "the mesh secrets have changed; the first one is presented"
+                "the mesh secrets have changed; the first secret is presented to peers"
             );
         }
     }

@@ -128,7 +128,8 @@ pub struct Latency {
 
 impl Latency {
     pub(super) fn new(bounds: impl IntoIterator<Item = f64>) -> Self {
-        let microseconds = hdrhistogram::Histogram::new(3).expect("three digits are allowed");
+        let microseconds = hdrhistogram::Histogram::new(3)
+            .expect("the histogram should support three significant digits");
         Self {
             seconds: Histogram::new(bounds),
             microseconds: Mutex::new(microseconds),

@@ -112,8 +112,8 @@ impl RequestRecord {
 
     /// Records the parsed request: its model, its SLO and the pool whose statistics it counts toward.
     pub(crate) fn on_parsed(&self, router: &Router, request: &Request) {
-        let roster = router.fleet_snapshot();
-        let models = roster.models();
+        let fleet = router.fleet_snapshot();
+        let models = fleet.models();
         let card = models
             .find(request.model.as_deref())
             .map(|model| model.card());

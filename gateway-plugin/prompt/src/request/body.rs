@@ -170,8 +170,8 @@ impl<'a> Body<'a> {
 
     /// Returns how many sequences the engine generates for a batch of `prompts` prompts.
     pub(super) fn sequences(&self, prompts: usize) -> u32 {
-        let [native] = self.sampling(["n"]);
-        let counts = [self.n, self.best_of, native].into_iter();
+        let [native_n] = self.sampling(["n"]);
+        let counts = [self.n, self.best_of, native_n].into_iter();
         let samples = counts.filter_map(Json::number).fold(1.0, f64::max);
         ((samples * prompts as f64) as u32).clamp(1, SEQUENCES_MAX)
     }

@@ -161,14 +161,14 @@ impl Completion {
     /// Returns the items as a JSON array, up to the first invalid one, and whether all items were valid.
     pub(super) fn items(&self) -> (Vec<u8>, bool) {
         let mut items: Vec<Value> = self.items.iter().map_while(Item::merged).collect();
-        let has_all = items.len() == self.items.len();
+        let has_all_items = items.len() == self.items.len();
 
         // The last item may be unfinished. Unfinished text is a prefix of the finished text, but other items are not.
-        if has_all && !self.is_whole() {
+        if has_all_items && !self.is_whole() {
             items.pop_if(|item| item["type"] != "text" && item["type"] != "message");
         }
 
-        (Value::Array(items).to_string().into_bytes(), has_all)
+        (Value::Array(items).to_string().into_bytes(), has_all_items)
     }
 
     /// Ignores all further output. Call this when part of the response cannot be parsed.

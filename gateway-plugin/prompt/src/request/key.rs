@@ -39,7 +39,7 @@ impl RequestKey {
         assert_eq!(
             keyspace.unit,
             Unit::Bytes,
-            "text belongs to a byte keyspace"
+            "text should be hashed in a byte keyspace"
         );
 
         let mut hasher = BlockHasher::new(keyspace, key, salt);
@@ -63,7 +63,7 @@ impl RequestKey {
         assert_eq!(
             keyspace.unit,
             Unit::Tokens,
-            "token ids belong to a token keyspace"
+            "token IDs should be hashed in a token keyspace"
         );
 
         let mut hasher = scope.hasher(keyspace, key);

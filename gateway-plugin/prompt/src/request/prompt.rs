@@ -50,7 +50,7 @@ impl PromptFormat {
     /// Creates the format of a model whose prompts are compared by their text.
     pub fn text(model: ModelName, block_bytes: u32, hash_key: HashKey) -> Self {
         let keyspace = Keyspace::new(model, Unit::Bytes, block_bytes, hash_key.id());
-        let text_keyspace = Arc::new(keyspace.expect("the block size was checked"));
+        let text_keyspace = Arc::new(keyspace.expect("the block size should have been validated"));
         Self {
             hash_key,
             text_keyspace,

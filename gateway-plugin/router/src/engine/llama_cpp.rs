@@ -26,7 +26,7 @@ pub static LLAMA_CPP: EngineKind = EngineKind {
     boot_id_header: Some("process-start-time-unix"),
     advice: Advice {
         metrics: "start llama-server with --metrics",
-        cached_tokens: "llama-server reports them in `timings`, which a proxy may have removed",
+        cached_tokens: "llama-server reports cached tokens in `timings`, which a proxy may have removed",
         caveat: None,
     },
     ..EngineKind::DEFAULT

@@ -135,8 +135,8 @@ impl Metrics {
 
         for rank in self.by_rank.values_mut() {
             if let Some(tokens) = rank.longest_requests_tokens {
-                let by_blocks = rank.capacity_tokens.unwrap_or_default() / ranks;
-                rank.capacity_tokens = Some(usable_tokens(by_blocks, tokens));
+                let tokens_per_rank = rank.capacity_tokens.unwrap_or_default() / ranks;
+                rank.capacity_tokens = Some(usable_tokens(tokens_per_rank, tokens));
             }
         }
     }
@@ -177,7 +177,10 @@ impl Metrics {
 
         // All processes of a rank run the same requests, and each may report them, so count only the lowest-numbered
         // process. That is not always 0: with data-parallel attention, `tp_rank` counts across all ranks.
-        if values.process.is_none_or(|counted| process < counted) {
+        if values
+            .process
+            .is_none_or(|counted_process| process < counted_process)
+        {
             values.process = Some(process);
             values.requests = None;
         }
@@ -320,11 +323,11 @@ impl Metrics {
 
     /// Returns whether `rank` falls back to the engine-wide cache size, because no reported size has a rank label.
     pub fn lacks_rank_capacity(&self, rank: Option<u16>) -> bool {
-        let with_size = self
+        let ranks_with_capacity = self
             .by_rank
             .iter()
             .filter(|(_, values)| values.capacity_tokens.is_some());
-        rank.is_some() && with_size.map(|(rank, _)| *rank).eq([None])
+        rank.is_some() && ranks_with_capacity.map(|(rank, _)| *rank).eq([None])
     }
 }
 

@@ -106,9 +106,9 @@ impl EngineKind {
         },
         advice: Advice {
             metrics: "enable the engine's metrics",
-            cached_tokens: "nothing was cached, or its usage lacks prompt_tokens_details.cached_tokens",
+            cached_tokens: "nothing was cached, or the engine's usage report lacks prompt_tokens_details.cached_tokens",
             caveat: Some(
-                "requests follow their prompts, but Covey cannot tell whether it has a prefix cache",
+                "requests are routed by prefix, but Covey cannot tell whether the engine has a prefix cache",
             ),
         },
     };

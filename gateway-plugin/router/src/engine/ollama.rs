@@ -19,7 +19,7 @@ pub static OLLAMA: EngineKind = EngineKind {
     }],
     advice: Advice {
         metrics: "Ollama has no metrics",
-        cached_tokens: "Ollama does not report them, so predictions cannot be checked",
+        cached_tokens: "Ollama does not report cached tokens, so predictions cannot be checked",
         caveat: Some(
             "Ollama keeps one conversation for each parallel request, and by default has one: raise \
              OLLAMA_NUM_PARALLEL, and give the worker that number as `slots`",

@@ -55,7 +55,10 @@ impl Pending {
     /// Increments the reference count of `hash` at `worker`.
     fn add(&mut self, hash: BlockHash, worker: WorkerNo) {
         let workers = self.workers.entry(hash).or_default();
-        match workers.iter_mut().find(|(known, _)| *known == worker) {
+        match workers
+            .iter_mut()
+            .find(|(listed_worker, _)| *listed_worker == worker)
+        {
             Some((_, gateways)) => *gateways += 1,
             None => workers.push((worker, 1)),
         }
@@ -63,9 +66,12 @@ impl Pending {
 
     /// Decrements the reference count of `hash` at `worker`, and drops entries that reach zero.
     fn remove(&mut self, hash: BlockHash, worker: WorkerNo) {
-        let workers = self.workers.get_mut(&hash).expect("the hash was added");
-        workers.retain(|(known, gateways)| {
-            if *known == worker {
+        let workers = self
+            .workers
+            .get_mut(&hash)
+            .expect("a hash should be added before it is removed");
+        workers.retain(|(listed_worker, gateways)| {
+            if *listed_worker == worker {
                 *gateways -= 1;
             }
             *gateways > 0

@@ -243,7 +243,7 @@ impl IndexWriter {
     pub fn pending(&mut self, replica_id: ReplicaId, worker: &WorkerId, hashes: PendingHashes) {
         assert!(
             hashes.is_sorted_by(|hash, next| hash < next),
-            "a sorted set"
+            "the hashes should be sorted and unique"
         );
         self.new_ops.push(Op::Pending {
             replica_id,

@@ -71,7 +71,8 @@ impl Run {
 
     /// Records that the worker in `seat` now has the first `after` blocks of this run, instead of the first `before`.
     pub(super) fn set_reach(&mut self, space: SpaceNo, seat: Seat, before: u32, after: u32) {
-        let word = u16::try_from(seat.0 / 64).expect("workers are bounded");
+        let word = u16::try_from(seat.0 / 64)
+            .expect("the worker limit should keep the word index within a u16");
         let bit = 1 << (seat.0 % 64);
 
         if let Ok(index) = self.find_reach(space, before as u16, word) {
@@ -156,7 +157,7 @@ impl Runs {
     pub(super) fn get_mut(&mut self, id: RunId) -> &mut Run {
         self.runs[id.0 as usize]
             .as_mut()
-            .expect("only a stored run changes")
+            .expect("the run should be stored before it is modified")
     }
 
     /// Adds a run that begins at depth `start`, or replaces the hashes of an existing run whose length changed.
@@ -190,10 +191,10 @@ impl Runs {
     pub(super) fn free(&mut self, id: RunId) {
         let run = self.runs[id.0 as usize]
             .take()
-            .expect("a run is freed once");
+            .expect("a run should be freed only once");
         self.heads
             .find_entry(mix(run.hashes[0].0), |head| head.run == id)
-            .expect("each run has a head")
+            .expect("every stored run should have an entry in `heads`")
             .remove();
     }
 

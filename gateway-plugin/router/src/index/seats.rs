@@ -30,7 +30,7 @@ impl Seats {
     /// Returns the worker in `seat`, which must be occupied.
     #[inline]
     pub(super) fn worker(&self, seat: Seat) -> WorkerNo {
-        self.by_seat[seat.0 as usize].expect("a seat with coverage is taken")
+        self.by_seat[seat.0 as usize].expect("a seat with coverage should have a worker")
     }
 
     /// Returns whether any seat differs from its worker's number.
@@ -52,7 +52,11 @@ impl Seats {
         let is_free = |seat: &u32| self.by_seat.get(*seat as usize).is_none_or(Option::is_none);
         let preferred = (worker.0 < Bits::INLINE).then_some(worker.0);
         let mut candidates = preferred.into_iter().chain(0..=u32::MAX);
-        let seat = Seat(candidates.find(is_free).expect("workers are bounded"));
+        let seat = Seat(
+            candidates
+                .find(is_free)
+                .expect("the worker limit should leave a free seat"),
+        );
 
         let index = seat.0 as usize;
         if index >= self.by_seat.len() {

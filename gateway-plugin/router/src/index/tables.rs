@@ -352,7 +352,7 @@ impl Tables {
 
     fn holder_in(&self, slot: HolderSlot) -> Holder {
         let holder = self.holders.get(slot.0 as usize).copied().flatten();
-        holder.expect("only a live holder has coverage")
+        holder.expect("coverage should refer to a live holder")
     }
 
     /// Adds a holder in `slot`, and creates its keyspace entry, seat and space if they do not exist yet.
@@ -392,7 +392,8 @@ impl Tables {
             },
         );
         space.seats.insert(seat.0);
-        let space = SpaceNo(u32::try_from(space_index).expect("keyspaces are bounded"));
+        let space =
+            SpaceNo(u32::try_from(space_index).expect("the number of spaces should fit in a u32"));
 
         self.worker_entry_mut(worker).holders += 1;
         if slot >= self.holders.len() {
@@ -406,7 +407,7 @@ impl Tables {
         });
         assert!(
             previous.is_none(),
-            "a holder slot is reused only after it was freed"
+            "a holder slot should be freed before it is reused"
         );
     }
 
@@ -416,12 +417,10 @@ impl Tables {
             .holders
             .get_mut(slot)
             .and_then(Option::take)
-            .expect("a holder is freed once, after it was made");
+            .expect("the holder being removed should exist");
 
         let space = &mut self.spaces[holder.space.0 as usize];
-        let entry = space
-            .as_mut()
-            .expect("a holder's space exists as long as the holder");
+        let entry = space.as_mut().expect("a space should outlive its holders");
         let members_index = entry.members;
         entry.seats.remove(holder.seat.0);
         if entry.seats.is_empty() {
@@ -431,7 +430,7 @@ impl Tables {
 
         let entry = self.workers[holder.worker.0 as usize]
             .as_mut()
-            .expect("a holder's worker is known");
+            .expect("a holder's worker should have an entry");
         entry.holders -= 1;
         self.forget_unused(holder.worker);
     }
@@ -446,7 +445,7 @@ impl Tables {
         };
 
         let entry = self.workers[holder.worker.0 as usize].as_mut();
-        let ages = &mut entry.expect("a holder's worker is known").ages;
+        let ages = &mut entry.expect("a holder's worker should have an entry").ages;
         ages.retain(|ages| ages.members != members);
 
         if let Some(profile) = profile
@@ -485,7 +484,7 @@ impl Tables {
         let slot = &mut self.members[members_index];
         let members = slot
             .as_mut()
-            .expect("a holder's keyspace exists as long as the holder");
+            .expect("a keyspace should outlive its holders");
         Arc::make_mut(&mut members.seats).free(holder.worker);
         members.hidden.remove(holder.seat.0);
         if members.seats.is_empty() {

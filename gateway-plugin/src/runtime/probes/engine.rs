@@ -255,7 +255,7 @@ impl Engine {
         limit: Duration,
     ) -> Result<(HeaderMap, Vec<u8>), FetchError> {
         let request = self.get(path);
-        let reading = async {
+        let read_response = async {
             let mut response = request.send().await.map_err(|_| FetchError::NoResponse)?;
             if !response.status().is_success() {
                 return Err(FetchError::from_status(response.status()));
@@ -271,7 +271,7 @@ impl Engine {
             Ok((std::mem::take(response.headers_mut()), body))
         };
 
-        self.run_with_timeout(limit, reading)
+        self.run_with_timeout(limit, read_response)
             .await
             .unwrap_or(Err(FetchError::NoResponse))
     }

@@ -24,16 +24,16 @@ const FIRST_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 pub(super) async fn watch(engine: &Engine, describer: &Describer<'_>, reporter: &Reporter<'_>) {
     let router = engine.router();
     // How many consecutive results were held back because the model list could not be read.
-    let mut withheld = 0;
+    let mut withheld_checks = 0;
     let mut recorded_us = 0;
-    let mut was_owned = false;
+    let mut was_probe_owner = false;
     let mut lacks_idle_route = false;
 
     loop {
         engine.wait_until_due(Probe::Health).await;
-        if engine.is_owned() != was_owned {
+        if engine.is_owned() != was_probe_owner {
             // Only owners poll the server info, so that loop must start or stop.
-            was_owned = !was_owned;
+            was_probe_owner = !was_probe_owner;
             engine.server_info_wanted.notify_one();
         }
 
@@ -54,10 +54,10 @@ pub(super) async fn watch(engine: &Engine, describer: &Describer<'_>, reporter: 
             }
         };
         let is_prepared = !can_come_up || prepare(engine, describer, reporter).await;
-        withheld = if is_prepared { 0 } else { withheld + 1 };
+        withheld_checks = if is_prepared { 0 } else { withheld_checks + 1 };
 
         // If the model list keeps failing, give up and use the engine with its last known models.
-        if is_prepared || withheld >= FAILURES_MAX {
+        if is_prepared || withheld_checks >= FAILURES_MAX {
             recorded_us = router.clock().now_us();
             for worker in engine.ranks() {
                 router.probes().record_check(worker, check);

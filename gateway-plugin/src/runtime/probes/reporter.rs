@@ -112,7 +112,7 @@ impl<'a> Reporter<'a> {
     /// difference reveals load from clients that bypass the mesh.
     async fn read_with_totals(&self) {
         let router = self.engine.router();
-        let accounted: Vec<_> = self
+        let mesh_requests_by_rank: Vec<_> = self
             .engine
             .ranks()
             .map(|worker| (worker, router.link().mesh_load(worker).requests))
@@ -134,11 +134,11 @@ impl<'a> Reporter<'a> {
         {
             sleep(REGISTERS_SETTLE).await;
         }
-        for (worker, accounted) in accounted {
+        for (worker, mesh_requests) in mesh_requests_by_rank {
             if let Some(requests) = metrics.report(worker.spec().rank()).requests {
                 router
                     .probes()
-                    .record_total(worker, requests.all(), accounted);
+                    .record_total(worker, requests.all(), mesh_requests);
             }
         }
     }
@@ -294,8 +294,8 @@ impl<'a> Reporter<'a> {
 
         // Do not warn about a missing cache size while the server info could still supply it.
         if !history.has_warned && (capacity.is_some() || server_info.is_some()) {
-            let is_shared = configured.is_none() && metrics.lacks_rank_capacity(rank);
-            history.has_warned = warn_if_incomplete(worker, &report, capacity, is_shared);
+            let lacks_rank_capacity = configured.is_none() && metrics.lacks_rank_capacity(rank);
+            history.has_warned = warn_if_incomplete(worker, &report, capacity, lacks_rank_capacity);
         }
     }
 }
@@ -313,13 +313,13 @@ fn reported_capacity(
     }
 }
 
-/// Warns if the metrics lack a boot ID or cache size, or give one size for all ranks (`is_shared`). Returns whether a
-/// warning was logged.
+/// Warns if the metrics lack a boot ID or cache size, or give one size for all ranks (`lacks_rank_capacity`). Returns
+/// whether a warning was logged.
 fn warn_if_incomplete(
     worker: &Worker,
     report: &Report,
     capacity: Option<u64>,
-    is_shared: bool,
+    lacks_rank_capacity: bool,
 ) -> bool {
     let untracked = report.boot_id == UNTRACKED;
     if untracked || capacity.is_none() {
@@ -331,12 +331,12 @@ fn warn_if_incomplete(
         return true;
     }
 
-    if is_shared {
+    if lacks_rank_capacity {
         warn!(
             worker = %worker.id(), capacity_tokens = report.capacity_tokens,
             "the metrics contain one cache size for all ranks, which is used for each of them \
              (set engines.capacity_tokens to the cache size of one rank)"
         );
     }
-    is_shared
+    lacks_rank_capacity
 }

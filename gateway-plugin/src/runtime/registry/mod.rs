@@ -34,7 +34,7 @@ const SYNC_DELAY: Duration = Duration::from_millis(250);
 const SYNC_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 /// The error message for a worker outside the allowed networks.
-pub const NOT_ALLOWED: &str = "its addresses must be IP addresses within engines.allowed_networks; \
+pub const NOT_ALLOWED: &str = "the worker's addresses must be IP addresses within engines.allowed_networks; \
     add its network there on each gateway, or put the worker into the configuration";
 
 /// Combines the caller's configuration with the added workers, and passes the result to the router.
@@ -93,13 +93,15 @@ impl Registry {
             })
         };
         if conflicts(&self.router.config().workers, &spec) {
-            return reject("its ID or URL belongs to another worker");
+            return reject("the ID or URL belongs to another worker");
         }
         if !is_allowed(&state.configured, &spec) {
             return reject(NOT_ALLOWED);
         }
         if !labels::fits(&spec) {
-            return reject("its settings are too long for the mesh; put it into the configuration");
+            return reject(
+                "the settings are too long for the mesh; add the worker to the configuration",
+            );
         }
 
         state.added.insert(

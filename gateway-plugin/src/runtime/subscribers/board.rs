@@ -73,8 +73,8 @@ impl FeedBoard {
 
     /// Returns the status of every worker that has a KV event endpoint.
     pub(in crate::runtime) fn views(&self, router: &Router) -> Vec<SubscriberView> {
-        let roster = router.fleet_snapshot();
-        let workers = roster
+        let fleet = router.fleet_snapshot();
+        let workers = fleet
             .workers()
             .filter(|worker| worker.description().events.is_some());
         workers

@@ -50,12 +50,15 @@ impl Connection {
         Self { signals, task }
     }
 
-    /// Requests a replay starting at sequence number `from`. The results are tagged with the request ID `ask`.
-    pub(super) fn replay(endpoint: Endpoint, ask: u64, from: u64) -> Self {
+    /// Requests a replay starting at sequence number `from_seq`. The results are tagged with `request_id`.
+    pub(super) fn replay(endpoint: Endpoint, request_id: u64, from_seq: u64) -> Self {
         let (sender, signals) = mpsc::channel(MESSAGES_MAX);
         let mut task = JoinSet::new();
         task.spawn(async move {
-            let how = if replay(&endpoint, ask, from, &sender).await.is_ok() {
+            let outcome = if replay(&endpoint, request_id, from_seq, &sender)
+                .await
+                .is_ok()
+            {
                 ReplayEnd::Complete
             } else {
                 ReplayEnd::Interrupted
@@ -63,8 +66,8 @@ impl Connection {
             send(
                 &sender,
                 Input::ReplayEnded {
-                    request_id: ask,
-                    outcome: how,
+                    request_id,
+                    outcome,
                 },
             )
             .await;
@@ -116,13 +119,16 @@ async fn subscribe(source: KvEventSource, signals: mpsc::Sender<Signal>) {
         };
 
         let is_closed = error.kind() == io::ErrorKind::UnexpectedEof;
-        let why = if is_closed {
+        let reason = if is_closed {
             "the engine closed the connection".to_owned()
         } else {
             error.to_string()
         };
         let _ = signals
-            .send(Signal::Trouble(Some(format!("{}: {why}", source.events))))
+            .send(Signal::Trouble(Some(format!(
+                "{}: {reason}",
+                source.events
+            ))))
             .await;
 
         sleep(reconnect_delay(failures)).await;
@@ -153,12 +159,13 @@ fn reconnect_delay(failures: u32) -> Duration {
 /// Requests a replay and forwards its batches until the end marker, which is a message with an empty payload.
 async fn replay(
     endpoint: &Endpoint,
-    ask: u64,
-    from: u64,
+    request_id: u64,
+    from_seq: u64,
     signals: &mpsc::Sender<Signal>,
 ) -> io::Result<()> {
     // The engine expects the empty delimiter frame that a REQ socket would add.
-    let mut socket = ZmtpSocket::request(endpoint.authority(), &[b"", &from.to_be_bytes()]).await?;
+    let mut socket =
+        ZmtpSocket::request(endpoint.authority(), &[b"", &from_seq.to_be_bytes()]).await?;
 
     loop {
         let frames = socket.receive().await?;
@@ -166,14 +173,7 @@ async fn replay(
             return Ok(());
         }
         if let Some(batch) = read(&frames) {
-            send(
-                signals,
-                Input::Replayed {
-                    request_id: ask,
-                    batch,
-                },
-            )
-            .await;
+            send(signals, Input::Replayed { request_id, batch }).await;
         }
     }
 }

@@ -60,8 +60,8 @@ async fn follow_workers(
         let mut tasks = tasks.lock();
         while tasks.try_join_next().is_some() {}
 
-        let roster = context.router.fleet_snapshot();
-        let targets: BTreeMap<_, _> = roster
+        let fleet = context.router.fleet_snapshot();
+        let targets: BTreeMap<_, _> = fleet
             .workers()
             .filter_map(|worker| Some((worker.id().clone(), target(worker)?)))
             .collect();

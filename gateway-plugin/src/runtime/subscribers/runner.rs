@@ -72,7 +72,7 @@ impl Runner {
     pub(super) async fn step(&mut self) {
         let deadline = self.subscriber.next_deadline();
         let deadline = deadline.map(|at| self.started + Duration::from_micros(at.us));
-        let until = deadline.map_or(self.report_at, |at| at.min(self.report_at));
+        let wake_at = deadline.map_or(self.report_at, |at| at.min(self.report_at));
 
         let replayed = async {
             match &mut self.replay {
@@ -85,7 +85,7 @@ impl Runner {
             biased;
             signal = replayed => signal,
             signal = self.subscription.next() => signal,
-            () = sleep_until(until.into()) => Signal::Input(Input::Elapsed),
+            () = sleep_until(wake_at.into()) => Signal::Input(Input::Elapsed),
         };
 
         match signal {
@@ -104,12 +104,10 @@ impl Runner {
     pub(super) fn poll_output(&mut self) -> Option<Output> {
         let output = self.subscriber.poll_output()?;
         match output {
-            Output::RequestReplay {
-                request_id: ask,
-                from,
-            } => {
+            Output::RequestReplay { request_id, from } => {
                 let endpoint = self.source.replay.clone();
-                self.replay = endpoint.map(|endpoint| Connection::replay(endpoint, ask, from));
+                self.replay =
+                    endpoint.map(|endpoint| Connection::replay(endpoint, request_id, from));
             }
             Output::Reconnect => {
                 self.subscription = Connection::subscribe(self.source.clone());
@@ -133,8 +131,8 @@ impl Runner {
 
         let now = self.now();
         let state = self.subscriber.state();
-        let wall = SystemTime::now().duration_since(UNIX_EPOCH);
-        let wall_ms = wall.map_or(0, |since| since.as_millis() as u64);
+        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
+        let wall_ms = since_epoch.map_or(0, |since| since.as_millis() as u64);
         self.report_at =
             Instant::now() + REPORT_INTERVAL - Duration::from_millis(wall_ms % REPORT_GRID_MS);
 

@@ -321,7 +321,7 @@ impl Subscription {
         };
         self.record_state(state, report.block_tokens);
 
-        let for_node = FeedReport {
+        let feed_report = FeedReport {
             health,
             since_ms: report.state_ms,
             proven_ms: Some(report.proven_ms),
@@ -331,7 +331,7 @@ impl Subscription {
         self.context.board.set_report(&self.worker, report);
         Local::FeedReport {
             worker: self.worker.clone(),
-            report: for_node,
+            report: feed_report,
         }
     }
 
@@ -377,7 +377,7 @@ fn log_generation(worker: &WorkerId, why: GenerationReason, position: u64) {
             "events are missing after a restart or a gap: starting a new generation"
         }
         GenerationReason::Outrun | GenerationReason::Stranded => {
-            let text = "a competing feed generation was replicated: starting a higher one";
+            let text = "a competing feed generation was replicated: starting a higher generation";
             return warn!(%worker, position, why = why.name(), "{text}");
         }
     };

@@ -125,14 +125,15 @@ fn failure_counter(results: &Results, pool: &str, window: &Window) -> fn(&Counts
 /// Returns whether the pool has tenants besides `tenant`, and nearly all of their requests meet the SLO.
 pub(super) fn are_others_served(results: &Results, pool: &str, tenant: &str) -> bool {
     let other_tenants = results.tenants_in(pool).filter(|(name, _)| *name != tenant);
-    let others = Counts::sum(other_tenants.map(|(_, window)| &window.minute));
+    let other_counts = Counts::sum(other_tenants.map(|(_, window)| &window.minute));
 
-    let mut requests = others.slo_requests();
-    if others.abandoned < ABANDONED_MIN {
-        requests -= others.abandoned;
+    let mut requests = other_counts.slo_requests();
+    if other_counts.abandoned < ABANDONED_MIN {
+        requests -= other_counts.abandoned;
     }
-    others.good >= OTHER_REQUESTS_MIN
-        && fraction(others.good, requests).is_some_and(|goodput| goodput >= 1.0 - FAILURE_RATE_MIN)
+    other_counts.good >= OTHER_REQUESTS_MIN
+        && fraction(other_counts.good, requests)
+            .is_some_and(|goodput| goodput >= 1.0 - FAILURE_RATE_MIN)
 }
 
 /// Describes clients that time out. The advice depends on where their requests spend the wait.

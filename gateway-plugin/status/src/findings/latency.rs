@@ -113,7 +113,7 @@ fn overload(pool: &ModelView, slo_miss_rate: Option<f64>) -> Finding {
             format!(
                 "Overload: the KV caches cannot hold all conversations, and {waiting} requests are waiting"
             ),
-            "Or give the engines larger caches, for example in host memory.",
+            "Alternatively, give the engines larger caches, for example in host memory.",
         )
     } else if waiting <= 1 {
         (
@@ -123,7 +123,7 @@ fn overload(pool: &ModelView, slo_miss_rate: Option<f64>) -> Finding {
     } else {
         (
             format!("Overload: {waiting} requests are waiting for busy workers"),
-            "Or reduce the load, for example with per-tenant rate limits.",
+            "Alternatively, reduce the load, for example with per-tenant rate limits.",
         )
     };
 
@@ -172,7 +172,7 @@ fn slow_workers(pool: &str, slow: &[SlowWorker<'_>]) -> Option<Finding> {
             plural(count, "worker is", "workers are"),
             model_phrase(pool)
         ),
-        "Requests take longer there, although the load is no higher than on other workers.",
+        "Requests to the affected workers take longer, although the load is no higher than on other workers.",
         "Check the GPU for throttling and other processes, and check the engine settings. `covey workers drain` takes a worker out of rotation.",
     );
     Some(Finding::new(

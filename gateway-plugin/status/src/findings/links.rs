@@ -129,7 +129,7 @@ impl<'a> Links<'a> {
     /// Reports the unreachable gateways, if any, either as a partition or as individual failures.
     fn find_unreachable(&self) -> Option<Finding> {
         // Skip gateways that nobody has heard from yet, because they are still starting.
-        let (lost, mut silences_ms): (Vec<usize>, Vec<u64>) = self
+        let (unreachable, mut silences_ms): (Vec<usize>, Vec<u64>) = self
             .unreachable()
             .filter_map(|index| Some((index, self.silent_ms(index)?)))
             .unzip();
@@ -142,30 +142,30 @@ impl<'a> Links<'a> {
             let is_simultaneous = silences_ms
                 .windows(2)
                 .any(|pair| pair[1] - pair[0] <= SIMULTANEOUS_MS);
-            is_simultaneous || lost.len() >= self.reachable.len()
+            is_simultaneous || unreachable.len() >= self.reachable.len()
         } else {
-            self.is_any_running(&lost)
+            self.is_any_running(&unreachable)
         };
 
         let mut finding = if is_partition {
-            self.describe_partition(&lost)
+            self.describe_partition(&unreachable)
         } else {
-            self.describe_silent(&lost)
+            self.describe_silent(&unreachable)
         };
         // A partition can look like individual failures as it begins or heals, so both are tracked as one incident.
         "unreachable".clone_into(&mut finding.dedup_key);
         Some(finding.lasting(longest_silence_ms))
     }
 
-    /// Describes a partition between the `lost` gateways and the reachable ones.
-    fn describe_partition(&self, lost: &[usize]) -> Finding {
-        let count = lost.len();
+    /// Describes a partition between the `unreachable` gateways and the reachable ones.
+    fn describe_partition(&self, unreachable: &[usize]) -> Finding {
+        let count = unreachable.len();
         let total = count + self.reachable.len();
-        let far_side = self.names(lost);
+        let far_side = self.names(unreachable);
         let near_side = self.names(&self.reachable);
 
         // In a mesh of two, there is no third gateway to tell a crash from a partition, and a crash is more likely.
-        let text = if total == 2 && !self.is_any_running(lost) {
+        let text = if total == 2 && !self.is_any_running(unreachable) {
             Text::new(
                 format!("{far_side} cannot be reached: it has stopped, or the mesh is partitioned"),
                 "If it has stopped, requests sent to it fail. Otherwise, a conversation that changes sides may miss the cache.",
@@ -188,9 +188,9 @@ impl<'a> Links<'a> {
     }
 
     /// Describes gateways that appear to have failed individually.
-    fn describe_silent(&self, lost: &[usize]) -> Finding {
-        let names = self.names(lost);
-        let verb = plural(lost.len(), "is", "are");
+    fn describe_silent(&self, unreachable: &[usize]) -> Finding {
+        let names = self.names(unreachable);
+        let verb = plural(unreachable.len(), "is", "are");
         let text = Text::new(
             format!(
                 "{names} {verb} not responding to any gateway: the process is stalled, has stopped, or is cut off"

@@ -22,8 +22,14 @@ pub(crate) fn wrong_clocks(rows: &[GatewayView], has_fresh_report: &[bool]) -> O
         None => String::new(),
     };
     let (direction, effect) = match first.clock.as_deref() {
-        Some("ahead") => ("ahead of", "Its peers do not learn where it sends prompts"),
-        _ => ("behind", "It is slow to learn where its peers send prompts"),
+        Some("ahead") => (
+            "ahead of",
+            "Peers do not learn where this gateway sends prompts",
+        ),
+        _ => (
+            "behind",
+            "This gateway is slow to learn where its peers send prompts",
+        ),
     };
     let text = Text::new(
         format!(
@@ -67,7 +73,7 @@ pub(crate) fn lagging(reason: &str) -> Finding {
 pub(crate) fn stalled_thread(name: &str, silent_ms: u64) -> Finding {
     let text = Text::new(
         "The gateway is stalled: its mesh thread is not responding",
-        "It routes by load alone, so requests miss the cache.",
+        "The gateway routes by load alone, so requests miss the cache.",
         "Check whether the process is starved of CPU. If not, this is a bug: save the log, report it, and restart the gateway.",
     );
     Finding::new(IncidentKind::MeshThreadStalled, "", name.to_owned(), text).lasting(silent_ms)

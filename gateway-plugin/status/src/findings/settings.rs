@@ -76,7 +76,9 @@ fn unaccepted_secret(secrets: &GatewaysByValue<'_>) -> Option<Finding> {
 fn describe_drift(setting: &str, values: GatewaysByValue<'_>) -> Finding {
     let mut values: Vec<_> = values.into_iter().collect();
     values.sort_by_key(|(_, gateways)| Reverse(gateways.len()));
-    let (most_common, deviating) = values.split_first().expect("there are several values");
+    let (most_common, deviating) = values
+        .split_first()
+        .expect("a setting that differs should have several values");
 
     // For example: "gw-2 has 512; gw-0, gw-1 have 256".
     let mut clauses = Vec::new();

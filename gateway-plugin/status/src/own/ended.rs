@@ -194,17 +194,21 @@ impl Ended<'_> {
     }
 
     /// Attributes the uncached tokens to their causes. Does nothing unless the router looked the prompt up, and so
-    /// recorded its `origin`: how much of it had been seen before, and how long ago.
+    /// recorded its `miss_evidence`: how much of it had been seen before, and how long ago.
     fn count_cache_misses(&self, counts: &mut Counts, prompt_tokens: u64, cached_tokens: u64) {
         let Some(decision) = self.decision else {
             return;
         };
-        let Some(origin) = decision.miss_evidence else {
+        let Some(miss_evidence) = decision.miss_evidence else {
             return;
         };
 
-        let causes =
-            MissesByCause::attribute(origin, decision.prompt_tokens, prompt_tokens, cached_tokens);
+        let causes = MissesByCause::attribute(
+            miss_evidence,
+            decision.prompt_tokens,
+            prompt_tokens,
+            cached_tokens,
+        );
         counts.looked_up_tokens = prompt_tokens;
         counts.new_tokens = causes.new;
         counts.evicted_tokens = causes.evicted;
@@ -214,20 +218,22 @@ impl Ended<'_> {
         // Recomputing over three quarters of a conversation, apart from a shared prefix, counts as starting a new one.
         let unshared_tokens = prompt_tokens.saturating_sub(decision.shared_tokens);
         let is_mostly_recomputed = 4 * (prompt_tokens - cached_tokens) > 3 * unshared_tokens;
-        counts.conversations = u64::from(origin.is_first_turn || is_mostly_recomputed);
+        counts.conversations = u64::from(miss_evidence.is_first_turn || is_mostly_recomputed);
 
         // Only misses that the router expected count as thrashing. An unexpected miss has many possible causes, which
         // `covey doctor` tells apart.
         let is_expected_miss =
-            origin.known_tokens >= decision.prediction.claimed_tokens + THRASHED_TOKENS_MIN;
-        if is_expected_miss && origin.unused_for < BRIEF_PAUSE + self.waited {
+            miss_evidence.known_tokens >= decision.prediction.claimed_tokens + THRASHED_TOKENS_MIN;
+        if is_expected_miss && miss_evidence.unused_for < BRIEF_PAUSE + self.waited {
             counts.thrashed_tokens = causes.evicted;
         }
 
         // A prompt has an unstable prefix if over a quarter of it looked new to the cache, but repeats earlier text.
-        if let Some(repeated) = self.repeated_fraction {
+        if let Some(repeated_fraction) = self.repeated_fraction {
             counts.sampled_tokens = prompt_tokens;
-            counts.repeated_tokens = causes.new.min((repeated * prompt_tokens as f64) as u64);
+            counts.repeated_tokens = causes
+                .new
+                .min((repeated_fraction * prompt_tokens as f64) as u64);
             if 4 * counts.repeated_tokens > prompt_tokens {
                 counts.unstable_prompts = 1;
                 counts.unstable_position_sum = prompt_tokens - causes.new;

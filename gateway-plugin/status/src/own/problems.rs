@@ -96,7 +96,7 @@ pub fn warnings(router: &Router, status: &Status) -> Vec<String> {
 
     // If the gateway cannot join the mesh, give only the most specific reason.
     if let Some(cluster) = &status.refused {
-        let location = format!("the other one is {cluster:?}");
+        let location = format!("the other cluster is {cluster:?}");
         warnings.extend(warning(IncidentKind::Refused, "cluster", &location));
     } else if status.is_mesh_full {
         warnings.extend(warning(IncidentKind::MeshFull, "", &status.name));

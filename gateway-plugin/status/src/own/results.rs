@@ -140,15 +140,15 @@ impl OwnResults {
             try_append(&mut bytes, row, QUEUE_BYTES_MAX);
         }
 
-        let mut sent = Vec::new();
+        let mut sent_subjects = Vec::new();
         for (subject, counts) in self.unsent_by_priority() {
             let row = Row::Ended(subject.clone(), Box::new(counts.clone()));
             if !try_append(&mut bytes, &row, BATCH_BYTES_MAX) {
                 break;
             }
-            sent.push(subject.clone());
+            sent_subjects.push(subject.clone());
         }
-        for subject in sent {
+        for subject in sent_subjects {
             self.unsent.remove(&subject);
         }
 
@@ -182,7 +182,7 @@ impl OwnResults {
 /// Appends a row unless that would make `bytes` longer than `bytes_max`. Returns whether the row was appended.
 fn try_append(bytes: &mut Vec<u8>, row: &Row, bytes_max: usize) -> bool {
     let original_len = bytes.len();
-    rmp_serde::encode::write(bytes, row).expect("plain data serializes");
+    rmp_serde::encode::write(bytes, row).expect("a row should serialize to MessagePack");
 
     let fits = bytes.len() <= bytes_max;
     if !fits {
@@ -204,9 +204,13 @@ fn queue_rows(router: &Router) -> Vec<Row> {
     let mut rows = Vec::new();
     for pool in fleet.models().pools().filter(|pool| pool.waiting() > 0) {
         let ttft_limit_us = (config.slo_of(pool.name()).ttft_ms * 1e3) as u64;
+        let queued_at_gateway = pool.waiting() as u32;
+        let waiting_for_kv_cache = pool.waiting_for_headroom() as u32;
+
+        // Each field is a number of requests, grouped by where or why they are waiting.
         let queue = QueueView {
-            gateways: pool.waiting() as u32,
-            for_kv_cache: pool.waiting_for_headroom() as u32,
+            gateways: queued_at_gateway,
+            for_kv_cache: waiting_for_kv_cache,
             overdue: pool.waiting_since(now_us.saturating_sub(ttft_limit_us)) as u32,
             // Every gateway already knows the engines' queue lengths, so sending them would count them twice.
             engines: 0,

@@ -186,11 +186,11 @@ impl Service {
     ) -> Ended {
         let terminated = handle.termination_watcher();
         tokio::pin!(terminated);
-        let mut live = handle
+        let mut live_watcher = handle
             .with_chitchat(|chitchat| chitchat.live_nodes_watcher())
             .await;
-        let mut known = BTreeSet::new();
-        let mut introductions = INTRODUCTIONS;
+        let mut known_members = BTreeSet::new();
+        let mut introductions_left = INTRODUCTIONS;
         let mut found_unlinked_member = false;
 
         loop {
@@ -200,45 +200,45 @@ impl Service {
                     let text = ended.map_or_else(|error| error.to_string(), |()| "shut down".to_owned());
                     return Ended::Failed(text.lines().next().unwrap_or_default().to_owned());
                 }
-                changed = live.changed() => if changed.is_err() {
+                changed = live_watcher.changed() => if changed.is_err() {
                     return Ended::Failed("the live member watcher has stopped".to_owned());
                 },
-                () = self.tunnel.connected.notified(), if introductions == 0 => introductions = INTRODUCTIONS,
-                () = sleep(if introductions > 0 { INTRODUCTION_INTERVAL } else { GOSSIP_INTERVAL }) => {}
+                () = self.tunnel.connected.notified(), if introductions_left == 0 => introductions_left = INTRODUCTIONS,
+                () = sleep(if introductions_left > 0 { INTRODUCTION_INTERVAL } else { GOSSIP_INTERVAL }) => {}
             }
-            if let Some(higher) = handle
+            if let Some(generation) = handle
                 .with_chitchat(|chitchat| higher_generation(chitchat))
                 .await
             {
-                return Ended::HigherGeneration(higher);
+                return Ended::HigherGeneration(generation);
             }
 
-            let mut found = handle
-                .with_chitchat(|chitchat| self.discover(chitchat, &mut known))
+            let mut member_changes = handle
+                .with_chitchat(|chitchat| self.discover(chitchat, &mut known_members))
                 .await;
-            if self.has_unlinked_member(&found) {
-                introductions = INTRODUCTIONS;
+            if self.has_unlinked_member(&member_changes) {
+                introductions_left = INTRODUCTIONS;
                 found_unlinked_member = true;
             }
-            introductions = introductions.saturating_sub(1);
-            if introductions == 0 {
+            introductions_left = introductions_left.saturating_sub(1);
+            if introductions_left == 0 {
                 found_unlinked_member = false;
             }
 
             // A new gateway dials every member. If they all gossiped in response, one join would cost N² entries. So a
             // large mesh sends the extra rounds only after discovering a member that is not connected yet.
-            let is_urgent = found_unlinked_member || known.len() <= GROUP_PEERS;
-            if is_urgent || introductions == 0 {
-                self.introduce_peers(handle, &known, introductions > 0);
+            let is_urgent = found_unlinked_member || known_members.len() <= GROUP_PEERS;
+            if is_urgent || introductions_left == 0 {
+                self.introduce_peers(handle, &known_members, introductions_left > 0);
             }
 
-            let entries: Vec<LiveEntry> = live
+            let entries: Vec<LiveEntry> = live_watcher
                 .borrow_and_update()
                 .iter()
                 .filter_map(|(id, state)| self.entry(id, state))
                 .collect();
-            found.extend(members.update(&entries, self.now() >= settled_at));
-            for change in found {
+            member_changes.extend(members.update(&entries, self.now() >= settled_at));
+            for change in member_changes {
                 if changes.send(change).await.is_err() {
                     return Ended::ReceiverDropped;
                 }
@@ -302,15 +302,15 @@ impl Service {
         has_changes: bool,
     ) {
         let known: BTreeSet<_> = known.iter().map(|(address, _)| address).collect();
-        let (present, missing): (Vec<_>, Vec<_>) = self
+        let (known_peers, unknown_peers): (Vec<_>, Vec<_>) = self
             .tunnel
             .peers()
             .into_iter()
             .partition(|peer| known.contains(peer));
-        let peers = if missing.is_empty() && has_changes {
-            present
+        let peers = if unknown_peers.is_empty() && has_changes {
+            known_peers
         } else {
-            missing
+            unknown_peers
         };
 
         let random = random_seed(&*self.config.shared.platform) as usize;

@@ -51,7 +51,11 @@ fn payload(line: &str) -> Option<Vec<u8>> {
 }
 
 fn check(input: &[u8]) {
-    let mut cache = EngineCache::new(ModelName::new("m").expect("a name"), HashKey::ZERO, None);
+    let mut cache = EngineCache::new(
+        ModelName::new("m").expect("the model name should be valid"),
+        HashKey::ZERO,
+        None,
+    );
     for payload in split(input) {
         cache.apply(&decode(payload).events);
     }

@@ -28,7 +28,7 @@ fn check(path: &str) {
     }
 
     let decoded = percent_decode_str(path.trim_end_matches('/')).decode_utf8();
-    let decoded = decoded.expect("a forwarded path is UTF-8");
+    let decoded = decoded.expect("a forwarded path should be valid UTF-8");
     assert!(!decoded.contains(|c: char| c.is_control() || "%\\?#;".contains(c)));
 
     let mut segments = decoded.split('/');

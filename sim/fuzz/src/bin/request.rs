@@ -34,8 +34,9 @@ fn check(input: &[u8]) {
 
 /// Creates a router with one worker. Every input gets a fresh router, so that failures reproduce on their own.
 fn router() -> Arc<Router> {
-    let name = |name| ModelName::new(name).expect("a name");
-    let mut spec = WorkerSpec::parse("http://127.0.0.1:8000").expect("a URL");
+    let name = |name| ModelName::new(name).expect("the model name should be valid");
+    let mut spec =
+        WorkerSpec::parse("http://127.0.0.1:8000").expect("the worker URL should be valid");
     spec.models = vec![name("m")];
     spec.adapters = vec![name("a")];
     spec.context_tokens = Some(1_000);
@@ -44,5 +45,5 @@ fn router() -> Arc<Router> {
     // Use small blocks, so that even short inputs span several of them.
     config.mesh.block_bytes = 16;
     config.tokens.block_tokens = Some(4);
-    Router::new(config, 1, Clock::new(|| 1)).expect("valid settings")
+    Router::new(config, 1, Clock::new(|| 1)).expect("the router settings should be valid")
 }

@@ -91,8 +91,12 @@ fn events(pieces: &[&[u8]]) -> Vec<Vec<u8>> {
     let mut add = |event: &[u8]| events.push(event.to_vec());
 
     for piece in pieces {
-        parser.feed(piece, &mut add).expect("inputs are short");
+        parser
+            .feed(piece, &mut add)
+            .expect("the input should be within the parser's size limit");
     }
-    parser.finish(&mut add).expect("inputs are short");
+    parser
+        .finish(&mut add)
+        .expect("the input should be within the parser's size limit");
     events
 }

@@ -27,7 +27,9 @@ struct Model {
 
 static MODELS: LazyLock<Vec<Model>> = LazyLock::new(|| {
     let cases = token_cases();
-    let models = cases["models"].as_array().expect("a list");
+    let models = cases["models"]
+        .as_array()
+        .expect("`models` should be an array");
     models
         .iter()
         .map(|model| Model {
@@ -76,19 +78,21 @@ fn check(input: &[u8]) {
 
 /// Loads a model from the test fixtures. The loader reads files, so this writes them to a temporary directory first.
 fn load(cases: &Value, model: &Value, cache_bytes: usize) -> Tokenizer {
-    let directory = tempfile::tempdir().expect("a temporary directory");
-    let tokenizer = &cases["tokenizers"][model["tokenizer"].as_str().expect("a name")];
+    let directory = tempfile::tempdir().expect("creating a temporary directory should succeed");
+    let tokenizer = &cases["tokenizers"][model["tokenizer"]
+        .as_str()
+        .expect("the tokenizer name should be a string")];
     for (name, json) in [
         ("tokenizer.json", tokenizer),
         ("tokenizer_config.json", &model["config"]),
     ] {
         fs::write(directory.path().join(name), json.to_string())
-            .expect("the directory is writable");
+            .expect("the temporary directory should be writable");
     }
 
     let options = TokenizerOptions {
         cache_bytes,
         ..TokenizerOptions::default()
     };
-    Tokenizer::load(directory.path(), options).expect("a valid model")
+    Tokenizer::load(directory.path(), options).expect("the model's tokenizer files should be valid")
 }

@@ -15,7 +15,7 @@ const MESSAGES: &[u8] = b"\x04\x05\x04PING\x01\x02kv\x01\x01\x07\x02\0\0\0\0\0\0
 fuzz_target!(
     init: {
         let input = [&b"\xff\0\0\0\0\0\0\0\0\x7f\x03\0NULL"[..], &[0; 48], READY, MESSAGES].concat();
-        assert_eq!(read_zmtp(&input), 1, "the seed is valid");
+        assert_eq!(read_zmtp(&input), 1, "the seed input should be valid ZMTP");
         write_seeds([input]);
     },
     |input: &[u8]| with_memory_limit(MEMORY_BYTES_MAX, || _ = read_zmtp(input))

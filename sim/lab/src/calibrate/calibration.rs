@@ -44,7 +44,7 @@ impl Calibration {
 
         if prefill.error.max(decode.error) > FIT_ERROR_MAX {
             warnings.push(
-                "the fit is poor: the engine has other work, or it differs from the model"
+                "the fit is poor: the engine is serving other requests, or it does not follow the simulator's timing model"
                     .to_owned(),
             );
         }

@@ -66,7 +66,7 @@ impl Description {
             Some(tokens) => tokens,
             None => {
                 warnings.push(format!(
-                    "a context length of {CONTEXT_TOKENS_DEFAULT} is assumed: set --context-tokens"
+                    "assuming a context length of {CONTEXT_TOKENS_DEFAULT} tokens: set --context-tokens"
                 ));
                 CONTEXT_TOKENS_DEFAULT
             }
@@ -103,7 +103,7 @@ fn check_idle(metrics: &Metrics, warnings: &mut Vec<String>) -> Result<()> {
         Some(count) => warnings.push(format!(
             "the engine is busy (requests: {count}), so it will seem too slow"
         )),
-        None => warnings.push("no metrics show whether the engine is idle".to_owned()),
+        None => warnings.push("cannot tell from the metrics whether the engine is idle".to_owned()),
     }
     Ok(())
 }

@@ -67,8 +67,8 @@ impl<T: Target> Procedure<'_, T> {
         let warmup = self.request(64, 4);
         self.target.run(&[warmup]).await?;
 
-        let short = self.request(SHORT_PROMPT_TOKENS, OUTPUT_TOKENS);
-        let base_step = self.measure_step(&[short]).await?.context(
+        let short_request = self.request(SHORT_PROMPT_TOKENS, OUTPUT_TOKENS);
+        let base_step = self.measure_step(&[short_request]).await?.context(
             "the response came in fewer than 3 parts: the engine must stream tokens and support `ignore_eos`",
         )?;
 
@@ -228,8 +228,8 @@ impl<T: Target> Procedure<'_, T> {
         full_batch: &[Request],
         base_step: Sample,
     ) -> Result<Vec<Sample>> {
-        let short = [self.request(SHORT_PROMPT_TOKENS, OUTPUT_TOKENS)];
-        let mut steps_by_batch = vec![(&short[..], vec![base_step])];
+        let short_request = [self.request(SHORT_PROMPT_TOKENS, OUTPUT_TOKENS)];
+        let mut steps_by_batch = vec![(&short_request[..], vec![base_step])];
 
         let mut sizes = [8, 4, 2, 1]
             .map(|divisor| full_batch.len().div_ceil(divisor))
@@ -288,7 +288,7 @@ impl<T: Target> Procedure<'_, T> {
             };
             let timelines = self.target.run(&[decoding_request, long_request]).await?;
             let decoding = &timelines[0];
-            let long = &timelines[1];
+            let long_timeline = &timelines[1];
 
             // Discard the round if the decoding request finished, since the prompt may have been queued behind it.
             let is_still_decoding = decoding
@@ -298,7 +298,7 @@ impl<T: Target> Procedure<'_, T> {
             if is_still_decoding {
                 estimates.extend(timeline::chunk_tokens(
                     decoding,
-                    long,
+                    long_timeline,
                     prompt_tokens,
                     prefill,
                 ));

@@ -47,7 +47,7 @@ pub(super) fn describe(world: &World, trace: &Collected, arguments: &str) -> Str
         );
     }
     if omitted > 0 {
-        let _ = writeln!(text, "  and {omitted} more at the same time");
+        let _ = writeln!(text, "  and {omitted} more violations at the same time");
     }
 
     let at_s = world.now_us() as f64 / 1e6;

@@ -51,13 +51,13 @@ fn print(text: &str) {
     if let Err(error) = io::stdout().write_all(text.as_bytes())
         && error.kind() != io::ErrorKind::BrokenPipe
     {
-        hint(&format!("covey-sim: the output cannot be written: {error}"));
+        hint(&format!("covey-sim: cannot write the output: {error}"));
         std::process::exit(COULD_NOT_RUN.into());
     }
 }
 
 fn print_json(results: &impl Serialize) {
-    let json = serde_json::to_string_pretty(results).expect("results are always serializable");
+    let json = serde_json::to_string_pretty(results).expect("the results should be serializable");
     print(&(json + "\n"));
 }
 

@@ -79,7 +79,7 @@ impl Recording {
     /// Appends a snapshot, and returns whether there is space for more.
     pub(super) fn add(&mut self, snapshot: MeshSnapshot) -> bool {
         serde_json::to_writer(&mut self.json_lines, &snapshot)
-            .expect("snapshots are always serializable");
+            .expect("the snapshot should be serializable");
         self.json_lines.push(b'\n');
         self.snapshot_count += 1;
         self.last_snapshot = Some(snapshot);

@@ -25,7 +25,8 @@ impl Progress {
     /// Starts tracking `runs` runs of `run_ms` virtual milliseconds each.
     pub(super) fn new(runs: usize, run_ms: u64) -> Self {
         let template = "simulating {bar:30} {percent}%, {elapsed}, about {eta} left";
-        let style = ProgressStyle::with_template(template).expect("the template is valid");
+        let style = ProgressStyle::with_template(template)
+            .expect("the progress bar template should be valid");
 
         Self {
             bar: ProgressBar::new(runs as u64 * run_ms).with_style(style),

@@ -51,7 +51,9 @@ impl ScenarioArgs {
 
         if let Some(name) = &self.scenario {
             if has_overrides {
-                bail!("--set, --trace and --quick need a file; --save writes this scenario as one");
+                bail!(
+                    "--set, --trace and --quick need a file; use --save to write this scenario to a file"
+                );
             }
             let scenario = presets::find(name)?.scenario();
             return Ok(Selected::Checked(Box::new(scenario.into())));

@@ -58,7 +58,7 @@ fn shrink_and_print(args: &ShrinkArgs) -> Result<ExitCode> {
     let toml = to_toml(&shrunk.plan, &comment);
 
     let advice = if shrunk.is_limited {
-        "; more --runs may find a smaller plan"
+        "; increase --runs to look for a smaller plan"
     } else {
         ""
     };
@@ -83,7 +83,7 @@ fn shrink_and_print(args: &ShrinkArgs) -> Result<ExitCode> {
 /// Runs the search with a progress bar, logging each improvement. Returns `None` if the plan violates no invariant.
 fn shrink_with_progress(plan: &Plan, runs_max: u64) -> Option<Shrunk> {
     let style = ProgressStyle::with_template("{bar:30} {pos}/{len} runs, {msg}")
-        .expect("the template is valid");
+        .expect("the progress bar template should be valid");
     let bar = ProgressBar::new(runs_max).with_style(style);
 
     // If the violation is a panic, its message would otherwise be printed for every run.

@@ -152,7 +152,7 @@ fn batch(args: &SwarmArgs, seeds: Range<u64>) -> Batch {
 fn run_with_progress(args: &SwarmArgs, seeds: Range<u64>) -> Report {
     let style =
         ProgressStyle::with_template("{bar:30} {pos}/{len} seeds, {per_sec}, {eta} left {msg}")
-            .expect("the template is valid");
+            .expect("the progress bar template should be valid");
     let bar = ProgressBar::new(seeds.end - seeds.start).with_style(style);
 
     let failures = AtomicU64::new(0);

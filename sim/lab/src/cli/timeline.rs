@@ -43,7 +43,7 @@ pub(super) fn timeline(plan: &Plan, ended_ms: u64) -> String {
     }
     if let Some(first_omitted) = events.get(FAULTS_MAX) {
         let omitted = events.len() - FAULTS_MAX;
-        let note = format!("{omitted} more faults follow; --save FILE lists them all");
+        let note = format!("{omitted} more faults follow; use --save FILE to list them all");
         text += &entry(first_omitted.at_ms, &note);
     }
 

@@ -196,12 +196,8 @@ async fn fetch(http: &reqwest::Client, url: &str) -> Option<(u16, String)> {
 }
 
 fn spawn(name: &str, command: &mut Command, dir: &TempDir) -> Result<std::process::Child> {
-    spawn_with_log(command, &dir.path().join(LOG_FILE)).with_context(|| {
-        format!(
-            "{name} ({}) cannot be started",
-            command.get_program().display()
-        )
-    })
+    spawn_with_log(command, &dir.path().join(LOG_FILE))
+        .with_context(|| format!("cannot start {name} ({})", command.get_program().display()))
 }
 
 /// Spawns a process that appends its standard output and standard error to the file at `path`.

@@ -44,7 +44,7 @@ impl Mesh {
     /// # Panics
     /// If no port is free.
     pub fn member(&self, name: &str) -> String {
-        let listen = free_address().expect("a free port");
+        let listen = free_address().expect("a loopback port should be free");
         let secret = self.secret_file();
         let mut settings = format!(
             "mesh.name = '{name}'\nmesh.listen = '{listen}'\nmesh.secret_file = {secret:?}\n"

@@ -34,7 +34,10 @@ impl Reservations {
 
     /// Allocates `count` consecutive ports and returns the first, reserving a new block if necessary.
     fn take(&mut self, count: u16) -> Option<u16> {
-        assert!(count < BLOCK_PORTS, "the ports fit into a block");
+        assert!(
+            count < BLOCK_PORTS,
+            "the requested ports should fit in one port block"
+        );
 
         if self.unused.len() < count.into() {
             let (first, listener) = PORTS
@@ -71,8 +74,8 @@ fn loopback(port: u16) -> SocketAddr {
 /// Reserves a block, unless one of its ports is in use.
 fn reserve(first: u16) -> Option<TcpListener> {
     let listener = TcpListener::bind(loopback(first)).ok()?;
-    let mut others = (first + 1..first + BLOCK_PORTS).map(loopback);
-    others.all(is_free).then_some(listener)
+    let mut other_addresses = (first + 1..first + BLOCK_PORTS).map(loopback);
+    other_addresses.all(is_free).then_some(listener)
 }
 
 fn is_free(address: SocketAddr) -> bool {

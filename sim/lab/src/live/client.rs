@@ -113,7 +113,7 @@ impl fmt::Display for Failure {
         match self {
             Self::Unreachable(error) => write!(f, "no response: {error}"),
             Self::Refused { status, body } => write!(f, "status {status}: {body}"),
-            Self::Cut(error) => write!(f, "the response broke off: {error}"),
+            Self::Cut(error) => write!(f, "the response was truncated: {error}"),
             Self::Wrong(error) => write!(f, "wrong response: {error}"),
         }
     }
@@ -372,13 +372,13 @@ impl ResponseParser {
 
         if self.text != script {
             return Err(Failure::Wrong(format!(
-                "{} bytes of text differ from the script's {}",
+                "the response text ({} bytes) differs from the script ({} bytes)",
                 self.text.len(),
                 script.len()
             )));
         }
         let Some(ttft) = self.ttft else {
-            return Err(Failure::Wrong("no text".to_owned()));
+            return Err(Failure::Wrong("the response contains no text".to_owned()));
         };
 
         Ok(Reply {

@@ -308,13 +308,13 @@ fn read_conversations(file: &Path) -> Result<Workload> {
         name,
         workload,
         skipped,
-        truncated_responses: answers_cut,
+        truncated_responses,
     } = Recording::read(file, &RECORDING)?;
 
     let requests = workload.requests();
     let sessions = workload.sessions.len();
     eprintln!(
-        "{name}: {requests} requests of {sessions} conversations; {skipped} with an empty prompt skipped, {answers_cut} responses cut"
+        "{name}: {requests} requests of {sessions} conversations; {skipped} with an empty prompt skipped, {truncated_responses} responses cut"
     );
     Ok(workload)
 }

@@ -357,7 +357,7 @@ impl Fleet {
             let feed = rows
                 .into_iter()
                 .find(|feed| feed.worker == self.engines[engine].args.id)
-                .with_context(|| format!("{url} does not contain the engine"))?;
+                .with_context(|| format!("{url} does not list the engine's feed"))?;
             feeds.push((gateway, feed));
         }
         Ok(feeds)

@@ -143,18 +143,17 @@ impl Method {
     pub(super) fn program(self, options: &Options) -> Result<PathBuf> {
         match self {
             Self::VllmRouter | Self::VllmSessions => in_routers_dir("vllm-router", options)
-                .context("vllm-router is not installed; `make benchmark` installs it"),
+                .context("vllm-router is not installed; run `make benchmark` to install it"),
             Self::SglangRouter | Self::SglangSessions => in_routers_dir("sglang-router", options)
-                .context("sglang-router is not installed; `make benchmark` installs it"),
+                .context("sglang-router is not installed; run `make benchmark` to install it"),
             Self::Smg | Self::SmgSessions => {
-                on_path("smg").context("SMG is not installed; `make benchmark` installs it")
+                on_path("smg").context("SMG is not installed; run `make benchmark` to install it")
             }
-            Self::Haproxy | Self::HaproxyHash => {
-                on_path("haproxy").context("HAProxy is not installed; `make benchmark` installs it")
-            }
-            Self::StickTable => bail!("the stick table has no program"),
+            Self::Haproxy | Self::HaproxyHash => on_path("haproxy")
+                .context("HAProxy is not installed; run `make benchmark` to install it"),
+            Self::StickTable => bail!("the stick table method has no executable"),
             Self::Nginx => {
-                on_path("nginx").context("nginx is not installed; `make cpu` installs it")
+                on_path("nginx").context("nginx is not installed; run `make cpu` to install it")
             }
             Self::Covey | Self::Off | Self::One | Self::Sticky | Self::RoundRobin => {
                 covey_binary(options.covey.as_deref())
@@ -251,7 +250,8 @@ pub(super) fn on_path(name: &str) -> Option<PathBuf> {
 
 /// Returns the path of the `covey` binary: `configured` if set, and otherwise the file next to this program.
 pub(super) fn covey_binary(configured: Option<&Path>) -> Result<PathBuf> {
-    let this_program = std::env::current_exe().context("the path of this program is unknown")?;
+    let this_program =
+        std::env::current_exe().context("cannot determine the path of this executable")?;
     let covey = configured.map_or_else(|| this_program.with_file_name("covey"), Path::to_owned);
     ensure!(
         covey.is_file(),

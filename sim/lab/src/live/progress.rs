@@ -42,7 +42,7 @@ impl Progress {
             .add(ProgressBar::no_length())
             .with_message(title.to_owned());
         let style = ProgressStyle::with_template(template);
-        bar.set_style(style.expect("a valid template"));
+        bar.set_style(style.expect("the progress bar template should be valid"));
         bar.enable_steady_tick(Duration::from_millis(200));
 
         let mut last_logged = None;

@@ -190,7 +190,7 @@ async fn break_mesh(fleet: &Fleet, hook: &str) -> Result<(Duration, String)> {
     fleet.client.post(&url, ADMIN_TIMEOUT).await?;
 
     let mut replica_id = String::new();
-    let recovery_time = until("a new mesh thread", async || {
+    let recovery_time = until("a new mesh thread starts", async || {
         let Ok(page) = fleet.mesh(GATEWAY).await else {
             return false;
         };
@@ -232,7 +232,7 @@ async fn kill_subscribers(fleet: &mut Fleet, roles: &[Role]) -> Result<Duration>
     }
 
     let position_at_kill = engine_position(fleet).await?;
-    until("new KV events on all gateways", async || {
+    until("all gateways receive new KV events", async || {
         holds_on_all_gateways(fleet, |feed| feed.position > Some(position_at_kill)).await
     })
     .await?;

@@ -210,7 +210,7 @@ pub(super) fn print_json(results: &serde_json::Value) -> Result<()> {
 fn write(mut out: impl io::Write, text: &str) -> Result<()> {
     out.write_all(text.as_bytes())
         .and_then(|()| out.flush())
-        .context("results cannot be printed")
+        .context("cannot print the results")
 }
 
 /// Formats a fraction as a percentage.

@@ -64,20 +64,20 @@ pub(super) fn run(scenario: &str, trace: Option<&Path>, real: &Run) -> Result<Ru
     let comparison = compare(&scenario, &|_, _| ())?;
 
     // The scenario has only one method. Take its metrics over the whole run.
-    let whole = comparison.methods[0].mean.whole;
+    let whole_run = comparison.methods[0].mean.whole;
     let name = if trace.is_some() {
         "replayed"
     } else {
         "simulated"
     };
-    let ttft_s = whole.ttft_median_s.zip(whole.ttft_p99_s);
+    let ttft_s = whole_run.ttft_median_s.zip(whole_run.ttft_p99_s);
     let mut run = Run {
         title: name.to_owned(),
         name: name.to_owned(),
-        requests: Some(whole.requests as usize),
-        errors: Some((whole.errors + whole.unfinished) as usize),
-        cache_hit_rate: whole.cache_hit_rate,
-        followup_cache_hit_rate: whole.followup_cache_hit_rate,
+        requests: Some(whole_run.requests as usize),
+        errors: Some((whole_run.errors + whole_run.unfinished) as usize),
+        cache_hit_rate: whole_run.cache_hit_rate,
+        followup_cache_hit_rate: whole_run.followup_cache_hit_rate,
         ttft_ms: ttft_s.map(|(p50, p99)| Quantiles {
             p50: p50 * 1e3,
             p99: p99 * 1e3,

@@ -58,6 +58,6 @@ impl Report {
             include_str!("page.html"),
             Value::from(minijinja::value::Serde(context)),
         );
-        page.expect("the built-in template is valid")
+        page.expect("the built-in report template should be valid")
     }
 }

@@ -29,8 +29,9 @@ pub fn check(name: &str, outcome: Unrouted<'_>, usable_workers: usize) -> Option
         return None;
     }
 
-    let what = format!("{name} has {usable_workers} usable workers, but a request is {outcome:?}");
-    Some(Violation::new("I11", what))
+    let message =
+        format!("{name} has {usable_workers} usable workers, but a request is {outcome:?}");
+    Some(Violation::new("I11", message))
 }
 
 #[cfg(test)]

@@ -75,14 +75,16 @@ pub fn check(status: &Status, truth: &StatusTruth) -> Vec<Violation> {
     let unknown_peer = PeerTruth::default();
     for peer in &status.peers {
         let peer_truth = truth.peers.get(&peer.replica_id).unwrap_or(&unknown_peer);
-        if let Some(what) = peer_mismatch(peer, peer_truth) {
-            mismatches.push(format!("peer {}: {what}", peer.name));
+        if let Some(description) = peer_mismatch(peer, peer_truth) {
+            mismatches.push(format!("peer {}: {description}", peer.name));
         }
     }
 
     mismatches
         .into_iter()
-        .map(|what| Violation::new("I12", format!("status of {}: {what}", status.name)))
+        .map(|description| {
+            Violation::new("I12", format!("status of {}: {description}", status.name))
+        })
         .collect()
 }
 
@@ -108,7 +110,7 @@ fn local_mismatches(status: &Status, truth: &StatusTruth) -> Vec<String> {
     // Held ops were received but cannot be applied yet, so they are a subset of the unapplied ops.
     if status.ops_held > truth.unapplied {
         mismatches.push(format!(
-            "{} ops are held, but only {} are not applied",
+            "{} ops are reported as held, but only {} are unapplied",
             status.ops_held, truth.unapplied
         ));
     }
@@ -127,16 +129,16 @@ fn peer_mismatch(peer: &PeerStatus, truth: &PeerTruth) -> Option<String> {
             || peer.digest.is_some()
             || peer.vector.is_some()
             || peer.lag_ops.is_some();
-        return has_values.then(|| "values are known before the first exchange".to_owned());
+        return has_values.then(|| "peer state is reported before the first exchange".to_owned());
     }
 
     // Without a link, the node may learn from other gateways when the peer was last seen, but not the peer's state.
     if !peer.linked {
         let has_values = peer.phase.is_some();
-        return has_values.then(|| "values are known without a link".to_owned());
+        return has_values.then(|| "peer state is reported without a link".to_owned());
     }
     if !truth.may_be_linked {
-        return Some("it is reported as linked, but there is no connection".to_owned());
+        return Some("the peer is reported as linked, but there is no connection".to_owned());
     }
 
     let was_true = truth.moments.iter().any(|moment| {
@@ -146,7 +148,7 @@ fn peer_mismatch(peer: &PeerStatus, truth: &PeerTruth) -> Option<String> {
     });
     if !truth.moments.is_empty() && !was_true {
         return Some(format!(
-            "phase {:?}, digest {:?} and vector {:?} are reported; when it sent them, it had {:?}",
+            "phase {:?}, digest {:?} and vector {:?} are reported, but the peer sent them in state {:?}",
             peer.phase, peer.digest, peer.vector, truth.moments
         ));
     }
@@ -165,7 +167,9 @@ fn lag_mismatch(peer: &PeerStatus, truth: &PeerTruth) -> Option<String> {
 
     let is_current = peer.vector == Some(format_hash(current_vector));
     let is_wrong = reported > actual || (is_current && reported != actual);
-    is_wrong.then(|| format!("{reported} of its ops are reported as missing, {actual} are missing"))
+    is_wrong.then(|| {
+        format!("{reported} of the peer's ops are reported as missing, but {actual} are missing")
+    })
 }
 
 #[cfg(test)]

@@ -82,11 +82,12 @@ pub fn check(
     is_converged: bool,
     truth: &MeshTruth,
 ) -> Vec<Violation> {
-    let violation = |what| Violation::new("I12", format!("view of {}: {what}", status.name));
+    let violation =
+        |description| Violation::new("I12", format!("view of {}: {description}", status.name));
 
     // A view lists the node itself first.
     let Some((local, peers)) = view.gateways.split_first() else {
-        return vec![violation("it contains no gateway".to_owned())];
+        return vec![violation("the view contains no gateway".to_owned())];
     };
 
     let mut mismatches = local_mismatches(local, truth);
@@ -114,7 +115,7 @@ fn summary_mismatch(peer: &GatewayReport, truth: &MeshTruth) -> Option<String> {
 
     let shown = (summary.phase, &summary.digest, summary.vector);
     Some(format!(
-        "{} is shown as {shown:?}; when it sent this, it had {moments:?}",
+        "{} is shown as {shown:?}, but it sent that summary in state {moments:?}",
         peer.name
     ))
 }
@@ -158,7 +159,7 @@ fn local_mismatches(local: &GatewayReport, truth: &MeshTruth) -> Vec<String> {
     let workers = truth.workers.len() as u64;
     if replica.blocks != blocks || replica.workers != workers {
         mismatches.push(format!(
-            "it has {blocks} blocks on {workers} workers, not {} on {}",
+            "the replica has {blocks} blocks on {workers} workers, not {} on {}",
             replica.blocks, replica.workers
         ));
     }
@@ -167,7 +168,7 @@ fn local_mismatches(local: &GatewayReport, truth: &MeshTruth) -> Vec<String> {
     let sent = [0, 1, 2].map(|class| (counters.frames[class], counters.bytes[class]));
     if sent != truth.sent {
         mismatches.push(format!(
-            "it sent {:?} frames and bytes by class, not {sent:?}",
+            "the gateway sent {:?} frames and bytes by class, not {sent:?}",
             truth.sent
         ));
     }

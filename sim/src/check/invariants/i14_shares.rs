@@ -38,8 +38,8 @@ impl QueueOccupancy {
             return None;
         }
 
-        let what = format!("{name} gave a tenant more than its fair share: {self:?}");
-        Some(Violation::new("I14", what))
+        let message = format!("{name} gave a tenant more than its fair share: {self:?}");
+        Some(Violation::new("I14", message))
     }
 
     /// Checks that gateway `name` was right not to queue the request.
@@ -52,8 +52,8 @@ impl QueueOccupancy {
             return None;
         }
 
-        let what = format!("{name} rejected a tenant that is below its fair share: {queues:?}");
-        Some(Violation::new("I14", what))
+        let message = format!("{name} rejected a tenant that is below its fair share: {queues:?}");
+        Some(Violation::new("I14", message))
     }
 }
 
@@ -77,8 +77,8 @@ impl Published {
             return None;
         }
 
-        let what = format!("{name}: a rejected request changed {self:?} to {after:?}");
-        Some(Violation::new("I14", what))
+        let message = format!("{name}: a rejected request changed {self:?} to {after:?}");
+        Some(Violation::new("I14", message))
     }
 }
 

@@ -90,19 +90,23 @@ impl View {
         let wrong_for_us =
             |correct_at_us| now_us.saturating_sub(correct_at_us).min(reachable_for_us);
 
-        let what = if self.has_gone_down && !truth.is_down && reachable_for_us > CHECK_INTERVAL_US {
-            "was marked as down although it is reachable"
-        } else if wrong_for_us(self.health_correct_at_us) > HEALTH_US_MAX {
-            if truth.is_down {
-                "has died unnoticed"
+        let symptom =
+            if self.has_gone_down && !truth.is_down && reachable_for_us > CHECK_INTERVAL_US {
+                "was marked as down although it is reachable"
+            } else if wrong_for_us(self.health_correct_at_us) > HEALTH_US_MAX {
+                if truth.is_down {
+                    "has died unnoticed"
+                } else {
+                    "has returned unnoticed"
+                }
+            } else if wrong_for_us(self.boot_id_correct_at_us) > BOOT_ID_US_MAX {
+                "has restarted unnoticed"
             } else {
-                "has returned unnoticed"
-            }
-        } else if wrong_for_us(self.boot_id_correct_at_us) > BOOT_ID_US_MAX {
-            "has restarted unnoticed"
-        } else {
-            return None;
-        };
-        Some(Violation::new("I16", format!("{name}: w{worker} {what}")))
+                return None;
+            };
+        Some(Violation::new(
+            "I16",
+            format!("{name}: w{worker} {symptom}"),
+        ))
     }
 }

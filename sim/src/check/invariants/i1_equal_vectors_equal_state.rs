@@ -20,11 +20,11 @@ pub(super) fn check(nodes: &[NodeState], oracle: &Oracle) -> Vec<Violation> {
     for (index, one) in clean.iter().enumerate() {
         for other in &clean[index + 1..] {
             if one.digest == other.digest && one.state != other.state {
-                let what = format!(
+                let message = format!(
                     "{} and {} have equal digests and different states",
                     one.name, other.name
                 );
-                violations.push(Violation::new("I1", what));
+                violations.push(Violation::new("I1", message));
             }
 
             // After some faults, such as ops lost with their writer, vectors no longer determine states. The oracle
@@ -34,11 +34,11 @@ pub(super) fn check(nodes: &[NodeState], oracle: &Oracle) -> Vec<Violation> {
                 && have_same_feed_positions(one, other);
             let only_digests_differ = one.digest != other.digest && one.state == other.state;
             if must_match && (only_digests_differ || !are_equal(&one.state, &other.state)) {
-                let what = format!(
+                let message = format!(
                     "{} and {} have equal clean vectors and different states",
                     one.name, other.name
                 );
-                violations.push(Violation::new("I1", what));
+                violations.push(Violation::new("I1", message));
             }
         }
     }

@@ -15,7 +15,7 @@ pub(super) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
     let mismatches = oracle.out_of_bounds(&node.vector, &node.state);
     mismatches
         .into_iter()
-        .map(|what| Violation::new("I2", format!("{}: {what}", node.name)))
+        .map(|description| Violation::new("I2", format!("{}: {description}", node.name)))
         .collect()
 }
 

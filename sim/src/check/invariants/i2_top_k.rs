@@ -35,7 +35,7 @@ pub(super) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
 
     mismatches
         .into_iter()
-        .map(|what| Violation::new("I2", format!("{}: {what}", node.name)))
+        .map(|description| Violation::new("I2", format!("{}: {description}", node.name)))
         .collect()
 }
 

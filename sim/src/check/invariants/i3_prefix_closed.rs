@@ -18,11 +18,11 @@ pub(super) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
                 continue;
             }
 
-            let what = format!(
+            let message = format!(
                 "{}: {} covers {path:?} at depth {depth}, but its parent is missing or older",
                 node.name, key.worker
             );
-            violations.push(Violation::new("I3", what));
+            violations.push(Violation::new("I3", message));
         }
     }
     violations

@@ -38,7 +38,7 @@ impl HighWater {
 
         regressions
             .into_iter()
-            .map(|what| Violation::new("I4", format!("{name}: {what}")))
+            .map(|description| Violation::new("I4", format!("{name}: {description}")))
             .collect()
     }
 

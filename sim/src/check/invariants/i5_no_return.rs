@@ -20,16 +20,16 @@ pub(super) fn check(node: &NodeState) -> Vec<Violation> {
             .filter(|rank| rank <= watermark)
             .count();
         if evicted > 0 {
-            let what =
+            let message =
                 format!("{name}: {evicted} blocks of {worker} are at or below its watermark");
-            violations.push(Violation::new("I5", what));
+            violations.push(Violation::new("I5", message));
         }
 
         let record = node.state.records.get(worker);
         let is_removed = record.is_none_or(|record| record.incarnation.is_removed());
         if is_removed && !blocks.is_empty() {
-            let what = format!("{name}: removed {worker} covers blocks");
-            violations.push(Violation::new("I5", what));
+            let message = format!("{name}: removed {worker} covers blocks");
+            violations.push(Violation::new("I5", message));
         }
     }
     violations

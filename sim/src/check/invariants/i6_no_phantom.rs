@@ -23,11 +23,11 @@ pub(super) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
             .keys()
             .find(|path| !oracle.was_accepted(&key.worker, &record.incarnation, **path));
         if let Some(path) = phantom {
-            let what = format!(
+            let message = format!(
                 "{}: {} never accepted {path:?} in {:?}",
                 node.name, key.worker, record.incarnation
             );
-            violations.push(Violation::new("I6", what));
+            violations.push(Violation::new("I6", message));
         }
     }
     violations

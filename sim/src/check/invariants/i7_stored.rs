@@ -125,10 +125,10 @@ pub(super) fn violation(
     let ExpandedFeed {
         key, is_complete, ..
     } = feed;
-    let what = format!(
+    let message = format!(
         "{name}: the feed of {worker} at {key:?} (complete: {is_complete}) is wrong: {differences}"
     );
-    Violation::new("I7", what)
+    Violation::new("I7", message)
 }
 
 /// Collects a feed's blocks from all lanes.
@@ -163,8 +163,8 @@ pub fn check_claims(claims: &[ExactClaim], engines: &EngineStates<'_>) -> Vec<Vi
         }
 
         let differences = engines.differences(worker, key.position, blocks);
-        let what = format!("{name} reports {worker} as exact at {key:?}: {differences}");
-        violations.push(Violation::new("I7", what));
+        let message = format!("{name} reports {worker} as exact at {key:?}: {differences}");
+        violations.push(Violation::new("I7", message));
     }
     violations
 }

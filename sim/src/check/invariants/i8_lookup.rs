@@ -118,8 +118,9 @@ impl ReadIndex {
         // Only a reader that still holds an old snapshot can postpone publication, and there is none here.
         let retry = self.writer.publish();
         if retry.is_some() {
-            let what = format!("{name}: the index cannot be published although it has no reader");
-            violations.push(Violation::new("I8", what));
+            let message =
+                format!("{name}: the index cannot be published although it has no reader");
+            violations.push(Violation::new("I8", message));
         }
 
         let snapshot = self.index.load();
@@ -147,10 +148,10 @@ impl ReadIndex {
                 .find(worker)
                 .map_or_else(Load::default, |worker| snapshot.peer_load(worker.no()));
             if actual != expected {
-                let what = format!(
-                    "{name}: the index has {actual:?} on {worker}, the registers have {expected:?}"
+                let message = format!(
+                    "{name}: the index has {actual:?} on {worker}, but the registers have {expected:?}"
                 );
-                violations.push(Violation::new("I8", what));
+                violations.push(Violation::new("I8", message));
             }
         }
         violations
@@ -175,10 +176,10 @@ fn check_lookup(
                     actual.insert(worker.clone(), step.depth);
                 }
                 worker => {
-                    let what = format!(
+                    let message = format!(
                         "{name}: a lookup contains {worker:?}, which is unknown or a duplicate"
                     );
-                    return Some(Violation::new("I8", what));
+                    return Some(Violation::new("I8", message));
                 }
             }
         }
@@ -189,12 +190,12 @@ fn check_lookup(
         return None;
     }
 
-    let what = format!(
-        "{name}: for {} blocks in {} the index has {actual:?}, the state {expected:?}",
+    let message = format!(
+        "{name}: for {} blocks in {} the index has {actual:?}, but the replica has {expected:?}",
         chain.len(),
         keyspace.model.as_str()
     );
-    Some(Violation::new("I8", what))
+    Some(Violation::new("I8", message))
 }
 
 /// Returns how many leading blocks of `chain` each worker caches. Workers without a match are omitted.

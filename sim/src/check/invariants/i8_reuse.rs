@@ -155,7 +155,7 @@ fn misprediction(
         .as_ref()
         .map_or_else(|| "none".to_owned(), ToString::to_string);
 
-    let what = format!(
+    let message = format!(
         "{name}: for {} tokens at {worker}, the index predicts {tokens} ({host_tokens} from the host), \
          but the engine with {:?} has {hit:?}; the feed is at {:?} (complete: {}, layout: {layout})",
         prompt.tokens,
@@ -163,7 +163,7 @@ fn misprediction(
         feed.key,
         feed.is_complete,
     );
-    Violation::new("I8", what)
+    Violation::new("I8", message)
 }
 
 /// Returns the engine's cache hit for `prompt` if its cache held exactly `blocks`.

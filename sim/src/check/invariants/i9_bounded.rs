@@ -48,9 +48,9 @@ pub fn check_turn(name: &str, frames: usize) -> Option<Violation> {
         return None;
     }
 
-    let what =
-        format!("{name}: one turn sent {frames} frames, at most {TURN_FRAMES_MAX} are allowed");
-    Some(Violation::new("I9", what))
+    let message =
+        format!("{name}: one turn sent {frames} frames, but at most {TURN_FRAMES_MAX} are allowed");
+    Some(Violation::new("I9", message))
 }
 
 /// Reports each of the node's data structures that exceeds its bound.
@@ -90,8 +90,8 @@ pub fn check_node(
     let mut violations = Vec::new();
     for (label, size, bound) in measurements {
         if size > bound {
-            let what = format!("{name}: {label}: {size}, at most {bound} are allowed");
-            violations.push(Violation::new("I9", what));
+            let message = format!("{name}: {label}: {size}, but at most {bound} are allowed");
+            violations.push(Violation::new("I9", message));
         }
     }
     violations

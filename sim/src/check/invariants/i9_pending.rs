@@ -94,12 +94,14 @@ impl PeerPending {
 
         let total: usize = sets.values().map(|hashes| hashes.len()).sum();
         if count > PENDING_HASHES_PER_WORKER_MAX || total > PENDING_HASHES_MAX {
-            let what = format!("{name} has {total} pending hashes of a peer, {count} on {worker}");
-            return Some(Violation::new("I9", what));
+            let message = format!(
+                "{name} has {total} pending hashes from one peer, including {count} on {worker}"
+            );
+            return Some(Violation::new("I9", message));
         }
         if !is_announced {
-            let what = format!("{name} has a pending set on {worker} that was never announced");
-            return Some(Violation::new("I6", what));
+            let message = format!("{name} has a pending set on {worker} that was never announced");
+            return Some(Violation::new("I6", message));
         }
         None
     }
@@ -157,8 +159,9 @@ impl PeerPending {
             return None;
         }
 
-        let what = format!("{name}: the pending prompts in the index differ from those received");
-        Some(Violation::new("I8", what))
+        let message =
+            format!("{name}: the pending prompts in the index differ from those received");
+        Some(Violation::new("I8", message))
     }
 }
 

@@ -53,7 +53,7 @@ impl Oracle {
             && incarnation.is_none_or(|actual| actual < counted)
         {
             return Some(format!(
-                "{worker} has incarnation {incarnation:?}, and the vector counts {counted:?}"
+                "{worker} has incarnation {incarnation:?}, but the vector includes ops from {counted:?}"
             ));
         }
 

@@ -71,7 +71,7 @@ impl History {
         }
         self.incarnations
             .get_mut(incarnation)
-            .expect("inserted above")
+            .expect("the incarnation should have been inserted above")
             .add(paths, op_id, op);
     }
 
@@ -212,7 +212,7 @@ impl HolderHistory {
                 .is_some_and(|number| touched.contains(&number));
             if !was_touched {
                 return Some(format!(
-                    "{path:?} at depth {depth} with {timestamp:?}, but no such touch"
+                    "{path:?} at depth {depth} with {timestamp:?}, but no such touch was written"
                 ));
             }
         }

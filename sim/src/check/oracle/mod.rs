@@ -143,7 +143,7 @@ impl Oracle {
         assert_eq!(
             new_ops.len() as u64,
             last_seq - recorded_seq,
-            "own ops are recorded when they are written"
+            "local ops should be recorded when they are written"
         );
         for (seq, op) in new_ops {
             self.record_op(replica_id, process, seq, op);
@@ -172,7 +172,10 @@ impl Oracle {
         if !self.history.contains_key(worker) {
             self.history.insert(worker.clone(), History::default());
         }
-        let history = self.history.get_mut(worker).expect("inserted above");
+        let history = self
+            .history
+            .get_mut(worker)
+            .expect("the worker's history should have been inserted above");
         let counted_seq = if process == ORIGINAL_PROCESS {
             seq
         } else {

@@ -44,11 +44,16 @@ impl Paths {
         if !self.accepted.contains_key(worker) {
             self.accepted.insert(worker.clone(), BTreeMap::new());
         }
-        let incarnations = self.accepted.get_mut(worker).expect("inserted above");
+        let incarnations = self
+            .accepted
+            .get_mut(worker)
+            .expect("the worker should have been inserted above");
         if !incarnations.contains_key(incarnation) {
             incarnations.insert(incarnation.clone(), PathSet::default());
         }
-        let accepted = incarnations.get_mut(incarnation).expect("inserted above");
+        let accepted = incarnations
+            .get_mut(incarnation)
+            .expect("the incarnation should have been inserted above");
 
         let mut id = PathId::ROOT;
         let mut parent = ROOT;

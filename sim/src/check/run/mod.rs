@@ -230,10 +230,10 @@ fn missing_ops(world: &World) -> u64 {
     let running: BTreeSet<ReplicaId> = running_nodes(world).map(Node::replica_id).collect();
 
     let mut missing = 0;
-    for (writer, last_seq) in world.oracle().last_ops() {
-        if running.contains(&writer) {
+    for (origin_id, last_seq) in world.oracle().last_ops() {
+        if running.contains(&origin_id) {
             let applied_by_all = running_nodes(world)
-                .map(|node| node.vector().seq(writer))
+                .map(|node| node.vector().seq(origin_id))
                 .min()
                 .unwrap_or(0);
             missing += last_seq.saturating_sub(applied_by_all);

@@ -163,7 +163,7 @@ impl Shrinker<'_> {
             .violations
             .into_iter()
             .next()
-            .expect("every kept plan has a violation");
+            .expect("the shrinker should only keep plans with a violation");
         Shrunk {
             plan: self.best,
             violation,

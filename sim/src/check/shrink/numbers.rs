@@ -31,7 +31,7 @@ const BISECTION_STEPS_MAX: u32 = 12;
 const PROBABILITY_PRECISION: f64 = 0.000_5;
 
 pub(super) fn to_json(value: &impl Serialize) -> Value {
-    serde_json::to_value(value).expect("plans are plain fields")
+    serde_json::to_value(value).expect("the plan should be serializable")
 }
 
 /// Tries the best plan with the field at `path` set to `value`. Returns whether the change was kept.

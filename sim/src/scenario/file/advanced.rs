@@ -22,7 +22,7 @@ const TOP_LEVEL: [(&str, &str); 3] = [
 pub(super) fn apply(mut plan: Plan, advanced: &Map<String, Value>) -> Result<Plan, KeyError> {
     if !advanced.is_empty() {
         let existing_events = std::mem::take(&mut plan.events);
-        let mut fields = serde_json::to_value(&plan).expect("plain fields can be encoded");
+        let mut fields = serde_json::to_value(&plan).expect("the plan should be serializable");
         merge(&mut fields, &Value::Object(advanced.clone()));
         plan = deserialize(fields).map_err(|error| error.under("advanced"))?;
         plan.events.extend(existing_events);
@@ -60,7 +60,7 @@ fn merge(base: &mut Value, changes: &Value) {
 /// Fields with default values are written too, so that changing a default later does not change a saved plan.
 #[must_use]
 pub fn to_toml(plan: &Plan, comment: &str) -> String {
-    let fields = serde_json::to_value(plan).expect("plain fields can be encoded");
+    let fields = serde_json::to_value(plan).expect("the plan should be serializable");
 
     let mut text = format!("# {}\n", comment.replace('\n', " "));
     for (field, key) in TOP_LEVEL {

@@ -240,8 +240,12 @@ impl Expectation {
         load_scale: f64,
     ) -> Result<Self, KeyError> {
         let (units, example) = metric.units();
-        let missing =
-            |what| KeyError::new(key, format!("{condition:?} needs {what}, as in {example}"));
+        let missing = |missing_part| {
+            KeyError::new(
+                key,
+                format!("{condition:?} needs {missing_part}, as in {example}"),
+            )
+        };
 
         let (operator, accepted_orderings) = OPERATORS
             .into_iter()

@@ -50,7 +50,7 @@ impl Preset {
         };
 
         let presets: Map<String, Value> =
-            toml::from_str(PRESETS).expect("a test reads each preset");
+            toml::from_str(PRESETS).expect("the built-in engine presets should be valid TOML");
         let Some(preset) = presets.get(&name) else {
             let names: Vec<_> = presets.keys().map(String::as_str).collect();
             let problem = format!("unknown preset `{name}`; {}", suggest(&name, &names));

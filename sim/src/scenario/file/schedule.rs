@@ -170,7 +170,7 @@ impl Schedule {
         let days = (self.measured_ms.end - START_MS).div_ceil(24 * 3_600_000);
         if days > DAYS_MAX {
             let advice = if keys.duration.is_some() {
-                "shorten it"
+                "shorten the duration"
             } else if longest_trace_ms(workloads).is_some() {
                 "check the unit of the trace's timestamps, or set `duration`"
             } else {
@@ -185,7 +185,7 @@ impl Schedule {
         let duration_s = to_file_seconds(self.measured_ms.end);
         if self.measured_ms.is_empty() {
             return reject(format!(
-                "{duration_s} s leaves no time after the warm-up of {warmup_s} s; raise it, or shorten `warmup`"
+                "{duration_s} s leaves no time after the warm-up of {warmup_s} s; raise `duration`, or shorten `warmup`"
             ));
         }
 
@@ -194,7 +194,7 @@ impl Schedule {
                 && per_s * duration_s > SESSIONS_MAX
             {
                 return reject(format!(
-                    "a run is limited to {SESSIONS_MAX} sessions; shorten it, or lower the rate"
+                    "a run is limited to {SESSIONS_MAX} sessions; shorten the run, or lower the rate"
                 ));
             }
         }

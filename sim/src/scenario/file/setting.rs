@@ -33,7 +33,7 @@ pub enum SettingError {
     #[error("`{0}` is not a table; set its whole value")]
     NotATable(String),
     /// The key selects a table from an empty list.
-    #[error("the file has no such table; add it there")]
+    #[error("the file has no such table; add the table to the file first")]
     EmptyList,
     /// The key selects a table that is not in its list.
     #[error("`{path}` does not start with a table's name or index: {}", names.join(", "))]

@@ -65,7 +65,7 @@ pub(super) enum TargetError {
     EmptyList,
     #[error("gateways and workers need separate faults; use `at` to start them together")]
     MixedRoles,
-    #[error("the group `{0}` has no workers; choose another one")]
+    #[error("the group `{0}` has no workers; choose another group")]
     EmptyGroup(String),
     #[error(
         "unknown name `{0}`; write gateways as \"gw-2\", \"gw-0..3\" or \"gw-*\", and workers as \"w7\", \"w0..9\" or \"w*\""

@@ -124,7 +124,7 @@ fn keep_busiest_model(recorded: &mut Vec<Recorded>, warnings: &mut Vec<String>) 
         && let Some((model, count)) = request_counts.iter().max_by_key(|(_, count)| **count)
     {
         warnings.push(format!(
-            "it has {} models: only {model:?} is replayed, with {count} of {} requests; `covey trace --model` records another one",
+            "the trace has {} models: only {model:?} is replayed, with {count} of {} requests; use `covey trace --model` to record a different model",
             request_counts.len(),
             recorded.len()
         ));
@@ -144,7 +144,7 @@ fn fallback_output_tokens(recorded: &[Recorded], warnings: &mut Vec<String>) -> 
     let unknown = recorded.len() - known.len();
     if unknown > 0 {
         warnings.push(format!(
-            "responses of unknown length get {median} tokens: {unknown} of {}",
+            "responses of unknown length are assumed to have {median} tokens: {unknown} of {}",
             recorded.len()
         ));
     }

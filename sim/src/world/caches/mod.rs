@@ -29,9 +29,10 @@ pub type LaneBlock = (LaneId, BlockHash);
 /// Returns the keyspace (model, block size and hash scheme) that the simulated KV events use.
 #[must_use]
 pub fn keyspace() -> Arc<Keyspace> {
-    let model = ModelName::new(crate::workload::MODEL).expect("a valid name");
+    let model = ModelName::new(crate::workload::MODEL).expect("the model name should be valid");
     Arc::new(
-        Keyspace::new(model, Unit::Tokens, BLOCK_TOKENS, HashKeyId(0)).expect("a valid block size"),
+        Keyspace::new(model, Unit::Tokens, BLOCK_TOKENS, HashKeyId(0))
+            .expect("the block size should be valid"),
     )
 }
 
@@ -54,7 +55,8 @@ pub(super) fn blocks_of(
     mesh_hashes: &HashMap<BlockKey, BlockHash>,
 ) -> Vec<LaneBlock> {
     let blocks = engine.contents().map(|(tier, group, content)| {
-        let lane = LaneId::new(group as u8, tier).expect("plans have few groups");
+        let lane =
+            LaneId::new(group as u8, tier).expect("the cache group index should fit in a lane ID");
         (lane, mesh_hashes[&content.key])
     });
     blocks.collect()

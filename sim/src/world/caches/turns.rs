@@ -91,7 +91,10 @@ impl Turns {
             while self.engine.poll_event().is_some() {}
         }
 
-        let batch = self.engine.poll_kv().expect("a batch was observed");
+        let batch = self
+            .engine
+            .poll_kv()
+            .expect("the engine should have a KV event batch ready");
         let decoded = decode(&payload::vllm(BLOCK_TOKENS, &batch.events));
         assert_eq!(decoded.events.len(), batch.events.len(), "{decoded:?}");
         Some((decoded.events, blocks?))

@@ -32,9 +32,15 @@ impl World {
 
     /// Tells a node whether it can subscribe to a worker, which requires the worker to be in its configuration.
     pub(in crate::world) fn register_feed(&mut self, node: usize, worker: usize) {
-        let can = self.engines[worker].is_listed_by(node);
+        let is_listed = self.engines[worker].is_listed_by(node);
         let worker = self.worker_ids.get(worker);
-        self.handle(node, Input::Local(Local::CanReadEvents { worker, can }));
+        self.handle(
+            node,
+            Input::Local(Local::CanReadEvents {
+                worker,
+                can: is_listed,
+            }),
+        );
     }
 
     /// Recreates the subscribers of a node that was restored from a snapshot, based on the roles it already has.

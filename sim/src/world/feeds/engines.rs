@@ -21,10 +21,10 @@ const REPLAY_GAP_US: u64 = 50;
 
 /// Builds a batch with a fingerprint that depends on its sequence number and on the engine process.
 fn batch(seq: u64, process: u64, events: &[KvEvent]) -> Box<Batch> {
-    let print = xxhash_rust::xxh3::xxh3_64_with_seed(&seq.to_le_bytes(), process);
+    let fingerprint = xxhash_rust::xxh3::xxh3_64_with_seed(&seq.to_le_bytes(), process);
     Box::new(Batch {
         seq,
-        fingerprint: print,
+        fingerprint,
         events: events.to_vec(),
         bytes: 100,
         ..Batch::default()
@@ -49,7 +49,7 @@ impl World {
             .get_mut(&id)
             .and_then(|processes| processes.last_mut());
         let (seq, events) = cache
-            .expect("every worker has an engine")
+            .expect("every worker should have an engine")
             .step(&mut feeds.engine_steps);
         self.send_batch(worker, seq, &events);
         self.schedule_after(gap_us, Event::Engine { worker });
@@ -70,7 +70,7 @@ impl World {
             .get_mut(&id)
             .and_then(|processes| processes.last_mut());
         let (seq, events) = cache
-            .expect("every worker has an engine")
+            .expect("every worker should have an engine")
             .push(events, blocks);
         self.send_batch(worker, seq, &events);
     }
@@ -178,9 +178,9 @@ impl World {
         self.signal_subscriber(self.now_us + 1, node, worker, Signal::ConnectionLost);
     }
 
-    /// Serves the replay request with ID `ask` by resending the buffered batches, starting at sequence number `from`.
+    /// Serves replay request `request_id` by resending the buffered batches, starting at sequence number `from`.
     /// During the fault phase, the response may be lost or truncated.
-    pub(super) fn replay(&mut self, node: usize, worker: usize, ask: u64, from: u64) {
+    pub(super) fn replay(&mut self, node: usize, worker: usize, request_id: u64, from: u64) {
         let id = self.worker_ids.get(worker);
         let Some(feeds) = &mut self.feeds else { return };
         if !self.is_recovering && feeds.delivery.chance(feeds.plan.replay_lost) {
@@ -191,7 +191,9 @@ impl World {
             return;
         };
         let process = processes.len() as u64;
-        let cache = processes.last().expect("a process");
+        let cache = processes
+            .last()
+            .expect("a worker should have at least one process");
         let mut batches: Vec<_> = cache
             .replay(from)
             .map(|(seq, events)| batch(*seq, process, events))
@@ -206,7 +208,15 @@ impl World {
         let mut at_us = self.now_us + 1_000 + feeds.delivery.below(100_000);
         for batch in batches {
             at_us += REPLAY_GAP_US;
-            self.signal_subscriber(at_us, node, worker, Signal::Replayed { ask, batch });
+            self.signal_subscriber(
+                at_us,
+                node,
+                worker,
+                Signal::Replayed {
+                    ask: request_id,
+                    batch,
+                },
+            );
         }
 
         // A truncated replay never sends its end marker.
@@ -216,7 +226,7 @@ impl World {
                 node,
                 worker,
                 Signal::ReplayEnded {
-                    ask,
+                    ask: request_id,
                     how: ReplayEnd::Complete,
                 },
             );

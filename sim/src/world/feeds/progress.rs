@@ -92,8 +92,12 @@ impl World {
                 continue;
             }
             let id = self.worker_ids.get(worker);
-            let cache = feeds.cache(&id).expect("every worker has an engine");
-            let cached = cache.at(cache.position()).expect("the present state");
+            let cache = feeds
+                .cache(&id)
+                .expect("every worker should have an engine");
+            let cached = cache
+                .at(cache.position())
+                .expect("the cache should retain its current state");
 
             for (_, slot, node) in self.nodes().filter(|(index, _, _)| self.is_healthy(*index)) {
                 let feed = node.replica().feed(&id);

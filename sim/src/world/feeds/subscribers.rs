@@ -93,20 +93,22 @@ impl World {
             Signal::Message(batch) => subscriber
                 .inner
                 .handle(mono, SubscriberInput::Message(batch)),
-            Signal::Replayed { ask, batch } => {
-                subscriber.inner.handle(
-                    mono,
-                    SubscriberInput::Replayed {
-                        request_id: ask,
-                        batch,
-                    },
-                );
+            Signal::Replayed {
+                ask: request_id,
+                batch,
+            } => {
+                subscriber
+                    .inner
+                    .handle(mono, SubscriberInput::Replayed { request_id, batch });
             }
-            Signal::ReplayEnded { ask, how } => subscriber.inner.handle(
+            Signal::ReplayEnded {
+                ask: request_id,
+                how: outcome,
+            } => subscriber.inner.handle(
                 mono,
                 SubscriberInput::ReplayEnded {
-                    request_id: ask,
-                    outcome: how,
+                    request_id,
+                    outcome,
                 },
             ),
             Signal::ConnectionLost => {
@@ -176,10 +178,9 @@ impl World {
 
             let id = self.worker_ids.get(worker);
             match output {
-                SubscriberOutput::RequestReplay {
-                    request_id: ask,
-                    from,
-                } => self.replay(node, worker, ask, from),
+                SubscriberOutput::RequestReplay { request_id, from } => {
+                    self.replay(node, worker, request_id, from)
+                }
                 SubscriberOutput::RequestHandOff => {
                     self.handle(node, Input::Local(Local::RequestHandOff { worker: id }))
                 }

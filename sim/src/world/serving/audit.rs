@@ -80,7 +80,10 @@ impl World {
     }
 
     fn requested_model(&self, request_id: usize) -> &str {
-        let service = self.service.as_ref().expect("a service");
+        let service = self
+            .service
+            .as_ref()
+            .expect("the plan should serve requests");
         &service
             .clients
             .plan(&service.in_flight[&request_id].sent)
@@ -102,8 +105,10 @@ impl World {
             return;
         };
 
-        let roster = router.fleet_snapshot();
-        let model = roster.models().find(Some(self.requested_model(request_id)));
+        let snapshot = router.fleet_snapshot();
+        let model = snapshot
+            .models()
+            .find(Some(self.requested_model(request_id)));
         let queued = model.map_or(0, |model| model.pool().waiting());
         let needs_headroom = model.is_some_and(|model| model.pool().waiting_for_headroom() > 0);
 
@@ -147,13 +152,13 @@ impl World {
         &mut self,
         request_id: usize,
         node: Option<usize>,
-        why: &Rejection,
+        rejection: &Rejection,
     ) {
         let Some((node, router)) = self.audited(node) else {
             return;
         };
 
-        if *why == Rejection::QueueFull {
+        if *rejection == Rejection::QueueFull {
             // Include woken requests: one that waited for a cold start occupies its place until it is polled again.
             let occupancy = self.occupancy(request_id, node, router, true);
             let violations =
@@ -161,7 +166,7 @@ impl World {
             self.outcome.violations.extend(violations);
             self.increment_counter("queue-full");
         }
-        self.check_first_attempt(request_id, node, Unrouted::Rejected(why));
+        self.check_first_attempt(request_id, node, Unrouted::Rejected(rejection));
     }
 
     /// Checks that a request rejected by its worker published nothing to the mesh (I14). `before` is what the router
@@ -282,7 +287,10 @@ impl World {
         router: &Router,
         include_woken: bool,
     ) -> [QueueOccupancy; 2] {
-        let service = self.service.as_ref().expect("a service");
+        let service = self
+            .service
+            .as_ref()
+            .expect("the plan should serve requests");
         let config = router.config();
 
         // With several pools, each may use half of the limit.

@@ -150,7 +150,10 @@ impl Exchange {
 
     /// Reports a failed attempt. Returns whether the router will retry the request.
     pub(super) fn retry(&mut self, failure: Failure) -> bool {
-        let lease = self.lease.take().expect("the attempt has a worker");
+        let lease = self
+            .lease
+            .take()
+            .expect("the attempt should hold a worker lease");
         self.is_first_attempt = false;
         self.dispatch.retry(lease, failure)
     }
@@ -169,7 +172,7 @@ impl Exchange {
         let mut lease = self
             .prefill
             .take()
-            .expect("the attempt has a prefill worker");
+            .expect("the attempt should have a prefill worker");
 
         if let Failure::Status(status) = failure {
             lease.responded(status);
@@ -239,9 +242,10 @@ impl Exchange {
 
 /// Hashes tokens the same way as the blocks in KV events.
 pub(super) fn token_key(model: &str, block_tokens: u32, tokens: &[u32]) -> RequestKey {
-    let model = ModelName::new(model).expect("the plan is checked");
+    let model =
+        ModelName::new(model).expect("model names should have been validated with the plan");
     let keyspace = Keyspace::new(model, Unit::Tokens, block_tokens, HashKey::ZERO.id());
-    let keyspace = Arc::new(keyspace.expect("a workload has a valid block size"));
+    let keyspace = Arc::new(keyspace.expect("the workload's block size should be valid"));
     RequestKey::from_tokens(&keyspace, &HashKey::ZERO, Scope::default(), tokens)
 }
 

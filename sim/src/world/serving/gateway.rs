@@ -71,7 +71,8 @@ impl Sink for InboxSink {
 impl Gateway {
     /// Creates a router with no workers, and connects it to an empty inbox.
     pub(super) fn new(config: Config, seed: u64, clock: Clock, replica_id: ReplicaId) -> Self {
-        let router = Router::new(config, seed, clock).expect("valid settings");
+        let router =
+            Router::new(config, seed, clock).expect("the router configuration should be valid");
         let inbox = Arc::new(Inbox::default());
         router.link().connect(InboxSink(Arc::clone(&inbox)));
 
@@ -111,7 +112,9 @@ impl Gateway {
         if std::mem::take(&mut self.is_list_changed) {
             let mut config = Config::clone(&self.router.config());
             config.workers = self.listed.iter().map(spec).collect();
-            self.router.configure(config).expect("the IDs differ");
+            self.router
+                .configure(config)
+                .expect("worker IDs should be unique");
             self.prober.list(&self.router);
         }
 

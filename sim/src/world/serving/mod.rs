@@ -89,7 +89,7 @@ impl Service {
         if !matches!(serving.method, Method::Covey | Method::CoveyEvents) {
             let any_model = covey_router::ANY_MODEL;
             config.admission_control.insert(
-                covey_crdt::id::ModelName::new(any_model).expect("a valid name"),
+                covey_crdt::id::ModelName::new(any_model).expect("the model name should be valid"),
                 false,
             );
         }
@@ -189,7 +189,7 @@ impl World {
     fn service(&mut self) -> &mut Service {
         self.service
             .as_mut()
-            .expect("only plans with requests have such events")
+            .expect("serving events should only occur in plans that serve requests")
     }
 
     fn signal_at(&mut self, at_us: u64, signal: Signal) {

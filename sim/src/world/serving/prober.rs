@@ -55,11 +55,11 @@ impl Prober {
                 .lock()
                 .extract_if(..(now_us + 1, WorkerNo(0)), |_| true)
                 .next()?;
-            let roster = router.fleet_snapshot();
-            let Some(worker) = roster.worker(worker_no) else {
+            let snapshot = router.fleet_snapshot();
+            let Some(worker) = snapshot.worker(worker_no) else {
                 continue;
             };
-            if !roster.is_listed(worker_no) {
+            if !snapshot.is_listed(worker_no) {
                 continue;
             }
 

@@ -138,20 +138,22 @@ impl World {
     }
 
     /// Lets a router detect external load on a worker. `requests` is the count that the worker reported in a scrape,
-    /// and `accounted` is the count that the gateways knew about at that time.
+    /// and `mesh_requests` is the count that the gateways knew about at that time.
     pub(super) fn record_total(
         &mut self,
         node: usize,
         worker: usize,
         requests: u32,
-        accounted: u32,
+        mesh_requests: u32,
     ) {
         let Some(router) = self.router(node) else {
             return;
         };
         if let Some(listed) = router.worker(&self.worker_ids.get(worker)) {
             self.refresh_router(node);
-            router.probes().record_total(&listed, requests, accounted);
+            router
+                .probes()
+                .record_total(&listed, requests, mesh_requests);
         }
     }
 
@@ -174,14 +176,18 @@ impl World {
                 continue;
             }
 
-            let roster = gateway.router.fleet_snapshot();
+            let snapshot = gateway.router.fleet_snapshot();
             let mut views = BTreeMap::new();
-            for listed in roster.workers() {
+            for listed in snapshot.workers() {
                 let Some(worker) = self.worker_ids.number(listed.id()) else {
                     continue;
                 };
                 let engine = &self.engines[worker];
-                let server = &self.service.as_ref().expect("a service").servers[worker];
+                let server = &self
+                    .service
+                    .as_ref()
+                    .expect("the plan should serve requests")
+                    .servers[worker];
                 let truth = Truth {
                     is_down: engine.is_down,
                     boot_id: self.worker_ids.boot_id(worker, engine.boot_id()),

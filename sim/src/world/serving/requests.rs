@@ -129,7 +129,7 @@ impl World {
         self.service()
             .in_flight
             .get_mut(&request_id)
-            .expect("the request has not ended")
+            .expect("the request should still be in flight")
     }
 
     /// Acts as the load balancer. Picks a random gateway whose mesh state is fresh, and falls back to any running
@@ -171,7 +171,10 @@ impl World {
         };
 
         let node = self.pick_gateway(&sent);
-        let service = self.service.as_mut().expect("a plan with requests");
+        let service = self
+            .service
+            .as_mut()
+            .expect("the plan should serve requests");
         service.sent += 1;
         service.clients.served[sent.served].gateway = node.unwrap_or(0);
         let request_id = service.sent;
@@ -259,9 +262,9 @@ impl World {
                 Some(exchange) if !exchange.is_waiting() => return,
                 Some(exchange) => match exchange.select() {
                     Poll::Pending => return self.audit_waiting(request_id, node),
-                    Poll::Ready(Err(why)) => {
-                        self.audit_unrouted(request_id, node, &why);
-                        let ending = if matches!(why, Rejection::NoWorker(_)) {
+                    Poll::Ready(Err(rejection)) => {
+                        self.audit_unrouted(request_id, node, &rejection);
+                        let ending = if matches!(rejection, Rejection::NoWorker(_)) {
                             NO_WORKER
                         } else {
                             Ending::Unserved(Fate::Shed("overloaded"))
@@ -409,11 +412,14 @@ impl World {
             return Err(failure);
         }
 
-        let service = self.service.as_mut().expect("a plan with requests");
+        let service = self
+            .service
+            .as_mut()
+            .expect("the plan should serve requests");
         let request = service
             .in_flight
             .get_mut(&request_id)
-            .expect("it was just sent");
+            .expect("a request that was just sent should be in flight");
         request.worker = Some(worker);
         request.stage = stage;
         let served = &mut service.clients.served[request.sent.served];
@@ -479,7 +485,10 @@ impl World {
         if matches!(reply, Reply::Completed | Reply::Broken(_)) {
             self.leave_worker(request_id);
         }
-        let service = self.service.as_mut().expect("a plan with requests");
+        let service = self
+            .service
+            .as_mut()
+            .expect("the plan should serve requests");
         let Some(request) = service.in_flight.get_mut(&request_id) else {
             return;
         };
@@ -527,7 +536,7 @@ impl World {
                     self.retry_or_end(request_id, decode, failure);
                 }
             }
-            (Reply::Transferred, _) => unreachable!("a transfer follows a prefill"),
+            (Reply::Transferred, _) => unreachable!("a KV transfer should follow a prefill"),
             (Reply::Broken(prefill), Stage::Prefill { decode }) => {
                 if !self.fail_prefill(request_id, Failure::Broken) {
                     self.end_request(request_id, Ending::Broken(Process::Worker(prefill)));
@@ -628,7 +637,10 @@ impl World {
         }
 
         let now_us = self.now_us;
-        let service = self.service.as_mut().expect("a plan with requests");
+        let service = self
+            .service
+            .as_mut()
+            .expect("the plan should serve requests");
         let Some(request) = service.in_flight.remove(&request_id) else {
             return;
         };

@@ -190,7 +190,9 @@ fn spec(id: &WorkerId, group: &WorkerGroup) -> WorkerSpec {
     let mut spec = WorkerSpec::new(id.clone());
     // Each worker needs a distinct URL, or the router would treat them as data-parallel ranks of one engine.
     spec.url = format!("http://{id}");
-    spec.models = vec![ModelName::new(&group.model).expect("the plan is checked")];
+    spec.models = vec![
+        ModelName::new(&group.model).expect("model names should have been validated with the plan"),
+    ];
     spec.role = match group.role {
         WorkerRole::Both => Role::Both,
         WorkerRole::Prefill => Role::Prefill,

@@ -28,7 +28,8 @@ impl Stats {
         worker: Option<&WorkerId>,
         mut ended: Ended<'_>,
     ) {
-        let model = ModelName::new(model).expect("the plan is checked");
+        let model =
+            ModelName::new(model).expect("model names should have been validated with the plan");
         ended.slo = router.config().slo_of(&model);
         self.results.count(Some(&model), &ended);
         let Some((decision, worker)) = ended.decision.zip(worker) else {

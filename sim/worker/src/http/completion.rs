@@ -198,7 +198,7 @@ impl Prompt {
 fn parse_chat(body: &[u8]) -> Result<(Prompt, Options), ApiError> {
     let chat: ChatBody = parse_json(body)?;
     if chat.messages.is_empty() {
-        let message = "messages is empty: send at least one";
+        let message = "messages is empty: send at least one message";
         return Err(ApiError::bad_request("messages", message));
     }
 

@@ -293,7 +293,7 @@ async fn drain_on_signal(server: Arc<Server>) {
 
 /// Waits for SIGINT, SIGTERM or SIGHUP.
 pub async fn shutdown_signal() {
-    let listen = |kind| signal(kind).expect("the runtime handles signals");
+    let listen = |kind| signal(kind).expect("the runtime should support signal handlers");
     let mut interrupt = listen(SignalKind::interrupt());
     let mut terminate = listen(SignalKind::terminate());
     let mut hangup = listen(SignalKind::hangup());

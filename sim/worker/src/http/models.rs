@@ -81,7 +81,10 @@ impl Models {
     /// Loads an adapter. Fails with status 400 if its name is already in use.
     pub(super) fn load(&self, Adapter { lora_name }: Adapter) -> Result<(), ApiError> {
         if lora_name == self.base || !self.adapters.lock().insert(lora_name) {
-            return Err(ApiError::bad_request("lora_name", "the name is in use"));
+            return Err(ApiError::bad_request(
+                "lora_name",
+                "the adapter name is already in use",
+            ));
         }
         Ok(())
     }

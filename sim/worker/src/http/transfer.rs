@@ -129,7 +129,7 @@ impl Transfers {
             .no_proxy()
             .tls_certs_only([])
             .build()
-            .expect("a client without TLS");
+            .expect("building an HTTP client without TLS should succeed");
 
         Self {
             mode,
@@ -165,7 +165,7 @@ impl Transfers {
         let url = format!("http://{address}/covey/transfer/{id}");
         match timeout(RECEIVE_TIMEOUT, self.client.get(url).send()).await {
             Ok(Ok(response)) if response.status().is_success() => Ok(()),
-            _ => Err(ApiError::internal("the KV blocks cannot be received")),
+            _ => Err(ApiError::internal("cannot receive the KV blocks")),
         }
     }
 

@@ -30,7 +30,10 @@ impl Publisher {
     /// Starts a publisher on a free loopback port.
     pub async fn start() -> Self {
         let mut socket = XPubSocket::new();
-        let endpoint = socket.bind("tcp://127.0.0.1:0").await.expect("a free port");
+        let endpoint = socket
+            .bind("tcp://127.0.0.1:0")
+            .await
+            .expect("a loopback port should be free");
 
         let (messages, queue) = mpsc::unbounded_channel();
         let subscriptions = Arc::default();
@@ -63,14 +66,17 @@ impl Publisher {
 
         let (sent, confirmation) = oneshot::channel();
         let _ = self.messages.send(Outgoing { message, sent });
-        confirmation.await.expect("the socket is open");
+        confirmation
+            .await
+            .expect("the publisher socket should be open");
     }
 
     /// Publishes `events` as one batch, with the current time and data-parallel rank 0.
     pub async fn publish(&mut self, events: &[Value]) {
         let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
         let payload = rmp_serde::to_vec(&(now.as_secs_f64(), events, 0));
-        self.send(payload.expect("JSON can be encoded")).await;
+        self.send(payload.expect("the event batch should be serializable"))
+            .await;
     }
 
     /// Publishes a `BlockStored` event in vLLM's array format, for a prompt of `blocks` four-token blocks. Token IDs

@@ -47,8 +47,12 @@ impl FakeWorker {
         address: SocketAddr,
         script: impl Fn(&Recorded) -> Vec<Step> + Send + Sync + 'static,
     ) -> Self {
-        let listener = TcpListener::bind(address).await.expect("a free port");
-        let address = listener.local_addr().expect("an address");
+        let listener = TcpListener::bind(address)
+            .await
+            .expect("a loopback port should be free");
+        let address = listener
+            .local_addr()
+            .expect("the listener should have a local address");
         let shared = Arc::new(Shared {
             state: Mutex::new(State::new()),
             script: Mutex::new(Some(Arc::new(script))),
@@ -176,7 +180,7 @@ async fn run_step(step: Step, stream: &mut TcpStream, gate: &Semaphore) -> bool 
             let mut byte = [0];
             tokio::select! {
                 permit = gate.acquire() => {
-                    permit.expect("the semaphore is never closed").forget();
+                    permit.expect("the semaphore should never be closed").forget();
                     true
                 }
                 // Reading is how we notice that the peer hung up.

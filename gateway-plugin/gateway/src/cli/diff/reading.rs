@@ -124,7 +124,9 @@ async fn read_pages(client: &AdminClient) -> Result<Reading, ToolError> {
         next = next_path(&page);
         reading.add(page);
     }
-    Err(client.not_a_gateway(&format!("its state has more than {PAGES_MAX} pages")))
+    Err(client.not_a_gateway(&format!(
+        "the gateway's state has more than {PAGES_MAX} pages"
+    )))
 }
 
 /// Returns the next page's path, using the last worker as the cursor, or `None` if this is the last page.

@@ -52,7 +52,7 @@ pub(super) async fn record(
 
     let privacy_notice = format!(
         "{name} contains the token IDs of all prompts and responses in the engine's events, including those of other clients. \
-         Anyone with the model's tokenizer can read them. Share it only if these are not private."
+         Anyone with the model's tokenizer can read them. Share it only if those prompts and responses are not private."
     );
     let recorded = recorded.map_err(|error| {
         ToolError(format!(

@@ -77,8 +77,9 @@ impl TraceFile {
         header: Header,
         model: Option<String>,
     ) -> Result<Self, ToolError> {
-        let key = hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new())
-            .map_err(|_| ToolError("the system provides no random numbers".to_owned()))?;
+        let key = hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new()).map_err(|_| {
+            ToolError("cannot get random numbers from the operating system".to_owned())
+        })?;
 
         let mut options = OpenOptions::new();
         let file = options.write(true).create_new(true).mode(0o600).open(path);
@@ -145,7 +146,7 @@ impl TraceFile {
     }
 
     fn write_line(&mut self, line: &Line) -> Result<(), ToolError> {
-        let line = serde_json::to_string(line).expect("plain data serializes") + "\n";
+        let line = serde_json::to_string(line).expect("plain data should serialize to JSON") + "\n";
         self.totals.bytes += line.len() as u64;
         let written = self.out.write_all(line.as_bytes());
         written.map_err(|error| self.write_error(&error))
@@ -162,6 +163,9 @@ impl TraceFile {
 /// Returns the HMAC of `hash`, truncated to 64 bits.
 fn rehash(key: &hmac::Key, hash: Hex64) -> Hex64 {
     let tag = hmac::sign(key, &hash.0.to_le_bytes());
-    let prefix = tag.as_ref().first_chunk().expect("a tag has 32 bytes");
+    let prefix = tag
+        .as_ref()
+        .first_chunk()
+        .expect("an HMAC tag should have 32 bytes");
     Hex64(u64::from_le_bytes(*prefix))
 }

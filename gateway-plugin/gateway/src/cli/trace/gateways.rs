@@ -40,7 +40,9 @@ pub(super) async fn find(admins: &[String], timeout: Duration) -> Result<Gateway
     found.retain(|(_, report)| replica_ids.insert(report.status.replica_id.clone()));
 
     let Some((first, MeshReport { config, .. })) = found.first() else {
-        return Err(ToolError("--admin has no address".to_owned()));
+        return Err(ToolError(
+            "--admin requires at least one address".to_owned(),
+        ));
     };
     let incompatible = found.iter().find(|(_, other)| {
         other.config.key_id != config.key_id || other.config.block_bytes != config.block_bytes

@@ -64,7 +64,7 @@ pub async fn trace(args: &TraceArgs) -> Result<(bool, String), ToolError> {
     let stopping = async {
         signals.wait(args.duration).await;
         stopped_after.set(Some(started.elapsed()));
-        print_notice("waiting for the requests in flight; Ctrl-C skips them");
+        print_notice("waiting for the requests in flight; press Ctrl-C to skip them");
 
         let recordings = gateways.list.iter().zip(recording_ids);
         let stops =

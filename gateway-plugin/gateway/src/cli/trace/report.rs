@@ -93,7 +93,7 @@ fn warnings(totals: &Totals, summary: &Summary, streams: &[Stream]) -> Vec<Strin
         && models.len() > 1
     {
         warnings.push(format!(
-            "the file has {} models, and the simulator replays the busiest one, {}; --model records another one",
+            "the trace contains {} models, and the simulator replays the busiest one, {}; use --model to record a different model",
             models.len(),
             printable(busiest)
         ));

@@ -115,9 +115,11 @@ impl Stream {
                     if stopped_after.get().is_some() {
                         return Ok(());
                     }
-                    break "it has shut down".to_owned();
+                    break "the gateway has shut down".to_owned();
                 }
-                Ok(Message::Start(_)) => break "it sent a second start message".to_owned(),
+                Ok(Message::Start(_)) => {
+                    break "the gateway sent a second start message".to_owned();
+                }
                 Err(reason) => break reason,
             }
         };
@@ -155,13 +157,13 @@ impl MessageReader {
 
             searched = self.buffer.len();
             if searched > LINE_BYTES_MAX {
-                return Err("it sent a line that is too long".to_owned());
+                return Err("the gateway sent a line that is too long".to_owned());
             }
 
             match timeout(IDLE_TIMEOUT, self.response.chunk()).await {
                 Ok(Ok(Some(chunk))) => self.buffer.extend_from_slice(&chunk),
                 Ok(Ok(None) | Err(_)) => return Err("the connection was closed".to_owned()),
-                Err(_) => return Err(format!("it sent nothing for {IDLE_TIMEOUT:?}")),
+                Err(_) => return Err(format!("the gateway sent nothing for {IDLE_TIMEOUT:?}")),
             }
         }
     }

@@ -173,8 +173,8 @@ async fn as_events(
         let message = b"The worker's response is not an event stream.";
         (StatusCode::BAD_GATEWAY, Bytes::from_static(message))
     } else {
-        let reading = timeout(ERROR_TIMEOUT, Limited::new(body, ERROR_BYTES_MAX).collect());
-        match reading.await {
+        let read_error_body = timeout(ERROR_TIMEOUT, Limited::new(body, ERROR_BYTES_MAX).collect());
+        match read_error_body.await {
             Ok(Ok(collected)) => (head.status, collected.to_bytes()),
             Ok(Err(_)) | Err(_) => (head.status, Bytes::new()),
         }

@@ -107,7 +107,7 @@ fn optional_rows(decision: &DecisionView) -> Vec<(&'static str, String)> {
         let ms = number(decision.queue_ms);
         let cause = match decision.waited_for.as_deref() {
             Some("headroom") => "live conversations filled the caches or the engines",
-            Some("worker") => "no worker could serve it yet",
+            Some("worker") => "no worker could serve the request yet",
             Some(_) | None => "all engines had waiting requests",
         };
         rows.push(("waited", format!("{ms} ms, because {cause}")));
@@ -182,7 +182,7 @@ fn sources_text(sources: &SourcesView) -> String {
     match sources.lowered_tokens {
         0 => text,
         tokens => format!(
-            "{text}; lowered by {}, because the worker has reported fewer",
+            "{text}; lowered by {}, because the worker has reported fewer cached tokens than predicted",
             number(tokens)
         ),
     }
@@ -202,7 +202,8 @@ fn events_text(sources: &SourcesView) -> String {
             format!("overrule placements: the self-check has passed for {kind} requests")
         }
         Some("passed") => {
-            "only add to placements: the worker has none, or they are incomplete or late".to_owned()
+            "only add to placements: the worker has no KV events, or they are incomplete or late"
+                .to_owned()
         }
         Some("failed") => format!(
             "only add to placements: the self-check has failed for {kind} requests ({cause}); run covey doctor"
@@ -228,17 +229,17 @@ fn reason_text(decision: &DecisionView) -> &'static str {
             "other workers have more of the prompt cached, but their load costs more than the cache saves"
         }
         "load" => {
-            "no compared worker has a useful part of the prompt cached; it has the lowest score"
+            "no compared worker has a useful part of the prompt cached; the selected worker has the lowest score"
         }
-        "round_robin" => "it was next in round-robin order",
+        "round_robin" => "the worker was next in round-robin order",
         "chance" => "random selection",
-        "session" if decision.policy == "sticky" => "the session ID maps to it",
+        "session" if decision.policy == "sticky" => "the session ID maps to this worker",
         "session" => "the session has affinity to it, and no other worker was better",
-        "prefix" => "the prompt's prefix hashes to it",
+        "prefix" => "the prompt's prefix hashes to this worker",
         "headroom" => "the workers with better scores had no KV cache headroom",
         "reserve" => "one tenant is flooding the pool, so some workers are reserved for the others",
         "fallback" => {
-            "the mesh is partitioned or not used, and without coverage all gateways send this prompt there"
+            "the mesh is partitioned or not used, and without coverage all gateways send this prompt to the same worker"
         }
         _ => "unknown to this version of the command",
     }

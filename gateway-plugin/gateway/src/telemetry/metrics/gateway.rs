@@ -62,15 +62,15 @@ pub(super) fn write(
 /// Writes each worker's health, cache capacity and load.
 pub(super) fn workers(page: &mut Page<'_>, covey: &Covey) -> Result<(), Error> {
     let router = covey.router();
-    let roster = router.fleet_snapshot();
-    let ids: Vec<String> = roster
+    let fleet = router.fleet_snapshot();
+    let ids: Vec<String> = fleet
         .workers()
         .map(|worker| worker.id().to_string())
         .collect();
     let workers: Vec<_> = ids
         .iter()
         .map(String::as_str)
-        .zip(roster.workers())
+        .zip(fleet.workers())
         .collect();
 
     let mut gauges = |name, help, value: &dyn Fn(&Worker) -> Option<f64>| {

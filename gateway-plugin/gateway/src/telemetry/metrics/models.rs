@@ -16,9 +16,9 @@ pub(super) fn requests(
     router: &Router,
     counters: &CountersByModel,
 ) -> Result<(), Error> {
-    let roster = router.fleet_snapshot();
+    let fleet = router.fleet_snapshot();
     let exists = |id: &str| {
-        roster
+        fleet
             .models()
             .find(Some(id))
             .is_some_and(|model| model.card().id() == id)
@@ -26,7 +26,7 @@ pub(super) fn requests(
     let mut models = counters.all(exists);
 
     // Export zeros for models without traffic, so that PromQL's `rate()` sees their first requests.
-    for model in roster.models().iter() {
+    for model in fleet.models().iter() {
         models
             .entry(model.card().id())
             .or_default()
@@ -54,13 +54,13 @@ pub(super) fn requests(
 
 /// Writes each model's worker count and the requests that are waiting for those workers.
 pub(super) fn demand(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
-    let roster = router.fleet_snapshot();
-    let wildcard = roster.models().find(Some(ANY_MODEL));
+    let fleet = router.fleet_snapshot();
+    let wildcard = fleet.models().find(Some(ANY_MODEL));
 
     let mut cold_starts = BTreeMap::new();
     let mut workers = Vec::new();
-    for model in roster.models().iter().chain(wildcard) {
-        let eligible = roster
+    for model in fleet.models().iter().chain(wildcard) {
+        let eligible = fleet
             .resolve(model.workers())
             .filter(|worker| router.eligibility(worker).is_ok())
             .count();
@@ -107,8 +107,8 @@ pub(super) fn demand(page: &mut Page<'_>, router: &Router) -> Result<(), Error> 
 
 /// Writes the queue depths, and the working set size on which admission control is based.
 fn queues(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
-    let roster = router.fleet_snapshot();
-    let waiting: Vec<_> = roster
+    let fleet = router.fleet_snapshot();
+    let waiting: Vec<_> = fleet
         .models()
         .pools()
         .map(|pool| (ModelCard::base(pool.name()).id(), pool.waiting() as f64))
@@ -130,7 +130,7 @@ fn queues(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
     let pools = waiting
         .iter()
         .map(|(model, _)| model.as_str())
-        .zip(roster.models().pools());
+        .zip(fleet.models().pools());
     let pools: Vec<_> = pools.collect();
     page.gauges(
         "covey_model_waiting_for_headroom_requests",

@@ -50,34 +50,34 @@ pub(super) fn write(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
 
 /// Writes how the predicted cached tokens compare with those that workers reported.
 fn write_accuracy(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
-    let outcomes = router.predictions();
+    let stats = router.predictions();
     let missing = UnknownRule::VARIANTS.iter().map(|unknown| unknown.name());
     page.counters(
         "covey_gateway_unknown_lanes_requests",
         "Requests routed without KV events because the worker's cache layout is not fully known",
         "reason",
-        missing.zip(outcomes.unknown_rules),
+        missing.zip(stats.unknown_rules),
     )?;
     page.counters(
         "covey_gateway_prediction_requests",
         "Cache predictions for tokenized requests: exact, too high (over) or too low (under)",
         "outcome",
-        OUTCOMES.into_iter().zip(outcomes.requests),
+        OUTCOMES.into_iter().zip(stats.requests),
     )?;
     page.counters(
         "covey_gateway_prediction_tokens",
         "Cached tokens predicted correctly (exact), only predicted (over) or only reported (under)",
         "outcome",
-        OUTCOMES.into_iter().zip(outcomes.tokens),
+        OUTCOMES.into_iter().zip(stats.tokens),
     )?;
 
     let bounds = ERROR_BUCKETS_TOKENS
         .map(|bound| bound as f64)
         .into_iter()
         .chain([f64::INFINITY]);
-    let buckets: Vec<(f64, u64)> = bounds.zip(outcomes.errors).collect();
-    let [_, over, under] = outcomes.tokens;
-    let count = outcomes.errors.iter().sum();
+    let buckets: Vec<(f64, u64)> = bounds.zip(stats.errors).collect();
+    let [_, over, under] = stats.tokens;
+    let count = stats.errors.iter().sum();
     page.histogram(
         "covey_gateway_prediction_error_tokens",
         "Absolute difference between predicted and reported cached tokens",
@@ -115,9 +115,9 @@ fn write_mismatches(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
 }
 
 /// Writes each pool's learned token size and self-check results.
-fn write_pools(page: &mut Page<'_>, roster: &FleetSnapshot) -> Result<(), Error> {
+fn write_pools(page: &mut Page<'_>, fleet: &FleetSnapshot) -> Result<(), Error> {
     let with_model_id = |pool: &Arc<Pool>| (ModelCard::base(pool.name()).id(), Arc::clone(pool));
-    let pools: Vec<_> = roster.models().pools().map(with_model_id).collect();
+    let pools: Vec<_> = fleet.models().pools().map(with_model_id).collect();
 
     let sizes = pools
         .iter()
@@ -150,11 +150,11 @@ fn write_pools(page: &mut Page<'_>, roster: &FleetSnapshot) -> Result<(), Error>
 
 /// Writes each pool's hit rate curve, which estimates the cache hit rate at other cache sizes.
 fn write_curves(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
-    let roster = router.fleet_snapshot();
+    let fleet = router.fleet_snapshot();
     let now_us = router.clock().now_us();
     let with_model_id =
         |pool: &Arc<Pool>| Some((ModelCard::base(pool.name()).id(), pool.curve(now_us)?));
-    let curves: Vec<_> = roster.models().pools().filter_map(with_model_id).collect();
+    let curves: Vec<_> = fleet.models().pools().filter_map(with_model_id).collect();
 
     let sizes = CURVE_SIZES.map(|size| size.to_string());
     let points = curves.iter().flat_map(|(model, curve)| {

@@ -63,8 +63,9 @@ async fn scrape(state_dir: &Path) -> String {
     let file = format!(
         "state_dir = {state_dir:?}\nworkers = [{{ url = 'http://127.0.0.1:1', models = ['m'] }}]"
     );
-    let config = Config::new(&Settings::parse(&file).expect("TOML")).expect("valid");
-    let covey = Arc::new(Covey::start(config.covey.clone()).expect("it starts"));
+    let config = Config::new(&Settings::parse(&file).expect("the example settings should parse"))
+        .expect("the example settings should be valid");
+    let covey = Arc::new(Covey::start(config.covey.clone()).expect("Covey should start"));
 
     let mut status = Status::clone(&*covey.mesh().fresh_status().await);
     (status.clock, status.clock_ahead_ms) = ("good".to_owned(), Some(0));
@@ -103,14 +104,19 @@ fn labels(scrape: &str, name: &str) -> Vec<String> {
 /// Asserts that the scrape includes every metric name in the source files under `dir`, so that conditional metrics
 /// cannot go undocumented.
 fn assert_complete(scrape: &str, dir: &Path) {
-    for entry in dir.read_dir().expect("a directory") {
-        let path = entry.expect("an entry").path();
+    for entry in dir
+        .read_dir()
+        .expect("the source directory should be readable")
+    {
+        let path = entry
+            .expect("the directory entry should be readable")
+            .path();
         if path.is_dir() {
             assert_complete(scrape, &path);
             continue;
         }
 
-        let source = std::fs::read_to_string(&path).expect("text");
+        let source = std::fs::read_to_string(&path).expect("the source file should be readable");
         let code = source.split("mod tests {").next().unwrap_or_default();
         for name in code
             .split('"')
@@ -130,7 +136,7 @@ fn assert_complete(scrape: &str, dir: &Path) {
 
 #[tokio::test]
 async fn metrics() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("creating a temporary directory should succeed");
     let scrape = scrape(dir.path()).await;
     assert_complete(
         &scrape,

@@ -109,8 +109,8 @@ impl<'a> Document<'a> {
         let mut bits = bitmap(self.marks.get(chunk)?) & u64::MAX << (range.start % CHUNK_BYTES);
 
         if bits == 0 {
-            let later = self.marks.get(chunk + 1..=range.end / CHUNK_BYTES)?;
-            chunk += 1 + later.iter().position(|marks| bitmap(marks) != 0)?;
+            let later_chunks = self.marks.get(chunk + 1..=range.end / CHUNK_BYTES)?;
+            chunk += 1 + later_chunks.iter().position(|marks| bitmap(marks) != 0)?;
             bits = bitmap(&self.marks[chunk]);
         }
 

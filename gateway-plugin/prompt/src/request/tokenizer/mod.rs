@@ -113,7 +113,7 @@ impl Tokenizer {
         };
         if wants_cache && splitter.is_none() {
             warnings.push(
-                "prompts cannot be split at its added tokens, so the token cache is disabled and tokenizing is slower"
+                "prompts cannot be split at added tokens, so the token cache is disabled and tokenizing is slower"
                     .to_owned(),
             );
         }
@@ -291,14 +291,14 @@ impl Tokenizer {
     /// Surrounds `ids` with the special tokens that the tokenizer adds to every text, such as BOS.
     fn with_special_tokens(&self, ids: &[u32]) -> Result<Vec<u32>, TokenizeError> {
         // Find the special tokens by encoding a sample with and without them.
-        let plain = self.encode_whole("a", false)?;
-        let wrapped = self.encode_whole("a", true)?;
-        let start = (0..wrapped.len())
-            .find(|&offset| wrapped[offset..].starts_with(&plain))
+        let plain_ids = self.encode_whole("a", false)?;
+        let wrapped_ids = self.encode_whole("a", true)?;
+        let start = (0..wrapped_ids.len())
+            .find(|&offset| wrapped_ids[offset..].starts_with(&plain_ids))
             .ok_or(TokenizeError::Tokenizer)?;
 
-        let prefix = &wrapped[..start];
-        let suffix = &wrapped[start + plain.len()..];
+        let prefix = &wrapped_ids[..start];
+        let suffix = &wrapped_ids[start + plain_ids.len()..];
         Ok([prefix, ids, suffix].concat())
     }
 
@@ -326,14 +326,14 @@ fn has_hidden_scope(api: Api, request: &Value) -> bool {
 fn compile_templates(sources: &[(String, String)], warnings: &mut Vec<String>) -> Templates {
     const EFFECT: &str = "chats are routed by their text, without KV events";
     if sources.is_empty() {
-        warnings.push(format!("it has no chat template: {EFFECT}"));
+        warnings.push(format!("the tokenizer has no chat template: {EFFECT}"));
     }
 
     let mut templates = Templates::new();
     for (name, source) in sources {
-        if let Err(why) = templates.add(name, source) {
+        if let Err(error) = templates.add(name, source) {
             warnings.push(format!(
-                "its chat template {name:?} does not compile ({why}): {EFFECT}"
+                "the chat template {name:?} does not compile ({error}): {EFFECT}"
             ));
             // Discard the other templates too. One of them would be selected instead, and produce wrong tokens.
             return Templates::new();
@@ -355,9 +355,11 @@ fn renumbering_warnings(file: &[u8], inner: &tokenizers::Tokenizer) -> Vec<Strin
     let warnings = added_tokens.iter().filter_map(|token| {
         let content = token["content"].as_str()?;
         let id = token["id"].as_u64()?;
-        let loaded = inner.token_to_id(content)?;
-        (u64::from(loaded) != id).then(|| {
-            format!("its added token {content:?} has ID {id} in the file, but {loaded} here")
+        let loaded_id = inner.token_to_id(content)?;
+        (u64::from(loaded_id) != id).then(|| {
+            format!(
+                "the added token {content:?} has ID {id} in the file, but {loaded_id} after loading"
+            )
         })
     });
     warnings.take(WARNINGS_MAX).collect()

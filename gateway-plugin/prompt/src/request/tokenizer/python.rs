@@ -43,7 +43,10 @@ impl Dumps {
     /// Appends the JSON for `value` to `out`. `depth` is the current nesting level.
     fn write(&self, value: &Value, depth: usize, out: &mut String) -> Result<(), Error> {
         if depth > DEPTH_MAX {
-            return Err(Error::new(ErrorKind::BadSerialization, "nested too deeply"));
+            return Err(Error::new(
+                ErrorKind::BadSerialization,
+                "the value is nested too deeply",
+            ));
         }
 
         match value.kind() {
@@ -71,7 +74,10 @@ impl Dumps {
             ValueKind::Undefined | ValueKind::Bytes | ValueKind::Plain | ValueKind::Invalid | _ => {
                 return Err(Error::new(
                     ErrorKind::BadSerialization,
-                    format!("a {} has no JSON form", value.kind()),
+                    format!(
+                        "a value of type {} cannot be converted to JSON",
+                        value.kind()
+                    ),
                 ));
             }
         }
@@ -244,8 +250,8 @@ fn float_repr(float: f64) -> String {
     let scientific = format!("{float:e}");
     let (digits, exponent) = scientific
         .split_once('e')
-        .expect("the format has an exponent");
-    let exponent: i32 = exponent.parse().expect("an exponent is a number");
+        .expect("scientific notation should have an exponent");
+    let exponent: i32 = exponent.parse().expect("the exponent should be an integer");
 
     // Python uses scientific notation only outside of this range.
     if (-4..16).contains(&exponent) {

@@ -165,7 +165,9 @@ impl SegmentCache {
         encode: impl Fn(&str) -> Result<Vec<u32>, TokenizeError>,
     ) -> Result<Vec<u32>, TokenizeError> {
         let parts = self.splitter.parts(text);
-        let (last, cacheable) = parts.split_last().expect("a text has at least one part");
+        let (last, cacheable) = parts
+            .split_last()
+            .expect("splitting should yield at least one part");
 
         let mut ids = Vec::with_capacity(text.len() / 4);
         for segment in cacheable {

@@ -191,9 +191,9 @@ fn environment() -> Environment<'static> {
         .trim_blocks(true)
         .lstrip_blocks(true)
         .build();
-    environment.set_syntax(syntax.expect("the delimiters are the usual ones"));
+    environment.set_syntax(syntax.expect("the default delimiters should be valid"));
     environment.set_auto_escape_callback(|_| AutoEscape::None);
-    environment.set_formatter(print);
+    environment.set_formatter(format_value);
     environment.set_unknown_method_callback(call_python_method);
 
     environment.set_fuel(Some(FUEL));
@@ -210,7 +210,7 @@ fn environment() -> Environment<'static> {
     environment.add_filter("length", |value: &Value| {
         // In Jinja, an undefined value is empty.
         let length = value.len().or(value.is_undefined().then_some(0));
-        length.ok_or_else(|| Error::new(ErrorKind::InvalidOperation, "a value without a length"))
+        length.ok_or_else(|| Error::new(ErrorKind::InvalidOperation, "the value has no length"))
     });
     environment.add_test("sequence", is_sequence);
     environment.add_test("iterable", |value: &Value| {
@@ -229,14 +229,18 @@ fn environment() -> Environment<'static> {
         },
     );
     environment.add_function("strftime_now", |format: &str| {
-        clock::now(format)
-            .ok_or_else(|| Error::new(ErrorKind::InvalidOperation, "an unknown date format"))
+        clock::now(format).ok_or_else(|| {
+            Error::new(
+                ErrorKind::InvalidOperation,
+                "the date format is not supported",
+            )
+        })
     });
     environment
 }
 
 /// Prints the value of a `{{ … }}` expression as Python would.
-fn print(out: &mut Output<'_>, _: &mut State<'_, '_>, value: &Value) -> Result<(), Error> {
+fn format_value(out: &mut Output<'_>, _: &mut State<'_, '_>, value: &Value) -> Result<(), Error> {
     out.write_str(&python::text(value)).map_err(Error::from)
 }
 

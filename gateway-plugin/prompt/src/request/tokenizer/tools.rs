@@ -70,10 +70,10 @@ pub(super) fn convert(engine: EngineDialect, mut tool: Value) -> Result<Value, T
     let mut function = Map::new();
     if engine == EngineDialect::Sglang {
         // SGLang keeps the client's field order and appends missing fields. Insert placeholders to fix that order.
-        let known = original
+        let known_fields = original
             .keys()
             .filter(|field| order.contains(&field.as_str()));
-        function.extend(known.map(|field| (field.clone(), Value::Null)));
+        function.extend(known_fields.map(|field| (field.clone(), Value::Null)));
     }
     for field in order {
         function.insert(field.to_owned(), original.remove(field).unwrap_or_default());

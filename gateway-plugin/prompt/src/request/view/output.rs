@@ -32,9 +32,9 @@ pub(super) fn render(completion: &Completion, form: CompletionForm) -> Vec<u8> {
             responses::write_output(writer, Document::scan(&items).root());
         }
         CompletionForm::Blocks => {
-            let (blocks, has_all) = completion.items();
+            let (blocks, has_all_items) = completion.items();
             messages::write_blocks(writer, Document::scan(&blocks).root());
-            end_if_whole(writer, has_all && completion.is_whole());
+            end_if_whole(writer, has_all_items && completion.is_whole());
         }
     });
     view
@@ -70,5 +70,5 @@ fn end_if_whole(writer: &mut ViewWriter<'_>, is_whole: bool) {
 
 /// Encodes `text` as a JSON string, so that it gets the same escaping as in a request.
 fn json_string(text: &str) -> Vec<u8> {
-    serde_json::to_vec(text).expect("a string serializes")
+    serde_json::to_vec(text).expect("a string should serialize to JSON")
 }

@@ -168,7 +168,10 @@ impl<S: Selector> JsonScanner<S> {
 
     /// Advances past the next quote or bracket in a skipped container. Returns the number of bytes consumed.
     fn skip_container(&mut self, bytes: &[u8]) -> usize {
-        let skipped = self.skipped.as_mut().expect("a container is being skipped");
+        let skipped = self
+            .skipped
+            .as_mut()
+            .expect("the scanner should be inside a skipped container");
         let Some(offset) = memchr3(b'"', skipped.opening, skipped.closing, bytes) else {
             return bytes.len();
         };

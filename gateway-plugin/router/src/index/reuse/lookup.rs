@@ -164,14 +164,17 @@ impl<'a> ReuseLookup<'a> {
             for (depth, mut workers) in steps {
                 // Workers that also have a hit in a faster tier move to a new class if this tier extends that hit.
                 for index in 0..faster_classes {
-                    let mut in_both = classes[index].clone();
-                    in_both.workers.intersect(&workers);
-                    workers.subtract(&in_both.workers);
+                    let mut intersection = classes[index].clone();
+                    intersection.workers.intersect(&workers);
+                    workers.subtract(&intersection.workers);
 
-                    if depth > in_both.depth && !in_both.workers.is_empty() {
-                        classes[index].workers.subtract(&in_both.workers);
-                        in_both.saved += u64::from(depth - in_both.depth) * saving;
-                        classes.push(BoundClass { depth, ..in_both });
+                    if depth > intersection.depth && !intersection.workers.is_empty() {
+                        classes[index].workers.subtract(&intersection.workers);
+                        intersection.saved += u64::from(depth - intersection.depth) * saving;
+                        classes.push(BoundClass {
+                            depth,
+                            ..intersection
+                        });
                     }
                 }
 

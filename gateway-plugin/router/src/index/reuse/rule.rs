@@ -160,10 +160,10 @@ impl Stage {
         // Put full attention first, and move groups with the same kind and block size next to each other.
         let unsorted = groups.clone();
         groups.sort_by_key(|group| {
-            let first_alike = unsorted
+            let first_similar = unsorted
                 .iter()
                 .position(|other| other.kind == group.kind && other.stride == group.stride);
-            (group.kind != LaneKind::Full, first_alike)
+            (group.kind != LaneKind::Full, first_similar)
         });
 
         Some(Self {
@@ -176,21 +176,29 @@ impl Stage {
 
     /// Returns the longest hit that this tier allows, between `search.from` and `limit`.
     pub(super) fn hit(&self, search: Search<'_>, limit: u32) -> Hit {
-        let (full, others) = self.groups.split_at(self.full_attention_groups);
+        let (full_groups, other_groups) = self.groups.split_at(self.full_attention_groups);
 
         // Full attention accepts every position before its hit, so it needs no second check after other groups shorten
         // the hit.
-        let prefix = full
+        let prefix = full_groups
             .chunk_by(|group, next| group.stride == next.stride)
-            .fold(limit, |limit, alike| {
-                self.longest_common_hit(alike, search, limit).0
+            .fold(limit, |limit, similar_groups| {
+                self.longest_common_hit(similar_groups, search, limit).0
             });
-        let (depth, limited_by) = self.longest_common_hit(others, search, prefix);
+        let (depth, limited_by) = self.longest_common_hit(other_groups, search, prefix);
 
         Hit {
             depth,
-            prefix: if full.is_empty() { depth } else { prefix },
-            limited_by: if full.is_empty() { None } else { limited_by },
+            prefix: if full_groups.is_empty() {
+                depth
+            } else {
+                prefix
+            },
+            limited_by: if full_groups.is_empty() {
+                None
+            } else {
+                limited_by
+            },
         }
     }
 
@@ -204,11 +212,11 @@ impl Stage {
         search: Search<'_>,
         mut limit: u32,
     ) -> (u32, Option<LaneKind>) {
-        let mut agreeing = 0;
+        let mut agreeing_groups = 0;
         let mut limited_by = None;
 
         for group in groups.iter().cycle() {
-            if agreeing == groups.len() || limit <= search.from {
+            if agreeing_groups == groups.len() || limit <= search.from {
                 break;
             }
 
@@ -216,9 +224,9 @@ impl Stage {
             if accepted < limit {
                 limit = accepted;
                 limited_by = Some(group.kind);
-                agreeing = 0;
+                agreeing_groups = 0;
             }
-            agreeing += 1;
+            agreeing_groups += 1;
         }
 
         (limit.max(search.from), limited_by)

@@ -36,8 +36,8 @@ fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
     for (case, Snapshot { frames, .. }) in SNAPSHOTS.iter().enumerate() {
         let version = &frames[0][..2];
-        let rare = [version, RARE_FRAMES[case % RARE_FRAMES.len()]].concat();
-        seeds.extend([with_case(case, join(frames)), with_case(case, rare)]);
+        let rare_frame = [version, RARE_FRAMES[case % RARE_FRAMES.len()]].concat();
+        seeds.extend([with_case(case, join(frames)), with_case(case, rare_frame)]);
     }
     seeds
 }

@@ -121,7 +121,7 @@ impl Run {
         let probed = Local::Probed {
             worker: worker(),
             started_at: Incarnation::unknown(),
-            boot_id: BootId::new("boot").expect("a boot ID"),
+            boot_id: BootId::new("boot").expect("the boot ID should be valid"),
             capacity_tokens: Some(100_000),
         };
         self.local(0, probed);
@@ -147,7 +147,10 @@ impl Run {
     fn write(&mut self, position: u64) {
         // Updates refer to the worker's incarnation, the current lifetime of its cache.
         let record = self.nodes[0].replica().record(&worker());
-        let incarnation = record.expect("the worker was probed").incarnation.clone();
+        let incarnation = record
+            .expect("the worker should have been probed")
+            .incarnation
+            .clone();
         // Two-block prompts, with one of three shared first blocks.
         let chain: Arc<[_]> = [position % 3, 10 + position].map(BlockHash).into();
 
@@ -292,7 +295,7 @@ const fn peer_of(node: usize) -> usize {
 /// Creates a node with tiny size limits, so that a short run overflows its log and splits repairs into several frames.
 fn new_node(name: &str, index: u64) -> Node {
     let config = NodeConfig {
-        name: GatewayName::new(name).expect("a name"),
+        name: GatewayName::new(name).expect("the gateway name should be valid"),
         cluster: "c".to_owned(),
         key_id: HashKeyId(0),
         block_bytes: 256,
@@ -317,12 +320,15 @@ fn new_node(name: &str, index: u64) -> Node {
 }
 
 fn worker() -> WorkerId {
-    WorkerId::new("w", 0).expect("a name")
+    WorkerId::new("w", 0).expect("the worker ID should be valid")
 }
 
 fn keyspace() -> Arc<Keyspace> {
-    let model = ModelName::new("m").expect("a name");
-    Arc::new(Keyspace::new(model, Unit::Bytes, 256, HashKeyId(0)).expect("a block size"))
+    let model = ModelName::new("m").expect("the model name should be valid");
+    Arc::new(
+        Keyspace::new(model, Unit::Bytes, 256, HashKeyId(0))
+            .expect("the block size should be valid"),
+    )
 }
 
 /// Builds the feed update at `position`, which stores one new block and evicts the block from two updates earlier.

@@ -78,11 +78,11 @@ struct Section {
 pub(super) fn runtime() -> Builder {
     #[cfg(target_os = "linux")]
     {
-        let mut others = sched_getaffinity(None).unwrap_or_default();
-        others.unset(0);
-        if others.count() > 0 {
+        let mut other_cores = sched_getaffinity(None).unwrap_or_default();
+        other_cores.unset(0);
+        if other_cores.count() > 0 {
             // A failure only makes the results less accurate.
-            let _ = sched_setaffinity(None, &others);
+            let _ = sched_setaffinity(None, &other_cores);
         }
     }
     Builder::new_current_thread()

@@ -83,7 +83,7 @@ async fn measure_all(args: &EnvoyArgs) -> Result<[Run; 4]> {
         form: Form::Streamed,
         seed,
     };
-    let short = Load {
+    let short_load = Load {
         workload: Workload::new(&SHORT, args.requests, seed),
         pace: Pace::Closed {
             concurrency: 64,
@@ -107,8 +107,8 @@ async fn measure_all(args: &EnvoyArgs) -> Result<[Run; 4]> {
 
     let gateway_run = measure("gateways", &direct, &agents).await?;
     let mut picker_run = measure("Envoy", &via_envoy, &agents).await?;
-    let short_run = measure("short requests", &via_envoy, &short).await?;
-    let fault_run = measure("picker killed", &with_fault, &short).await?;
+    let short_run = measure("short requests", &via_envoy, &short_load).await?;
+    let fault_run = measure("picker killed", &with_fault, &short_load).await?;
 
     let gateway_rate = gateway_run.followup_cache_hit_rate.unwrap_or_default();
     let picker_rate = picker_run.followup_cache_hit_rate.unwrap_or_default();

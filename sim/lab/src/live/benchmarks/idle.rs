@@ -59,7 +59,7 @@ pub(super) async fn run(args: &IdleArgs) -> Result<ExitCode> {
 async fn measure(args: &IdleArgs, name: &'static str, program: &Path) -> Result<Vec<Cost>> {
     let workers = StubWorkers::start(crate::live::MODEL, args.workers, TOKEN_INTERVAL)
         .await
-        .context("a worker cannot listen")?;
+        .context("cannot bind a worker's listener")?;
 
     let mesh = Mesh::new()?;
     let mut gateways = Vec::new();

@@ -93,8 +93,11 @@ impl Recorder {
     pub(super) async fn finish(mut self, fleet: &Fleet, histories: &[History]) -> ViewComparison {
         // Wait for enough views, including one from after the load ended. A timeout is not an error, because the result
         // reports how many views were checked.
-        let wanted = VIEWS_MIN.max(self.view_count() + 1);
-        let _ = until("enough cache views", async || self.view_count() >= wanted).await;
+        let required_views = VIEWS_MIN.max(self.view_count() + 1);
+        let _ = until("enough cache views are sampled", async || {
+            self.view_count() >= required_views
+        })
+        .await;
         self.tasks.shutdown().await;
 
         let mut all_views = self.views.lock();

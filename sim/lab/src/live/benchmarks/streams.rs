@@ -58,7 +58,7 @@ async fn measure_all(args: &StreamsArgs) -> Result<Vec<Costs>> {
     let token_interval = Duration::from_secs(1) / args.tokens_per_s as u32;
     let workers = StubWorkers::start(crate::live::MODEL, WORKERS, token_interval)
         .await
-        .context("a worker cannot listen")?;
+        .context("cannot bind a worker's listener")?;
     let settings = Settings::new("gateway", &workers.urls);
 
     let mut results = Vec::new();

@@ -267,7 +267,7 @@ fn message(replay_client: Option<&Bytes>, batch: &EncodedBatch) -> ZmqMessage {
     let topic = Bytes::new();
     let seq = Bytes::copy_from_slice(&batch.seq.to_be_bytes());
     frames.extend([topic, seq, batch.payload.clone()]);
-    ZmqMessage::try_from(frames).expect("the message has frames")
+    ZmqMessage::try_from(frames).expect("the message should have at least one frame")
 }
 
 #[cfg(test)]

@@ -119,17 +119,17 @@ impl<'a> Churn<'a> {
 
     /// Kills a gateway, and restarts it after [`DOWNTIME`]. Successive cycles rotate through the unmeasured gateways.
     async fn restart_gateway(&mut self, cycle: usize) -> Result<()> {
-        let others: Vec<_> = self
+        let other_gateways: Vec<_> = self
             .fleet
             .running()
             .filter(|gateway| *gateway != MEASURED)
             .collect();
-        let Some(index) = cycle.checked_rem(others.len()) else {
+        let Some(index) = cycle.checked_rem(other_gateways.len()) else {
             return Ok(());
         };
 
-        self.fleet.kill(others[index]);
+        self.fleet.kill(other_gateways[index]);
         sleep(DOWNTIME).await;
-        self.fleet.restart(others[index]).await
+        self.fleet.restart(other_gateways[index]).await
     }
 }

@@ -158,7 +158,8 @@ async fn soak(args: &SoakArgs, totals: &RefCell<Totals>) -> Result<Vec<Usage>> {
         settings: &["engines.allowed_networks = ['127.0.0.0/8']"],
         ..Setup::new(&args.options, Method::Covey)
     };
-    let this_program = std::env::current_exe().context("the path of this program is unknown")?;
+    let this_program =
+        std::env::current_exe().context("cannot determine the path of this executable")?;
     let engine_program = args.engine.as_ref().unwrap_or(&this_program);
     let client = Client::new()?;
     let mut churn = Churn::start(&setup, engine_program, &client).await?;

@@ -49,7 +49,7 @@ pub(super) struct Growth {
 impl Usage {
     /// Takes a sample from the `/proc/PID` directory `process`. `at` is the time since the load started.
     pub(super) fn read(process: &Path, at: Duration) -> Result<Self> {
-        let kib = resident_kib(process).context("the measured gateway has ended")?;
+        let kib = resident_kib(process).context("the measured gateway has exited")?;
         let files = fs::read_dir(process.join("fd"))
             .with_context(|| format!("{} cannot be read", process.display()))?;
 
@@ -66,8 +66,8 @@ impl Medians {
         let memory = quantiles(window.iter().map(|usage| usage.resident_mib));
         let files = quantiles(window.iter().map(|usage| usage.open_files as f64));
         Self {
-            resident_mib: memory.expect("a window is not empty").p50,
-            open_files: files.expect("a window is not empty").p50,
+            resident_mib: memory.expect("the window should contain a sample").p50,
+            open_files: files.expect("the window should contain a sample").p50,
         }
     }
 }
