@@ -232,7 +232,7 @@ impl Feeds {
                 position,
                 part: 0,
             },
-            begins: position == 0,
+            resets_state: position == 0,
             is_last: true,
             is_complete: true,
             lanes: lane_updates,

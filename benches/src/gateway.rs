@@ -162,7 +162,7 @@ impl Gateway {
         });
         self.update(Local::CanReadEvents {
             worker,
-            can: self.coverage == Coverage::Stored,
+            can_read: self.coverage == Coverage::Stored,
         });
     }
 
@@ -291,7 +291,7 @@ impl Gateway {
         let op = StoredOp {
             worker: worker.id.clone(),
             key,
-            begins: position == 0,
+            resets_state: position == 0,
             is_last: true,
             is_complete: true,
             layout: None,

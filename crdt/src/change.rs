@@ -102,11 +102,11 @@ pub enum Change {
         /// The holder's slot, which may now be reused.
         slot: HolderSlot,
     },
-    /// A holder's *reach* in a run changed: it now covers exactly the first `after` blocks.
+    /// A holder's covered prefix of a run changed: it now covers exactly the first `after` blocks.
     ///
     /// Stored coverage may include more blocks beyond a gap, but no prompt can reuse those. For the stored coverage of
     /// a worker with a [`Layout`], the replica emits [`Change::Span`] instead.
-    Reach {
+    CoveredPrefix {
         /// The holder's slot.
         slot: HolderSlot,
         /// The run's ID.

@@ -161,7 +161,7 @@ impl LaneMeta {
     }
 
     /// Returns whether two lanes have the same human-readable description.
-    fn displays_like(&self, other: &Self) -> bool {
+    fn has_same_description(&self, other: &Self) -> bool {
         self.lane.tier() == other.lane.tier()
             && self.kind == other.kind
             && self.window_tokens == other.window_tokens
@@ -217,7 +217,11 @@ impl Layout {
 /// Groups similar lanes, as in `5 × sliding window of 64 tokens, full attention, full attention in host memory`.
 impl fmt::Display for Layout {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, similar_lanes) in self.lanes.chunk_by(LaneMeta::displays_like).enumerate() {
+        for (index, similar_lanes) in self
+            .lanes
+            .chunk_by(LaneMeta::has_same_description)
+            .enumerate()
+        {
             if index > 0 {
                 f.write_str(", ")?;
             }
@@ -240,17 +244,17 @@ impl fmt::Display for Layout {
 
 /// Returns the greatest common divisor, using Euclid's algorithm. `gcd(0, n)` is `n`.
 #[must_use]
-pub const fn gcd(mut one: u32, mut other: u32) -> u32 {
+pub const fn gcd(mut value: u32, mut other: u32) -> u32 {
     while other > 0 {
-        (one, other) = (other, one % other);
+        (value, other) = (other, value % other);
     }
-    one
+    value
 }
 
 /// Returns the least common multiple of two positive numbers, saturating at [`u32::MAX`].
 #[must_use]
-pub const fn lcm(one: u32, other: u32) -> u32 {
-    (one / gcd(one, other)).saturating_mul(other)
+pub const fn lcm(value: u32, other: u32) -> u32 {
+    (value / gcd(value, other)).saturating_mul(other)
 }
 
 #[cfg(test)]

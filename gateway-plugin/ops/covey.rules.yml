@@ -259,7 +259,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: worker discovery is failing"
-          description: "The last known workers keep serving requests. New workers get none."
+          description: "The last known workers keep serving requests. New workers receive no traffic."
           action: "Check the service name, the DNS or Kubernetes API server, and the gateway's RBAC permissions."
           runbook: "gateway-plugin/docs/runbook.md#discovery_failed"
           where: *where
@@ -396,7 +396,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: a gateway dropped cache index updates for its requests"
           description: "No requests fail, but no gateway knows that these prompts are cached."
-          action: "Give the gateway more CPU. Its log shows if the replica has reached a limit instead."
+          action: "Give the gateway more CPU. Also check its log, in case the replica has reached a size limit."
           runbook: "gateway-plugin/docs/runbook.md#placements_lost"
           where: *where
           since: *since

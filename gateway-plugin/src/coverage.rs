@@ -139,9 +139,9 @@ impl Coverage {
         let workers = self.0.workers.read();
         let index = self.0.member.router.link().index_snapshot();
         // The index refers to workers by number, and also contains workers that only other gateways use.
-        let local_id = |worker_no| {
+        let local_id = |worker_index| {
             index
-                .id(worker_no)
+                .id(worker_index)
                 .filter(|id| workers.capacity_tokens.contains_key(id))
         };
 
@@ -153,7 +153,7 @@ impl Coverage {
         let tie_breaker = key.chain().last().map_or(0, |block| block.0);
         stored.find_holders(
             HYBRID_HOLDERS,
-            |worker_no| local_id(worker_no).is_some(),
+            |worker_index| local_id(worker_index).is_some(),
             tie_breaker,
         );
 
@@ -162,13 +162,13 @@ impl Coverage {
         let matching_workers: BTreeSet<_> = steps.flat_map(Step::iter).collect();
 
         let mut holders = Vec::new();
-        for worker_no in matching_workers {
+        for worker_index in matching_workers {
             // Take the longer match, because the caller's tokens may differ from the engine's. Letting events override
             // placements could then lose cache hits (I13: KV events never make routing worse).
-            let placed_tokens = key.reusable_tokens(placed.depth_of(worker_no));
-            let cached_tokens = placed_tokens.max(stored.at(worker_no).tokens);
+            let placed_tokens = key.reusable_tokens(placed.depth_of(worker_index));
+            let cached_tokens = placed_tokens.max(stored.for_worker(worker_index).tokens);
             if cached_tokens > 0
-                && let Some(worker) = local_id(worker_no)
+                && let Some(worker) = local_id(worker_index)
             {
                 holders.push(Holder {
                     worker: worker.clone(),

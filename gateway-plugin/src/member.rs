@@ -137,11 +137,11 @@ impl Sink for MeshSink {
     }
 
     fn is_joining(&self) -> bool {
-        self.mesh.condition().phase == Phase::Joining
+        self.mesh.basic_status().phase == Phase::Joining
     }
 
     fn idle_for(&self) -> Duration {
-        self.mesh.silent_for()
+        self.mesh.heartbeat_age()
     }
 
     fn offload(&self, work: Box<dyn FnOnce() + Send>) {

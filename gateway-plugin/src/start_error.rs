@@ -13,12 +13,12 @@ pub enum StartError {
     #[error("the configuration cannot be used: {0}")]
     Config(#[from] InvalidConfig),
     /// A worker's settings were rejected.
-    #[error("the worker {worker} cannot be used: {why}")]
+    #[error("the worker {worker} cannot be used: {reason}")]
     Worker {
         /// The worker's ID.
         worker: WorkerId,
         /// The reason, and the solution if there is one.
-        why: &'static str,
+        reason: &'static str,
     },
     /// The mesh could not be started, for example because its address is in use.
     #[error("cannot start the mesh: {0}")]

@@ -108,14 +108,14 @@ impl Context {
 
     /// Halts the node and asks the host for a new replica ID. The new ID's start time must be later than both
     /// `after_ms` and the current ID's start time.
-    pub(crate) fn request_replica_id(&mut self, why: NewReplicaId, after_ms: u64) {
+    pub(crate) fn request_replica_id(&mut self, reason: NewReplicaId, after_ms: u64) {
         if self.is_halted {
             return;
         }
 
         self.is_halted = true;
         let after_ms = after_ms.max(self.replica_id.started_ms());
-        self.output(Output::NewReplicaId { why, after_ms });
+        self.output(Output::NewReplicaId { reason, after_ms });
     }
 
     /// Returns whether a timestamp is further ahead of the local clock than the tolerated skew.

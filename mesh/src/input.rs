@@ -150,7 +150,7 @@ pub enum Local {
         /// The worker.
         worker: WorkerId,
         /// Whether the gateway can subscribe. `false` also frees the node's local state for the feed.
-        can: bool,
+        can_read: bool,
     },
     /// The local subscriber converted a batch of KV events into an op.
     FeedOp(Box<StoredOp>),

@@ -102,7 +102,7 @@ pub(crate) const MESH_FULL_MS: u64 = 15_000;
 /// How long a gateway stays in status displays after it was last seen.
 pub const GONE_MS: u64 = 15 * 60_000;
 /// How many departed gateways can be displayed in addition to a full mesh.
-pub(crate) const GONE_MAX: usize = 256;
+pub(crate) const DEPARTED_GATEWAYS_MAX: usize = 256;
 /// How long a reading of a peer's clock stays valid.
 pub(crate) const CLOCK_READING_TTL_MS: u64 = 5_000;
 /// The tolerated clock skew. Ops whose timestamps are further in the future are held until the local clock catches up.

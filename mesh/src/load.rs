@@ -88,7 +88,7 @@ pub(crate) struct LocalLoads {
     version: u64,
     /// Replaced instead of mutated, because each peer's push cursor refers to the value that it last received.
     pending: Arc<PendingSets>,
-    pub(crate) named: Registers,
+    pub(crate) named_registers: Registers,
 }
 
 impl LocalLoads {
@@ -214,7 +214,7 @@ pub(crate) struct Loads {
     peers: BTreeMap<ReplicaId, Table<WorkerId, Load>>,
     listings: Listings,
     pending: BTreeMap<ReplicaId, PendingSets>,
-    named: BTreeMap<ReplicaId, Registers>,
+    named_registers: BTreeMap<ReplicaId, Registers>,
 }
 
 impl Loads {
@@ -292,7 +292,7 @@ impl Loads {
                 value: row.value.as_slice().into(),
             };
 
-            let registers = self.named.entry(from).or_default();
+            let registers = self.named_registers.entry(from).or_default();
             let has_changed = registers.set_or_remove(register.clone());
             if has_changed && is_live {
                 ctx.output(Output::Register {
@@ -324,7 +324,7 @@ impl Loads {
 
     /// Sends the host all of a peer's named registers, or a removal for each one if the peer is not live.
     fn output_registers(&self, ctx: &mut Context, peer: ReplicaId, is_live: bool) {
-        let Some(registers) = self.named.get(&peer) else {
+        let Some(registers) = self.named_registers.get(&peer) else {
             return;
         };
 
@@ -377,7 +377,7 @@ impl Loads {
         self.peers.remove(&peer);
         self.listings.forget_peer(peer);
         self.pending.remove(&peer);
-        self.named.remove(&peer);
+        self.named_registers.remove(&peer);
     }
 
     /// Returns a peer's nonzero loads, sorted by worker.

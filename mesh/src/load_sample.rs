@@ -15,7 +15,7 @@ pub struct LoadSample {
     /// The load on each worker. Zero loads are not stored.
     loads: BTreeMap<WorkerId, Load>,
     pending: Vec<(WorkerId, PendingHashes)>,
-    named: Registers,
+    named_registers: Registers,
 }
 
 impl LoadSample {
@@ -59,7 +59,7 @@ impl LoadSample {
 
     /// Records updates to named registers, and returns an input for each one that changed a value.
     pub fn update_registers(&mut self, mut updates: Vec<Register>) -> Vec<Local> {
-        updates.retain(|register| self.named.set_or_remove(register.clone()));
+        updates.retain(|register| self.named_registers.set_or_remove(register.clone()));
         updates.into_iter().map(Local::Register).collect()
     }
 
@@ -72,7 +72,7 @@ impl LoadSample {
         });
         loads
             .chain([Local::Pending(self.pending.clone())])
-            .chain(self.named.iter().map(Local::Register))
+            .chain(self.named_registers.iter().map(Local::Register))
             .collect()
     }
 }

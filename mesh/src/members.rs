@@ -141,7 +141,7 @@ pub(crate) struct Members {
     /// The cluster name of the last peer that refused this gateway. Cleared when a peer is accepted.
     pub(crate) refused_by_cluster: Option<String>,
     /// Whether any peer has been accepted under the current replica ID.
-    pub(crate) has_met_peer: bool,
+    pub(crate) has_accepted_any_peer: bool,
     /// The last peer that refused this gateway because the mesh was full, and when it did so.
     pub(crate) mesh_full_refusal: Option<(ReplicaId, MonoTime)>,
 }

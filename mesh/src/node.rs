@@ -61,7 +61,7 @@ use crate::phase::Phase;
 use crate::repair::Repair;
 use crate::version_vector::{VersionVector, decode_positions, encode_positions};
 use crate::wire::{
-    Content, Exchange, FeedRow, MeshFull, Message, Ops, OtherCluster, RefuseFrame, Trimmed,
+    Content, Exchange, FeedRow, FrameRejection, MeshFull, Message, Ops, OtherCluster, Trimmed,
 };
 use crate::workers::Workers;
 
@@ -260,7 +260,7 @@ impl Node {
         }
 
         self.ctx.adopt_replica_id(replica_id, now, wall);
-        self.members.has_met_peer = false;
+        self.members.has_accepted_any_peer = false;
         self.logs.adopt_replica_id(&mut self.ctx, discard_replica);
         self.repair
             .adopt_replica_id(now, discard_replica, self.config.expect_peers);
@@ -315,16 +315,16 @@ impl Node {
                 }
             }
             Local::Register(register) => {
-                if loads.local.named.set(register) {
+                if loads.local.named_registers.set(register) {
                     logs.schedule_push(ctx.now);
                 }
             }
             Local::Listed { worker, is_listed } => {
                 loads.local.set_listed(worker, is_listed);
             }
-            Local::CanReadEvents { worker, can } => {
-                loads.local.set_can_read_events(worker.clone(), can);
-                self.events.set_readable(ctx, logs, worker, can);
+            Local::CanReadEvents { worker, can_read } => {
+                loads.local.set_can_read_events(worker.clone(), can_read);
+                self.events.set_readable(ctx, logs, worker, can_read);
             }
             Local::FeedOp(op) => {
                 self.pace.record_activity(ctx.now);
@@ -768,11 +768,13 @@ impl Node {
             // An early frame is not an error, because other traffic classes can overtake the first exchange.
             Ok(_) => {}
 
-            Err(RefuseFrame::NewerVersion { got }) => {
-                self.ctx
-                    .record_event(MeshEvent::NewerVersion { peer: from, got });
+            Err(FrameRejection::NewerVersion { peer_version }) => {
+                self.ctx.record_event(MeshEvent::NewerVersion {
+                    peer: from,
+                    peer_version,
+                });
             }
-            Err(RefuseFrame::Malformed { offset }) => self.ctx.reject_frame_at(from, offset),
+            Err(FrameRejection::Malformed { offset }) => self.ctx.reject_frame_at(from, offset),
         }
     }
 
@@ -941,7 +943,7 @@ impl Node {
             feeds,
             content: self.logs.content.acks_for(to),
             reads_events: self.events.can_read_any(),
-            leaves: self.workers.has_left,
+            is_leaving: self.workers.has_left,
             #[cfg(feature = "next-wire")]
             added: crate::wire::added(),
         };
@@ -1008,7 +1010,7 @@ impl Node {
         let is_eligibility_unchanged = peer.last_exchange.is_some_and(|previous| {
             previous.phase == phase
                 && previous.reads_events == exchange.reads_events
-                && previous.is_leaving == exchange.leaves
+                && previous.is_leaving == exchange.is_leaving
         });
         if !is_eligibility_unchanged {
             self.pace.record_activity(now);
@@ -1021,21 +1023,24 @@ impl Node {
             digest,
             vector_hash: exchange.vector,
             reads_events: exchange.reads_events,
-            is_leaving: exchange.leaves,
+            is_leaving: exchange.is_leaving,
         });
     }
 
     /// Tells a peer that it belongs to a different cluster, and closes the link.
-    fn refuse_other_cluster(&mut self, peer: ReplicaId, name: GatewayName, their_cluster: &str) {
-        let theirs = sanitize_cluster_name(their_cluster);
+    fn refuse_other_cluster(&mut self, peer: ReplicaId, name: GatewayName, raw_cluster: &str) {
+        let peer_cluster = sanitize_cluster_name(raw_cluster);
 
         // The peer is refusing us at the same time, but its message may not arrive before the link closes. If we have
         // found no other peer, record that refusal now.
-        if self.config.expect_peers && !self.members.has_met_peer {
-            self.members.refused_by_cluster = Some(theirs.clone());
+        if self.config.expect_peers && !self.members.has_accepted_any_peer {
+            self.members.refused_by_cluster = Some(peer_cluster.clone());
         }
-        self.ctx
-            .record_event(MeshEvent::OtherCluster { peer, name, theirs });
+        self.ctx.record_event(MeshEvent::OtherCluster {
+            peer,
+            name,
+            peer_cluster,
+        });
 
         let refusal = Message::OtherCluster(OtherCluster {
             cluster: self.config.cluster.clone(),
@@ -1046,9 +1051,10 @@ impl Node {
 
     /// Handles being refused by a peer from a different cluster.
     fn on_cluster_refusal(&mut self, peer: ReplicaId, refusal: &OtherCluster) {
-        let theirs = sanitize_cluster_name(&refusal.cluster);
-        self.members.refused_by_cluster = Some(theirs.clone());
-        self.ctx.record_event(MeshEvent::RefusedBy { peer, theirs });
+        let peer_cluster = sanitize_cluster_name(&refusal.cluster);
+        self.members.refused_by_cluster = Some(peer_cluster.clone());
+        self.ctx
+            .record_event(MeshEvent::RefusedBy { peer, peer_cluster });
         self.ctx.output(Output::Close { peer });
     }
 
@@ -1064,7 +1070,7 @@ impl Node {
         // Setting the name marks the peer as accepted. Reply immediately, so that the peer knows it can start pushing.
         peer.name = Some(name.clone());
         self.members.schedule_exchange(from, self.ctx.now);
-        self.members.has_met_peer = true;
+        self.members.has_accepted_any_peer = true;
         self.members.refused_by_cluster = None;
         self.logs.content.add_peer(from);
         self.observer.has_changes = true;
@@ -1080,7 +1086,7 @@ impl Node {
             self.ctx.record_event(MeshEvent::OtherBlockSize {
                 peer: from,
                 name,
-                theirs: block_bytes,
+                peer_block_bytes: block_bytes,
             });
         }
         true

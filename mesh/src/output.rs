@@ -130,7 +130,7 @@ pub enum Output {
     /// [`Node::adopt_replica_id`](crate::node::Node::adopt_replica_id).
     NewReplicaId {
         /// The reason.
-        why: NewReplicaId,
+        reason: NewReplicaId,
         /// The start time embedded in the new ID must be later than this, regardless of the wall clock. Version vectors
         /// only track the newest IDs (P14).
         after_ms: u64,

@@ -220,7 +220,7 @@ impl VersionVector {
         let index = self
             .gateway_changes
             .binary_search_by_key(&entry.version, |change| change.version)
-            .expect("every entry is in the change list");
+            .expect("every entry should be in the change list");
         self.gateway_changes.remove(index);
     }
 

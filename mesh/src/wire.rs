@@ -25,12 +25,12 @@ const NESTING_DEPTH_MAX: usize = 16;
 
 /// Why a frame was rejected. Replicated state is unchanged in every case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RefuseFrame {
+pub(crate) enum FrameRejection {
     /// The frame's version is above [`WIRE_VERSION`]. The peer is at fault, because it must use the version negotiated
     /// for the link. Count the frame and keep the link open.
     NewerVersion {
         /// The frame's version.
-        got: u16,
+        peer_version: u16,
     },
     /// The frame does not parse. The peer is at fault. Close the link.
     Malformed {
@@ -91,7 +91,8 @@ pub(crate) struct Exchange {
     /// Whether the sender can subscribe to KV events, which it must in order to own feeds.
     pub reads_events: bool,
     /// Whether the sender is shutting down gracefully.
-    pub leaves: bool,
+    #[serde(rename = "leaves")]
+    pub is_leaving: bool,
     /// An extra field that tests use to simulate the next wire version.
     #[cfg(feature = "next-wire")]
     #[serde(default)]
@@ -297,7 +298,8 @@ pub(crate) struct RepairReply {
     /// Position rows for ops that the donor's state reflects but its version vector does not count yet (P5).
     pub targets: ByteBuf,
     /// Whether another reply follows without a request.
-    pub more: bool,
+    #[serde(rename = "more")]
+    pub has_more: bool,
 }
 
 /// Tells the receiver that the donor cannot serve its request right now.
@@ -374,22 +376,24 @@ impl Message {
     }
 
     /// Checks a frame's size and wire version, and decodes its message.
-    pub(crate) fn decode(frame: &[u8]) -> Result<Self, RefuseFrame> {
+    pub(crate) fn decode(frame: &[u8]) -> Result<Self, FrameRejection> {
         if frame.len() > FRAME_BYTES_MAX {
-            return Err(RefuseFrame::Malformed {
+            return Err(FrameRejection::Malformed {
                 offset: FRAME_BYTES_MAX,
             });
         }
 
         let (version, body) = frame
             .split_first_chunk::<2>()
-            .ok_or(RefuseFrame::Malformed { offset: 0 })?;
+            .ok_or(FrameRejection::Malformed { offset: 0 })?;
         let version = u16::from_le_bytes(*version);
         if version > WIRE_VERSION {
-            return Err(RefuseFrame::NewerVersion { got: version });
+            return Err(FrameRejection::NewerVersion {
+                peer_version: version,
+            });
         }
         if version < WIRE_VERSION_MIN {
-            return Err(RefuseFrame::Malformed { offset: 0 });
+            return Err(FrameRejection::Malformed { offset: 0 });
         }
 
         decode_envelope(body)
@@ -417,10 +421,10 @@ pub fn frame_kind(frame: &[u8]) -> Option<&str> {
 }
 
 /// Decodes the part of a frame that follows the version number. Trailing bytes are an error.
-fn decode_envelope<T: DeserializeOwned>(body: &[u8]) -> Result<T, RefuseFrame> {
+fn decode_envelope<T: DeserializeOwned>(body: &[u8]) -> Result<T, FrameRejection> {
     let mut reader = rmp_serde::Deserializer::from_read_ref(body);
     reader.set_max_depth(NESTING_DEPTH_MAX);
-    let value = T::deserialize(Extensible(&mut reader)).map_err(|_| RefuseFrame::Malformed {
+    let value = T::deserialize(Extensible(&mut reader)).map_err(|_| FrameRejection::Malformed {
         offset: size_of_val(&WIRE_VERSION),
     })?;
 
@@ -433,7 +437,7 @@ fn decode_envelope<T: DeserializeOwned>(body: &[u8]) -> Result<T, RefuseFrame> {
     if is_at_end {
         Ok(value)
     } else {
-        Err(RefuseFrame::Malformed { offset: 0 })
+        Err(FrameRejection::Malformed { offset: 0 })
     }
 }
 

@@ -296,8 +296,8 @@ impl Workers {
     }
 }
 
-fn report_dropped(ctx: &mut Context, why: DropReason) {
-    ctx.record_event(MeshEvent::Dropped { why });
+fn report_dropped(ctx: &mut Context, reason: DropReason) {
+    ctx.record_event(MeshEvent::Dropped { reason });
 }
 
 /// Returns a worker's record, unless the worker is unknown or removed.

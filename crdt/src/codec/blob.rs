@@ -29,7 +29,7 @@ impl<T: Ord> Dictionary<T> {
     /// Returns the index of `entry`. If the entry is new, calls `write` to append its encoding.
     fn intern(&mut self, entry: T, write: impl FnOnce(&mut ByteWriter)) -> u16 {
         let next_index =
-            u16::try_from(self.indices.len()).expect("messages have far fewer than 65,536 names");
+            u16::try_from(self.indices.len()).expect("the name index should fit in a u16");
         *self.indices.entry(entry).or_insert_with(|| {
             write(&mut self.encoded);
             next_index

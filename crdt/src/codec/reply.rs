@@ -41,7 +41,7 @@ pub fn encode_reply(reply: &DiffReply) -> Vec<u8> {
 
     blob.timestamp(reply.tombstone_watermark);
     blob.body.u32(reply.answered);
-    blob.optional_timestamp(reply.answered_to);
+    blob.optional_timestamp(reply.answered_through);
     write_cursor(&mut blob, reply.next.as_ref());
 
     blob.body.count(reply.workers.len());
@@ -70,7 +70,7 @@ pub fn decode_reply(bytes: &[u8]) -> Result<DiffReply, DecodeError> {
     let mut reply = DiffReply {
         tombstone_watermark: blob.timestamp()?,
         answered: blob.body.u32()?,
-        answered_to: blob.optional_timestamp()?,
+        answered_through: blob.optional_timestamp()?,
         next: read_cursor(&mut blob)?,
         ..DiffReply::default()
     };

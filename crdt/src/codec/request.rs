@@ -14,7 +14,9 @@ use super::blob::{BlobReader, BlobWriter};
 use super::bytes::{DecodeError, Decoded};
 use super::names::{ReadNames, WriteNames};
 use crate::lane::LaneId;
-use crate::repair::request::{Cursor, DiffRequest, Held, Question, QuestionBucket, Window};
+use crate::repair::request::{
+    BucketSummary, Cursor, DiffRequest, Question, QuestionBucket, Window,
+};
 use crate::timestamp::Timestamp;
 
 /// Bucket flag: the bucket has a list of fingerprints instead of their sum.
@@ -152,8 +154,8 @@ fn write_question(blob: &mut BlobWriter, question: &Question) {
     blob.optional_timestamp(question.after);
 
     blob.body.count(question.buckets.len());
-    for (end, held) in &question.buckets {
-        write_bucket(blob, *end, held);
+    for (end, summary) in &question.buckets {
+        write_bucket(blob, *end, summary);
     }
 }
 
@@ -172,7 +174,7 @@ fn read_question(blob: &mut BlobReader<'_>) -> Decoded<Question> {
     let mut previous_end = question.after;
     for index in 0..bucket_count {
         let out_of_order = blob.body.error_here();
-        let (end, held) = read_bucket(blob)?;
+        let (end, summary) = read_bucket(blob)?;
         let is_in_order = match end {
             Some(_) => end > previous_end,
             None => index + 1 == bucket_count,
@@ -182,15 +184,15 @@ fn read_question(blob: &mut BlobReader<'_>) -> Decoded<Question> {
         }
 
         previous_end = end;
-        question.buckets.push((end, held));
+        question.buckets.push((end, summary));
     }
     Ok(question)
 }
 
 /// Writes a bucket: a flags byte, the end timestamp if there is one, and then the fingerprint sum or list.
-fn write_bucket(blob: &mut BlobWriter, end: Option<Timestamp>, held: &Held) {
+fn write_bucket(blob: &mut BlobWriter, end: Option<Timestamp>, summary: &BucketSummary) {
     let mut flags = 0;
-    if matches!(held, Held::List(_)) {
+    if matches!(summary, BucketSummary::List(_)) {
         flags |= IS_LIST;
     }
     if end.is_none() {
@@ -201,9 +203,9 @@ fn write_bucket(blob: &mut BlobWriter, end: Option<Timestamp>, held: &Held) {
     if let Some(end) = end {
         blob.timestamp(end);
     }
-    match held {
-        Held::Sum(sum) => blob.body.u64(*sum),
-        Held::List(fingerprints) => {
+    match summary {
+        BucketSummary::Sum(sum) => blob.body.u64(*sum),
+        BucketSummary::List(fingerprints) => {
             blob.body.count(fingerprints.len());
             for fingerprint in fingerprints {
                 let low_bytes = &fingerprint.to_le_bytes()[..SHORT_FINGERPRINT_BYTES];
@@ -227,7 +229,7 @@ fn read_bucket(blob: &mut BlobReader<'_>) -> Decoded<QuestionBucket> {
         None
     };
     if flags & IS_LIST == 0 {
-        return Ok((end, Held::Sum(blob.body.u64()?)));
+        return Ok((end, BucketSummary::Sum(blob.body.u64()?)));
     }
 
     let count = blob.body.count(SHORT_FINGERPRINT_BYTES)?;
@@ -238,7 +240,7 @@ fn read_bucket(blob: &mut BlobReader<'_>) -> Decoded<QuestionBucket> {
         padded[..SHORT_FINGERPRINT_BYTES].copy_from_slice(low_bytes);
         fingerprints.push(u64::from_le_bytes(padded));
     }
-    Ok((end, Held::List(fingerprints)))
+    Ok((end, BucketSummary::List(fingerprints)))
 }
 
 #[cfg(test)]
@@ -256,7 +258,10 @@ mod tests {
             })
         };
         let is_valid = |after, ends: &[Option<Timestamp>]| {
-            let buckets = ends.iter().map(|end| (*end, Held::Sum(5))).collect();
+            let buckets = ends
+                .iter()
+                .map(|end| (*end, BucketSummary::Sum(5)))
+                .collect();
             let question = Question {
                 worker: 1,
                 holder: 2,

@@ -19,14 +19,14 @@ use crate::state::address::Address;
 use crate::state::stored::{Added, Generation, Removed, StoredKey, StoredLane, StoredOp};
 
 /// Flag: the op starts from an empty state, instead of continuing the previous op.
-const BEGINS: u8 = 1;
+const RESETS_STATE: u8 = 1;
 /// Flag: the op is the last part of its event batch.
 const IS_LAST: u8 = 2;
 /// Flag: the feed contains every block in the engine's cache.
 const IS_COMPLETE: u8 = 4;
 /// Flag: a layout follows the header.
 const HAS_LAYOUT: u8 = 8;
-const KNOWN_FLAGS: u8 = BEGINS | IS_LAST | IS_COMPLETE | HAS_LAYOUT;
+const KNOWN_FLAGS: u8 = RESETS_STATE | IS_LAST | IS_COMPLETE | HAS_LAYOUT;
 
 const HASH_BYTES: usize = size_of::<u64>();
 const COUNT_BYTES: usize = size_of::<u32>();
@@ -65,8 +65,8 @@ pub fn encode_stored(op: &StoredOp) -> Vec<u8> {
 pub fn decode_stored(bytes: &[u8]) -> Result<StoredOp, DecodeError> {
     let op = read_op(bytes)?;
 
-    let begins_mid_batch = op.begins && op.key.part > 0;
-    if op.size_in_hashes() > HASHES_PER_OP_MAX || begins_mid_batch {
+    let resets_mid_batch = op.resets_state && op.key.part > 0;
+    if op.size_in_hashes() > HASHES_PER_OP_MAX || resets_mid_batch {
         return Err(DecodeError { offset: 0 });
     }
     Ok(op)
@@ -78,7 +78,7 @@ pub fn decode_stored(bytes: &[u8]) -> Result<StoredOp, DecodeError> {
 /// [`DecodeError`] if the input is malformed, exceeds a feed's size limits, or is only an incremental update.
 pub fn decode_feed(bytes: &[u8]) -> Result<StoredOp, DecodeError> {
     let op = read_op(bytes)?;
-    let is_valid = op.begins
+    let is_valid = op.resets_state
         && op.lanes.len() <= KEYSPACES_PER_WORKER_MAX
         && op.blocks() <= 2 * STORED_BLOCKS_MAX;
     if is_valid {
@@ -111,8 +111,8 @@ fn write_header(writer: &mut ByteWriter, op: &StoredOp) {
     writer.u32(op.key.part);
 
     let mut flags = 0;
-    if op.begins {
-        flags |= BEGINS;
+    if op.resets_state {
+        flags |= RESETS_STATE;
     }
     if op.is_last {
         flags |= IS_LAST;
@@ -160,15 +160,15 @@ fn read_op(bytes: &[u8]) -> Decoded<StoredOp> {
     reader.expect_end()?;
 
     // An op that starts from an empty state has nothing to remove.
-    let begins = flags & BEGINS != 0;
-    if begins && lanes.iter().any(|lane| !lane.removed.is_empty()) {
+    let resets_state = flags & RESETS_STATE != 0;
+    if resets_state && lanes.iter().any(|lane| !lane.removed.is_empty()) {
         return Err(reader.error_here());
     }
 
     Ok(StoredOp {
         worker,
         key,
-        begins,
+        resets_state,
         is_last: flags & IS_LAST != 0,
         is_complete: flags & IS_COMPLETE != 0,
         layout,

@@ -23,7 +23,7 @@ use super::fingerprint::{
 };
 use super::outline::build_outline;
 use super::reply::{DiffReply, HolderSlice, ReplySizes};
-use super::request::{Cursor, DiffRequest, Held, Question, Window};
+use super::request::{BucketSummary, Cursor, DiffRequest, Question, Window};
 use crate::id::WorkerId;
 use crate::state::address::{BlockRef, RunId};
 use crate::state::chain::ChainChunk;
@@ -41,7 +41,7 @@ const ANSWER_BYTES: usize = 4;
 
 /// The donor's result for one request.
 #[derive(Clone, Debug, Default)]
-pub struct Answer {
+pub struct DonorResponse {
     /// State for the receiver.
     pub reply: DiffReply,
     /// Chain content that the receiver must store before it merges the reply. Each chunk is paired with its last block
@@ -430,8 +430,10 @@ impl ReplyBuilder<'_> {
 
             match holders.get(&question.holder) {
                 Some(local) => {
-                    if let ControlFlow::Break(answered_to) = self.answer_question(local, question) {
-                        self.reply.answered_to = answered_to;
+                    if let ControlFlow::Break(answered_through) =
+                        self.answer_question(local, question)
+                    {
+                        self.reply.answered_through = answered_through;
                         return;
                     }
                 }
@@ -479,10 +481,10 @@ impl ReplyBuilder<'_> {
 
         let seed = fingerprint_seed(&record.incarnation, self.salt);
         let mut segments = placed.segments(question.after).peekable();
-        let mut answered_to = None;
-        for (bucket_end, held) in &question.buckets {
+        let mut answered_through = None;
+        for (bucket_end, summary) in &question.buckets {
             let mut bucket = take_bucket(&mut segments, *bucket_end, seed);
-            retain_missing(&mut bucket, held);
+            retain_missing(&mut bucket, summary);
 
             if !bucket.is_empty() {
                 let index = *slice_index
@@ -490,25 +492,25 @@ impl ReplyBuilder<'_> {
                 let timestamps = bucket.into_iter().map(|entry| entry.timestamp);
                 if let ControlFlow::Break(last_sent) = self.add_segments(index, timestamps, placed)
                 {
-                    return ControlFlow::Break(last_sent.or(answered_to));
+                    return ControlFlow::Break(last_sent.or(answered_through));
                 }
             }
-            answered_to = *bucket_end;
+            answered_through = *bucket_end;
         }
         ControlFlow::Continue(())
     }
 }
 
-/// Reduces one of the donor's buckets to the segments that the receiver may lack, given what it reported as `held`.
-fn retain_missing(bucket: &mut Vec<BucketEntry>, held: &Held) {
-    match held {
+/// Reduces one of the donor's buckets to the segments that the receiver may lack, according to its `summary`.
+fn retain_missing(bucket: &mut Vec<BucketEntry>, summary: &BucketSummary) {
+    match summary {
         // A mismatched sum does not reveal which segments differ, so all of them are sent in that case.
-        Held::Sum(receiver_sum) => {
+        BucketSummary::Sum(receiver_sum) => {
             if fingerprint_sum(bucket) == *receiver_sum {
                 bucket.clear();
             }
         }
-        Held::List(fingerprints) => {
+        BucketSummary::List(fingerprints) => {
             let fingerprints: BTreeSet<u64> = fingerprints.iter().copied().collect();
             bucket.retain(|entry| !fingerprints.contains(&entry.short_fingerprint()));
         }
@@ -532,13 +534,13 @@ impl DiffRequest {
             .get(reply.answered as usize..)
             .unwrap_or_default()
             .to_vec();
-        if let Some(answered_to) = reply.answered_to
+        if let Some(answered_through) = reply.answered_through
             && let Some(partial) = questions.first_mut()
         {
-            partial.after = Some(answered_to);
+            partial.after = Some(answered_through);
             partial
                 .buckets
-                .retain(|(end, _)| end.is_none_or(|end| end > answered_to));
+                .retain(|(end, _)| end.is_none_or(|end| end > answered_through));
         }
 
         if questions.is_empty() && cursor.is_none() {
@@ -567,7 +569,7 @@ impl Replica {
         request: &DiffRequest,
         sizes: ReplySizes,
         receiver_depth: &dyn Fn(RunId) -> u32,
-    ) -> Answer {
+    ) -> DonorResponse {
         let mut builder = ReplyBuilder::new(self, request, sizes, receiver_depth);
         builder.answer_questions(&request.questions);
         if let Some(cursor) = &request.cursor {
@@ -576,7 +578,7 @@ impl Replica {
         }
 
         let rest = request.remainder(&builder.reply);
-        Answer {
+        DonorResponse {
             reply: builder.reply,
             chunks: builder.chunks,
             rest,

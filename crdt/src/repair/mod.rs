@@ -36,7 +36,7 @@ pub(crate) mod request;
 mod section;
 mod walk;
 
-pub use answer::Answer;
+pub use answer::DonorResponse;
 pub use reply::{DiffReply, ReplySizes};
 pub use request::DiffRequest;
 pub use section::{IncompleteSection, Section};

@@ -13,7 +13,7 @@ use super::fingerprint::{
     take_bucket, watermark_hash, worker_fingerprint,
 };
 use super::reply::Outline;
-use super::request::{Held, Question, QuestionBucket, Window};
+use super::request::{BucketSummary, Question, QuestionBucket, Window};
 use crate::id::WorkerId;
 use crate::state::names::worker_hash;
 use crate::state::replica::Replica;
@@ -153,7 +153,7 @@ fn build_question(
                 BUCKET_BYTES,
                 average_bucket_bytes(outline) * outline.buckets.len(),
             );
-            vec![(None, Held::List(Vec::new()))]
+            vec![(None, BucketSummary::List(Vec::new()))]
         }
     };
 
@@ -239,14 +239,14 @@ fn push_matching_bucket(
     sum: u64,
 ) -> usize {
     if (1..COMBINED_BUCKETS_MAX).contains(&combined_count)
-        && let Some((previous_end, Held::Sum(previous_sum))) = buckets.last_mut()
+        && let Some((previous_end, BucketSummary::Sum(previous_sum))) = buckets.last_mut()
     {
         *previous_end = end;
         *previous_sum = previous_sum.wrapping_add(sum);
         return combined_count + 1;
     }
 
-    buckets.push((end, Held::Sum(sum)));
+    buckets.push((end, BucketSummary::Sum(sum)));
     1
 }
 
@@ -263,7 +263,7 @@ fn push_differing_bucket(
 ) -> bool {
     // If the list would be larger than the donor's segments, it is cheaper to request all of them.
     if end.is_some() && LISTED_SEGMENT_BYTES * local_entries.len() > donor_bucket_bytes {
-        buckets.push((end, Held::List(Vec::new())));
+        buckets.push((end, BucketSummary::List(Vec::new())));
         return true;
     }
 
@@ -284,12 +284,12 @@ fn push_differing_bucket(
     if count < local_entries.len() {
         buckets.push((
             Some(local_entries[count - 1].timestamp),
-            Held::List(fingerprints),
+            BucketSummary::List(fingerprints),
         ));
         budget.request_bytes = 0;
         return false;
     }
 
-    buckets.push((end, Held::List(fingerprints)));
+    buckets.push((end, BucketSummary::List(fingerprints)));
     true
 }

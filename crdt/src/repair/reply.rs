@@ -59,7 +59,7 @@ pub struct DiffReply {
     /// How many of the request's questions this reply answers completely.
     pub(crate) answered: u32,
     /// If the next question is partly answered, the timestamp at which the answer stops.
-    pub(crate) answered_to: Option<Timestamp>,
+    pub(crate) answered_through: Option<Timestamp>,
     /// Holders that the receiver must compare.
     pub(crate) outlines: Vec<Outline>,
 }

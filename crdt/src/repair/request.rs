@@ -49,7 +49,7 @@ pub(crate) struct Window {
 
 /// Describes the segments that the receiver has in one bucket.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Held {
+pub(crate) enum BucketSummary {
     /// The sum of the segment fingerprints. The donor sends the whole bucket unless its sum is the same.
     Sum(u64),
     /// The truncated fingerprint of each segment. The donor sends all unlisted segments, so an empty list requests the
@@ -58,7 +58,7 @@ pub(crate) enum Held {
 }
 
 /// A bucket's last timestamp (`None` if it is open-ended), and the segments that the receiver has in it.
-pub(crate) type QuestionBucket = (Option<Timestamp>, Held);
+pub(crate) type QuestionBucket = (Option<Timestamp>, BucketSummary);
 
 /// Asks for the segments that the receiver lacks in one holder.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -157,7 +157,7 @@ impl Walk {
         let answered = reply.answered as usize;
         let outstanding = self.question_ends.len();
         let answers_unasked_question =
-            answered > outstanding || (reply.answered_to.is_some() && answered == outstanding);
+            answered > outstanding || (reply.answered_through.is_some() && answered == outstanding);
         if answers_unasked_question || self.pending.len() + reply.outlines.len() > PENDING_MAX {
             return Err(MergeError::Mismatched);
         }
@@ -170,7 +170,7 @@ impl Walk {
             .map(|holder| holder.segments.len() as u32)
             .sum();
 
-        self.advance_comparisons(answered, reply.answered_to);
+        self.advance_comparisons(answered, reply.answered_through);
         if self.has_sent_cursor {
             self.cursor = reply.next;
         }
@@ -184,8 +184,8 @@ impl Walk {
     }
 
     /// Updates the queue after the donor has answered the first `answered` questions completely, and possibly the next
-    /// one up to the timestamp `answered_to`.
-    fn advance_comparisons(&mut self, answered: usize, answered_to: Option<Timestamp>) {
+    /// one up to the timestamp `answered_through`.
+    fn advance_comparisons(&mut self, answered: usize, answered_through: Option<Timestamp>) {
         for question_end in self.question_ends.drain(..answered) {
             if question_end.is_none() {
                 self.pending.pop_front();
@@ -197,7 +197,7 @@ impl Walk {
         }
 
         if let Some(comparison) = self.pending.front_mut() {
-            comparison.after = comparison.after.max(answered_to);
+            comparison.after = comparison.after.max(answered_through);
         }
     }
 }

@@ -44,7 +44,7 @@ const UNUSED_BLOCKS_MIN: u64 = 16_384;
 /// The allowance for unused blocks grows by one for every this many blocks in the store.
 const BLOCKS_PER_UNUSED: u64 = 32;
 /// A run with more holders and children than this is not merged into its parent, because each would have to be moved.
-const MOVED_USERS_MAX: usize = 64;
+const MOVED_DEPENDENTS_MAX: usize = 64;
 
 /// The chain would exceed [`CHAIN_BLOCKS_MAX`] blocks. The sender is at fault, and nothing was stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -219,7 +219,7 @@ impl Chains {
         }
 
         let run = self.run_mut(id);
-        run.has_lost_user |= new_depth < old_depth;
+        run.has_lost_reference |= new_depth < old_depth;
         run.holders.remove(old_depth, slot);
         if new_depth > run.start() {
             run.holders.insert(new_depth, slot);
@@ -236,7 +236,7 @@ impl Chains {
     pub(crate) fn unpin(&mut self, block: BlockRef) {
         let run = self.run_mut(block.run);
         run.pins -= 1;
-        run.has_lost_user = true;
+        run.has_lost_reference = true;
         self.schedule_compaction(block.run);
     }
 
@@ -665,8 +665,8 @@ impl Chains {
     /// pinned run always count as used.
     fn queue_unused_blocks(&mut self, id: RunId, changes: &mut Vec<Change>) {
         let run = self.run_mut(id);
-        let has_lost_user = std::mem::take(&mut run.has_lost_user);
-        if has_lost_user && run.covered_depth() < run.end() {
+        let has_lost_reference = std::mem::take(&mut run.has_lost_reference);
+        if has_lost_reference && run.covered_depth() < run.end() {
             changes.push(Change::Unused {
                 run: id,
                 after: run.covered_depth(),
@@ -789,7 +789,7 @@ impl Chains {
         fits_in_parent
             && run.pins == 0
             && run.holders.len() > 0
-            && run.holders.len() + run.children.len() <= MOVED_USERS_MAX
+            && run.holders.len() + run.children.len() <= MOVED_DEPENDENTS_MAX
     }
 
     /// Appends the run `from` to its parent, and moves its cached path IDs and its children there. The returned
@@ -808,7 +808,8 @@ impl Chains {
             run: from,
             after: self.parent(from),
         });
-        self.run_mut(into).has_lost_user |= self.run(from).has_lost_user;
+        // If the child lost a holder or pin, its unused blocks must still be reported, now as part of the parent.
+        self.run_mut(into).has_lost_reference |= self.run(from).has_lost_reference;
 
         // Path IDs are cached from the root down. If `from` has any, the parent's list is complete, so appending them
         // leaves no gap.

@@ -47,7 +47,7 @@ struct Digests {
     /// Covers the blocks and the layout.
     contents: Digest,
     /// Covers `key`, `contents` and the feed's flags. This is the feed's contribution to the root digest.
-    whole: Digest,
+    full_state: Digest,
 }
 
 impl FeedState {
@@ -103,7 +103,7 @@ impl FeedState {
         self.is_complete = op.is_complete;
 
         let digests = self.compute_digests(&op.worker);
-        shared.replace_digest(self.digests.whole, digests.whole);
+        shared.replace_digest(self.digests.full_state, digests.full_state);
         self.digests = digests;
 
         shared.changes.push(Change::Feed {
@@ -228,7 +228,7 @@ impl FeedState {
         StoredOp {
             worker: worker.clone(),
             key: self.key.clone(),
-            begins: true,
+            resets_state: true,
             is_last: self.is_last,
             is_complete: self.is_complete,
             layout,
@@ -250,7 +250,7 @@ impl FeedState {
     /// Returns the digest of the whole state.
     #[must_use]
     pub const fn digest(&self) -> Digest {
-        self.digests.whole
+        self.digests.full_state
     }
 
     /// Returns a digest of the worker ID and the feed's position.
@@ -285,7 +285,7 @@ impl FeedState {
         Digests {
             key,
             contents,
-            whole: Digest::from_content(&state_bytes),
+            full_state: Digest::from_content(&state_bytes),
         }
     }
 

@@ -300,7 +300,7 @@ impl Placed {
         shared
             .chains
             .set_holder_depth(run, self.slot, before, after);
-        shared.report_reach(run, self.slot, before, after);
+        shared.report_covered_prefix(run, self.slot, before, after);
     }
 
     /// Removes the blocks before depth `start` from the segment with `timestamp`. The marks must already be up to date.
@@ -367,7 +367,7 @@ impl Placed {
         let parent_marks = self
             .marks
             .get_mut(&into)
-            .expect("placed coverage contains the prefix of each block");
+            .expect("placed coverage should contain the prefix of each block");
         parent_marks.retain(|mark| mark.timestamp != moved_marks[0].timestamp);
         parent_marks.extend(moved_marks);
 
@@ -597,7 +597,9 @@ impl Placed {
     /// Evicts the least recently used blocks until the rest fit, and raises the watermark to the highest evicted rank.
     fn evict_to_capacity(&mut self, shared: &mut Shared) {
         while self.blocks > self.capacity {
-            let timestamp = self.oldest().expect("covered blocks belong to segments");
+            let timestamp = self
+                .oldest()
+                .expect("covered blocks should belong to segments");
             let segments = self.take_oldest(timestamp);
             let keep_depth = depth_after_evicting(&segments, self.blocks - self.capacity);
 
@@ -669,13 +671,13 @@ impl Placed {
         let marks = self
             .marks
             .get_mut(&run)
-            .expect("a segment has a mark in each run of its path");
+            .expect("a segment should have a mark in each run of its path");
         let last_mark = marks
             .pop()
             .expect("a run's mark list should never be empty");
         assert_eq!(
             last_mark.timestamp, timestamp,
-            "only the least recent blocks of a run are removed"
+            "only the least recent blocks of a run should be removed"
         );
 
         // Put the mark back if any of its blocks remain.

@@ -536,7 +536,8 @@ impl Replica {
             if op.key <= feed.key {
                 return Ok(Merged::Unchanged);
             }
-            if !op.begins && (feed.precedes(&op.key) || mutant::is_active("feed-gap-applied")) {
+            if !op.resets_state && (feed.precedes(&op.key) || mutant::is_active("feed-gap-applied"))
+            {
                 feed.apply(&mut self.shared, op);
                 return Ok(Merged::Changed);
             }
@@ -546,7 +547,7 @@ impl Replica {
         }
 
         // The op belongs to a generation that is new to this replica, so it must be that generation's first op.
-        if op.begins {
+        if op.resets_state {
             Ok(self.install_feed(op))
         } else {
             Err(FeedGap)

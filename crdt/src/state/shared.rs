@@ -77,12 +77,18 @@ impl Shared {
         &self.slots[slot.0 as usize]
     }
 
-    /// Tells the read index that a holder's *reach* in a run moved from depth `before` to depth `after`. The reach is
-    /// the depth up to which the holder covers the run without a gap, or the run's start if it lacks the first block.
-    pub(crate) fn report_reach(&mut self, run: RunId, slot: HolderSlot, before: u32, after: u32) {
+    /// Tells the read index that the end of a holder's gap-free prefix in a run moved from depth `before` to depth
+    /// `after`. If the holder lacks the first block, the prefix ends at the run's start.
+    pub(crate) fn report_covered_prefix(
+        &mut self,
+        run: RunId,
+        slot: HolderSlot,
+        before: u32,
+        after: u32,
+    ) {
         if before != after {
             let start = self.chains.start(run);
-            self.changes.push(Change::Reach {
+            self.changes.push(Change::CoveredPrefix {
                 slot,
                 run,
                 before: before - start,

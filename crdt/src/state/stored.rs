@@ -147,7 +147,7 @@ pub struct StoredOp {
     pub key: StoredKey,
     /// Whether this op starts the state from scratch, as a generation's first op does. The resulting state consists of
     /// only the blocks that the op adds.
-    pub begins: bool,
+    pub resets_state: bool,
     /// Whether this op completes its batch. Only then does the resulting state match the engine's cache.
     pub is_last: bool,
     /// Whether the state contains every cached block, because no event has been missed since the engine started or last

@@ -127,7 +127,12 @@ impl StoredSet {
         if self.reports_spans {
             self.report_span(shared, run, depths, presence);
         } else {
-            shared.report_reach(run, self.slot, old_extent.reach, new_extent.reach);
+            shared.report_covered_prefix(
+                run,
+                self.slot,
+                old_extent.prefix_end,
+                new_extent.prefix_end,
+            );
         }
     }
 
@@ -152,10 +157,14 @@ impl StoredSet {
             }
 
             let run_start = shared.chains.start(run);
-            let reach = extent(intervals, run_start).reach;
+            let prefix_end = extent(intervals, run_start).prefix_end;
             match presence {
-                Presence::Held => shared.report_reach(run, self.slot, run_start, reach),
-                Presence::Absent => shared.report_reach(run, self.slot, reach, run_start),
+                Presence::Held => {
+                    shared.report_covered_prefix(run, self.slot, run_start, prefix_end)
+                }
+                Presence::Absent => {
+                    shared.report_covered_prefix(run, self.slot, prefix_end, run_start)
+                }
             }
         }
     }
@@ -269,19 +278,19 @@ fn digest_blocks(blocks: impl Iterator<Item = BlockHash>) -> Digest {
 #[derive(Clone, Copy)]
 struct Extent {
     /// The depth of the last block before the first gap.
-    reach: u32,
+    prefix_end: u32,
     /// The depth of the last block, regardless of gaps.
     deepest: u32,
 }
 
 /// Computes the extent of `intervals` in a run that begins after depth `start`.
 fn extent(intervals: &[Depths], start: u32) -> Extent {
-    let reach = intervals
+    let prefix_end = intervals
         .first()
         .filter(|first| first.start == start)
         .map_or(start, |first| first.end);
     Extent {
-        reach,
+        prefix_end,
         deepest: intervals.last().map_or(start, |last| last.end),
     }
 }

@@ -84,7 +84,7 @@ impl Mirror {
                     .expect("only a used slot is freed");
                 assert!(reach.is_empty(), "{key:?} is freed but covers {reach:?}");
             }
-            Change::Reach {
+            Change::CoveredPrefix {
                 slot,
                 run,
                 before,

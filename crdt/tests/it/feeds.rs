@@ -114,7 +114,7 @@ fn whole(state: &ExpandedFeed) -> StoredOp {
     StoredOp {
         worker: worker(0),
         key: state.key.clone(),
-        begins: true,
+        resets_state: true,
         is_last: state.is_last,
         is_complete: state.is_complete,
         layout: None,
@@ -160,7 +160,7 @@ fn op(
     let is_complete = key.generation.counter % 2 == 1;
     StoredOp {
         worker: worker(0),
-        begins,
+        resets_state: begins,
         is_last,
         is_complete,
         layout: None,
@@ -237,7 +237,7 @@ impl Mirror {
                     "it has a holder"
                 );
             }
-            Change::Reach {
+            Change::CoveredPrefix {
                 slot,
                 run,
                 after: blocks,

@@ -7,7 +7,7 @@ use covey_crdt::change::{BlockRef, Change, RunId};
 use covey_crdt::codec::{
     decode_chunks, decode_reply, decode_request, encode_chunks, encode_reply, encode_request,
 };
-use covey_crdt::repair::{Answer, MergeError, ReplySizes, Walk, WalkSizes};
+use covey_crdt::repair::{DonorResponse, MergeError, ReplySizes, Walk, WalkSizes};
 use covey_crdt::replica::{Expanded, Replica};
 use covey_crdt::timestamp::LruRank;
 use proptest::prelude::*;
@@ -160,7 +160,7 @@ impl Session {
         }
     }
 
-    fn merge(&mut self, receiver: &mut Replica, answer: &Answer) {
+    fn merge(&mut self, receiver: &mut Replica, answer: &DonorResponse) {
         let reply = encode_reply(&answer.reply);
         let chunks = encode_chunks(answer.chunks.iter().map(|(_, chunk)| chunk));
         // The budget, and at most one chunk, one row and the names in it, or the holders of one worker.

@@ -82,7 +82,7 @@ function incidents(mesh) {
     effect: `Every request for model ${NAMES[0]} fails.`, action: 'Start the engines again, and read their logs. If they run, check the network between gateways and workers.',
   }, ...cut, {
     kind: 'discovery_failed', severity: 'warning', what: 'Discovery of the workers of engines.inference-production-europe-west4.svc.cluster.local has failed: no such name', where: 'gw-2', since_ms,
-    effect: 'The last known workers serve the requests. New workers get none.', action: 'Check the name of the service, the DNS or Kubernetes API server, and the permissions (RBAC) of the gateway.',
+    effect: 'The last known workers serve the requests. New workers receive no traffic.', action: 'Check the name of the service, the DNS or Kubernetes API server, and the permissions (RBAC) of the gateway.',
   }, {
     kind: 'settings_differ', severity: 'warning', what: 'The setting `block_bytes` differs between gateways: gw-2 has 128; the others have 256', where: 'gw-2', since_ms,
     effect: SEPARATE, action: 'Set the same `block_bytes` on all gateways, and reload or restart the changed ones.',

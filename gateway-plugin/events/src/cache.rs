@@ -83,9 +83,9 @@ pub struct EngineCache {
     /// Whether the engine reports reused blocks as stored.
     reports_reuse: bool,
     /// How often the engine appeared to report reused blocks as stored.
-    reuse_signs: u32,
+    reuse_evidence: u32,
     /// How often the engine removed an uncertain copy, which proves that the copy was real.
-    copy_signs: u32,
+    copy_evidence: u32,
     is_complete: bool,
 }
 
@@ -104,8 +104,8 @@ impl EngineCache {
             orphans: Orphans::default(),
             repeated_prefix: None,
             reports_reuse: false,
-            reuse_signs: 0,
-            copy_signs: 0,
+            reuse_evidence: 0,
+            copy_evidence: 0,
             is_complete: true,
         };
 
@@ -199,7 +199,7 @@ impl EngineCache {
 
         for engine_hash in evicted {
             if let Some(block) = self.blocks.get(engine_hash) {
-                self.keep_or_forget(engine_hash, block);
+                self.update_or_remove(engine_hash, block);
             }
         }
 
@@ -387,7 +387,7 @@ impl EngineCache {
 
             // The engine can evict only real copies, so the uncertain store event was not a report of reuse.
             if lane.tier() == Tier::Device && block.copies.is_uncertain(lane) {
-                self.copy_signs = self.copy_signs.saturating_add(1);
+                self.copy_evidence = self.copy_evidence.saturating_add(1);
             }
             block.copies.remove(lane);
 
@@ -397,13 +397,13 @@ impl EngineCache {
                 self.blocks.insert(engine_hash, block);
                 evicted.push(engine_hash);
             } else {
-                self.keep_or_forget(engine_hash, block);
+                self.update_or_remove(engine_hash, block);
             }
         }
     }
 
     /// Writes back a block that has lost copies, or forgets it if none remain. Its descendants stay resolved.
-    fn keep_or_forget(&mut self, engine_hash: u64, block: Block) {
+    fn update_or_remove(&mut self, engine_hash: u64, block: Block) {
         if block.copies.is_empty() {
             self.blocks.remove(engine_hash);
             self.orphans.remove(engine_hash);
@@ -690,9 +690,9 @@ impl EngineCache {
 }
 
 /// How many signs of reuse reporting are required. Two requests with the same prompt can produce one by chance.
-const REUSE_SIGNS_MIN: u32 = 8;
+const REUSE_EVIDENCE_MIN: u32 = 8;
 /// The factor by which signs of reuse reporting must outnumber signs of real copies.
-const REUSE_SIGNS_PER_COPY_SIGN: u32 = 4;
+const REUSE_TO_COPY_EVIDENCE_RATIO: u32 = 4;
 
 /// Detecting whether an engine reports reused blocks as stored.
 ///
@@ -749,9 +749,9 @@ impl EngineCache {
             return;
         }
 
-        self.reuse_signs = self.reuse_signs.saturating_add(1);
-        if self.reuse_signs >= REUSE_SIGNS_MIN
-            && self.reuse_signs / REUSE_SIGNS_PER_COPY_SIGN > self.copy_signs
+        self.reuse_evidence = self.reuse_evidence.saturating_add(1);
+        if self.reuse_evidence >= REUSE_EVIDENCE_MIN
+            && self.reuse_evidence / REUSE_TO_COPY_EVIDENCE_RATIO > self.copy_evidence
         {
             self.reports_reuse = true;
             self.confirm_prefix(prefix_end, lane);
@@ -789,7 +789,7 @@ impl EngineCache {
             };
             if block.copies.iter().any(|copies| copies.uncertain > 0) {
                 block.copies.remove_uncertain(tier);
-                self.keep_or_forget(engine_hash, block);
+                self.update_or_remove(engine_hash, block);
             }
         }
     }
@@ -812,7 +812,7 @@ impl EngineCache {
             match self.blocks.get(engine_hash) {
                 Some(mut block) if may_keep_offloaded && block.node.is_some() => {
                     block.copies.on_cache_reset();
-                    self.keep_or_forget(engine_hash, block);
+                    self.update_or_remove(engine_hash, block);
                 }
                 _ => self.blocks.remove(engine_hash),
             }
@@ -858,8 +858,8 @@ impl EngineCache {
         out.put_u64_le(self.key.id().0);
         out.put_u8(self.is_complete.into());
         out.put_u8(self.reports_reuse.into());
-        out.put_u32_le(self.reuse_signs);
-        out.put_u32_le(self.copy_signs);
+        out.put_u32_le(self.reuse_evidence);
+        out.put_u32_le(self.copy_evidence);
         out.put_u32_le(self.block_tokens().unwrap_or_default());
 
         self.lanes.export(out);
@@ -879,8 +879,8 @@ impl EngineCache {
         let mut cache = Self::new(self.model.clone(), self.key, None);
         cache.is_complete = take_bool(input)?;
         cache.reports_reuse = take_bool(input)?;
-        cache.reuse_signs = input.try_get_u32_le()?;
-        cache.copy_signs = input.try_get_u32_le()?;
+        cache.reuse_evidence = input.try_get_u32_le()?;
+        cache.copy_evidence = input.try_get_u32_le()?;
 
         // The unit size must be supported and agree with the lanes. 0 means that it is not known yet.
         let unit_tokens = input.try_get_u32_le()?;
@@ -958,7 +958,7 @@ impl EngineCache {
 
             let mut lanes: Vec<&LaneCopies> = block.copies.iter().collect();
             lanes.sort_unstable_by_key(|copies| copies.lane);
-            out.put_u8(u8::try_from(lanes.len()).expect("there are fewer than 256 lanes"));
+            out.put_u8(u8::try_from(lanes.len()).expect("there should be fewer than 256 lanes"));
             for copies in lanes {
                 out.put_u8(copies.lane.0);
                 out.put_u32_le(copies.certain);

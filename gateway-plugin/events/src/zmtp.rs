@@ -211,7 +211,7 @@ async fn read_greeting(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<()> 
         || greeting[MECHANISM_RANGE] != GREETING[MECHANISM_RANGE]
     {
         return Err(protocol_error(
-            "the engine requires another version or security mechanism of ZeroMQ",
+            "the engine requires a different ZeroMQ version or security mechanism",
         ));
     }
     Ok(())

@@ -26,7 +26,7 @@ use covey_mesh::summary::{
     FeedSummary, GatewayReport, PeerSummary, Reported, Summary, WorkerSummary,
 };
 use covey_router::{Clock, Config, Router, mix};
-use covey_status::own::{Ended, OwnResults};
+use covey_status::own::{FinishedRequest, LocalResults};
 use covey_status::{SnapshotBuilder, SnapshotInput, Source, WorkerIndex, WorkerView};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -65,7 +65,7 @@ struct Timings {
 fn main() {
     let clock = Clock::new(|| NOW_US.load(Ordering::Relaxed));
     let router = Router::new(Config::new(Vec::new()), 0, clock).expect("the defaults");
-    let mut results: Vec<_> = (0..GATEWAYS).map(|_| OwnResults::default()).collect();
+    let mut results: Vec<_> = (0..GATEWAYS).map(|_| LocalResults::default()).collect();
     let node = node();
     let history = History::default();
     let mut builder = SnapshotBuilder::default();
@@ -135,18 +135,18 @@ fn main() {
 
 /// Records one second of pseudo-random requests in a gateway's `results`, and returns the statistics that it would send
 /// to its peers.
-fn simulate_traffic(results: &mut OwnResults, router: &Router, seed: u64) -> RoutingStats {
+fn simulate_traffic(results: &mut LocalResults, router: &Router, seed: u64) -> RoutingStats {
     for random in (0..REQUESTS_PER_S).map(|index| mix(seed * REQUESTS_PER_S + index)) {
         let key = format!("key-{}", random % TENANTS);
         // The shifts yield a time to first token below 1,024 ms and fewer than 16,384 cached tokens.
-        let ended = Ended {
+        let ended = FinishedRequest {
             tenant: Some(&key),
             first_token: Some(Duration::from_millis(random >> 54)),
             duration: Duration::from_secs(3),
             prompt_tokens: Some(20_000),
             cached_tokens: Some(random >> 50),
             output_tokens: Some(200),
-            ..Ended::default()
+            ..FinishedRequest::default()
         };
         results.count(None, &ended);
         results.count_attempt(&worker(mix(random) % WORKERS), &ended);

@@ -20,7 +20,7 @@ pub const COULD_NOT_RUN: u8 = 2;
 
 /// The last line of every command's help.
 const EXIT_CODES: &str =
-    "Exit codes: 0 fine, 1 the command ran and found a problem, 2 it could not run";
+    "Exit codes: 0 success, 1 the command ran and found a problem, 2 it could not run";
 
 /// What `--version` prints after the program name.
 static VERSION: LazyLock<String> = LazyLock::new(|| {
@@ -31,8 +31,8 @@ static VERSION: LazyLock<String> = LazyLock::new(|| {
 
 /// Returns the exit code of a command that ran to completion: 0 if it found no problem, and 1 otherwise.
 #[must_use]
-pub const fn exit_code(is_fine: bool) -> ExitCode {
-    if is_fine {
+pub const fn exit_code(is_success: bool) -> ExitCode {
+    if is_success {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
@@ -46,7 +46,7 @@ pub fn command<C: Parser>() -> Command {
         .long("completions")
         .value_name("SHELL")
         .value_parser(value_parser!(Shell))
-        .help("Print the script that completes commands and flags in this shell");
+        .help("Print a completion script for the given shell");
     let program = C::command().arg(completions).subcommand_required(false);
     with_exit_codes(program.version(VERSION.as_str()))
 }
@@ -167,8 +167,8 @@ fn argument_violation(argument: &Arg) -> Option<String> {
 
 /// Returns a command and all its descendants.
 fn with_subcommands(command: &Command) -> Vec<&Command> {
-    let below = command.get_subcommands().flat_map(with_subcommands);
-    std::iter::once(command).chain(below).collect()
+    let descendants = command.get_subcommands().flat_map(with_subcommands);
+    std::iter::once(command).chain(descendants).collect()
 }
 
 fn has_flag(command: &Command, flag: &str) -> bool {

@@ -19,7 +19,7 @@ use crate::http::budgets::Budgets;
 use crate::http::keys::Keys;
 use crate::lifecycle::{Lifecycle, Readiness};
 use crate::proxy::frontend::Frontend;
-use crate::proxy::readers::Readers;
+use crate::proxy::readers::ParserPool;
 use crate::proxy::upstream::Upstream;
 use crate::reload::{Reloader, Rotation};
 use crate::telemetry::record::Telemetry;
@@ -58,7 +58,7 @@ impl Gateway {
             budgets: Arc::clone(&budgets),
             telemetry: Arc::clone(&telemetry),
             upstream: Arc::new(Upstream::new(initial.covey.connect_timeout)),
-            readers: Readers::default(),
+            parsers: ParserPool::default(),
         });
         let reloader = Arc::new(Reloader {
             source: Mutex::new(source),

@@ -126,7 +126,7 @@ impl Lifecycle {
             return Readiness::Draining;
         }
         if !self.covey.has_joined() {
-            return Readiness::Joining(self.covey.mesh().condition().phase);
+            return Readiness::Joining(self.covey.mesh().basic_status().phase);
         }
 
         // Only the initial health checks delay readiness. Later workers are checked while the others serve.

@@ -31,7 +31,7 @@ const EVENT_INTERVAL: u32 = 4;
 
 const _: () = assert!(
     cfg!(debug_assertions) || !covey_crdt::mutant::COMPILED_IN,
-    "only tests run a gateway with mutants (feature `mutants`)"
+    "a gateway built with mutants is for tests only (feature `mutants`)"
 );
 
 /// Runs the command given on the command line and returns its exit code.
@@ -120,9 +120,9 @@ fn run_command<E: Display>(
     };
 
     match result {
-        Ok((is_fine, text)) => {
+        Ok((is_success, text)) => {
             print(&text);
-            exit_code(is_fine)
+            exit_code(is_success)
         }
         Err(error) => {
             print(&on_error(&error));

@@ -62,7 +62,7 @@ impl TenantUsage {
     }
 
     /// Returns this level after `seconds` of bucket refill and work decay.
-    fn after(self, seconds: f64, rates: Rates) -> Self {
+    fn advanced_by(self, seconds: f64, rates: Rates) -> Self {
         Self {
             requests: refill(self.requests, rates.requests, seconds),
             tokens: refill(self.tokens, rates.tokens, seconds),
@@ -109,7 +109,7 @@ pub(crate) struct Rates {
 
 impl Rates {
     /// Replaces each configured limit with the account's current one, which a reload or a peer may have changed.
-    pub(crate) fn in_effect(self, account: &Account) -> Self {
+    pub(crate) fn effective_for(self, account: &Account) -> Self {
         Self {
             requests: self
                 .requests
@@ -163,7 +163,7 @@ impl UsageReport {
     /// Returns the reported level, adjusted for the time since it was written.
     fn level_at(&self, now: Now, rates: Rates) -> TenantUsage {
         let age_ms = now.unix_ms.saturating_sub(self.written_ms);
-        self.level.after(age_ms as f64 / 1e3, rates)
+        self.level.advanced_by(age_ms as f64 / 1e3, rates)
     }
 }
 
@@ -203,7 +203,7 @@ impl Account {
     /// Refills the buckets and decays the work up to `now_us`.
     fn advance(&mut self, now_us: u64) {
         let elapsed_us = now_us.saturating_sub(self.level_us);
-        self.level = self.level.after(elapsed_us as f64 / 1e6, self.rates);
+        self.level = self.level.advanced_by(elapsed_us as f64 / 1e6, self.rates);
         self.level_us = self.level_us.max(now_us);
     }
 

@@ -98,12 +98,12 @@ impl Bits {
             .flat_map(|(index, word)| elements(index, *word))
     }
 
-    /// Returns the `nth` smallest element, counting from 0.
-    pub(crate) fn nth(&self, mut nth: u32) -> Option<u32> {
+    /// Returns the `n`th smallest element, counting from 0.
+    pub(crate) fn nth(&self, mut n: u32) -> Option<u32> {
         for (index, word) in self.nonzero_words() {
-            match nth.checked_sub(word.count_ones()) {
-                Some(rest) => nth = rest,
-                None => return elements(index, word).nth(nth as usize),
+            match n.checked_sub(word.count_ones()) {
+                Some(rest) => n = rest,
+                None => return elements(index, word).nth(n as usize),
             }
         }
         None

@@ -148,7 +148,7 @@ impl Config {
         let mut ids = BTreeSet::new();
         for worker in &self.workers {
             if !ids.insert(&worker.id) {
-                return Err(InvalidConfig::WorkerTwice(worker.id.clone()));
+                return Err(InvalidConfig::DuplicateWorkerId(worker.id.clone()));
             }
         }
 
@@ -210,13 +210,13 @@ impl Config {
 #[non_exhaustive]
 pub enum InvalidConfig {
     /// [`MeshSettings::block_bytes`] is out of range.
-    #[error("block_bytes is {0}: use 1 to {BLOCK_UNITS_MAX}")]
+    #[error("block_bytes is {0}, but must be between 1 and {BLOCK_UNITS_MAX}")]
     BlockBytes(u32),
     /// Two workers have this ID.
-    #[error("two workers have the ID {0}: give one of them another ID")]
-    WorkerTwice(WorkerId),
+    #[error("two workers have the ID {0}: worker IDs must be unique")]
+    DuplicateWorkerId(WorkerId),
     /// This setting cannot be changed without a restart.
-    #[error("{0} cannot change while the gateway runs: keep its value, or restart")]
+    #[error("{0} cannot change while the gateway is running: revert the change, or restart")]
     NeedsRestart(&'static str),
     /// A model name is empty, too long or not printable.
     #[error("{0:?} is not a valid model name: use the name that its engines serve")]

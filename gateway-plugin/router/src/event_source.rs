@@ -99,7 +99,7 @@ impl fmt::Display for Endpoint {
 
 /// An invalid endpoint, supplied by the operator or by an engine.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not an endpoint: use tcp://HOST:PORT, for example tcp://10.0.0.7:5557")]
+#[error("{0:?} is not a valid endpoint: use tcp://HOST:PORT, for example tcp://10.0.0.7:5557")]
 pub struct EndpointError(String);
 
 #[cfg(test)]

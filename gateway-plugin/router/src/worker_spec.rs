@@ -75,9 +75,9 @@ impl WorkerSpec {
     /// # Errors
     /// Returns [`InvalidWorker`] if the URL or the ID is invalid.
     pub fn parse(given: &str) -> Result<Self, InvalidWorker> {
-        let invalid = |why: String| InvalidWorker {
+        let invalid = |reason: String| InvalidWorker {
             given: given.to_owned(),
-            why,
+            reason,
         };
 
         // An `=` after the scheme belongs to the URL.
@@ -86,8 +86,8 @@ impl WorkerSpec {
             Some(_) | None => (None, given.trim()),
         };
         let mut url = Url::parse(url_text)
-            .map_err(|error| invalid(format!("{error}; write http://HOST:PORT")))?;
-        validate_url(&url).map_err(|why| invalid(why.to_owned()))?;
+            .map_err(|error| invalid(format!("{error}; expected http://HOST:PORT")))?;
+        validate_url(&url).map_err(|reason| invalid(reason.to_owned()))?;
 
         // Operators often copy the base URL of an OpenAI client, which ends in `/v1`. Request paths already include it.
         let without_v1 = url.path().trim_end_matches('/').strip_suffix("/v1");
@@ -159,12 +159,12 @@ impl Role {
 
 /// An invalid worker specification, which the operator has to fix.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{given:?} is not a worker: {why}")]
+#[error("{given:?} is not a valid worker: {reason}")]
 pub struct InvalidWorker {
     /// The rejected input.
     pub given: String,
     /// Why the input was rejected.
-    pub why: String,
+    pub reason: String,
 }
 
 /// Checks that `url` can serve as a worker's base URL, and returns a message for the operator if not.

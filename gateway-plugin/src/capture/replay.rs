@@ -169,7 +169,7 @@ impl Replay {
         let snapshot = self.index.load();
         snapshot
             .reuse(keyspace, key.chain(), key.prompt_tokens(), &settings)
-            .at(self.worker.no())
+            .for_worker(self.worker.no())
     }
 
     /// Adds a request to the totals, and records a mismatch if the prediction differs from the engine's report.

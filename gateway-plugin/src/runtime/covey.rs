@@ -185,7 +185,7 @@ impl Covey {
             return true;
         }
 
-        let has_joined = self.member.mesh.condition().phase == Phase::Clean;
+        let has_joined = self.member.mesh.basic_status().phase == Phase::Clean;
         if has_joined {
             // Pick up workers that were added through other gateways first, or we would briefly reject their models.
             self.registry.sync_added_workers();

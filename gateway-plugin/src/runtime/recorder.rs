@@ -221,7 +221,7 @@ impl Engine {
 
         let status = response.status();
         let reason = if body.len() > BODY_BYTES_MAX {
-            format!("the response has more than {BODY_BYTES_MAX} bytes")
+            format!("the response exceeds {BODY_BYTES_MAX} bytes")
         } else if status.is_success() {
             return Ok(body);
         } else {
@@ -254,12 +254,12 @@ struct LineWriter<'a> {
 
 impl<'a> LineWriter<'a> {
     fn new(out: &'a mut dyn Write) -> Self {
-        let wall = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let since_epoch = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         Self {
             out,
             bytes: 0,
             started: Instant::now(),
-            started_unix: wall,
+            started_unix: since_epoch,
         }
     }
 

@@ -13,7 +13,7 @@ use covey_mesh::input::RoutingStats;
 use covey_mesh::status::Status;
 
 use super::GatewayView;
-use super::convergence::{why_mesh_not_in_sync, why_not_in_sync};
+use super::convergence::{mesh_out_of_sync_reason, out_of_sync_reason};
 use super::findings::failures::{self, FailureContext};
 use super::findings::links::Links;
 use super::findings::{Finding, replicas, reported, settings};
@@ -91,8 +91,8 @@ impl Assessor {
     /// Updates the incidents and both verdicts. The caller must advance `now_ms` and update `traffic` first.
     pub(super) fn update(&mut self, evidence: &Evidence<'_>) {
         let mut out_of_sync = match evidence.viewer {
-            Some(viewer) => why_not_in_sync(viewer.status),
-            None => why_mesh_not_in_sync(evidence.gateways),
+            Some(viewer) => out_of_sync_reason(viewer.status),
+            None => mesh_out_of_sync_reason(evidence.gateways),
         };
 
         let mut findings = reported::findings(evidence.reporters);
@@ -106,7 +106,7 @@ impl Assessor {
             let mesh_problem = findings
                 .iter()
                 .find(|finding| finding.kind.verdict().is_some());
-            out_of_sync = mesh_problem.map(|finding| finding.text.what.clone());
+            out_of_sync = mesh_problem.map(|finding| finding.text.summary.clone());
         }
 
         self.tracker.update(self.now_ms, findings);
@@ -203,7 +203,7 @@ impl Assessor {
             .filter_map(|incident| Some((incident.kind.verdict()?, incident)))
             .max_by_key(|(verdict, _)| *verdict);
         if let Some((verdict, incident)) = worst {
-            return (verdict, incident.text.what.clone());
+            return (verdict, incident.text.summary.clone());
         }
 
         let reachable = evidence.links.reachable_count();
@@ -215,11 +215,13 @@ impl Assessor {
         }
 
         // Gateways with the same name share one row, so they are counted as one.
-        let shares_name = evidence
+        let has_duplicate_name = evidence
             .viewer
             .is_some_and(|viewer| viewer.status.shares_name);
         let reason = match reachable {
-            1 if shares_name => "all other gateways have the same name as this one".to_owned(),
+            1 if has_duplicate_name => {
+                "all other gateways have the same name as this one".to_owned()
+            }
             1 => "this gateway is alone".to_owned(),
             _ => format!("{reachable} gateways agree"),
         };
@@ -229,7 +231,10 @@ impl Assessor {
     /// Returns the serving verdict and its reason, before hysteresis.
     fn serving_verdict(&self, evidence: &Evidence<'_>) -> (Serving, String) {
         if evidence.reporters.is_empty() {
-            return (Serving::Unknown, "no gateway reports requests".to_owned());
+            return (
+                Serving::Unknown,
+                "no gateway has reported request statistics".to_owned(),
+            );
         }
 
         let failures: Vec<&Finding> = self
@@ -241,20 +246,21 @@ impl Assessor {
                 .pools
                 .iter()
                 .all(|pool| failures.iter().any(|failure| failure.affects(&pool.name)));
-            let verdict =
-                if affects_all_pools && self.all_requests_fail(worst.kind, evidence.reporters) {
-                    Serving::Outage
-                } else {
-                    Serving::Failing
-                };
-            return (verdict, worst.text.what.clone());
+            let verdict = if affects_all_pools
+                && self.are_all_requests_failing(worst.kind, evidence.reporters)
+            {
+                Serving::Outage
+            } else {
+                Serving::Failing
+            };
+            return (verdict, worst.text.summary.clone());
         }
 
         let overload = self
             .active_incidents()
             .find(|incident| incident.kind == IncidentKind::Overload);
         match overload {
-            Some(overload) => (Serving::Slow, overload.text.what.clone()),
+            Some(overload) => (Serving::Slow, overload.text.summary.clone()),
             None => self.verdict_from_workers(evidence),
         }
     }
@@ -282,21 +288,22 @@ impl Assessor {
             .count();
         if eligible == 0 {
             let reason = format!(
-                "no worker takes requests: they are starting, drained or asleep{starting_note}"
+                "no worker is accepting requests: all are starting, drained or asleep{starting_note}"
             );
             return (Serving::Waiting, reason);
         }
 
         let tenant_note = self.traffic.unserved_tenant_note().unwrap_or_default();
-        let workers_take = plural(total, "worker takes", "workers take");
-        let reason =
-            format!("{eligible} of {total} {workers_take} requests{starting_note}{tenant_note}");
+        let subject_and_verb = plural(total, "worker is accepting", "workers are accepting");
+        let reason = format!(
+            "{eligible} of {total} {subject_and_verb} requests{starting_note}{tenant_note}"
+        );
         (Serving::Served, reason)
     }
 
     /// Returns whether no gateway is serving any request. An incident of the kind `cause` does not prove this by
     /// itself: other gateways may still reach the workers, or only some of a model's requests may be failing.
-    fn all_requests_fail(&self, cause: IncidentKind, reporters: &[Reporter<'_>]) -> bool {
+    fn are_all_requests_failing(&self, cause: IncidentKind, reporters: &[Reporter<'_>]) -> bool {
         if cause != IncidentKind::NoWorker {
             // Fall back to the longer window if traffic is too light for the shorter one.
             return self

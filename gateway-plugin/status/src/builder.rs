@@ -150,7 +150,7 @@ impl SnapshotBuilder {
         let traffic = &self.assessor.traffic;
         let (tenants, tenants_hidden) = traffic.top_tenants();
         let serving = &self.assessor.serving;
-        let serving_unchanged_ms = self.assessor.now_ms - serving.word.changed_ms;
+        let serving_unchanged_ms = self.assessor.now_ms - serving.verdict.changed_ms;
 
         self.seq += 1;
         MeshSnapshot {
@@ -160,8 +160,8 @@ impl SnapshotBuilder {
             t_ms: input.t_ms,
             source: input.source,
             serving: ServingView {
-                word: serving.word.value,
-                why: serving.why.clone(),
+                verdict: serving.verdict.value,
+                reason: serving.reason.clone(),
                 since_ms: input.t_ms.saturating_sub(serving_unchanged_ms),
             },
             verdict,
@@ -182,7 +182,7 @@ impl SnapshotBuilder {
 
     /// Returns the assessor's verdict on whether the replicas are in sync, with the numbers that support it.
     fn verdict_view(&mut self, t_ms: u64, lag: Lag, links: &Links<'_>) -> VerdictView {
-        let stable_verdict = &self.assessor.mesh.word;
+        let stable_verdict = &self.assessor.mesh.verdict;
         let verdict = stable_verdict.value;
         let unchanged_ms = self.assessor.now_ms - stable_verdict.changed_ms;
 
@@ -196,8 +196,8 @@ impl SnapshotBuilder {
         let is_converging = verdict == Verdict::Converging;
 
         VerdictView {
-            word: verdict,
-            why: self.assessor.mesh.why.clone(),
+            state: verdict,
+            reason: self.assessor.mesh.reason.clone(),
             since_ms: t_ms.saturating_sub(unchanged_ms),
             converged_ms: self.converged_ms,
             worst_lag_ops: lag.ops,

@@ -16,7 +16,7 @@ pub const LAG_MS_MAX: u64 = 1_000;
 
 /// Explains why a gateway is not known to be in sync with all its peers. Returns `None` if it is in sync.
 #[must_use]
-pub fn why_not_in_sync(status: &Status) -> Option<String> {
+pub fn out_of_sync_reason(status: &Status) -> Option<String> {
     if status.phase != Phase::Clean {
         return Some(format!("{} is {}", status.name, sync_state(status.phase)));
     }
@@ -27,7 +27,7 @@ pub fn why_not_in_sync(status: &Status) -> Option<String> {
 }
 
 /// Explains why the mesh is not in sync, from the simulator's global view. Returns `None` if it is in sync.
-pub(super) fn why_mesh_not_in_sync(gateways: &[GatewayView]) -> Option<String> {
+pub(super) fn mesh_out_of_sync_reason(gateways: &[GatewayView]) -> Option<String> {
     let mut members = gateways.iter().filter(|row| !row.left);
     if let Some(row) = members.clone().find(|row| row.phase != Some(Phase::Clean)) {
         let state = row.phase.map_or("not running", sync_state);

@@ -159,7 +159,7 @@ impl<'a> Diff<'a> {
             return;
         };
         if old.replica_id != new.replica_id && !old.replica_id.is_empty() {
-            let text = format!("{name} took a new replica ID, {:.8}", new.replica_id);
+            let text = format!("{name} switched to a new replica ID, {:.8}", new.replica_id);
             self.add(Some(name), "replica_id", Warn, text);
             return;
         }
@@ -326,14 +326,14 @@ impl<'a> Diff<'a> {
                     Severity::Critical => Bad,
                     Severity::Warning => Warn,
                 };
-                let text = format!("{} ({})", new.what, new.location);
+                let text = format!("{} ({})", new.summary, new.location);
                 self.add(None, "incident", level, text);
             }
         }
 
         for old in &self.old.incidents {
             if self.new.incidents.iter().all(|new| new.kind != old.kind) {
-                self.add(None, "incident", Info, format!("ended: {}", old.what));
+                self.add(None, "incident", Info, format!("ended: {}", old.summary));
             }
         }
     }
@@ -341,24 +341,24 @@ impl<'a> Diff<'a> {
     /// Adds an event if the verdict on the mesh changed, and another if the verdict on serving requests changed.
     fn compare_verdicts(&mut self) {
         let mesh = &self.new.verdict;
-        if self.old.verdict.word != mesh.word {
-            let level = match mesh.word {
+        if self.old.verdict.state != mesh.state {
+            let level = match mesh.state {
                 Verdict::Converged => Info,
                 Verdict::Converging | Verdict::Degraded | Verdict::Unknown => Warn,
                 Verdict::Partitioned | Verdict::Diverged => Bad,
             };
-            let text = format!("{}: {}", mesh.word.name(), mesh.why);
+            let text = format!("{}: {}", mesh.state.name(), mesh.reason);
             self.add(None, "verdict", level, text);
         }
 
         let serving = &self.new.serving;
-        if self.old.serving.word != serving.word {
-            let level = match serving.word {
+        if self.old.serving.verdict != serving.verdict {
+            let level = match serving.verdict {
                 Serving::Served => Info,
                 Serving::Waiting | Serving::Unknown => Warn,
                 Serving::Slow | Serving::Failing | Serving::Outage => Bad,
             };
-            let text = format!("{}: {}", serving.word.name(), serving.why);
+            let text = format!("{}: {}", serving.verdict.name(), serving.reason);
             self.add(None, "verdict", level, text);
         }
     }

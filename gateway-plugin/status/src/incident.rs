@@ -18,7 +18,8 @@ pub struct Incident {
     /// How urgent the problem is.
     pub severity: Severity,
     /// A one-sentence summary.
-    pub what: String,
+    #[serde(rename = "what")]
+    pub summary: String,
     /// The affected gateways, workers or models.
     #[serde(rename = "where")]
     pub location: String,
@@ -56,7 +57,7 @@ impl Severity {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Text {
     /// A one-sentence summary, without a final full stop.
-    pub what: String,
+    pub summary: String,
     /// How the problem affects requests.
     pub effect: String,
     /// What the operator should do.
@@ -65,12 +66,12 @@ pub struct Text {
 
 impl Text {
     pub(crate) fn new(
-        what: impl Into<String>,
+        summary: impl Into<String>,
         effect: impl Into<String>,
         action: impl Into<String>,
     ) -> Self {
         Self {
-            what: what.into(),
+            summary: summary.into(),
             effect: effect.into(),
             action: action.into(),
         }
@@ -79,6 +80,6 @@ impl Text {
 
 impl fmt::Display for Text {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}. {} {}", self.what, self.effect, self.action)
+        write!(f, "{}. {} {}", self.summary, self.effect, self.action)
     }
 }

@@ -172,7 +172,7 @@ incident_kinds! {
     PlacementsLost = warning(REPORTED_MS).reported(|_| Text::new(
         "A gateway dropped placements (records of where it sent prompts)",
         "No requests fail, but no gateway knows that these prompts are cached.",
-        "Give the gateway more CPU. Its log shows if the replica has reached a limit instead.",
+        "Give the gateway more CPU. Also check its log, in case the replica has reached a size limit.",
     ));
 
     /// A connected gateway has been joining or lagging for a long time.
@@ -334,7 +334,7 @@ fn discovery_failed(reports: &Reports<'_>) -> Text {
     let error = reports.detail;
     Text::new(
         format!("Worker discovery for {service} failed: {error}"),
-        "The last known workers keep serving requests. New workers get none.",
+        "The last known workers keep serving requests. New workers receive no traffic.",
         "Check the service name, the DNS or Kubernetes API server, and the gateway's RBAC permissions.",
     )
 }
@@ -387,7 +387,7 @@ fn refused(reports: &Reports<'_>) -> Text {
             "Upgrade the older gateways, or roll back the newer ones. An upgrade must not skip a wire version.",
         ),
         _ => (
-            "the cause is unknown to this version",
+            "this version does not recognize the cause",
             "Check the gateway logs.",
         ),
     };
@@ -396,8 +396,8 @@ fn refused(reports: &Reports<'_>) -> Text {
         "" => String::new(),
         detail => format!(" ({detail})"),
     };
-    let what = format!("Gateways refuse each other: {cause}{detail}");
-    Text::new(what, OUT_OF_SYNC_EFFECT, action)
+    let summary = format!("Gateways refuse each other: {cause}{detail}");
+    Text::new(summary, OUT_OF_SYNC_EFFECT, action)
 }
 
 /// Capitalizes a remedy, and appends a pointer to `covey doctor`.

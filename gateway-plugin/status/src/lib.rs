@@ -48,7 +48,7 @@ mod workers;
 
 pub use assessor::Viewer;
 pub use builder::{SnapshotBuilder, SnapshotInput};
-pub use convergence::{LAG_MS_MAX, why_not_in_sync};
+pub use convergence::{LAG_MS_MAX, out_of_sync_reason};
 pub use covey_mesh::status::LAST_SEEN_MS_MAX;
 pub use details::{PoolDetails, SelfCheckView, WorkerDetails};
 pub use findings::settings::{SECRETS_SETTING, VERSION_SETTING};

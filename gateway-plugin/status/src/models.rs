@@ -90,7 +90,7 @@ impl ModelView {
                 eligible_workers: eligible.len(),
                 slo: router.config().slo_of(pool.name()),
                 queue: QueueView {
-                    engines: queued_in_engines,
+                    queued_at_engines: queued_in_engines,
                     ..QueueView::default()
                 },
                 headroom: None,

@@ -99,9 +99,11 @@ pub struct Source {
 #[cfg_attr(test, derive(ts_rs::TS))]
 pub struct VerdictView {
     /// The verdict.
-    pub word: Verdict,
+    #[serde(rename = "word")]
+    pub state: Verdict,
     /// A one-sentence reason for the verdict.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
     /// When the verdict last changed.
     pub since_ms: u64,
     /// When the replicas were last known to be in sync, if ever.

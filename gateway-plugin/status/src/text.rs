@@ -20,8 +20,8 @@ pub fn list(names: &[impl AsRef<str>]) -> String {
 }
 
 /// Picks the singular or plural wording for `count`.
-pub const fn plural<'a>(count: usize, one: &'a str, several: &'a str) -> &'a str {
-    if count == 1 { one } else { several }
+pub const fn plural<'a>(count: usize, singular: &'a str, plural_form: &'a str) -> &'a str {
+    if count == 1 { singular } else { plural_form }
 }
 
 /// Returns "model NAME", or "any model" for the wildcard pool of workers that report no model.

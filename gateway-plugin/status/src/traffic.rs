@@ -177,7 +177,7 @@ fn add_gateway_queues(pool: &mut ModelView, results: &Results) {
 
     // Every new conversation needs cache space. But while there is plenty, it is really waiting for a free slot.
     if pool.usage.cache_utilization.unwrap_or(0.0) < CACHE_PRESSURE_MIN {
-        pool.queue.for_kv_cache = 0;
+        pool.queue.waiting_for_kv_cache = 0;
     }
 }
 

@@ -84,9 +84,11 @@ impl Serving {
 #[cfg_attr(test, derive(ts_rs::TS))]
 pub struct ServingView {
     /// The verdict.
-    pub word: Serving,
+    #[serde(rename = "word")]
+    pub verdict: Serving,
     /// A one-sentence reason for the verdict.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
     /// When the verdict last changed.
     pub since_ms: u64,
 }
@@ -124,17 +126,17 @@ impl Delayed for Serving {
 /// A debounced verdict, with the latest reason that was given for it.
 #[derive(Debug, Default)]
 pub(super) struct StableVerdict<W> {
-    pub(super) word: Hysteresis<W>,
-    pub(super) why: String,
+    pub(super) verdict: Hysteresis<W>,
+    pub(super) reason: String,
 }
 
 impl<W: Delayed> StableVerdict<W> {
     /// Records the observed verdict. While a change is being held back, the previous reason stays too.
-    pub(super) fn update(&mut self, now_ms: u64, word: W, why: String) {
-        let delay_ms = self.word.value.delay_ms(word);
-        self.word.update(now_ms, word, delay_ms);
-        if self.word.is_current() {
-            self.why = why;
+    pub(super) fn update(&mut self, now_ms: u64, observed: W, reason: String) {
+        let delay_ms = self.verdict.value.delay_ms(observed);
+        self.verdict.update(now_ms, observed, delay_ms);
+        if self.verdict.is_current() {
+            self.reason = reason;
         }
     }
 }
@@ -149,7 +151,7 @@ mod tests {
         for (word, seconds) in states {
             for _ in 0..*seconds {
                 verdict.update(shown.len() as u64 * 1_000, *word, String::new());
-                shown.push(verdict.word.value);
+                shown.push(verdict.verdict.value);
             }
         }
         shown.dedup();

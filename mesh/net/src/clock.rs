@@ -52,5 +52,5 @@ impl SystemClock {
 pub(crate) fn fill_random(bytes: &mut [u8]) {
     SystemRandom::new()
         .fill(bytes)
-        .expect("the operating system provides randomness");
+        .expect("the operating system should provide randomness");
 }

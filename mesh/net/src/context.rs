@@ -42,7 +42,7 @@ pub(crate) enum Event {
         /// The connection.
         link: Box<Link>,
         /// Tells the connection's task whether the driver keeps the connection. Dropping the sender means no.
-        is_kept: oneshot::Sender<bool>,
+        accept_sender: oneshot::Sender<bool>,
     },
     /// A frame was received.
     Frame {
@@ -67,7 +67,7 @@ pub(crate) enum Event {
         /// The peer.
         replica_id: ReplicaId,
         /// The reason.
-        why: LinkFailure,
+        reason: LinkFailure,
         /// Whether the peer refused this gateway or is shutting down, which makes a quick redial pointless.
         is_refused: bool,
     },

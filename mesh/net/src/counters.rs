@@ -50,14 +50,14 @@ impl ClassCounter {
 pub(crate) struct FailureCounter([Counter; LinkFailure::ALL.len()]);
 
 impl FailureCounter {
-    pub(crate) fn add(&self, why: LinkFailure) {
-        self.0[why as usize].add(1);
+    pub(crate) fn add(&self, reason: LinkFailure) {
+        self.0[reason as usize].add(1);
     }
 
     fn read(&self) -> Vec<(LinkFailure, u64)> {
         LinkFailure::ALL
             .iter()
-            .map(|why| (*why, self.0[*why as usize].read()))
+            .map(|reason| (*reason, self.0[*reason as usize].read()))
             .collect()
     }
 }
@@ -169,9 +169,9 @@ mod tests {
         for (i, class) in Class::ALL.into_iter().enumerate() {
             counters.frames_in.add(class, i as u64 + 1);
         }
-        for (i, why) in LinkFailure::ALL.into_iter().enumerate() {
-            assert_eq!(why as usize, i, "ALL is in declaration order");
-            counters.dials_failed.add(why);
+        for (i, reason) in LinkFailure::ALL.into_iter().enumerate() {
+            assert_eq!(reason as usize, i, "ALL is in declaration order");
+            counters.dials_failed.add(reason);
         }
         let snapshot = counters.snapshot(Vec::new());
         assert_eq!(

@@ -96,7 +96,7 @@ async fn dial(
     let (replica_id, result) =
         match try_dial(&context, &endpoint, address, first_reply_timeout).await {
             Ok(replica_id) => (Some(replica_id), Ok(())),
-            Err(error) => (error.replica_id, Err(error.why)),
+            Err(error) => (error.replica_id, Err(error.reason)),
         };
     if let Err(failure) = result {
         context.counters().dials_failed.add(failure);
@@ -179,9 +179,9 @@ pub(crate) async fn accept_all(context: Arc<NetContext>, endpoint: Endpoint) {
 async fn accept(context: &Arc<NetContext>, incoming: Incoming) {
     let address = canonical(incoming.remote_address());
     if let Err(error) = try_accept(context, incoming).await {
-        context.counters().handshakes_refused.add(error.why);
-        record_refusal(context, address, error.why);
-        log_failure(context, address, error.why, Side::Server);
+        context.counters().handshakes_refused.add(error.reason);
+        record_refusal(context, address, error.reason);
+        log_failure(context, address, error.reason, Side::Server);
     }
 }
 
@@ -208,23 +208,23 @@ fn record_refusal(context: &NetContext, address: SocketAddr, failure: LinkFailur
 
 /// Logs a failed connection attempt, at most once a minute per address and reason. Only failures that need an
 /// operator's attention are warnings.
-fn log_failure(context: &NetContext, address: SocketAddr, why: LinkFailure, side: Side) {
+fn log_failure(context: &NetContext, address: SocketAddr, reason: LinkFailure, side: Side) {
     // `dial` and the mesh handshake log these two cases in more detail.
-    if matches!(why, LinkFailure::OwnAddress | LinkFailure::Mismatch) {
+    if matches!(reason, LinkFailure::OwnAddress | LinkFailure::Mismatch) {
         return;
     }
 
     // Ignore the source port of incoming attempts, because a client could change it to evade the rate limit.
     let dialled = side.is_client();
     let source = SocketAddr::new(address.ip(), if dialled { address.port() } else { 0 });
-    if !context.may_log(source, why) {
+    if !context.may_log(source, reason) {
         return;
     }
 
-    match why {
+    match reason {
         LinkFailure::Secret => warn!(
             %address, dialled,
-            "the peer at {address} has another mesh secret; use the same secret file on every gateway, or add its secret to the accepted secrets during a rotation"
+            "the peer at {address} has a different mesh secret; use the same secret file on every gateway, or add its secret to the accepted secrets during a rotation"
         ),
         LinkFailure::Clock => warn!(
             %address, dialled,
@@ -246,7 +246,7 @@ fn log_failure(context: &NetContext, address: SocketAddr, why: LinkFailure, side
         | LinkFailure::Mismatch
         | LinkFailure::Overloaded
         | LinkFailure::ReplicaIdTaken => {
-            debug!(%address, dialled, why = why.name(), "connection attempt failed")
+            debug!(%address, dialled, reason = reason.name(), "connection attempt failed")
         }
     }
 }

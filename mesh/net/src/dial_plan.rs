@@ -31,18 +31,18 @@ const FIRST_REDIAL_MS: u64 = 100;
 const STABLE_LINK_MS: u64 = 5_000;
 /// How long quick redials continue after a stable link is lost. Replicas must agree within two seconds after a
 /// partition heals, and only a dial can detect that it has. After this period, the normal backoff applies.
-const QUICK_REDIAL_FOR_MS: u64 = 300_000;
+const QUICK_REDIAL_WINDOW_MS: u64 = 300_000;
 /// Delay between quick redials. A dial takes a few packets, so an unreachable peer costs the others about 4 kB/s each.
 const QUICK_REDIAL_MS: u64 = 500;
 /// Timeout for the first reply to a quick redial. QUIC retransmits with exponential backoff, so a longer attempt would
 /// spend most of its time sending nothing.
-const QUICK_REPLY: Duration = Duration::from_millis(1_500);
+const QUICK_REDIAL_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Backoff for an address that turned out to be this gateway's. It is retried because it could move to another host.
-const OWN_ADDRESS_MS: u64 = 600_000;
+const OWN_ADDRESS_BACKOFF_MS: u64 = 600_000;
 /// How long to keep dialling a member after the membership service reports it as down.
-const GONE_MS: u64 = 900_000;
+const DOWN_MEMBER_TTL_MS: u64 = 900_000;
 /// How long to keep dialling a newly discovered member that is never confirmed as live.
-const DISCOVERED_MS: u64 = 60_000;
+const DISCOVERED_MEMBER_TTL_MS: u64 = 60_000;
 /// Enough targets for the largest mesh, plus the stale addresses from several rolling updates.
 const TARGETS_MAX: usize = 6 * GATEWAYS_MAX;
 /// The limit on concurrent dials. It is high enough that stale addresses do not delay dials to live members.
@@ -53,7 +53,7 @@ pub(crate) const CONCURRENT_DIAL_MS: u64 = 1_000;
 
 /// Actions that are due.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Due {
+pub(crate) struct DueActions {
     /// Seeds to resolve, each as its index and its `host:port`.
     pub(crate) seeds: Vec<(usize, String)>,
     /// Addresses to dial, each with the timeout for the first reply.
@@ -86,7 +86,7 @@ struct Target {
 impl Target {
     fn is_in_quick_redial(&self, now: MonoTime) -> bool {
         self.lost_at
-            .is_some_and(|at| now.since_ms(at) < QUICK_REDIAL_FOR_MS)
+            .is_some_and(|at| now.since_ms(at) < QUICK_REDIAL_WINDOW_MS)
     }
 
     /// Returns whether the target has neither a link nor a dial in progress.
@@ -152,8 +152,8 @@ impl DialPlan {
     }
 
     /// Returns the actions that are due and records them as in progress.
-    pub(crate) fn due(&mut self, now: MonoTime) -> Due {
-        let mut due = Due::default();
+    pub(crate) fn due(&mut self, now: MonoTime) -> DueActions {
+        let mut due = DueActions::default();
         for (index, seed) in self.seeds.iter_mut().enumerate() {
             if !seed.is_resolving && seed.next_at <= now {
                 seed.is_resolving = true;
@@ -176,7 +176,7 @@ impl DialPlan {
         for (address, target) in ready.take(available) {
             target.is_dialling = true;
             let timeout = if target.is_in_quick_redial(now) {
-                QUICK_REPLY
+                QUICK_REDIAL_TIMEOUT
             } else {
                 HANDSHAKE_TIMEOUT
             };
@@ -272,14 +272,16 @@ impl DialPlan {
 
         self.on_member_up(replica_id, address, now);
         if let Some(member) = self.members.get_mut(&replica_id) {
-            member.expires_at = Some(now.plus_ms(DISCOVERED_MS));
+            member.expires_at = Some(now.plus_ms(DISCOVERED_MEMBER_TTL_MS));
         }
     }
 
     /// Records that the membership service reports a replica ID as down.
     pub(crate) fn on_member_down(&mut self, replica_id: ReplicaId, now: MonoTime) {
         if let Some(member) = self.members.get_mut(&replica_id) {
-            member.expires_at.get_or_insert(now.plus_ms(GONE_MS));
+            member
+                .expires_at
+                .get_or_insert(now.plus_ms(DOWN_MEMBER_TTL_MS));
         }
     }
 
@@ -344,7 +346,11 @@ impl DialPlan {
         };
         target.is_dialling = false;
         target.replica_id = replica_id.or(target.replica_id);
-        target.next_at = now.plus_ms(if is_own { OWN_ADDRESS_MS } else { wait_ms });
+        target.next_at = now.plus_ms(if is_own {
+            OWN_ADDRESS_BACKOFF_MS
+        } else {
+            wait_ms
+        });
         if !is_quick {
             target.backoff_ms = next_backoff(target.backoff_ms);
         }
@@ -376,20 +382,20 @@ impl DialPlan {
         };
         let was_stable = !is_refused && now.since_ms(link.since) >= STABLE_LINK_MS;
 
-        let soon_ms = self.jittered(FIRST_REDIAL_MS);
-        let late_ms = self.jittered(BACKOFF_MS_MAX);
+        let short_delay_ms = self.jittered(FIRST_REDIAL_MS);
+        let long_delay_ms = self.jittered(BACKOFF_MS_MAX);
         for target in self.targets.values_mut() {
             if target.replica_id != Some(replica_id) {
                 continue;
             }
             if was_stable {
                 target.backoff_ms = BACKOFF_MS_MIN;
-                target.next_at = now.plus_ms(soon_ms);
+                target.next_at = now.plus_ms(short_delay_ms);
                 target.lost_at = Some(now);
             } else if is_refused {
                 target.lost_at = None;
                 target.backoff_ms = BACKOFF_MS_MAX;
-                target.next_at = now.plus_ms(late_ms);
+                target.next_at = now.plus_ms(long_delay_ms);
             }
         }
 
@@ -397,7 +403,7 @@ impl DialPlan {
         if was_stable {
             for seed in &mut self.seeds {
                 seed.backoff_ms = BACKOFF_MS_MIN;
-                seed.next_at = seed.next_at.min(now.plus_ms(soon_ms));
+                seed.next_at = seed.next_at.min(now.plus_ms(short_delay_ms));
             }
         }
     }

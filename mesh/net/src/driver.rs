@@ -32,7 +32,7 @@ use crate::network::{NetResources, Network};
 use crate::platform::{new_replica_id, random_seed};
 use crate::sampling::LoadSampler;
 use crate::saver::{Saver, restore};
-use crate::shared::{Condition, Shared, Stop, ThreadState};
+use crate::shared::{BasicStatus, Shared, Stop, ThreadState};
 use crate::transport::CloseCode;
 
 /// Interval between rounds of link and certificate maintenance.
@@ -44,7 +44,7 @@ const COMMANDS_PER_TURN: usize = 512;
 const EVENTS_PER_TURN: usize = 128;
 /// Commands are batched for this long. A busy gateway submits thousands per second, and waking the thread for each one
 /// would be too expensive.
-const COMMANDS_MS: u64 = 2;
+const COMMAND_BATCH_MS: u64 = 2;
 
 /// The minimum interval between attempts to open the network.
 const REOPEN_MS: u64 = 1_000;
@@ -399,7 +399,7 @@ impl<'a> Driver<'a> {
         for local in self.sampler.last() {
             self.handle(Input::Local(local));
         }
-        self.publish_condition();
+        self.publish_basic_status();
     }
 
     /// Runs one turn: handles a bounded amount of pending work, then publishes the result.
@@ -448,7 +448,7 @@ impl<'a> Driver<'a> {
             };
             self.handle(Input::Local(local));
         }
-        self.commands_at = self.now().plus_ms(COMMANDS_MS);
+        self.commands_at = self.now().plus_ms(COMMAND_BATCH_MS);
     }
 
     /// Handles a batch of events from the connection tasks.
@@ -532,9 +532,9 @@ impl<'a> Driver<'a> {
             | Output::Pending { .. }
             | Output::Register { .. }
             | Output::Feed(_) => self.host.on(output),
-            Output::NewReplicaId { why, after_ms } => {
+            Output::NewReplicaId { reason, after_ms } => {
                 self.setup.shared.counters.new_replica_ids.add(1);
-                info!(replica_id = %self.node.replica_id(), why = why.name(), "switching to a new replica ID");
+                info!(replica_id = %self.node.replica_id(), reason = reason.name(), "switching to a new replica ID");
                 self.end = Some(End::NewReplicaId { after_ms });
             }
         }
@@ -548,11 +548,13 @@ impl<'a> Driver<'a> {
             shared.counters.propagation_ms.record(*delay_ms);
         }
 
-        if let MeshEvent::OtherCluster { peer, theirs, .. } | MeshEvent::RefusedBy { peer, theirs } =
-            event
+        if let MeshEvent::OtherCluster {
+            peer, peer_cluster, ..
+        }
+        | MeshEvent::RefusedBy { peer, peer_cluster } = event
             && let Some((_, links)) = &self.network
         {
-            links.on_other_cluster(*peer, theirs);
+            links.on_other_cluster(*peer, peer_cluster);
         }
     }
 
@@ -623,7 +625,7 @@ impl<'a> Driver<'a> {
         self.publish_at =
             wait.map(|wait| now.plus_ms(u64::try_from(wait.as_millis()).unwrap_or(TICK_MS)));
 
-        self.publish_condition();
+        self.publish_basic_status();
         let shared = &self.setup.shared;
         let is_idle = self.node.is_idle();
         if *shared.is_idle.borrow() != is_idle && !self.is_replaced() {
@@ -636,19 +638,19 @@ impl<'a> Driver<'a> {
 
         // Check again, because the call to the host may have stalled long enough for this thread to be replaced.
         if !self.is_replaced() {
-            self.setup.shared.queries.answer_one(&mut self.node);
+            self.setup.shared.queries.run_next(&mut self.node);
         }
     }
 
-    fn publish_condition(&self) {
-        let condition = Condition {
+    fn publish_basic_status(&self) {
+        let basic_status = BasicStatus {
             replica_id: self.node.replica_id(),
             phase: self.node.phase(),
             clock: self.node.clock(),
         };
-        let published = &self.setup.state.condition;
-        if **published.load() != condition {
-            published.store(Arc::new(condition));
+        let published = &self.setup.state.basic_status;
+        if **published.load() != basic_status {
+            published.store(Arc::new(basic_status));
         }
     }
 }

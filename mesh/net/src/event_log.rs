@@ -86,25 +86,25 @@ fn line(event: &MeshEvent) -> Option<(Level, String)> {
         | MeshEvent::FeedApplied { .. }
         | MeshEvent::FeedOpDropped
         | MeshEvent::Sent { .. } => return None,
-        MeshEvent::Dropped { why } => dropped(*why)?,
+        MeshEvent::Dropped { reason } => dropped(*reason)?,
 
-        MeshEvent::OtherCluster { name, theirs, .. } => Warn.line(format!("refused gateway {name}{}", other_cluster(theirs))),
-        MeshEvent::RefusedBy { peer, theirs } => Warn.line(format!("refused by replica {peer}{}", other_cluster(theirs))),
+        MeshEvent::OtherCluster { name, peer_cluster, .. } => Warn.line(format!("refused gateway {name}{}", other_cluster(peer_cluster))),
+        MeshEvent::RefusedBy { peer, peer_cluster } => Warn.line(format!("refused by replica {peer}{}", other_cluster(peer_cluster))),
         MeshEvent::SameName { name, .. } => Warn.line(format!("another live gateway is also called {name} (--mesh-name)")),
-        MeshEvent::OtherBlockSize { name, theirs, .. } => Warn.line(other_block_size(name, *theirs)),
+        MeshEvent::OtherBlockSize { name, peer_block_bytes, .. } => Warn.line(other_block_size(name, *peer_block_bytes)),
         MeshEvent::Malformed { peer, .. } => {
             Warn.line(format!("replica {peer} sent an invalid frame"))
         }
-        MeshEvent::NewerVersion { peer, got } => Warn.line(format!("replica {peer} uses the newer wire version {got}")),
+        MeshEvent::NewerVersion { peer, peer_version } => Warn.line(format!("replica {peer} uses the newer wire version {peer_version}")),
         MeshEvent::HeldOpsDropped { .. } => Warn.line("the buffer for held ops is full; dropped ops will be pulled again"),
 
-        MeshEvent::RepairStarted { donor, why } => (
-            repair_level(*why),
-            format!("repair from replica {donor}: {}", why.name()),
+        MeshEvent::RepairStarted { donor, reason } => (
+            repair_level(*reason),
+            format!("repair from replica {donor}: {}", reason.name()),
         ),
         MeshEvent::RepairDone { donor, cost } => repair_done(*donor, cost),
         MeshEvent::RepairDeferred { donor, .. } => Debug.line(format!("replica {donor} is busy and deferred a repair")),
-        MeshEvent::RepairAborted { donor, why } => Info.line(format!("repair from replica {donor} aborted: {}", why.name())),
+        MeshEvent::RepairAborted { donor, reason } => Info.line(format!("repair from replica {donor} aborted: {}", reason.name())),
         MeshEvent::DigestMismatch { peer } => Error.line(format!(
                 "replica {peer} applied the same ops but has a different digest: please report this"
             )),
@@ -141,13 +141,13 @@ fn dropped(reason: DropReason) -> Option<(Level, String)> {
     }
 }
 
-fn other_cluster(theirs: &str) -> String {
-    format!(": it belongs to cluster {theirs:?} (setting mesh.cluster)")
+fn other_cluster(peer_cluster: &str) -> String {
+    format!(": it belongs to cluster {peer_cluster:?} (setting mesh.cluster)")
 }
 
-fn other_block_size(name: &GatewayName, theirs: u32) -> String {
+fn other_block_size(name: &GatewayName, peer_block_bytes: u32) -> String {
     format!(
-        "text prompts are hashed differently by gateway {name}, whose blocks have {theirs} bytes (setting block_bytes)"
+        "text prompts are hashed differently by gateway {name}, whose blocks have {peer_block_bytes} bytes (setting block_bytes)"
     )
 }
 
@@ -218,7 +218,7 @@ mod tests {
             text(MeshEvent::OtherBlockSize {
                 peer,
                 name: name.clone(),
-                theirs: 64
+                peer_block_bytes: 64
             })
             .contains("block_bytes")
         );
@@ -233,14 +233,14 @@ mod tests {
             text(MeshEvent::OtherCluster {
                 peer,
                 name,
-                theirs: "x".to_owned()
+                peer_cluster: "x".to_owned()
             })
             .contains("mesh.cluster")
         );
         assert!(
             text(MeshEvent::RefusedBy {
                 peer,
-                theirs: "x".to_owned()
+                peer_cluster: "x".to_owned()
             })
             .contains("mesh.cluster")
         );

@@ -27,11 +27,11 @@ pub(crate) enum FrameError {
     },
     /// The connection has ended.
     #[error("the connection ended")]
-    Ended,
+    ConnectionLost,
     /// The peer reset, stopped or truncated the stream while the connection was still open. Frames may have been lost,
     /// so the caller must close the connection.
     #[error("a stream ended within a frame, or was reset or refused")]
-    Cut,
+    Truncated,
     /// The sender finished the stream cleanly between two frames, as it does when shutting down.
     #[error("the stream ended")]
     Finished,
@@ -40,8 +40,8 @@ pub(crate) enum FrameError {
 impl From<ReadExactError> for FrameError {
     fn from(error: ReadExactError) -> Self {
         match error {
-            ReadExactError::ReadError(ReadError::ConnectionLost(_)) => Self::Ended,
-            ReadExactError::ReadError(_) | ReadExactError::FinishedEarly(_) => Self::Cut,
+            ReadExactError::ReadError(ReadError::ConnectionLost(_)) => Self::ConnectionLost,
+            ReadExactError::ReadError(_) | ReadExactError::FinishedEarly(_) => Self::Truncated,
         }
     }
 }
@@ -49,9 +49,9 @@ impl From<ReadExactError> for FrameError {
 impl From<WriteError> for FrameError {
     fn from(error: WriteError) -> Self {
         match error {
-            WriteError::ConnectionLost(_) => Self::Ended,
+            WriteError::ConnectionLost(_) => Self::ConnectionLost,
             WriteError::Stopped(_) | WriteError::ClosedStream | WriteError::ZeroRttRejected => {
-                Self::Cut
+                Self::Truncated
             }
         }
     }
@@ -59,7 +59,7 @@ impl From<WriteError> for FrameError {
 
 impl From<ConnectionError> for FrameError {
     fn from(_: ConnectionError) -> Self {
-        Self::Ended
+        Self::ConnectionLost
     }
 }
 
@@ -99,7 +99,7 @@ pub(crate) async fn read_bounded(
 
 /// Returns the length prefix of a frame.
 pub(crate) fn length_prefix(frame: &[u8]) -> Bytes {
-    let bytes = u32::try_from(frame.len()).expect("frames are much smaller than 4 GiB");
+    let bytes = u32::try_from(frame.len()).expect("the frame length should fit in a u32");
     Bytes::copy_from_slice(&bytes.to_le_bytes())
 }
 

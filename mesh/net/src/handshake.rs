@@ -19,7 +19,7 @@ use crate::identity::Identity;
 use crate::link::{Link, LinkId, Queues};
 use crate::metrics::LinkFailure;
 use crate::refusals::RefusalCause;
-use crate::streams::{Greeted, close_for_violation, priority, serve};
+use crate::streams::{EstablishedConnection, close_for_violation, priority, serve};
 use crate::tls::{peer_identity, wire_version};
 use crate::transport::{CloseCode, HANDSHAKE_TIMEOUT, canonical, classify_error};
 
@@ -29,16 +29,16 @@ const MISMATCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// A failed connection attempt.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ConnectError {
-    pub(crate) why: LinkFailure,
+    pub(crate) reason: LinkFailure,
     /// The peer, if it was identified.
     pub(crate) replica_id: Option<ReplicaId>,
 }
 
 impl ConnectError {
     /// Creates the error for an attempt that failed before the peer was identified.
-    pub(crate) const fn unidentified(why: LinkFailure) -> Self {
+    pub(crate) const fn unidentified(reason: LinkFailure) -> Self {
         Self {
-            why,
+            reason,
             replica_id: None,
         }
     }
@@ -54,8 +54,8 @@ pub(crate) async fn establish(
 ) -> Result<ReplicaId, ConnectError> {
     let (peer, version) = identify(context, &connection).await?;
     let replica_id = peer.replica_id;
-    let connect_error = |why| ConnectError {
-        why,
+    let connect_error = |reason| ConnectError {
+        reason,
         replica_id: Some(replica_id),
     };
 
@@ -65,27 +65,27 @@ pub(crate) async fn establish(
         return Err(connect_error(LinkFailure::Duplicate));
     }
 
-    let greeting = greet(context, &connection, peer, version, dial);
-    let Ok(greeted) = timeout(HANDSHAKE_TIMEOUT, greeting).await else {
+    let hello_exchange = exchange_hellos(context, &connection, peer, version, dial);
+    let Ok(established) = timeout(HANDSHAKE_TIMEOUT, hello_exchange).await else {
         connection.close(CloseCode::Protocol.code(), b"no hello");
         return Err(connect_error(LinkFailure::TimedOut));
     };
-    let greeted = greeted.map_err(connect_error)?;
+    let established = established.map_err(connect_error)?;
 
     // The task that serves the streams waits on `acceptance` until the driver loop accepts the link.
     let id = LinkId(context.next_number());
     let queues = Arc::new(Queues::new());
-    let (is_kept, acceptance) = oneshot::channel();
+    let (accept_sender, acceptance) = oneshot::channel();
     let link = Link {
         id,
-        peer: greeted.peer.clone(),
+        peer: established.peer.clone(),
         dialer: if dial.is_some() {
             context.local.identity.replica_id
         } else {
             replica_id
         },
-        dial: dial.unwrap_or(greeted.hello.dial),
-        advertised: canonical(greeted.hello.advertised),
+        dial: dial.unwrap_or(established.hello.dial),
+        advertised: canonical(established.hello.advertised),
         connection: connection.clone(),
         queues: Arc::clone(&queues),
         since: context.now(),
@@ -93,7 +93,7 @@ pub(crate) async fn establish(
             Arc::clone(context),
             id,
             connection,
-            greeted,
+            established,
             queues,
             acceptance,
         )),
@@ -101,7 +101,7 @@ pub(crate) async fn establish(
 
     let event = Event::Established {
         link: Box::new(link),
-        is_kept,
+        accept_sender,
     };
     context
         .events
@@ -125,7 +125,7 @@ async fn identify(
     if peer.replica_id == context.local.identity.replica_id {
         connection.close(CloseCode::OwnAddress.code(), b"");
         return Err(ConnectError {
-            why: LinkFailure::OwnAddress,
+            reason: LinkFailure::OwnAddress,
             replica_id: Some(peer.replica_id),
         });
     }
@@ -135,7 +135,7 @@ async fn identify(
     }
     refuse_mismatch(context, connection, &peer).await;
     Err(ConnectError {
-        why: LinkFailure::Mismatch,
+        reason: LinkFailure::Mismatch,
         replica_id: Some(peer.replica_id),
     })
 }
@@ -163,7 +163,7 @@ async fn refuse_mismatch(context: &NetContext, connection: &Connection, peer: &I
             "new"
         };
         let problem = format!(
-            "is too {age}: it has {their_versions}, and this gateway has {our_versions}; upgrade the older gateway, without skipping a wire version"
+            "is too {age}: it supports {their_versions}, but this gateway supports {our_versions}; upgrade the older gateway, without skipping a wire version"
         );
         (RefusalCause::Version(their_versions), problem)
     };
@@ -176,13 +176,13 @@ async fn refuse_mismatch(context: &NetContext, connection: &Connection, peer: &I
 }
 
 /// Opens the control streams and exchanges hellos.
-async fn greet(
+async fn exchange_hellos(
     context: &NetContext,
     connection: &Connection,
     peer: Identity,
     version: u16,
     dial: Option<u64>,
-) -> Result<Greeted, LinkFailure> {
+) -> Result<EstablishedConnection, LinkFailure> {
     let local = &context.local;
     let hello = Hello {
         replica_id: local.identity.replica_id,
@@ -217,7 +217,7 @@ async fn greet(
     };
 
     match hello {
-        Ok(Some(hello)) if hello.replica_id == peer.replica_id => Ok(Greeted {
+        Ok(Some(hello)) if hello.replica_id == peer.replica_id => Ok(EstablishedConnection {
             peer,
             version,
             hello,
@@ -229,7 +229,7 @@ async fn greet(
             close_for_violation(context, connection, "invalid hello");
             Err(LinkFailure::Protocol)
         }
-        Err(FrameError::Ended | FrameError::Cut | FrameError::Finished) => {
+        Err(FrameError::ConnectionLost | FrameError::Truncated | FrameError::Finished) => {
             Err(close_reason(connection))
         }
     }

@@ -28,7 +28,7 @@ pub(crate) const SERVER_NAME: &str = "covey.mesh";
 /// The certificate lifetime.
 const VALID_FOR: Duration = Duration::from_secs(24 * 3_600);
 /// Certificates are backdated by this much, so that peers with a slow clock accept them.
-const BACK_DATED: Duration = Duration::from_secs(3_600);
+const BACKDATE_BY: Duration = Duration::from_secs(3_600);
 /// Age at which a certificate is replaced.
 pub(crate) const REISSUE_AFTER: Duration = Duration::from_secs(8 * 3_600);
 
@@ -205,7 +205,7 @@ impl MeshCa {
             .push(DnType::CommonName, "covey gateway");
 
         let now = date_time_ymd(1970, 1, 1) + Duration::from_millis(now.0.min(FAR_FUTURE_MS));
-        params.not_before = now - BACK_DATED;
+        params.not_before = now - BACKDATE_BY;
         params.not_after = now + VALID_FOR;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![

@@ -62,7 +62,7 @@ pub use secret::{
     hash_key_text, load_secret,
 };
 pub use secrets::Secrets;
-pub use shared::{COMMANDS_MAX, Condition};
+pub use shared::{BasicStatus, COMMANDS_MAX};
 pub use start::start;
 pub use start_error::StartError;
 pub use wire_versions::WireVersions;

@@ -44,7 +44,7 @@ pub(crate) struct Links {
 /// Otherwise, the peer lost the link and is reconnecting.
 struct Undecided {
     link: Link,
-    is_kept: oneshot::Sender<bool>,
+    accept_sender: oneshot::Sender<bool>,
     /// Frames received on the existing link before this connection was established.
     received: u64,
     until: MonoTime,
@@ -69,7 +69,10 @@ impl Links {
     /// Handles an event from a connection's tasks. Late events from a connection that was replaced are ignored.
     pub(crate) fn on_event(&mut self, event: Event) {
         match event {
-            Event::Established { link, is_kept } => self.on_established(*link, is_kept),
+            Event::Established {
+                link,
+                accept_sender,
+            } => self.on_established(*link, accept_sender),
             Event::Frame { link, from, bytes } => {
                 if self.is_current(from, link) {
                     if self.detector.on_frame(from, self.context.now()) {
@@ -86,11 +89,11 @@ impl Links {
             Event::Closed {
                 link,
                 replica_id,
-                why,
+                reason,
                 is_refused,
             } => {
                 if self.is_current(replica_id, link) {
-                    self.on_closed(replica_id, why, is_refused);
+                    self.on_closed(replica_id, reason, is_refused);
                 }
             }
         }
@@ -110,10 +113,10 @@ impl Links {
         self.context.plan_changed.notify_one();
     }
 
-    /// Records that a linked peer belongs to the cluster `theirs`. The node closes the link next.
-    pub(crate) fn on_other_cluster(&self, peer: ReplicaId, theirs: &str) {
+    /// Records that a linked peer belongs to the cluster `peer_cluster`. The node closes the link next.
+    pub(crate) fn on_other_cluster(&self, peer: ReplicaId, peer_cluster: &str) {
         if let Some(link) = self.links.get(&peer) {
-            let cause = RefusalCause::Cluster(theirs.to_owned());
+            let cause = RefusalCause::Cluster(peer_cluster.to_owned());
             let refusals = &self.context.shared.refusals;
             refusals.record(link.remote(), cause, self.context.now());
         }
@@ -125,8 +128,8 @@ impl Links {
             .is_some_and(|link| link.id == id)
     }
 
-    /// Decides whether to keep a newly established connection. `is_kept` tells its task to start serving streams.
-    fn on_established(&mut self, link: Link, is_kept: oneshot::Sender<bool>) {
+    /// Decides whether to keep a newly established connection. `accept_sender` tells its task to start serving streams.
+    fn on_established(&mut self, link: Link, accept_sender: oneshot::Sender<bool>) {
         let replica_id = link.peer.replica_id;
         let existing = self
             .links
@@ -136,19 +139,19 @@ impl Links {
             if self.links.len() >= LINKS_MAX {
                 link.close(CloseCode::Refused);
             } else {
-                self.accept(link, is_kept);
+                self.accept(link, accept_sender);
             }
             return;
         };
 
         match link.compare(existing) {
-            Preferred::New => self.accept(link, is_kept),
+            Preferred::New => self.accept(link, accept_sender),
             Preferred::Existing => link.close(CloseCode::Duplicate),
             Preferred::Undecided => {
                 // Have the node probe the existing link, and hold the new connection until the result is known.
                 let undecided = Undecided {
                     link,
-                    is_kept,
+                    accept_sender,
                     received: existing.received(),
                     until: self.context.now().plus_ms(DECISION_MS),
                 };
@@ -162,7 +165,7 @@ impl Links {
     }
 
     /// Makes `link` the peer's current link, and closes any previous one.
-    fn accept(&mut self, link: Link, is_kept: oneshot::Sender<bool>) {
+    fn accept(&mut self, link: Link, accept_sender: oneshot::Sender<bool>) {
         let replica_id = link.peer.replica_id;
         if let Some(existing) = self.remove(replica_id, LinkFailure::Duplicate, false) {
             existing.close(CloseCode::Duplicate);
@@ -176,7 +179,7 @@ impl Links {
         info!(peer = %link.peer.name, %replica_id, address = %link.remote(), "link up");
 
         // If the task has ended, the next tick removes the link.
-        let _ = is_kept.send(true);
+        let _ = accept_sender.send(true);
         self.links.insert(replica_id, link);
         self.inputs
             .push_back(Input::Link(LinkInput::Up(replica_id)));
@@ -218,7 +221,7 @@ impl Links {
                 );
                 undecided.link.close(CloseCode::ReplicaIdTaken);
             } else {
-                self.accept(undecided.link, undecided.is_kept);
+                self.accept(undecided.link, undecided.accept_sender);
             }
         }
     }
@@ -230,7 +233,7 @@ impl Links {
             self.inputs.push_back(Input::ReplicaIdTaken);
         }
         if let Some(undecided) = self.undecided.remove(&replica_id) {
-            self.accept(undecided.link, undecided.is_kept);
+            self.accept(undecided.link, undecided.accept_sender);
         }
     }
 
@@ -238,12 +241,12 @@ impl Links {
     fn remove(
         &mut self,
         replica_id: ReplicaId,
-        why: LinkFailure,
+        reason: LinkFailure,
         is_refused: bool,
     ) -> Option<Link> {
         let link = self.links.remove(&replica_id)?;
         self.detector.remove(replica_id);
-        info!(peer = %link.peer.name, %replica_id, address = %link.remote(), why = why.name(), "link down");
+        info!(peer = %link.peer.name, %replica_id, address = %link.remote(), reason = reason.name(), "link down");
 
         self.context
             .plan()

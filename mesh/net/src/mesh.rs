@@ -16,12 +16,12 @@ use covey_mesh::summary::MeshView;
 use tokio::time::timeout;
 
 use crate::metrics::{NetSnapshot, SavedState};
-use crate::on_request::OnRequest;
+use crate::on_request::OnDemand;
 use crate::queries::{QUERY_TIMEOUT, QueryError};
 use crate::questions::Question;
 use crate::refusals::RefusalCause;
 use crate::secrets::Secrets;
-use crate::shared::{Condition, Shared, Stop, ThreadState};
+use crate::shared::{BasicStatus, Shared, Stop, ThreadState};
 
 /// Reading a cached status that is older than this triggers a refresh.
 const STATUS_AGE_MS: u64 = 250;
@@ -88,14 +88,14 @@ impl Mesh {
 
     /// Returns the node's replica ID, phase and clock state, as of the mesh thread's last loop iteration.
     #[must_use]
-    pub fn condition(&self) -> Condition {
-        **self.shared().current.load().condition.load()
+    pub fn basic_status(&self) -> BasicStatus {
+        **self.shared().current.load().basic_status.load()
     }
 
     /// Returns the gateway's replica ID, which can change while the gateway runs.
     #[must_use]
     pub fn replica_id(&self) -> ReplicaId {
-        self.condition().replica_id
+        self.basic_status().replica_id
     }
 
     /// Returns the cached status, and triggers a background refresh if it is more than 250 ms old.
@@ -133,7 +133,7 @@ impl Mesh {
     }
 
     /// Returns a cached value immediately, and asks the mesh thread to rebuild it if it is stale.
-    fn cached<T>(&self, age_ms_max: u64, field: impl Fn(&ThreadState) -> &OnRequest<T>) -> Arc<T> {
+    fn cached<T>(&self, age_ms_max: u64, field: impl Fn(&ThreadState) -> &OnDemand<T>) -> Arc<T> {
         let shared = self.shared();
         let thread = shared.current.load();
         let value = field(&thread);
@@ -162,11 +162,11 @@ impl Mesh {
 
     /// Sends an application-defined question, which must be smaller than 128 KiB, to all connected peers. Returns each
     /// peer's name and response, with `None` for peers that do not respond within a second.
-    pub async fn ask(&self, question: &[u8]) -> Vec<(GatewayName, Option<Bytes>)> {
-        self.shared().questions.ask(question).await
+    pub async fn query_peers(&self, question: &[u8]) -> Vec<(GatewayName, Option<Bytes>)> {
+        self.shared().questions.broadcast(question).await
     }
 
-    /// Waits for the next question that a peer sends with [`Self::ask`].
+    /// Waits for the next question that a peer sends with [`Self::query_peers`].
     pub async fn question(&self) -> Question {
         self.shared().questions.next().await
     }
@@ -197,9 +197,9 @@ impl Mesh {
 
     /// Returns the time since the mesh thread's last heartbeat.
     #[must_use]
-    pub fn silent_for(&self) -> Duration {
+    pub fn heartbeat_age(&self) -> Duration {
         let shared = self.shared();
-        shared.current.load().silent_for(shared.platform.mono())
+        shared.current.load().heartbeat_age(shared.platform.mono())
     }
 
     /// Returns the driver's counters and per-connection statistics.

@@ -149,7 +149,7 @@ impl Network {
     pub(crate) fn tick(&mut self, now: MonoTime, wall: WallMs) -> Result<(), String> {
         if let Some(ended) = self.tasks.try_join_next() {
             return Err(match ended {
-                Ok(task) => format!("the task for {task} has ended"),
+                Ok(task) => format!("the {task} task exited unexpectedly"),
                 Err(error) => format!("a background task failed: {error}"),
             });
         }

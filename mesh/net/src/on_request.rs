@@ -1,6 +1,6 @@
 //! A cached value that the mesh thread rebuilds only when a reader asks for it.
 //!
-//! Readers never wait for the mesh thread, except in [`OnRequest::newer_than`].
+//! Readers never wait for the mesh thread, except in [`OnDemand::newer_than`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,22 +11,22 @@ use tokio::sync::Notify;
 
 /// The most recently built value, and a flag for requesting a new one.
 #[derive(Debug)]
-pub(crate) struct OnRequest<T> {
-    last: ArcSwap<Built<T>>,
+pub(crate) struct OnDemand<T> {
+    last: ArcSwap<CachedValue<T>>,
     is_requested: AtomicBool,
     built: Notify,
 }
 
 #[derive(Debug)]
-struct Built<T> {
+struct CachedValue<T> {
     value: Arc<T>,
     /// `None` for the initial value.
     at: Option<MonoTime>,
 }
 
-impl<T> OnRequest<T> {
+impl<T> OnDemand<T> {
     pub(crate) fn new(initial: T) -> Self {
-        let initial = Built {
+        let initial = CachedValue {
             value: Arc::new(initial),
             at: None,
         };
@@ -75,7 +75,7 @@ impl<T> OnRequest<T> {
         if self.is_requested.load(Ordering::Relaxed)
             && self.is_requested.swap(false, Ordering::AcqRel)
         {
-            self.last.store(Arc::new(Built {
+            self.last.store(Arc::new(CachedValue {
                 value: Arc::new(build()),
                 at: Some(now),
             }));
@@ -90,7 +90,7 @@ mod tests {
 
     #[test]
     fn a_value_is_built_once_per_request_and_never_without_one() {
-        let value = OnRequest::new(0);
+        let value = OnDemand::new(0);
         value.serve(MonoTime::from_ms(1), || unreachable!("not requested"));
         assert!(
             value.is_older_than(MonoTime::default()),

@@ -67,7 +67,7 @@ impl Queries {
     }
 
     /// Runs one job, skipping any queries whose caller has given up.
-    pub(crate) fn answer_one(&self, node: &mut Node) {
+    pub(crate) fn run_next(&self, node: &mut Node) {
         while let Some(job) = self.0.pop() {
             match job {
                 Job::TestHook(hook) => return hook(node),

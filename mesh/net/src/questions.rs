@@ -1,6 +1,6 @@
 //! A scatter-gather RPC between gateways. For example, `covey explain` uses it to find out how a request was routed.
 //!
-//! A *question* goes to every connected peer, and each peer's application may send back an *answer*. Both are opaque
+//! A *question* goes to every connected peer, and each peer's application may send back a *response*. Both are opaque
 //! bytes on a dedicated stream, separate from replication. Delivery is best effort: frames are dropped when a queue is
 //! full (I9: memory is bounded).
 
@@ -22,11 +22,11 @@ pub(crate) const QUESTION_STREAM: u8 = 0x40;
 const BYTES_MAX: usize = 128 * 1024;
 /// Capacity of each peer's outbox, and of the queue of incoming questions.
 const WAITING_MAX: usize = 16;
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 // Frame kinds.
 const QUESTION: u8 = 0;
-const ANSWER: u8 = 1;
+const RESPONSE: u8 = 1;
 
 /// A question received from a peer.
 #[derive(Debug)]
@@ -38,9 +38,9 @@ pub struct Question {
 }
 
 impl Question {
-    /// Sends the answer, unless it exceeds 128 KiB.
-    pub fn answer(self, bytes: &[u8]) {
-        self.link.send(ANSWER, self.id, bytes);
+    /// Sends the response, unless it exceeds 128 KiB.
+    pub fn respond(self, bytes: &[u8]) {
+        self.link.send(RESPONSE, self.id, bytes);
     }
 }
 
@@ -61,26 +61,26 @@ impl Outbox {
 /// Tracks incoming and outgoing questions.
 #[derive(Debug)]
 pub(crate) struct Questions {
-    asked: Mutex<Asked>,
-    to_host: mpsc::Sender<Question>,
+    outgoing: Mutex<Outgoing>,
+    incoming_sender: mpsc::Sender<Question>,
     received: tokio::sync::Mutex<mpsc::Receiver<Question>>,
 }
 
-/// The state needed to send questions and match up their answers.
+/// The state needed to send questions and match up their responses.
 #[derive(Debug, Default)]
-struct Asked {
+struct Outgoing {
     links: Vec<(GatewayName, Outbox)>,
-    /// The callers that are waiting for an answer, by question ID.
-    open: BTreeMap<u64, oneshot::Sender<Bytes>>,
+    /// The callers that are waiting for a response, by question ID.
+    pending: BTreeMap<u64, oneshot::Sender<Bytes>>,
     last_id: u64,
 }
 
 impl Default for Questions {
     fn default() -> Self {
-        let (to_host, received) = mpsc::channel(WAITING_MAX);
+        let (incoming_sender, received) = mpsc::channel(WAITING_MAX);
         Self {
-            asked: Mutex::default(),
-            to_host,
+            outgoing: Mutex::default(),
+            incoming_sender,
             received: received.into(),
         }
     }
@@ -90,41 +90,41 @@ impl Questions {
     /// Registers a connected peer. The peer stays registered until the returned receiver is dropped.
     pub(crate) fn add_link(&self, peer: GatewayName) -> (Outbox, mpsc::Receiver<Bytes>) {
         let (sender, frames) = mpsc::channel(WAITING_MAX);
-        let links = &mut self.asked.lock().links;
+        let links = &mut self.outgoing.lock().links;
         links.retain(|(_, link)| !link.0.is_closed());
         links.push((peer, Outbox(sender.clone())));
         (Outbox(sender), frames)
     }
 
-    /// Sends a question to all peers, and collects the answers that arrive before a shared deadline.
-    pub(crate) async fn ask(&self, question: &[u8]) -> Vec<(GatewayName, Option<Bytes>)> {
-        let deadline = sleep(ANSWER_TIMEOUT).deadline();
-        let mut answers = Vec::new();
+    /// Sends a question to all peers, and collects the responses that arrive before a shared deadline.
+    pub(crate) async fn broadcast(&self, question: &[u8]) -> Vec<(GatewayName, Option<Bytes>)> {
+        let deadline = sleep(RESPONSE_TIMEOUT).deadline();
+        let mut responses = Vec::new();
         for (peer, receiver) in self.send_to_all(question) {
-            let answer = timeout_at(deadline, receiver)
+            let response = timeout_at(deadline, receiver)
                 .await
                 .ok()
                 .and_then(Result::ok);
-            answers.push((peer, answer));
+            responses.push((peer, response));
         }
-        answers
+        responses
     }
 
-    /// Queues a question for each connected peer under a fresh ID, and returns the receivers for the answers.
+    /// Queues a question for each connected peer under a fresh ID, and returns the receivers for the responses.
     fn send_to_all(&self, question: &[u8]) -> Vec<(GatewayName, oneshot::Receiver<Bytes>)> {
-        let Asked {
+        let Outgoing {
             links,
-            open,
+            pending,
             last_id,
-        } = &mut *self.asked.lock();
+        } = &mut *self.outgoing.lock();
         // Forget earlier questions whose callers have timed out.
-        open.retain(|_, answer| !answer.is_closed());
+        pending.retain(|_, response| !response.is_closed());
 
         let mut receivers = Vec::new();
         for (peer, link) in links.iter().filter(|(_, link)| !link.0.is_closed()) {
             let (sender, receiver) = oneshot::channel();
             *last_id += 1;
-            open.insert(*last_id, sender);
+            pending.insert(*last_id, sender);
             link.send(QUESTION, *last_id, question);
             receivers.push((peer.clone(), receiver));
         }
@@ -141,7 +141,7 @@ impl Questions {
             .expect("the channel should be open, because `self` holds a sender")
     }
 
-    /// Reads a peer's stream, passing questions to the application and answers to the callers waiting for them.
+    /// Reads a peer's stream, passing questions to the application and responses to the callers waiting for them.
     pub(crate) async fn read(
         &self,
         mut stream: RecvStream,
@@ -151,18 +151,18 @@ impl Questions {
             let mut bytes = read_bounded(&mut stream, BYTES_MAX as u32).await?;
             match (bytes.try_get_u8(), bytes.try_get_u64_le()) {
                 (Ok(QUESTION), Ok(id)) => {
-                    let _ = self.to_host.try_send(Question {
+                    let _ = self.incoming_sender.try_send(Question {
                         bytes,
                         id,
                         link: link.clone(),
                     });
                 }
-                (Ok(ANSWER), Ok(id)) => {
-                    if let Some(answer) = self.asked.lock().open.remove(&id) {
-                        let _ = answer.send(bytes);
+                (Ok(RESPONSE), Ok(id)) => {
+                    if let Some(response) = self.outgoing.lock().pending.remove(&id) {
+                        let _ = response.send(bytes);
                     }
                 }
-                _ => return Err(FrameError::Cut),
+                _ => return Err(FrameError::Truncated),
             }
         }
     }
@@ -173,7 +173,7 @@ pub(crate) async fn write(
     connection: Connection,
     mut frames: mpsc::Receiver<Bytes>,
 ) -> Result<(), FrameError> {
-    let mut frame = frames.recv().await.ok_or(FrameError::Ended)?;
+    let mut frame = frames.recv().await.ok_or(FrameError::ConnectionLost)?;
     let mut stream = connection.open_uni().await?;
     stream.write_all(&[QUESTION_STREAM]).await?;
 
@@ -181,6 +181,6 @@ pub(crate) async fn write(
         stream
             .write_all_chunks(&mut [length_prefix(&frame), frame])
             .await?;
-        frame = frames.recv().await.ok_or(FrameError::Ended)?;
+        frame = frames.recv().await.ok_or(FrameError::ConnectionLost)?;
     }
 }

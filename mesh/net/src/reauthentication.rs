@@ -120,6 +120,6 @@ pub(crate) fn channel_binding(connection: &Connection, sender: Side) -> [u8; 32]
     let mut bytes = [0; 32];
     connection
         .export_keying_material(&mut bytes, EXPORTER_LABEL, &[sender as u8])
-        .expect("a completed TLS 1.3 handshake can export 32 bytes");
+        .expect("a completed TLS 1.3 handshake should be able to export 32 bytes");
     bytes
 }

@@ -14,9 +14,9 @@ use crate::metrics::{LinkFailure, LinkSnapshot};
 use crate::wire_versions::WireVersions;
 
 /// How long a refusal is remembered: the maximum dial backoff with jitter, plus time for a handshake.
-const KEPT_MS: u64 = BACKOFF_MS_MAX * 5 / 4 + 2_500;
+const REFUSAL_TTL_MS: u64 = BACKOFF_MS_MAX * 5 / 4 + 2_500;
 /// A connection counts as accepted at this age. A peer from another cluster is only refused after it has connected.
-const ACCEPTED_MS: u64 = 1_000;
+const ACCEPTED_AFTER_MS: u64 = 1_000;
 const REFUSALS_MAX: usize = 128;
 
 /// Why two gateways refuse to connect.
@@ -62,7 +62,7 @@ pub(crate) struct Refusals(Mutex<BTreeMap<SocketAddr, (MonoTime, RefusalCause)>>
 impl Refusals {
     pub(crate) fn record(&self, address: SocketAddr, cause: RefusalCause, now: MonoTime) {
         let mut refusals = self.0.lock();
-        refusals.retain(|_, (at, _)| now.since_ms(*at) < KEPT_MS);
+        refusals.retain(|_, (at, _)| now.since_ms(*at) < REFUSAL_TTL_MS);
         if refusals.len() < REFUSALS_MAX || refusals.contains_key(&address) {
             refusals.insert(address, (now, cause));
         }
@@ -78,9 +78,9 @@ impl Refusals {
         refusals.retain(|address, (refused_at, _)| {
             let age_ms = now.since_ms(*refused_at);
             let has_reconnected = links.iter().any(|link| {
-                link.address == *address && (ACCEPTED_MS..age_ms).contains(&link.up_ms)
+                link.address == *address && (ACCEPTED_AFTER_MS..age_ms).contains(&link.up_ms)
             });
-            age_ms < KEPT_MS && !has_reconnected
+            age_ms < REFUSAL_TTL_MS && !has_reconnected
         });
 
         refusals
@@ -120,9 +120,9 @@ mod tests {
         assert_eq!(count(&[link(60_000)], 2_000), 1, "an earlier process");
         assert_eq!(count(&[link(5)], 3_000), 1, "it can still be refused");
         assert_eq!(count(&[], BACKOFF_MS_MAX * 5 / 4 + 1_000), 1);
-        assert_eq!(count(&[], KEPT_MS), 0);
+        assert_eq!(count(&[], REFUSAL_TTL_MS), 0);
         refusals.record(address(1), RefusalCause::Secret, at(10_000));
-        assert_eq!(count(&[link(ACCEPTED_MS)], 12_000), 0);
+        assert_eq!(count(&[link(ACCEPTED_AFTER_MS)], 12_000), 0);
     }
 
     #[test]

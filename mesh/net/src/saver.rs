@@ -140,7 +140,7 @@ impl Saver {
         } else if now.since_ms(self.progress_at) >= WRITE_MS_MAX {
             self.progress_at = now;
             let error = io::Error::other(
-                "the disk, or the gateway that has locked the directory, does not respond",
+                "the disk, or the gateway that has locked the directory, is not responding",
             );
             report(&self.shared, &self.config.dir, Err(error));
         }
@@ -322,7 +322,7 @@ pub(crate) fn restore(
             info!(%file, "there is no saved replica yet")
         }
         Err(error) => {
-            warn!(%file, "the saved replica is ignored: {error}. The next save will replace the file");
+            warn!(%file, "ignoring the saved replica: {error}. The next save will replace the file");
             update_stats(shared, |state| state.ignored = Some(error.to_string()));
         }
     }
@@ -357,13 +357,13 @@ fn merge(
                 merged.map_err(|error| match error {
                     RestoreError::Malformed => damaged(),
                     RestoreError::FutureTimestamp => {
-                        io::Error::other("its timestamps are ahead of this machine's clock")
+                        io::Error::other("the file's timestamps are ahead of this machine's clock")
                     }
                 })?;
             }
             Ok(ReaderMessage::End(result)) => return result,
             Err(RecvTimeoutError::Timeout) if now.since_ms(progress_at) < READ_MS_MAX => continue,
-            Err(_) => return Err(io::Error::other("the disk does not respond")),
+            Err(_) => return Err(io::Error::other("the disk is not responding")),
         }
         progress_at = platform.mono();
     }

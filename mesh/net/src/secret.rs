@@ -18,7 +18,7 @@ pub const SECRET_BYTES_MAX: usize = 4_096;
 pub const ACCEPTED_SECRETS_MAX: usize = 4;
 
 const HASH_KEY_PURPOSE: &[u8] = b"covey/hash-key/v1";
-pub(crate) const MAKE_ONE: &str =
+pub(crate) const CREATE_SECRET_HINT: &str =
     "create one with: (umask 077; head -c 32 /dev/urandom | base64 > FILE)";
 
 /// Why a secret file was rejected. The operator must fix the file.
@@ -26,7 +26,7 @@ pub(crate) const MAKE_ONE: &str =
 pub enum SecretError {
     /// The file cannot be read.
     #[error("{}", if error.kind() == io::ErrorKind::NotFound {
-        format!("secret file {} does not exist; {MAKE_ONE}, and copy it to every gateway", path.display())
+        format!("secret file {} does not exist; {CREATE_SECRET_HINT}, and copy it to every gateway", path.display())
     } else {
         format!("cannot read secret file {}: {error}", path.display())
     })]
@@ -38,14 +38,14 @@ pub enum SecretError {
         error: io::Error,
     },
     /// The file is empty or contains only white space.
-    #[error("secret file {path} is empty; {MAKE_ONE}")]
+    #[error("secret file {path} is empty; {CREATE_SECRET_HINT}")]
     Empty {
         /// The file.
         path: PathBuf,
     },
     /// The secret is shorter than [`SECRET_BYTES_MIN`].
     #[error(
-        "the secret in {path} has {bytes} bytes; at least {SECRET_BYTES_MIN} random bytes are required; {MAKE_ONE}"
+        "the secret in {path} has {bytes} bytes; at least {SECRET_BYTES_MIN} random bytes are required; {CREATE_SECRET_HINT}"
     )]
     TooShort {
         /// The file.
@@ -55,7 +55,7 @@ pub enum SecretError {
     },
     /// The file is larger than [`SECRET_BYTES_MAX`].
     #[error(
-        "{path} has more than {SECRET_BYTES_MAX} bytes; check that it is the right file; {MAKE_ONE}"
+        "{path} has more than {SECRET_BYTES_MAX} bytes; check that it is the right file; {CREATE_SECRET_HINT}"
     )]
     TooLong {
         /// The file.
@@ -158,7 +158,7 @@ pub(crate) fn derive(secret: &[u8], purpose: &[u8], info: &[&[u8]]) -> [u8; 32] 
         .extract(secret)
         .expand(info, HKDF_SHA256)
         .and_then(|okm| okm.fill(&mut out))
-        .expect("HKDF-SHA256 can produce 32 bytes");
+        .expect("HKDF-SHA256 should be able to produce 32 bytes");
     out
 }
 

@@ -20,7 +20,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::counters::NetCounters;
 use crate::metrics::{LinkSnapshot, SavedState};
-use crate::on_request::OnRequest;
+use crate::on_request::OnDemand;
 use crate::platform::Platform;
 use crate::queries::Queries;
 use crate::questions::Questions;
@@ -34,7 +34,7 @@ pub const COMMANDS_MAX: usize = 8_192;
 
 /// The part of a node's status that is always current.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Condition {
+pub struct BasicStatus {
     /// The gateway's replica ID.
     pub replica_id: ReplicaId,
     /// Whether the replica is joining, in sync or catching up.
@@ -43,7 +43,7 @@ pub struct Condition {
     pub clock: ClockState,
 }
 
-impl Condition {
+impl BasicStatus {
     /// Returns the condition of a node that has just started.
     pub(crate) fn joining(replica_id: ReplicaId) -> Self {
         Self {
@@ -70,9 +70,9 @@ pub(crate) enum Stop {
 /// being replaced cannot overwrite its successor's state.
 #[derive(Debug)]
 pub(crate) struct ThreadState {
-    pub(crate) condition: ArcSwap<Condition>,
-    pub(crate) status: OnRequest<Status>,
-    pub(crate) view: OnRequest<MeshView>,
+    pub(crate) basic_status: ArcSwap<BasicStatus>,
+    pub(crate) status: OnDemand<Status>,
+    pub(crate) view: OnDemand<MeshView>,
     pub(crate) links: ArcSwap<Vec<LinkSnapshot>>,
     heartbeat_us: AtomicU64,
     is_replaced: AtomicBool,
@@ -87,9 +87,9 @@ impl ThreadState {
             ..Status::default()
         };
         Self {
-            condition: ArcSwap::from_pointee(Condition::joining(replica_id)),
-            status: OnRequest::new(status),
-            view: OnRequest::new(MeshView::default()),
+            basic_status: ArcSwap::from_pointee(BasicStatus::joining(replica_id)),
+            status: OnDemand::new(status),
+            view: OnDemand::new(MeshView::default()),
             links: ArcSwap::default(),
             heartbeat_us: AtomicU64::new(now.us),
             is_replaced: AtomicBool::new(false),
@@ -97,7 +97,7 @@ impl ThreadState {
     }
 
     pub(crate) fn replica_id(&self) -> ReplicaId {
-        self.condition.load().replica_id
+        self.basic_status.load().replica_id
     }
 
     /// Records a heartbeat, which tells the watchdog that the thread is making progress.
@@ -106,7 +106,7 @@ impl ThreadState {
     }
 
     /// Returns the time since the last heartbeat.
-    pub(crate) fn silent_for(&self, now: MonoTime) -> Duration {
+    pub(crate) fn heartbeat_age(&self, now: MonoTime) -> Duration {
         Duration::from_micros(
             now.us
                 .saturating_sub(self.heartbeat_us.load(Ordering::Acquire)),

@@ -4,14 +4,14 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use crate::secret::{ACCEPTED_SECRETS_MAX, MAKE_ONE, SECRET_BYTES_MIN};
+use crate::secret::{ACCEPTED_SECRETS_MAX, CREATE_SECRET_HINT, SECRET_BYTES_MIN};
 
 /// Why a mesh member failed to start. No thread is left running.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The configured secret is shorter than [`SECRET_BYTES_MIN`].
     #[error(
-        "the mesh secret has {bytes} bytes; at least {SECRET_BYTES_MIN} random bytes are required; {MAKE_ONE}"
+        "the mesh secret has {bytes} bytes; at least {SECRET_BYTES_MIN} random bytes are required; {CREATE_SECRET_HINT}"
     )]
     SecretTooShort {
         /// The secret's length.

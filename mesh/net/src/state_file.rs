@@ -48,13 +48,16 @@ impl Header {
         let age_ms = expected.saved_ms.saturating_sub(self.saved_ms);
         if self.cluster != expected.cluster {
             Err(invalid(format!(
-                "it belongs to the mesh {:?}",
+                "the file belongs to cluster {:?}",
                 self.cluster
             )))
         } else if self.key_id != expected.key_id {
-            Err(invalid("it was written with another hash key"))
+            Err(invalid("the file was written with a different hash key"))
         } else if age_ms > AGE_MS_MAX {
-            Err(invalid(format!("it is {} hours old", age_ms / 3_600_000)))
+            Err(invalid(format!(
+                "the file is {} hours old",
+                age_ms / 3_600_000
+            )))
         } else {
             Ok(())
         }
@@ -172,7 +175,7 @@ impl SectionReader {
     fn verify(&mut self, progress: impl Fn()) -> io::Result<Header> {
         if self.read::<{ MAGIC.len() }>()? != MAGIC {
             return Err(invalid(
-                "it is not a state file, or was written by an incompatible version",
+                "the file is not a state file, or was written by an incompatible version",
             ));
         }
 
@@ -242,7 +245,7 @@ fn invalid(message: impl Into<String>) -> io::Error {
 }
 
 pub(crate) fn damaged() -> io::Error {
-    invalid("it is damaged")
+    invalid("the file is corrupt")
 }
 
 #[cfg(test)]
@@ -312,15 +315,21 @@ mod tests {
     fn foreign_and_old_files_are_ignored_with_their_reason() {
         let dir = tempfile::tempdir().expect("a directory");
         save(dir.path(), &[b"one"]).finish().expect("room");
-        for (expected, why) in [
-            (header("other", 7, 0), "it belongs to the mesh \"covey\""),
+        for (expected, reason) in [
+            (
+                header("other", 7, 0),
+                "the file belongs to cluster \"covey\"",
+            ),
             (
                 header("covey", 8, 0),
-                "it was written with another hash key",
+                "the file was written with a different hash key",
             ),
-            (header("covey", 7, 2 * AGE_MS_MAX), "it is 48 hours old"),
+            (
+                header("covey", 7, 2 * AGE_MS_MAX),
+                "the file is 48 hours old",
+            ),
         ] {
-            assert_eq!(load(dir.path(), &expected), Err(why.to_owned()));
+            assert_eq!(load(dir.path(), &expected), Err(reason.to_owned()));
         }
     }
 }

@@ -25,7 +25,7 @@ use crate::reauthentication::{PROOF_STREAM, enforce, read_proofs, send_proofs};
 use crate::transport::{CloseCode, canonical, classify_error};
 
 /// A connection on which both sides have sent their hello.
-pub(crate) struct Greeted {
+pub(crate) struct EstablishedConnection {
     pub(crate) peer: Identity,
     /// The negotiated wire version.
     pub(crate) version: u16,
@@ -46,13 +46,13 @@ pub(crate) const fn priority(class: Class) -> i32 {
 }
 
 /// Closes a connection because the peer violated the framing rules.
-pub(crate) fn close_for_violation(context: &NetContext, connection: &Connection, breach: &str) {
+pub(crate) fn close_for_violation(context: &NetContext, connection: &Connection, violation: &str) {
     let address = canonical(connection.remote_address());
     context.counters().frames_malformed.add(1);
     if context.may_log(address, LinkFailure::Protocol) {
-        warn!(%address, breach, "the peer violated the protocol; closing the link");
+        warn!(%address, violation, "the peer violated the protocol; closing the link");
     }
-    connection.close(CloseCode::Protocol.code(), breach.as_bytes());
+    connection.close(CloseCode::Protocol.code(), violation.as_bytes());
 }
 
 /// Runs a connection's stream tasks until it closes, and then notifies the driver loop.
@@ -62,7 +62,7 @@ pub(crate) async fn serve(
     context: Arc<NetContext>,
     id: LinkId,
     connection: Connection,
-    greeted: Greeted,
+    established: EstablishedConnection,
     queues: Arc<Queues>,
     acceptance: oneshot::Receiver<bool>,
 ) {
@@ -70,8 +70,8 @@ pub(crate) async fn serve(
         return;
     }
 
-    let replica_id = greeted.peer.replica_id;
-    let (outbox, question_frames) = context.shared.questions.add_link(greeted.peer.name);
+    let replica_id = established.peer.replica_id;
+    let (outbox, question_frames) = context.shared.questions.add_link(established.peer.name);
     let streams = Arc::new(Streams {
         outbox,
         context,
@@ -79,7 +79,7 @@ pub(crate) async fn serve(
         connection,
         queues,
         replica_id,
-        version: greeted.version,
+        version: established.version,
         proof: watch::Sender::default(),
         received: AtomicU8::new(0),
     });
@@ -92,20 +92,21 @@ pub(crate) async fn serve(
     tasks.spawn(questions::write(connection.clone(), question_frames));
     tasks.spawn(send_proofs(Arc::clone(context), connection.clone()));
 
-    tasks.spawn(Arc::clone(&streams).write(Class::Control, Some(greeted.control_out)));
+    tasks.spawn(Arc::clone(&streams).write(Class::Control, Some(established.control_out)));
     tasks.spawn(Arc::clone(&streams).write(Class::Push, None));
     tasks.spawn(Arc::clone(&streams).write(Class::Repair, None));
     // The handshake already accepted the peer's control stream, so a second one must be rejected.
     streams.mark_opened(1 << Class::Control as u8);
-    tasks.spawn(Arc::clone(&streams).read(Class::Control, greeted.control_in));
+    tasks.spawn(Arc::clone(&streams).read(Class::Control, established.control_in));
 
     let membership = Arc::clone(&streams.context.membership);
-    let peer = canonical(greeted.hello.advertised);
-    let membership_task = membership.serve(streams.connection.clone(), greeted.is_dialler, peer);
+    let peer = canonical(established.hello.advertised);
+    let membership_task =
+        membership.serve(streams.connection.clone(), established.is_dialler, peer);
     // The membership stream must stay open as long as the connection, so even a clean end is an error.
     tasks.spawn(async move {
         match membership_task.await {
-            Err(FrameError::Finished) => Err(FrameError::Cut),
+            Err(FrameError::Finished) => Err(FrameError::Truncated),
             result => result,
         }
     });
@@ -114,7 +115,7 @@ pub(crate) async fn serve(
     let closed = Event::Closed {
         link: id,
         replica_id: streams.replica_id,
-        why: classify_error(&error),
+        reason: classify_error(&error),
         is_refused: is_refusal(&error),
     };
     // This fails only if the loop has ended.
@@ -155,9 +156,9 @@ impl Streams {
                     Err(error) => return error,
                 },
                 Some(ended) = tasks.join_next() => match ended {
-                    Ok(Ok(()) | Err(FrameError::Ended | FrameError::Finished)) => {}
+                    Ok(Ok(()) | Err(FrameError::ConnectionLost | FrameError::Finished)) => {}
                     // Streams are not reopened: a new link replaces them.
-                    Ok(Err(error @ (FrameError::TooLong { .. } | FrameError::Cut))) => {
+                    Ok(Err(error @ (FrameError::TooLong { .. } | FrameError::Truncated))) => {
                         close_for_violation(&self.context, &self.connection, &error.to_string());
                     }
                     Err(error) => {
@@ -195,7 +196,7 @@ impl Streams {
                     &self.connection,
                     "unknown or duplicate stream type",
                 );
-                Err(FrameError::Ended)
+                Err(FrameError::ConnectionLost)
             }
         }
     }
@@ -217,7 +218,7 @@ impl Streams {
                 .events
                 .send(frame)
                 .await
-                .map_err(|_| FrameError::Ended)?;
+                .map_err(|_| FrameError::ConnectionLost)?;
         }
     }
 
@@ -263,7 +264,7 @@ impl Streams {
                     .events
                     .send(writable)
                     .await
-                    .map_err(|_| FrameError::Ended)?;
+                    .map_err(|_| FrameError::ConnectionLost)?;
             }
         }
 

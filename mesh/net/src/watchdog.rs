@@ -126,13 +126,13 @@ impl Watchdog {
             && !was_woken
             && self.shared.stop() == Stop::No
         {
-            return stall_after.saturating_sub(run.state.silent_for(now));
+            return stall_after.saturating_sub(run.state.heartbeat_age(now));
         }
         (stall_after / 8).clamp(Duration::from_millis(5), Duration::from_millis(100))
     }
 
     fn has_stalled(&self, run: &Running, now: MonoTime) -> bool {
-        run.state.silent_for(now) >= self.config.stall_after
+        run.state.heartbeat_age(now) >= self.config.stall_after
     }
 
     /// Starts a replacement thread under a newer replica ID, and points readers at its state.
@@ -202,14 +202,14 @@ impl Watchdog {
             }
             Err(panic) => {
                 counters.restarts_panicked.add(1);
-                error!(%replica_id, panic = panic_text(&*panic), "the mesh thread panicked; starting a new mesh thread");
+                error!(%replica_id, panic = panic_message(&*panic), "the mesh thread panicked; starting a new mesh thread");
             }
         }
     }
 }
 
-fn panic_text(panic: &(dyn Any + Send)) -> &str {
+fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| panic.downcast_ref::<&str>().copied())
-        .unwrap_or("no text")
+        .unwrap_or("non-string panic payload")
 }

@@ -140,7 +140,7 @@ impl Feed {
                 });
             }
             // The replicated op is no longer retained. This only matters if the subscriber is starting over.
-            None if op.begins => self.agreement = Agreement::Unverified,
+            None if op.resets_state => self.agreement = Agreement::Unverified,
             None => {}
         }
     }
@@ -237,7 +237,7 @@ impl Events {
         };
 
         // The first op of a generation replaces the whole state, so any earlier divergence no longer matters.
-        if op.begins {
+        if op.resets_state {
             feed.agreement = Agreement::Consistent;
         }
 
@@ -851,15 +851,15 @@ fn rendezvous_role(
     // Stop as soon as two gateways beat us. On average, this visits only about 8 of 64 candidates.
     let mut higher_gateway = None;
     for peer in peers {
-        let beats_us = peer.priority(worker_hash) >= local_priority
+        let outranks_local = peer.priority(worker_hash) >= local_priority
             && loads.can_own_feed(worker, peer.replica_id);
-        if !beats_us {
+        if !outranks_local {
             continue;
         }
 
-        let replaces_us = peer.name == local.name;
-        let is_second_higher = higher_gateway.is_some_and(|name| name != peer.name);
-        if replaces_us || is_second_higher {
+        let replaces_local = peer.name == local.name;
+        let is_outranked_twice = higher_gateway.is_some_and(|name| name != peer.name);
+        if replaces_local || is_outranked_twice {
             return Role::Off;
         }
         higher_gateway = Some(peer.name);

@@ -306,7 +306,7 @@ impl ContentRecord {
             Change::Run { .. }
             | Change::Holder { .. }
             | Change::HolderFreed { .. }
-            | Change::Reach { .. }
+            | Change::CoveredPrefix { .. }
             | Change::Ages { .. }
             | Change::Touched(_)
             | Change::Span { .. }

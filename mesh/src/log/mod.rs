@@ -496,7 +496,7 @@ impl Logs {
         }
 
         // An op that begins a new generation replaces the feed's state, which makes all earlier ops obsolete.
-        if op.begins {
+        if op.resets_state {
             self.feeds.clear_retained(&op.worker);
 
             let is_first_generation = op.key.generation == Generation::default();
@@ -511,7 +511,7 @@ impl Logs {
         let retained = Retained {
             position: op.key.clone(),
             bytes,
-            resets_state: op.begins,
+            resets_state: op.resets_state,
             applied_at: ctx.now,
         };
         self.feeds.retain(&op.worker, previous_head, retained);

@@ -143,7 +143,7 @@ impl PushQueue {
         let up_to_date = Cursor {
             next_op: self.end(),
             loads_version: loads.version(),
-            registers_version: loads.named.version(),
+            registers_version: loads.named_registers.version(),
             pending: Arc::clone(loads.pending()),
         };
 
@@ -283,7 +283,8 @@ impl Logs {
 
         let pending_bytes_max = PENDING_BYTES_PER_FRAME.min(ctx.sizes.frame_bytes);
         let (load_rows, loads_version) = loads.rows_since(cursor.loads_version);
-        let (register_rows, registers_version) = loads.named.rows_since(cursor.registers_version);
+        let (register_rows, registers_version) =
+            loads.named_registers.rows_since(cursor.registers_version);
         let (pending_rows, pending) = cursor.pending.diff(loads.pending(), pending_bytes_max);
         frame.loads = load_rows;
         frame.registers = register_rows;

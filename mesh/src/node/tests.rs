@@ -222,7 +222,10 @@ impl Net {
                 }
                 Output::Close { peer } => self.closed.push((nth, peer)),
                 Output::MeshEvent(event) => self.mesh_events[nth].push(event),
-                Output::NewReplicaId { why, after_ms } => self.adopt_replica_id(nth, why, after_ms),
+                Output::NewReplicaId {
+                    reason: why,
+                    after_ms,
+                } => self.adopt_replica_id(nth, why, after_ms),
                 Output::Feed(command) => self.commands[nth].push(command),
                 Output::Changed(change) => self.changes[nth].push(change),
                 Output::Load { .. } => {}
@@ -405,7 +408,7 @@ impl Net {
             nth,
             Input::Local(Local::CanReadEvents {
                 worker,
-                can: is_listed,
+                can_read: is_listed,
             }),
         );
     }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use covey_crdt::id::{GatewayName, ReplicaId};
 
 use crate::input::MonoTime;
-use crate::limits::{GATEWAYS_MAX, GONE_MAX, GONE_MS};
+use crate::limits::{DEPARTED_GATEWAYS_MAX, GATEWAYS_MAX, GONE_MS};
 use crate::members::Members;
 use crate::observe::summary::PeerSummary;
 
@@ -18,7 +18,7 @@ use crate::observe::summary::PeerSummary;
 ///
 /// Each time a sighting is relayed, network latency makes it look slightly more recent. Without this margin, sightings
 /// circulating between gateways would keep a dead gateway's entry from ageing.
-const SAME_SIGHTING_MS: i64 = 500;
+const LAST_SEEN_MARGIN_MS: i64 = 500;
 
 /// A directory entry.
 #[derive(Clone, Copy, Debug)]
@@ -95,10 +95,10 @@ impl Directory {
         };
 
         let newer_by_ms = seen_at_ms - entry.seen_at_ms;
-        if newer_by_ms > SAME_SIGHTING_MS {
+        if newer_by_ms > LAST_SEEN_MARGIN_MS {
             entry.seen_at_ms = seen_at_ms;
             entry.has_left = report.left;
-        } else if newer_by_ms > -SAME_SIGHTING_MS {
+        } else if newer_by_ms > -LAST_SEEN_MARGIN_MS {
             // We already know this sighting, but the peer may have seen a shutdown announcement that we missed.
             entry.has_left |= report.left;
         }
@@ -116,7 +116,7 @@ impl Directory {
     /// Adds or replaces an entry, and evicts the least recently seen one if the directory is full.
     fn insert(&mut self, name: GatewayName, entry: KnownGateway) {
         self.entries.insert(name, entry);
-        if self.entries.len() <= GATEWAYS_MAX + GONE_MAX {
+        if self.entries.len() <= GATEWAYS_MAX + DEPARTED_GATEWAYS_MAX {
             return;
         }
 

@@ -241,7 +241,8 @@ pub struct StatePage {
     /// Workers in canonical order.
     pub workers: Vec<WorkerRow>,
     /// Whether more workers follow.
-    pub more: bool,
+    #[serde(rename = "more")]
+    pub has_more: bool,
 }
 
 /// State of a worker's feed.

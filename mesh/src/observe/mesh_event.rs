@@ -38,7 +38,7 @@ pub enum MeshEvent {
     /// A local op was dropped.
     Dropped {
         /// The reason.
-        why: DropReason,
+        reason: DropReason,
     },
     /// A peer belongs to another cluster. The link is closed.
     OtherCluster {
@@ -47,14 +47,14 @@ pub enum MeshEvent {
         /// The peer's gateway name.
         name: GatewayName,
         /// The peer's cluster name.
-        theirs: String,
+        peer_cluster: String,
     },
     /// A peer refused this gateway because of its cluster name.
     RefusedBy {
         /// The peer.
         peer: ReplicaId,
         /// The peer's cluster name.
-        theirs: String,
+        peer_cluster: String,
     },
     /// Two live gateways have the same name. Both continue to work (R9).
     SameName {
@@ -70,7 +70,7 @@ pub enum MeshEvent {
         /// The peer's gateway name.
         name: GatewayName,
         /// The peer's block size in bytes.
-        theirs: u32,
+        peer_block_bytes: u32,
     },
     /// A frame did not parse or exceeded a limit. The link is closed.
     Malformed {
@@ -84,7 +84,7 @@ pub enum MeshEvent {
         /// The sender.
         peer: ReplicaId,
         /// The frame's version.
-        got: u16,
+        peer_version: u16,
     },
     /// Ops were requested from a peer.
     Pulled {
@@ -103,7 +103,7 @@ pub enum MeshEvent {
         /// The donor.
         donor: ReplicaId,
         /// The reason.
-        why: RepairReason,
+        reason: RepairReason,
     },
     /// A repair session completed.
     RepairDone {
@@ -124,7 +124,7 @@ pub enum MeshEvent {
         /// The donor.
         donor: ReplicaId,
         /// The reason.
-        why: AbortReason,
+        reason: AbortReason,
     },
     /// Two clean replicas with equal vectors have different digests. Repair follows.
     DigestMismatch {

@@ -76,13 +76,13 @@ fn state_page(node: &Components<'_>, after: Option<&WorkerId>) -> StatePage {
     let mut page = StatePage {
         at: page_header(node),
         workers: Vec::new(),
-        more: false,
+        has_more: false,
     };
 
     let mut holder_count = 0;
     for (worker, record, holders) in node.logs.replica.workers_after(after) {
         if page.workers.len() >= PAGE_WORKERS || holder_count >= PAGE_HOLDERS {
-            page.more = true;
+            page.has_more = true;
             break;
         }
 

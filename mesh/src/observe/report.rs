@@ -72,7 +72,7 @@ impl Components<'_> {
             replica_ids: counts.replica_ids,
             repairing: counts.repairing,
             refused: self.members.refused_by_cluster.clone(),
-            has_met_no_peer: self.config.expect_peers && !self.members.has_met_peer,
+            has_met_no_peer: self.config.expect_peers && !self.members.has_accepted_any_peer,
             is_mesh_full: self.members.is_mesh_full(now),
             shares_name,
             peers: self.peer_statuses(now),
@@ -193,7 +193,7 @@ impl Components<'_> {
         status.lag_feeds = Some(lag_feeds);
         status.lag_ms = Some(lag_ms);
 
-        if let Some(row) = self.row_about_us(peer) {
+        if let Some(row) = self.peer_view_of_local(peer) {
             status.their_lag_ops = row.lag_ops;
             status.their_lag_ms = row.lag_ms;
         }
@@ -201,7 +201,7 @@ impl Components<'_> {
 
     /// Returns what a peer's latest summary says about this gateway, either by name or as one of the omitted healthy
     /// peers.
-    fn row_about_us(&self, peer: ReplicaId) -> Option<PeerSummary> {
+    fn peer_view_of_local(&self, peer: ReplicaId) -> Option<PeerSummary> {
         let summary = &self.observer.received.get(&peer)?.summary;
         let our_name = self.config.name.as_str();
 
@@ -296,7 +296,7 @@ impl Components<'_> {
 /// Selects the peer rows for a summary: every notable peer, plus a sample of the others that depends on `rotation`.
 /// Also returns an aggregate of the healthy peers that were left out.
 fn select_peers(peers: Vec<PeerStatus>, rotation: u64) -> (Vec<PeerSummary>, Option<OmittedPeers>) {
-    let (mut rows, others): (Vec<_>, Vec<_>) = peers.into_iter().partition(is_notable);
+    let (mut rows, others): (Vec<_>, Vec<_>) = peers.into_iter().partition(must_be_reported);
     let (mut departed, mut healthy): (Vec<_>, Vec<_>) =
         others.into_iter().partition(|peer| peer.left);
 
@@ -342,7 +342,7 @@ fn aggregate_omitted(peers: &[PeerStatus]) -> Option<OmittedPeers> {
 }
 
 /// Returns whether a peer must be in every summary, because it has a problem or has just shut down.
-fn is_notable(peer: &PeerStatus) -> bool {
+fn must_be_reported(peer: &PeerStatus) -> bool {
     // Announce a shutdown, or gateways that had no link to the peer would mistake it for a crash.
     if peer.left {
         return peer.last_seen_ms.is_none_or(|ms| ms < ANNOUNCE_LEFT_MS);

@@ -29,7 +29,7 @@ pub(super) type Page<T> = Arc<Vec<T>>;
 
 /// Sorts rows into a page.
 pub(super) fn page<T: Row>(mut rows: Vec<T>) -> Page<T> {
-    rows.sort_by(|one, other| one.worker().cmp(&other.worker()));
+    rows.sort_by(|left, right| left.worker().cmp(&right.worker()));
     Arc::new(rows)
 }
 

@@ -223,7 +223,7 @@ impl Repair {
                 reply: encoded,
                 vector: ByteBuf::from(encode_positions(self.donor.take_vector_changes(logs, to))),
                 targets: ByteBuf::from(encode_positions(self.unmet_targets())),
-                more: diff.rest.is_some() && reply_number < REPLIES_PER_REQUEST,
+                has_more: diff.rest.is_some() && reply_number < REPLIES_PER_REQUEST,
             };
             ctx.send(to, Class::Repair, &Message::RepairReply(Box::new(reply)));
 

@@ -111,14 +111,14 @@ impl Repair {
         ctx: &mut Context,
         logs: &Logs,
         donor: ReplicaId,
-        why: RepairReason,
+        reason: RepairReason,
     ) {
         if self.is_running() {
             return;
         }
 
         let session = self.session.insert(Session::new(ctx, donor));
-        ctx.record_event(MeshEvent::RepairStarted { donor, why });
+        ctx.record_event(MeshEvent::RepairStarted { donor, reason });
         session.send_request(ctx, logs);
     }
 
@@ -193,9 +193,9 @@ impl Repair {
         match session.merge(ctx.now, logs, message, reply) {
             Ok(()) => {
                 if has_state {
-                    self.mark_dirty(ctx.now, logs, donor_targets, message.more);
+                    self.mark_dirty(ctx.now, logs, donor_targets, message.has_more);
                 }
-                self.continue_session(ctx, logs, members, message.more);
+                self.continue_session(ctx, logs, members, message.has_more);
             }
             // The reply refers to block hashes that we do not have.
             Err(MergeError::Unresolved(_)) => session.retry_with_all_content(ctx, logs, message),
@@ -477,11 +477,11 @@ impl Repair {
     }
 
     /// Ends the session early. Any state that it already merged stays in the replica.
-    fn abort(&mut self, ctx: &mut Context, why: AbortReason) {
+    fn abort(&mut self, ctx: &mut Context, reason: AbortReason) {
         if let Some(session) = self.session.take() {
             ctx.record_event(MeshEvent::RepairAborted {
                 donor: session.donor,
-                why,
+                reason,
             });
         }
     }

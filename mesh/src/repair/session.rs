@@ -106,7 +106,7 @@ impl Session {
         logs: &Logs,
         failed_reply: &RepairReply,
     ) {
-        self.expects_stale_replies = failed_reply.more;
+        self.expects_stale_replies = failed_reply.has_more;
 
         let mut request = self.start_request(ctx.now, logs);
         request.resend_content = true;
@@ -140,7 +140,7 @@ impl Session {
         let is_stale = self.expects_stale_replies;
 
         // Replies arrive in order, so everything after the old request's last reply is current.
-        if !reply.more {
+        if !reply.has_more {
             self.expects_stale_replies = false;
         }
         is_stale

@@ -56,7 +56,7 @@ fn messages() -> Vec<(&'static str, Message)> {
         feeds: feeds.clone(),
         content: [10, 11, 12],
         reads_events: true,
-        leaves: false,
+        is_leaving: false,
         #[cfg(feature = "next-wire")]
         added: crate::wire::added(),
     };
@@ -109,7 +109,7 @@ fn messages() -> Vec<(&'static str, Message)> {
         reply: buf(&[2; 4]),
         vector: replica_ids.clone(),
         targets: buf(&[4; 24]),
-        more: true,
+        has_more: true,
     };
     let transfer = TransferRequest {
         kind: 1,
@@ -383,7 +383,7 @@ fn a_frame_that_is_cut_or_extended_anywhere_is_malformed() {
         for len in 0..frame.len() {
             let cut = Message::decode(&frame[..len]);
             assert!(
-                matches!(cut, Err(RefuseFrame::Malformed { .. })),
+                matches!(cut, Err(FrameRejection::Malformed { .. })),
                 "{kind} cut to {len}: {cut:?}"
             );
         }
@@ -391,7 +391,7 @@ fn a_frame_that_is_cut_or_extended_anywhere_is_malformed() {
             let longer = Message::decode(&[&frame[..], &[byte]].concat());
             assert_eq!(
                 longer,
-                Err(RefuseFrame::Malformed { offset: 0 }),
+                Err(FrameRejection::Malformed { offset: 0 }),
                 "{kind} followed by {byte}"
             );
         }
@@ -404,13 +404,13 @@ fn frames_of_other_versions_are_distinguished() {
     let of = |version: u16| [&version.to_le_bytes()[..], &frame[2..]].concat();
     assert_eq!(
         Message::decode(&of(WIRE_VERSION + 1)),
-        Err(RefuseFrame::NewerVersion {
-            got: WIRE_VERSION + 1
+        Err(FrameRejection::NewerVersion {
+            peer_version: WIRE_VERSION + 1
         })
     );
     assert_eq!(
         Message::decode(&of(WIRE_VERSION_MIN - 1)),
-        Err(RefuseFrame::Malformed { offset: 0 })
+        Err(FrameRejection::Malformed { offset: 0 })
     );
 }
 

@@ -23,7 +23,7 @@ use super::pool::BlockPool;
 use super::request::{RequestId, Sequence};
 use super::stats::{Backlog, Stats};
 use super::timing::StepTimer;
-use super::upcoming::Upcoming;
+use super::upcoming::UpcomingBlocks;
 
 /// A simulated inference engine.
 ///
@@ -42,7 +42,7 @@ pub struct Engine {
     running: Vec<Sequence>,
     waiting: VecDeque<Sequence>,
     /// Blocks that accepted requests will store, for predicting the cache hits of later requests.
-    upcoming: Upcoming,
+    upcoming: UpcomingBlocks,
     /// The [`BlockPool::availability`] below which the first waiting request cannot fit. Remembering this threshold
     /// saves looking up that request's prompt in every step.
     availability_needed: u64,
@@ -83,7 +83,7 @@ impl Engine {
             request_tokens_max: config.request_tokens_max(),
             running: Vec::new(),
             waiting: VecDeque::new(),
-            upcoming: Upcoming::default(),
+            upcoming: UpcomingBlocks::default(),
             availability_needed: 0,
             step_end: None,
             timer: StepTimer::default(),
@@ -349,7 +349,7 @@ impl Engine {
             // The prefill is done, so its blocks are no longer upcoming.
             request.withdraw(&mut self.upcoming);
             if self.config.decodes_instantly() {
-                request.decode_rest(&mut self.pool, &mut self.host);
+                request.decode_remaining(&mut self.pool, &mut self.host);
             }
         }
 

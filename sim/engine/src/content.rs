@@ -42,7 +42,7 @@ pub struct BlockContent {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BlockTokens {
     /// The tokens of a real prompt.
-    Listed(Box<[u32]>),
+    Explicit(Box<[u32]>),
     /// Synthetic tokens for a workload that has no text. The first two tokens encode the block ID, and the rest are 0.
     Synthetic {
         /// The block's ID in the workload.
@@ -56,7 +56,7 @@ impl BlockTokens {
     /// Appends the token IDs to a list.
     pub fn append_to(&self, list: &mut Vec<u32>) {
         match self {
-            Self::Listed(tokens) => list.extend_from_slice(tokens),
+            Self::Explicit(tokens) => list.extend_from_slice(tokens),
             Self::Synthetic { id, count } => {
                 let end = list.len() + *count as usize;
                 list.extend([*id as u32, (id >> 32) as u32]);
@@ -112,7 +112,7 @@ pub fn chain(salt: &str, tokens: &[u32], block_tokens: u32) -> Vec<Arc<BlockCont
         blocks.push(Arc::new(BlockContent {
             key,
             parent,
-            tokens: BlockTokens::Listed(chunk.into()),
+            tokens: BlockTokens::Explicit(chunk.into()),
             salt: salt.clone(),
         }));
         parent = Some(key);

@@ -31,9 +31,9 @@ enum Content {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockIds {
     /// IDs of the leading blocks. All later blocks are unique to this request.
-    pub listed: Arc<[u64]>,
+    pub prefix_ids: Arc<[u64]>,
     /// The request's index in the workload, from which the unique block IDs are derived.
-    pub nth: u64,
+    pub request_index: u64,
     /// Tokens per block. Must be at least 2, and match the engine's block size.
     pub block_tokens: u32,
 }
@@ -212,8 +212,8 @@ impl BlockIds {
         // Workload generators also hash small numbers. A separate seed avoids collisions with their IDs.
         const SEED: u64 = u64::from_le_bytes(*b"unlisted");
 
-        self.listed.get(index).copied().unwrap_or_else(|| {
-            let position = u128::from(self.nth) << 64 | index as u128;
+        self.prefix_ids.get(index).copied().unwrap_or_else(|| {
+            let position = u128::from(self.request_index) << 64 | index as u128;
             xxh3_64_with_seed(&position.to_le_bytes(), SEED)
         })
     }
@@ -253,12 +253,12 @@ mod tests {
 
     #[test]
     fn the_tokens_of_a_workload_are_those_of_its_blocks() {
-        let ids = |nth| BlockIds {
-            listed: [7 << 32 | 5].into(),
-            nth,
+        let ids = |request_index| BlockIds {
+            prefix_ids: [7 << 32 | 5].into(),
+            request_index,
             block_tokens: 4,
         };
-        let [one, other] = [1, 2].map(|nth| Job::from_blocks(ids(nth), 6, 3));
+        let [one, other] = [1, 2].map(|request_index| Job::from_blocks(ids(request_index), 6, 3));
         let tokens = one.token_ids();
         assert_eq!((&tokens[..4], tokens.len()), (&[5, 7, 0, 0][..], 9));
         assert_eq!([one.prompt(), one.response()].concat(), tokens);

@@ -20,7 +20,7 @@ use super::hit::Hit;
 use super::job::{Chain, Job};
 use super::offload::HostPool;
 use super::pool::{BlockId, BlockPool};
-use super::upcoming::Upcoming;
+use super::upcoming::UpcomingBlocks;
 
 /// A request ID, chosen by the caller. Must be unique among the requests currently in an engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -43,7 +43,7 @@ pub(crate) struct Sequence {
     pub(crate) hit: Hit,
     /// Number of leading prompt blocks that were already considered for offloading to host memory.
     offloaded_blocks: u32,
-    /// The block range whose retained blocks are registered in [`Upcoming`].
+    /// The block range whose retained blocks are registered in [`UpcomingBlocks`].
     announced_range: Range<u32>,
     /// Decode steps leave all blocks unchanged until `computed` reaches this value.
     next_block_change: u32,
@@ -157,13 +157,13 @@ impl Sequence {
 
     /// Registers the blocks that this request will store for a token range, so that cache hit predictions for later
     /// requests include them.
-    pub(crate) fn announce(&mut self, upcoming: &mut Upcoming, tokens: Range<u32>) {
+    pub(crate) fn announce(&mut self, upcoming: &mut UpcomingBlocks, tokens: Range<u32>) {
         self.announced_range = tokens.start / self.block_tokens..self.full_blocks(tokens.end);
         upcoming.add(self.announced_blocks());
     }
 
     /// Undoes [`Self::announce`]. Does nothing if no blocks are announced.
-    pub(crate) fn withdraw(&mut self, upcoming: &mut Upcoming) {
+    pub(crate) fn withdraw(&mut self, upcoming: &mut UpcomingBlocks) {
         upcoming.remove(self.announced_blocks());
         self.announced_range = 0..0;
     }
@@ -464,7 +464,7 @@ impl Sequence {
     }
 
     /// Generates the rest of the response immediately, one block at a time. No other request may hold blocks.
-    pub(crate) fn decode_rest(&mut self, pool: &mut BlockPool, host: &mut HostPool) {
+    pub(crate) fn decode_remaining(&mut self, pool: &mut BlockPool, host: &mut HostPool) {
         while self.emitted < self.job.output_tokens() {
             let left_in_block = self.block_tokens - self.computed % self.block_tokens;
             let tokens = left_in_block.min(self.job.output_tokens() - self.emitted);

@@ -26,8 +26,8 @@ fn queue() -> EngineConfig {
 
 fn job(blocks: &[u64], prompt_tokens: u32, output_tokens: u32) -> Job {
     let ids = BlockIds {
-        listed: blocks.into(),
-        nth: blocks.iter().sum(),
+        prefix_ids: blocks.into(),
+        request_index: blocks.iter().sum(),
         block_tokens: BLOCK,
     };
     Job::from_blocks(ids, prompt_tokens, output_tokens)

@@ -1,4 +1,4 @@
-//! [`Upcoming`]: the blocks that waiting and prefilling requests are going to store on the device.
+//! [`UpcomingBlocks`]: the blocks that waiting and prefilling requests are going to store on the device.
 //!
 //! Prefills run in arrival order, so a new request will find these blocks cached unless they are evicted first.
 
@@ -9,9 +9,9 @@ use super::hasher::FastMap;
 
 /// A multiset that counts, for each attention group and block key, the requests that will store that block.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Upcoming(FastMap<(u32, BlockKey), u32>);
+pub(crate) struct UpcomingBlocks(FastMap<(u32, BlockKey), u32>);
 
-impl Upcoming {
+impl UpcomingBlocks {
     pub(crate) fn contains(&self, group: u32, key: BlockKey) -> bool {
         self.0.contains_key(&(group, key))
     }

@@ -15,16 +15,16 @@ pub const fn for_mesh_event(event: &MeshEvent) -> &'static str {
         MeshEvent::Applied { .. } => "applied",
         MeshEvent::Duplicate { .. } => "duplicate",
         MeshEvent::Dropped {
-            why: DropReason::Clock,
+            reason: DropReason::Clock,
         } => "dropped-clock",
         MeshEvent::Dropped {
-            why: DropReason::Incarnation,
+            reason: DropReason::Incarnation,
         } => "dropped-incarnation",
         MeshEvent::Dropped {
-            why: DropReason::Limit,
+            reason: DropReason::Limit,
         } => "dropped-limit",
         MeshEvent::Dropped {
-            why: DropReason::UnknownWorker,
+            reason: DropReason::UnknownWorker,
         } => "dropped-unknown-worker",
         MeshEvent::OtherCluster { .. } => "other-cluster",
         MeshEvent::RefusedBy { .. } => "refused-by",
@@ -36,44 +36,44 @@ pub const fn for_mesh_event(event: &MeshEvent) -> &'static str {
         MeshEvent::ContentRequested => "content-requested",
         MeshEvent::HeldOpsDropped { .. } => "held-ops-dropped",
         MeshEvent::RepairStarted {
-            why: RepairReason::Bootstrap,
+            reason: RepairReason::Bootstrap,
             ..
         } => "repair-bootstrap",
         MeshEvent::RepairStarted {
-            why: RepairReason::Trimmed,
+            reason: RepairReason::Trimmed,
             ..
         } => "repair-trimmed",
         MeshEvent::RepairStarted {
-            why: RepairReason::Mismatch,
+            reason: RepairReason::Mismatch,
             ..
         } => "repair-mismatch",
         MeshEvent::RepairStarted {
-            why: RepairReason::Unresolved,
+            reason: RepairReason::Unresolved,
             ..
         } => "repair-unresolved",
         MeshEvent::RepairStarted {
-            why: RepairReason::Periodic,
+            reason: RepairReason::Periodic,
             ..
         } => "repair-periodic",
         MeshEvent::RepairDone { .. } => "repair-done",
         MeshEvent::RepairAborted {
-            why: AbortReason::Timeout,
+            reason: AbortReason::Timeout,
             ..
         } => "repair-aborted-timeout",
         MeshEvent::RepairAborted {
-            why: AbortReason::LinkDown,
+            reason: AbortReason::LinkDown,
             ..
         } => "repair-aborted-link",
         MeshEvent::RepairAborted {
-            why: AbortReason::Refused,
+            reason: AbortReason::Refused,
             ..
         } => "repair-aborted-refused",
         MeshEvent::RepairAborted {
-            why: AbortReason::FutureTimestamp,
+            reason: AbortReason::FutureTimestamp,
             ..
         } => "repair-aborted-future",
         MeshEvent::RepairAborted {
-            why: AbortReason::Malformed,
+            reason: AbortReason::Malformed,
             ..
         } => "repair-aborted-malformed",
         MeshEvent::RepairDeferred { .. } => "repair-deferred",
@@ -115,35 +115,35 @@ pub const fn for_subscriber_event(event: &subscriber::SubscriberEvent) -> &'stat
     use subscriber::{GenerationReason, SubscriberEvent};
     match event {
         SubscriberEvent::Generation {
-            why: GenerationReason::Late,
+            reason: GenerationReason::Late,
             ..
         } => "generation-late",
         SubscriberEvent::Generation {
-            why: GenerationReason::Gap,
+            reason: GenerationReason::Gap,
             ..
         } => "generation-gap",
         SubscriberEvent::Generation {
-            why: GenerationReason::Restart,
+            reason: GenerationReason::Restart,
             ..
         } => "generation-restart",
         SubscriberEvent::Generation {
-            why: GenerationReason::Recovered,
+            reason: GenerationReason::Recovered,
             ..
         } => "generation-recovered",
         SubscriberEvent::Generation {
-            why: GenerationReason::Outrun,
+            reason: GenerationReason::Outrun,
             ..
         } => "generation-outrun",
         SubscriberEvent::Generation {
-            why: GenerationReason::Stranded,
+            reason: GenerationReason::Stranded,
             ..
         } => "generation-stranded",
         SubscriberEvent::Generation {
-            why: GenerationReason::Raised,
+            reason: GenerationReason::Raised,
             ..
         } => "generation-raised",
         SubscriberEvent::Generation {
-            why: GenerationReason::BlockSize,
+            reason: GenerationReason::BlockSize,
             ..
         } => "generation-block-size",
         SubscriberEvent::Gap { .. } => "feed-gap",

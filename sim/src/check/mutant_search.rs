@@ -13,7 +13,7 @@ use serde::Serialize;
 use crate::check::mutant::Mutant;
 use crate::check::swarm::{CHECKED_SEEDS, on_threads, without_panic_messages};
 use crate::scenario::Plan;
-use crate::world::{Watch, World};
+use crate::world::{RunOptions, World};
 
 /// A run that reaches this many events is aborted as endless. The largest runs without a mutant have a tenth as many.
 const EVENTS_MAX: u64 = 5_000_000;
@@ -112,7 +112,7 @@ fn first_violation(seed: u64) -> Option<&'static str> {
 
 /// Runs a seed and returns the first violated invariant. An endless run violates I9 (all work is bounded).
 fn run_bounded(seed: u64) -> Option<&'static str> {
-    let mut world = World::new(Plan::from_seed(seed), Watch::default());
+    let mut world = World::new(Plan::from_seed(seed), RunOptions::default());
     while world.step() {
         if world.outcome().events >= EVENTS_MAX {
             return Some("I9");

@@ -20,12 +20,12 @@ use crate::check::coverage_counters;
 use crate::check::invariants::Violation;
 use crate::check::trace::{Collector, Tracer, first_difference};
 use crate::scenario::Plan;
-use crate::world::{Outcome, Watch, World};
+use crate::world::{Outcome, RunOptions, World};
 
 /// The seeds that `make check` runs.
 pub const CHECKED_SEEDS: Range<u64> = 0..500;
 /// By default, every 50th seed runs twice to verify determinism.
-pub const TWICE_EVERY: u64 = 50;
+pub const DETERMINISM_CHECK_INTERVAL: u64 = 50;
 
 /// A batch of seeds.
 #[derive(Clone, Debug)]
@@ -37,7 +37,7 @@ pub struct Batch {
     /// No seed starts after this time.
     pub until: Option<Instant>,
     /// Seeds that are a multiple of this number run twice. 0 disables the determinism check.
-    pub twice_every: u64,
+    pub determinism_check_interval: u64,
 }
 
 /// Result of a batch.
@@ -46,7 +46,7 @@ pub struct Report {
     /// Number of seeds.
     pub seeds: u64,
     /// Number of seeds that ran twice.
-    pub twice: u64,
+    pub determinism_checks: u64,
     /// Failed seeds with their violations.
     pub failures: BTreeMap<u64, Vec<Violation>>,
     /// How often each coverage counter (a named rare code path) was hit.
@@ -91,7 +91,7 @@ impl Report {
     /// Adds one seed's result to the totals.
     fn add(&mut self, seed: u64, result: SeedResult) {
         self.seeds += 1;
-        self.twice += u64::from(result.ran_twice);
+        self.determinism_checks += u64::from(result.ran_twice);
         self.events += result.events;
         self.cpu_s += result.cpu_s;
 
@@ -115,7 +115,7 @@ pub fn swarm(seeds: Range<u64>, jobs: usize, on_seed: impl Fn(u64, bool) + Sync)
         seeds,
         jobs,
         until: None,
-        twice_every: TWICE_EVERY,
+        determinism_check_interval: DETERMINISM_CHECK_INTERVAL,
     };
     swarm_by(&batch, &run_traced, on_seed)
 }
@@ -164,7 +164,8 @@ fn run_seed(
     let mut outcome = run_guarded(&plan, None, run);
     let mut events = outcome.core_events;
 
-    let should_repeat = batch.twice_every > 0 && seed.is_multiple_of(batch.twice_every);
+    let should_repeat = batch.determinism_check_interval > 0
+        && seed.is_multiple_of(batch.determinism_check_interval);
     if should_repeat {
         let repeated = run_guarded(&plan, None, run);
         events += repeated.core_events;
@@ -191,9 +192,9 @@ pub fn on_threads<T: Send>(jobs: usize, work: impl FnOnce() -> T + Send) -> T {
 pub fn run_traced(plan: &Plan, tracer: Option<Box<dyn Tracer>>) -> Outcome {
     let mut world = World::new(
         plan.clone(),
-        Watch {
+        RunOptions {
             tracer,
-            ..Watch::default()
+            ..RunOptions::default()
         },
     );
     world.run_to_end();
@@ -272,7 +273,7 @@ fn check_determinism(
         .unwrap_or_else(|| "the runs were identical when repeated with tracing".to_owned());
 
     let message = format!(
-        "two runs have the traces {:016x} and {:016x}; {difference}",
+        "two runs produced different trace hashes, {:016x} and {:016x}; {difference}",
         first.trace, second.trace
     );
     Some(Violation::new("determinism", message))

@@ -122,7 +122,7 @@ impl BaselineRouter {
             .collect();
         let prefix_key = if self.rule == Rule::DualMap {
             let cold_prefix = self.popularity.first_cold(blocks, workers.len());
-            cold_prefix.unwrap_or_else(|| self.tie_breaker.word())
+            cold_prefix.unwrap_or_else(|| self.tie_breaker.next_u64())
         } else {
             0
         };
@@ -195,8 +195,9 @@ impl BaselineRouter {
             active_tokens: active_blocks as u64 * u64::from(self.block_tokens),
             backlog: engine.backlog(),
             waiting: stats.waiting,
-            kv_use: f64::from(stats.blocks_used) / f64::from(stats.blocks),
-            token_s: (1.0 + attention_overhead) / f64::from(group.engine.prefill_tokens_per_s),
+            kv_usage: f64::from(stats.blocks_used) / f64::from(stats.blocks),
+            prefill_s_per_token: (1.0 + attention_overhead)
+                / f64::from(group.engine.prefill_tokens_per_s),
         }
     }
 
@@ -274,8 +275,8 @@ impl PrefixPopularity {
 
 /// Returns the IDs of a prompt's complete blocks.
 fn prompt_blocks(request: &ClientRequest, block_tokens: u32) -> &[u64] {
-    let whole = (request.prompt_tokens / block_tokens) as usize;
-    &request.blocks[..whole.min(request.blocks.len())]
+    let full_blocks = (request.prompt_tokens / block_tokens) as usize;
+    &request.blocks[..full_blocks.min(request.blocks.len())]
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use crate::world::World;
 pub(super) struct Convergence {
     end_us: u64,
     target: Option<Target>,
-    took_us: Option<u64>,
+    elapsed_us: Option<u64>,
 }
 
 impl Convergence {
@@ -27,14 +27,14 @@ impl Convergence {
         Self {
             end_us,
             target: None,
-            took_us: None,
+            elapsed_us: None,
         }
     }
 
     /// Checks whether the mesh has converged. The first call after the fault determines the state to reach.
     pub(super) fn observe(&mut self, world: &World) {
         // The events that end the fault are scheduled at `end_us`, so they may still be pending at that instant.
-        if self.took_us.is_some() || world.now_us() <= self.end_us {
+        if self.elapsed_us.is_some() || world.now_us() <= self.end_us {
             return;
         }
 
@@ -44,13 +44,13 @@ impl Convergence {
             .get_or_insert_with(|| Target::from_nodes(nodes()));
         let is_any_running = nodes().next().is_some();
         if is_any_running && nodes().all(|node| target.is_reached_by(node)) {
-            self.took_us = Some(world.now_us() - self.end_us);
+            self.elapsed_us = Some(world.now_us() - self.end_us);
         }
     }
 
     /// Returns the time to converge in seconds, or `None` if the mesh has not converged yet.
-    pub(super) fn took_s(&self) -> Option<f64> {
-        self.took_us.map(|us| us as f64 / 1e6)
+    pub(super) fn convergence_time_s(&self) -> Option<f64> {
+        self.elapsed_us.map(|us| us as f64 / 1e6)
     }
 }
 

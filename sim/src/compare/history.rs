@@ -88,15 +88,15 @@ impl History {
         elapsed_s >= WARMUP_S.start && elapsed_s.is_multiple_of(5 << doublings)
     }
 
-    /// Returns [`Self::is_hopeless`] for each workload.
-    pub(super) fn hopeless(&self, served: &[Served], slo: &SloKeys) -> Vec<bool> {
+    /// Returns [`Self::is_slo_unreachable`] for each workload.
+    pub(super) fn slo_unreachable(&self, served: &[Served], slo: &SloKeys) -> Vec<bool> {
         (0..self.traffic.len())
-            .map(|workload| self.is_hopeless(workload, served, slo))
+            .map(|workload| self.is_slo_unreachable(workload, served, slo))
             .collect()
     }
 
     /// Returns whether a workload reaches less than half of its SLO target and shows no sign of improving.
-    fn is_hopeless(&self, workload: usize, served: &[Served], slo: &SloKeys) -> bool {
+    fn is_slo_unreachable(&self, workload: usize, served: &[Served], slo: &SloKeys) -> bool {
         // A trace's load varies, so one bad minute proves nothing.
         let traffic = &self.traffic[workload];
         if traffic.trace().is_some() {

@@ -4,9 +4,9 @@
 //! failed request belongs to the period in which it fails instead, because a fault also breaks requests that arrived
 //! earlier.
 //!
-//! A fault's *impact window* is the fault itself plus up to [`CALM_MS`] of recovery. Failures in that window count
-//! against the fault. The time outside all impact windows is *fault-free*, and the fault-free time at the end of the
-//! run is the *tail*.
+//! A fault's *impact window* is the fault itself plus up to [`FAULT_RECOVERY_MS`] of recovery. Failures in that window
+//! count against the fault. The time outside all impact windows is *fault-free*, and the fault-free time at the end of
+//! the run is the *tail*.
 //!
 //! The *goodput ratio* is the fraction of requests that meet the SLO.
 
@@ -21,7 +21,7 @@ use super::results::{
     FaultResults, GatewayCost, GroupResults, Period, Results, Sample, Unsettled, WorkloadResults,
 };
 use crate::scenario::Plan;
-use crate::scenario::file::{CALM_MS, FaultWindow, Scenario, to_file_seconds};
+use crate::scenario::file::{FAULT_RECOVERY_MS, FaultWindow, Scenario, to_file_seconds};
 use crate::workload::{Arrivals, Traffic};
 use crate::world::{Served, World};
 
@@ -82,7 +82,7 @@ impl<'a> Run<'a> {
     ) -> Option<Self> {
         let is_automatic = scenario.has_automatic_warmup;
         let mut history = History::new(&plan);
-        let mut world = World::measuring(plan, is_automatic);
+        let mut world = World::for_benchmark(plan, is_automatic);
 
         let mut shift_ms = 0;
         while tick(&mut world) {
@@ -90,7 +90,7 @@ impl<'a> Run<'a> {
 
             let took_sample = history.observe(&world);
             if took_sample && is_automatic && history.is_test_due(world.served()) {
-                if should_abort(&history.hopeless(world.served(), &scenario.slo)) {
+                if should_abort(&history.slo_unreachable(world.served(), &scenario.slo)) {
                     return None;
                 }
                 if history.is_warm(world.served()) {
@@ -169,14 +169,14 @@ impl<'a> Run<'a> {
         if let Some(violation) = self.world.outcome().violations.first() {
             return Err(InvariantError {
                 invariant: violation.invariant.to_string(),
-                details: violation.what.clone(),
+                details: violation.message.clone(),
             });
         }
 
         let mut results = self.results();
         if serving.method.has_mesh() {
             for (fault, convergence) in results.faults.iter_mut().zip(&convergences) {
-                fault.converge_s = convergence.took_s();
+                fault.converge_s = convergence.convergence_time_s();
             }
             let gateways = self.world.plan().nodes as f64;
             results.gateway = Some(GatewayCost {
@@ -491,7 +491,7 @@ fn impact_windows_us(faults: &[FaultWindow]) -> Vec<Range<u64>> {
             .iter()
             .map(|other| other.during_ms.start)
             .filter(|other_start| *other_start >= end);
-        let recovered_ms = later_starts_ms.fold(end + CALM_MS, u64::min);
+        let recovered_ms = later_starts_ms.fold(end + FAULT_RECOVERY_MS, u64::min);
         windows_us.push(to_us(&(start..recovered_ms)));
     }
     windows_us

@@ -23,6 +23,6 @@ pub use results::{
     FaultResults, GatewayCost, GroupResults, Period, Results, Unsettled, WorkloadResults,
 };
 pub use run::{Comparison, MethodResults, RunError, SeedResults, compare};
-pub use sizing::{Fit, Goal, Sizing, SizingError, Trial, size};
+pub use sizing::{Goal, Sizing, SizingError, SloVerdict, Trial, size};
 pub use statistics::deviation;
-pub use workload_swarm::{Contest, ContestError, contest};
+pub use workload_swarm::{RandomComparison, RandomComparisonError, compare_random_scenario};

@@ -56,9 +56,9 @@ pub(super) struct WorkerState {
     /// Requests in the engine's queue.
     pub(super) waiting: usize,
     /// Fraction of the KV cache that running requests occupy.
-    pub(super) kv_use: f64,
+    pub(super) kv_usage: f64,
     /// Prefill time per token of this prompt, in seconds.
-    pub(super) token_s: f64,
+    pub(super) prefill_s_per_token: f64,
 }
 
 impl WorkerState {
@@ -77,7 +77,7 @@ impl WorkerState {
     }
 
     fn prefill_s(&self, tokens: u64) -> f64 {
-        tokens as f64 * self.token_s
+        tokens as f64 * self.prefill_s_per_token
     }
 }
 
@@ -196,16 +196,16 @@ fn llm_d<'a>(query: &Query, workers: &'a [WorkerState]) -> Option<&'a WorkerStat
 /// Applies soft session affinity: a session stays on its worker until that worker's KV cache is nearly full.
 fn dynamo<'a>(query: &Query, workers: &'a [WorkerState]) -> Option<&'a WorkerState> {
     /// Dynamo's `--active-decode-blocks-threshold`.
-    const KV_USE_MAX: f64 = 0.9;
+    const KV_USAGE_MAX: f64 = 0.9;
 
     if let Some(pinned) = pinned_worker(query, workers)
-        && pinned.kv_use <= KV_USE_MAX
+        && pinned.kv_usage <= KV_USAGE_MAX
     {
         return Some(pinned);
     }
 
     workers.iter().min_by_key(|worker| {
-        let is_busy = worker.kv_use > KV_USE_MAX;
+        let is_busy = worker.kv_usage > KV_USAGE_MAX;
         // A hit in host memory is worth three quarters of a GPU hit, so a quarter is added back as cost.
         let cost = worker.pending_tokens(query) + worker.host_tokens / 4 + worker.active_tokens;
         (is_busy, cost)
@@ -218,11 +218,11 @@ fn dynamo<'a>(query: &Query, workers: &'a [WorkerState]) -> Option<&'a WorkerSta
 /// Follows `policies/cache_aware.rs` and `worker/overload.rs` in SMG 1.13.
 fn smg<'a>(query: &Query, workers: &'a [WorkerState]) -> Option<&'a WorkerState> {
     const OVERLOAD_WAITING: usize = 8;
-    const OVERLOAD_KV_USE: f64 = 0.8;
+    const OVERLOAD_KV_USAGE: f64 = 0.8;
 
     let usable = workers
         .iter()
-        .filter(|worker| worker.waiting < OVERLOAD_WAITING && worker.kv_use < OVERLOAD_KV_USE);
+        .filter(|worker| worker.waiting < OVERLOAD_WAITING && worker.kv_usage < OVERLOAD_KV_USAGE);
     let Some(longest_match) = usable.clone().map(WorkerState::cached_tokens).max() else {
         return workers.iter().min_by_key(|worker| worker.load());
     };
@@ -288,8 +288,8 @@ mod tests {
             device_tokens,
             host_tokens: 0,
             waiting: 0,
-            kv_use: 0.0,
-            token_s: 0.001,
+            kv_usage: 0.0,
+            prefill_s_per_token: 0.001,
             active_tokens: 10_000 + 1_000 * u64::from(requests),
             backlog: Backlog {
                 queued_tokens,
@@ -303,7 +303,7 @@ mod tests {
 
     #[test]
     fn sessions_stay_at_a_busy_worker_unless_a_rule_protects_it() {
-        let stays = |rule: Rule, pinned, waiting, kv_use| {
+        let stays = |rule: Rule, pinned, waiting, kv_usage| {
             let query = Query {
                 prompt_tokens: 100,
                 is_followup: Some(true),
@@ -321,7 +321,7 @@ mod tests {
                 device_tokens: 90,
                 backlog,
                 waiting,
-                kv_use,
+                kv_usage,
                 ..idle
             };
             rule.select(&query, &[holder, idle]) == Some(1)

@@ -50,7 +50,7 @@ pub enum Goal<'a> {
 /// How reliably a fleet meets the SLO.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Fit {
+pub enum SloVerdict {
     /// The fleet misses the SLO with every seed.
     Misses,
     /// The outcome depends on the seed.
@@ -69,7 +69,7 @@ pub struct Sizing {
     /// The load as a multiple of the configured load.
     pub load: f64,
     /// The best fit that any pool reaches with one worker fewer. `None` in a load search, or if no pool can shrink.
-    pub one_fewer: Option<Fit>,
+    pub one_fewer: Option<SloVerdict>,
     /// The sizes or loads that were tried, in ascending order.
     pub trials: Vec<Trial>,
     /// The runs at the final size and load.
@@ -101,7 +101,7 @@ pub enum SizingError {
     #[error("a file with `check = true` measures no requests; remove that key")]
     CheckedScenario,
     /// The goal refers to a group that does not exist, is empty, or receives no requests.
-    #[error("--group {0}: write the `name` of a [[group]] that has workers and a workload")]
+    #[error("--group {0}: expected the `name` of a [[group]] that has workers and a workload")]
     UnusableGroup(String),
     /// The scenario becomes invalid at a size or load that the search tried.
     #[error("with {workers} workers and {load:.2} times the load: {error}")]
@@ -323,7 +323,7 @@ impl Sizer<'_> {
         let mut cache = RunCache::new();
         let searches = self.refine_guess(method, &mut cache, guess)?;
         let levels = current_levels(&searches);
-        let one_fewer = self.fit_with_one_fewer(method, &mut cache, &levels)?;
+        let one_fewer = self.verdict_with_one_fewer(method, &mut cache, &levels)?;
 
         let scenario = self.scenario_at(&levels)?;
         let known_runs = cache.get(&levels).map_or(&[][..], Vec::as_slice);
@@ -397,7 +397,7 @@ impl Sizer<'_> {
         while searches.iter().any(|search| search.next().is_some()) {
             let runs = self.simulate(method, cache, &current_levels(searches), seeds)?;
             for (dimension, search) in self.dimensions.iter().zip(searches.iter_mut()) {
-                search.record(self.fit(dimension, runs) == Fit::Meets);
+                search.record(self.slo_verdict(dimension, runs) == SloVerdict::Meets);
             }
         }
         Ok(())
@@ -426,12 +426,12 @@ impl Sizer<'_> {
     }
 
     /// Removes one worker from each pool that can shrink, and returns the best fit among those pools.
-    fn fit_with_one_fewer(
+    fn verdict_with_one_fewer(
         &self,
         method: Method,
         cache: &mut RunCache,
         levels: &[i64],
-    ) -> Result<Option<Fit>, SizingError> {
+    ) -> Result<Option<SloVerdict>, SizingError> {
         let mut smaller_levels = levels.to_vec();
         let mut shrunk_pools = Vec::new();
         for (dimension, level) in self.dimensions.iter().zip(&mut smaller_levels) {
@@ -444,10 +444,10 @@ impl Sizer<'_> {
 
         // The search already saw this size fail, perhaps while other pools had different sizes, so it is borderline at
         // best.
-        let fits = shrunk_pools
+        let verdicts = shrunk_pools
             .into_iter()
-            .map(|pool| self.fit(pool, runs).min(Fit::Borderline));
-        Ok(fits.max())
+            .map(|pool| self.slo_verdict(pool, runs).min(SloVerdict::Borderline));
+        Ok(verdicts.max())
     }
 
     /// Returns one result per seed at the given levels, simulating the runs that are not cached.
@@ -460,8 +460,9 @@ impl Sizer<'_> {
     ) -> Result<&'cache [Option<Results>], SizingError> {
         let scenario = self.scenario_at(levels)?;
         let workloads = scenario.plan.traffic();
-        let should_abort =
-            |hopeless: &[bool]| self.is_every_dimension_hopeless(&workloads, hopeless);
+        let should_abort = |slo_unreachable: &[bool]| {
+            self.is_slo_unreachable_in_all_dimensions(&workloads, slo_unreachable)
+        };
 
         let runs = cache.entry(levels.to_vec()).or_default();
         let new_runs = (runs.len() as u64..seeds)
@@ -477,20 +478,25 @@ impl Sizer<'_> {
         Ok(&runs[..seeds as usize])
     }
 
-    /// Returns whether every dimension has a workload that cannot meet the SLO. `hopeless` has one flag per workload.
-    fn is_every_dimension_hopeless(&self, workloads: &[Traffic], hopeless: &[bool]) -> bool {
+    /// Returns whether every dimension has a workload that cannot meet the SLO. `slo_unreachable` has one flag per
+    /// workload.
+    fn is_slo_unreachable_in_all_dimensions(
+        &self,
+        workloads: &[Traffic],
+        slo_unreachable: &[bool],
+    ) -> bool {
         self.dimensions.iter().all(|dimension| {
             workloads
                 .iter()
-                .zip(hopeless)
-                .any(|(workload, is_hopeless)| {
-                    *is_hopeless && dimension.affects(&workload.client.model)
+                .zip(slo_unreachable)
+                .any(|(workload, is_slo_unreachable)| {
+                    *is_slo_unreachable && dimension.affects(&workload.client.model)
                 })
         })
     }
 
     /// Judges how reliably a dimension's workloads meet the SLO, given one run per seed.
-    fn fit(&self, dimension: &Dimension, runs: &[Option<Results>]) -> Fit {
+    fn slo_verdict(&self, dimension: &Dimension, runs: &[Option<Results>]) -> SloVerdict {
         let target = self.scenario.slo.target.0;
         let goodput_ratios = dimension.goodput_ratios(runs);
 
@@ -508,17 +514,17 @@ impl Sizer<'_> {
         // The maximum load is an estimate rather than a guarantee, so a majority of the seeds is enough. Requiring all
         // of them would lower the result as seeds are added.
         if dimension.is_load() && 2 * passed > runs.len() {
-            return Fit::Meets;
+            return SloVerdict::Meets;
         }
 
         let mean = mean(goodput_ratios.iter().copied()).unwrap_or_default();
         let margin = MARGIN_DEVIATIONS * deviation(&goodput_ratios).unwrap_or_default();
         if passed == runs.len() && mean - margin >= target {
-            Fit::Meets
+            SloVerdict::Meets
         } else if passed > 0 || (mean..=mean + margin).contains(&target) {
-            Fit::Borderline
+            SloVerdict::Borderline
         } else {
-            Fit::Misses
+            SloVerdict::Misses
         }
     }
 

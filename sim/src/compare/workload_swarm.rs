@@ -42,7 +42,7 @@ const EVENTS_RATIO_MIN: f64 = 0.99;
 
 /// The results of Covey and the simple methods in one random scenario.
 #[derive(Clone, Debug, Serialize)]
-pub struct Contest {
+pub struct RandomComparison {
     /// The seed that generated the scenario.
     pub seed: u64,
     /// The load relative to the fleet's capacity with a stick table.
@@ -59,7 +59,7 @@ pub struct Contest {
 
 /// Why a random scenario could not be run. Both cases are bugs in Covey or in the simulator.
 #[derive(Debug, thiserror::Error)]
-pub enum ContestError {
+pub enum RandomComparisonError {
     /// The generated scenario is invalid.
     #[error(transparent)]
     Scenario(#[from] FileError),
@@ -68,7 +68,7 @@ pub enum ContestError {
     Run(#[from] RunError),
 }
 
-impl Contest {
+impl RandomComparison {
     /// Returns the simple method with the highest goodput ratio, together with that ratio.
     #[must_use]
     pub fn best_simple(&self) -> (Method, f64) {
@@ -131,14 +131,14 @@ impl Contest {
     /// Returns the ratio between the mean cache hit rates with and without KV events, and whether it is high enough to
     /// satisfy I13.
     #[must_use]
-    pub fn events_ratio(contests: &[Self]) -> (f64, bool) {
-        let with_events: f64 = contests
+    pub fn events_ratio(comparisons: &[Self]) -> (f64, bool) {
+        let with_events: f64 = comparisons
             .iter()
-            .filter_map(|contest| contest.covey_events.cache_hit_rate)
+            .filter_map(|comparison| comparison.covey_events.cache_hit_rate)
             .sum();
-        let without_events: f64 = contests
+        let without_events: f64 = comparisons
             .iter()
-            .filter_map(|contest| contest.covey.cache_hit_rate)
+            .filter_map(|comparison| comparison.covey.cache_hit_rate)
             .sum();
 
         let ratio = if without_events > 0.0 {
@@ -154,7 +154,7 @@ impl Contest {
 ///
 /// # Errors
 /// Fails only because of a bug in Covey or in the simulator.
-pub fn contest(seed: u64) -> Result<Contest, ContestError> {
+pub fn compare_random_scenario(seed: u64) -> Result<RandomComparison, RandomComparisonError> {
     let template = ScenarioTemplate::from_seed(seed);
     let sessions_per_s = template.stick_table_capacity()? * template.load;
     let text = template.to_toml(sessions_per_s, template.has_session_ids);
@@ -165,7 +165,7 @@ pub fn contest(seed: u64) -> Result<Contest, ContestError> {
         simple.push((method, run(&scenario, method)?.whole));
     }
 
-    Ok(Contest {
+    Ok(RandomComparison {
         seed,
         load: template.load,
         simple,
@@ -207,34 +207,36 @@ impl ScenarioTemplate {
         const SUSTAINABLE_UTILIZATION: f64 = 0.6;
 
         let random = &mut Random::new(seed, "workload swarm");
-        let gateways = random.magnitude(1, 6);
-        let workers = random.magnitude(2, 8);
+        let gateways = random.log_uniform_int(1, 6);
+        let workers = random.log_uniform_int(2, 8);
 
         // Mean lengths in tokens. Individual messages vary by ±50 %.
         let shared = if random.chance(0.8) {
-            random.magnitude(200, 16_000)
+            random.log_uniform_int(200, 16_000)
         } else {
             0
         };
-        let prompt = random.magnitude(200, 8_000);
-        let followup = random.magnitude(100, 1_500);
-        let output = random.magnitude(20, 600);
+        let prompt = random.log_uniform_int(200, 8_000);
+        let followup = random.log_uniform_int(100, 1_500);
+        let output = random.log_uniform_int(20, 600);
         let turns_max = if random.chance(0.8) {
-            random.magnitude(2, 16)
+            random.log_uniform_int(2, 16)
         } else {
             1
         };
         let longest_context = shared + 3 * (prompt + turns_max * (followup + output)) / 2;
 
-        let cache_tokens = random.magnitude(60_000, 400_000).max(4 * longest_context);
-        let prefill_rate = random.magnitude(12_000, 40_000);
+        let cache_tokens = random
+            .log_uniform_int(60_000, 400_000)
+            .max(4 * longest_context);
+        let prefill_rate = random.log_uniform_int(12_000, 40_000);
         let mut toml =
             format!("seed = {seed}\nseeds = 1\ngateways = {gateways}\nworkers = {workers}\n");
         let _ = writeln!(toml, "\n[engine]\nprefill_tokens_per_s = {prefill_rate}");
         let _ = writeln!(toml, "{}", draw_engine_keys(random, cache_tokens));
 
-        let prefixes = random.magnitude(1, 200);
-        let zipf = random.unit();
+        let prefixes = random.log_uniform_int(1, 200);
+        let zipf = random.next_f64();
         let _ = writeln!(
             toml,
             "\n[workload]\nprefixes = {prefixes}\nzipf = {zipf:.2}\nshared_tokens = {shared}"
@@ -247,7 +249,7 @@ impl ScenarioTemplate {
             let _ = writeln!(toml, "{key}_tokens = \"{}..{}\"", mean / 2, 3 * mean / 2);
         }
 
-        let pause_ms = random.magnitude(200, 30_000);
+        let pause_ms = random.log_uniform_int(200, 30_000);
         let streaming_percent = [0, 50, 90, 100, 100][random.index(5)];
         let _ = writeln!(toml, "turns = \"1..{turns_max}\"");
         let _ = writeln!(toml, "pause = {{ mean = \"{pause_ms}ms\" }}");
@@ -273,7 +275,7 @@ impl ScenarioTemplate {
     }
 
     /// Searches for the highest session rate at which a stick table meets the SLO.
-    fn stick_table_capacity(&self) -> Result<f64, ContestError> {
+    fn stick_table_capacity(&self) -> Result<f64, RandomComparisonError> {
         let rate_at = |level: i64| self.estimated_capacity * RATE_STEP.powi(-level as i32);
 
         let mut search = Search::new(RATE_STEPS, 0, 4);
@@ -307,7 +309,7 @@ fn draw_engine_keys(random: &mut Random, cache_tokens: u64) -> String {
     match random.below(8) {
         0 => format!(
             "cache_tokens = {cache_tokens}\nslots = {}",
-            random.magnitude(8, 32)
+            random.log_uniform_int(8, 32)
         ),
         1 => format!(
             "cache_tokens = {cache_tokens}\nhost_tokens = {}",

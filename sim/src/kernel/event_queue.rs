@@ -14,16 +14,16 @@ pub(crate) struct EventQueue<T> {
     items: Vec<Option<T>>,
     /// Vacant indexes in `items`.
     free: Vec<usize>,
-    ties: Random,
+    tie_breaker: Random,
 }
 
 impl<T> EventQueue<T> {
-    pub(crate) fn new(ties: Random) -> Self {
+    pub(crate) fn new(tie_breaker: Random) -> Self {
         Self {
             heap: BinaryHeap::new(),
             items: Vec::new(),
             free: Vec::new(),
-            ties,
+            tie_breaker,
         }
     }
 
@@ -34,7 +34,8 @@ impl<T> EventQueue<T> {
             self.items.len() - 1
         });
         self.items[index] = Some(item);
-        self.heap.push(Reverse((at_us, self.ties.word(), index)));
+        self.heap
+            .push(Reverse((at_us, self.tie_breaker.next_u64(), index)));
     }
 
     /// Removes the earliest item, and returns it with its scheduled time.

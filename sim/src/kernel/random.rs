@@ -18,13 +18,17 @@ impl Random {
     }
 
     /// Returns 64 random bits.
-    pub fn word(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0.next_u64()
     }
 
     /// Returns a number below `bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
-        if bound == 0 { 0 } else { self.word() % bound }
+        if bound == 0 {
+            0
+        } else {
+            self.next_u64() % bound
+        }
     }
 
     /// Returns an index into a list of this length, or 0 if the list is empty.
@@ -39,23 +43,23 @@ impl Random {
 
     /// Returns `true` with probability `p`.
     pub fn chance(&mut self, p: f64) -> bool {
-        self.unit() < p
+        self.next_f64() < p
     }
 
     /// Returns a number in `0.0..1.0`.
-    pub fn unit(&mut self) -> f64 {
+    pub fn next_f64(&mut self) -> f64 {
         // An `f64` has 53 bits of precision.
-        (self.word() >> 11) as f64 / (1u64 << 53) as f64
+        (self.next_u64() >> 11) as f64 / (1u64 << 53) as f64
     }
 
     /// Returns an exponentially distributed number.
     pub fn exponential(&mut self, mean: f64) -> f64 {
-        -mean * (1.0 - self.unit()).ln()
+        -mean * (1.0 - self.next_f64()).ln()
     }
 
     /// Returns a number from the standard normal distribution, by the Box-Muller transform.
     pub fn normal(&mut self) -> f64 {
-        self.exponential(2.0).sqrt() * (std::f64::consts::TAU * self.unit()).cos()
+        self.exponential(2.0).sqrt() * (std::f64::consts::TAU * self.next_f64()).cos()
     }
 
     /// Samples `0..count` from an approximate Zipf distribution, in which the probability of `n` is proportional to `1
@@ -73,7 +77,7 @@ impl Random {
         let rank = if power.abs() < 1e-6 {
             self.log_uniform(from, to)
         } else {
-            (from.powf(power) + self.unit() * (to.powf(power) - from.powf(power)))
+            (from.powf(power) + self.next_f64() * (to.powf(power) - from.powf(power)))
                 .powf(power.recip())
         };
 
@@ -82,7 +86,7 @@ impl Random {
 
     /// Returns a log-uniform number between `from` and `to`, which must be positive.
     pub fn log_uniform(&mut self, from: f64, to: f64) -> f64 {
-        (from.ln() + self.unit() * (to.ln() - from.ln())).exp()
+        (from.ln() + self.next_f64() * (to.ln() - from.ln())).exp()
     }
 
     /// Returns a log-uniform probability, rounded to millionths so that printing and parsing preserve it.
@@ -91,7 +95,7 @@ impl Random {
     }
 
     /// Returns a log-uniform integer between `from` and `to`.
-    pub fn magnitude(&mut self, from: u64, to: u64) -> u64 {
+    pub fn log_uniform_int(&mut self, from: u64, to: u64) -> u64 {
         self.log_uniform(from as f64, to as f64 + 0.999) as u64
     }
 

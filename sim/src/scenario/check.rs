@@ -30,7 +30,7 @@ const POSITIVE_U32: RangeInclusive<u64> = 1..=u32::MAX as u64;
 pub struct InvalidPlan {
     /// The field's JSON path.
     pub field: String,
-    /// The rest of a sentence about the field, such as `is 0: set at least 1`.
+    /// The rest of a sentence about the field, such as `is 0, but must be at least 1`.
     pub problem: String,
 }
 
@@ -81,7 +81,7 @@ impl Plan {
         if let Some(feeds) = self.feeds {
             check_range("feeds.batch_ms", feeds.batch_ms, 1..=600_000)?;
             check_range("feeds.copies", feeds.copies, 1..=100_000)?;
-            check_range("feeds.kept", feeds.kept, 0..=100_000)?;
+            check_range("feeds.kept", feeds.retained_batches, 0..=100_000)?;
             check_range("feeds.delay_ms", feeds.delay_ms, 0..=10_000)?;
             check_range("feeds.jitter_ms", feeds.jitter_ms, 0..=10_000)?;
         }
@@ -169,7 +169,7 @@ impl Plan {
 
         for (node, drift_ppm) in self.drifts_ppm.iter().enumerate() {
             if drift_ppm.abs() > DRIFT_PPM_MAX {
-                let problem = format!("is {drift_ppm}: set at most {DRIFT_PPM_MAX} ppm");
+                let problem = format!("is {drift_ppm}, but must be at most {DRIFT_PPM_MAX} ppm");
                 return reject(&format!("drifts_ppm[{node}]"), problem);
             }
         }
@@ -191,7 +191,7 @@ impl Plan {
         check_range("network.delay_ms", network.delay_ms, 0..=60_000)?;
         check_range("network.jitter_ms", network.jitter_ms, 0..=60_000)?;
         if !(0.0..=1.0).contains(&network.break_chance) {
-            let problem = format!("is {}: set 0 to 1", network.break_chance);
+            let problem = format!("is {}, but must be between 0 and 1", network.break_chance);
             return reject("network.break_chance", problem);
         }
 
@@ -240,7 +240,7 @@ impl Plan {
             match broken.defect {
                 Defect::Clock { ms } if ms.unsigned_abs() < CLOCK_DEFECT_MS_MIN => {
                     let problem = format!(
-                        "is {ms}: set at least {CLOCK_DEFECT_MS_MIN} or at most -{CLOCK_DEFECT_MS_MIN}"
+                        "is {ms}, but must be at least {CLOCK_DEFECT_MS_MIN} or at most -{CLOCK_DEFECT_MS_MIN}"
                     );
                     return reject(&format!("{path}.defect.clock.ms"), problem);
                 }
@@ -274,7 +274,7 @@ impl Plan {
                 }
                 "worker" => self.check_worker(&field, number)?,
                 "on_ms" | "off_ms" | "every_ms" | "count" if number == 0 => {
-                    return reject(&field, "is 0: set at least 1");
+                    return reject(&field, "is 0, but must be at least 1");
                 }
                 "count" => {
                     let first_worker = fields["worker"].as_u64().unwrap_or(0);
@@ -284,7 +284,7 @@ impl Plan {
                 // These fields are bitmasks with one bit per gateway.
                 "side" | "nodes" if self.nodes < 64 && number >> self.nodes != 0 => {
                     let problem = format!(
-                        "has bits above those of the {} nodes: clear them",
+                        "selects nodes that do not exist: there are only {} nodes",
                         self.nodes
                     );
                     return reject(&field, problem);
@@ -363,7 +363,10 @@ fn check_range(field: &str, value: u64, valid: RangeInclusive<u64>) -> Result<()
     }
 
     let (min, max) = valid.into_inner();
-    reject(field, format!("is {value}: set {min} to {max}"))
+    reject(
+        field,
+        format!("is {value}, but must be between {min} and {max}"),
+    )
 }
 
 fn reject(field: &str, problem: impl Into<String>) -> Result<(), InvalidPlan> {

@@ -73,12 +73,12 @@ impl Plan {
         let workers = if random.chance(0.15) {
             random.between(13, 64)
         } else {
-            random.magnitude(1, 12)
+            random.log_uniform_int(1, 12)
         };
 
         // Long runs and large meshes get a lower operation rate, which keeps them cheap to simulate.
         let mut faults_ms = random.between(4_000, 12_000);
-        let mut ops_per_min = 60 * random.magnitude(200, 2_500);
+        let mut ops_per_min = 60 * random.log_uniform_int(200, 2_500);
         if nodes <= 3 && random.chance(0.1) {
             faults_ms = random.between(LONG_RUN_MS_MIN, LONG_RUN_MS_MAX);
             ops_per_min = ops_per_min.div_ceil(25);
@@ -89,9 +89,9 @@ impl Plan {
             seed,
             nodes,
             workers: workers as usize,
-            capacity_tokens: random.magnitude(64, 300_000),
+            capacity_tokens: random.log_uniform_int(64, 300_000),
             sessions: random.between(1, 24),
-            depth_max: random.magnitude(2, 80),
+            depth_max: random.log_uniform_int(2, 80),
             ops_per_min,
             faults_ms,
             quiet_ms: 2_000,
@@ -137,7 +137,7 @@ impl Plan {
         let Some(mut random) = self.enable_with_chance("unused", 0.4) else {
             return;
         };
-        self.sizes.unused_blocks = random.magnitude(1, 100) - 1;
+        self.sizes.unused_blocks = random.log_uniform_int(1, 100) - 1;
 
         // With few conversations, some worker always has each one cached, and no block becomes unused.
         if random.chance(0.4) {
@@ -158,29 +158,29 @@ impl Plan {
             let ops = self.ops_per_min * self.faults_ms / 60_000;
             let blocks = (self.capacity_tokens / 64 + 1) * self.workers as u64;
             let bytes_min = (ops.min(blocks) * REPLY_BYTES_PER_ENTRY_MIN).max(1);
-            sizes.reply_bytes = random.magnitude(1, 8_000).max(bytes_min) as usize;
+            sizes.reply_bytes = random.log_uniform_int(1, 8_000).max(bytes_min) as usize;
         }
 
         if random.chance(0.5) {
-            sizes.log_bytes = random.magnitude(300, 60_000) as usize;
+            sizes.log_bytes = random.log_uniform_int(300, 60_000) as usize;
         }
         if random.chance(0.3) {
-            sizes.log_age_ms = random.magnitude(200, 8_000);
+            sizes.log_age_ms = random.log_uniform_int(200, 8_000);
         }
         if random.chance(0.3) {
             let bytes_min = if self.nodes > 5 { 256 } else { 1 };
-            sizes.frame_bytes = random.magnitude(bytes_min, 2_000) as usize;
+            sizes.frame_bytes = random.log_uniform_int(bytes_min, 2_000) as usize;
         }
 
         // Make repairs compare state in smaller pieces, and throttle them.
         if random.chance(0.5) {
-            sizes.bucket_segments = random.magnitude(1, 16) as usize;
-            sizes.buckets = random.magnitude(1, 16) as usize;
-            sizes.window_workers = random.magnitude(1, 32) as usize;
+            sizes.bucket_segments = random.log_uniform_int(1, 16) as usize;
+            sizes.buckets = random.log_uniform_int(1, 16) as usize;
+            sizes.window_workers = random.log_uniform_int(1, 32) as usize;
         }
         if random.chance(0.3) {
             sizes.permits = 1;
-            sizes.repair_bytes_per_s = random.magnitude(200_000, 4_000_000);
+            sizes.repair_bytes_per_s = random.log_uniform_int(200_000, 4_000_000);
         }
     }
 
@@ -190,7 +190,7 @@ impl Plan {
         let sizes = &mut self.sizes;
 
         if random.chance(0.3) {
-            sizes.held_bytes = random.magnitude(2_000, 200_000) as usize;
+            sizes.held_bytes = random.log_uniform_int(2_000, 200_000) as usize;
         }
         if random.chance(0.4) {
             // The version vector must fit all live gateways, or they would keep taking new replica IDs forever.
@@ -198,10 +198,10 @@ impl Plan {
             sizes.replica_ids = random.between(ids_min, 2 * ids_min) as usize;
         }
         if random.chance(0.4) {
-            sizes.tombstones = random.magnitude(1, 4) as usize;
+            sizes.tombstones = random.log_uniform_int(1, 4) as usize;
         }
         if random.chance(0.5) {
-            sizes.periodic_repair_ms = random.magnitude(1_500, 20_000);
+            sizes.periodic_repair_ms = random.log_uniform_int(1_500, 20_000);
         }
     }
 }

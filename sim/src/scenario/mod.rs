@@ -181,7 +181,8 @@ pub struct FeedPlan {
     /// An engine's cache size in blocks. Duplicate copies of a block count separately.
     pub copies: u64,
     /// Batches that an engine retains for replays.
-    pub kept: u64,
+    #[serde(rename = "kept")]
+    pub retained_batches: u64,
     /// Delay of every message in milliseconds.
     #[serde(default)]
     pub delay_ms: u64,
@@ -239,7 +240,7 @@ impl FeedPlan {
     pub const RELIABLE: Self = Self {
         batch_ms: 1,
         copies: 1,
-        kept: 100,
+        retained_batches: 100,
         delay_ms: 1,
         jitter_ms: 0,
         loss: 0.0,

@@ -11,17 +11,20 @@ const Z_99: f64 = 2.326_348;
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Distribution {
     /// The lower bound.
-    pub least: u64,
+    #[serde(rename = "least")]
+    pub min: u64,
     /// The upper bound.
-    pub most: u64,
+    #[serde(rename = "most")]
+    pub max: u64,
     /// The distribution's shape before clamping.
-    pub law: Law,
+    #[serde(rename = "law")]
+    pub family: DistributionFamily,
 }
 
 /// A distribution's shape.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Law {
+pub enum DistributionFamily {
     /// Each number within the bounds is equally likely.
     Uniform,
     /// Exponential above the lower bound.
@@ -47,11 +50,11 @@ impl Distribution {
 
     /// Creates a uniform distribution.
     #[must_use]
-    pub const fn uniform(least: u64, most: u64) -> Self {
+    pub const fn uniform(min: u64, max: u64) -> Self {
         Self {
-            least,
-            most,
-            law: Law::Uniform,
+            min,
+            max,
+            family: DistributionFamily::Uniform,
         }
     }
 
@@ -59,28 +62,28 @@ impl Distribution {
     #[must_use]
     pub const fn with_mean(self, mean: f64) -> Self {
         Self {
-            law: Law::Exponential { mean },
+            family: DistributionFamily::Exponential { mean },
             ..self
         }
     }
 
     /// Draws a sample.
     pub fn draw(&self, random: &mut Random) -> u64 {
-        let number = match self.law {
-            Law::Uniform => random.between(self.least, self.most),
-            Law::Exponential { mean } => {
+        let number = match self.family {
+            DistributionFamily::Uniform => random.between(self.min, self.max),
+            DistributionFamily::Exponential { mean } => {
                 // Rounding an exponential sample down gives a geometric distribution. This scale gives the rounded
                 // samples the requested mean.
-                let scale = 1.0 / (mean - self.least as f64).recip().ln_1p();
-                self.least + random.exponential(scale) as u64
+                let scale = 1.0 / (mean - self.min as f64).recip().ln_1p();
+                self.min + random.exponential(scale) as u64
             }
-            Law::LogNormal { median, p99 } => {
+            DistributionFamily::LogNormal { median, p99 } => {
                 // A normal sample of 0 maps to the median, and a sample of `Z_99` maps to `p99`.
                 (median * (p99 / median).powf(random.normal() / Z_99)).round() as u64
             }
         };
 
-        number.min(self.most).max(self.least)
+        number.min(self.max).max(self.min)
     }
 }
 
@@ -100,11 +103,11 @@ mod tests {
         let wide = Distribution::uniform(2, 9_000);
         let numbers = sorted(|random| wide.with_mean(3.5).draw(random));
         assert!(numbers.iter().sum::<u64>().abs_diff(350_000) < 3_000);
-        let law = Law::LogNormal {
+        let family = DistributionFamily::LogNormal {
             median: 300.0,
             p99: 4_000.0,
         };
-        let numbers = sorted(|random| Distribution { law, ..wide }.draw(random));
+        let numbers = sorted(|random| Distribution { family, ..wide }.draw(random));
         assert!(numbers[50_000].abs_diff(300) < 6 && numbers[99_000].abs_diff(4_000) < 200);
         assert_eq!(numbers.last(), Some(&9_000));
     }

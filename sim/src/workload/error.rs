@@ -48,7 +48,7 @@ pub(super) enum TraceProblem {
     UnreadableFirstLine(Box<Self>),
     #[error("line 1 has an unknown format; {FORMATS}")]
     UnknownFormat,
-    #[error("it is empty, or ends within its first line")]
+    #[error("the file is empty, or ends within its first line")]
     Empty,
     #[error("the file has no successful requests")]
     NoRequests,

@@ -3,8 +3,8 @@
 //! A session starts with a prefix that other sessions share, such as a system prompt. Each turn waits for the previous
 //! response, pauses, and appends a new message to the conversation.
 //!
-//! A [`Shape`] holds the distributions, and an `Outline` holds the values drawn for one session. This file turns
-//! outlines into block IDs for the simulator, and [`super::Workload`] renders them as text for real processes.
+//! A [`Shape`] holds the distributions, and a `SessionSpec` holds the values drawn for one session. This file turns
+//! specs into block IDs for the simulator, and [`super::Workload`] renders them as text for real processes.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -53,11 +53,14 @@ pub struct Shape {
     /// The Zipf exponent for prefix popularity, or 0 if all prefixes are equally popular.
     pub zipf: f64,
     /// Length of a shared prefix.
-    pub shared: Distribution,
+    #[serde(rename = "shared")]
+    pub shared_prefix: Distribution,
     /// Length of the first message.
-    pub first: Distribution,
+    #[serde(rename = "first")]
+    pub first_message: Distribution,
     /// Length of each later message.
-    pub next: Distribution,
+    #[serde(rename = "next")]
+    pub followup_message: Distribution,
     /// Length of a response.
     pub output: Distribution,
     /// Number of turns.
@@ -68,15 +71,15 @@ pub struct Shape {
 
 /// The lengths and pauses of one session.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Outline {
+pub(super) struct SessionSpec {
     /// Which shared prefix the session uses.
     pub(super) prefix: u64,
     pub(super) shared_tokens: u64,
-    pub(super) turns: Vec<TurnOutline>,
+    pub(super) turns: Vec<TurnSpec>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) struct TurnOutline {
+pub(super) struct TurnSpec {
     /// Pause before the request.
     pub(super) pause_us: u64,
     pub(super) message_tokens: u64,
@@ -90,9 +93,9 @@ impl Kind {
         match self {
             Self::Agents => Shape {
                 prefixes: 24,
-                shared: Distribution::constant(2_048),
-                first: Distribution::uniform(600, 1_800),
-                next: Distribution::uniform(110, 480),
+                shared_prefix: Distribution::constant(2_048),
+                first_message: Distribution::uniform(600, 1_800),
+                followup_message: Distribution::uniform(110, 480),
                 output: Distribution::uniform(40, 120),
                 turns: Distribution::uniform(2, 5),
                 pause_us: pauses(1.5),
@@ -100,9 +103,9 @@ impl Kind {
             },
             Self::Chat => Shape {
                 prefixes: 8,
-                shared: Distribution::constant(256),
-                first: Distribution::uniform(200, 900),
-                next: Distribution::uniform(50, 250),
+                shared_prefix: Distribution::constant(256),
+                first_message: Distribution::uniform(200, 900),
+                followup_message: Distribution::uniform(50, 250),
                 output: Distribution::uniform(100, 200),
                 turns: Distribution::uniform(2, 6),
                 pause_us: pauses(4.0),
@@ -110,9 +113,9 @@ impl Kind {
             },
             Self::Documents => Shape {
                 prefixes: 600,
-                shared: Distribution::constant(6_144),
-                first: Distribution::uniform(100, 400),
-                next: Distribution::uniform(40, 160),
+                shared_prefix: Distribution::constant(6_144),
+                first_message: Distribution::uniform(100, 400),
+                followup_message: Distribution::uniform(40, 160),
                 output: Distribution::uniform(60, 140),
                 turns: Distribution::uniform(1, 4),
                 pause_us: pauses(5.0),
@@ -120,9 +123,9 @@ impl Kind {
             },
             Self::HotPrefix => Shape {
                 prefixes: 1,
-                shared: Distribution::constant(4_096),
-                first: Distribution::uniform(200, 700),
-                next: Distribution::uniform(40, 260),
+                shared_prefix: Distribution::constant(4_096),
+                first_message: Distribution::uniform(200, 700),
+                followup_message: Distribution::uniform(40, 260),
                 output: Distribution::uniform(60, 140),
                 turns: Distribution::uniform(1, 5),
                 pause_us: pauses(3.0),
@@ -131,18 +134,18 @@ impl Kind {
             Self::Uniform => Shape::SINGLE,
             Self::CodingAgents => Shape {
                 prefixes: 1,
-                shared: Distribution::constant(492),
-                first: Distribution::uniform(6_743, 8_343),
-                next: Distribution::uniform(437, 717),
+                shared_prefix: Distribution::constant(492),
+                first_message: Distribution::uniform(6_743, 8_343),
+                followup_message: Distribution::uniform(437, 717),
                 output: Distribution::uniform(100, 150),
                 turns: Distribution::uniform(4, 14).with_mean(8.6),
                 ..Shape::SINGLE.with_think_s(0.3)
             },
             Self::ShortChat => Shape {
                 prefixes: 8,
-                shared: Distribution::constant(264),
-                first: Distribution::uniform(243, 943),
-                next: Distribution::uniform(107, 357),
+                shared_prefix: Distribution::constant(264),
+                first_message: Distribution::uniform(243, 943),
+                followup_message: Distribution::uniform(107, 357),
                 output: Distribution::uniform(60, 120),
                 turns: Distribution::uniform(2, 6).with_mean(4.0),
                 ..Shape::SINGLE.with_think_s(1.5)
@@ -155,9 +158,9 @@ impl Shape {
     /// Single requests that share nothing.
     pub const SINGLE: Self = Self {
         prefixes: 1,
-        shared: Distribution::constant(0),
-        first: Distribution::uniform(500, 1_500),
-        next: Distribution::constant(0),
+        shared_prefix: Distribution::constant(0),
+        first_message: Distribution::uniform(500, 1_500),
+        followup_message: Distribution::constant(0),
         output: Distribution::uniform(40, 120),
         turns: Distribution::constant(1),
         zipf: 0.0,
@@ -175,31 +178,35 @@ impl Shape {
     /// Draws the requests of one session. Sessions with different numbers share at most a prefix.
     #[must_use]
     pub fn session(&self, number: u64, random: &mut Random) -> Vec<ClientRequest> {
-        self.outline(0, random).requests(number)
+        self.draw_spec(0, random).requests(number)
     }
 
     /// Draws sessions that each start with a pause. Asking for more sessions does not change the earlier ones.
-    pub(super) fn outlines(&self, sessions: usize, seed: u64) -> Vec<Outline> {
+    pub(super) fn draw_specs(&self, sessions: usize, seed: u64) -> Vec<SessionSpec> {
         let mut random = Random::new(seed, "sessions");
-        let draw = |_| self.outline(self.pause_us.draw(&mut random), &mut random);
+        let draw = |_| self.draw_spec(self.pause_us.draw(&mut random), &mut random);
         (0..sessions).map(draw).collect()
     }
 
-    /// Like [`Self::outlines`], but sorted by descending turn count.
-    pub(super) fn longest_first(&self, sessions: usize, seed: u64) -> Vec<Outline> {
-        let mut outlines = self.outlines(sessions, seed);
-        outlines.sort_by_key(|outline| Reverse(outline.turns.len()));
-        outlines
+    /// Like [`Self::draw_specs`], but sorted by descending turn count.
+    pub(super) fn longest_first(&self, sessions: usize, seed: u64) -> Vec<SessionSpec> {
+        let mut specs = self.draw_specs(sessions, seed);
+        specs.sort_by_key(|spec| Reverse(spec.turns.len()));
+        specs
     }
 
     /// Draws one session's lengths and pauses. The first request is sent after `first_pause_us`.
-    fn outline(&self, first_pause_us: u64, random: &mut Random) -> Outline {
+    fn draw_spec(&self, first_pause_us: u64, random: &mut Random) -> SessionSpec {
         let turn_count = self.turns.draw(random);
         let mut turns = Vec::with_capacity(turn_count as usize);
         for turn in 0..turn_count {
             let is_first = turn == 0;
-            let message_length = if is_first { self.first } else { self.next };
-            turns.push(TurnOutline {
+            let message_length = if is_first {
+                self.first_message
+            } else {
+                self.followup_message
+            };
+            turns.push(TurnSpec {
                 message_tokens: message_length.draw(random),
                 output_tokens: self.output.draw(random),
                 pause_us: if is_first {
@@ -212,8 +219,8 @@ impl Shape {
 
         // Seed the prefix length with the prefix number, so that all sessions with this prefix agree on it.
         let prefix = random.zipf(self.prefixes, self.zipf);
-        let shared_tokens = self.shared.draw(&mut Random::new(prefix, "prefix"));
-        Outline {
+        let shared_tokens = self.shared_prefix.draw(&mut Random::new(prefix, "prefix"));
+        SessionSpec {
             turns,
             prefix,
             shared_tokens,
@@ -221,7 +228,7 @@ impl Shape {
     }
 }
 
-impl Outline {
+impl SessionSpec {
     /// Builds one request per turn, each with the whole conversation so far as its prompt. The session ends early if it
     /// grows beyond [`TOKENS_MAX`].
     fn requests(&self, session: u64) -> Vec<ClientRequest> {
@@ -290,7 +297,7 @@ mod tests {
     #[test]
     fn turns_continue_their_session_and_sessions_share_only_their_prefix() {
         let shape = Shape {
-            shared: Distribution::uniform(100, 900),
+            shared_prefix: Distribution::uniform(100, 900),
             ..Kind::Chat.shape()
         };
         let mut random = Random::new(3, "test");

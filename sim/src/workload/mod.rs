@@ -22,13 +22,13 @@ mod traffic;
 
 pub use agent::AgentRequests;
 pub use corpus::SYSTEM_PROMPT;
-pub use distribution::{Distribution, Law};
+pub use distribution::{Distribution, DistributionFamily};
 pub use error::TraceError;
 pub use generate::{Kind, Shape};
 pub use recording::{Recording, RecordingConfig};
 pub use request::{ClientRequest, Requests};
 pub use session::{Message, Prompts, Session, Turn, Workload};
-pub use stream::{SessionStream, Started};
+pub use stream::{NewSession, SessionStream};
 pub use traffic::{Arrivals, ClientPlan, LoadPoint, MODEL, Sessions, Source, Traffic};
 
 #[cfg(test)]

@@ -117,7 +117,7 @@ fn build_session(index: usize, requests: Vec<Line>, config: &RecordingConfig) ->
     Session {
         index,
         turns,
-        prompts: Prompts::Whole,
+        prompts: Prompts::SelfContained,
     }
 }
 
@@ -133,7 +133,7 @@ fn build_turn(gap_us: f64, request: Line, config: &RecordingConfig) -> Turn {
     response.truncate(response.floor_char_boundary(bytes_max));
 
     Turn {
-        think: Duration::from_micros(gap_us as u64).min(config.gap_max),
+        think_time: Duration::from_micros(gap_us as u64).min(config.gap_max),
         messages: vec![Message {
             role: "user",
             content: request.input,
@@ -193,7 +193,7 @@ mod tests {
         let gaps: Vec<_> = sessions[1]
             .turns
             .iter()
-            .map(|turn| turn.think.as_millis())
+            .map(|turn| turn.think_time.as_millis())
             .collect();
         assert_eq!(gaps, [0, 200, 500]);
         assert_eq!((sessions[0].index, sessions[1].index), (0, 1));
@@ -233,7 +233,7 @@ mod tests {
         let gaps: Vec<_> = recording.workload.sessions[0]
             .turns
             .iter()
-            .map(|turn| turn.think)
+            .map(|turn| turn.think_time)
             .collect();
         assert_eq!(gaps, [Duration::ZERO, CONFIG.gap_max]);
     }

@@ -81,8 +81,8 @@ impl ClientRequest {
 
     fn block_ids(&self, request_number: u64, block_tokens: u32) -> BlockIds {
         BlockIds {
-            listed: Arc::clone(&self.blocks),
-            nth: request_number,
+            prefix_ids: Arc::clone(&self.blocks),
+            request_index: request_number,
             block_tokens,
         }
     }

@@ -1,6 +1,6 @@
 //! Renders sessions as chat messages, for benchmarks with real processes.
 //!
-//! [`super::generate`] draws an *outline* with each session's lengths and pauses. This file fills the outline with
+//! [`super::generate`] draws a *spec* with each session's lengths and pauses. This file fills the spec with
 //! quoted source code, so that each prompt has the drawn length once the engine model applies its chat template.
 
 use std::fmt::Write as _;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::corpus::{FILES, SYSTEM_PROMPT};
-use super::generate::{Outline, Shape, TurnOutline};
+use super::generate::{SessionSpec, Shape, TurnSpec};
 use crate::kernel::Random;
 use covey_engine::TOKEN_BYTES;
 
@@ -38,19 +38,19 @@ pub struct Session {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Prompts {
     /// A system prompt, then all previous turns with their responses, then the turn's messages.
-    Grown {
+    Cumulative {
         /// The system prompt, which is shared with other sessions.
         system: String,
     },
     /// Only the turn's messages. Used for recorded prompts, which already include the previous turns.
-    Whole,
+    SelfContained,
 }
 
 /// A request and its response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Turn {
     /// Pause before the request.
-    pub think: Duration,
+    pub think_time: Duration,
     /// New messages of this turn.
     pub messages: Vec<Message>,
     /// The response that the worker should generate.
@@ -70,7 +70,7 @@ impl Workload {
     /// Generates sessions.
     #[must_use]
     pub fn new(shape: &Shape, sessions: usize, seed: u64) -> Self {
-        Self::render(&shape.outlines(sessions, seed), seed)
+        Self::render(&shape.draw_specs(sessions, seed), seed)
     }
 
     /// Like [`Self::new`], but starts the longest sessions first, so that no straggler prolongs the run.
@@ -79,10 +79,10 @@ impl Workload {
         Self::render(&shape.longest_first(sessions, seed), seed)
     }
 
-    fn render(outlines: &[Outline], seed: u64) -> Self {
-        let session = |(index, outline)| Session::new(index, outline, seed);
+    fn render(specs: &[SessionSpec], seed: u64) -> Self {
+        let session = |(index, spec)| Session::new(index, spec, seed);
         Self {
-            sessions: outlines.iter().enumerate().map(session).collect(),
+            sessions: specs.iter().enumerate().map(session).collect(),
         }
     }
 
@@ -97,17 +97,17 @@ impl Workload {
 }
 
 impl Session {
-    /// Generates the system prompt and all turns for an outline.
-    fn new(index: usize, outline: &Outline, seed: u64) -> Self {
-        let system_bytes = content_bytes(outline.shared_tokens, &["system"]);
-        let system = system_prompt(outline.prefix, system_bytes);
+    /// Generates the system prompt and all turns for a spec.
+    fn new(index: usize, spec: &SessionSpec, seed: u64) -> Self {
+        let system_bytes = content_bytes(spec.shared_tokens, &["system"]);
+        let system = system_prompt(spec.prefix, system_bytes);
 
         let mut generator = TextGenerator {
             random: Random::new(seed, &format!("text {index}")),
             session: index,
             line: 0,
         };
-        let turns = outline
+        let turns = spec
             .turns
             .iter()
             .enumerate()
@@ -116,7 +116,7 @@ impl Session {
 
         Self {
             index,
-            prompts: Prompts::Grown { system },
+            prompts: Prompts::Cumulative { system },
             turns,
         }
     }
@@ -125,7 +125,7 @@ impl Session {
     #[must_use]
     pub fn messages(&self, turn: usize) -> Vec<Message> {
         let new_messages = &self.turns[turn].messages;
-        let Prompts::Grown { system } = &self.prompts else {
+        let Prompts::Cumulative { system } = &self.prompts else {
             return new_messages.clone();
         };
 
@@ -177,16 +177,16 @@ struct TextGenerator {
 
 impl TextGenerator {
     /// Generates a turn: the task on the first turn, and a tool result on later ones.
-    fn turn(&mut self, number: usize, outline: &TurnOutline) -> Turn {
+    fn turn(&mut self, number: usize, spec: &TurnSpec) -> Turn {
         let messages = if number == 0 {
-            self.task(outline.message_tokens)
+            self.task(spec.message_tokens)
         } else {
-            self.tool_result(number, outline.message_tokens)
+            self.tool_result(number, spec.message_tokens)
         };
         Turn {
-            think: Duration::from_micros(outline.pause_us),
+            think_time: Duration::from_micros(spec.pause_us),
             messages,
-            response: self.response(number, outline.output_tokens as usize * TOKEN_BYTES),
+            response: self.response(number, spec.output_tokens as usize * TOKEN_BYTES),
         }
     }
 

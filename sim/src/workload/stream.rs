@@ -24,7 +24,7 @@ const PASS_SALT_SHIFT: u32 = 16;
 
 /// A session that is about to start.
 #[derive(Clone, Debug)]
-pub struct Started {
+pub struct NewSession {
     /// Delay until the first request, in microseconds.
     pub after_us: u64,
     /// Whether responses are streamed.
@@ -85,7 +85,7 @@ impl SessionStream {
     }
 
     /// Advances time by `for_us` at `load_factor` times the configured load. Returns the sessions that start.
-    pub fn advance(&mut self, for_us: u64, load_factor: f64) -> Vec<Started> {
+    pub fn advance(&mut self, for_us: u64, load_factor: f64) -> Vec<NewSession> {
         let from_us = self.clock_us;
         self.clock_us += for_us as f64 * load_factor;
 
@@ -120,7 +120,7 @@ impl SessionStream {
     }
 
     /// Starts a closed-loop client's next session. Generated sessions begin with a think time.
-    pub(crate) fn start_after_pause(&mut self) -> Started {
+    pub(crate) fn start_after_pause(&mut self) -> NewSession {
         let pause_us = match &self.traffic.sessions {
             Sessions::Generated(shape) => shape.pause_us.draw(&mut self.random),
             Sessions::Recorded(_) | Sessions::Short => 0,
@@ -133,7 +133,7 @@ impl SessionStream {
     pub(crate) fn end_warmup(&mut self) {
         if !matches!(self.traffic.arrivals, Arrivals::Recorded { .. }) {
             self.random = Random::new(self.seed, &format!("measured sessions {}", self.number));
-            self.streaming = Random::new(self.random.word(), "streaming");
+            self.streaming = Random::new(self.random.next_u64(), "streaming");
             self.starts.clear();
             self.schedule_after(self.clock_us);
         }
@@ -204,7 +204,7 @@ impl SessionStream {
     }
 
     /// Generates or replays the next session, and applies the workload's client settings to its requests.
-    fn start(&mut self, after_us: u64) -> Started {
+    fn start(&mut self, after_us: u64) -> NewSession {
         self.started += 1;
         self.begin_pass_if_needed(1);
 
@@ -247,7 +247,7 @@ impl SessionStream {
             }
         }
 
-        Started {
+        NewSession {
             after_us,
             is_stream: self.streaming.chance(client.streaming),
             turns,

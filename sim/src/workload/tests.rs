@@ -64,7 +64,7 @@ fn agent_sessions_have_the_documented_sizes() {
             .sessions
             .iter()
             .flat_map(|session| &session.turns)
-            .map(|turn| turn.think.as_secs_f64()),
+            .map(|turn| turn.think_time.as_secs_f64()),
     );
     assert!((0.7..0.85).contains(&think), "think time {think}");
     let system = tokens_in(SYSTEM_PROMPT.len());

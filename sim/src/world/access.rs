@@ -13,7 +13,7 @@ use crate::scenario::Plan;
 impl World {
     /// Returns whether `at_us` is past the time limit set by the plan or the observer.
     pub(super) fn ends_before(&self, at_us: u64) -> bool {
-        let ends = [self.plan.end_us, self.watch.until_us];
+        let ends = [self.plan.end_us, self.options.until_us];
         ends.into_iter().flatten().any(|end_us| at_us > end_us)
     }
 

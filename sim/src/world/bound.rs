@@ -53,7 +53,7 @@ pub(super) const SESSIONS: u64 = 4;
 ///
 /// Each gateway may hold different effects and runs one session at a time, so a round of sessions at most doubles the
 /// number of gateways whose state it has merged.
-pub(super) fn spreading_sessions(gateways: usize) -> u64 {
+pub(super) fn propagation_sessions(gateways: usize) -> u64 {
     gateways.next_power_of_two().ilog2().into()
 }
 

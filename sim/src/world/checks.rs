@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use covey_mesh::limits::CLOCK_SKEW_MS_MAX;
 use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
-use covey_status::why_not_in_sync;
+use covey_status::out_of_sync_reason;
 
 use super::World;
 use super::event::Event;
@@ -36,7 +36,7 @@ impl World {
 
         if is_full {
             self.check_boot_ids();
-            if self.watch.checks == Checks::Full {
+            if self.options.checks == Checks::Full {
                 self.check_random_node();
             }
             return;
@@ -96,7 +96,7 @@ impl World {
     fn check_random_node(&mut self) {
         let changed = self
             .nodes()
-            .filter(|(_, slot, _)| slot.moment != slot.checked);
+            .filter(|(_, slot, _)| slot.replica_snapshot != slot.checked_snapshot);
         let candidates: Vec<usize> = changed.map(|(slot_index, _, _)| slot_index).collect();
         let choice = self.random.checks.index(candidates.len());
         let Some(&slot_index) = candidates.get(choice) else {
@@ -104,7 +104,7 @@ impl World {
         };
 
         let slot = &mut self.slots[slot_index];
-        slot.checked = slot.moment;
+        slot.checked_snapshot = slot.replica_snapshot;
 
         // Values that may only grow must not have decreased since the last check (I4).
         if let Some(node) = &slot.node {
@@ -137,7 +137,7 @@ impl World {
             self.check_consistency(slot_index);
         }
 
-        if self.watch.checks > Checks::Digests {
+        if self.options.checks > Checks::Digests {
             self.check_nodes(&distinct);
             // Equal replicas can have different indexes.
             for slot_index in 0..self.slots.len() {
@@ -149,7 +149,7 @@ impl World {
     /// Checks that a node stays within its memory bounds (I9), and that its incrementally maintained digests and counts
     /// match a full recomputation.
     fn check_consistency(&mut self, slot_index: usize) {
-        if self.watch.checks <= Checks::Digests {
+        if self.options.checks <= Checks::Digests {
             return;
         }
         let slot = &self.slots[slot_index];
@@ -159,7 +159,7 @@ impl World {
             slot.name.as_str(),
             node,
             &self.bounds,
-            slot.written.recent(),
+            slot.log_growth.recent(),
         );
         if !node.replica().is_consistent() {
             let message = format!(
@@ -245,7 +245,7 @@ impl World {
 
         if let Some((ms, worker)) = newest_per_holder.max().filter(|(ms, _)| *ms > limit_ms) {
             let message = format!(
-                "{} has a timestamp of {ms} ms on {worker}; its clock allows {limit_ms}",
+                "{} has a timestamp of {ms} ms on {worker}, above the limit of {limit_ms} ms",
                 slot.name
             );
             self.report_violation("rules b and c", message);
@@ -337,7 +337,7 @@ impl World {
 
         let mut violations =
             invariants::check_status(&status, &self.status_truth(slot_index, node, &status));
-        let is_converged = why_not_in_sync(&status).is_none();
+        let is_converged = out_of_sync_reason(&status).is_none();
         violations.extend(invariants::check_mesh_view(
             &status,
             &view,

@@ -29,7 +29,7 @@ impl World {
     }
 
     /// Describes the first reason why the healthy gateways have not converged. Returns an empty string if they have.
-    pub(super) fn difference(&self) -> String {
+    pub(super) fn describe_divergence(&self) -> String {
         for (index, slot, node) in self.nodes() {
             if let Some(clock) = self.expected_clock(index)
                 && clock != node.clock()
@@ -65,8 +65,8 @@ impl World {
 
             // Version vectors may differ while operations have future timestamps: some gateways defer those operations,
             // while others already received their effects through anti-entropy repair.
-            let is_held = one.waits_for_clock() || other.waits_for_clock();
-            if one.vector().hash() != other.vector().hash() && !is_held {
+            let is_waiting_for_clock = one.waits_for_clock() || other.waits_for_clock();
+            if one.vector().hash() != other.vector().hash() && !is_waiting_for_clock {
                 return format!(
                     "the vectors of {} and {} differ",
                     one_slot.name, other_slot.name
@@ -107,7 +107,7 @@ impl World {
                 .record(&id)
                 .map(|record| &record.incarnation.boot_id);
             if boot_id != Some(&self.worker_ids.boot_id(worker, engine.boot_id())) {
-                return format!("{} has the boot ID {boot_id:?} for {id}", slot.name);
+                return format!("{} recorded boot ID {boot_id:?} for {id}", slot.name);
             }
         }
 
@@ -140,7 +140,7 @@ impl World {
             slow_peers.insert(node.replica_id());
 
             // Include the gateway's previous replica ID, unless a clone is still using it.
-            if let Some(previous) = slot.ended
+            if let Some(previous) = slot.retired_replica_id
                 && !self.replica_ids.contains(&Some(previous))
             {
                 slow_peers.insert(previous);
@@ -165,7 +165,7 @@ impl World {
                 None | Some(Defect::Clock { .. })
             ) {
                 let loads = peer_slot
-                    .own_loads
+                    .local_loads
                     .iter()
                     .filter(|(_, load)| **load != Load::default());
                 expected.extend(loads.map(|(worker, load)| ((peer.replica_id(), worker), *load)));
@@ -185,7 +185,7 @@ impl World {
         let unexpected = self.describe_unmatched_loads(&seen, &expected);
         let missing = self.describe_unmatched_loads(&expected, &seen);
         format!(
-            "{} has the loads {unexpected:?}, but its peers announced {missing:?}",
+            "{} recorded loads {unexpected:?}, but its peers announced {missing:?}",
             slot.name
         )
     }

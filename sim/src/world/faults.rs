@@ -80,7 +80,7 @@ impl World {
             }
             Fault::StaleMember { node } => {
                 // Report the gateway's previous, retired replica ID as alive.
-                if let Some(replica_id) = self.slots[node].ended {
+                if let Some(replica_id) = self.slots[node].retired_replica_id {
                     self.increment_counter("membership-wrong");
                     self.report_to_others(node, Member::Up(replica_id));
                 }
@@ -135,7 +135,7 @@ impl World {
             Fault::Undrain { worker } => self.set_drain(worker, None),
             Fault::SlowDown { worker, percent } => self.slow_down(worker, percent),
             Fault::Unsubscribe { node, worker } => self.unsubscribe(node, worker),
-            Fault::ListedBy { worker, nodes } => self.change_lists(worker, nodes),
+            Fault::ListedBy { worker, nodes } => self.set_listing_gateways(worker, nodes),
             Fault::WorkerOldBootId { worker, process } => self.repeat_boot_id(worker, process),
             Fault::WorkerFlap { worker, for_ms } => {
                 let engine = &mut self.engines[worker];
@@ -159,7 +159,7 @@ impl World {
                 });
             }
             Fault::Raise { node, worker } => {
-                self.engines[worker].raised += 1;
+                self.engines[worker].forced_incarnations += 1;
                 let worker = self.worker_ids.get(worker);
                 self.handle(node, Input::Local(Local::RaiseIncarnation { worker }));
             }
@@ -322,10 +322,10 @@ impl World {
             FollowUp::Stop { node, leave: true } => self.leave(node),
             FollowUp::Stop { node, leave: false } => self.stop(node),
             FollowUp::Start { node } => self.start(node),
-            FollowUp::Stall { nth } => {
-                let slow = self.plan.slow[nth];
+            FollowUp::Stall { nth: index } => {
+                let slow = self.plan.slow[index];
                 self.pause(slow.node, slow.for_ms);
-                self.follow_up(slow.every_ms * 1_000, FollowUp::Stall { nth });
+                self.follow_up(slow.every_ms * 1_000, FollowUp::Stall { nth: index });
             }
             FollowUp::Restore { node } => self.restore(node),
             FollowUp::ClockResumes { node, catches_up } => {
@@ -363,7 +363,7 @@ impl World {
             FollowUp::OneEngine { worker } => self.engines[worker].flaps = false,
             FollowUp::Removed { node, worker } => {
                 self.increment_counter("worker-removed");
-                self.list(node, worker.clone(), false);
+                self.set_listed(node, worker.clone(), false);
                 self.handle(node, Input::Local(Local::Removed { worker }));
             }
             FollowUp::Returned { worker } => {

@@ -29,7 +29,8 @@ impl World {
         let other_id = self.replica_ids[other]?;
 
         let is_paused = self.slots[one].is_paused() || self.slots[other].is_paused();
-        let is_possible = one_id != other_id && !is_paused && self.network.passes_both(one, other);
+        let is_possible =
+            one_id != other_id && !is_paused && self.network.are_mutually_reachable(one, other);
         (is_possible && !self.network.is_up(one, other)).then_some((one_id, other_id))
     }
 
@@ -66,7 +67,9 @@ impl World {
         if self.can_connect(one, other) != Some(replica_ids) {
             return;
         }
-        if !self.accepts(one, other_id, other) || !self.accepts(other, one_id, one) {
+        if !self.accept_connection(one, other_id, other)
+            || !self.accept_connection(other, one_id, one)
+        {
             return;
         }
 
@@ -90,7 +93,7 @@ impl World {
     ///
     /// If another process with that replica ID has an established, working link, `peer` is rejected and told that its
     /// ID is taken (rule P16). A recent or silent link is replaced instead.
-    fn accepts(&mut self, node: usize, replica_id: ReplicaId, peer: usize) -> bool {
+    fn accept_connection(&mut self, node: usize, replica_id: ReplicaId, peer: usize) -> bool {
         let Some(incumbent) = self
             .linked_slot(node, replica_id)
             .filter(|slot| *slot != peer)
@@ -143,7 +146,7 @@ impl World {
     }
 
     /// Tells `node` that a replica ID is gone, after a failure detection delay of 0.8 to 2 s.
-    pub(super) fn report_ended(&mut self, node: usize, replica_id: ReplicaId) {
+    pub(super) fn report_replica_gone(&mut self, node: usize, replica_id: ReplicaId) {
         let delay_us = self.random.members.between(800_000, 2_000_000) + self.member_delay_us();
         self.schedule_after(delay_us, Event::MemberDown { node, replica_id });
     }
@@ -237,11 +240,11 @@ impl World {
 
     /// Tells a gateway that another process is using its replica ID, if the conflict still exists.
     pub(super) fn replica_id_taken(&mut self, node: usize, replica_id: ReplicaId) {
-        let users = self
+        let processes_with_id = self
             .replica_ids
             .iter()
             .filter(|id| **id == Some(replica_id));
-        if users.count() > 1 {
+        if processes_with_id.count() > 1 {
             self.handle(node, Input::ReplicaIdTaken);
         }
     }

@@ -69,7 +69,7 @@ use worker_ids::WorkerIds;
 use workers::Engine;
 
 pub use bound::CONVERGE_MS;
-pub use outcome::{Checks, Outcome, Process, Served, TrueOrigin, Watch};
+pub use outcome::{Checks, Outcome, Process, RunOptions, Served, TrueOrigin};
 pub(crate) use outcome::{GroupGauges, WorkloadGauges};
 pub use snapshot::WorldSnapshot;
 
@@ -94,7 +94,7 @@ struct RandomStreams {
 impl RandomStreams {
     /// Derives all streams from the seed. The labels are part of the derivation and must not change.
     fn new(seed: u64) -> Self {
-        let random = |concern: &str| Random::new(seed, concern);
+        let random = |purpose: &str| Random::new(seed, purpose);
         Self {
             starts: random("starting"),
             links: random("links"),
@@ -140,12 +140,12 @@ pub struct World {
     /// convergence, which delays the idle traffic measurement.
     role_changes: u64,
     /// Whether the convergence bound was extended for spreading the effects of lost operations.
-    is_spreading: bool,
+    needs_propagation: bool,
     /// Whether the convergence bound was extended for a repair from a permanently slow gateway.
     needs_slow_donor: bool,
     is_done: bool,
     outcome: Outcome,
-    watch: Watch,
+    options: RunOptions,
     truth: Truth,
     /// The mesh events emitted during the current simulation event, buffered for the tracer.
     mesh_events: Vec<(usize, String)>,
@@ -154,7 +154,7 @@ pub struct World {
 /// Runs a plan to completion. A panic is reported as a violation.
 #[must_use]
 pub fn run(plan: &Plan) -> Outcome {
-    let mut world = World::new(plan.clone(), Watch::default());
+    let mut world = World::new(plan.clone(), RunOptions::default());
     world.run_to_end();
     world.finish()
 }
@@ -162,18 +162,18 @@ pub fn run(plan: &Plan) -> Outcome {
 impl World {
     /// Creates a simulation that is ready to run `plan`.
     #[must_use]
-    pub fn new(plan: Plan, watch: Watch) -> Self {
-        Self::create(plan, watch, false)
+    pub fn new(plan: Plan, options: RunOptions) -> Self {
+        Self::create(plan, options, false)
     }
 
     /// Creates a simulation for benchmarking, with invariant checks disabled. If `is_warming_up` is set, requests
     /// arrive but the plan's timeline does not start until [`Self::end_warmup`].
-    pub(crate) fn measuring(plan: Plan, is_warming_up: bool) -> Self {
-        let watch = Watch {
+    pub(crate) fn for_benchmark(plan: Plan, is_warming_up: bool) -> Self {
+        let options = RunOptions {
             checks: Checks::Off,
-            ..Watch::default()
+            ..RunOptions::default()
         };
-        Self::create(plan, watch, is_warming_up)
+        Self::create(plan, options, is_warming_up)
     }
 
     /// Ends the warm-up by shifting the plan's timeline to start now, and extends the traffic by `cooldown_ms`. Returns
@@ -198,7 +198,7 @@ impl World {
     }
 
     /// Builds the initial state and schedules the first events.
-    fn create(mut plan: Plan, watch: Watch, is_warming_up: bool) -> Self {
+    fn create(mut plan: Plan, options: RunOptions, is_warming_up: bool) -> Self {
         // This routing method needs KV events, even if the plan does not configure them.
         if plan
             .serving
@@ -233,7 +233,7 @@ impl World {
             is_recovering: false,
             quiet: None,
             role_changes: 0,
-            is_spreading: false,
+            needs_propagation: false,
             needs_slow_donor: false,
             is_done: false,
             outcome: Outcome {
@@ -241,7 +241,7 @@ impl World {
                 ..Outcome::default()
             },
             truth: Truth::new(&plan),
-            watch,
+            options,
             mesh_events: Vec::new(),
             plan,
         };
@@ -258,9 +258,9 @@ impl World {
 
     /// Schedules every fault in the plan. Overdue faults are injected immediately.
     fn schedule_faults(&mut self) {
-        for nth in 0..self.plan.events.len() {
-            let at_us = self.now_us.max(self.plan.events[nth].at_ms * 1_000);
-            self.schedule_at(at_us, Event::Fault { nth });
+        for index in 0..self.plan.events.len() {
+            let at_us = self.now_us.max(self.plan.events[index].at_ms * 1_000);
+            self.schedule_at(at_us, Event::Fault { nth: index });
         }
     }
 
@@ -269,10 +269,10 @@ impl World {
         if !self.is_warming_up {
             self.schedule_faults();
         }
-        for nth in 0..self.plan.slow.len() {
+        for index in 0..self.plan.slow.len() {
             self.follow_up(
-                self.plan.slow[nth].every_ms * 1_000,
-                FollowUp::Stall { nth },
+                self.plan.slow[index].every_ms * 1_000,
+                FollowUp::Stall { nth: index },
             );
         }
 
@@ -286,7 +286,7 @@ impl World {
             self.schedule_at(FIRST_PLACEMENT_US, Event::Request);
         }
 
-        if self.watch.checks == Checks::Off {
+        if self.options.checks == Checks::Off {
             return;
         }
         self.schedule_at(CHECK_US, Event::Check { is_full: false });
@@ -463,9 +463,9 @@ impl World {
                 }
             }
             Event::ReplicaIdTaken { node, replica_id } => self.replica_id_taken(node, replica_id),
-            Event::Fault { nth } => {
+            Event::Fault { nth: index } => {
                 if !self.is_recovering {
-                    self.inject_fault(self.plan.events[nth].fault);
+                    self.inject_fault(self.plan.events[index].fault);
                 }
             }
             Event::FollowUp(next) => {

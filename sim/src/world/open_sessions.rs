@@ -24,7 +24,7 @@ const MOVE_CHANCE: f64 = 0.1;
 pub(super) struct OpenSessions {
     shape: Shape,
     /// Generates the contents of new sessions.
-    outlines: Random,
+    session_random: Random,
     /// Selects the next session and its worker.
     random: Random,
     sessions: Vec<Session>,
@@ -53,14 +53,14 @@ impl OpenSessions {
         let mut open = Self {
             shape: Shape {
                 prefixes: PREFIXES,
-                shared: Distribution::constant(shared_blocks * block_tokens),
-                first: Distribution::constant(half_turn_tokens),
-                next: Distribution::constant(half_turn_tokens),
+                shared_prefix: Distribution::constant(shared_blocks * block_tokens),
+                first_message: Distribution::constant(half_turn_tokens),
+                followup_message: Distribution::constant(half_turn_tokens),
                 output: Distribution::constant(half_turn_tokens),
                 turns: Distribution::constant(turns.max(1)),
                 ..Shape::SINGLE
             },
-            outlines: Random::new(plan.seed, "sessions"),
+            session_random: Random::new(plan.seed, "sessions"),
             random: Random::new(plan.seed, "conversations"),
             sessions: Vec::new(),
             started: 0,
@@ -97,7 +97,7 @@ impl OpenSessions {
     /// Generates a new session on a random worker.
     fn start(&mut self) -> Session {
         self.started += 1;
-        let turns = self.shape.session(self.started, &mut self.outlines);
+        let turns = self.shape.session(self.started, &mut self.session_random);
         Session {
             turns: turns.into_iter(),
             worker: self.random.index(self.workers),

@@ -23,7 +23,7 @@ pub enum Checks {
 
 /// Options for observing a run. They do not affect the simulated system's behaviour.
 #[derive(Default)]
-pub struct Watch {
+pub struct RunOptions {
     /// Receives every event.
     pub tracer: Option<Box<dyn Tracer>>,
     /// How thoroughly invariants are checked.
@@ -41,7 +41,7 @@ pub enum Process {
     Worker(usize),
 }
 
-/// The state of a workload at one moment.
+/// The state of a workload at one point in time.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct WorkloadGauges {
     /// Requests that are queued or running.
@@ -52,7 +52,7 @@ pub(crate) struct WorkloadGauges {
     pub(crate) sessions_ended: usize,
 }
 
-/// The state of a group of workers at one moment.
+/// The state of a group of workers at one point in time.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct GroupGauges {
     /// The number of running engines.

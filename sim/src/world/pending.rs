@@ -14,7 +14,7 @@ use covey_mesh::limits::{PENDING_HASHES_MAX, PENDING_HASHES_PER_WORKER_MAX};
 
 use super::slot::Slot;
 use super::{Checks, World};
-use crate::check::invariants::{OwnPending, PENDING_NUMBERS, PendingSet};
+use crate::check::invariants::{LocalPending, PENDING_NUMBERS, PendingSet};
 use crate::kernel::Random;
 use crate::scenario::Defect;
 
@@ -37,7 +37,7 @@ impl World {
         }
 
         // Occasionally withdraw about half of the existing sets.
-        let sets = &mut self.slots[slot].own_pending;
+        let sets = &mut self.slots[slot].local_pending;
         if random.chance(0.2) {
             sets.retain(|_, _| random.chance(0.5));
         }
@@ -60,7 +60,7 @@ impl World {
 
         self.record_pending(slot);
         let sets = self.slots[slot]
-            .own_pending
+            .local_pending
             .iter()
             .map(|(worker, set)| (worker.clone(), set.hashes()));
         self.handle(slot, Input::Local(Local::Pending(sets.collect())));
@@ -72,7 +72,7 @@ impl World {
         let sets = sets
             .iter()
             .map(|(worker, hashes)| (worker.clone(), routed(hashes)));
-        self.slots[slot].own_pending = sets.collect();
+        self.slots[slot].local_pending = sets.collect();
         self.record_pending(slot);
     }
 
@@ -82,7 +82,7 @@ impl World {
             return;
         };
 
-        for (worker, set) in &self.slots[slot].own_pending {
+        for (worker, set) in &self.slots[slot].local_pending {
             let history = self
                 .announced
                 .entry((replica_id, worker.clone()))
@@ -101,7 +101,7 @@ impl World {
         hashes: PendingHashes,
     ) {
         let slot = &mut self.slots[slot];
-        if self.watch.checks == Checks::Off {
+        if self.options.checks == Checks::Off {
             return;
         }
 
@@ -134,10 +134,10 @@ impl World {
         // may linger for a while, in case their clients retry.
         if let Some(gateway) = &slot.gateway {
             let load = slot
-                .own_loads
+                .local_loads
                 .iter()
                 .find(|(_, load)| **load != Load::default());
-            let pending = &slot.own_pending;
+            let pending = &slot.local_pending;
             let is_overdue = !pending.is_empty() && self.now_us > gateway.keeps_pending_until_us;
             if load.is_some() || is_overdue {
                 let name = &slot.name;
@@ -146,7 +146,7 @@ impl World {
         }
 
         // Expect the current sets from reachable peers, and nothing from any other peer.
-        let empty = OwnPending::new();
+        let empty = LocalPending::new();
         let mut expected: BTreeMap<_, _> = slot
             .peer_pending
             .peers()
@@ -160,7 +160,7 @@ impl World {
                 self.plan.defect(peer_index),
                 None | Some(Defect::Clock { .. })
             ) {
-                expected.insert(node.replica_id(), &peer_slot.own_pending);
+                expected.insert(node.replica_id(), &peer_slot.local_pending);
             }
         }
 

@@ -15,7 +15,7 @@ use super::World;
 use super::event::{Event, FollowUp};
 use super::links::CLOSE_US;
 use super::outcome::Checks;
-use super::slot::MachineCopy;
+use super::slot::MachineSnapshot;
 use crate::check::invariants::{HighWater, PeerPending, ReadIndex};
 use crate::kernel::Random;
 use crate::scenario::Defect;
@@ -26,7 +26,7 @@ impl World {
         for other in 0..self.slots.len() {
             if other != slot && self.network.disconnect(slot, other) {
                 self.schedule_link_down(other, replica_id, delay_us_max);
-                self.report_ended(other, replica_id);
+                self.report_replica_gone(other, replica_id);
             }
         }
 
@@ -49,7 +49,7 @@ impl World {
         state.timer_us = None;
         state.paused_until_us = None;
         state.postponed.clear();
-        state.ended = Some(replica_id);
+        state.retired_replica_id = Some(replica_id);
     }
 
     /// Generates a replica ID with a start time later than `after_ms`, and a random stream for the node. The random
@@ -62,7 +62,7 @@ impl World {
         self.slots[slot].replica_ids += 1;
 
         let started_ms = self.wall_time(slot).0.max(after_ms + 1);
-        let random_bits = u128::from(random.word()) << 64 | u128::from(random.word());
+        let random_bits = u128::from(random.next_u64()) << 64 | u128::from(random.next_u64());
         (ReplicaId::new(started_ms, random_bits), random)
     }
 
@@ -89,13 +89,19 @@ impl World {
         state.reported_clock = ClockState::Good;
         state.high_water = HighWater::default();
         state.sent = [(0, 0); 3];
-        state.own_loads.clear();
+        state.local_loads.clear();
         state.peer_loads.clear();
-        state.own_pending.clear();
+        state.local_pending.clear();
         state.peer_pending = PeerPending::default();
-        state.index = (self.watch.checks == Checks::Full).then(|| ReadIndex::new(replica_id));
+        state.index = (self.options.checks == Checks::Full).then(|| ReadIndex::new(replica_id));
 
-        let mut node = Node::new(config, replica_id, random.word(), MonoTime::default(), wall);
+        let mut node = Node::new(
+            config,
+            replica_id,
+            random.next_u64(),
+            MonoTime::default(),
+            wall,
+        );
         node.set_sizes(self.plan.sizes);
         state.node = Some(node);
         self.replica_ids[slot] = Some(replica_id);
@@ -103,7 +109,7 @@ impl World {
         // Load the saved state, discover the workers, and let the node take its first step.
         self.restore_from_disk(slot);
         self.start_router(slot, replica_id);
-        self.list_all(slot);
+        self.send_worker_list(slot);
         self.register_feeds(slot);
         self.handle(slot, Input::Elapsed);
         self.probe_all(slot);
@@ -121,7 +127,7 @@ impl World {
         let wall = self.wall_time(slot);
         self.replica_ids[slot] = Some(replica_id);
         let state = &mut self.slots[slot];
-        state.ended = Some(old);
+        state.retired_replica_id = Some(old);
         state.process = 0;
         state.sent = [(0, 0); 3];
 
@@ -143,7 +149,7 @@ impl World {
 
     /// Shuts a gateway down gracefully: it notifies its peers, saves its replica and finishes its requests.
     pub(super) fn leave(&mut self, slot: usize) {
-        self.dismiss_router(slot);
+        self.drain_router(slot);
         self.handle(slot, Input::Local(Local::Leave));
         self.save_at_shutdown(slot);
         self.stop(slot);
@@ -157,7 +163,7 @@ impl World {
     }
 
     /// Takes a snapshot of a gateway's machine. Returns `None` if the gateway is not running.
-    fn snapshot_machine(&self, slot: usize) -> Option<Box<MachineCopy>> {
+    fn snapshot_machine(&self, slot: usize) -> Option<Box<MachineSnapshot>> {
         let state = &self.slots[slot];
         let node = state.node.clone()?;
 
@@ -178,11 +184,11 @@ impl World {
             }
         });
 
-        Some(Box::new(MachineCopy {
+        Some(Box::new(MachineSnapshot {
             mono: self.mono_time(slot),
-            own_loads: state.own_loads.clone(),
+            local_loads: state.local_loads.clone(),
             peer_loads: state.peer_loads.clone(),
-            own_pending: state.own_pending.clone(),
+            local_pending: state.local_pending.clone(),
             peer_pending: state.peer_pending.clone(),
             linked: linked
                 .filter_map(|other| self.replica_ids[other])
@@ -222,7 +228,7 @@ impl World {
     }
 
     /// Replaces a slot's process with one resumed from a snapshot. All its links start out down.
-    fn resume_snapshot(&mut self, slot: usize, copy: MachineCopy) {
+    fn resume_snapshot(&mut self, slot: usize, copy: MachineSnapshot) {
         self.stop(slot);
         self.truth.forget_summaries(slot);
 
@@ -234,7 +240,7 @@ impl World {
         // The snapshot may contain queued operator commands that raise a worker's incarnation. Both processes execute
         // them, so the checks must allow for twice as many.
         for engine in &mut self.engines {
-            engine.raised *= 2;
+            engine.forced_incarnations *= 2;
         }
 
         let state = &mut self.slots[slot];
@@ -242,9 +248,9 @@ impl World {
         state.mono_zero_us = self.now_us.saturating_sub(copy.mono.us);
         state.reported_clock = copy.node.clock();
         state.high_water = HighWater::default();
-        state.own_loads = copy.own_loads;
+        state.local_loads = copy.local_loads;
         state.peer_loads = copy.peer_loads;
-        state.own_pending = copy.own_pending;
+        state.local_pending = copy.local_pending;
         state.peer_pending = copy.peer_pending;
         state.index = None;
         state.node = Some(copy.node);

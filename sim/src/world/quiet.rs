@@ -11,7 +11,7 @@ use covey_mesh::limits::{EXCHANGE_MS, SUMMARY_MS, SUMMARY_WORKERS, Sizes};
 use super::World;
 
 /// How long replicas may differ while an operation, such as an expiry, propagates.
-const SPREAD_MS: u64 = 1_500;
+const PROPAGATION_MS: u64 = 1_500;
 /// The time a gateway needs to reconnect after changing its replica ID.
 const NEW_REPLICA_ID_MS: u64 = 5_000;
 /// The time limit for the quiet phase. Long enough for held operations from a fast clock to become valid.
@@ -63,7 +63,7 @@ impl World {
     /// Resets the traffic counters and starts a new settling or measuring interval.
     fn restart_quiet(&mut self, is_measuring: bool, measurements: u32) {
         for slot in &mut self.slots {
-            slot.quiet_sent = (0, 0);
+            slot.idle_traffic = (0, 0);
         }
 
         let now_us = self.now_us;
@@ -93,7 +93,7 @@ impl World {
         if difference.is_empty() || self.has_held_ops() {
             quiet.equal_us = self.now_us;
             self.quiet = Some(quiet);
-        } else if self.now_us - quiet.equal_us > self.spread_ms() * 1_000 {
+        } else if self.now_us - quiet.equal_us > self.propagation_ms() * 1_000 {
             return self.report_violation("I10", format!("no longer converged: {difference}"));
         }
 
@@ -139,7 +139,7 @@ impl World {
 
     /// Returns how long an operation may take to reach all gateways. This includes repair time, because a periodic
     /// anti-entropy session may transfer the operation first, and a defective gateway's operations may require repair.
-    fn spread_ms(&self) -> u64 {
+    fn propagation_ms(&self) -> u64 {
         // If version vectors are small, a gateway's replica ID may have been pruned. The gateway then takes a new ID
         // when it next writes, and has to reconnect.
         let new_replica_id_ms = if self.plan.sizes.replica_ids < Sizes::default().replica_ids {
@@ -148,7 +148,7 @@ impl World {
             0
         };
 
-        let usual_ms = SPREAD_MS + self.repair_ms() + new_replica_id_ms;
+        let usual_ms = PROPAGATION_MS + self.repair_ms() + new_replica_id_ms;
         if self.plan.broken.is_empty() {
             usual_ms
         } else {
@@ -175,7 +175,7 @@ impl World {
 
     /// Counts a frame as idle traffic if it is sent to a healthy gateway during the measurement. Periodic repair
     /// sessions (rule P13) are exempt.
-    pub(super) fn count_quiet(&mut self, from: usize, to: usize, bytes: &[u8]) {
+    pub(super) fn count_idle_frame(&mut self, from: usize, to: usize, bytes: &[u8]) {
         let is_measuring =
             self.quiet.is_some_and(|quiet| quiet.is_measuring) && self.is_healthy(to);
         if !is_measuring {
@@ -185,7 +185,7 @@ impl World {
         let is_repair = covey_mesh::frame_kind(bytes)
             .is_some_and(|kind| kind.starts_with("Repair") || kind.starts_with("Content"));
         if !is_repair {
-            let (frames, total_bytes) = &mut self.slots[from].quiet_sent;
+            let (frames, total_bytes) = &mut self.slots[from].idle_traffic;
             *frames += 1;
             *total_bytes += bytes.len() as u64;
         }
@@ -218,7 +218,7 @@ impl World {
         let bytes_max = exchanges * EXCHANGE_BYTES + summaries * summary_bytes;
 
         for index in healthy {
-            let (frames, bytes) = self.slots[index].quiet_sent;
+            let (frames, bytes) = self.slots[index].idle_traffic;
             if frames > frames_max || bytes > bytes_max {
                 let name = &self.slots[index].name;
                 let message = format!(

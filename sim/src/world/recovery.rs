@@ -53,7 +53,7 @@ impl World {
 
         for slot in 0..self.slots.len() {
             // A machine restored from a snapshot may have an outdated worker list.
-            self.list_all(slot);
+            self.send_worker_list(slot);
             self.register_feeds(slot);
             self.probe_all(slot);
         }
@@ -105,8 +105,8 @@ impl World {
                 if let Some(replica_id) = self.replica_ids[other] {
                     self.report_member_up(node, replica_id);
                 }
-                if let Some(replica_id) = self.slots[other].ended {
-                    self.report_ended(node, replica_id);
+                if let Some(replica_id) = self.slots[other].retired_replica_id {
+                    self.report_replica_gone(node, replica_id);
                 }
             }
         }
@@ -186,17 +186,17 @@ impl World {
 
     /// Extends the convergence bound, at most once, when lost operations have left replicas with equal version vectors
     /// but different state.
-    pub(super) fn allow_spreading(&mut self) {
-        if self.is_recovering && !self.oracle.is_exact() && !self.is_spreading {
-            self.is_spreading = true;
+    pub(super) fn extend_bound_for_propagation(&mut self) {
+        if self.is_recovering && !self.oracle.is_exact() && !self.needs_propagation {
+            self.needs_propagation = true;
             self.outcome.bound_ms +=
-                bound::spreading_sessions(self.slots.len()) * self.session_ms(0);
+                bound::propagation_sessions(self.slots.len()) * self.session_ms(0);
         }
     }
 
     /// Extends the convergence bound, at most once, if `donor` is permanently slow and has operations that no healthy
     /// gateway can provide.
-    pub(super) fn allow_slow_donor(&mut self, donor: ReplicaId) {
+    pub(super) fn extend_bound_for_slow_donor(&mut self, donor: ReplicaId) {
         if !self.is_recovering || self.needs_slow_donor {
             return;
         }
@@ -226,7 +226,7 @@ impl World {
             return;
         }
 
-        let difference = self.difference();
+        let difference = self.describe_divergence();
         if self.quiet.is_some() {
             return self.check_quiet(&difference);
         }

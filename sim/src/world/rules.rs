@@ -13,12 +13,12 @@ use crate::check::invariants::Violation;
 use crate::scenario::{Defect, Fault, Plan};
 
 /// A node's clock state and the number of operations it had written, captured before it handles an input.
-pub(super) struct Before {
+pub(super) struct StateBeforeInput {
     clock: ClockState,
     written: u64,
 }
 
-impl Before {
+impl StateBeforeInput {
     pub(super) fn capture(node: &Node) -> Self {
         Self {
             clock: node.clock(),
@@ -68,7 +68,7 @@ impl World {
         let is_clock_drop = matches!(
             event,
             MeshEvent::Dropped {
-                why: DropReason::Clock
+                reason: DropReason::Clock
             }
         );
         if is_clock_drop && self.slots[slot].reported_clock != ClockState::Ahead {

@@ -10,7 +10,7 @@ use covey_mesh::node::Node;
 
 use super::disks::Disk;
 use super::serving::Gateway;
-use crate::check::invariants::{HighWater, OwnPending, PeerPending, ReadIndex, ReplicaMoment};
+use crate::check::invariants::{HighWater, LocalPending, PeerPending, ReadIndex, ReplicaSnapshot};
 use crate::kernel::Clock;
 
 /// The maximum interval between a gateway's maintenance passes, which trim its operation logs.
@@ -19,13 +19,13 @@ const MAINTENANCE_PERIOD_US: u64 = 250_000;
 /// The bytes added to a gateway's logs during the current and previous maintenance periods. The memory bound check
 /// allows for these bytes, because they may not have been trimmed yet.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Written {
+pub(super) struct LogGrowth {
     period: u64,
     current_bytes: usize,
     previous_bytes: usize,
 }
 
-impl Written {
+impl LogGrowth {
     /// Counts newly logged bytes. `now` is read from the gateway's monotonic clock.
     pub(super) const fn add(&mut self, now: MonoTime, bytes: usize) {
         let period = now.us / MAINTENANCE_PERIOD_US;
@@ -50,12 +50,12 @@ impl Written {
 }
 
 /// A snapshot of a running gateway, like a virtual machine snapshot.
-pub(super) struct MachineCopy {
+pub(super) struct MachineSnapshot {
     pub(super) node: Node,
     pub(super) mono: MonoTime,
-    pub(super) own_loads: BTreeMap<WorkerId, Load>,
+    pub(super) local_loads: BTreeMap<WorkerId, Load>,
     pub(super) peer_loads: BTreeMap<(ReplicaId, WorkerId), Load>,
-    pub(super) own_pending: OwnPending,
+    pub(super) local_pending: LocalPending,
     pub(super) peer_pending: PeerPending,
     /// The peers that the node believed to be connected.
     pub(super) linked: Vec<ReplicaId>,
@@ -74,7 +74,7 @@ pub(super) struct Slot {
     /// The number of replica IDs generated so far.
     pub(super) replica_ids: u64,
     /// The most recently retired replica ID.
-    pub(super) ended: Option<ReplicaId>,
+    pub(super) retired_replica_id: Option<ReplicaId>,
     /// Distinguishes processes that share a replica ID after a clone or restore.
     pub(super) process: u32,
     /// The virtual time when the monotonic clock read 0.
@@ -87,30 +87,30 @@ pub(super) struct Slot {
     pub(super) paused_until_us: Option<u64>,
     /// Inputs that arrived during the suspension.
     pub(super) postponed: VecDeque<Input>,
-    pub(super) copy: Option<Box<MachineCopy>>,
+    pub(super) copy: Option<Box<MachineSnapshot>>,
     pub(super) disk: Disk,
     /// Peers to which the node must not push.
     pub(super) blocked: BTreeSet<ReplicaId>,
     /// Whether outgoing frames carry a wire version that peers cannot parse.
     pub(super) is_newer: bool,
     pub(super) high_water: HighWater,
-    pub(super) own_loads: BTreeMap<WorkerId, Load>,
+    pub(super) local_loads: BTreeMap<WorkerId, Load>,
     /// Load registers of peers as the host received them.
     pub(super) peer_loads: BTreeMap<(ReplicaId, WorkerId), Load>,
-    pub(super) own_pending: OwnPending,
+    pub(super) local_pending: LocalPending,
     pub(super) peer_pending: PeerPending,
     /// The prefix index for checking lookups. `None` without full checks, or after resuming from a snapshot.
     pub(super) index: Option<ReadIndex>,
     /// Frames and bytes sent to healthy peers in the quiet phase.
-    pub(super) quiet_sent: (u64, u64),
+    pub(super) idle_traffic: (u64, u64),
     /// Frames and bytes sent since the process started, by class.
     pub(super) sent: [(u64, u64); 3],
     /// The bytes recently added to the node's logs.
-    pub(super) written: Written,
+    pub(super) log_growth: LogGrowth,
     /// A summary of the replica after the last input.
-    pub(super) moment: Option<(ReplicaId, ReplicaMoment)>,
-    /// The value of `moment` at the last full check.
-    pub(super) checked: Option<(ReplicaId, ReplicaMoment)>,
+    pub(super) replica_snapshot: Option<(ReplicaId, ReplicaSnapshot)>,
+    /// The value of `replica_snapshot` at the last full check.
+    pub(super) checked_snapshot: Option<(ReplicaId, ReplicaSnapshot)>,
 }
 
 impl Slot {
@@ -122,7 +122,7 @@ impl Slot {
             node: None,
             gateway: None,
             replica_ids: 0,
-            ended: None,
+            retired_replica_id: None,
             process: 0,
             mono_zero_us: 0,
             clock,
@@ -135,16 +135,16 @@ impl Slot {
             blocked: BTreeSet::new(),
             is_newer: false,
             high_water: HighWater::default(),
-            own_loads: BTreeMap::new(),
+            local_loads: BTreeMap::new(),
             peer_loads: BTreeMap::new(),
-            own_pending: OwnPending::new(),
+            local_pending: LocalPending::new(),
             peer_pending: PeerPending::default(),
             index: None,
-            quiet_sent: (0, 0),
+            idle_traffic: (0, 0),
             sent: [(0, 0); 3],
-            written: Written::default(),
-            moment: None,
-            checked: None,
+            log_growth: LogGrowth::default(),
+            replica_snapshot: None,
+            checked_snapshot: None,
         }
     }
 

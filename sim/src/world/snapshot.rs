@@ -18,7 +18,7 @@ use crate::scenario::{Cut, has_node};
 /// Clock skew above this threshold is shown as a fault. The mesh tolerates smaller skew.
 const CLOCK_ERROR_MS: u64 = 250;
 
-/// The state of the mesh at one moment.
+/// The state of the mesh at one point in time.
 #[derive(Clone, Debug, Default)]
 pub struct WorldSnapshot {
     /// Virtual milliseconds since the start.
@@ -51,7 +51,7 @@ impl World {
         }
 
         let start_ms = match &self.plan.serving {
-            Some(serving) if self.watch.checks == Checks::Off => serving.from_ms,
+            Some(serving) if self.options.checks == Checks::Off => serving.from_ms,
             _ => 0,
         };
         let router = self.router_of(viewer);
@@ -84,7 +84,7 @@ impl World {
     fn add_self_reports(&self, snapshot: &mut WorldSnapshot) {
         for (index, slot) in self.slots.iter().enumerate() {
             let Some(node) = &slot.node else {
-                if let Some(replica_id) = slot.ended {
+                if let Some(replica_id) = slot.retired_replica_id {
                     snapshot
                         .stopped
                         .push((slot.name.to_string(), replica_id.to_string()));

@@ -14,7 +14,7 @@ const SUBSCRIBER_CHARS_MAX: usize = 160;
 impl World {
     /// Returns whether a tracer wants a description of every event.
     pub(super) fn is_traced(&self) -> bool {
-        self.watch
+        self.options
             .tracer
             .as_ref()
             .is_some_and(|tracer| tracer.wants_steps())
@@ -41,7 +41,7 @@ impl World {
                 );
                 (frame.cause, text)
             }
-            Event::Fault { nth } => (cause, format!("{:?}", self.plan.events[*nth].fault)),
+            Event::Fault { nth: index } => (cause, format!("{:?}", self.plan.events[*index].fault)),
             Event::Subscriber(_) => (
                 cause,
                 format!("{event:?}")
@@ -106,7 +106,7 @@ impl World {
         let node = step.node.and_then(|index| self.slots[index].node.as_ref());
         step.digest = node.map(|node| node.replica().digest());
 
-        if let Some(tracer) = &mut self.watch.tracer {
+        if let Some(tracer) = &mut self.options.tracer {
             tracer.step(step);
         }
     }
@@ -114,7 +114,7 @@ impl World {
     /// Passes a node's mesh event to the tracer. Also attaches it to the current step, unless it is a routine `Sent` or
     /// `Applied` event.
     pub(super) fn trace_event(&mut self, node: usize, event: &MeshEvent) {
-        let Some(mut tracer) = self.watch.tracer.take() else {
+        let Some(mut tracer) = self.options.tracer.take() else {
             return;
         };
 
@@ -125,11 +125,11 @@ impl World {
         }
 
         tracer.record_event(node, self.mono_time(node), event);
-        self.watch.tracer = Some(tracer);
+        self.options.tracer = Some(tracer);
     }
 
     pub(super) fn trace_frame(&mut self, node: usize, class: Class, frame: &Bytes) {
-        if let Some(tracer) = &mut self.watch.tracer {
+        if let Some(tracer) = &mut self.options.tracer {
             tracer.frame(node, class, frame);
         }
     }

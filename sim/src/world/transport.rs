@@ -34,7 +34,7 @@ impl World {
         let Some(to) = self.linked_slot(from, to) else {
             return;
         };
-        self.count_quiet(from, to, &bytes);
+        self.count_idle_frame(from, to, &bytes);
 
         let bytes = if self.slots[from].is_newer {
             with_newer_version(&bytes)
@@ -78,7 +78,7 @@ impl World {
     /// the receiver is paused.
     pub(super) fn deliver(&mut self, route: Route) {
         let Route { from, to, .. } = route;
-        if !self.network.passes(from, to) || self.slots[to].is_paused() {
+        if !self.network.is_reachable(from, to) || self.slots[to].is_paused() {
             self.increment_counter("frame-delayed");
             return self.network.suspend(route);
         }
@@ -92,7 +92,7 @@ impl World {
         }
 
         // Record when status information arrives, so that the checks know what the receiver should report.
-        if self.watch.checks > Checks::Off {
+        if self.options.checks > Checks::Off {
             match covey_mesh::frame_kind(&frame.bytes) {
                 Some("Exchange") => {
                     self.truth
@@ -125,7 +125,7 @@ impl World {
                 }
 
                 let is_paused = self.slots[one].is_paused() || self.slots[other].is_paused();
-                let is_silent = is_paused || !self.network.passes_both(one, other);
+                let is_silent = is_paused || !self.network.are_mutually_reachable(one, other);
                 if self.network.set_silent(one, other, is_silent, self.now_us) {
                     let since_us = self.now_us;
                     let timeout_ms = self.plan.links.idle_timeout_ms;
@@ -147,7 +147,7 @@ impl World {
 
     /// Resumes the suspended routes in one direction of a link, if frames can be delivered again.
     fn resume_routes(&mut self, from: usize, to: usize) {
-        if !self.network.passes(from, to) || self.slots[to].is_paused() {
+        if !self.network.is_reachable(from, to) || self.slots[to].is_paused() {
             return;
         }
 

@@ -2,7 +2,7 @@
 //!
 //! A gateway learns about its peers from periodic *exchange* and *summary* frames, so its reports are always slightly
 //! stale. To check them, the simulator keeps a short history of frame arrivals and of each replica's state. A
-//! [`ReplicaMoment`] summarizes that state at one point in time. A `slot` is a gateway's index.
+//! [`ReplicaSnapshot`] summarizes that state at one point in time. A `slot` is a gateway's index.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,7 +15,7 @@ use covey_mesh::summary::MeshView;
 
 use super::World;
 use super::random_ops::RandomOps;
-use crate::check::invariants::{MeshTruth, PeerTruth, Query, ReplicaMoment, StatusTruth};
+use crate::check::invariants::{MeshTruth, PeerTruth, Query, ReplicaSnapshot, StatusTruth};
 use crate::scenario::Plan;
 
 /// How long history is kept. Reports about older states are not checked.
@@ -29,7 +29,7 @@ type Arrivals = BTreeMap<(usize, ReplicaId), VecDeque<(u64, u64)>>;
 /// The recent history of all replicas, and of the frames that reported on them.
 pub(super) struct Truth {
     /// Each replica's states and the times when they took effect, oldest first.
-    moments: BTreeMap<ReplicaId, VecDeque<(u64, ReplicaMoment)>>,
+    snapshots: BTreeMap<ReplicaId, VecDeque<(u64, ReplicaSnapshot)>>,
     exchanges: Arrivals,
     summaries: Arrivals,
     /// When each gateway last resumed from a suspension.
@@ -40,7 +40,7 @@ pub(super) struct Truth {
 impl Truth {
     pub(super) fn new(plan: &Plan) -> Self {
         Self {
-            moments: BTreeMap::new(),
+            snapshots: BTreeMap::new(),
             exchanges: BTreeMap::new(),
             summaries: BTreeMap::new(),
             resumed: BTreeMap::new(),
@@ -49,21 +49,21 @@ impl Truth {
     }
 
     /// Records a replica's new state, and prunes expired history.
-    pub(super) fn record_moment(
+    pub(super) fn record_snapshot(
         &mut self,
         now_us: u64,
         replica_id: ReplicaId,
-        moment: ReplicaMoment,
+        snapshot: ReplicaSnapshot,
     ) {
-        let moments = self.moments.entry(replica_id).or_default();
-        moments.push_back((now_us, moment));
+        let snapshots = self.snapshots.entry(replica_id).or_default();
+        snapshots.push_back((now_us, snapshot));
 
         // Keep the newest entry from before the retention window, since it was still in effect when the window began.
-        while moments
+        while snapshots
             .get(1)
             .is_some_and(|(from_us, _)| from_us + RETENTION_US < now_us)
         {
-            moments.pop_front();
+            snapshots.pop_front();
         }
     }
 
@@ -97,8 +97,8 @@ impl Truth {
         );
     }
 
-    /// Forgets the summaries received by a gateway that is being restored from a snapshot. The ages that it reports
-    /// omit the time since the snapshot, so they cannot be matched to arrivals.
+    /// Forgets the summaries received by a gateway that is being restored from a VM image. The ages that it reports
+    /// omit the time since the image was taken, so they cannot be matched to arrivals.
     pub(super) fn forget_summaries(&mut self, receiver: usize) {
         self.summaries.retain(|(slot, _), _| *slot != receiver);
     }
@@ -119,37 +119,37 @@ impl Truth {
     }
 
     /// Returns every state that a replica had at `at_us`. There are several if the state changed at that instant.
-    fn moments_at(
+    fn snapshots_at(
         &self,
         replica_id: ReplicaId,
         at_us: u64,
-    ) -> impl Iterator<Item = ReplicaMoment> + '_ {
-        self.moments
+    ) -> impl Iterator<Item = ReplicaSnapshot> + '_ {
+        self.snapshots
             .get(&replica_id)
             .into_iter()
             .flat_map(move |history| {
                 history
                     .iter()
                     .enumerate()
-                    .filter_map(move |(index, &(from_us, moment))| {
+                    .filter_map(move |(index, &(from_us, snapshot))| {
                         let until_us = history
                             .get(index + 1)
                             .map_or(u64::MAX, |(next_us, _)| *next_us);
-                        (from_us..=until_us).contains(&at_us).then_some(moment)
+                        (from_us..=until_us).contains(&at_us).then_some(snapshot)
                     })
             })
     }
 
     /// Returns the states that a peer may have had when it sent the frame that arrived `age_ms` ago. The result is
     /// empty if the history does not cover that frame.
-    fn moments_when_sent(
+    fn snapshots_when_sent(
         &self,
         arrivals: &Arrivals,
         now_us: u64,
         receiver: usize,
         replica_id: ReplicaId,
         age_ms: u64,
-    ) -> Vec<ReplicaMoment> {
+    ) -> Vec<ReplicaSnapshot> {
         let Some(arrivals) = arrivals.get(&(receiver, replica_id)) else {
             return Vec::new();
         };
@@ -169,7 +169,7 @@ impl Truth {
         }
         send_times
             .into_iter()
-            .flat_map(|sent_us| self.moments_at(replica_id, sent_us))
+            .flat_map(|sent_us| self.snapshots_at(replica_id, sent_us))
             .collect()
     }
 
@@ -235,8 +235,8 @@ impl World {
                 .iter()
                 .find(|peer| peer.replica_id == name)
                 .and_then(|peer| peer.last_seen_ms);
-            let moments = last_seen_ms.map(|age_ms| {
-                self.truth.moments_when_sent(
+            let snapshots = last_seen_ms.map(|age_ms| {
+                self.truth.snapshots_when_sent(
                     &self.truth.exchanges,
                     self.now_us,
                     slot,
@@ -250,7 +250,7 @@ impl World {
                 || peer.vector().watermark() != ReplicaId(0);
 
             let truth = PeerTruth {
-                moments: moments.unwrap_or_default(),
+                snapshots: snapshots.unwrap_or_default(),
                 may_be_linked: self.network.is_up(slot, other)
                     || self.half_open.contains_key(&(slot, replica_id)),
                 lag_ops: (!is_pruned).then(|| ops_behind(node, peer)),
@@ -268,7 +268,7 @@ impl World {
         }
 
         StatusTruth {
-            own: ReplicaMoment::from_node(node),
+            local: ReplicaSnapshot::from_node(node),
             unapplied,
             peers,
         }
@@ -285,7 +285,7 @@ impl World {
             .iter()
             .map(|((_, worker), load)| (worker, load));
         for (worker, load) in state
-            .own_loads
+            .local_loads
             .iter()
             .chain(peer_loads)
             .filter(|(_, load)| **load != Load::default())
@@ -303,14 +303,14 @@ impl World {
             .filter(|report| !self.oracle.is_copied(report.replica_id));
         let summaries = peer_reports.filter_map(|report| {
             let arrivals = &self.truth.summaries;
-            let moments = self.truth.moments_when_sent(
+            let snapshots = self.truth.snapshots_when_sent(
                 arrivals,
                 self.now_us,
                 slot,
                 report.replica_id,
                 report.age_ms,
             );
-            (!moments.is_empty()).then_some((report.replica_id, moments))
+            (!snapshots.is_empty()).then_some((report.replica_id, snapshots))
         });
 
         let others = self

@@ -14,7 +14,7 @@ use covey_mesh::node::Node;
 use covey_mesh::output::{NewReplicaId, Output};
 
 use super::event::Event;
-use super::rules::Before;
+use super::rules::StateBeforeInput;
 use super::{Checks, World};
 use crate::check::coverage_counters;
 use crate::check::invariants;
@@ -30,7 +30,7 @@ impl World {
             return slot.postpone(input);
         }
 
-        if self.watch.checks == Checks::Off {
+        if self.options.checks == Checks::Off {
             node.handle(mono, wall, input);
             return self.finish_turn(slot_index);
         }
@@ -42,7 +42,7 @@ impl World {
             } else {
                 None
             };
-        let before = Before::capture(node);
+        let before = StateBeforeInput::capture(node);
         let retained_before = node.retained_bytes();
 
         node.handle(mono, wall, input);
@@ -50,7 +50,7 @@ impl World {
         self.outcome
             .violations
             .extend(before.check(slot.name.as_str(), node));
-        slot.written
+        slot.log_growth
             .add(mono, node.retained_bytes().saturating_sub(retained_before));
 
         self.finish_turn(slot_index);
@@ -64,15 +64,15 @@ impl World {
         let slot = &mut self.slots[slot_index];
         let Some(node) = &slot.node else { return };
 
-        if self.watch.checks > Checks::Off {
+        if self.options.checks > Checks::Off {
             self.oracle.record_process(node, slot.process);
         }
-        if self.watch.checks > Checks::Digests {
-            let moment = invariants::ReplicaMoment::from_node(node);
-            if slot.moment != Some((node.replica_id(), moment)) {
-                slot.moment = Some((node.replica_id(), moment));
+        if self.options.checks > Checks::Digests {
+            let snapshot = invariants::ReplicaSnapshot::from_node(node);
+            if slot.replica_snapshot != Some((node.replica_id(), snapshot)) {
+                slot.replica_snapshot = Some((node.replica_id(), snapshot));
                 self.truth
-                    .record_moment(self.now_us, node.replica_id(), moment);
+                    .record_snapshot(self.now_us, node.replica_id(), snapshot);
             }
         }
 
@@ -150,7 +150,9 @@ impl World {
                 }
                 Output::Feed(command) => self.feed_command(slot_index, command),
                 Output::Changed(change) => self.receive_change(slot_index, change),
-                Output::NewReplicaId { why, after_ms } => new_replica_id = Some((why, after_ms)),
+                Output::NewReplicaId { reason, after_ms } => {
+                    new_replica_id = Some((reason, after_ms))
+                }
             }
         }
 
@@ -191,7 +193,7 @@ impl World {
         load: Option<Load>,
     ) {
         let slot = &mut self.slots[slot_index];
-        if self.watch.checks == Checks::Off {
+        if self.options.checks == Checks::Off {
             return;
         }
 
@@ -227,7 +229,7 @@ impl World {
     }
 
     /// Returns whether a node's state differs from a peer's. A peer that is no longer running counts as different.
-    fn differs(&self, node: &Node, peer: ReplicaId) -> bool {
+    fn differs_from_peer(&self, node: &Node, peer: ReplicaId) -> bool {
         let slot_index = self
             .replica_ids
             .iter()
@@ -245,7 +247,7 @@ impl World {
     )]
     fn record_event(&mut self, slot_index: usize, event: &MeshEvent) {
         self.trace_event(slot_index, event);
-        if self.watch.checks == Checks::Off {
+        if self.options.checks == Checks::Off {
             return;
         }
 
@@ -262,18 +264,18 @@ impl World {
 
             // While no operations were lost, equal version vectors must imply equal state (I1).
             MeshEvent::DigestMismatch { peer }
-                if self.oracle.is_exact() && self.differs(node, *peer) =>
+                if self.oracle.is_exact() && self.differs_from_peer(node, *peer) =>
             {
                 self.report_violation(
                     "I1",
                     "two clean replicas with equal vectors have different digests".to_owned(),
                 );
             }
-            MeshEvent::DigestMismatch { .. } => self.allow_spreading(),
+            MeshEvent::DigestMismatch { .. } => self.extend_bound_for_propagation(),
             MeshEvent::RepairStarted {
                 donor,
-                why: RepairReason::Trimmed,
-            } => self.allow_slow_donor(*donor),
+                reason: RepairReason::Trimmed,
+            } => self.extend_bound_for_slow_donor(*donor),
             MeshEvent::RemovedAgain { worker } => self.removed_as_unlisted(slot_index, worker),
             MeshEvent::Malformed { .. } => {
                 self.report_violation(

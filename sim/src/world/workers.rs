@@ -39,7 +39,7 @@ pub(super) struct Engine {
     /// Whether the worker has ever flapped or been removed, which exempts it from incarnation checks.
     pub(super) is_disturbed: bool,
     /// How many times an operator forced a new incarnation.
-    pub(super) raised: usize,
+    pub(super) forced_incarnations: usize,
     /// A bitmask of the gateways that list this worker.
     pub(super) listed_by: u64,
 }
@@ -54,7 +54,7 @@ impl Engine {
             is_down: false,
             is_removed: false,
             is_disturbed: false,
-            raised: 0,
+            forced_incarnations: 0,
             listed_by: u64::MAX,
         }
     }
@@ -72,7 +72,7 @@ impl Engine {
 
     /// Returns an upper bound on the number of incarnations that gateways have seen.
     pub(super) const fn incarnations(&self) -> usize {
-        self.boot_ids.len() + self.raised
+        self.boot_ids.len() + self.forced_incarnations
     }
 }
 
@@ -93,7 +93,7 @@ impl World {
             && placement.chain.len().is_multiple_of(3)
         {
             placement.keyspace = crate::world::caches::keyspace();
-            placement.chain = feeds.any_chain().into();
+            placement.chain = feeds.random_chain().into();
         }
 
         let slot = placement.node;
@@ -146,7 +146,7 @@ impl World {
     }
 
     /// Tells a gateway's router and mesh node whether a worker is in its configuration.
-    pub(super) fn list(&mut self, slot: usize, worker: WorkerId, is_listed: bool) {
+    pub(super) fn set_listed(&mut self, slot: usize, worker: WorkerId, is_listed: bool) {
         if let Some(gateway) = &mut self.slots[slot].gateway {
             gateway.list(&worker, is_listed);
         }
@@ -154,7 +154,7 @@ impl World {
     }
 
     /// Sends a gateway its complete worker list.
-    pub(super) fn list_all(&mut self, slot: usize) {
+    pub(super) fn send_worker_list(&mut self, slot: usize) {
         for worker in 0..self.engines.len() {
             self.report_listing(slot, worker);
         }
@@ -164,12 +164,12 @@ impl World {
     pub(super) fn report_listing(&mut self, slot: usize, worker: usize) {
         let engine = &self.engines[worker];
         if !engine.is_removed {
-            self.list(slot, self.worker_ids.get(worker), engine.is_listed_by(slot));
+            self.set_listed(slot, self.worker_ids.get(worker), engine.is_listed_by(slot));
         }
     }
 
     /// Makes only the gateways in the bitmask `nodes` list a worker and have access to its KV events.
-    pub(super) fn change_lists(&mut self, worker: usize, nodes: u64) {
+    pub(super) fn set_listing_gateways(&mut self, worker: usize, nodes: u64) {
         self.engines[worker].listed_by = nodes;
         self.increment_counter("partial-list");
 
@@ -320,7 +320,7 @@ impl World {
 
         let (worker, load) = self.random_ops.load();
         let worker = self.worker_ids.get(worker);
-        self.slots[slot].own_loads.insert(worker.clone(), load);
+        self.slots[slot].local_loads.insert(worker.clone(), load);
         self.change_pending(slot, worker.clone());
         self.handle(slot, Input::Local(Local::Load { worker, load }));
     }
@@ -411,8 +411,8 @@ impl World {
             self.replace_engine(worker, &old);
 
             for slot in 0..self.slots.len() {
-                self.list(slot, old.clone(), false);
-                self.list(slot, self.worker_ids.get(worker), true);
+                self.set_listed(slot, old.clone(), false);
+                self.set_listed(slot, self.worker_ids.get(worker), true);
             }
         }
 

@@ -41,7 +41,7 @@ fn a_mesh_that_does_not_converge_in_time_violates_i10() {
         .first()
         .expect("the groups do not connect again");
     assert!(
-        first.invariant == "I10" && first.what.contains("differ"),
+        first.invariant == "I10" && first.message.contains("differ"),
         "{first:?}"
     );
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use covey_sim::compare::{Results, compare};
 use covey_sim::scenario::file::{Overrides, START_MS, Scenario};
-use covey_sim::world::{Checks, Served, Watch, World};
+use covey_sim::world::{Checks, RunOptions, Served, World};
 
 const NO_DECODING: &str = r#"
 [engine]
@@ -151,9 +151,9 @@ fn partitioned_gateways_fail_no_request_and_do_better_than_gateways_without_a_me
 
 /// Runs the first method of a file. Returns the requests that arrived from a second on.
 pub(crate) fn served_from(parts: &[&str], from_s: u64) -> Vec<Served> {
-    let watch = Watch {
+    let watch = RunOptions {
         checks: Checks::Off,
-        ..Watch::default()
+        ..RunOptions::default()
     };
     let mut world = World::new(scenario(parts).plan, watch);
     while world.step() {}

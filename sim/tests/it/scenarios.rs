@@ -12,7 +12,7 @@ fn small_scenarios_are_within_their_limits_and_have_the_committed_results() {
     let run = |preset: &Preset| {
         let checked = CheckedRun::from(preset.scenario());
         let (_, results) = checked.run(preset.name, None, None, |_| {});
-        let verdicts = checked.judge(&results);
+        let verdicts = checked.evaluate(&results);
         let are_met = !verdicts.is_empty() && verdicts.iter().all(|it| it.is_met);
         assert!(
             are_met && results.violations.is_empty(),

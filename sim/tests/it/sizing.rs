@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use covey_sim::compare::{Fit, Goal, Sizing, size};
+use covey_sim::compare::{Goal, Sizing, SloVerdict, size};
 use covey_sim::scenario::file::{Description, Overrides};
 
 use super::routing::results;
@@ -29,7 +29,10 @@ fn the_answer_holds_with_other_seeds_and_does_not_depend_on_the_start() {
         sized(&[FLEET, LOAD, "workers = 9"], Goal::Workers(&[])).workers,
         answer.workers
     );
-    assert_eq!((answer.is_met, answer.one_fewer), (true, Some(Fit::Misses)));
+    assert_eq!(
+        (answer.is_met, answer.one_fewer),
+        (true, Some(SloVerdict::Misses))
+    );
     let goodput = |workers| {
         results::<1>(&[FLEET, LOAD, &format!("seed = 77\nworkers = {workers}")])[0]
             .whole

@@ -12,7 +12,7 @@ fn forty_seeds_have_no_violation() {
     // The long swarm does not repeat these seeds.
     let report = swarm(CHECKED_SEEDS.end..CHECKED_SEEDS.end + 40, 0, |_, _| {});
     assert!(report.failures.is_empty(), "{:?}", report.failures);
-    assert_eq!((report.seeds, report.twice), (40, 1));
+    assert_eq!((report.seeds, report.determinism_checks), (40, 1));
     assert!(report.events_per_cpu_s() > 0.0 && report.ops_per_seed_median() > 0);
 }
 
@@ -49,7 +49,7 @@ fn batch(seeds: std::ops::Range<u64>) -> Batch {
         seeds,
         jobs: 2,
         until: None,
-        twice_every: 2,
+        determinism_check_interval: 2,
     }
 }
 
@@ -70,7 +70,7 @@ fn a_seed_that_panics_is_a_failure_and_the_others_continue() {
         .map(|(seed, what)| (*seed, what[0].invariant))
         .collect();
     assert_eq!(failed, [(3, "panic")]);
-    assert!(report.failures[&3][0].what.contains("seed 3 panicked"));
+    assert!(report.failures[&3][0].message.contains("seed 3 panicked"));
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn a_run_that_does_not_repeat_is_reported_with_the_first_different_event() {
         .map(|(seed, what)| (*seed, what[0].invariant))
         .collect();
     assert_eq!(failed, [(2, "determinism")]);
-    let what = &report.failures[&2][0].what;
+    let what = &report.failures[&2][0].message;
     assert!(
         what.contains("the first different events are") && what.contains("gw-"),
         "{what}"

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 
 use covey_sim::check::trace::{Collected, Collector, first_difference};
 use covey_sim::scenario::Plan;
-use covey_sim::world::{Outcome, Watch, World, run};
+use covey_sim::world::{Outcome, RunOptions, World, run};
 
 /// Runs a small plan with several kinds of faults. Returns its events, too.
 fn traced() -> (Outcome, Collected) {
     let collector = Collector::default();
-    let watch = Watch {
+    let watch = RunOptions {
         tracer: Some(Box::new(collector.clone())),
-        ..Watch::default()
+        ..RunOptions::default()
     };
     let mut world = World::new(Plan::from_seed(3), watch);
     world.run_to_end();

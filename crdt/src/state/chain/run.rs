@@ -1,6 +1,6 @@
 //! A *run*: a sequence of consecutive blocks, and one node in the chain store's prefix tree.
 //!
-//! A run tracks its *users*: the caches (*holders*) that cover its blocks, and the child runs that branch off it.
+//! A run tracks its *dependents*: the caches (*holders*) that cover its blocks, and the child runs that branch off it.
 //! Depths count from the start of the chain, not of the run. An *anchor* is a block whose depth is a multiple of
 //! [`ANCHOR_BLOCKS`].
 
@@ -18,8 +18,8 @@ use crate::state::address::{BlockRef, RunId, anchor_depth};
 /// A run with more holders than this is a common prefix, and stops growing. Most prompts then branch off exactly at its
 /// end, which a lookup finds without searching.
 const GROWING_HOLDERS_MAX: usize = 16;
-/// Beyond this many users, a B-tree is faster than a sorted list.
-const FEW_USERS_MAX: usize = 32;
+/// Beyond this many dependents, a B-tree is faster than a sorted list.
+const FEW_DEPENDENTS_MAX: usize = 32;
 
 /// Consecutive blocks in a chain. The root run and freed runs are empty.
 #[derive(Clone, Debug, Default)]
@@ -30,9 +30,9 @@ pub(super) struct Run {
     /// Cached path IDs for the run's leading anchors. They are computed on demand, because only placements need them.
     pub(super) anchor_paths: Vec<PathId>,
     /// The holders, each with the depth of its deepest block in this run.
-    pub(super) holders: Users<HolderSlot>,
+    pub(super) holders: Dependents<HolderSlot>,
     /// The child runs, each with the depth at which it branches off.
-    pub(super) children: Users<RunId>,
+    pub(super) children: Dependents<RunId>,
     /// The number of references from outside the replica. A pinned run is neither truncated nor merged into its parent.
     pub(super) pins: u32,
     /// The number of blocks that are queued for removal, or 0 if the run is not queued.
@@ -40,7 +40,7 @@ pub(super) struct Run {
     /// Whether the next compaction must examine the run.
     pub(super) needs_compaction: bool,
     /// Whether the run has lost coverage or a pin since the last compaction.
-    pub(super) has_lost_user: bool,
+    pub(super) has_lost_reference: bool,
 }
 
 impl Run {
@@ -113,25 +113,25 @@ impl Run {
     }
 }
 
-/// A run's users, sorted by the depth up to which each one needs the run. Most runs have a single user, but a system
-/// prompt can have thousands.
+/// A run's dependents, sorted by the depth up to which each one needs the run. Most runs have only one, but
+/// a system prompt can have thousands.
 #[derive(Clone, Debug)]
-pub(super) enum Users<T> {
+pub(super) enum Dependents<T> {
     Few(SmallVec<[(u32, T); 2]>),
     Many(BTreeSet<(u32, T)>),
 }
 
-impl<T> Default for Users<T> {
+impl<T> Default for Dependents<T> {
     fn default() -> Self {
         Self::Few(SmallVec::new())
     }
 }
 
-impl<T: Copy + Ord> Users<T> {
-    pub(super) fn insert(&mut self, depth: u32, user: T) {
-        let new = (depth, user);
+impl<T: Copy + Ord> Dependents<T> {
+    pub(super) fn insert(&mut self, depth: u32, dependent: T) {
+        let new = (depth, dependent);
         match self {
-            Self::Few(few) if few.len() < FEW_USERS_MAX => {
+            Self::Few(few) if few.len() < FEW_DEPENDENTS_MAX => {
                 few.insert(few.partition_point(|old| *old < new), new)
             }
             Self::Few(few) => *self = Self::Many(few.iter().copied().chain([new]).collect()),
@@ -139,10 +139,10 @@ impl<T: Copy + Ord> Users<T> {
         }
     }
 
-    pub(super) fn remove(&mut self, depth: u32, user: T) {
+    pub(super) fn remove(&mut self, depth: u32, dependent: T) {
         match self {
-            Self::Few(few) => few.retain(|old| *old != (depth, user)),
-            Self::Many(many) => _ = many.remove(&(depth, user)),
+            Self::Few(few) => few.retain(|old| *old != (depth, dependent)),
+            Self::Many(many) => _ = many.remove(&(depth, dependent)),
         }
     }
 

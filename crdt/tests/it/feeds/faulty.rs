@@ -54,7 +54,7 @@ fn a_feed_is_not_affected_by_another_one_with_the_same_hash_after_other_blocks()
         StoredOp {
             worker,
             key: StoredKey { position, ..key },
-            begins: position == 0,
+            resets_state: position == 0,
             lanes,
             ..golden_op()
         }
@@ -106,7 +106,7 @@ fn an_op_with_blocks_outside_of_its_chain_is_rejected() {
     ];
     for damage in damages {
         let mut op = StoredOp {
-            begins: false,
+            resets_state: false,
             ..golden_op()
         };
         damage(&mut op.lanes[0]);

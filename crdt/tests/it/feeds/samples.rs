@@ -25,7 +25,7 @@ pub(super) fn golden_op() -> StoredOp {
     StoredOp {
         worker: worker(1),
         key,
-        begins: true,
+        resets_state: true,
         is_last: true,
         is_complete: true,
         layout: None,
@@ -36,7 +36,7 @@ pub(super) fn golden_op() -> StoredOp {
 /// Returns the golden values of feeds.
 pub(crate) fn golden() -> Vec<(String, Vec<u8>)> {
     let mut op = StoredOp {
-        begins: false,
+        resets_state: false,
         ..golden_op()
     };
     op.lanes[0]

@@ -100,7 +100,10 @@ impl OpsBuilder<'_> {
         }
         self.remaining_hashes -= size;
 
-        let entries = self.ops.last_mut().expect("there is at least one op");
+        let entries = self
+            .ops
+            .last_mut()
+            .expect("there should be at least one op");
         match entries.iter().position(|entry| entry.lane == lane) {
             Some(index) => &mut entries[index],
             None => entries.push_mut(StoredLane {

@@ -301,7 +301,7 @@ fn reported_reuse_adds_no_copies_once_it_was_detected() {
         (prefix(&cache, prompt), prefix(&cache, &[8, 8, 9, 9])),
         (2, 2)
     );
-    for nth in 1..super::REUSE_SIGNS_MIN {
+    for nth in 1..super::REUSE_EVIDENCE_MIN {
         let more = stored(&[100 + u64::from(nth)], Some(11), &[50 + nth, 60]);
         let _ = cache.apply(&[first.clone(), more]);
         assert_eq!(prefix(&cache, &[8, 8, 9, 9]), 2);

@@ -69,7 +69,7 @@ impl Subscriber {
 
     /// Starts a generation that is higher than all known ones, and publishes the current cache contents as its first
     /// ops.
-    pub(super) fn start_generation(&mut self, why: GenerationReason) {
+    pub(super) fn start_generation(&mut self, reason: GenerationReason) {
         let contents = self.cache.contents();
         self.generation = self
             .highest_generation()
@@ -77,7 +77,7 @@ impl Subscriber {
 
         self.counters.generations += 1;
         self.report(SubscriberEvent::Generation {
-            why,
+            reason,
             position: self.position,
         });
         self.publish(&contents, OpKind::NewGeneration);

@@ -43,7 +43,7 @@ const HAND_OFF_TIMEOUT_MS: u64 = 2_000;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct HandOff {
     /// The reason for the request, and for the new generation if it fails. `None` if the subscriber has just started.
-    why: Option<GenerationReason>,
+    reason: Option<GenerationReason>,
     deadline: MonoTime,
     /// When to ask again, after a response without a state.
     retry_at: Option<MonoTime>,
@@ -77,7 +77,7 @@ impl Subscriber {
     pub fn export(&self) -> Option<Vec<u8>> {
         let is_overtaken = self
             .hand_off
-            .is_some_and(|hand_off| hand_off.why == Some(GenerationReason::Outrun));
+            .is_some_and(|hand_off| hand_off.reason == Some(GenerationReason::Outrun));
         if !self.has_state || !self.is_verified || is_overtaken {
             return None;
         }
@@ -147,11 +147,11 @@ impl Subscriber {
         })
     }
 
-    /// Requests another gateway's state, unless a request is already outstanding. See [`HandOff::why`] for `why`.
-    pub(super) fn request_hand_off(&mut self, now: MonoTime, why: Option<GenerationReason>) {
+    /// Requests another gateway's state, unless a request is already outstanding. See [`HandOff::why`] for `reason`.
+    pub(super) fn request_hand_off(&mut self, now: MonoTime, reason: Option<GenerationReason>) {
         if self.hand_off.is_none() {
             self.hand_off = Some(HandOff {
-                why,
+                reason,
                 deadline: now.plus_ms(HAND_OFF_TIMEOUT_MS),
                 retry_at: None,
             });
@@ -248,7 +248,7 @@ impl Subscriber {
         let is_publisher = self.role == Role::Publisher;
         let has_time_left = now < hand_off.deadline;
 
-        if hand_off.why == Some(GenerationReason::Outrun) {
+        if hand_off.reason == Some(GenerationReason::Outrun) {
             // Wait for the full timeout. If gateways responded to a higher generation immediately, they would overtake
             // each other forever.
             if has_time_left {
@@ -266,16 +266,16 @@ impl Subscriber {
 
         let is_feed_behind = feed_position.is_none_or(|position| position < received_position);
         if is_publisher || is_feed_behind {
-            self.continue_alone(now, hand_off.why);
+            self.continue_without_hand_off(now, hand_off.reason);
         } else if has_time_left {
             self.hand_off = Some(hand_off);
         } else {
-            self.request_hand_off(now, hand_off.why);
+            self.request_hand_off(now, hand_off.reason);
         }
     }
 
     /// Proceeds without help from another gateway. What that takes depends on the `reason` for the hand-off.
-    fn continue_alone(&mut self, now: MonoTime, reason: Option<GenerationReason>) {
+    fn continue_without_hand_off(&mut self, now: MonoTime, reason: Option<GenerationReason>) {
         match reason {
             // Build the initial state from the engine's replay or, failing that, from the live batches.
             None => {

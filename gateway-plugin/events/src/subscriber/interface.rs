@@ -121,7 +121,7 @@ pub enum Input {
 
 /// An action that a subscriber requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[must_use = "a dropped output is a lost op or request"]
+#[must_use = "dropping an output loses an op or a request"]
 pub enum Output {
     /// Request a replay from the engine over a new connection, and cancel any earlier replay.
     RequestReplay {
@@ -193,7 +193,7 @@ pub enum SubscriberEvent {
     /// A new generation was started.
     Generation {
         /// The reason for the new generation.
-        why: GenerationReason,
+        reason: GenerationReason,
         /// The next batch's sequence number.
         position: u64,
     },

@@ -400,7 +400,7 @@ impl Subscriber {
             self.outputs.push_back(Output::Publish(StoredOp {
                 worker: self.config.worker.clone(),
                 key,
-                begins: kind == OpKind::NewGeneration,
+                resets_state: kind == OpKind::NewGeneration,
                 is_last: index == last_index,
                 is_complete: self.cache.is_complete(),
                 layout,

@@ -213,7 +213,7 @@ fn a_gap_that_cannot_be_filled_starts_a_generation_without_old_blocks() {
         world
             .subscriber_events(0)
             .contains(&SubscriberEvent::Generation {
-                why: GenerationReason::Gap,
+                reason: GenerationReason::Gap,
                 position: 2
             })
     );
@@ -336,7 +336,7 @@ fn a_generation_that_cannot_be_published_is_replaced() {
     let _before = outputs(&mut subscriber);
     subscriber.handle(MonoTime::from_ms(3), Input::StartGeneration);
     let event = Output::SubscriberEvent(SubscriberEvent::Generation {
-        why: GenerationReason::Stranded,
+        reason: GenerationReason::Stranded,
         position: 1,
     });
     assert!(outputs(&mut subscriber).contains(&event));
@@ -411,7 +411,7 @@ fn without_replays_a_lost_connection_removes_all_blocks() {
     );
     assert!(outputs(&mut subscriber).contains(&Output::Probe));
     subscriber.handle(MonoTime::from_ms(6), Input::HandedOff(None));
-    let is_empty = |output: Output| matches!(output, Output::Publish(op) if op.begins && !op.is_complete && op.lanes.is_empty());
+    let is_empty = |output: Output| matches!(output, Output::Publish(op) if op.resets_state && !op.is_complete && op.lanes.is_empty());
     assert!(outputs(&mut subscriber).into_iter().any(is_empty));
     // The first batch of a new process starts a complete state.
     subscriber.handle(MonoTime::from_ms(7), batch(0));

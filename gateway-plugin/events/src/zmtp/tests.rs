@@ -75,7 +75,7 @@ fn other_servers_are_detected() {
     let refusal = [&GREETING[..], b"\x04\x0b\x05ERROR\x04no\n!"].concat();
     for (bytes, expected) in [
         (&b"HTTP/1.1 400 Bad Request\r\n"[..], "does not use ZeroMQ"),
-        (&old[..], "another version"),
+        (&old[..], "a different ZeroMQ version"),
         (&curve[..], "security mechanism"),
         (&router[..], "PUB socket"),
         (&refusal[..], "no\\n!"),

@@ -21,7 +21,8 @@ pub struct Assessment {
     /// Whether the replicas have converged.
     pub verdict: Verdict,
     /// Reason for `verdict`.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
     /// When `verdict` last changed.
     pub since_ms: u64,
     /// Whether requests are served.
@@ -58,8 +59,8 @@ impl Assessment {
         let group = |row: &GatewayView| Some((row.name.clone(), row.group?));
         Self {
             t_ms: snapshot.t_ms,
-            verdict: snapshot.verdict.word,
-            why: snapshot.verdict.why.clone(),
+            verdict: snapshot.verdict.state,
+            reason: snapshot.verdict.reason.clone(),
             since_ms: snapshot.verdict.since_ms,
             serving: snapshot.serving.clone(),
             incidents: snapshot.incidents.clone(),
@@ -78,18 +79,18 @@ impl Assessment {
 
     /// Returns whether the mesh has converged, has no incidents, and is not failing requests.
     #[must_use]
-    pub fn is_fine(&self) -> bool {
-        let is_failing = matches!(self.serving.word, Serving::Failing | Serving::Outage);
+    pub fn is_healthy(&self) -> bool {
+        let is_failing = matches!(self.serving.verdict, Serving::Failing | Serving::Outage);
         self.verdict == Verdict::Converged && self.incidents.is_empty() && !is_failing
     }
 
-    fn unknown(why: String) -> Self {
+    fn unknown(message: String) -> Self {
         Self {
             serving: ServingView {
-                why: why.clone(),
+                reason: message.clone(),
                 ..ServingView::default()
             },
-            why,
+            reason: message,
             ..Self::default()
         }
     }
@@ -101,27 +102,27 @@ mod tests {
 
     fn converged() -> MeshSnapshot {
         let mut snapshot = MeshSnapshot::default();
-        (snapshot.verdict.word, snapshot.serving.word) = (Verdict::Converged, Serving::Served);
+        (snapshot.verdict.state, snapshot.serving.verdict) = (Verdict::Converged, Serving::Served);
         snapshot
     }
 
     #[test]
     fn a_missing_or_stale_snapshot_is_unknown() {
-        assert!(Assessment::from_snapshot(Some(&converged()), SILENT_MS_MAX).is_fine());
+        assert!(Assessment::from_snapshot(Some(&converged()), SILENT_MS_MAX).is_healthy());
         for snapshot in [None, Some(&converged())] {
             let it = Assessment::from_snapshot(snapshot, SILENT_MS_MAX + 1);
             assert_eq!(it.verdict, Verdict::Unknown);
-            assert!(it.serving.word == Serving::Unknown && !it.is_fine());
+            assert!(it.serving.verdict == Serving::Unknown && !it.is_healthy());
         }
     }
 
     #[test]
     fn a_converged_mesh_is_not_fine_with_an_incident_or_failing_requests() {
         let (mut failing, mut with_incident) = (converged(), converged());
-        failing.serving.word = Serving::Outage;
+        failing.serving.verdict = Serving::Outage;
         with_incident.incidents.push(Incident::default());
         for snapshot in [failing, with_incident] {
-            assert!(!Assessment::from_snapshot(Some(&snapshot), 0).is_fine());
+            assert!(!Assessment::from_snapshot(Some(&snapshot), 0).is_healthy());
         }
     }
 }

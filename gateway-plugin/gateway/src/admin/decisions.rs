@@ -22,9 +22,9 @@ use crate::telemetry::decisions::{
 };
 
 /// Number of decisions listed by default.
-const LISTED_DEFAULT: usize = 20;
+const LIST_LEN_DEFAULT: usize = 20;
 /// The maximum number of decisions that `/decisions` lists.
-const LISTED_MAX: usize = 1_000;
+const LIST_LEN_MAX: usize = 1_000;
 /// The maximum number of requests that the dashboard lists, across all gateways.
 const REQUESTS_MAX: usize = 50;
 /// The prefix of the error message for an unknown request ID. The admin client checks for it.
@@ -40,7 +40,7 @@ fn report(gateway: &Gateway, decisions: Vec<DecisionView>) -> DecisionsReport {
 pub(crate) struct ListQuery {
     /// Lists only requests to this worker.
     worker: Option<String>,
-    /// Number of decisions, up to [`LISTED_MAX`].
+    /// Number of decisions, up to [`LIST_LEN_MAX`].
     last: Option<usize>,
 }
 
@@ -64,7 +64,7 @@ pub(crate) async fn serve_last(
         return (StatusCode::NOT_FOUND, reason).into_response();
     }
 
-    let count = query.last.unwrap_or(LISTED_DEFAULT).min(LISTED_MAX);
+    let count = query.last.unwrap_or(LIST_LEN_DEFAULT).min(LIST_LEN_MAX);
     Json(report(&gateway, gateway.decisions().last(worker, count))).into_response()
 }
 
@@ -89,7 +89,7 @@ pub(crate) async fn serve_text(
 
 /// Collects a request's latest decisions from all gateways, oldest first. The error explains why none were found.
 async fn find(gateway: &Arc<Gateway>, id: String) -> Result<DecisionsReport, (StatusCode, String)> {
-    let (mut found, unanswered) =
+    let (mut found, unresponsive_peers) =
         query_all_gateways::<DecisionView>(gateway, PeerQuery::Request(id.clone())).await;
     found.sort_by_key(|decision| decision.unix_ms);
     found.drain(..found.len().saturating_sub(PER_REQUEST_MAX));
@@ -98,14 +98,14 @@ async fn find(gateway: &Arc<Gateway>, id: String) -> Result<DecisionsReport, (St
     }
 
     let mut reason = match gateway.decisions().capacity() {
-        0 => format!("{NO_DECISION} is stored by this gateway: the setting decisions is 0"),
+        0 => format!("{NO_DECISION} is stored by this gateway: the `decisions` setting is 0"),
         count => format!(
             "{NO_DECISION} about request {} among the last {count} (setting decisions) of each gateway",
             printable(&id)
         ),
     };
-    if !unanswered.is_empty() {
-        reason = format!("{reason}; no response from {}", list(&unanswered));
+    if !unresponsive_peers.is_empty() {
+        reason = format!("{reason}; no response from {}", list(&unresponsive_peers));
     }
     Err((StatusCode::NOT_FOUND, reason + "\n"))
 }
@@ -130,7 +130,7 @@ pub(crate) async fn serve_requests(
     State(gateway): State<Arc<Gateway>>,
     Query(query): Query<RequestsQuery>,
 ) -> Response {
-    let (mut requests, unanswered) =
+    let (mut requests, unresponsive_peers) =
         query_all_gateways::<RequestRow>(&gateway, PeerQuery::List(query.order)).await;
 
     requests.sort_by_key(|request| match query.order {
@@ -139,7 +139,8 @@ pub(crate) async fn serve_requests(
     });
     requests.truncate(REQUESTS_MAX);
 
-    Json(serde_json::json!({"requests": requests, "unanswered": unanswered})).into_response()
+    Json(serde_json::json!({"requests": requests, "unanswered": unresponsive_peers}))
+        .into_response()
 }
 
 /// A query from one gateway to another. Queries and responses are JSON, so that later versions can add fields.
@@ -158,26 +159,29 @@ async fn query_all_gateways<T: DeserializeOwned>(
     query: PeerQuery,
 ) -> (Vec<T>, Vec<String>) {
     let query = serde_json::to_vec(&query).expect("plain data should serialize to JSON");
-    let (local, peers) = tokio::join!(run_query(gateway, &query), gateway.mesh().ask(&query));
+    let (local, peers) = tokio::join!(
+        run_query(gateway, &query),
+        gateway.mesh().query_peers(&query)
+    );
 
     let mut results = serde_json::from_slice::<Vec<T>>(&local).unwrap_or_default();
-    let mut unanswered = Vec::new();
+    let mut unresponsive_peers = Vec::new();
     for (peer, response) in peers {
         match response.and_then(|json| serde_json::from_slice::<Vec<T>>(&json).ok()) {
             Some(items) => results.extend(items),
-            None => unanswered.push(peer.to_string()),
+            None => unresponsive_peers.push(peer.to_string()),
         }
     }
 
-    (results, unanswered)
+    (results, unresponsive_peers)
 }
 
 /// Responds to queries from peers, one at a time, until the task is aborted.
-pub(crate) async fn answer_peers(gateway: Arc<Gateway>) {
+pub(crate) async fn serve_peer_queries(gateway: Arc<Gateway>) {
     loop {
-        let question = gateway.mesh().question().await;
-        let response = run_query(&gateway, &question.bytes).await;
-        question.answer(&response);
+        let request = gateway.mesh().question().await;
+        let response = run_query(&gateway, &request.bytes).await;
+        request.respond(&response);
     }
 }
 

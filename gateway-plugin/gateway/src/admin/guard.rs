@@ -42,7 +42,7 @@ fn authorize(
     if !is_probe && !is_allowed_host(host, &config.admin_hosts) {
         return Err((
             StatusCode::FORBIDDEN,
-            "unknown host name: add it to the setting admin.hosts, or use an IP address\n",
+            "unknown host name: add it to the admin.hosts setting, or use an IP address\n",
         ));
     }
     if is_read_only {
@@ -55,7 +55,7 @@ fn authorize(
     if is_cross_site {
         return Err((
             StatusCode::FORBIDDEN,
-            "a page on another site is not allowed to change this gateway\n",
+            "cross-site requests are not allowed to modify this gateway\n",
         ));
     }
 

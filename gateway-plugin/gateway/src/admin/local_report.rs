@@ -12,7 +12,7 @@ use covey_mesh::limits::SEQ_MAX;
 use covey_mesh::status::Status;
 use covey_mesh_net::{LinkFailure, NetSnapshot, RefusalCause, SavedState, WireVersions};
 use covey_router::Outcome;
-use covey_status::own::{OwnProblems, RecentIncrease, problem, shared_settings, short_hash};
+use covey_status::own::{LocalProblems, RecentIncrease, problem, shared_settings, short_hash};
 use covey_status::text::plural;
 use covey_status::{IncidentKind, SECRETS_SETTING, VERSION_SETTING};
 use strum::VariantArray as _;
@@ -23,7 +23,7 @@ use crate::gateway::Gateway;
 /// Builds successive reports, and tracks which failure counters increased recently.
 #[derive(Debug, Default)]
 pub(super) struct LocalReporter {
-    pub(super) problems: OwnProblems,
+    pub(super) problems: LocalProblems,
     stalls: RecentIncrease,
     panics: RecentIncrease,
 }
@@ -147,11 +147,11 @@ fn connectivity_problems(gateway: &Gateway, status: &Status, net: &NetSnapshot) 
     }
 
     // In a single-gateway deployment, the seeds resolve only to this gateway, so finding no peer is expected.
-    let has_only_itself = net.dials > 0
+    let dialed_only_itself = net.dials > 0
         && net
             .dials_failed
             .contains(&(LinkFailure::OwnAddress, net.dials));
-    if status.has_met_no_peer && problems.is_empty() && !has_only_itself {
+    if status.has_met_no_peer && problems.is_empty() && !dialed_only_itself {
         problems.push(problem(IncidentKind::NoSeed, "", &[], ""));
     }
 

@@ -156,7 +156,8 @@ impl MeshReport {
             ready_reason: readiness.reason(),
             status: status.clone(),
             assessment: Assessment::from_snapshot(history.latest().as_deref(), unix_ms()),
-            silent_ms: u64::try_from(gateway.mesh().silent_for().as_millis()).unwrap_or(u64::MAX),
+            silent_ms: u64::try_from(gateway.mesh().heartbeat_age().as_millis())
+                .unwrap_or(u64::MAX),
             config: config(gateway),
             rollout: Rollout::collect(status, &gateway.mesh().view()),
             pools: PoolDetails::list(gateway.router()),

@@ -53,7 +53,8 @@ async fn record_until_panic(gateway: &Arc<Gateway>, history: &Arc<History>) {
         ticks_since_snapshot += ticks_to_wait;
 
         let status = gateway.status().await;
-        let silent_ms = u64::try_from(gateway.mesh().silent_for().as_millis()).unwrap_or(u64::MAX);
+        let silent_ms =
+            u64::try_from(gateway.mesh().heartbeat_age().as_millis()).unwrap_or(u64::MAX);
         let state = watched_state(&status, silent_ms);
         let has_changed = recorded_state.as_ref() != Some(&state);
 
@@ -217,14 +218,15 @@ struct WatchedPeer {
 /// Extracts the watched state. `silent_ms` is the time since the mesh thread last responded.
 fn watched_state(status: &Status, silent_ms: u64) -> WatchedState {
     // Replica digests differ whenever updates are in flight, so a short lag still counts as in sync.
-    let is_short = |lag_ms: Option<u64>| lag_ms.is_some_and(|ms| ms < covey_status::LAG_MS_MAX);
+    let is_lag_tolerable =
+        |lag_ms: Option<u64>| lag_ms.is_some_and(|ms| ms < covey_status::LAG_MS_MAX);
     let peers = status.peers.iter().map(|peer| WatchedPeer {
         replica_id: peer.replica_id.clone(),
         phase: peer.phase,
         is_connected: peer.linked,
         is_reachable: peer.last_seen_ms.is_some_and(|ms| ms <= LAST_SEEN_MS_MAX),
         is_in_sync: peer.digest == status.digest
-            || (is_short(peer.lag_ms) && is_short(peer.their_lag_ms)),
+            || (is_lag_tolerable(peer.lag_ms) && is_lag_tolerable(peer.their_lag_ms)),
         has_left: peer.left,
     });
 

@@ -182,7 +182,7 @@ pub(super) async fn serve_drain(
     // A worker that never started has no record to store the drain in. Starting would cancel the drain anyway.
     let router = gateway.router();
     if gateway.covey().has_joined() && ids.iter().all(|id| was_never_up(router, id)) {
-        let warning = "warning: it is not drained, and gets requests when it starts";
+        let warning = "warning: the worker is not drained and will receive requests when it starts";
         return (StatusCode::OK, format!("{worker} {NEVER_UP}\n{warning}\n"));
     }
 
@@ -216,7 +216,7 @@ fn describe_drain(router: &Router, ids: &[WorkerId], grace: Duration) -> String 
         "gets no new requests".to_owned()
     } else {
         let grace = humantime::format_duration(grace);
-        format!("gets only its own conversations for {grace}, and then no requests")
+        format!("serves only its existing conversations for {grace}, and then no requests")
     };
     format!("{effect}; {requests} are in flight")
 }
@@ -227,7 +227,7 @@ pub(super) async fn serve_requests(
     Query(WorkerParams { worker }): Query<WorkerParams>,
 ) -> Result<Json<u32>, Reply> {
     if !gateway.covey().is_ready() {
-        let text = "the gateway is starting, and does not know all requests yet\n";
+        let text = "the gateway is starting and cannot count all in-flight requests yet\n";
         return Err((StatusCode::SERVICE_UNAVAILABLE, text.to_owned()));
     }
 
@@ -255,7 +255,7 @@ fn active_requests(router: &Router, worker: &Arc<Worker>) -> u32 {
     let is_listed = router
         .fleet_snapshot()
         .workers()
-        .any(|listed| listed.id() == worker.id());
+        .any(|candidate| candidate.id() == worker.id());
     let in_flight = router.link().in_flight(worker);
     if is_down || !is_listed {
         // The engine's last report is out of date.
@@ -338,9 +338,10 @@ pub(super) async fn serve_remove(
         .covey
         .workers
         .iter()
-        .any(|listed| ids.contains(&listed.id));
+        .any(|candidate| ids.contains(&candidate.id));
     if is_configured {
-        let problem = "is in the configuration of this gateway, or was discovered: remove it there, or drain it";
+        let problem =
+            "is in this gateway's configuration or was discovered: remove it there, or drain it";
         return (StatusCode::CONFLICT, format!("{worker} {problem}\n"));
     }
 
@@ -377,7 +378,7 @@ pub(super) async fn serve_forget(
         return mesh_busy();
     }
 
-    tracing::info!(worker, "an operator removed the coverage of the worker");
+    tracing::info!(worker, "an operator removed the worker's coverage");
     (
         StatusCode::ACCEPTED,
         format!("the coverage of {worker} is being removed on all gateways\n"),

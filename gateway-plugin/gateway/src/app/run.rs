@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use crate::admin;
-use crate::config::{ClientProtocol, Config, ConfigSource, flag_of};
+use crate::config::{ClientProtocol, Config, ConfigSource, flag_for_setting};
 use crate::dashboard::History;
 use crate::discovery;
 use crate::gateway::Gateway;
@@ -31,7 +31,7 @@ const ADMIN_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     /// An address cannot be bound.
-    #[error("{setting} (--{}): cannot listen on {address}: {error}{}", flag_of(.setting), advice(.error))]
+    #[error("{setting} (--{}): cannot listen on {address}: {error}{}", flag_for_setting(.setting), advice(.error))]
     Listen {
         /// The setting that contains the address.
         setting: &'static str,
@@ -163,7 +163,7 @@ fn spawn_background_tasks(gateway: &Arc<Gateway>, history: &Arc<History>) -> Joi
 
     tasks.spawn(supervise("peer questions", {
         let gateway = Arc::clone(gateway);
-        move || admin::decisions::answer_peers(Arc::clone(&gateway))
+        move || admin::decisions::serve_peer_queries(Arc::clone(&gateway))
     }));
 
     tasks.spawn(admin::snapshots::record(
@@ -253,7 +253,7 @@ impl Running {
 
         let models: Vec<_> = config.models.iter().map(|model| model.as_str()).collect();
         let models = match &models[..] {
-            [] => "as the workers report them".to_owned(),
+            [] => "as reported by the workers".to_owned(),
             models => models.join(" "),
         };
 
@@ -311,7 +311,7 @@ impl Running {
         self.background_tasks.shutdown().await;
         if !self.gateway.covey().leave().await {
             warn!(
-                "leaving the mesh took too long: the other gateways will detect the shutdown by a timeout"
+                "leaving the mesh took too long: the other gateways will detect the shutdown after a timeout"
             );
         }
 

@@ -181,9 +181,7 @@ impl AdminClient {
         let body = self.read_body(response, bytes_max).await?;
         if body.len() > JSON_BYTES_MAX {
             let size = JSON_BYTES_MAX >> 20;
-            return Err(
-                self.not_a_gateway(&format!("the response to {path} has more than {size} MiB"))
-            );
+            return Err(self.not_a_gateway(&format!("the response to {path} exceeds {size} MiB")));
         }
 
         if status.is_success() {
@@ -202,7 +200,7 @@ impl AdminClient {
                 printable(&reason)
             )));
         }
-        Err(self.not_a_gateway(&format!("the response to {path} has the status {status}")))
+        Err(self.not_a_gateway(&format!("the response to {path} has status {status}")))
     }
 
     /// Builds the error for a server that does not respond like a compatible gateway.

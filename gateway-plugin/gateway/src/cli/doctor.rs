@@ -196,7 +196,7 @@ fn write_worker(text: &mut String, worker: &WorkerDetails) {
     if worker.lowered_percent > 0 {
         let _ = writeln!(
             text,
-            "  its predictions are lowered by {} %, because it reported fewer cached tokens than predicted",
+            "  predictions are lowered by {} %, because the worker reported fewer cached tokens than predicted",
             worker.lowered_percent
         );
     }
@@ -243,13 +243,13 @@ fn write_worker_details(text: &mut String, worker: &WorkerDetails) {
         let _ = writeln!(
             text,
             "  {}. {}\n  to do: {}",
-            problem.what, problem.effect, problem.action
+            problem.summary, problem.effect, problem.action
         );
     }
     if worker.models == [covey::ANY_MODEL] {
         let _ = writeln!(
             text,
-            "  it reports no model, so it receives requests for any model that no other worker serves\n  \
+            "  the worker reports no model, so it receives requests for any model that no other worker serves\n  \
              to do: set the worker's `models`, or pass --model"
         );
     }

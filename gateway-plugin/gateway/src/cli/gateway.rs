@@ -30,8 +30,8 @@ pub struct GatewayArgs {
     /// TCP address for the admin API, dashboard, metrics and health checks. Default: 127.0.0.1:9080.
     #[arg(long, env = "COVEY_ADMIN_LISTEN", value_name = "ADDR:PORT", value_parser = parse_address)]
     pub admin_listen: Option<SocketAddr>,
-    /// Inference worker (repeatable or comma-separated). Required unless the configuration file lists workers. The ID
-    /// defaults to the URL.
+    /// Inference worker (repeatable or comma-separated). The URL is used as the ID if none is given. Default: the
+    /// workers in the configuration file.
     #[arg(
         long,
         env = "COVEY_WORKER",
@@ -43,8 +43,8 @@ pub struct GatewayArgs {
     /// use the first. Default: the models that the workers report.
     #[arg(long, env = "COVEY_MODEL", value_delimiter = ',', value_name = "NAME")]
     pub model: Vec<String>,
-    /// Path to `tokenizer.json` or its directory, for one model or for all models (repeatable). Without a tokenizer,
-    /// prompts are matched by their text.
+    /// Path to `tokenizer.json` or its directory, for one model or for all models (repeatable). Default: none
+    /// (prompts are matched by their text).
     #[arg(
         long,
         env = "COVEY_TOKENIZER",
@@ -83,7 +83,7 @@ pub struct GatewayArgs {
     )]
     pub mesh_advertise: Option<SocketAddr>,
     /// Gateways to contact when joining the mesh (repeatable or comma-separated). Host names are resolved again on
-    /// every attempt. The first gateway needs no seeds.
+    /// every attempt. The first gateway needs no seeds. Default: none.
     #[arg(
         long,
         env = "COVEY_MESH_SEEDS",
@@ -92,7 +92,7 @@ pub struct GatewayArgs {
         value_name = "HOST:PORT"
     )]
     pub mesh_seeds: Vec<String>,
-    /// File containing the mesh's shared secret (at least 32 bytes). Without a secret, the gateway runs standalone.
+    /// File containing the mesh's shared secret (at least 32 bytes). Default: none (the gateway runs standalone).
     #[arg(
         long,
         env = "COVEY_MESH_SECRET_FILE",

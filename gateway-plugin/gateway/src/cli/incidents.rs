@@ -15,7 +15,7 @@ pub(super) fn text(incidents: &[Incident], now_ms: u64) -> String {
     let mut text = String::new();
     for incident in incidents.iter().take(SHOWN_MAX) {
         let age = duration(now_ms.saturating_sub(incident.since_ms));
-        let _ = writeln!(text, "{}: {}", incident.severity.name(), incident.what);
+        let _ = writeln!(text, "{}: {}", incident.severity.name(), incident.summary);
         let _ = writeln!(text, "  where:  {}", incident.location);
         let _ = writeln!(text, "  since:  {age} ago");
         let _ = writeln!(text, "  effect: {}", incident.effect);

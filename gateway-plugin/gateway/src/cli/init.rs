@@ -195,7 +195,7 @@ impl Seed {
     /// Parses `HOST:PORT` without a DNS lookup.
     fn parse(text: &str) -> Result<Self, &'static str> {
         let text = text.trim();
-        let (host, port) = split_seed(text).ok_or("write HOST:PORT, such as 10.0.0.1:7080")?;
+        let (host, port) = split_seed(text).ok_or("expected HOST:PORT, such as 10.0.0.1:7080")?;
 
         let ip = match host.parse::<IpAddr>() {
             Ok(ip) => Some(ip),

@@ -10,7 +10,7 @@ use std::fmt::Write as _;
 
 use covey_mesh::status::{PeerStatus, Phase};
 use covey_status::text::{duration, list};
-use covey_status::{FeedCounts, Verdict, sync_state, why_not_in_sync};
+use covey_status::{FeedCounts, Verdict, out_of_sync_reason, sync_state};
 
 use super::client::{AdminClient, ToolError};
 use super::fleet::{pool_line, worker_table};
@@ -34,7 +34,7 @@ pub async fn status(args: &StatusArgs) -> Result<(bool, String), ToolError> {
     } else {
         render(&printable_report(&report))
     };
-    Ok((report.assessment.is_fine(), text))
+    Ok((report.assessment.is_healthy(), text))
 }
 
 /// Formats a report as sections separated by blank lines. Sanitize the report with [`printable_report`] first.
@@ -68,12 +68,12 @@ pub(crate) fn render(report: &MeshReport) -> String {
 fn verdicts(report: &MeshReport) -> String {
     let mesh = &report.assessment;
     let serving = &mesh.serving;
-    let serving_verdict = serving.word.name();
+    let serving_verdict = serving.verdict.name();
     let mesh_verdict = mesh.verdict.name();
 
     let serving_reason =
-        serving.why.clone() + &held_for(serving_verdict, serving.since_ms, mesh.t_ms);
-    let mut mesh_reason = mesh.why.clone() + &held_for(mesh_verdict, mesh.since_ms, mesh.t_ms);
+        serving.reason.clone() + &held_for(serving_verdict, serving.since_ms, mesh.t_ms);
+    let mut mesh_reason = mesh.reason.clone() + &held_for(mesh_verdict, mesh.since_ms, mesh.t_ms);
     if !report.config.mesh {
         mesh_reason.push_str(" (mesh off)");
     }
@@ -88,11 +88,11 @@ fn verdicts(report: &MeshReport) -> String {
 
     // The verdict has hysteresis but the gateway table does not, so explain any apparent contradiction.
     if mesh.verdict == Verdict::Converged
-        && let Some(problem) = why_not_in_sync(&report.status)
+        && let Some(problem) = out_of_sync_reason(&report.status)
     {
         let _ = writeln!(
             text,
-            "At this moment, {problem}. The verdict changes if this lasts."
+            "Currently, {problem}. The verdict will change if this persists."
         );
     }
     text

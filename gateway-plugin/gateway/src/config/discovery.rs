@@ -217,7 +217,7 @@ impl WorkerList {
         if self.has_remote_peers && parsed.iter().any(|worker| worker.loopback) {
             return Err(ConfigError::new(
                 "workers",
-                format!("{text}: on the other hosts, this address is another engine"),
+                format!("{text}: on the other hosts, this address refers to a different engine"),
             ));
         }
         Ok(parsed.remove(0))

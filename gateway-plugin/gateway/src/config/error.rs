@@ -8,7 +8,7 @@ const SIMILARITY_MIN: f64 = 0.7;
 
 /// The error message for a value that is not a socket address.
 pub(crate) const NO_ADDRESS: &str =
-    "expected an IP address and a port, such as 127.0.0.1:8080 or [::]:8080, and no host name";
+    "expected an IP address and a port, such as 127.0.0.1:8080 or [::]:8080, not a host name";
 
 /// Settings that have a command-line flag. Their errors mention both.
 const FLAGS: [&str; 11] = [
@@ -27,23 +27,23 @@ const FLAGS: [&str; 11] = [
 
 /// Reason for rejecting a configuration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{place}: {problem}")]
+#[error("{location}: {problem}")]
 pub struct ConfigError {
     /// File and line, or the setting.
-    place: String,
+    location: String,
     problem: String,
 }
 
 impl ConfigError {
     /// Creates an error for a setting, such as `mesh.name`.
     pub(crate) fn new(setting: &str, problem: impl fmt::Display) -> Self {
-        let place = if FLAGS.contains(&setting) {
-            format!("{setting} (--{})", flag_of(setting))
+        let location = if FLAGS.contains(&setting) {
+            format!("{setting} (--{})", flag_for_setting(setting))
         } else {
             setting.to_owned()
         };
         Self {
-            place,
+            location,
             problem: problem.to_string(),
         }
     }
@@ -66,14 +66,14 @@ impl ConfigError {
     /// Creates an error for a line of the configuration file.
     pub(super) fn at_line(line: usize, problem: String) -> Self {
         Self {
-            place: format!("line {line}"),
+            location: format!("line {line}"),
             problem,
         }
     }
 
     pub(super) fn in_file(self, path: &Path) -> Self {
         Self {
-            place: format!("{}, {}", path.display(), self.place),
+            location: format!("{}, {}", path.display(), self.location),
             ..self
         }
     }
@@ -87,7 +87,7 @@ pub(super) fn line_number(text: &str, offset: usize) -> usize {
 
 /// Returns the name of a setting's flag, without the leading dashes.
 #[must_use]
-pub fn flag_of(setting: &str) -> String {
+pub fn flag_for_setting(setting: &str) -> String {
     match setting {
         "models" => "model".to_owned(),
         "workers" => "worker".to_owned(),
@@ -117,7 +117,7 @@ fn unknown_key(message: &str, is_top_level: impl Fn(&str) -> bool) -> Option<Str
     };
     let advice = match nearest.filter(|nearest| similarity(nearest) >= SIMILARITY_MIN) {
         Some(nearest) => format!("did you mean `{nearest}`?"),
-        None => format!("the keys here are: {}", known.join(", ")),
+        None => format!("valid keys are: {}", known.join(", ")),
     };
     Some(format!("unknown key `{unknown}`{placement_hint}; {advice}"))
 }

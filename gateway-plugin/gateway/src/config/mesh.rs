@@ -77,7 +77,7 @@ pub(super) fn parse(settings: &MeshSettings) -> Result<(Mesh, bool), ConfigError
     {
         return Err(ConfigError::new(
             "mesh.seeds",
-            format!("{seed:?} is not an address; write HOST:PORT"),
+            format!("{seed:?} is not an address; expected HOST:PORT"),
         ));
     }
 

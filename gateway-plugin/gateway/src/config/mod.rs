@@ -43,7 +43,7 @@ use tracing_subscriber::EnvFilter;
 pub use self::discovery::{AddressState, Addresses, Found, Service, WorkerList};
 pub(crate) use self::endpoint::endpoint;
 pub(crate) use self::error::NO_ADDRESS;
-pub use self::error::{ConfigError, flag_of};
+pub use self::error::{ConfigError, flag_for_setting};
 pub(crate) use self::mesh::{is_remote, split_seed};
 pub(crate) use self::secret_files::MeshKeys;
 pub use self::secret_files::SecretFiles;
@@ -196,7 +196,7 @@ impl Config {
         })
     }
 
-    /// Converts a gateway configuration into one for an Envoy endpoint picker. Unless `is_plain` is set, the picker
+    /// Converts a gateway configuration into one for an Envoy endpoint picker. Unless `is_plaintext` is set, the picker
     /// uses TLS, with a self-signed certificate if none is configured.
     ///
     /// # Errors
@@ -204,7 +204,7 @@ impl Config {
     pub fn into_picker(
         mut self,
         health_listen: SocketAddr,
-        is_plain: bool,
+        is_plaintext: bool,
     ) -> Result<Self, ConfigError> {
         let envoy_features = [
             ("aliases", !self.aliases.is_empty()),
@@ -232,7 +232,7 @@ impl Config {
         }
 
         self.tls = match self.tls {
-            _ if is_plain => None,
+            _ if is_plaintext => None,
             None => Some(secrets::grpc(secrets::self_signed()?.as_ref())),
             Some(tls) => Some(secrets::grpc(&tls)),
         };
@@ -280,9 +280,9 @@ impl Config {
 
         let models: Vec<_> = self.covey.models.iter().map(ModelName::as_str).collect();
         lines.push(match &models[..] {
-            [] => "  models: as the workers report them".to_owned(),
+            [] => "  models: as reported by the workers".to_owned(),
             models => format!(
-                "  models: as the workers report them, or else {}",
+                "  models: as reported by the workers, or else {}",
                 models.join(", ")
             ),
         });
@@ -348,13 +348,13 @@ fn check_values(settings: &Settings) -> Result<(), ConfigError> {
     if !(1..=BLOCK_UNITS_MAX).contains(&settings.block_bytes) {
         return Err(ConfigError::new(
             "block_bytes",
-            "must be 1 to 65536; the default is 256",
+            "must be between 1 and 65536; the default is 256",
         ));
     }
 
     if settings.listen == settings.admin_listen && settings.listen.port() != 0 {
         let problem = format!(
-            "{} is also `listen`; choose different ports",
+            "{} is already used by `listen`; choose different ports",
             settings.listen
         );
         return Err(ConfigError::new("admin_listen", problem));
@@ -464,7 +464,7 @@ fn state(settings: &Settings) -> Result<Option<StateConfig>, ConfigError> {
     if !(Duration::from_secs(1)..=Duration::from_secs(12 * 3_600)).contains(&interval) {
         return Err(ConfigError::new(
             "save_interval",
-            "must be 1s to 12h; the default is 30s",
+            "must be between 1s and 12h; the default is 30s",
         ));
     }
 

@@ -13,7 +13,7 @@ use super::error::ConfigError;
 /// Parses a key of a per-model table: a model name, or `*` for all models.
 pub(super) fn key(setting: &str, name: &str) -> Result<ModelName, ConfigError> {
     ModelCard::name_of(name).ok_or_else(|| {
-        let problem = "is empty, too long or not printable; write the name that clients send";
+        let problem = "is empty, too long or not printable; use the name that clients send";
         ConfigError::new(setting, format!("{name:?} {problem}"))
     })
 }
@@ -74,7 +74,7 @@ pub(super) fn aliases(
         }
         if entries.contains_key(model) {
             let problem =
-                format!("{alias:?} stands for the alias {model:?}; point it to a model instead");
+                format!("{alias:?} points to the alias {model:?}; point it to a model instead");
             return Err(ConfigError::new("aliases", problem));
         }
         aliases.insert(alias.clone(), name("aliases", model)?);

@@ -42,7 +42,7 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     let duration = parse_duration_or_zero(text)?;
     if duration < Duration::from_millis(1) {
         return Err(format!(
-            "{text:?} is too short; write at least 1ms, or omit it for the default"
+            "{text:?} is too short; it must be at least 1ms, or omitted to use the default"
         ));
     }
     Ok(duration)

@@ -77,7 +77,7 @@ fn read_accepted(path: &Path) -> Result<Option<Arc<[u8]>>, ConfigError> {
 fn read_hash_key(path: &Path) -> Result<HashKey, ConfigError> {
     let error = |problem: String| {
         let advice =
-            "copy the key of the other gateways, or create a new mesh with `covey init DIR`";
+            "copy the key from another gateway, or create a new mesh with `covey init DIR`";
         ConfigError::new("mesh.hash_key_file", format!("{problem}; {advice}"))
     };
 

@@ -146,7 +146,7 @@ fn an_unknown_key_is_rejected_with_its_line_and_the_nearest_key() {
     );
     rejected(
         "[limits]\nqwxyz = 1",
-        &["line 4", "the keys here are:", "drain_delay"],
+        &["line 4", "valid keys are:", "drain_delay"],
     );
     contains(
         &parse_only("workers = [{ url = 'http://h:1', events_port = 1 }]").expect_err("rejected"),
@@ -158,7 +158,7 @@ fn an_unknown_key_is_rejected_with_its_line_and_the_nearest_key() {
             &["line 4", key, "move it above"],
         );
     }
-    rejected("listen = 'localhost:1'", &["line 3", "no host name"]);
+    rejected("listen = 'localhost:1'", &["line 3", "not a host name"]);
     rejected("block_bytes = 'x'", &["line 3", "invalid type"]);
     rejected("limits.drain_delay = 'soon'", &["line 3", "500ms"]);
     rejected("listen = ", &["line 3"]);
@@ -268,7 +268,7 @@ fn workers_are_checked_one_by_one_and_together() {
     }
     contains(
         &workers("{ id = 'a', url = 'http://h:1', data_parallel = 65 }"),
-        &["worker a", "1 to 64"],
+        &["worker a", "between 1 and 64"],
     );
     contains(
         &workers("{ id = 'a', url = 'http://h:1', replay = 'tcp://h:2' }"),
@@ -351,9 +351,12 @@ fn other_mistakes_are_named() {
         "[aliases]\na = 'b'\nb = 'm'",
         &["aliases", "the alias \"b\""],
     );
-    rejected("limits.first_token_timeout = '0s'", &["line 3", "omit it"]);
+    rejected(
+        "limits.first_token_timeout = '0s'",
+        &["line 3", "or omitted"],
+    );
     rejected("[aliases]\nm = 'm'", &["aliases", "\"m\""]);
-    rejected("traces.sample = 1.5", &["traces.sample", "0 to 1"]);
+    rejected("traces.sample = 1.5", &["traces.sample", "between 0 and 1"]);
     rejected(
         "traces.endpoint = 'collector:4318'",
         &["traces.endpoint", "http://"],
@@ -422,7 +425,7 @@ fn a_worker_url_is_a_complete_configuration() {
     assert!(config.covey.models.is_empty());
     contains(
         &config.summary(),
-        &["go to http://h:1/v1/...", "as the workers report"],
+        &["go to http://h:1/v1/...", "as reported by the workers"],
     );
 }
 
@@ -468,7 +471,10 @@ fn the_workers_of_a_service_get_its_overrides() {
 
 #[test]
 fn costs_of_tiers_and_chunk_sizes_have_ranges() {
-    rejected("engines.host_cost = 25", &["engines.host_cost", "0 to 1"]);
+    rejected(
+        "engines.host_cost = 25",
+        &["engines.host_cost", "between 0 and 1"],
+    );
     rejected("engines.host_cost = nan", &["engines.host_cost"]);
     rejected("engines.host_cost = 0.8", &["engines.storage_cost", "0.8"]);
     rejected(

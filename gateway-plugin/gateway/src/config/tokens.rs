@@ -18,7 +18,7 @@ pub(super) fn parse(settings: &Settings) -> Result<Tokens, ConfigError> {
         .block_tokens
         .is_some_and(|size| !(1..=BLOCK_UNITS_MAX).contains(&size))
     {
-        let problem = "must be 1 to 65536, the block size of the workers; without this setting, the workers report it";
+        let problem = "must be between 1 and 65536, the block size of the workers; without this setting, the workers report it";
         return Err(ConfigError::new("tokens.block_tokens", problem));
     }
     let mut tokens = Tokens::default();
@@ -51,12 +51,12 @@ pub(super) fn parse(settings: &Settings) -> Result<Tokens, ConfigError> {
 /// Checks that `0 <= host_cost <= storage_cost <= 1`, where 1 is the cost of recomputing a token.
 pub(super) fn check_costs(engines: &EngineSettings) -> Result<(), ConfigError> {
     if !(0.0..=1.0).contains(&engines.host_cost) {
-        let problem = "must be 0 to 1: the time to load a token from host memory, divided by the time to compute it";
+        let problem = "must be between 0 and 1: the time to load a token from host memory, divided by the time to compute it";
         return Err(ConfigError::new("engines.host_cost", problem));
     }
     if !(engines.host_cost..=1.0).contains(&engines.storage_cost) {
         let problem = format!(
-            "must be from engines.host_cost ({}) to 1",
+            "must be between engines.host_cost ({}) and 1",
             engines.host_cost
         );
         return Err(ConfigError::new("engines.storage_cost", problem));

@@ -20,7 +20,7 @@ impl Traces {
         if !(0.0..=1.0).contains(&settings.sample) {
             return Err(ConfigError::new(
                 "traces.sample",
-                "must be 0 to 1, the fraction of requests to trace",
+                "must be between 0 and 1, the fraction of requests to trace",
             ));
         }
         let Some(endpoint_text) = &settings.endpoint else {

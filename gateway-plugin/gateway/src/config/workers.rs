@@ -43,7 +43,9 @@ pub(super) fn parse(
         if !(1..=RANKS_MAX).contains(&ranks) {
             return Err(error(
                 &spec.id,
-                &format!("data_parallel must be 1 to {RANKS_MAX}, the engine's data-parallel size"),
+                &format!(
+                    "data_parallel must be between 1 and {RANKS_MAX}, the engine's data-parallel size"
+                ),
             ));
         }
 
@@ -77,7 +79,7 @@ fn spec(entry: &WorkerSettings, has_remote_peers: bool) -> Result<WorkerSpec, Co
 
     // The default ID is the URL, but a loopback URL refers to a different engine on each host.
     if has_remote_peers && spec.loopback && !spec.named {
-        let problem = "on each host of the mesh, this address is another engine; give the worker an id (--worker ID=URL)";
+        let problem = "on each host of the mesh, this address refers to a different engine; give the worker an id (--worker ID=URL)";
         return Err(error(&spec.id, problem));
     }
 

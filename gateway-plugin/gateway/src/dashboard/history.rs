@@ -195,7 +195,7 @@ impl History {
 
 /// Returns whether a snapshot shows no requests, no problem and no change.
 fn is_idle(snapshot: &MeshSnapshot) -> bool {
-    snapshot.verdict.word == Verdict::Converged
+    snapshot.verdict.state == Verdict::Converged
         && snapshot.incidents.is_empty()
         && snapshot.events.is_empty()
         && snapshot.results.requests_per_s == 0.0
@@ -292,7 +292,7 @@ mod tests {
         let history = Arc::new(History::default());
         let push = |seq| {
             let mut snapshot = snapshot(seq);
-            snapshot.verdict.word = Verdict::Converged;
+            snapshot.verdict.state = Verdict::Converged;
             snapshot
                 .events
                 .extend((seq == 12).then(covey_status::EventView::default));

@@ -136,7 +136,7 @@ impl Fault {
     /// Returns the default `message` field of the error response.
     const fn message(self) -> &'static str {
         match self {
-            Self::BodyIncomplete => "The request body did not arrive completely.",
+            Self::BodyIncomplete => "The request body is incomplete.",
             Self::InvalidKey => "The API key is missing or invalid.",
             Self::KeyLimit => "The API key has reached its rate limit. Retry later.",
             Self::Overloaded => {

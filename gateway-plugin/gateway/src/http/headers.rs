@@ -66,7 +66,7 @@ fn forwarded(headers: &HeaderMap, excluded: &[HeaderName]) -> HeaderMap {
             || excluded.contains(name)
             || connection_headers
                 .iter()
-                .any(|listed| listed == name.as_str());
+                .any(|entry| entry == name.as_str());
         if !is_removed && !name.as_str().starts_with("x-covey-") {
             out.append(name.clone(), value.clone());
         }

@@ -35,7 +35,8 @@ pub(crate) enum Salt {
 impl Endpoint {
     /// Looks up a request path. Unlisted paths are treated as administrative.
     pub(crate) fn from_path(path: &str) -> Self {
-        Self::listed(&decoded(path)).unwrap_or(Self::new(Work::Administration, Salt::Ignored))
+        Self::from_known_path(&decoded(path))
+            .unwrap_or(Self::new(Work::Administration, Salt::Ignored))
     }
 
     const fn new(work: Work, salt: Salt) -> Self {
@@ -52,8 +53,8 @@ impl Endpoint {
     /// endpoints that have no shared state.
     ///
     /// `/server_info` and `/get_server_info` are deliberately omitted, because SGLang reveals its API keys there.
-    fn listed(path: &str) -> Option<Self> {
-        let information = Self::new(Work::Information, Salt::Ignored);
+    fn from_known_path(path: &str) -> Option<Self> {
+        let info_endpoint = Self::new(Work::Information, Salt::Ignored);
         let generation = Self::new(Work::Generation, Salt::Ignored);
 
         if let Some(api) = Api::ALL.into_iter().find(|api| api.path() == path) {
@@ -98,7 +99,7 @@ impl Endpoint {
             | "/v1/moderations" => Self::new(Work::Computation, Salt::Ignored),
             "/v1/responses/render" | "/v1/responses/input_tokens" => Self {
                 can_continue: true,
-                ..information
+                ..info_endpoint
             },
             "/tokenize"
             | "/detokenize"
@@ -117,11 +118,11 @@ impl Endpoint {
             | "/load"
             | "/v1/loads"
             | "/version"
-            | MODELS => information,
+            | MODELS => info_endpoint,
             _ if is_canonical(path)
                 && (path.starts_with(MODEL_PREFIX) || stored_response(path).is_some()) =>
             {
-                information
+                info_endpoint
             }
             _ => return None,
         })
@@ -214,7 +215,7 @@ pub(crate) fn resolve(path: &str, allowed: &[String]) -> Route {
     let path = &*decoded(path);
     let is_allowed = || is_canonical(path) && allowed.iter().any(|allowed| allowed == path);
 
-    match (path, Endpoint::listed(path)) {
+    match (path, Endpoint::from_known_path(path)) {
         ("/healthz" | "/health" | "/ping", _) => Route::Healthz,
         ("/readyz", _) => Route::Readyz,
         (_, Some(_)) if path == MODELS || path.starts_with(MODEL_PREFIX) => Route::Models,
@@ -255,7 +256,7 @@ fn is_canonical(path: &str) -> bool {
 pub(crate) fn response_id(path: &str) -> Option<String> {
     let path = decoded(path);
     // Endpoints such as `/v1/responses/compact` have the same shape, but their last segment is not an ID.
-    if Endpoint::listed(&path)?.can_continue {
+    if Endpoint::from_known_path(&path)?.can_continue {
         return None;
     }
     stored_response(&path).map(str::to_owned)

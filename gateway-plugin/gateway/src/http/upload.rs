@@ -92,8 +92,8 @@ fn capacity_for(received: usize, body_bytes: Option<u64>) -> usize {
     // Pick the smallest of total, total / 8, total / 64, ... that fits. A client then has to send data to get memory,
     // and the last reallocation copies little. If the length is unknown, double the buffer.
     let sizes = std::iter::successors(total, |size| Some(size / GROWTH_FACTOR));
-    let fitting = sizes.take_while(|size| *size >= received).last();
-    fitting.unwrap_or(2 * received)
+    let smallest_sufficient = sizes.take_while(|size| *size >= received).last();
+    smallest_sufficient.unwrap_or(2 * received)
 }
 
 /// Receives a body of at most `bytes_max` bytes.

@@ -54,7 +54,7 @@ impl RequestContext {
             is_slow: self.frontend.router.is_slow_to_read(api, body_bytes),
             is_multi_tenant: self.frontend.config.load().keys.len() > 1,
         };
-        self.frontend.readers.run(job, work)
+        self.frontend.parsers.run(job, work)
     }
 
     /// Logs and counts a rejection by the router, and builds the error response.

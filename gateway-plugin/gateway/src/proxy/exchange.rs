@@ -263,13 +263,14 @@ async fn hold_until_output(
     let mut held = Vec::new();
     let mut memory = observer.memory();
     let refusals = observer.worker().description().engine.refusals;
-    let may_refuse_after_role =
+    let may_reject_after_role_chunk =
         is_event_stream && request.api == Some(Api::Chat) && refusals.can_be_empty;
 
     while let Some(data) = &mut next {
-        if may_refuse_after_role && !data.is_empty() {
+        if may_reject_after_role_chunk && !data.is_empty() {
             // Box the future, so that other requests do not pay for its size.
-            let read_output = Box::pin(timeout(ROLE_TIMEOUT, read_past_role(data, &mut body)));
+            let read_output =
+                Box::pin(timeout(ROLE_TIMEOUT, read_past_role_chunk(data, &mut body)));
             // A timeout is not an error: one of the engine's output parsers is withholding the first tokens.
             read_output.await.unwrap_or(Ok(()))?;
         }
@@ -305,7 +306,10 @@ async fn hold_until_output(
 /// During shutdown, vLLM can send the role and then end the stream. This happens with gpt-oss, whose prompts do not
 /// need the tokenizer threads. See `chat_completion_stream_generator` in
 /// <https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/openai/chat_completion/serving.py>.
-async fn read_past_role(data: &mut Bytes, body: &mut ResponseBody) -> Result<(), AttemptError> {
+async fn read_past_role_chunk(
+    data: &mut Bytes,
+    body: &mut ResponseBody,
+) -> Result<(), AttemptError> {
     let mut output = Output::for_api(Api::Chat);
     let mut parsed_len = 0;
 

@@ -99,7 +99,7 @@ fn readyz(lifecycle: &Lifecycle) -> Response {
 pub(crate) fn rejected<B: From<String>>(method: &Method, path: &str) -> axum::http::Response<B> {
     let method = method.as_str();
     let message = format!(
-        "The gateway does not forward {method:.20} {path:.200}. Operators can allow it with the setting `allow_paths`."
+        "The gateway does not forward {method:.20} {path:.200}. Operators can allow it with the `allow_paths` setting."
     );
     error(
         StatusCode::NOT_FOUND,
@@ -448,15 +448,15 @@ async fn send_with_retries(
                 }
             };
 
-        let will_retry =
-            failure.is_some_and(|failure| outgoing.can_repeat() && dispatch.retry_ended(failure));
+        let will_retry = failure
+            .is_some_and(|failure| outgoing.is_replayable() && dispatch.retry_ended(failure));
 
         // A connection or KV transfer failure says less than an earlier worker's response, so it is a last resort.
-        let is_meaningful = !matches!(
+        let is_informative_error = !matches!(
             failure,
             Some(Failure::Unreachable | Failure::Transfer { .. })
         );
-        if is_meaningful || (last_response.is_none() && !will_retry) {
+        if is_informative_error || (last_response.is_none() && !will_retry) {
             let response = last_response.insert(result.unwrap_or_else(Fault::response));
             if context.frontend.config.load().exposes_decisions {
                 add_decision_headers(response, &decision);

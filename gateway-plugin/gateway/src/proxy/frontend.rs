@@ -6,7 +6,7 @@ use covey::Tenant;
 use covey_router::Router;
 
 use super::in_flight::InFlight;
-use super::readers::Readers;
+use super::readers::ParserPool;
 use super::upstream::Upstream;
 use crate::config::SharedConfig;
 use crate::http::budgets::Budgets;
@@ -23,7 +23,7 @@ pub(crate) struct Frontend {
     pub(crate) budgets: Arc<Budgets>,
     pub(crate) telemetry: Arc<Telemetry>,
     pub(crate) upstream: Arc<Upstream>,
-    pub(crate) readers: Readers,
+    pub(crate) parsers: ParserPool,
 }
 
 impl Frontend {

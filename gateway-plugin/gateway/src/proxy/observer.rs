@@ -134,7 +134,7 @@ impl Observer {
     }
 
     /// Stops copying the output, because the memory budget is exhausted.
-    pub(super) fn give_up_output(&mut self) {
+    pub(super) fn stop_copying_output(&mut self) {
         if let Some(lease) = &mut self.lease {
             lease.give_up_output();
         }
@@ -206,7 +206,7 @@ impl Observer {
         self.status = Some(status.as_u16());
         self.failed(
             Fault::WorkerUnauthorized,
-            &"the worker rejects the gateway's key (check its api_key_file, or engines.api_key_file)",
+            &"the worker rejected the gateway's key (check its api_key_file, or engines.api_key_file)",
         );
     }
 

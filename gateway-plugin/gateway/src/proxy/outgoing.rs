@@ -32,7 +32,7 @@ pub(super) struct Outgoing {
 
 impl Outgoing {
     /// Returns whether the whole body is still available for a retry.
-    pub(super) fn can_repeat(&self) -> bool {
+    pub(super) fn is_replayable(&self) -> bool {
         match &self.body {
             Upload::Whole(_) => true,
             Upload::Streamed(body) => !body.is_taken(),

@@ -356,7 +356,7 @@ fn transfer_params<'a>(response: &'a [u8], spec: &WorkerSpec) -> Option<&'a str>
 
     static LINES: LogLimit = LogLimit::new();
     if LINES.allows() {
-        warn!(worker = %spec.id, "the prefill worker offers no KV blocks: start it with --kv-transfer-config");
+        warn!(worker = %spec.id, "the prefill worker returned no KV blocks: start it with --kv-transfer-config");
     }
     None
 }

@@ -1,4 +1,4 @@
-//! [`Readers`] offloads the parsing and editing of expensive request bodies to blocking threads, so that it does not
+//! [`ParserPool`] offloads the parsing and editing of expensive request bodies to blocking threads, so that it does not
 //! stall other requests on the async runtime.
 //!
 //! With several tenants, each may use at most half of the threads, and its work stays counted until it finishes, even
@@ -25,7 +25,7 @@ const PENALTY_FACTOR: u32 = 50;
 
 /// Limits how many bodies are parsed concurrently on blocking threads.
 #[derive(Debug)]
-pub(crate) struct Readers {
+pub(crate) struct ParserPool {
     threads: usize,
     permits: Arc<Semaphore>,
     /// Per-tenant state, created on first use.
@@ -47,7 +47,7 @@ struct TenantState {
     penalized_until: Instant,
 }
 
-impl Default for Readers {
+impl Default for ParserPool {
     fn default() -> Self {
         // Use at least two threads, so that one tenant cannot occupy all of them.
         let threads = available_parallelism().map_or(2, usize::from).max(2);
@@ -59,7 +59,7 @@ impl Default for Readers {
     }
 }
 
-impl Readers {
+impl ParserPool {
     /// Runs `work` inline if it should be quick. Offloads it if it is expected to be slow, or if the tenant recently
     /// sent a body that turned out to be slow.
     pub(super) async fn run<T: Send + 'static>(

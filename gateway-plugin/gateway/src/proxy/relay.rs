@@ -52,7 +52,7 @@ struct State {
     buffered_bytes: usize,
     memory: Allocation,
     /// Whether hyper is waiting for the next frame, as opposed to waiting for the client to read.
-    is_awaited: bool,
+    is_consumer_waiting: bool,
     /// When the client stopped reading.
     unread_since: Option<Instant>,
     /// When reading ahead stopped because the memory budget was exhausted.
@@ -110,7 +110,7 @@ impl Relay {
             source,
             buffered_bytes,
             buffered,
-            is_awaited: false,
+            is_consumer_waiting: false,
             unread_since: None,
             lagging_since: None,
             timer: None,
@@ -130,7 +130,7 @@ impl Relay {
     ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
         let mut state = self.0.lock();
         let frame = state.poll_frame(cx);
-        state.is_awaited = frame.is_pending();
+        state.is_consumer_waiting = frame.is_pending();
         state.unread_since = None;
         frame
     }
@@ -172,7 +172,7 @@ impl State {
                 timer.restart();
             }
             if !self.charge_memory() {
-                self.observer.give_up_output();
+                self.observer.stop_copying_output();
             }
             return Poll::Ready(Some(Ok(Frame::data(data))));
         }
@@ -324,7 +324,7 @@ impl State {
 impl Supervised for State {
     /// Keeps the request moving while hyper is blocked on the client. Completes if the client is too slow.
     fn poll_slow_client(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.is_awaited {
+        if self.is_consumer_waiting {
             return Poll::Pending;
         }
 

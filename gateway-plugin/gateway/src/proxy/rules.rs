@@ -178,7 +178,7 @@ impl Rules {
         // If a form repeats `model`, the gateway would check the first value while the engine uses the last.
         if self.has_model_allowlist()
             && self.endpoint.is_form
-            && covey_prompt::may_name_several_models(body)
+            && covey_prompt::may_have_multiple_models(body)
         {
             return Err(Fault::BodyUnreadable);
         }

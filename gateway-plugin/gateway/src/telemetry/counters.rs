@@ -177,27 +177,27 @@ impl Counters {
         models: &CountersByModel,
         tenant: Option<&KeyCounters>,
     ) {
-        let facts = summary.facts;
-        for attempt in &facts.attempts {
+        let details = summary.details;
+        for attempt in &details.attempts {
             self.count_decision(attempt);
             self.count_result(attempt, summary);
         }
 
-        if let Some(fault) = facts.rejection {
+        if let Some(fault) = details.rejection {
             self.errors.inc(fault.name());
-        } else if facts
+        } else if details
             .attempts
             .iter()
             .any(|attempt| attempt.ending() == Some(Ending::Aborted))
         {
             self.client_aborts.inc();
         }
-        if let Some(us) = facts.tokenize_us {
+        if let Some(us) = details.tokenize_us {
             self.tokenize.observe(us as f64 / 1e6);
         }
 
         let ModelCounters { requests, results } =
-            &*models.get_or_create(facts.model.as_deref().unwrap_or(UNKNOWN));
+            &*models.get_or_create(details.model.as_deref().unwrap_or(UNKNOWN));
         requests.by_status.inc(summary.status);
         if let Some(time) = summary.first_token {
             results.ttft.observe(time.as_secs_f64());
@@ -287,7 +287,7 @@ impl Counters {
         }
 
         // Compare every attempt with its prediction, even if the request was retried afterwards.
-        for attempt in &summary.facts.attempts {
+        for attempt in &summary.details.attempts {
             if let Some(usage) = attempt.result.get().and_then(|result| result.usage)
                 && let Some(cached) = usage.cached_tokens
             {

@@ -13,7 +13,7 @@ use axum::http::{HeaderMap, Response};
 use covey::{Api, Lease, Request, Work};
 use covey_router::fleet::ModelCard;
 use covey_router::{Decision, Router};
-use covey_status::own::{Ended, Fate, OwnResults};
+use covey_status::own::{FinishedRequest, LocalResults, RequestOutcome};
 use parking_lot::Mutex;
 use tracing::info;
 use xxhash_rust::xxh3::xxh3_64;
@@ -24,7 +24,7 @@ use super::counters::{Counters, CountersByModel};
 use super::decisions::Decisions;
 use super::repeats::RepeatDetector;
 use super::spans::Spans;
-use super::summary::{Facts, Summary, Target};
+use super::summary::{RequestDetails, Summary, Target};
 use crate::clock::unix_ms;
 use crate::config::Config;
 use crate::http::fault::Fault;
@@ -41,7 +41,7 @@ pub(crate) struct Telemetry {
     pub(crate) counters: Arc<Counters>,
     pub(super) models: CountersByModel,
     /// Request statistics that are shared with peers for their dashboards.
-    pub(crate) results: Mutex<OwnResults>,
+    pub(crate) results: Mutex<LocalResults>,
     repeats: RepeatDetector,
     pub(crate) decisions: Decisions,
     pub(crate) recorders: Arc<Recorders>,
@@ -77,7 +77,7 @@ pub(crate) struct RequestRecord {
     route: &'static str,
     key: Option<Arc<KeyUsage>>,
     arrived: Instant,
-    facts: Mutex<Facts>,
+    details: Mutex<RequestDetails>,
     /// The request's block hashes, while `covey trace` is recording.
     sample: Mutex<Option<Box<Sample>>>,
 }
@@ -98,7 +98,7 @@ impl RequestRecord {
             route,
             key,
             arrived: Instant::now(),
-            facts: Mutex::default(),
+            details: Mutex::default(),
             sample: Mutex::default(),
         })
     }
@@ -106,7 +106,7 @@ impl RequestRecord {
     /// Fingerprints a sample of request bodies, to detect prompts with an unstable prefix.
     pub(crate) fn sample_body(&self, api: Api, body: &[u8], now_us: u64) {
         if let Some(sample) = self.telemetry.repeats.sample(api, body, now_us) {
-            self.facts.lock().fingerprints = Some(sample);
+            self.details.lock().fingerprints = Some(sample);
         }
     }
 
@@ -119,20 +119,20 @@ impl RequestRecord {
             .map(|model| model.card());
         *self.sample.lock() = Sample::start(&self.telemetry.recorders, card, request);
 
-        let mut facts = self.facts.lock();
-        facts.model = card.map(ModelCard::id);
-        facts.sequences = request.sequences.into();
-        facts.slo = card
+        let mut details = self.details.lock();
+        details.model = card.map(ModelCard::id);
+        details.sequences = request.sequences.into();
+        details.slo = card
             .map(|card| router.config().slo_of(&card.base))
             .unwrap_or_default();
-        facts.target = match card {
+        details.target = match card {
             _ if matches!(request.work, Work::Information | Work::Administration) => Target::NoWork,
             Some(card) => Target::Pool(card.base.clone()),
             None if models.pools().next().is_none() => Target::NoPools,
             None => Target::UnknownModel,
         };
-        facts.is_stream = request.is_stream;
-        facts.tokenize_us = request.prompt.tokenize_us;
+        details.is_stream = request.is_stream;
+        details.tokenize_us = request.prompt.tokenize_us;
     }
 
     /// Records that the request is being sent to a worker. The caller stores the result in the returned attempt.
@@ -146,15 +146,15 @@ impl RequestRecord {
         // Log the decision immediately, so that `covey explain` can also find a request that hangs.
         self.telemetry.decisions.store(&attempt);
 
-        let mut facts = self.facts.lock();
+        let mut details = self.details.lock();
         // The model may have appeared while the request waited for a cold start.
-        facts
+        details
             .model
             .get_or_insert_with(|| ModelCard::base(&decision.model).id());
-        if matches!(facts.target, Target::NoPools | Target::UnknownModel) {
-            facts.target = Target::Pool(decision.model.clone());
+        if matches!(details.target, Target::NoPools | Target::UnknownModel) {
+            details.target = Target::Pool(decision.model.clone());
         }
-        facts.attempts.push(Arc::clone(&attempt));
+        details.attempts.push(Arc::clone(&attempt));
         attempt
     }
 
@@ -169,12 +169,12 @@ impl RequestRecord {
 
     /// Records the status that the client receives.
     pub(crate) fn responded(&self, status: u16) {
-        self.facts.lock().responded = Some((status, Instant::now()));
+        self.details.lock().responded = Some((status, Instant::now()));
     }
 
     /// Records that the gateway itself rejected or ended the request.
     pub(crate) fn rejected(&self, fault: Fault) {
-        self.facts.lock().rejection = Some(fault);
+        self.details.lock().rejection = Some(fault);
     }
 
     /// Records a rejection and returns the error response for the client.
@@ -185,14 +185,14 @@ impl RequestRecord {
 
     /// Adds the finished request to the dashboard statistics for its pool, tenant and workers.
     fn count_results(&self, summary: &Summary<'_>) {
-        let mut ended = Ended {
+        let mut ended = FinishedRequest {
             tenant: self.key.as_ref().map(|key| &*key.name),
             ..summary.for_client()
         };
 
         // Only completed requests are checked for repeated text, because a client's retry would look like a repeat.
-        if ended.fate == Fate::Completed
-            && let Some(fingerprints) = &summary.facts.fingerprints
+        if ended.outcome == RequestOutcome::Completed
+            && let Some(fingerprints) = &summary.details.fingerprints
             && let Some(decision) = ended.decision
         {
             let tenant_hash = xxh3_64(ended.tenant.unwrap_or_default().as_bytes());
@@ -203,11 +203,11 @@ impl RequestRecord {
         }
 
         let is_rejected = matches!(
-            ended.fate,
-            Fate::Broken(_) | Fate::Shed(_) | Fate::RateLimited
+            ended.outcome,
+            RequestOutcome::Broken(_) | RequestOutcome::Shed(_) | RequestOutcome::RateLimited
         );
         let mut results = self.telemetry.results.lock();
-        match &summary.facts.target {
+        match &summary.details.target {
             Target::Pool(model) => results.count(Some(model), &ended),
             Target::NoPools => results.count(None, &ended),
             // An inference request that was rejected before parsing still counts, although its model is unknown.
@@ -217,7 +217,7 @@ impl RequestRecord {
             Target::Unread | Target::UnknownModel | Target::NoWork => return,
         }
 
-        for attempt in &summary.facts.attempts {
+        for attempt in &summary.details.attempts {
             if let Some(ended) = summary.for_worker(attempt) {
                 results.count_attempt(&attempt.decision.chosen.worker, &ended);
             }
@@ -235,7 +235,7 @@ impl RequestRecord {
             id = self.id.as_str(),
             tenant = self.key.as_ref().map(|key| &*key.name),
             route = self.route,
-            model = summary.facts.model.as_deref(),
+            model = summary.details.model.as_deref(),
             worker = decision.map(|decision| display(&decision.chosen.worker)),
             prefill_worker = summary.prefill.map(|prefill| display(&prefill.decision.chosen.worker)),
             attempts = decision.map(|decision| decision.attempt),
@@ -256,8 +256,8 @@ impl RequestRecord {
 impl Drop for RequestRecord {
     /// Reports the finished request to every destination.
     fn drop(&mut self) {
-        let facts = std::mem::take(self.facts.get_mut());
-        let summary = Summary::new(&facts, self.arrived);
+        let details = std::mem::take(self.details.get_mut());
+        let summary = Summary::new(&details, self.arrived);
 
         let Telemetry {
             counters, models, ..

@@ -109,7 +109,7 @@ impl Spans {
         if let Some(tokens) = summary.tokens.cached {
             span.record("covey.reported_tokens", signed(tokens));
         }
-        if let Some((status, _)) = summary.facts.responded {
+        if let Some((status, _)) = summary.details.responded {
             span.record("http.response.status_code", i64::from(status));
         }
     }

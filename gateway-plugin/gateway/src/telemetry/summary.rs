@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use covey::{ModelName, Role};
 use covey_prompt::Fingerprints;
 use covey_router::Slo;
-use covey_status::own::{Ended, Fate};
+use covey_status::own::{FinishedRequest, RequestOutcome};
 use covey_status::trace::CLIENT_CLOSED;
 
 use super::attempt::{Attempt, Ending, Tokens};
@@ -18,7 +18,7 @@ use crate::http::fault::Fault;
 
 /// What is known about a request so far.
 #[derive(Default)]
-pub(super) struct Facts {
+pub(super) struct RequestDetails {
     /// The model's ID, if it is a known model. Arbitrary names from clients must not become metric labels.
     pub(super) model: Option<String>,
     pub(super) target: Target,
@@ -35,7 +35,7 @@ pub(super) struct Facts {
     pub(super) responded: Option<(u16, Instant)>,
 }
 
-impl Facts {
+impl RequestDetails {
     /// Returns the last attempt whose worker role satisfies `has_role`.
     fn last_attempt(&self, has_role: fn(Role) -> bool) -> Option<&Attempt> {
         self.attempts
@@ -76,7 +76,7 @@ pub(super) enum Target {
 
 /// A request that has ended.
 pub(crate) struct Summary<'a> {
-    pub(super) facts: &'a Facts,
+    pub(super) details: &'a RequestDetails,
     pub(crate) arrived: Instant,
     /// The last attempt on a worker that generates output.
     pub(super) generating: Option<&'a Attempt>,
@@ -96,15 +96,15 @@ pub(crate) struct Summary<'a> {
 
 impl<'a> Summary<'a> {
     /// Derives the request's final status, token counts and latencies from its attempts.
-    pub(super) fn new(facts: &'a Facts, arrived: Instant) -> Self {
-        let generating = facts.last_attempt(Role::generates);
-        let prefill = facts.last_attempt(|role| role == Role::Prefill);
+    pub(super) fn new(details: &'a RequestDetails, arrived: Instant) -> Self {
+        let generating = details.last_attempt(Role::generates);
+        let prefill = details.last_attempt(|role| role == Role::Prefill);
         let result = generating.and_then(|attempt| attempt.result.get());
         let ending = result.map(|result| result.ending);
-        let fault = facts.rejection.or(ending.and_then(Ending::fault));
+        let fault = details.rejection.or(ending.and_then(Ending::fault));
 
         // A stream can be aborted or fail after its 2xx status was sent. Report how it actually ended.
-        let status = match (facts.responded, ending) {
+        let status = match (details.responded, ending) {
             (None, _) | (Some((200..300, _)), Some(Ending::Aborted)) => CLIENT_CLOSED,
             (Some((200..300, _)), Some(Ending::Failed(fault))) => fault.status().as_u16(),
             (Some((status, _)), _) => status,
@@ -118,12 +118,12 @@ impl<'a> Summary<'a> {
                 .and_then(|_| prefill.result.get()?.tokens.cached);
         }
 
-        let first_token_at = generating.and_then(|attempt| facts.first_token_at(attempt));
+        let first_token_at = generating.and_then(|attempt| details.first_token_at(attempt));
         let tpot = first_token_at
             .and_then(|first| time_per_output_token(result?.last_token? - first, tokens.output?));
 
         Self {
-            facts,
+            details,
             arrived,
             generating,
             prefill,
@@ -138,7 +138,7 @@ impl<'a> Summary<'a> {
 
     /// Returns the time from arrival to the end of the response, ignoring any prefill attempt that outlives it.
     pub(super) fn duration(&self) -> Duration {
-        let Some((_, responded)) = self.facts.responded else {
+        let Some((_, responded)) = self.details.responded else {
             return self.arrived.elapsed();
         };
         let result = self.generating.and_then(|attempt| attempt.result.get());
@@ -146,63 +146,63 @@ impl<'a> Summary<'a> {
     }
 
     /// Returns the result as the client experienced it, for the model and tenant statistics.
-    pub(super) fn for_client(&self) -> Ended<'_> {
-        let fate = match (self.error.as_deref(), self.status) {
+    pub(super) fn for_client(&self) -> FinishedRequest<'_> {
+        let outcome = match (self.error.as_deref(), self.status) {
             // The gateway shed the request under overload.
-            (Some(error), 429) => Fate::Shed(error),
-            (Some(error), _) => Fate::Broken(error),
-            (None, CLIENT_CLOSED) => Fate::Disconnected,
-            (None, ..400) => Fate::Completed,
+            (Some(error), 429) => RequestOutcome::Shed(error),
+            (Some(error), _) => RequestOutcome::Broken(error),
+            (None, CLIENT_CLOSED) => RequestOutcome::Disconnected,
+            (None, ..400) => RequestOutcome::Completed,
             // The tenant exceeded a rate limit or quota.
-            (None, _) if self.fault == Some(Fault::KeyLimit) => Fate::RateLimited,
-            (None, 429) => Fate::Shed("status 429"),
-            (None, _) => Fate::Invalid,
+            (None, _) if self.fault == Some(Fault::KeyLimit) => RequestOutcome::RateLimited,
+            (None, 429) => RequestOutcome::Shed("status 429"),
+            (None, _) => RequestOutcome::Invalid,
         };
 
         let duration = self.duration();
-        Ended {
+        FinishedRequest {
             decision: self
                 .prefill
                 .or(self.generating)
                 .map(|attempt| &*attempt.decision),
-            slo: self.facts.slo,
-            fate,
-            waited: self
+            slo: self.details.slo,
+            outcome,
+            queue_time: self
                 .generating
                 .map_or(duration, |attempt| attempt.decision.waited),
             first_token: self.first_token,
             duration,
             prompt_tokens: self.tokens.prompt,
             cached_tokens: self.tokens.cached,
-            output_tokens: self.facts.output_per_sequence(self.tokens),
-            ..Ended::default()
+            output_tokens: self.details.output_per_sequence(self.tokens),
+            ..FinishedRequest::default()
         }
     }
 
     /// Returns one attempt's result for its worker's statistics, or `None` if the gateway did not see it finish.
-    pub(super) fn for_worker(&self, attempt: &'a Attempt) -> Option<Ended<'a>> {
+    pub(super) fn for_worker(&self, attempt: &'a Attempt) -> Option<FinishedRequest<'a>> {
         let result = attempt.result.get()?;
-        let fate = match result.ending {
-            Ending::Completed | Ending::Unread => Fate::Completed,
-            Ending::Aborted => Fate::Disconnected,
+        let outcome = match result.ending {
+            Ending::Completed | Ending::Unread => RequestOutcome::Completed,
+            Ending::Aborted => RequestOutcome::Disconnected,
             // A status below 500 blames the request, not the worker.
-            Ending::Refused if result.status < Some(500) => Fate::Invalid,
-            Ending::Refused | Ending::Failed(_) => Fate::Broken(""),
+            Ending::Refused if result.status < Some(500) => RequestOutcome::Invalid,
+            Ending::Refused | Ending::Failed(_) => RequestOutcome::Broken(""),
         };
 
-        Some(Ended {
+        Some(FinishedRequest {
             decision: Some(&attempt.decision),
-            slo: self.facts.slo,
-            fate,
+            slo: self.details.slo,
+            outcome,
             first_token: self
-                .facts
+                .details
                 .first_token_at(attempt)
                 .map(|first| first - attempt.started),
             duration: result.ended - attempt.started,
             prompt_tokens: result.tokens.prompt,
             cached_tokens: result.tokens.cached,
-            output_tokens: self.facts.output_per_sequence(result.tokens),
-            ..Ended::default()
+            output_tokens: self.details.output_per_sequence(result.tokens),
+            ..FinishedRequest::default()
         })
     }
 }

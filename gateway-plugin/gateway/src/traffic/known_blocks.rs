@@ -13,8 +13,8 @@ const GENERATION_BLOCKS_MAX: usize = 450_000;
 /// Recently written block hashes. When the young generation is full, it replaces the old one.
 #[derive(Debug, Default)]
 pub(crate) struct KnownBlocks {
-    young: HashSet<u64>,
-    old: HashSet<u64>,
+    young_generation: HashSet<u64>,
+    old_generation: HashSet<u64>,
 }
 
 impl KnownBlocks {
@@ -28,11 +28,11 @@ impl KnownBlocks {
 
         // Search from the end. A hash identifies its whole prefix, so the first known block ends the search.
         for block in chain.rev() {
-            if self.young.len() >= GENERATION_BLOCKS_MAX {
-                std::mem::swap(&mut self.young, &mut self.old);
-                self.young.clear();
+            if self.young_generation.len() >= GENERATION_BLOCKS_MAX {
+                std::mem::swap(&mut self.young_generation, &mut self.old_generation);
+                self.young_generation.clear();
             }
-            if !self.young.insert(block) || self.old.contains(&block) {
+            if !self.young_generation.insert(block) || self.old_generation.contains(&block) {
                 parent = Some(Hex64(block));
                 break;
             }
@@ -64,6 +64,8 @@ mod tests {
         assert_eq!(known.split(1..2).0, Some(Hex64(1)));
         known.split(10 + generation..10 + 2 * generation);
         assert_eq!(known.split(1..3), (Some(Hex64(1)), vec![Hex64(2)]));
-        assert!(known.young.len().max(known.old.len()) <= GENERATION_BLOCKS_MAX);
+        assert!(
+            known.young_generation.len().max(known.old_generation.len()) <= GENERATION_BLOCKS_MAX
+        );
     }
 }

@@ -45,7 +45,7 @@ use self::json::Document;
 pub use self::key::RequestKey;
 pub use self::kind::RequestKind;
 pub use self::length::PromptLength;
-pub use self::model_name::{may_name_several_models, model_in_form, model_name};
+pub use self::model_name::{may_have_multiple_models, model_in_form, model_name};
 pub use self::object::{Edit, Object};
 pub use self::prompt::Prompt;
 pub use self::prompt::PromptFormat;
@@ -105,7 +105,7 @@ pub struct Request {
     pub user: Option<u64>,
     /// A conservative token count for checking context limits when the prompt is not hashed. It treats the whole body
     /// as text.
-    unread_tokens: u64,
+    unhashed_tokens: u64,
     /// The input tokens that count against a quota if the hashed prompt is missing or shorter.
     input_estimate: u64,
     /// The output token limit per sequence, or 0 if the client set none.
@@ -141,7 +141,7 @@ impl Request {
             subset: None,
             sequences: 1,
             user: None,
-            unread_tokens: 0,
+            unhashed_tokens: 0,
             input_estimate: 0,
             output_tokens: 0,
             truncated_tokens: None,
@@ -163,7 +163,7 @@ impl Request {
             Some(api) => Self::read_generation(api, body, &Document::scan(body), format_of, now_us),
             None => {
                 let model = model_name(body);
-                let prompt = Prompt::unread(&format_of(model.as_deref()));
+                let prompt = Prompt::unhashed(&format_of(model.as_deref()));
                 Self::new(None, model, prompt)
             }
         };
@@ -189,7 +189,7 @@ impl Request {
             return self;
         }
 
-        self.unread_tokens = body.len() as u64 / BYTES_PER_TOKEN;
+        self.unhashed_tokens = body.len() as u64 / BYTES_PER_TOKEN;
 
         if model_name::is_form(body) {
             self.input_estimate = input_estimate::form_tokens(body.len());
@@ -226,7 +226,7 @@ impl Request {
 
         // A request that continues a stored response omits the start of the conversation, so it cannot be hashed.
         let prompt = if stored_response.is_some() || body.content(api).is_empty() {
-            Prompt::unread(&format)
+            Prompt::unhashed(&format)
         } else {
             Prompt::read(api, bytes, &body, prompts, &format, now_us)
         };
@@ -264,7 +264,7 @@ impl Request {
     #[doc(hidden)]
     pub fn context_tokens(&self, density: f64) -> u64 {
         let prompt_tokens = self.prompt.token_count().unwrap_or_else(|| {
-            let estimate = self.prompt.tokens().max(self.unread_tokens);
+            let estimate = self.prompt.tokens().max(self.unhashed_tokens);
             (estimate as f64 * density * ESTIMATE_MARGIN) as u64 + TEMPLATE_TOKENS
         });
 

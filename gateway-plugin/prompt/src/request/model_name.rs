@@ -26,7 +26,7 @@ pub fn model_name(body: &[u8]) -> Option<String> {
 /// Returns whether an engine's form parser might find a different `model` field than [`model_in_form`] does. The check
 /// is conservative, because parsers accept many spellings of a field name.
 #[must_use]
-pub fn may_name_several_models(form: &[u8]) -> bool {
+pub fn may_have_multiple_models(form: &[u8]) -> bool {
     let candidates = memmem::find_iter(form, b"model")
         .filter(|&start| may_be_field_name(form, start..start + b"model".len()))
         .count();

@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::json::{Document, Json, WORD_BYTES_MAX};
+use super::json::{Document, Json, KEYWORD_BYTES_MAX};
 
 /// The most members that an object may have. The engines' largest request type has about a hundred.
 const MEMBERS_MAX: usize = 1_024;
@@ -188,7 +188,7 @@ impl Edit {
 /// Returns the unescaped key, or `None` if it is not a string.
 fn member_name(key: Json<'_>) -> Option<Box<[u8]>> {
     key.text()?;
-    Some(key.word(&mut [0; WORD_BYTES_MAX]).into())
+    Some(key.keyword(&mut [0; KEYWORD_BYTES_MAX]).into())
 }
 
 /// Returns the offset of the first non-whitespace byte at or after `offset`.

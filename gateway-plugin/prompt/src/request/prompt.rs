@@ -114,7 +114,7 @@ impl Prompt {
     }
 
     /// Creates an empty prompt, for a request that cannot be looked up in the index.
-    pub(super) fn unread(format: &PromptFormat) -> Self {
+    pub(super) fn unhashed(format: &PromptFormat) -> Self {
         let key = RequestKey::from_bytes(&format.text_keyspace, &format.hash_key, b"", b"");
         Self {
             is_scorable: false,

@@ -284,7 +284,7 @@ impl Metrics {
     /// Fills in what a filtered scrape ([`EngineKind::short_metrics`]) omits, using an earlier `full` scrape. Returns
     /// `None` if a new full scrape is needed, because the engine restarted or the filter dropped a required series.
     #[must_use]
-    pub fn completed_by(self, full: &Self) -> Option<Self> {
+    pub fn fill_missing_from(self, full: &Self) -> Option<Self> {
         // The filter omits the adapter gauge, which gains a series for each combination of adapters. Only engine
         // versions that do not report deferred requests need that gauge.
         let reports_deferred = self

@@ -37,7 +37,7 @@ pub struct ModelList {
 }
 
 /// One entry of the response.
-struct ListedModel<'a> {
+struct ModelListEntry<'a> {
     value: &'a Value,
     name: ModelName,
     /// Path or repository of the weights.
@@ -58,7 +58,7 @@ impl ModelList {
         let mut seen = BTreeSet::new();
         let entries = list
             .iter()
-            .filter_map(ListedModel::parse)
+            .filter_map(ModelListEntry::parse)
             .filter(|entry| seen.insert(entry.name.clone()));
         let (mut adapters, mut bases): (Vec<_>, Vec<_>) =
             entries.partition(|entry| entry.parent.is_some());
@@ -89,7 +89,7 @@ impl ModelList {
         Some(Self {
             cards,
             context_tokens,
-            engine: bases.iter().find_map(ListedModel::engine),
+            engine: bases.iter().find_map(ModelListEntry::engine),
         })
     }
 
@@ -109,7 +109,7 @@ impl ModelList {
     }
 }
 
-impl<'a> ListedModel<'a> {
+impl<'a> ModelListEntry<'a> {
     /// Returns the JSON to pass on in the gateway's `/v1/models`, unless it is too large or not in OpenAI's format.
     fn forwarded_json(&self) -> Option<Arc<Value>> {
         let is_kept =
@@ -146,7 +146,7 @@ impl<'a> ListedModel<'a> {
 
 /// Creates the cards for base models. Entries with the same `root` become aliases of the first one, because
 /// `--served-model-name a b` lists two names for a single model and cache.
-fn base_cards(bases: &[ListedModel<'_>]) -> Vec<ModelCard> {
+fn base_cards(bases: &[ModelListEntry<'_>]) -> Vec<ModelCard> {
     let mut first_name_by_root = BTreeMap::new();
     let mut cards = Vec::new();
 

@@ -21,7 +21,7 @@ pub static OLLAMA: EngineKind = EngineKind {
         metrics: "Ollama has no metrics",
         cached_tokens: "Ollama does not report cached tokens, so predictions cannot be checked",
         caveat: Some(
-            "Ollama keeps one conversation for each parallel request, and by default has one: raise \
+            "Ollama caches one conversation per parallel slot, and has one slot by default: raise \
              OLLAMA_NUM_PARALLEL, and give the worker that number as `slots`",
         ),
     },

@@ -23,7 +23,7 @@ pub static SGLANG: EngineKind = EngineKind {
     idle_health: Some("/ready"),
     advice: Advice {
         metrics: "start SGLang with --enable-metrics",
-        cached_tokens: "nothing was cached, or SGLang runs without --enable-cache-report",
+        cached_tokens: "nothing was cached, or SGLang was started without --enable-cache-report",
         caveat: None,
     },
     ..EngineKind::DEFAULT

@@ -51,7 +51,7 @@ pub static VLLM: EngineKind = EngineKind {
     },
     advice: Advice {
         metrics: "start vLLM without --disable-log-stats",
-        cached_tokens: "nothing was cached, or vLLM runs without --enable-prompt-tokens-details",
+        cached_tokens: "nothing was cached, or vLLM was started without --enable-prompt-tokens-details",
         caveat: None,
     },
     ..EngineKind::DEFAULT

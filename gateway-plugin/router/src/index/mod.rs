@@ -4,6 +4,7 @@
 //! flight. Readers take a snapshot with [`Index::load`], without locking. The mesh thread applies changes through an
 //! [`IndexWriter`].
 
+mod local_ids;
 mod op;
 mod overlap;
 mod pending;
@@ -11,7 +12,6 @@ mod publish;
 mod reuse;
 mod reuse_ages;
 mod runs;
-mod seats;
 mod tables;
 #[cfg(test)]
 mod tests;

@@ -114,7 +114,7 @@ impl Op {
                 }
             }
             Change::HolderFreed { slot } => Self::HolderFreed { slot },
-            Change::Reach {
+            Change::CoveredPrefix {
                 slot,
                 run,
                 before,

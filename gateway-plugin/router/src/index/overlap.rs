@@ -2,13 +2,13 @@
 //!
 //! A worker's *depth* is the number of leading prompt blocks that it has. Workers with the same depth form a [`Step`],
 //! so the result grows with the number of distinct depths rather than with the fleet. A step stores its workers as a
-//! bitset of *seats*, which are compact worker numbers that [`Seats`] translates back.
+//! bitset of *local IDs*, which are compact worker numbers that [`LocalIds`] translates back.
 
 use std::sync::Arc;
 
 use smallvec::SmallVec;
 
-use super::seats::{Seat, Seats};
+use super::local_ids::{LocalId, LocalIds};
 use crate::bits::{Bits, elements, word_and_bit};
 use crate::fleet::WorkerNo;
 
@@ -21,10 +21,10 @@ pub struct Version {
     pub changes: u64,
 }
 
-/// The seats in a step.
+/// The local IDs in a step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum StepWorkers {
-    One(Seat),
+    One(LocalId),
     Many(Bits),
 }
 
@@ -35,8 +35,8 @@ pub struct Step {
     pub depth: u32,
     /// Each worker appears in only one step of a result.
     workers: StepWorkers,
-    /// Translates seats to worker numbers, or `None` if the two are identical.
-    seats: Option<Arc<Seats>>,
+    /// Translates local IDs to worker numbers, or `None` if the two are identical.
+    local_ids: Option<Arc<LocalIds>>,
 }
 
 impl Step {
@@ -44,7 +44,7 @@ impl Step {
         Self {
             depth,
             workers: StepWorkers::Many(workers),
-            seats: None,
+            local_ids: None,
         }
     }
 
@@ -54,8 +54,8 @@ impl Step {
         if bits.is_power_of_two() {
             return Self {
                 depth,
-                workers: StepWorkers::One(Seat(word as u32 * 64 + bits.trailing_zeros())),
-                seats: None,
+                workers: StepWorkers::One(LocalId(word as u32 * 64 + bits.trailing_zeros())),
+                local_ids: None,
             };
         }
 
@@ -64,11 +64,11 @@ impl Step {
         Self::new(depth, workers)
     }
 
-    /// Adds the seats in `bits`, the bitset word at index `word`.
+    /// Adds the local IDs in `bits`, the bitset word at index `word`.
     pub(super) fn insert_word(&mut self, word: usize, bits: u64) {
         match &mut self.workers {
-            StepWorkers::One(seat) => {
-                let mut bitset = Bits::from_iter([seat.0]);
+            StepWorkers::One(local_id) => {
+                let mut bitset = Bits::from_iter([local_id.0]);
                 bitset.insert_word(word, bits);
                 self.workers = StepWorkers::Many(bitset);
             }
@@ -79,7 +79,7 @@ impl Step {
     /// Removes `workers`. Returns `false` if none are left, in which case the caller must drop the step.
     pub(super) fn subtract(&mut self, workers: &Bits) -> bool {
         match &mut self.workers {
-            StepWorkers::One(seat) => !workers.contains(seat.0),
+            StepWorkers::One(local_id) => !workers.contains(local_id.0),
             StepWorkers::Many(bitset) => {
                 bitset.subtract(workers);
                 !bitset.is_empty()
@@ -87,33 +87,35 @@ impl Step {
         }
     }
 
-    /// Makes the step translate its seats to worker numbers. The step must not be modified afterwards.
-    pub(super) fn resolve(&mut self, seats: &Arc<Seats>) {
+    /// Makes the step translate its local IDs to worker numbers. The step must not be modified afterwards.
+    pub(super) fn resolve(&mut self, local_ids: &Arc<LocalIds>) {
         match &mut self.workers {
-            StepWorkers::One(seat) => *seat = Seat(seats.worker(*seat).0),
-            StepWorkers::Many(_) => self.seats = Some(Arc::clone(seats)),
+            StepWorkers::One(local_id) => *local_id = LocalId(local_ids.worker(*local_id).0),
+            StepWorkers::Many(_) => self.local_ids = Some(Arc::clone(local_ids)),
         }
     }
 
-    /// Returns the seats as pairs of a word index and a bitset word.
+    /// Returns the local IDs as pairs of a word index and a bitset word.
     #[inline]
     pub(super) fn words(&self) -> impl Iterator<Item = (usize, u64)> + '_ {
-        let (seat, bitset) = match &self.workers {
-            StepWorkers::One(seat) => (Some(word_and_bit(seat.0)), &[][..]),
+        let (local_id, bitset) = match &self.workers {
+            StepWorkers::One(local_id) => (Some(word_and_bit(local_id.0)), &[][..]),
             StepWorkers::Many(bitset) => (None, bitset.words()),
         };
-        seat.into_iter().chain(bitset.iter().copied().enumerate())
+        local_id
+            .into_iter()
+            .chain(bitset.iter().copied().enumerate())
     }
 
     /// Returns whether the step contains the worker.
     #[must_use]
     pub fn contains(&self, worker: WorkerNo) -> bool {
-        match (&self.workers, &self.seats) {
-            (StepWorkers::One(seat), _) => seat.0 == worker.0,
+        match (&self.workers, &self.local_ids) {
+            (StepWorkers::One(local_id), _) => local_id.0 == worker.0,
             (StepWorkers::Many(bitset), None) => bitset.contains(worker.0),
-            (StepWorkers::Many(bitset), Some(seats)) => seats
+            (StepWorkers::Many(bitset), Some(local_ids)) => local_ids
                 .get(worker)
-                .is_some_and(|seat| bitset.contains(seat.0)),
+                .is_some_and(|local_id| bitset.contains(local_id.0)),
         }
     }
 
@@ -136,21 +138,23 @@ impl Step {
     pub fn iter(&self) -> impl Iterator<Item = WorkerNo> + '_ {
         self.words()
             .flat_map(|(word, bits)| elements(word, bits))
-            .map(|seat| self.worker_in(seat))
+            .map(|local_id| self.worker_for(local_id))
     }
 
-    /// Returns the `nth` worker of [`Self::iter`], skipping 64 seats at a time.
-    pub(crate) fn nth(&self, nth: u32) -> Option<WorkerNo> {
-        let seat = match &self.workers {
-            StepWorkers::One(seat) => (nth == 0).then_some(seat.0),
-            StepWorkers::Many(bitset) => bitset.nth(nth),
+    /// Returns the `n`th worker of [`Self::iter`], skipping 64 local IDs at a time.
+    pub(crate) fn nth(&self, n: u32) -> Option<WorkerNo> {
+        let local_id = match &self.workers {
+            StepWorkers::One(local_id) => (n == 0).then_some(local_id.0),
+            StepWorkers::Many(bitset) => bitset.nth(n),
         };
-        seat.map(|seat| self.worker_in(seat))
+        local_id.map(|local_id| self.worker_for(local_id))
     }
 
-    fn worker_in(&self, seat: u32) -> WorkerNo {
-        let seats = self.seats.as_deref();
-        seats.map_or(WorkerNo(seat), |seats| seats.worker(Seat(seat)))
+    fn worker_for(&self, local_id: u32) -> WorkerNo {
+        let local_ids = self.local_ids.as_deref();
+        local_ids.map_or(WorkerNo(local_id), |local_ids| {
+            local_ids.worker(LocalId(local_id))
+        })
     }
 }
 
@@ -197,7 +201,7 @@ impl Overlap {
         let index = self.steps.partition_point(|step| step.depth > depth);
 
         match self.steps.get_mut(index) {
-            Some(step) if step.depth == depth && step.seats.is_none() => {
+            Some(step) if step.depth == depth && step.local_ids.is_none() => {
                 step.insert_word(word, bit)
             }
             Some(_) | None if depth > 0 => {
@@ -222,7 +226,7 @@ impl Overlap {
     /// Appends each worker and its depth to `pairs`, deepest first.
     pub fn list(&self, pairs: &mut Vec<(WorkerNo, u32)>) {
         for step in &self.steps {
-            if step.seats.is_some() {
+            if step.local_ids.is_some() {
                 pairs.extend(step.iter().map(|worker| (worker, step.depth)));
                 continue;
             }

@@ -57,7 +57,7 @@ impl Pending {
         let workers = self.workers.entry(hash).or_default();
         match workers
             .iter_mut()
-            .find(|(listed_worker, _)| *listed_worker == worker)
+            .find(|(entry_worker, _)| *entry_worker == worker)
         {
             Some((_, gateways)) => *gateways += 1,
             None => workers.push((worker, 1)),
@@ -70,8 +70,8 @@ impl Pending {
             .workers
             .get_mut(&hash)
             .expect("a hash should be added before it is removed");
-        workers.retain(|(listed_worker, gateways)| {
-            if *listed_worker == worker {
+        workers.retain(|(entry_worker, gateways)| {
+            if *entry_worker == worker {
                 *gateways -= 1;
             }
             *gateways > 0

@@ -14,20 +14,20 @@ use covey_crdt::table::mix;
 use hashbrown::HashTable;
 use smallvec::SmallVec;
 
+use super::local_ids::LocalId;
 use super::reuse::Path;
-use super::seats::Seat;
 
 /// Identifies a *space*: one combination of keyspace, cache lane, and source (routed prompts or KV events).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct SpaceNo(pub(super) u32);
+pub(super) struct SpaceId(pub(super) u32);
 
 /// Up to 64 workers that have exactly the first `blocks` blocks of a run.
 ///
-/// `bits` is one word of a bitset of [`Seat`]s, which are compact worker numbers. Empty words are not stored, so a
+/// `bits` is one word of a bitset of [`LocalId`]s, which are compact worker numbers. Empty words are not stored, so a
 /// run's size does not depend on the fleet size.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Reach {
-    pub(super) space: SpaceNo,
+pub(super) struct PrefixGroup {
+    pub(super) space: SpaceId,
     pub(super) blocks: u16,
     /// The word's index in the bitset.
     pub(super) word: u16,
@@ -43,7 +43,7 @@ pub(super) struct Run {
     /// A copy of the last hash, so that a lookup that matches the whole run does not touch the memory behind `hashes`.
     last: BlockHash,
     /// Sorted by space, blocks and word.
-    pub(super) reaches: SmallVec<[Reach; 2]>,
+    pub(super) prefix_groups: SmallVec<[PrefixGroup; 2]>,
 }
 
 impl Run {
@@ -69,26 +69,33 @@ impl Run {
         low
     }
 
-    /// Records that the worker in `seat` now has the first `after` blocks of this run, instead of the first `before`.
-    pub(super) fn set_reach(&mut self, space: SpaceNo, seat: Seat, before: u32, after: u32) {
-        let word = u16::try_from(seat.0 / 64)
+    /// Records that the worker with `local_id` now has the first `new_len` blocks of this run, instead of the first
+    /// `old_len`.
+    pub(super) fn set_prefix_len(
+        &mut self,
+        space: SpaceId,
+        local_id: LocalId,
+        old_len: u32,
+        new_len: u32,
+    ) {
+        let word = u16::try_from(local_id.0 / 64)
             .expect("the worker limit should keep the word index within a u16");
-        let bit = 1 << (seat.0 % 64);
+        let bit = 1 << (local_id.0 % 64);
 
-        if let Ok(index) = self.find_reach(space, before as u16, word) {
-            self.reaches[index].bits &= !bit;
-            if self.reaches[index].bits == 0 {
-                self.reaches.remove(index);
+        if let Ok(index) = self.find_prefix_group(space, old_len as u16, word) {
+            self.prefix_groups[index].bits &= !bit;
+            if self.prefix_groups[index].bits == 0 {
+                self.prefix_groups.remove(index);
             }
         }
 
-        if after > 0 {
-            let blocks = after as u16;
-            match self.find_reach(space, blocks, word) {
-                Ok(index) => self.reaches[index].bits |= bit,
-                Err(index) => self.reaches.insert(
+        if new_len > 0 {
+            let blocks = new_len as u16;
+            match self.find_prefix_group(space, blocks, word) {
+                Ok(index) => self.prefix_groups[index].bits |= bit,
+                Err(index) => self.prefix_groups.insert(
                     index,
-                    Reach {
+                    PrefixGroup {
                         space,
                         blocks,
                         word,
@@ -99,12 +106,12 @@ impl Run {
         }
     }
 
-    /// Returns the index of the matching entry in `reaches`, or the index at which to insert it.
+    /// Returns the index of the matching entry in `prefix_groups`, or the index at which to insert it.
     #[inline]
-    fn find_reach(&self, space: SpaceNo, blocks: u16, word: u16) -> Result<usize, usize> {
-        self.reaches
-            .binary_search_by_key(&(space, blocks, word), |reach| {
-                (reach.space, reach.blocks, reach.word)
+    fn find_prefix_group(&self, space: SpaceId, blocks: u16, word: u16) -> Result<usize, usize> {
+        self.prefix_groups
+            .binary_search_by_key(&(space, blocks, word), |group| {
+                (group.space, group.blocks, group.word)
             })
     }
 }
@@ -182,7 +189,7 @@ impl Runs {
             self.runs[index] = Some(Run {
                 hashes,
                 last,
-                reaches: SmallVec::new(),
+                prefix_groups: SmallVec::new(),
             });
         }
     }

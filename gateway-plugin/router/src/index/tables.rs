@@ -2,8 +2,8 @@
 //!
 //! - *Coverage* is the knowledge of which blocks a worker has. It is *placed* if inferred from routed prompts, and
 //!   *stored* if reported by KV events.
-//! - A *keyspace* is a set of comparable block hashes, for one model and block size. Each of its workers has a *seat*,
-//!   a compact number for use in bitsets.
+//! - A *keyspace* is a set of comparable block hashes, for one model and block size. Each of its workers has a *local
+//!   ID*, a compact number for use in bitsets.
 //! - A *lane* is one independently evicted cache of a worker.
 //! - A *space* is one kind of coverage in one keyspace and lane, and a *holder* is one worker in a space.
 //! - A *run* is an unbranched stretch of the prefix tree.
@@ -29,7 +29,7 @@ use super::overlap::{Overlap, Version};
 use super::pending::Pending;
 use super::reuse::{Lanes, ReuseLookup, ReuseSettings};
 use super::reuse_ages::ReuseAges;
-use super::runs::{Run, Runs, SpaceNo};
+use super::runs::{Run, Runs, SpaceId};
 use super::walk::{keep_deepest, walk};
 use crate::bits::Bits;
 use crate::fleet::{Worker, WorkerNo};
@@ -68,16 +68,16 @@ impl Tables {
         self.version
     }
 
-    /// Returns the workers that have a prefix of `chain`. `only` restricts the lookup to one kind of coverage. Without
-    /// it, each worker gets the longer of its two prefixes.
+    /// Returns the workers that have a prefix of `chain`. `coverage_filter` restricts the lookup to one kind of
+    /// coverage. Without it, each worker gets the longer of its two prefixes.
     pub(super) fn lookup(
         &self,
-        only: Option<Coverage>,
+        coverage_filter: Option<Coverage>,
         keyspace: &Arc<Keyspace>,
         chain: &[BlockHash],
     ) -> Overlap {
         match self.runs.find(chain, 0) {
-            Some(first) => self.follow(first, only, keyspace, chain),
+            Some(first) => self.lookup_from_run(first, coverage_filter, keyspace, chain),
             None => Overlap {
                 version: self.version,
                 ..Overlap::default()
@@ -109,10 +109,10 @@ impl Tables {
     ///
     /// This is never inlined, so that a lookup without any match does not pay for the large stack frame.
     #[inline(never)]
-    fn follow(
+    fn lookup_from_run(
         &self,
         first: &Run,
-        only: Option<Coverage>,
+        coverage_filter: Option<Coverage>,
         keyspace: &Arc<Keyspace>,
         chain: &[BlockHash],
     ) -> Overlap {
@@ -128,13 +128,15 @@ impl Tables {
 
         let mut matched = None;
         // Only spaces that have the first block can match, so unrelated keyspaces cost nothing.
-        for reaches in first
-            .reaches
-            .chunk_by(|reach, next| reach.space == next.space)
+        for prefix_groups in first
+            .prefix_groups
+            .chunk_by(|group, next| group.space == next.space)
         {
-            let space_no = reaches[0].space;
-            let Some(space) = self.spaces[space_no.0 as usize].as_ref().filter(|space| {
-                space.is_searched() && only.is_none_or(|only| only == space.coverage)
+            let space_id = prefix_groups[0].space;
+            let Some(space) = self.spaces[space_id.0 as usize].as_ref().filter(|space| {
+                space.is_searched()
+                    && coverage_filter
+                        .is_none_or(|coverage_filter| coverage_filter == space.coverage)
             }) else {
                 continue;
             };
@@ -145,7 +147,7 @@ impl Tables {
 
             // A walk yields the shortest prefix first, but the result lists the longest first.
             let is_first = steps.is_empty();
-            walk(&self.runs, first, space_no, &space.seats, chain, steps);
+            walk(&self.runs, first, space_id, &space.local_ids, chain, steps);
             if is_first {
                 steps.reverse();
             } else {
@@ -154,8 +156,11 @@ impl Tables {
             matched = Some(members);
         }
 
-        // Leave out removed workers, and translate seats into worker numbers.
-        if let Some(Members { seats, hidden, .. }) = matched {
+        // Leave out removed workers, and translate local IDs into worker numbers.
+        if let Some(Members {
+            local_ids, hidden, ..
+        }) = matched
+        {
             if !hidden.is_empty() {
                 steps.retain_mut(|step| {
                     let count_before = step.len();
@@ -164,8 +169,8 @@ impl Tables {
                     has_workers
                 });
             }
-            if seats.needs_translation() {
-                steps.iter_mut().for_each(|step| step.resolve(seats));
+            if local_ids.needs_translation() {
+                steps.iter_mut().for_each(|step| step.resolve(local_ids));
             }
         }
         overlap
@@ -271,7 +276,7 @@ impl Tables {
                 let holder = self.holder_in(slot);
                 self.runs
                     .get_mut(run)
-                    .set_reach(holder.space, holder.seat, before, after);
+                    .set_prefix_len(holder.space, holder.local_id, before, after);
             }
             Op::Ages { slot, profile } => self.set_ages(self.holder_in(slot), Some(profile)),
             Op::Span {
@@ -355,7 +360,7 @@ impl Tables {
         holder.expect("coverage should refer to a live holder")
     }
 
-    /// Adds a holder in `slot`, and creates its keyspace entry, seat and space if they do not exist yet.
+    /// Adds a holder in `slot`, and creates its keyspace entry, local ID and space if they do not exist yet.
     fn add_holder(
         &mut self,
         slot: usize,
@@ -371,14 +376,14 @@ impl Tables {
             |members| members.keyspace == *keyspace,
             || Members {
                 keyspace: Arc::clone(keyspace),
-                seats: Arc::default(),
+                local_ids: Arc::default(),
                 hidden: Bits::default(),
                 reuse_ages: ReuseAges::NONE,
             },
         );
-        let seat = Arc::make_mut(&mut members.seats).assign(worker.no());
+        let local_id = Arc::make_mut(&mut members.local_ids).assign(worker.no());
         if is_hidden {
-            members.hidden.insert(seat.0);
+            members.hidden.insert(local_id.0);
         }
 
         let (space_index, space) = find_or_insert(
@@ -388,12 +393,12 @@ impl Tables {
                 members: members_index,
                 lane,
                 coverage,
-                seats: Bits::default(),
+                local_ids: Bits::default(),
             },
         );
-        space.seats.insert(seat.0);
+        space.local_ids.insert(local_id.0);
         let space =
-            SpaceNo(u32::try_from(space_index).expect("the number of spaces should fit in a u32"));
+            SpaceId(u32::try_from(space_index).expect("the number of spaces should fit in a u32"));
 
         self.worker_entry_mut(worker).holders += 1;
         if slot >= self.holders.len() {
@@ -402,7 +407,7 @@ impl Tables {
         let previous = self.holders[slot].replace(Holder {
             worker: worker.no(),
             lane,
-            seat,
+            local_id,
             space,
         });
         assert!(
@@ -411,7 +416,7 @@ impl Tables {
         );
     }
 
-    /// Removes the holder in `slot`, along with any space, seat or worker entry that only this holder used.
+    /// Removes the holder in `slot`, along with any space, local ID or worker entry that only this holder used.
     fn remove_holder(&mut self, slot: usize) {
         let holder = self
             .holders
@@ -422,11 +427,11 @@ impl Tables {
         let space = &mut self.spaces[holder.space.0 as usize];
         let entry = space.as_mut().expect("a space should outlive its holders");
         let members_index = entry.members;
-        entry.seats.remove(holder.seat.0);
-        if entry.seats.is_empty() {
+        entry.local_ids.remove(holder.local_id.0);
+        if entry.local_ids.is_empty() {
             *space = None;
         }
-        self.free_unused_seat(members_index, holder);
+        self.free_unused_local_id(members_index, holder);
 
         let entry = self.workers[holder.worker.0 as usize]
             .as_mut()
@@ -473,11 +478,12 @@ impl Tables {
         self.forget_unused(worker.no());
     }
 
-    /// Frees the seat of a former holder, unless its worker has other coverage in the keyspace.
-    fn free_unused_seat(&mut self, members_index: usize, holder: Holder) {
+    /// Frees the local ID of a former holder, unless its worker has other coverage in the keyspace.
+    fn free_unused_local_id(&mut self, members_index: usize, holder: Holder) {
         let mut spaces = self.spaces.iter().flatten();
-        if spaces.any(|space| space.members == members_index && space.seats.contains(holder.seat.0))
-        {
+        if spaces.any(|space| {
+            space.members == members_index && space.local_ids.contains(holder.local_id.0)
+        }) {
             return;
         }
 
@@ -485,9 +491,9 @@ impl Tables {
         let members = slot
             .as_mut()
             .expect("a keyspace should outlive its holders");
-        Arc::make_mut(&mut members.seats).free(holder.worker);
-        members.hidden.remove(holder.seat.0);
-        if members.seats.is_empty() {
+        Arc::make_mut(&mut members.local_ids).free(holder.worker);
+        members.hidden.remove(holder.local_id.0);
+        if members.local_ids.is_empty() {
             *slot = None;
         }
     }
@@ -495,9 +501,9 @@ impl Tables {
     /// Hides a worker from lookups in all keyspaces, or makes it visible again.
     fn set_hidden(&mut self, worker: WorkerNo, is_hidden: bool) {
         for members in self.members.iter_mut().flatten() {
-            match members.seats.get(worker) {
-                Some(seat) if is_hidden => members.hidden.insert(seat.0),
-                Some(seat) => members.hidden.remove(seat.0),
+            match members.local_ids.get(worker) {
+                Some(local_id) if is_hidden => members.hidden.insert(local_id.0),
+                Some(local_id) => members.hidden.remove(local_id.0),
                 None => {}
             }
         }

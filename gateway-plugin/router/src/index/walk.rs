@@ -1,24 +1,24 @@
 //! Walks the prefix tree to find the longest cached prefix of a prompt at every worker.
 //!
-//! The tree consists of *runs*, which are unbranched sequences of blocks. A run's *reaches* say how many of its blocks
-//! each worker has. The walk starts with all workers as candidates, and drops each one at its first missing block.
-//! Workers that drop out at the same depth form a [`Step`]. Candidates are kept in a bitset, so they are processed 64
-//! at a time.
+//! The tree consists of *runs*, which are unbranched sequences of blocks. A run's *prefix groups* say how many of its
+//! blocks each worker has. The walk starts with all workers as candidates, and drops each one at its first missing
+//! block. Workers that drop out at the same depth form a [`Step`]. Candidates are kept in a bitset, so they are
+//! processed 64 at a time.
 
 use covey_crdt::hash::BlockHash;
 
 use super::overlap::{Step, Steps};
-use super::runs::{Run, Runs, SpaceNo};
+use super::runs::{Run, Runs, SpaceId};
 use crate::bits::Bits;
 
 /// Appends to `steps` how many leading blocks of `chain` each of `workers` has, shortest prefix first. Workers without
 /// any block are omitted.
 ///
-/// `first` is the run that matches the start of `chain`. Only reaches that belong to `space` are considered.
+/// `first` is the run that matches the start of `chain`. Only prefix groups that belong to `space` are considered.
 pub(super) fn walk(
     runs: &Runs,
     first: &Run,
-    space: SpaceNo,
+    space: SpaceId,
     workers: &Bits,
     chain: &[BlockHash],
     steps: &mut Steps,
@@ -36,10 +36,14 @@ pub(super) fn walk(
         // A candidate with blocks in this run either has all matching blocks and survives, or drops out partway.
         let candidate_words = candidates.words_mut();
         let survivor_words = survivors.words_mut();
-        for reach in run.reaches.iter().filter(|reach| reach.space == space) {
-            let word = usize::from(reach.word);
-            let blocks = u32::from(reach.blocks);
-            let bits = candidate_words[word] & reach.bits;
+        for group in run
+            .prefix_groups
+            .iter()
+            .filter(|group| group.space == space)
+        {
+            let word = usize::from(group.word);
+            let blocks = u32::from(group.blocks);
+            let bits = candidate_words[word] & group.bits;
             candidate_words[word] &= !bits;
 
             if blocks >= matched_blocks {

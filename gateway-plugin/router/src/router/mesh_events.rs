@@ -149,11 +149,13 @@ impl MeshEventCounters {
             MeshEvent::VectorCut { replica_ids } => {
                 self.add(Kind::VectorCut, u64::from(*replica_ids))
             }
-            MeshEvent::Dropped { why } => self.add_with_reason(Kind::Dropped, *why as usize, 1),
-            MeshEvent::RepairStarted { why, .. } => {
+            MeshEvent::Dropped { reason: why } => {
+                self.add_with_reason(Kind::Dropped, *why as usize, 1)
+            }
+            MeshEvent::RepairStarted { reason: why, .. } => {
                 self.add_with_reason(Kind::RepairStarted, *why as usize, 1)
             }
-            MeshEvent::RepairAborted { why, .. } => {
+            MeshEvent::RepairAborted { reason: why, .. } => {
                 self.add_with_reason(Kind::RepairAborted, *why as usize, 1)
             }
             MeshEvent::Clock { state, .. } => self.add_with_reason(Kind::Clock, *state as usize, 1),
@@ -265,11 +267,11 @@ mod tests {
             MeshEvent::OtherCluster {
                 peer,
                 name: name.clone(),
-                theirs: "x".into(),
+                peer_cluster: "x".into(),
             },
             MeshEvent::RefusedBy {
                 peer,
-                theirs: "x".into(),
+                peer_cluster: "x".into(),
             },
             MeshEvent::SameName {
                 peer,
@@ -278,10 +280,13 @@ mod tests {
             MeshEvent::OtherBlockSize {
                 peer,
                 name,
-                theirs: 64,
+                peer_block_bytes: 64,
             },
             MeshEvent::Malformed { peer, offset: 0 },
-            MeshEvent::NewerVersion { peer, got: 2 },
+            MeshEvent::NewerVersion {
+                peer,
+                peer_version: 2,
+            },
             MeshEvent::Pulled { logs: 2 },
             MeshEvent::ContentRequested,
             MeshEvent::HeldOpsDropped { ops: 1 },
@@ -316,13 +321,11 @@ mod tests {
             },
             MeshEvent::FeedFetched { worker, bytes: 9 },
         ];
-        all.extend(aborts.map(|why| MeshEvent::RepairAborted { donor, why }));
-        all.extend(repairs.map(|why| MeshEvent::RepairStarted { donor, why }));
-        all.extend(drops.map(|why| MeshEvent::Dropped { why }));
-        all.extend(
-            [ClockState::Good, ClockState::Ahead, ClockState::Behind]
-                .map(|state| MeshEvent::Clock { state, ahead_ms: 0 }),
-        );
+        all.extend(aborts.map(|reason| MeshEvent::RepairAborted { donor, reason }));
+        all.extend(repairs.map(|reason| MeshEvent::RepairStarted { donor, reason }));
+        all.extend(drops.map(|reason| MeshEvent::Dropped { reason }));
+        let clock_states = [ClockState::Good, ClockState::Ahead, ClockState::Behind];
+        all.extend(clock_states.map(|state| MeshEvent::Clock { state, ahead_ms: 0 }));
         all.extend(Class::ALL.map(|class| MeshEvent::Sent { class, bytes: 10 }));
         all
     }

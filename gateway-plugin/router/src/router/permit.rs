@@ -84,7 +84,7 @@ impl RateLimits {
         router
             .accounts
             .inspect(tenant.id, router.clock.now_us(), |account| {
-                let rates = self.rates().in_effect(account);
+                let rates = self.rates().effective_for(account);
                 let level = account.level();
                 [
                     rates
@@ -137,7 +137,7 @@ impl RateLimits {
     }
 
     fn check_arrival(&self, router: &Router, account: &Account) -> Result<(), LimitReached> {
-        let rate = self.rates().in_effect(account).requests;
+        let rate = self.rates().effective_for(account).requests;
         check_bucket(rate, "requests per minute", account.level().requests + 1.0)?;
 
         let Some(limit) = self.requests_max else {
@@ -224,7 +224,7 @@ impl Permit {
             .router
             .accounts
             .try_add(self.tenant, charge, now, |account| {
-                let rate = charge.rates.in_effect(account).tokens;
+                let rate = charge.rates.effective_for(account).tokens;
                 check_bucket(
                     rate,
                     "tokens per minute",
@@ -289,7 +289,7 @@ impl Permit {
         self.router
             .accounts
             .inspect(self.tenant, now_us, |account| {
-                self.limits.rates().in_effect(account).tokens
+                self.limits.rates().effective_for(account).tokens
             })
     }
 

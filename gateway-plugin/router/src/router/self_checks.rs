@@ -76,7 +76,7 @@ impl SelfCheck {
         let tokens = key.length().units() + 1;
         let stored = reading
             .reuse(key.keyspace(), key.chain(), tokens, settings)
-            .at(self.worker.no());
+            .for_worker(self.worker.no());
         // Windows and checkpoints are not checked: the engine keeps only some of them.
         if stored.is_whole || stored.unknown.is_some() {
             // A hybrid engine stores nothing of a prompt that is shorter than its largest block.

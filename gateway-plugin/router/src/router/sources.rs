@@ -195,7 +195,9 @@ impl<'a> Sources<'a> {
     /// Combines the sources for one worker.
     pub(super) fn at(&self, worker: WorkerNo, trust: Trust) -> Prediction {
         let [placed, pending] = [self.placed, self.pending].map(|source| source.tokens_at(worker));
-        let reuse = self.reuse.map_or_else(Reuse::default, |it| it.at(worker));
+        let reuse = self
+            .reuse
+            .map_or_else(Reuse::default, |it| it.for_worker(worker));
         let stored = reuse.tokens;
         let events_overrule = trust.events_overrule && reuse.unknown.is_none();
         let is_text = self.length().is_text();

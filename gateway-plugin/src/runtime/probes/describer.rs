@@ -28,12 +28,12 @@ const BACKOFF_STEPS_MAX: u32 = 10;
 /// Reads what an engine serves.
 pub(super) struct Describer<'a> {
     engine: &'a Engine,
-    known: Mutex<Known>,
+    known: Mutex<EngineInfo>,
 }
 
 /// What this gateway has learned directly from the engine.
 #[derive(Default)]
-struct Known {
+struct EngineInfo {
     /// `None` until the engine has responded.
     models: Option<ModelList>,
     /// When the most recent completed request for the model list was started.
@@ -46,7 +46,7 @@ struct Known {
     has_capacity: bool,
 }
 
-impl Known {
+impl EngineInfo {
     /// Identifies the engine software. The server info is a fallback, because a proxy in front of the engine may
     /// rewrite the model list's `owned_by` field.
     fn engine_kind(&self) -> Option<&'static EngineKind> {
@@ -119,7 +119,7 @@ impl<'a> Describer<'a> {
 
     /// Counts a transient failure. If there is still no model list after several of them, assumes an empty one so that
     /// the engine can be used.
-    fn count_failure(&self, known: &mut Known) {
+    fn count_failure(&self, known: &mut EngineInfo) {
         // Failures of the whole engine are left to the health check.
         if !matches!(
             *self.engine.last_check.lock(),
@@ -143,7 +143,7 @@ impl<'a> Describer<'a> {
         loop {
             if !engine.is_owned() {
                 // Forget our own results, so that they cannot override what the owners share.
-                *self.known.lock() = Known::default();
+                *self.known.lock() = EngineInfo::default();
                 engine.server_info_wanted.notified().await;
                 continue;
             }
@@ -273,7 +273,7 @@ impl<'a> Describer<'a> {
     }
 
     /// Builds each rank's description and passes it to the router. Does nothing until the models are known.
-    fn record(&self, known: &Known) {
+    fn record(&self, known: &EngineInfo) {
         let Some(models) = &known.models else { return };
         let info = known.server_info.as_ref();
         for worker in self.engine.ranks() {

@@ -47,7 +47,7 @@ pub(super) enum FetchError {
     #[error("status {0}")]
     Refused(StatusCode),
     /// The body exceeds the size limit. Retrying will not help.
-    #[error("the response has more than {BODY_BYTES_MAX} bytes")]
+    #[error("the response exceeds {BODY_BYTES_MAX} bytes")]
     TooLarge,
     /// The body has an unexpected format. Retrying will not help.
     #[error("unexpected content")]

@@ -24,7 +24,7 @@ const FIRST_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 pub(super) async fn watch(engine: &Engine, describer: &Describer<'_>, reporter: &Reporter<'_>) {
     let router = engine.router();
     // How many consecutive results were held back because the model list could not be read.
-    let mut withheld_checks = 0;
+    let mut deferred_checks = 0;
     let mut recorded_us = 0;
     let mut was_probe_owner = false;
     let mut lacks_idle_route = false;
@@ -42,7 +42,7 @@ pub(super) async fn watch(engine: &Engine, describer: &Describer<'_>, reporter: 
         };
         *engine.last_check.lock() = Some(check);
 
-        let can_come_up = match check {
+        let may_become_healthy = match check {
             Check::Passed => !engine.is_up(),
             Check::Failed => false,
             // A slow engine also counts as up if it made progress since the last recorded check.
@@ -53,11 +53,11 @@ pub(super) async fn watch(engine: &Engine, describer: &Describer<'_>, reporter: 
                         .any(|worker| worker.health().last_seen_us() > recorded_us)
             }
         };
-        let is_prepared = !can_come_up || prepare(engine, describer, reporter).await;
-        withheld_checks = if is_prepared { 0 } else { withheld_checks + 1 };
+        let is_prepared = !may_become_healthy || prepare(engine, describer, reporter).await;
+        deferred_checks = if is_prepared { 0 } else { deferred_checks + 1 };
 
         // If the model list keeps failing, give up and use the engine with its last known models.
-        if is_prepared || withheld_checks >= FAILURES_MAX {
+        if is_prepared || deferred_checks >= FAILURES_MAX {
             recorded_us = router.clock().now_us();
             for worker in engine.ranks() {
                 router.probes().record_check(worker, check);

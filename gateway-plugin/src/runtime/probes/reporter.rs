@@ -80,7 +80,7 @@ impl<'a> Reporter<'a> {
             && let Some(previous) = &previous
         {
             let short = self.fetch_page(path).await;
-            match short.map(|short| short.completed_by(previous)) {
+            match short.map(|short| short.fill_missing_from(previous)) {
                 Ok(Some(metrics)) => return Ok(metrics),
                 Err(FetchError::NoResponse) => return Err(FetchError::NoResponse),
                 Ok(None) | Err(_) => {}
@@ -94,7 +94,7 @@ impl<'a> Reporter<'a> {
         // engine or a proxy does not support it, so stop trying.
         if short_path.is_some()
             && let Some(previous) = &previous
-            && full.clone().completed_by(previous).is_some()
+            && full.clone().fill_missing_from(previous).is_some()
         {
             history.lacks_short_page = Some(full.boot_id.clone());
         }
@@ -267,7 +267,7 @@ impl<'a> Reporter<'a> {
         }
 
         // Publishing a boot ID would bring back a worker that an operator removed.
-        if started_at.is_removed() && !self.engine.context.registry.may_return(worker.id()) {
+        if started_at.is_removed() && !self.engine.context.registry.may_restore(worker.id()) {
             return;
         }
         let Ok(boot_id) = BootId::new(&report.boot_id) else {

@@ -35,7 +35,7 @@ const SYNC_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 /// The error message for a worker outside the allowed networks.
 pub const NOT_ALLOWED: &str = "the worker's addresses must be IP addresses within engines.allowed_networks; \
-    add its network there on each gateway, or put the worker into the configuration";
+    add its network there on each gateway, or add the worker to the configuration";
 
 /// Combines the caller's configuration with the added workers, and passes the result to the router.
 pub(super) struct Registry {
@@ -86,10 +86,10 @@ impl Registry {
         check_url(&spec)?;
         let mut state = self.state.lock();
 
-        let reject = |why| {
+        let reject = |reason| {
             Err(StartError::Worker {
                 worker: spec.id.clone(),
-                why,
+                reason,
             })
         };
         if conflicts(&self.router.config().workers, &spec) {
@@ -131,7 +131,7 @@ impl Registry {
 
     /// Returns whether this gateway may bring back a removed worker, because the worker is in its configuration or was
     /// added here after the removal.
-    pub(super) fn may_return(&self, worker: &WorkerId) -> bool {
+    pub(super) fn may_restore(&self, worker: &WorkerId) -> bool {
         let state = self.state.lock();
         state.added.get(worker).is_some_and(|entry| entry.is_new)
             || state
@@ -283,9 +283,9 @@ impl Addition {
 
 /// Checks that this host has the CA certificates that the worker's URL requires.
 pub(super) fn check_url(spec: &WorkerSpec) -> Result<(), StartError> {
-    check_ca_bundle(&spec.url).map_err(|why| StartError::Worker {
+    check_ca_bundle(&spec.url).map_err(|reason| StartError::Worker {
         worker: spec.id.clone(),
-        why,
+        reason,
     })
 }
 

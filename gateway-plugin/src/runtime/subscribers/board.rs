@@ -104,7 +104,7 @@ impl FeedBoard {
             blocks: view.as_ref().map(|view| view.blocks),
             contents: view.as_ref().map(|view| Hex128(view.contents.0)),
             is_complete: view.is_some_and(|view| view.is_complete),
-            trouble: report.and_then(|report| report.trouble),
+            trouble: report.and_then(|report| report.connection_error),
             counted: BTreeMap::from([
                 ("batches", counters.batches),
                 ("duplicates", counters.duplicates),

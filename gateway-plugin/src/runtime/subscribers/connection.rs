@@ -32,7 +32,7 @@ const STABLE: Duration = Duration::from_secs(5);
 pub(super) enum Signal {
     Input(Input),
     /// Why the subscription is down, or `None` once it is connected.
-    Trouble(Option<String>),
+    ConnectionError(Option<String>),
 }
 
 /// A handle to the task that reads a socket. Dropping it closes the socket and discards unread messages.
@@ -106,7 +106,7 @@ async fn subscribe(source: KvEventSource, signals: mpsc::Sender<Signal>) {
             Err(error) => error,
             Ok(mut socket) => {
                 let connected = Instant::now();
-                let _ = signals.send(Signal::Trouble(None)).await;
+                let _ = signals.send(Signal::ConnectionError(None)).await;
                 send(&signals, Input::Connected).await;
 
                 let error = forward_batches(&mut socket, &signals).await;
@@ -125,7 +125,7 @@ async fn subscribe(source: KvEventSource, signals: mpsc::Sender<Signal>) {
             error.to_string()
         };
         let _ = signals
-            .send(Signal::Trouble(Some(format!(
+            .send(Signal::ConnectionError(Some(format!(
                 "{}: {reason}",
                 source.events
             ))))

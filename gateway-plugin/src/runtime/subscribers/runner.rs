@@ -38,7 +38,7 @@ pub(super) struct RunnerReport {
     pub(super) proven_ms: u64,
     pub(super) counters: Counters,
     /// Why the subscriber is disconnected, if it is.
-    pub(super) trouble: Option<String>,
+    pub(super) connection_error: Option<String>,
 }
 
 /// A subscriber and its connections. Dropping it closes them.
@@ -48,7 +48,7 @@ pub(super) struct Runner {
     started: Instant,
     subscription: Connection,
     replay: Option<Connection>,
-    trouble: Option<String>,
+    connection_error: Option<String>,
     report_at: Instant,
 }
 
@@ -62,7 +62,7 @@ impl Runner {
             source,
             started,
             replay: None,
-            trouble: Some("connecting".to_owned()),
+            connection_error: Some("connecting".to_owned()),
             report_at: started,
         }
     }
@@ -90,7 +90,7 @@ impl Runner {
 
         match signal {
             Signal::Input(input) => self.handle(input),
-            Signal::Trouble(trouble) => self.trouble = trouble,
+            Signal::ConnectionError(connection_error) => self.connection_error = connection_error,
         }
     }
 
@@ -144,7 +144,7 @@ impl Runner {
             lag_ms: self.subscriber.lag_ms(now, wall_ms),
             proven_ms: self.subscriber.silence_ms(now),
             counters: self.subscriber.counters().clone(),
-            trouble: self.trouble.clone(),
+            connection_error: self.connection_error.clone(),
         })
     }
 

@@ -154,11 +154,11 @@ impl Subscription {
     }
 
     /// Tells the node whether this gateway is able to subscribe to the worker's events.
-    async fn set_can_read(&self, can: bool) {
+    async fn set_can_read(&self, can_read: bool) {
         let worker = self.worker.clone();
         self.context
             .outbox
-            .submit(Local::CanReadEvents { worker, can })
+            .submit(Local::CanReadEvents { worker, can_read })
             .await;
     }
 
@@ -347,7 +347,9 @@ impl Subscription {
 
 fn log(worker: &WorkerId, event: SubscriberEvent) {
     match event {
-        SubscriberEvent::Generation { why, position } => log_generation(worker, why, position),
+        SubscriberEvent::Generation { reason, position } => {
+            log_generation(worker, reason, position)
+        }
         SubscriberEvent::Gap { from, to } => {
             info!(%worker, from, to, "events are missing: requesting them again");
         }
@@ -361,8 +363,8 @@ fn log(worker: &WorkerId, event: SubscriberEvent) {
 }
 
 /// Logs why the feed started over. A conflict with another gateway's generation is logged as a warning.
-fn log_generation(worker: &WorkerId, why: GenerationReason, position: u64) {
-    let text = match why {
+fn log_generation(worker: &WorkerId, reason: GenerationReason, position: u64) {
+    let text = match reason {
         GenerationReason::Restart => "the engine restarted: starting a new feed generation",
         GenerationReason::Raised => {
             "an operator removed the worker's coverage: starting a new feed generation"
@@ -378,8 +380,8 @@ fn log_generation(worker: &WorkerId, why: GenerationReason, position: u64) {
         }
         GenerationReason::Outrun | GenerationReason::Stranded => {
             let text = "a competing feed generation was replicated: starting a higher generation";
-            return warn!(%worker, position, why = why.name(), "{text}");
+            return warn!(%worker, position, why = reason.name(), "{text}");
         }
     };
-    info!(%worker, position, why = why.name(), "{text}");
+    info!(%worker, position, why = reason.name(), "{text}");
 }

@@ -150,7 +150,10 @@ fn a_gateway_and_the_simulator_have_equal_snapshots_of_a_quiet_mesh() {
     let all = SnapshotBuilder::default().snapshot(input(5, &view, None, &none));
     for snapshot in [&live, &all] {
         assert_eq!(
-            (snapshot.verdict.word.name(), snapshot.verdict.why.as_str()),
+            (
+                snapshot.verdict.state.name(),
+                snapshot.verdict.reason.as_str()
+            ),
             ("converged", "3 gateways agree")
         );
         assert_eq!(
@@ -190,7 +193,7 @@ fn an_unreachable_peer_has_no_group_before_it_changes_the_verdict() {
     builder.snapshot(input(0, &view, Some(&status), &none));
     status.peers[0].last_seen_ms = Some(LAST_SEEN_MS_MAX + 1);
     let snapshot = builder.snapshot(input(1_000, &view, Some(&status), &none));
-    assert_eq!(snapshot.verdict.word, Verdict::Converged);
+    assert_eq!(snapshot.verdict.state, Verdict::Converged);
     assert_eq!(
         (
             snapshot.gateways[2].name.as_str(),
@@ -225,7 +228,7 @@ fn equal_ops_with_another_digest_are_diverged_and_the_worker_is_marked() {
         let mut builder = SnapshotBuilder::default();
         builder.snapshot(input(0, &mesh(), None, &none));
         let snapshot = builder.snapshot(input(5, &view, viewer, &none));
-        assert_eq!(snapshot.verdict.word, Verdict::Diverged);
+        assert_eq!(snapshot.verdict.state, Verdict::Diverged);
         assert_eq!(
             snapshot
                 .gateways
@@ -260,10 +263,10 @@ fn only_a_decreasing_lag_has_an_estimated_end() {
     assert_eq!(behind(0, 900).eta_ms, None);
     let later = behind(1_000, 600);
     assert_eq!(
-        (later.word.name(), later.worst_lag_ops, later.eta_ms),
+        (later.state.name(), later.worst_lag_ops, later.eta_ms),
         ("converging", Some(600), Some(2_000))
     );
-    assert_eq!(later.why, "gw-10 is missing 600 updates");
+    assert_eq!(later.reason, "gw-10 is missing 600 updates");
     assert_eq!(behind(2_000, 950).eta_ms, None);
 }
 
@@ -288,7 +291,7 @@ fn reports_of_an_older_replica_id_are_ignored() {
         snapshot
             .events
             .iter()
-            .any(|event| event.text.starts_with("gw-9 took a new replica ID"))
+            .any(|event| event.text.starts_with("gw-9 switched to a new replica ID"))
     );
 }
 

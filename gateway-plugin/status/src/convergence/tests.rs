@@ -30,13 +30,16 @@ fn status(peers: Vec<PeerStatus>) -> Status {
 }
 
 fn difference_to(peer: PeerStatus) -> Option<String> {
-    why_not_in_sync(&status(vec![peer]))
+    out_of_sync_reason(&status(vec![peer]))
 }
 
 #[test]
 fn equal_replicas_ops_in_flight_and_gateways_that_left_are_no_difference() {
-    assert_eq!(why_not_in_sync(&status(vec![])), None);
-    assert_eq!(why_not_in_sync(&status(vec![peer("a"), peer("b")])), None);
+    assert_eq!(out_of_sync_reason(&status(vec![])), None);
+    assert_eq!(
+        out_of_sync_reason(&status(vec![peer("a"), peer("b")])),
+        None
+    );
     let busy = PeerStatus {
         vector: Some("u".to_owned()),
         lag_ms: Some(5),
@@ -86,5 +89,5 @@ fn a_difference_names_the_gateway_and_the_reason() {
         phase: Phase::Dirty,
         ..status(vec![peer("a")])
     };
-    assert_eq!(why_not_in_sync(&dirty).as_deref(), Some("me is syncing"));
+    assert_eq!(out_of_sync_reason(&dirty).as_deref(), Some("me is syncing"));
 }

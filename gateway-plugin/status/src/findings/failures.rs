@@ -74,7 +74,7 @@ pub(crate) fn finding(
     )?;
     let avoided_failures = requests_since_failure as f64 * earlier_rate;
     // Clients with equal timeouts give up in waves. Between two waves, they are still waiting in the queue.
-    let is_between_waves = recent.abandoned > 0 && results.queue(pool).gateways > 0;
+    let is_between_waves = recent.abandoned > 0 && results.queue(pool).queued_at_gateways > 0;
     if quiet_ms >= RECOVERED_MS && avoided_failures >= AVOIDED_FAILURES_MIN && !is_between_waves {
         return None;
     }
@@ -101,7 +101,7 @@ pub(crate) fn finding(
         model_phrase(pool),
         text,
     );
-    Some(finding.lasting(now_ms - first_ms))
+    Some(finding.with_duration(now_ms - first_ms))
 }
 
 /// Decides which kinds of failure count against a pool, and returns a function that adds them up.
@@ -163,9 +163,9 @@ fn describe_errors(failure_rate: f64, last_error: &str, ejected: &[String]) -> T
         "Look for errors in the gateway and worker logs. `covey workers list` shows which workers get requests.".to_owned()
     } else {
         let workers = list(ejected);
-        let they_have = plural(ejected.len(), "it has", "they have");
+        let subject_and_verb = plural(ejected.len(), "this worker has", "these workers have");
         format!(
-            "Look for errors in the logs of {workers}: {they_have} failed several requests in a row. `covey workers drain` stops further attempts."
+            "Look for errors in the logs of {workers}: {subject_and_verb} failed several requests in a row. `covey workers drain` stops further attempts."
         )
     };
 

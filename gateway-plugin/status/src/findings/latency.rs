@@ -108,7 +108,7 @@ fn excessive_slo_miss_rate(
 /// Describes an overloaded pool: its bottleneck, the effect on requests, and how many workers it needs.
 fn overload(pool: &ModelView, slo_miss_rate: Option<f64>) -> Finding {
     let waiting = pool.queue.total();
-    let (what, alternative) = if pool.queue.for_kv_cache > waiting / 2 {
+    let (summary, alternative) = if pool.queue.waiting_for_kv_cache > waiting / 2 {
         (
             format!(
                 "Overload: the KV caches cannot hold all conversations, and {waiting} requests are waiting"
@@ -156,7 +156,7 @@ fn overload(pool: &ModelView, slo_miss_rate: Option<f64>) -> Finding {
         IncidentKind::Overload,
         &pool.name,
         model_phrase(&pool.name),
-        Text::new(what, effect, action),
+        Text::new(summary, effect, action),
     )
 }
 

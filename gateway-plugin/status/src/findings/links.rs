@@ -53,7 +53,7 @@ impl<'a> Links<'a> {
     pub(crate) fn findings(&self) -> impl Iterator<Item = Finding> {
         self.find_unreachable()
             .into_iter()
-            .chain(self.find_cut_pairs())
+            .chain(self.find_partitioned_pairs())
     }
 
     /// Returns what `from` reports about its link to `to`, unless the report is stale or `to` has left.
@@ -65,7 +65,7 @@ impl<'a> Links<'a> {
     }
 
     /// Returns whether `listener` is known to have heard from `sender` recently.
-    fn hears(&self, listener: usize, sender: usize) -> bool {
+    fn has_heard_from(&self, listener: usize, sender: usize) -> bool {
         let report_age_ms = self.rows[listener].age_ms.unwrap_or(0);
         self.link(listener, sender).is_some_and(|link| {
             link.is_up()
@@ -81,7 +81,7 @@ impl<'a> Links<'a> {
         let mut stack = vec![start];
         while let Some(from) = stack.pop() {
             for to in 0..self.rows.len() {
-                if self.hears(from, to) && reached.insert(to) {
+                if self.has_heard_from(from, to) && reached.insert(to) {
                     stack.push(to);
                 }
             }
@@ -154,7 +154,7 @@ impl<'a> Links<'a> {
         };
         // A partition can look like individual failures as it begins or heals, so both are tracked as one incident.
         "unreachable".clone_into(&mut finding.dedup_key);
-        Some(finding.lasting(longest_silence_ms))
+        Some(finding.with_duration(longest_silence_ms))
     }
 
     /// Describes a partition between the `unreachable` gateways and the reachable ones.
@@ -212,7 +212,7 @@ impl<'a> Links<'a> {
     }
 
     /// Reports the pairs of reachable gateways, if any, whose direct link is down in either direction.
-    fn find_cut_pairs(&self) -> Option<Finding> {
+    fn find_partitioned_pairs(&self) -> Option<Finding> {
         let mut pairs = Vec::new();
         let mut longest_ms = 0;
         for &one in &self.reachable {
@@ -227,12 +227,12 @@ impl<'a> Links<'a> {
             }
         }
 
-        let what = match pairs.len() {
+        let summary = match pairs.len() {
             0 => return None,
             1 => "One pair of gateways is partitioned: both are running, but they cannot reach each other".to_owned(),
             count => format!("{count} pairs of gateways are partitioned: all are running, but they cannot reach each other"),
         };
-        let text = Text::new(what, OUT_OF_SYNC_EFFECT, CHECK_NETWORK);
-        Some(Finding::new(IncidentKind::PairCut, "", list(&pairs), text).lasting(longest_ms))
+        let text = Text::new(summary, OUT_OF_SYNC_EFFECT, CHECK_NETWORK);
+        Some(Finding::new(IncidentKind::PairCut, "", list(&pairs), text).with_duration(longest_ms))
     }
 }

@@ -49,7 +49,7 @@ impl Finding {
         }
     }
 
-    const fn lasting(mut self, duration_ms: u64) -> Self {
+    const fn with_duration(mut self, duration_ms: u64) -> Self {
         self.duration_ms = duration_ms;
         self
     }
@@ -93,7 +93,7 @@ impl Finding {
         Incident {
             kind: self.kind.name().to_owned(),
             severity: self.kind.severity(),
-            what: self.text.what.clone(),
+            summary: self.text.summary.clone(),
             location: self.location.clone(),
             since_ms,
             effect: self.text.effect.clone(),
@@ -108,9 +108,9 @@ impl Finding {
         }
 
         let count = workers.len();
-        let workers_publish = plural(count, "worker publishes", "workers publish");
+        let subject_and_verb = plural(count, "worker publishes", "workers publish");
         let text = Text::new(
-            format!("{count} {workers_publish} KV events that no gateway receives"),
+            format!("{count} {subject_and_verb} KV events that no gateway receives"),
             "No requests fail. Evictions on these workers can only be estimated.",
             "Check the workers' `events` setting, and whether the gateways can reach that port.",
         );
@@ -133,7 +133,7 @@ mod tests {
         let unread = of(IncidentKind::EventsUnread);
         assert!(of(IncidentKind::Partition).explains(&unread));
         assert!(!of(IncidentKind::Refused).explains(&unread));
-        let silent = |ms| of(IncidentKind::GatewaySilent).lasting(ms);
+        let silent = |ms| of(IncidentKind::GatewaySilent).with_duration(ms);
         assert!(silent(5_000).explains(&unread) && !silent(60_000).explains(&unread));
         assert!(!of(IncidentKind::SettingsDiffer).explains(&unread));
         assert!(!of(IncidentKind::SettingsDiffer).explains(&of(IncidentKind::Lagging)));

@@ -76,5 +76,6 @@ pub(crate) fn stalled_thread(name: &str, silent_ms: u64) -> Finding {
         "The gateway routes by load alone, so requests miss the cache.",
         "Check whether the process is starved of CPU. If not, this is a bug: save the log, report it, and restart the gateway.",
     );
-    Finding::new(IncidentKind::MeshThreadStalled, "", name.to_owned(), text).lasting(silent_ms)
+    Finding::new(IncidentKind::MeshThreadStalled, "", name.to_owned(), text)
+        .with_duration(silent_ms)
 }

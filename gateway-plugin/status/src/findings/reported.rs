@@ -29,7 +29,7 @@ pub(crate) fn findings(reporters: &[Reporter<'_>]) -> Vec<Finding> {
             if subject.is_empty()
                 && let Some(discovery) = &discovery_failure
             {
-                text.what = format!("There are no workers. {}", discovery.what);
+                text.summary = format!("There are no workers. {}", discovery.summary);
                 text.action.clone_from(&discovery.action);
             }
             // If some gateways still have workers, say which ones are affected.
@@ -40,7 +40,8 @@ pub(crate) fn findings(reporters: &[Reporter<'_>]) -> Vec<Finding> {
         }
 
         let location = describe_location(kind, reports, reporters.len());
-        findings.push(Finding::new(kind, subject, location, text).lasting(reports.duration_ms));
+        findings
+            .push(Finding::new(kind, subject, location, text).with_duration(reports.duration_ms));
     }
     findings
 }

@@ -19,7 +19,7 @@ const THRASHED_TOKENS_MIN: u64 = 1_024;
 
 /// How a request ended, from the client's point of view.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Fate<'a> {
+pub enum RequestOutcome<'a> {
     /// The client received a complete response.
     #[default]
     Completed,
@@ -37,7 +37,7 @@ pub enum Fate<'a> {
 
 /// A finished request. All durations are measured from its arrival.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Ended<'a> {
+pub struct FinishedRequest<'a> {
     /// The routing decision that selected the worker that prefilled the prompt.
     pub decision: Option<&'a Decision>,
     /// The tenant's name, or `None` if no API keys are configured.
@@ -45,9 +45,9 @@ pub struct Ended<'a> {
     /// The SLO of the requested model.
     pub slo: Slo,
     /// How the request ended.
-    pub fate: Fate<'a>,
+    pub outcome: RequestOutcome<'a>,
     /// The time spent in the gateway's queue.
-    pub waited: Duration,
+    pub queue_time: Duration,
     /// The time to first token (TTFT). Only streaming responses have one.
     pub first_token: Option<Duration>,
     /// The end-to-end duration.
@@ -63,7 +63,7 @@ pub struct Ended<'a> {
     pub repeated_fraction: Option<f64>,
 }
 
-impl Ended<'_> {
+impl FinishedRequest<'_> {
     /// Returns this request's contribution to the totals.
     pub(super) fn counts(&self) -> Counts {
         let mut counts = Counts {
@@ -87,26 +87,26 @@ impl Ended<'_> {
 
     /// Sets the counter for the request's outcome. Invalid requests and ordinary cancellations have none.
     fn count_outcome(&self, counts: &mut Counts) {
-        match self.fate {
-            Fate::Completed if self.is_within_slo() => counts.good = 1,
-            Fate::Completed => counts.slow = 1,
-            Fate::Broken(error) => {
+        match self.outcome {
+            RequestOutcome::Completed if self.is_within_slo() => counts.good = 1,
+            RequestOutcome::Completed => counts.slow = 1,
+            RequestOutcome::Broken(error) => {
                 counts.broken = 1;
                 counts.last_error = sanitize_text(error);
             }
-            Fate::Shed(error) => {
+            RequestOutcome::Shed(error) => {
                 counts.shed = 1;
                 counts.last_error = sanitize_text(error);
             }
-            Fate::Disconnected if self.is_abandoned() => counts.abandoned = 1,
-            Fate::RateLimited => counts.rate_limited = 1,
-            Fate::Disconnected | Fate::Invalid => {}
+            RequestOutcome::Disconnected if self.is_abandoned() => counts.abandoned = 1,
+            RequestOutcome::RateLimited => counts.rate_limited = 1,
+            RequestOutcome::Disconnected | RequestOutcome::Invalid => {}
         }
     }
 
     /// Returns whether the client gave up waiting for the first token.
     fn is_abandoned(&self) -> bool {
-        self.fate == Fate::Disconnected
+        self.outcome == RequestOutcome::Disconnected
             && self.first_token.is_none()
             && self.duration >= ABANDONED_AFTER
     }
@@ -125,13 +125,13 @@ impl Ended<'_> {
             // The first token belongs to the prefill phase.
             Some(ttft) => (ttft, output_tokens.saturating_sub(1)),
             // Without streaming, the phases cannot be told apart. All engine time counts as decode if there was any.
-            None if output_tokens > 1 => (self.waited, output_tokens),
+            None if output_tokens > 1 => (self.queue_time, output_tokens),
             None => (self.duration, output_tokens),
         };
 
         counts.output_tokens = decoded_tokens;
-        counts.queue_us = micros(self.waited);
-        counts.prefill_us = micros(decode_start.saturating_sub(self.waited));
+        counts.queue_us = micros(self.queue_time);
+        counts.prefill_us = micros(decode_start.saturating_sub(self.queue_time));
         counts.decode_us = micros(self.duration.saturating_sub(decode_start));
     }
 
@@ -143,7 +143,7 @@ impl Ended<'_> {
             .decision
             .is_some_and(|decision| decision.waited_for == Some(Wait::Worker));
         if is_cold_start {
-            ttft_limit_ms += millis(self.waited);
+            ttft_limit_ms += millis(self.queue_time);
         }
 
         // Images, audio and compressed responses have no token count, and therefore no decode limit.
@@ -159,7 +159,7 @@ impl Ended<'_> {
             }
             // Without streaming, the TTFT is unknown, but it cannot be shorter than the time in the queue.
             None => {
-                millis(self.waited) <= ttft_limit_ms
+                millis(self.queue_time) <= ttft_limit_ms
                     && millis(self.duration) <= ttft_limit_ms + decode_limit_ms
             }
         }
@@ -224,7 +224,7 @@ impl Ended<'_> {
         // `covey doctor` tells apart.
         let is_expected_miss =
             miss_evidence.known_tokens >= decision.prediction.claimed_tokens + THRASHED_TOKENS_MIN;
-        if is_expected_miss && miss_evidence.unused_for < BRIEF_PAUSE + self.waited {
+        if is_expected_miss && miss_evidence.unused_for < BRIEF_PAUSE + self.queue_time {
             counts.thrashed_tokens = causes.evicted;
         }
 

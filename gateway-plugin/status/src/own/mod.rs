@@ -10,7 +10,7 @@ mod settings;
 mod workers;
 
 pub use crate::incident_kind::problem;
-pub use ended::{Ended, Fate};
-pub use problems::{OwnProblems, RecentIncrease, warnings};
-pub use results::OwnResults;
+pub use ended::{FinishedRequest, RequestOutcome};
+pub use problems::{LocalProblems, RecentIncrease, warnings};
+pub use results::LocalResults;
 pub use settings::{shared_settings, short_hash};

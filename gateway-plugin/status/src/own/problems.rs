@@ -18,14 +18,14 @@ const RECENT_US: u64 = 60_000_000;
 
 /// Detects the local gateway's problems, and tracks how long each has lasted.
 #[derive(Debug, Default)]
-pub struct OwnProblems {
+pub struct LocalProblems {
     /// When each current problem started on the router's clock, keyed by kind and subject.
     first_seen_us: BTreeMap<(String, String), u64>,
     workers: WorkerProblems,
     lost_placements: RecentIncrease,
 }
 
-impl OwnProblems {
+impl LocalProblems {
     /// Adds the router's problems to those that the caller found, and returns as many as fit in a report, worst first.
     ///
     /// Pass `false` for `expects_workers` while it is normal for the router to have no workers.
@@ -109,7 +109,7 @@ pub fn warnings(router: &Router, status: &Status) -> Vec<String> {
 /// Formats a one-line warning in the words of the corresponding incident.
 fn warning(kind: IncidentKind, subject: &str, location: &str) -> Option<String> {
     let text = kind.describe(subject)?;
-    Some(format!("{} ({location}). {}", text.what, text.action))
+    Some(format!("{} ({location}). {}", text.summary, text.action))
 }
 
 /// Detects whether a counter increased in the last minute.

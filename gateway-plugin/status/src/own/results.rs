@@ -1,4 +1,4 @@
-//! [`OwnResults`] counts the local gateway's requests, and packs the counts into batches for its peers.
+//! [`LocalResults`] counts the local gateway's requests, and packs the counts into batches for its peers.
 //!
 //! Requests are counted per *subject*: a pool (the workers of one model), a tenant within a pool, or a worker. A batch
 //! has a fixed maximum size (I9: memory and messages are bounded). A subject that does not fit keeps accumulating until
@@ -14,7 +14,7 @@ use covey_router::fleet::ModelCard;
 use covey_router::{ANY_MODEL, Router};
 use smol_str::{SmolStr, ToSmolStr as _};
 
-use super::ended::Ended;
+use super::ended::FinishedRequest;
 use crate::results::SUBJECTS_MAX;
 use crate::results::counts::{Counts, QueueView, Row, Subject};
 
@@ -27,7 +27,7 @@ const QUEUE_BYTES_MAX: usize = BATCH_BYTES_MAX / 4;
 
 /// The local gateway's unsent request counts, and its most recent batches.
 #[derive(Debug, Default)]
-pub struct OwnResults {
+pub struct LocalResults {
     unsent: BTreeMap<Subject, Unsent>,
     batches: VecDeque<Batch>,
     /// The sequence number of the latest batch.
@@ -49,10 +49,10 @@ struct Unsent {
     counts: Counts,
 }
 
-impl OwnResults {
+impl LocalResults {
     /// Counts a request toward its pool and its tenant. `pool` is the base model, or `None` if the gateway has no
     /// pools.
-    pub fn count(&mut self, pool: Option<&ModelName>, ended: &Ended<'_>) {
+    pub fn count(&mut self, pool: Option<&ModelName>, ended: &FinishedRequest<'_>) {
         let pool = pool.map_or(ANY_MODEL.into(), pool_name);
         if let Some(tenant) = ended.tenant
             && self.last_pool_by_tenant.len() < SUBJECTS_MAX
@@ -66,7 +66,7 @@ impl OwnResults {
 
     /// Counts a request that was rejected before its model was parsed. The request is attributed to the pool that its
     /// tenant used last, which spreads the rejections over the pools in proportion to their traffic.
-    pub fn count_without_model(&mut self, ended: &Ended<'_>) {
+    pub fn count_without_model(&mut self, ended: &FinishedRequest<'_>) {
         let pool = ended
             .tenant
             .and_then(|tenant| self.last_pool_by_tenant.get(tenant))
@@ -75,7 +75,7 @@ impl OwnResults {
     }
 
     /// Counts one attempt toward its worker. The durations in `ended` must be measured from when the attempt was sent.
-    pub fn count_attempt(&mut self, worker: &WorkerId, ended: &Ended<'_>) {
+    pub fn count_attempt(&mut self, worker: &WorkerId, ended: &FinishedRequest<'_>) {
         let mut counts = ended.counts();
         if ended.output_tokens.is_none() && ended.prompt_tokens.is_none() {
             // Without token counts, the duration says nothing about the worker's speed, and a client could inflate it.
@@ -99,7 +99,7 @@ impl OwnResults {
         self.batches.iter().cloned().collect()
     }
 
-    fn count_for(&mut self, pool: SmolStr, ended: &Ended<'_>) {
+    fn count_for(&mut self, pool: SmolStr, ended: &FinishedRequest<'_>) {
         let counts = ended.counts();
         if let Some(tenant) = ended.tenant {
             self.add(
@@ -204,16 +204,16 @@ fn queue_rows(router: &Router) -> Vec<Row> {
     let mut rows = Vec::new();
     for pool in fleet.models().pools().filter(|pool| pool.waiting() > 0) {
         let ttft_limit_us = (config.slo_of(pool.name()).ttft_ms * 1e3) as u64;
-        let queued_at_gateway = pool.waiting() as u32;
+        let queued_at_gateways = pool.waiting() as u32;
         let waiting_for_kv_cache = pool.waiting_for_headroom() as u32;
 
         // Each field is a number of requests, grouped by where or why they are waiting.
         let queue = QueueView {
-            gateways: queued_at_gateway,
-            for_kv_cache: waiting_for_kv_cache,
+            queued_at_gateways,
+            waiting_for_kv_cache,
             overdue: pool.waiting_since(now_us.saturating_sub(ttft_limit_us)) as u32,
             // Every gateway already knows the engines' queue lengths, so sending them would count them twice.
-            engines: 0,
+            queued_at_engines: 0,
         };
         rows.push(Row::Queue(pool_name(pool.name()), queue));
     }

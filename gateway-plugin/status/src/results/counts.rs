@@ -37,26 +37,36 @@ pub(crate) enum Row {
 #[cfg_attr(test, derive(ts_rs::TS))]
 pub struct QueueView {
     /// Requests queued in gateways.
-    pub gateways: u32,
+    #[serde(rename = "gateways")]
+    pub queued_at_gateways: u32,
     /// Requests in gateway queues that are waiting for KV cache headroom.
-    pub for_kv_cache: u32,
+    #[serde(rename = "for_kv_cache")]
+    pub waiting_for_kv_cache: u32,
     /// Requests in gateway queues that have already waited longer than the SLO's `ttft`.
     pub overdue: u32,
     /// Requests queued inside engines, according to their latest metrics.
-    pub engines: u32,
+    #[serde(rename = "engines")]
+    pub queued_at_engines: u32,
 }
 
 impl QueueView {
     pub(crate) const fn total(self) -> u32 {
-        self.gateways.saturating_add(self.engines)
+        self.queued_at_gateways
+            .saturating_add(self.queued_at_engines)
     }
 
     pub(crate) const fn saturating_add(self, other: Self) -> Self {
         Self {
-            gateways: self.gateways.saturating_add(other.gateways),
-            for_kv_cache: self.for_kv_cache.saturating_add(other.for_kv_cache),
+            queued_at_gateways: self
+                .queued_at_gateways
+                .saturating_add(other.queued_at_gateways),
+            waiting_for_kv_cache: self
+                .waiting_for_kv_cache
+                .saturating_add(other.waiting_for_kv_cache),
             overdue: self.overdue.saturating_add(other.overdue),
-            engines: self.engines.saturating_add(other.engines),
+            queued_at_engines: self
+                .queued_at_engines
+                .saturating_add(other.queued_at_engines),
         }
     }
 }

@@ -192,7 +192,7 @@ fn a_dead_member_is_dialled_for_a_limited_time() {
     plan.on_member_down(PEER, at(200));
     assert_eq!(dialled_at(&mut plan, 800_000), [address(5)]);
     plan.on_dialled(address(5), None, Err(LinkFailure::TimedOut), at(800_000));
-    assert_eq!(plan.due(at(1_000_000)), Due::default());
+    assert_eq!(plan.due(at(1_000_000)), DueActions::default());
     assert!(plan.targets.is_empty());
 }
 

@@ -64,7 +64,7 @@ struct Service {
 }
 
 /// Why a chitchat instance ended.
-enum Ended {
+enum ExitReason {
     /// The receiver of the changes was dropped.
     ReceiverDropped,
     /// Chitchat failed.
@@ -124,11 +124,11 @@ impl Service {
                     let ended = self.watch(&handle, &mut members, settled_at, changes).await;
                     handle.abort();
                     match ended {
-                        Ended::ReceiverDropped => return,
-                        Ended::Failed(error) => {
+                        ExitReason::ReceiverDropped => return,
+                        ExitReason::Failed(error) => {
                             warn!(%error, "the membership service failed; restarting it")
                         }
-                        Ended::HigherGeneration(higher) => {
+                        ExitReason::HigherGeneration(higher) => {
                             info!(
                                 generation,
                                 higher,
@@ -183,7 +183,7 @@ impl Service {
         members: &mut LiveMembers,
         settled_at: MonoTime,
         changes: &mpsc::Sender<MemberChange>,
-    ) -> Ended {
+    ) -> ExitReason {
         let terminated = handle.termination_watcher();
         tokio::pin!(terminated);
         let mut live_watcher = handle
@@ -198,10 +198,10 @@ impl Service {
                 ended = &mut terminated => {
                     // Keep only the first line, because the rest may be a backtrace.
                     let text = ended.map_or_else(|error| error.to_string(), |()| "shut down".to_owned());
-                    return Ended::Failed(text.lines().next().unwrap_or_default().to_owned());
+                    return ExitReason::Failed(text.lines().next().unwrap_or_default().to_owned());
                 }
                 changed = live_watcher.changed() => if changed.is_err() {
-                    return Ended::Failed("the live member watcher has stopped".to_owned());
+                    return ExitReason::Failed("the live member watcher has stopped".to_owned());
                 },
                 () = self.tunnel.connected.notified(), if introductions_left == 0 => introductions_left = INTRODUCTIONS,
                 () = sleep(if introductions_left > 0 { INTRODUCTION_INTERVAL } else { GOSSIP_INTERVAL }) => {}
@@ -210,7 +210,7 @@ impl Service {
                 .with_chitchat(|chitchat| higher_generation(chitchat))
                 .await
             {
-                return Ended::HigherGeneration(generation);
+                return ExitReason::HigherGeneration(generation);
             }
 
             let mut member_changes = handle
@@ -240,7 +240,7 @@ impl Service {
             member_changes.extend(members.update(&entries, self.now() >= settled_at));
             for change in member_changes {
                 if changes.send(change).await.is_err() {
-                    return Ended::ReceiverDropped;
+                    return ExitReason::ReceiverDropped;
                 }
             }
         }
@@ -324,13 +324,13 @@ impl Service {
 /// Returns the highest generation that competes with this gateway's current one, if any. Such a generation is left over
 /// from an earlier run whose clock was ahead.
 fn higher_generation(chitchat: &Chitchat) -> Option<u64> {
-    let own = chitchat.self_chitchat_id();
+    let local_id = chitchat.self_chitchat_id();
     let others = chitchat
         .node_states()
         .keys()
-        .filter(|id| id.node_id == own.node_id && *id != own);
+        .filter(|id| id.node_id == local_id.node_id && *id != local_id);
     others
         .map(|id| id.generation_id)
-        .filter(|generation| *generation >= own.generation_id)
+        .filter(|generation| *generation >= local_id.generation_id)
         .max()
 }

@@ -30,7 +30,7 @@ const UNCOMPRESSED_BLOCK: u8 = 2;
 
 /// Why a peer's message was rejected. The caller drops and counts the message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum RejectMessage {
+pub(super) enum ScanError {
     /// The message is malformed or has an unsupported version.
     #[error("not a membership message")]
     Malformed,
@@ -40,9 +40,9 @@ pub(super) enum RejectMessage {
 }
 
 /// Checks that a message is well formed and safe to decompress.
-pub(super) fn scan(message: &[u8]) -> Result<(), RejectMessage> {
+pub(super) fn scan(message: &[u8]) -> Result<(), ScanError> {
     if message.len() > MESSAGE_BYTES_MAX as usize {
-        return Err(RejectMessage::Malformed);
+        return Err(ScanError::Malformed);
     }
 
     let mut scan = Scan {
@@ -51,7 +51,7 @@ pub(super) fn scan(message: &[u8]) -> Result<(), RejectMessage> {
         expanded: 0,
     };
     if scan.take(2)? != MAGIC || scan.byte()? != VERSION {
-        return Err(RejectMessage::Malformed);
+        return Err(ScanError::Malformed);
     }
 
     match scan.byte()? {
@@ -69,13 +69,13 @@ pub(super) fn scan(message: &[u8]) -> Result<(), RejectMessage> {
         // A delta.
         ACK => scan.stream()?,
         BAD_CLUSTER => {}
-        _ => return Err(RejectMessage::Malformed),
+        _ => return Err(ScanError::Malformed),
     }
 
     if scan.rest.is_empty() {
         Ok(())
     } else {
-        Err(RejectMessage::Malformed)
+        Err(ScanError::Malformed)
     }
 }
 
@@ -87,26 +87,26 @@ struct Scan<'a> {
 }
 
 impl<'a> Scan<'a> {
-    fn take(&mut self, bytes: usize) -> Result<&'a [u8], RejectMessage> {
+    fn take(&mut self, bytes: usize) -> Result<&'a [u8], ScanError> {
         let (taken, rest) = self
             .rest
             .split_at_checked(bytes)
-            .ok_or(RejectMessage::Malformed)?;
+            .ok_or(ScanError::Malformed)?;
         self.rest = rest;
         Ok(taken)
     }
 
-    fn byte(&mut self) -> Result<u8, RejectMessage> {
+    fn byte(&mut self) -> Result<u8, ScanError> {
         Ok(self.take(1)?[0])
     }
 
-    fn u16(&mut self) -> Result<usize, RejectMessage> {
+    fn u16(&mut self) -> Result<usize, ScanError> {
         let bytes = self.take(2)?;
         Ok(usize::from(u16::from_le_bytes([bytes[0], bytes[1]])))
     }
 
     /// Skips a sequence of blocks, each encoded as type, length and content, and enforces the size limits.
-    fn stream(&mut self) -> Result<(), RejectMessage> {
+    fn stream(&mut self) -> Result<(), ScanError> {
         loop {
             let kind = self.byte()?;
             if kind == NO_MORE_BLOCKS {
@@ -116,16 +116,16 @@ impl<'a> Scan<'a> {
             let length = self.u16()?;
             let block = self.take(length)?;
             let expanded_bytes = match kind {
-                COMPRESSED_BLOCK => zstd_content_bytes(block).ok_or(RejectMessage::TooLarge)?,
+                COMPRESSED_BLOCK => zstd_content_bytes(block).ok_or(ScanError::TooLarge)?,
                 UNCOMPRESSED_BLOCK => block.len() as u64,
-                _ => return Err(RejectMessage::Malformed),
+                _ => return Err(ScanError::Malformed),
             };
 
             // The peer declares this size, so it can be as large as `u64::MAX`.
             self.expanded = self.expanded.saturating_add(expanded_bytes);
             self.blocks += 1;
             if self.blocks > BLOCKS_MAX || self.expanded > EXPANDED_BYTES_MAX {
-                return Err(RejectMessage::TooLarge);
+                return Err(ScanError::TooLarge);
             }
         }
     }
@@ -224,7 +224,7 @@ mod tests {
             }
             assert_eq!(
                 scan(&[&whole[..], &[0]].concat()),
-                Err(RejectMessage::Malformed)
+                Err(ScanError::Malformed)
             );
         }
     }
@@ -233,12 +233,9 @@ mod tests {
     fn a_message_of_many_expanding_blocks_is_rejected() {
         let message_body = [block(1, &repeated(65_000, 65_000)).repeat(3_000), vec![0]].concat();
         assert!(message_body.len() < MESSAGE_BYTES_MAX as usize);
-        assert_eq!(
-            scan(&message(2, &message_body)),
-            Err(RejectMessage::TooLarge)
-        );
+        assert_eq!(scan(&message(2, &message_body)), Err(ScanError::TooLarge));
         let many = [block(2, b"x").repeat(BLOCKS_MAX + 1), vec![0]].concat();
-        assert_eq!(scan(&message(2, &many)), Err(RejectMessage::TooLarge));
+        assert_eq!(scan(&message(2, &many)), Err(ScanError::TooLarge));
     }
 
     #[test]
@@ -248,7 +245,7 @@ mod tests {
         assert_eq!(zstd_content_bytes(&huge), Some(u64::MAX));
 
         let body = [block(2, b"plain"), block(1, &huge), vec![0]].concat();
-        assert_eq!(scan(&message(2, &body)), Err(RejectMessage::TooLarge));
+        assert_eq!(scan(&message(2, &body)), Err(ScanError::TooLarge));
     }
 
     #[test]
@@ -257,7 +254,7 @@ mod tests {
         let nameless = [&ZSTD_MAGIC[..], &[0x00, 0x50], &[3, 0, 0], &[0]].concat();
         for hidden in [two, nameless, b"no zstd frame".to_vec(), Vec::new()] {
             let body = [block(1, &hidden), vec![0]].concat();
-            assert_eq!(scan(&message(2, &body)), Err(RejectMessage::TooLarge));
+            assert_eq!(scan(&message(2, &body)), Err(ScanError::TooLarge));
         }
     }
 
@@ -265,12 +262,12 @@ mod tests {
     fn other_versions_and_kinds_are_rejected() {
         let mut old = message(3, &[]);
         old[2] = 0;
-        assert_eq!(scan(&old), Err(RejectMessage::Malformed));
-        assert_eq!(scan(&message(4, &[])), Err(RejectMessage::Malformed));
-        assert_eq!(scan(b""), Err(RejectMessage::Malformed));
+        assert_eq!(scan(&old), Err(ScanError::Malformed));
+        assert_eq!(scan(&message(4, &[])), Err(ScanError::Malformed));
+        assert_eq!(scan(b""), Err(ScanError::Malformed));
         assert_eq!(
             scan(&vec![0; MESSAGE_BYTES_MAX as usize + 1]),
-            Err(RejectMessage::Malformed)
+            Err(ScanError::Malformed)
         );
     }
 }

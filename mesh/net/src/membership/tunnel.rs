@@ -170,16 +170,16 @@ pub(super) async fn forward(
         send.write_all(&0u32.to_le_bytes()).await?;
     }
 
-    let ended = |_: std::io::Error| FrameError::Ended;
+    let ended = |_: std::io::Error| FrameError::ConnectionLost;
     let proxy = UdpSocket::bind(LOOPBACK).await.map_err(ended)?;
     let mut chitchat = tunnel.chitchat.subscribe();
     let address = *chitchat
         .wait_for(Option::is_some)
         .await
-        .map_err(|_| FrameError::Ended)?;
+        .map_err(|_| FrameError::ConnectionLost)?;
     // Connecting the socket makes the kernel drop datagrams from other local processes.
     proxy
-        .connect(address.ok_or(FrameError::Ended)?)
+        .connect(address.ok_or(FrameError::ConnectionLost)?)
         .await
         .map_err(ended)?;
 
@@ -214,7 +214,7 @@ async fn send_messages(
                 counters.membership_bytes_out.add(bytes as u64);
             }
             changed = chitchat.changed() => {
-                changed.map_err(|_| FrameError::Ended)?;
+                changed.map_err(|_| FrameError::ConnectionLost)?;
                 let address = *chitchat.borrow_and_update();
                 if let Some(address) = address {
                     let _ = proxy.connect(address).await;

@@ -49,7 +49,7 @@ fn a_save_that_hangs_is_reported_before_the_next_one_and_until_one_succeeds() {
             }
         }
         let error = shared.saved.load().error.clone().expect("a report");
-        assert!(error.ends_with("does not respond"), "{error}");
+        assert!(error.ends_with("is not responding"), "{error}");
         drop(lock);
         saver.finish(&node, || true);
         assert_eq!(shared.saved.load().error, None);

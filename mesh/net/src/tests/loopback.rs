@@ -141,7 +141,10 @@ async fn closed_for_protocol(victim: &Mesh, connection: &Connection) {
         metrics.links.is_empty() && metrics.frames_malformed == 1
     })
     .await;
-    reached(victim, |_| victim.silent_for() < Duration::from_millis(100)).await;
+    reached(victim, |_| {
+        victim.heartbeat_age() < Duration::from_millis(100)
+    })
+    .await;
 }
 
 #[test]

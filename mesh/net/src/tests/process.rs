@@ -77,7 +77,7 @@ struct TestHost {
 impl Host for TestHost {
     fn on(&mut self, output: Output) {
         // A repeated probe loses nothing.
-        if matches!(output, Output::MeshEvent(MeshEvent::Dropped { why }) if why != DropReason::Incarnation)
+        if matches!(output, Output::MeshEvent(MeshEvent::Dropped { reason: why }) if why != DropReason::Incarnation)
         {
             self.lossy.lock().insert(self.replica_id);
         }
@@ -322,7 +322,7 @@ impl Supervisor {
                 return false;
             }
             let now = self.platform.mono();
-            if self.setup.state.silent_for(now) >= self.setup.config.stall_after {
+            if self.setup.state.heartbeat_age(now) >= self.setup.config.stall_after {
                 return true;
             }
         }

@@ -61,7 +61,7 @@ fn reached(gateway: &Gateway) -> u64 {
     let changes = gateway.seen.changes.lock();
     let mut reach = std::collections::BTreeMap::new();
     for change in changes.iter() {
-        if let Change::Reach {
+        if let Change::CoveredPrefix {
             slot,
             run,
             after: blocks,
@@ -239,7 +239,7 @@ fn two_meshes_that_were_started_separately_merge_when_they_are_linked() {
     let b = gateway("b", &[]);
     for (gateway, first) in [(&a, 0), (&b, 10_000)] {
         wait_for("clean without peers", || {
-            gateway.mesh.condition().phase == Phase::Clean
+            gateway.mesh.basic_status().phase == Phase::Clean
         });
         add_worker(gateway);
         place(gateway, first, 100);

@@ -42,7 +42,7 @@ async fn queries_do_not_stop_the_mesh_thread() {
                 panic!("another kind of page")
             };
             assert_eq!(
-                (page.at.name.as_str(), page.at.phase, page.more),
+                (page.at.name.as_str(), page.at.phase, page.has_more),
                 ("a", Phase::Clean, false)
             );
         }

@@ -103,7 +103,7 @@ fn request_threads_never_wait_for_a_stalled_mesh_thread() {
 fn without_a_network_the_same_loop_runs() {
     let a = lone_gateway();
     wait_for("turns with heartbeats", || {
-        a.turns() > 3 && a.mesh.silent_for() < Duration::from_millis(100)
+        a.turns() > 3 && a.mesh.heartbeat_age() < Duration::from_millis(100)
     });
     assert_eq!(a.mesh.status().name, "a");
     assert_eq!(a.mesh.bound_address(), None);

@@ -36,7 +36,7 @@ fn a_fast_gateway_publishes_nothing_until_its_clock_is_corrected_rule_a() {
         net.count(2, |event| matches!(
             event,
             MeshEvent::Dropped {
-                why: DropReason::Clock
+                reason: DropReason::Clock
             }
         )),
         1
@@ -103,7 +103,7 @@ fn indexed(net: &Net, nth: usize) -> (usize, usize, usize) {
             Change::HolderFreed { slot } => assert!(holders.remove(slot)),
             Change::Worker(view) => drop(workers.insert(view.worker.clone())),
             Change::WorkerFreed { worker } => assert!(workers.remove(worker)),
-            Change::Reach { .. }
+            Change::CoveredPrefix { .. }
             | Change::Ages { .. }
             | Change::Touched(_)
             | Change::Span { .. }
@@ -156,7 +156,7 @@ fn a_state_from_the_future_is_not_merged_before_its_time_rule_c() {
         matches!(
             event,
             MeshEvent::RepairAborted {
-                why: AbortReason::FutureTimestamp,
+                reason: AbortReason::FutureTimestamp,
                 ..
             }
         )

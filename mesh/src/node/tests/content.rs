@@ -96,7 +96,7 @@ fn missing_content_is_requested_at_once_and_without_a_session_r10() {
         net.count(1, |event| matches!(
             event,
             MeshEvent::RepairStarted {
-                why: RepairReason::Unresolved,
+                reason: RepairReason::Unresolved,
                 ..
             }
         )),
@@ -327,7 +327,7 @@ fn ops_with_evicted_chains_are_pulled_or_repaired() {
             matches!(
                 event,
                 MeshEvent::RepairStarted {
-                    why: RepairReason::Unresolved,
+                    reason: RepairReason::Unresolved,
                     ..
                 }
             )

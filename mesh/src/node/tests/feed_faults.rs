@@ -160,8 +160,8 @@ fn counters_and_positions_at_their_limits_change_nothing_else() {
     last.key.position = u64::MAX;
     net.deliver(1, 0, &ops(std::slice::from_ref(&last)));
     let (mut after, mut part) = (last.clone(), last.clone());
-    (after.begins, after.key.position) = (false, 0);
-    (part.begins, part.key.part) = (false, u32::MAX);
+    (after.resets_state, after.key.position) = (false, 0);
+    (part.resets_state, part.key.part) = (false, u32::MAX);
     net.deliver(1, 0, &ops(&[after, part]));
     net.run(2_000);
     assert!((0..3).all(|nth| position(&net, nth) == Some(u64::MAX) && net.is_equal(0, nth)));

@@ -46,7 +46,7 @@ pub(super) fn op(net: &Net, position: u64) -> StoredOp {
     StoredOp {
         worker: worker(),
         key,
-        begins: position == 0,
+        resets_state: position == 0,
         is_last: true,
         is_complete: true,
         layout: None,
@@ -77,7 +77,7 @@ pub(super) fn begun(
     StoredOp {
         worker,
         key,
-        begins: true,
+        resets_state: true,
         is_last: true,
         is_complete: true,
         layout: None,

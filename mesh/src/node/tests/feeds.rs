@@ -213,7 +213,7 @@ fn an_op_whose_predecessors_were_lost_with_their_gateway_leads_to_a_new_generati
     net.run(300);
     assert_eq!(restarts(&net, publisher), 1);
     let mut first = op(&net, 6);
-    (first.begins, first.key.generation) =
+    (first.resets_state, first.key.generation) =
         (true, Generation::default().next(net.replica_id(publisher)));
     first.lanes[0].removed.clear();
     ingest(&mut net, publisher, first);

@@ -39,7 +39,7 @@ fn a_newer_wire_version_is_reported_and_the_link_stays_up() {
     assert_eq!(
         net.count(
             0,
-            |event| matches!(event, MeshEvent::NewerVersion { got, .. } if *got == WIRE_VERSION + 1)
+            |event| matches!(event, MeshEvent::NewerVersion { peer_version: got, .. } if *got == WIRE_VERSION + 1)
         ),
         1
     );

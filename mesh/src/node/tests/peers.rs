@@ -102,14 +102,14 @@ fn a_gateway_of_another_cluster_is_refused_and_both_sides_report_it() {
     assert_eq!(
         net.count(
             0,
-            |event| matches!(event, MeshEvent::OtherCluster { theirs, .. } if theirs == "prod")
+            |event| matches!(event, MeshEvent::OtherCluster { peer_cluster: theirs, .. } if theirs == "prod")
         ),
         1
     );
     assert!(
         net.count(
             foreign,
-            |event| matches!(event, MeshEvent::RefusedBy { theirs, .. } if theirs == "test")
+            |event| matches!(event, MeshEvent::RefusedBy { peer_cluster: theirs, .. } if theirs == "test")
         ) > 0
     );
     assert_eq!(
@@ -137,14 +137,20 @@ fn a_peer_with_another_block_size_is_reported_and_takes_part() {
     assert_eq!(
         net.count(0, |event| matches!(
             event,
-            MeshEvent::OtherBlockSize { theirs: 512, .. }
+            MeshEvent::OtherBlockSize {
+                peer_block_bytes: 512,
+                ..
+            }
         )),
         1
     );
     assert_eq!(
         net.count(other, |event| matches!(
             event,
-            MeshEvent::OtherBlockSize { theirs: 256, .. }
+            MeshEvent::OtherBlockSize {
+                peer_block_bytes: 256,
+                ..
+            }
         )),
         1
     );

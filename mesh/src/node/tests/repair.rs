@@ -190,7 +190,7 @@ fn a_lost_op_is_repaired_although_vectors_are_never_equal_p13() {
         ms += 1;
         assert!(ms < 5_000);
     }
-    let started = |why| move |event: &MeshEvent| matches!(event, MeshEvent::RepairStarted { why: started, .. } if *started == why);
+    let started = |why| move |event: &MeshEvent| matches!(event, MeshEvent::RepairStarted { reason: started, .. } if *started == why);
     assert!(net.count(1, started(RepairReason::Periodic)) > 0);
     assert_eq!(net.count(1, started(RepairReason::Mismatch)), 0);
 }
@@ -209,7 +209,7 @@ fn an_unchanged_state_of_peers_is_fetched_once() {
             matches!(
                 event,
                 MeshEvent::RepairStarted {
-                    why: RepairReason::Mismatch,
+                    reason: RepairReason::Mismatch,
                     ..
                 }
             )

@@ -90,7 +90,7 @@ fn a_replica_id_that_has_ended_sends_no_more_ops_r3() {
     assert!(outputs.iter().any(|output| matches!(
         output,
         Output::NewReplicaId {
-            why: NewReplicaId::Restored,
+            reason: NewReplicaId::Restored,
             ..
         }
     )));

@@ -80,7 +80,13 @@ fn a_gateway_without_the_event_endpoint_of_a_worker_does_not_own_its_feed() {
     for only in 0..4 {
         for nth in 0..4 {
             let (worker, can) = (worker(), nth == only);
-            net.input(nth, Input::Local(Local::CanReadEvents { worker, can }));
+            net.input(
+                nth,
+                Input::Local(Local::CanReadEvents {
+                    worker,
+                    can_read: can,
+                }),
+            );
         }
         net.run(FOLLOW_MS);
         assert_eq!(with(&net, Role::Publisher), [only]);

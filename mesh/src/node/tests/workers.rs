@@ -27,7 +27,7 @@ fn a_probe_that_started_before_the_engine_changed_has_no_effect_p12() {
     assert_eq!(
         net.count(1, |event| *event
             == MeshEvent::Dropped {
-                why: DropReason::Incarnation
+                reason: DropReason::Incarnation
             }),
         1
     );
@@ -44,7 +44,7 @@ fn a_forced_incarnation_keeps_the_boot_id_and_the_capacity_r11() {
     assert_eq!(
         net.count(0, |event| *event
             == MeshEvent::Dropped {
-                why: DropReason::UnknownWorker
+                reason: DropReason::UnknownWorker
             }),
         1
     );
@@ -90,7 +90,7 @@ fn labels_reach_all_gateways_and_end_with_the_engine() {
     assert_eq!(
         net.count(0, |event| *event
             == MeshEvent::Dropped {
-                why: DropReason::UnknownWorker
+                reason: DropReason::UnknownWorker
             }),
         1
     );

@@ -124,6 +124,6 @@ fn an_appended_field_cannot_nest_without_a_limit() {
     let deep = [&frame[..], &[0x91; 10_000], &[0]].concat();
     assert_eq!(
         Message::decode(&deep),
-        Err(RefuseFrame::Malformed { offset: 2 })
+        Err(FrameRejection::Malformed { offset: 2 })
     );
 }

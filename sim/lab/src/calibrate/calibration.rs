@@ -16,9 +16,9 @@ const POWER_OF_TWO_TOLERANCE: f64 = 0.07;
 /// The measured properties of an inference engine.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Calibration {
-    /// The time to first token for `n` prompt tokens: `overhead_s + token_s × n + square_s × n²`.
+    /// The time to first token for `n` prompt tokens: `overhead_s + per_token_s × n + quadratic_s × n²`.
     pub(super) prefill: Prefill,
-    /// The step time for a batch with `n` context tokens: `step_s + token_s × n`.
+    /// The step time for a batch with `n` context tokens: `step_s + per_token_s × n`.
     pub(super) decode: Decode,
     /// The maximum number of concurrent requests.
     pub(super) slots: Limit,
@@ -77,7 +77,9 @@ impl Calibration {
         lines.extend(decode_lines(&self.decode));
 
         lines.push(match self.chunk_tokens {
-            Limit::Found(tokens) => assignment("chunk_tokens", self.plausible_chunk(tokens.into())),
+            Limit::Found(tokens) => {
+                assignment("chunk_tokens", self.round_chunk_tokens(tokens.into()))
+            }
             Limit::AtLeast(tokens) => lower_bound_comment("chunk_tokens", tokens),
         });
         lines.push(match self.slots {
@@ -93,13 +95,13 @@ impl Calibration {
     }
 
     /// Converts a noisy chunk size measurement to the most likely engine setting, which is usually a power of two.
-    fn plausible_chunk(&self, measured: f64) -> u64 {
+    fn round_chunk_tokens(&self, measured: f64) -> u64 {
         let power_of_two = measured.log2().round().exp2();
         let is_close = (power_of_two / measured - 1.0).abs() < POWER_OF_TWO_TOLERANCE;
         let tokens = if is_close { power_of_two } else { measured };
 
         // The engine model prefills one chunk per step, so smaller chunks could not reach the measured prefill rate.
-        let tokens_per_step = self.decode.step_s / self.prefill.token_s;
+        let tokens_per_step = self.decode.step_s / self.prefill.per_token_s;
         (tokens.max(tokens_per_step).round() as u64).clamp(1, TOKENS_MAX)
     }
 }
@@ -107,15 +109,15 @@ impl Calibration {
 /// Converts the prefill curve to scenario keys.
 fn prefill_lines(prefill: &Prefill) -> [String; 4] {
     let overhead_ms = prefill.overhead_s * 1e3;
-    let tokens_per_s = round_significant(prefill.token_s.recip());
+    let tokens_per_s = round_significant(prefill.per_token_s.recip());
 
-    // In the engine model, the token at position p costs token_s × (1 + p / attention_tokens). Summing over a prompt
-    // gives a quadratic coefficient of token_s / (2 × attention_tokens).
-    let attention_tokens = round_significant(prefill.token_s / (2.0 * prefill.square_s));
+    // In the engine model, the token at position p costs per_token_s × (1 + p / attention_tokens). Summing over p
+    // gives a quadratic coefficient of per_token_s / (2 × attention_tokens).
+    let attention_tokens = round_significant(prefill.per_token_s / (2.0 * prefill.quadratic_s));
 
     [
         quality_comment("Prompts", prefill.quality),
-        format!("# Each took {overhead_ms:.1} ms more, which the simulator leaves out."),
+        format!("# Each prompt had {overhead_ms:.1} ms of fixed overhead, which is not simulated."),
         assignment("prefill_tokens_per_s", tokens_per_s.clamp(1, TOKENS_MAX)),
         assignment("attention_tokens", attention_tokens.min(u32::MAX.into())),
     ]
@@ -124,7 +126,7 @@ fn prefill_lines(prefill: &Prefill) -> [String; 4] {
 /// Converts the decode curve to scenario keys.
 fn decode_lines(decode: &Decode) -> [String; 3] {
     let step_ms = (decode.step_s * 1e3).clamp(0.01, 60_000.0);
-    let read_tokens_per_s = round_significant(decode.token_s.recip());
+    let read_tokens_per_s = round_significant(decode.per_token_s.recip());
 
     [
         quality_comment("Batches", decode.quality),

@@ -101,7 +101,7 @@ fn check_idle(metrics: &Metrics, warnings: &mut Vec<String>) -> Result<()> {
     match in_flight {
         Some(0) => {}
         Some(count) => warnings.push(format!(
-            "the engine is busy (requests: {count}), so it will seem too slow"
+            "the engine is busy (requests: {count}), so its speed will be underestimated"
         )),
         None => warnings.push("cannot tell from the metrics whether the engine is idle".to_owned()),
     }

@@ -124,13 +124,13 @@ impl Endpoint {
         while let Some(bytes) = response
             .chunk()
             .await
-            .map_err(|error| Failure::Cut(cause(&error)))?
+            .map_err(|error| Failure::Truncated(cause(&error)))?
         {
             let at_s = start.elapsed().as_secs_f64();
             buffer.extend_from_slice(&bytes);
 
             while let Some(line_end) = buffer.iter().position(|byte| *byte == b'\n') {
-                record(timeline, &buffer[..line_end], at_s)?;
+                record_sse_line(timeline, &buffer[..line_end], at_s)?;
                 buffer.drain(..=line_end);
             }
         }
@@ -188,7 +188,7 @@ impl Target for Endpoint {
 
 /// Parses one line of a server-sent event stream, and adds any new tokens to the timeline. Lines without JSON data,
 /// such as comments and `[DONE]`, are ignored. Fails if the event reports an error.
-fn record(timeline: &mut Timeline, line: &[u8], at_s: f64) -> Result<()> {
+fn record_sse_line(timeline: &mut Timeline, line: &[u8], at_s: f64) -> Result<()> {
     let Some(data) = line.strip_prefix(b"data:") else {
         return Ok(());
     };
@@ -236,9 +236,9 @@ data: {"choices":[],"usage":{"completion_tokens":4}}
 data: [DONE]"#;
         let mut timeline = Timeline::default();
         for line in stream.lines() {
-            record(&mut timeline, line.as_bytes(), 0.0).expect("a valid line");
+            record_sse_line(&mut timeline, line.as_bytes(), 0.0).expect("a valid line");
         }
         assert!(timeline.outputs.iter().map(|it| it.tokens).eq([1, 4]));
-        assert!(record(&mut timeline, br#"data: {"error":"full"}"#, 0.0).is_err());
+        assert!(record_sse_line(&mut timeline, br#"data: {"error":"full"}"#, 0.0).is_err());
     }
 }

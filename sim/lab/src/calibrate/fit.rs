@@ -21,15 +21,15 @@ pub(super) struct Sample {
     pub(super) seconds: f64,
 }
 
-/// The TTFT for a prompt of `n` tokens: `overhead_s + token_s × n + square_s × n²`.
+/// The TTFT for a prompt of `n` tokens: `overhead_s + per_token_s × n + quadratic_s × n²`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Prefill {
     /// Fixed latency from the network and the HTTP server. The engine model has no such term, but fitting without it
     /// would underestimate the prefill rate.
     pub(super) overhead_s: f64,
-    pub(super) token_s: f64,
+    pub(super) per_token_s: f64,
     /// The quadratic cost of attention.
-    pub(super) square_s: f64,
+    pub(super) quadratic_s: f64,
     pub(super) quality: Quality,
 }
 
@@ -64,35 +64,35 @@ impl Prefill {
         for sample in &mut without_overhead {
             sample.seconds -= overhead_s;
         }
-        let [_, token_s, square_s] =
+        let [_, per_token_s, quadratic_s] =
             fit_with_fallback(&without_overhead, &[1, 2], slack_s).unwrap_or_default();
 
         Self {
             overhead_s,
-            token_s,
-            square_s,
-            quality: Quality::evaluate(samples, [overhead_s, token_s, square_s]),
+            per_token_s,
+            quadratic_s,
+            quality: Quality::evaluate(samples, [overhead_s, per_token_s, quadratic_s]),
         }
     }
 
     /// Returns the time needed to prefill a prompt, excluding the overhead.
     pub(super) fn compute_s(&self, tokens: f64) -> f64 {
-        tokens * (self.token_s + self.square_s * tokens)
+        tokens * (self.per_token_s + self.quadratic_s * tokens)
     }
 
     /// Returns how many tokens can be prefilled in the given time. This is the inverse of [`Self::compute_s`].
     pub(super) fn tokens_in(&self, seconds: f64) -> f64 {
-        // Unlike the textbook quadratic formula, this form also works when `square_s` is zero.
-        let root = (self.token_s.powi(2) + 4.0 * self.square_s * seconds).sqrt();
-        2.0 * seconds / (self.token_s + root)
+        // Unlike the textbook quadratic formula, this form also works when `quadratic_s` is zero.
+        let root = (self.per_token_s.powi(2) + 4.0 * self.quadratic_s * seconds).sqrt();
+        2.0 * seconds / (self.per_token_s + root)
     }
 }
 
-/// The time per output token for a batch with `n` context tokens in total: `step_s + token_s × n`.
+/// The time per output token for a batch with `n` context tokens in total: `step_s + per_token_s × n`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Decode {
     pub(super) step_s: f64,
-    pub(super) token_s: f64,
+    pub(super) per_token_s: f64,
     pub(super) quality: Quality,
 }
 
@@ -100,10 +100,10 @@ impl Decode {
     /// Fits the formula to `samples`, which must be non-empty and sorted by context length.
     pub(super) fn fit(samples: &[Sample]) -> Self {
         let coefficients = fit_with_fallback(samples, &[0, 1], 0.0).unwrap_or_default();
-        let [step_s, token_s, _] = coefficients;
+        let [step_s, per_token_s, _] = coefficients;
         Self {
             step_s,
-            token_s,
+            per_token_s,
             quality: Quality::evaluate(samples, coefficients),
         }
     }
@@ -121,10 +121,10 @@ pub(super) struct Quality {
 
 impl Quality {
     /// Compares a polynomial with the sorted samples that it was fitted to.
-    fn evaluate(samples: &[Sample], [constant, linear, square]: Coefficients) -> Self {
+    fn evaluate(samples: &[Sample], [constant, linear, quadratic]: Coefficients) -> Self {
         let mut error = 0.0_f64;
         for sample in samples {
-            let predicted_s = constant + sample.tokens * (linear + sample.tokens * square);
+            let predicted_s = constant + sample.tokens * (linear + sample.tokens * quadratic);
             error = error.max((predicted_s / sample.seconds - 1.0).abs());
         }
 

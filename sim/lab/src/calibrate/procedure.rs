@@ -69,7 +69,7 @@ impl<T: Target> Procedure<'_, T> {
 
         let short_request = self.request(SHORT_PROMPT_TOKENS, OUTPUT_TOKENS);
         let base_step = self.measure_step(&[short_request]).await?.context(
-            "the response came in fewer than 3 parts: the engine must stream tokens and support `ignore_eos`",
+            "the response arrived in fewer than 3 chunks: the engine must stream tokens and support `ignore_eos`",
         )?;
 
         (self.progress)("2/5 measuring prefill with increasing prompt lengths");

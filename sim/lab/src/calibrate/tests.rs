@@ -66,7 +66,7 @@ impl Target for Model {
                         id,
                         emitted: tokens,
                     } => {
-                        let at_s = now_s + 0.003 + 0.001 * self.random.unit();
+                        let at_s = now_s + 0.003 + 0.001 * self.random.next_f64();
                         timelines[id.0 as usize]
                             .outputs
                             .push(Output { at_s, tokens });
@@ -211,7 +211,7 @@ fn the_overhead_does_not_replace_the_rate() {
     let samples = [(40.0, 0.43), (80.0, 0.63), (160.0, 1.37), (320.0, 4.23)];
     let samples = samples.map(|(tokens, seconds)| fit::Sample { tokens, seconds });
     let prefill = fit::Prefill::fit(&samples, 0.05, 0.06);
-    assert!(prefill.token_s.recip() < 250.0, "{prefill:?}");
+    assert!(prefill.per_token_s.recip() < 250.0, "{prefill:?}");
 }
 
 #[test]

@@ -33,7 +33,7 @@ pub struct Output {
 impl Timeline {
     /// Returns when the first token arrived, or infinity if none did.
     #[must_use]
-    pub fn first_s(&self) -> f64 {
+    pub fn first_token_s(&self) -> f64 {
         self.outputs
             .first()
             .map_or(f64::INFINITY, |output| output.at_s)
@@ -41,7 +41,7 @@ impl Timeline {
 
     /// Returns when the last token arrived, or infinity if none did.
     #[must_use]
-    pub fn last_s(&self) -> f64 {
+    pub fn last_token_s(&self) -> f64 {
         self.outputs
             .last()
             .map_or(f64::INFINITY, |output| output.at_s)
@@ -50,7 +50,7 @@ impl Timeline {
     /// Returns the time to first token.
     #[must_use]
     pub fn ttft_s(&self) -> f64 {
-        self.first_s() - self.sent_s
+        self.first_token_s() - self.sent_s
     }
 
     fn outputs_between(&self, from_s: f64, to_s: f64) -> Vec<Output> {
@@ -65,8 +65,8 @@ impl Timeline {
 /// Returns the batch's total context length and median step time, measured while all its requests were decoding.
 /// Returns `None` if any request has fewer than three events in that window.
 pub(super) fn decode_step(batch: &[Timeline], prompt_tokens: u32) -> Option<Sample> {
-    let from_s = batch.iter().map(Timeline::first_s).reduce(f64::max)?;
-    let to_s = batch.iter().map(Timeline::last_s).reduce(f64::min)?;
+    let from_s = batch.iter().map(Timeline::first_token_s).reduce(f64::max)?;
+    let to_s = batch.iter().map(Timeline::last_token_s).reduce(f64::min)?;
 
     let mut context_tokens = 0.0;
     let mut step_times_s = Vec::new();
@@ -99,7 +99,7 @@ pub(super) fn decode_step(batch: &[Timeline], prompt_tokens: u32) -> Option<Samp
 pub(super) fn concurrency(batch: &[Timeline]) -> Option<u32> {
     let first_to_finish = batch
         .iter()
-        .min_by(|left, right| left.last_s().total_cmp(&right.last_s()))?;
+        .min_by(|left, right| left.last_token_s().total_cmp(&right.last_token_s()))?;
 
     // Count shortly before that response ends, because the next wave's first tokens can overtake its last ones.
     let count = count_started(batch, first_to_finish, 85);
@@ -119,38 +119,38 @@ fn count_started(batch: &[Timeline], reference: &Timeline, percent: usize) -> us
     let at_s = reference.outputs[reference.outputs.len() * percent / 100].at_s;
     batch
         .iter()
-        .filter(|timeline| timeline.first_s() <= at_s)
+        .filter(|timeline| timeline.first_token_s() <= at_s)
         .count()
 }
 
 /// Returns whether the first `count` requests started together: the gap after them must be more than twice as long as
 /// any gap among them. If this process reads too slowly, two waves appear to overlap, but their gap remains visible.
 fn is_single_wave(batch: &[Timeline], count: usize) -> bool {
-    let mut starts_s: Vec<f64> = batch.iter().map(Timeline::first_s).collect();
+    let mut starts_s: Vec<f64> = batch.iter().map(Timeline::first_token_s).collect();
     starts_s.sort_by(f64::total_cmp);
 
     let gap_before_s = |index: usize| starts_s[index] - starts_s[index - 1];
     (1..count).all(|index| 2.0 * gap_before_s(index) < gap_before_s(count))
 }
 
-/// Estimates the prefill chunk size: how many tokens of the `long` request's prompt the engine computed between two
+/// Estimates the prefill chunk size: how many tokens of `long_request`'s prompt the engine computed between two
 /// tokens of the `decoding` request. Returns `None` if decoding had not started when the prompt was sent.
 pub(super) fn chunk_tokens(
     decoding: &Timeline,
-    long: &Timeline,
+    long_request: &Timeline,
     prompt_tokens: f64,
     prefill: &Prefill,
 ) -> Option<f64> {
-    if decoding.first_s() > long.sent_s {
+    if decoding.first_token_s() > long_request.sent_s {
         return None;
     }
 
     // Convert each token's arrival time to a position in the prompt, using the fitted prefill curve. This prefill can
     // be slower than the curve predicts, so rescale the times to make the totals agree.
-    let scale = prefill.compute_s(prompt_tokens) / long.ttft_s();
+    let scale = prefill.compute_s(prompt_tokens) / long_request.ttft_s();
     let mut positions = vec![0.0];
-    for output in decoding.outputs_between(long.sent_s, long.first_s()) {
-        positions.push(prefill.tokens_in((output.at_s - long.sent_s) * scale));
+    for output in decoding.outputs_between(long_request.sent_s, long_request.first_token_s()) {
+        positions.push(prefill.tokens_in((output.at_s - long_request.sent_s) * scale));
     }
     positions.push(prompt_tokens);
 

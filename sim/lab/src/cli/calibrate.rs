@@ -9,7 +9,7 @@ use clap::Args;
 use covey_sim::kernel::Random;
 use covey_sim::scenario::file::quantity::duration;
 
-use super::{hint, print};
+use super::{print, print_stderr};
 use crate::calibrate::{CONTEXT_TOKENS_MIN, Description, Endpoint, Procedure};
 
 /// Arguments for `covey-sim calibrate`.
@@ -54,7 +54,7 @@ pub async fn calibrate(args: &CalibrateArgs) -> Result<ExitCode> {
 async fn measure(args: &CalibrateArgs) -> Result<String> {
     let mut target = Endpoint::new(&args.url, args.model.as_deref(), args.api_key.as_deref())?;
     let description = Description::read(&mut target, args.context_tokens).await?;
-    hint(&format!(
+    print_stderr(&format!(
         "measuring {} for up to about {:?}",
         description.model, args.duration
     ));
@@ -67,7 +67,7 @@ async fn measure(args: &CalibrateArgs) -> Result<String> {
         description: &description,
         random: Random::new(seed, "prompts"),
         duration_s: args.duration.as_secs_f64(),
-        progress: &hint,
+        progress: &print_stderr,
     };
     let calibration = procedure.run().await?;
 
@@ -77,6 +77,6 @@ async fn measure(args: &CalibrateArgs) -> Result<String> {
 
 fn print_warnings(warnings: &[String]) {
     for warning in warnings {
-        hint(&format!("warning: {warning}"));
+        print_stderr(&format!("warning: {warning}"));
     }
 }

@@ -68,7 +68,7 @@ pub(super) fn run(
     let verdicts = if args.until_us.is_some() {
         Vec::new()
     } else {
-        checked.judge(&results)
+        checked.evaluate(&results)
     };
 
     if let Some(file) = &args.event_log {
@@ -134,7 +134,7 @@ fn to_json(plan: &Plan, outcome: &Outcome, verdicts: &[Verdict]) -> Value {
     let violations: Vec<_> = outcome
         .violations
         .iter()
-        .map(|violation| json!({ "invariant": violation.invariant, "what": violation.what }))
+        .map(|violation| json!({ "invariant": violation.invariant, "what": violation.message }))
         .collect();
 
     json!({

@@ -12,7 +12,7 @@ use covey_mesh::input::MonoTime;
 use covey_mesh::node::Node;
 use covey_sim::check::trace::{Collected, Collector, node_name, plan_hash};
 use covey_sim::scenario::Plan;
-use covey_sim::world::{Watch, World};
+use covey_sim::world::{RunOptions, World};
 
 /// The maximum number of events to list.
 const EVENTS_MAX: usize = 30;
@@ -22,9 +22,9 @@ const VIOLATIONS_MAX: usize = 5;
 /// Runs a plan with tracing, and returns the final state and the most recent events.
 pub(super) fn run_traced(plan: &Plan) -> (World, Collected) {
     let collector = Collector::default();
-    let watch = Watch {
+    let watch = RunOptions {
         tracer: Some(Box::new(collector.clone())),
-        ..Watch::default()
+        ..RunOptions::default()
     };
 
     let mut world = World::new(plan.clone(), watch);
@@ -35,15 +35,15 @@ pub(super) fn run_traced(plan: &Plan) -> (World, Collected) {
 /// Describes a failed run. `arguments` are the command-line arguments that select the same plan.
 pub(super) fn describe(world: &World, trace: &Collected, arguments: &str) -> String {
     let violations = &world.outcome().violations;
-    let listed = &violations[..violations.len().min(VIOLATIONS_MAX)];
-    let omitted = violations.len() - listed.len();
+    let shown = &violations[..violations.len().min(VIOLATIONS_MAX)];
+    let omitted = violations.len() - shown.len();
 
     let mut text = String::new();
-    for violation in listed {
+    for violation in shown {
         let _ = writeln!(
             text,
             "VIOLATION {}: {}",
-            violation.invariant, violation.what
+            violation.invariant, violation.message
         );
     }
     if omitted > 0 {
@@ -61,9 +61,9 @@ pub(super) fn describe(world: &World, trace: &Collected, arguments: &str) -> Str
     let _ = writeln!(text, "shrink: covey-sim shrink {arguments}");
 
     // Violations are free-form messages, so search their words for gateway and worker names.
-    let words = listed
+    let words = shown
         .iter()
-        .flat_map(|violation| split_words(&violation.what))
+        .flat_map(|violation| split_words(&violation.message))
         .collect();
     let gateways = mentioned_gateways(world, &words);
     let workers = mentioned_workers(world, &words);

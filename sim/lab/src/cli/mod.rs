@@ -51,7 +51,7 @@ fn print(text: &str) {
     if let Err(error) = io::stdout().write_all(text.as_bytes())
         && error.kind() != io::ErrorKind::BrokenPipe
     {
-        hint(&format!("covey-sim: cannot write the output: {error}"));
+        print_stderr(&format!("covey-sim: cannot write the output: {error}"));
         std::process::exit(COULD_NOT_RUN.into());
     }
 }
@@ -62,7 +62,7 @@ fn print_json(results: &impl Serialize) {
 }
 
 /// Prints a line to standard error, ignoring write errors.
-fn hint(line: &str) {
+fn print_stderr(line: &str) {
     let _ = writeln!(io::stderr(), "{line}");
 }
 
@@ -73,14 +73,14 @@ fn warn_about_deprecated_names(description: &Description) {
 
     for rename in description.deprecated_names() {
         if REPORTED.lock().insert(rename) {
-            hint(&format!("warning: {rename}"));
+            print_stderr(&format!("warning: {rename}"));
         }
     }
 }
 
 /// Writes a text file, and includes its path in any error.
 fn write_file(path: &Path, text: &str) -> Result<()> {
-    std::fs::write(path, text).with_context(|| format!("{} cannot be written", path.display()))
+    std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Resolves the value of `--mutant`, which is either one mutant's name or `all`.
@@ -112,7 +112,7 @@ fn with_mutant<T>(name: Option<&str>, command: impl FnOnce() -> Result<T>) -> Re
         return command();
     };
     let [mutant] = find_mutants(name)? else {
-        bail!("--mutant all only works with `covey-sim swarm`: name one mutant");
+        bail!("--mutant all only works with `covey-sim swarm`: specify a single mutant");
     };
     mutant.with(command)
 }

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use serde_json::json;
 
 use super::sweep_args::SweepArgs;
-use super::{exit_code, hint, print, warn_about_deprecated_names};
+use super::{exit_code, print, print_stderr, warn_about_deprecated_names};
 use crate::report::{SweepPoint, sizing_report};
 
 /// The minimum time between progress lines, in seconds.
@@ -95,7 +95,7 @@ pub fn plan(args: &PlanArgs) -> Result<ExitCode> {
 
     // The warning precedes all progress lines. With --json, standard output must contain only the JSON document.
     if args.sweep.json {
-        hint(TPOT_WARNING);
+        print_stderr(TPOT_WARNING);
     } else {
         print(&format!("{TPOT_WARNING}\n\n"));
     }
@@ -159,11 +159,11 @@ impl SearchProgress {
         let label = if scenario.methods.contains(&method) {
             method.to_string()
         } else {
-            "a first guess".to_owned()
+            "initial estimate".to_owned()
         };
         let workers = scenario.plan.workers;
         let load = scenario.plan.traffic()[0].arrivals;
-        hint(&format!(
+        print_stderr(&format!(
             "run {} after {elapsed_s} s: {label} with {workers} workers and {load}",
             self.runs
         ));

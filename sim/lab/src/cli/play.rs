@@ -16,7 +16,7 @@ use covey_worker::http::shutdown_signal;
 use tokio::net::TcpListener;
 
 use super::history::SNAPSHOTS_MAX;
-use super::{hint, print};
+use super::{print, print_stderr};
 
 const MIB: u64 = 1024 * 1024;
 /// The size limit for a recording, because the browser loads all of it into memory.
@@ -106,16 +106,16 @@ pub async fn play(args: &PlayArgs) -> Result<ExitCode> {
 pub(super) async fn serve(listener: TcpListener, recording: Recording) -> Result<()> {
     let address = listener.local_addr()?;
     print(&format!(
-        "\n{}, {} snapshots: http://{address}/  (Ctrl-C stops)\n",
+        "\n{}, {} snapshots: http://{address}/  (press Ctrl-C to stop)\n",
         recording.label, recording.snapshot_count
     ));
     if recording.is_full() {
-        hint(
+        print_stderr(
             "The recording is full and may not cover the whole run. For a simulated run, use a larger --every.",
         );
     }
     if !is_built() {
-        hint(
+        print_stderr(
             "This build does not include the dashboard. To add it, install npm, run `make dashboard` and build again.",
         );
     }

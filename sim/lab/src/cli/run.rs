@@ -24,7 +24,7 @@ use super::play::{ListenArgs, Recording, serve};
 use super::progress::Progress;
 use super::scenario_args::{ScenarioArgs, Selected};
 use super::sweep_args::SweepArgs;
-use super::{exit_code, hint, print, with_mutant};
+use super::{exit_code, print, print_stderr, with_mutant};
 use crate::report::{SweepPoint, comparison_report, sweep_report};
 
 /// Arguments for `covey-sim run`.
@@ -84,7 +84,7 @@ pub async fn run(args: &RunArgs) -> Result<ExitCode> {
             }
             Selected::Comparison { scenario, toml } => {
                 for setting in &settings {
-                    hint(&format!("simulating {setting}"));
+                    print_stderr(&format!("simulating {setting}"));
                 }
                 let results = run_comparison(args, &scenario, &mut recording)?;
 
@@ -218,7 +218,7 @@ fn report_comparisons(
     args.sweep.write_html(&report, command, scenario_toml)?;
 
     if args.scenario.is_example() && !args.sweep.json {
-        hint(
+        print_stderr(
             "\nThis was an example fleet. To describe yours: covey-sim run --example > fleet.toml",
         );
     }

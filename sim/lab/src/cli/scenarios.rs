@@ -50,7 +50,7 @@ pub fn scenarios(args: &ScenariosArgs) -> Result<ExitCode> {
         let checked = CheckedRun::from(preset.scenario());
         let (results, resources) = run_measured(preset.name, &checked);
 
-        let verdicts = checked.judge(&results);
+        let verdicts = checked.evaluate(&results);
         passed &= results.violations.is_empty() && verdicts.iter().all(|verdict| verdict.is_met);
 
         if !args.json {

@@ -50,7 +50,10 @@ fn shrink_and_print(args: &ShrinkArgs) -> Result<ExitCode> {
         bail!("the plan has no violation to shrink: see covey-sim run {rerun_arguments}");
     };
 
-    let Violation { invariant, what } = &shrunk.violation;
+    let Violation {
+        invariant,
+        message: what,
+    } = &shrunk.violation;
     let comment = match &args.scenario.mutant {
         Some(mutant) => format!("with mutant {mutant}, {invariant}: {what}"),
         None => format!("{invariant}: {what}"),

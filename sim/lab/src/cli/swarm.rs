@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use clap::Args;
 use covey_sim::check::mutant_search::{HEADER, MutantSearch, search_all};
-use covey_sim::check::swarm::{Batch, Report, TWICE_EVERY, run_traced, swarm_by};
+use covey_sim::check::swarm::{Batch, DETERMINISM_CHECK_INTERVAL, Report, run_traced, swarm_by};
 use covey_sim::scenario::file::quantity::duration;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
@@ -144,7 +144,7 @@ fn batch(args: &SwarmArgs, seeds: Range<u64>) -> Batch {
         seeds,
         jobs: usize::from(args.jobs),
         until: args.time.map(|time| Instant::now() + time),
-        twice_every: TWICE_EVERY,
+        determinism_check_interval: DETERMINISM_CHECK_INTERVAL,
     }
 }
 
@@ -175,7 +175,7 @@ fn to_text(report: &Report, requested_seeds: u64, missing_counters: &[&str]) -> 
         "{} seeds, {} failed; {} ran twice\n",
         report.seeds,
         report.failures.len(),
-        report.twice
+        report.determinism_checks
     );
     if report.seeds < requested_seeds {
         let _ = writeln!(
@@ -194,7 +194,7 @@ fn to_text(report: &Report, requested_seeds: u64, missing_counters: &[&str]) -> 
         report.events,
         report.events_per_cpu_s()
     );
-    let _ = writeln!(text, "{total_ops} ops, {median_ops} in the median seed");
+    let _ = writeln!(text, "{total_ops} ops, median {median_ops} per seed");
 
     let _ = writeln!(text, "{}", report.convergence);
     if report.seeds >= SIGNIFICANT_SEEDS {
@@ -217,7 +217,7 @@ fn to_text(report: &Report, requested_seeds: u64, missing_counters: &[&str]) -> 
     for (seed, violations) in &report.failures {
         let first = violations
             .first()
-            .map(|violation| format!("{}: {}", violation.invariant, violation.what));
+            .map(|violation| format!("{}: {}", violation.invariant, violation.message));
         let _ = writeln!(text, "VIOLATION {}", first.unwrap_or_default());
         let _ = writeln!(text, "  repeat: covey-sim run --seed {seed}");
     }

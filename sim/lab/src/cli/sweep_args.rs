@@ -10,7 +10,7 @@ use clap::Args;
 use covey_sim::scenario::file::{Overrides, Setting};
 use serde_json::{Map, Value, json};
 
-use super::{hint, print, print_json, write_file};
+use super::{print, print_json, print_stderr, write_file};
 use crate::report::{Report, SweepPoint};
 
 /// The maximum number of points in a sweep.
@@ -123,7 +123,7 @@ impl SweepArgs {
         }
 
         write_file(path, &report.to_html(&command, scenario_toml))?;
-        hint(&format!("\nThe report is in {}.", path.display()));
+        print_stderr(&format!("\nThe report is in {}.", path.display()));
         Ok(())
     }
 }

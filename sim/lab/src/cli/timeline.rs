@@ -90,7 +90,10 @@ fn describe_conditions(plan: &Plan) -> Vec<String> {
     }
     if let Some(queues) = &network.queues {
         let names: Vec<String> = queues.nodes.iter().copied().map(node_name).collect();
-        conditions.push(format!("Send queues are small at {}", names.join(", ")));
+        conditions.push(format!(
+            "Send queue capacity is reduced on {}",
+            names.join(", ")
+        ));
     }
 
     let skew_ms = plan
@@ -210,9 +213,9 @@ fn describe_gateway_fault(fault: Fault) -> Option<String> {
             )
         }
         Fault::RollingRestart { gap_ms, leave, .. } => {
-            let how = if leave { "gracefully" } else { "after a kill" };
+            let manner = if leave { "gracefully" } else { "after a kill" };
             format!(
-                "all gateways restart {how}, one every {}",
+                "all gateways restart {manner}, one every {}",
                 format_ms(gap_ms)
             )
         }

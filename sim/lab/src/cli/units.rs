@@ -13,13 +13,13 @@ pub(super) fn parse_micros(text: &str) -> Result<u64> {
 /// Parses a non-empty seed range in the form `FROM..TO`.
 pub(super) fn parse_seeds(text: &str) -> Result<Range<u64>> {
     let Some((from, to)) = text.split_once("..") else {
-        bail!("write FROM..TO, for example 0..300");
+        bail!("expected FROM..TO, for example 0..300");
     };
     let from = parse_seed(from)?;
     let to = parse_seed(to)?;
 
     if from >= to {
-        bail!("{from}..{to} contains no seed: FROM must be below TO");
+        bail!("{from}..{to} contains no seeds: FROM must be less than TO");
     }
     Ok(from..to)
 }

@@ -82,7 +82,7 @@ impl Child {
     pub fn check(&mut self) -> Result<()> {
         match self.process.try_wait() {
             Ok(None) => Ok(()),
-            Ok(Some(status)) => Err(self.error(&format!("has ended ({status})"))),
+            Ok(Some(status)) => Err(self.error(&format!("has exited ({status})"))),
             Err(error) => Err(error).context(self.name.clone()),
         }
     }
@@ -103,7 +103,7 @@ impl Child {
     ///
     /// # Errors
     /// If the wait times out, or as soon as the process exits.
-    pub async fn until_page(
+    pub async fn wait_for_response(
         &mut self,
         wait: Wait,
         url: &str,
@@ -130,8 +130,8 @@ impl Child {
     }
 
     /// Polls `url` until it responds with status 200.
-    pub async fn until_ok(&mut self, url: &str) -> Result<()> {
-        self.until_page(Wait::PRECISE, url, |status, _| status == 200)
+    pub async fn wait_for_ok(&mut self, url: &str) -> Result<()> {
+        self.wait_for_response(Wait::PRECISE, url, |status, _| status == 200)
             .await
     }
 
@@ -141,7 +141,7 @@ impl Child {
         String::from_utf8_lossy(&fs::read(self.path(LOG_FILE)).unwrap_or_default()).into_owned()
     }
 
-    /// Builds an error from the process name, a `problem` such as "has ended", and the last lines of the log.
+    /// Builds an error from the process name, a `problem` such as "has exited", and the last lines of the log.
     #[must_use]
     pub fn error(&self, problem: &str) -> anyhow::Error {
         let log = self.log();
@@ -158,7 +158,7 @@ impl Child {
 
     /// Returns the resident set size in KiB. Works only on Linux.
     pub fn resident_kib(&self) -> Result<f64> {
-        resident_kib(&self.proc_directory()).ok_or_else(|| self.error("has ended"))
+        resident_kib(&self.proc_directory()).ok_or_else(|| self.error("has exited"))
     }
 
     /// Returns the CPU seconds used by the process group that this process leads, or `None` on systems without `/proc`.

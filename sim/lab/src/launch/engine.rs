@@ -59,7 +59,7 @@ impl Engine {
         };
 
         let url = engine.url() + "/health";
-        engine.process()?.until_ok(&url).await?;
+        engine.process()?.wait_for_ok(&url).await?;
         Ok(engine)
     }
 
@@ -107,20 +107,22 @@ impl Engine {
     pub async fn restart(&mut self) -> Result<()> {
         let url = self.url() + "/health";
         self.process()?.restart()?;
-        self.process()?.until_ok(&url).await
+        self.process()?.wait_for_ok(&url).await
     }
 
     /// Returns an error if the engine is no longer running.
     pub fn check(&mut self) -> Result<()> {
         match self.task.try_join_next() {
-            Some(outcome) => bail!("{} has ended: {outcome:?}", self.args.id),
+            Some(outcome) => bail!("{} has exited: {outcome:?}", self.args.id),
             None => self.child.as_mut().map_or(Ok(()), Child::check),
         }
     }
 
     /// Returns the child process, or an error if the engine runs as a task.
     pub fn process(&mut self) -> Result<&mut Child> {
-        self.child.as_mut().context("the engine is not a process")
+        self.child
+            .as_mut()
+            .context("the engine is not running as a child process")
     }
 }
 

@@ -44,7 +44,7 @@ impl Envoy {
         let mut child = Child::start("Envoy", program, dir)?;
 
         let url = format!("http://{address}");
-        child.until_ok(&format!("{url}/health")).await?;
+        child.wait_for_ok(&format!("{url}/health")).await?;
         Ok(Self { child, url })
     }
 }

@@ -46,6 +46,6 @@ impl Gateway {
     /// Waits until the gateway is ready.
     pub async fn ready(&mut self) -> Result<()> {
         let url = format!("http://{}/readyz", self.admin);
-        self.child.until_ok(&url).await
+        self.child.wait_for_ok(&url).await
     }
 }

@@ -43,7 +43,7 @@ impl Mesh {
     ///
     /// # Panics
     /// If no port is free.
-    pub fn member(&self, name: &str) -> String {
+    pub fn add_member(&self, name: &str) -> String {
         let listen = free_address().expect("a loopback port should be free");
         let secret = self.secret_file();
         let mut settings = format!(

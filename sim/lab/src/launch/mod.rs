@@ -40,7 +40,7 @@ pub fn directory() -> Result<TempDir> {
 
 /// Atomically creates or replaces a file that only its owner can read, which gateways require for secrets.
 pub fn write_private(path: &Path, text: &str) -> Result<()> {
-    write_and_rename(path, text).with_context(|| format!("{} cannot be written", path.display()))
+    write_and_rename(path, text).with_context(|| format!("cannot write {}", path.display()))
 }
 
 fn write_and_rename(path: &Path, text: &str) -> std::io::Result<()> {

@@ -27,26 +27,26 @@ impl Wait {
         interval_max: Duration::from_millis(250),
     };
 
-    /// Calls `read` until its result satisfies `holds`, and returns that result.
+    /// Calls `read` until its result satisfies `condition`, and returns that result.
     ///
     /// # Errors
-    /// On timeout. The message includes the description `what` and the last value read.
+    /// On timeout. The message includes the description `description` and the last value read.
     pub async fn until<T: Debug>(
         self,
-        what: &str,
+        description: &str,
         mut read: impl AsyncFnMut() -> T,
-        mut holds: impl FnMut(&T) -> bool,
+        mut condition: impl FnMut(&T) -> bool,
     ) -> Result<T> {
         let started = Instant::now();
         loop {
             let value = read().await;
-            if holds(&value) {
+            if condition(&value) {
                 return Ok(value);
             }
 
             let waited = started.elapsed();
             if waited > self.timeout {
-                bail!("timed out after {waited:.0?}: {what}: {value:?}");
+                bail!("timed out after {waited:.0?}: {description}: {value:?}");
             }
             sleep((waited / 8).clamp(Duration::from_millis(1), self.interval_max)).await;
         }

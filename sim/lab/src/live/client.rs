@@ -28,20 +28,20 @@ pub struct Chat<'a> {
     /// The conversation.
     pub messages: &'a [Message],
     /// The text that the engine must generate.
-    pub answer: &'a str,
+    pub expected_response: &'a str,
 }
 
 /// How a [`Chat`] is encoded as a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Form {
+pub enum RequestFormat {
     /// A chat with a streamed response.
     Streamed,
     /// A chat with a non-streaming response.
-    Whole,
+    NonStreaming,
     /// A completion request with the chat's token IDs as its prompt, and a streamed response.
     TokenIds,
     /// Like `Streamed`, with a copy of the script outside `metadata`, which LiteLLM does not forward.
-    ForAnyProxy,
+    ProxyCompatible,
 }
 
 impl Chat<'_> {
@@ -50,20 +50,20 @@ impl Chat<'_> {
     ///
     /// # Errors
     /// If the engine model rejects the chat.
-    pub fn body(&self, form: Form) -> Result<Value> {
-        let metadata = json!({"covey_script": self.answer});
+    pub fn body(&self, request_format: RequestFormat) -> Result<Value> {
+        let metadata = json!({"covey_script": self.expected_response});
         let mut body =
             json!({"model": self.model, "messages": self.messages, "metadata": metadata});
 
-        if form == Form::TokenIds {
+        if request_format == RequestFormat::TokenIds {
             // Tokenize the chat exactly as the engine would.
             let job = chat_job(body.to_string().as_bytes())?;
             body = json!({"model": self.model, "prompt": job.prompt(), "metadata": metadata});
         }
-        if form == Form::ForAnyProxy {
-            body["covey_script"] = json!({"answer": self.answer});
+        if request_format == RequestFormat::ProxyCompatible {
+            body["covey_script"] = json!({"answer": self.expected_response});
         }
-        if form != Form::Whole {
+        if request_format != RequestFormat::NonStreaming {
             body["stream"] = json!(true);
             body["stream_options"] = json!({"include_usage": true});
         }
@@ -103,9 +103,9 @@ pub enum Failure {
         body: String,
     },
     /// The response was truncated, or ended with an error event.
-    Cut(String),
+    Truncated(String),
     /// The response is complete but differs from the script.
-    Wrong(String),
+    InvalidResponse(String),
 }
 
 impl fmt::Display for Failure {
@@ -113,8 +113,8 @@ impl fmt::Display for Failure {
         match self {
             Self::Unreachable(error) => write!(f, "no response: {error}"),
             Self::Refused { status, body } => write!(f, "status {status}: {body}"),
-            Self::Cut(error) => write!(f, "the response was truncated: {error}"),
-            Self::Wrong(error) => write!(f, "wrong response: {error}"),
+            Self::Truncated(error) => write!(f, "the response was truncated: {error}"),
+            Self::InvalidResponse(error) => write!(f, "invalid response: {error}"),
         }
     }
 }
@@ -165,7 +165,7 @@ impl Client {
     }
 
     /// Returns a client that sends the conversation's session ID in `header`, if a header is given.
-    pub(super) fn in_session(&self, header: Option<&str>, conversation: usize) -> Self {
+    pub(super) fn with_session(&self, header: Option<&str>, conversation: usize) -> Self {
         Self {
             session: header.map(|name| SessionHeader {
                 name: name.into(),
@@ -180,22 +180,27 @@ impl Client {
     /// # Errors
     /// If the request fails, or the response is incomplete or differs from the script.
     pub async fn chat(&self, base: &str, chat: Chat<'_>) -> Result<Reply, Failure> {
-        self.send(base, chat, Form::Streamed).await
+        self.send(base, chat, RequestFormat::Streamed).await
     }
 
-    /// Sends a chat to `base` (`http://host:port`) in the given form, and reads the whole response.
+    /// Sends a chat to `base` (`http://host:port`) in the given format, and reads the whole response.
     ///
     /// # Errors
     /// If the request fails, or the response is incomplete or differs from the script.
-    pub async fn send(&self, base: &str, chat: Chat<'_>, form: Form) -> Result<Reply, Failure> {
-        let path = if form == Form::TokenIds {
+    pub async fn send(
+        &self,
+        base: &str,
+        chat: Chat<'_>,
+        request_format: RequestFormat,
+    ) -> Result<Reply, Failure> {
+        let path = if request_format == RequestFormat::TokenIds {
             "completions"
         } else {
             "chat/completions"
         };
         let body = chat
-            .body(form)
-            .map_err(|error| Failure::Wrong(format!("{error:#}")))?;
+            .body(request_format)
+            .map_err(|error| Failure::InvalidResponse(format!("{error:#}")))?;
         let mut request = self.http.post(format!("{base}/v1/{path}")).json(&body);
         // The request holds a serialized copy, so free the prompt instead of keeping it for the whole response.
         drop(body);
@@ -213,11 +218,11 @@ impl Client {
         while let Some(bytes) = response
             .chunk()
             .await
-            .map_err(|error| Failure::Cut(cause(&error)))?
+            .map_err(|error| Failure::Truncated(cause(&error)))?
         {
             parser.push(&bytes, sent.elapsed())?;
         }
-        parser.finish(chat.answer, response.headers())
+        parser.finish(chat.expected_response, response.headers())
     }
 
     /// Posts a JSON body and returns the response body.
@@ -233,7 +238,7 @@ impl Client {
     ///
     /// # Errors
     /// If the engine does not accept it.
-    pub async fn fault(&self, base: &str, fault: &Value) -> Result<()> {
+    pub async fn inject_fault(&self, base: &str, fault: &Value) -> Result<()> {
         let request = self.http.post(format!("{base}/covey/fault")).json(fault);
         open(request)
             .await
@@ -261,7 +266,7 @@ impl Client {
     ///
     /// # Errors
     /// If the request fails or times out, or the status is not 2xx.
-    pub async fn page(&self, url: &str, timeout: Duration) -> Result<String> {
+    pub async fn get_text(&self, url: &str, timeout: Duration) -> Result<String> {
         text(self.http.get(url).timeout(timeout)).await
     }
 }
@@ -334,9 +339,9 @@ impl ResponseParser {
     /// Collects the generated text and token usage from one stream event, or from a whole non-streaming response.
     fn parse_message(&mut self, json: &[u8]) -> Result<(), Failure> {
         let mut message: Value = serde_json::from_slice(json)
-            .map_err(|error| Failure::Wrong(format!("{error} in {:?}", excerpt(json))))?;
+            .map_err(|error| Failure::InvalidResponse(format!("{error} in {:?}", excerpt(json))))?;
         if message.get("error").is_some() {
-            return Err(Failure::Cut(excerpt(json)));
+            return Err(Failure::Truncated(excerpt(json)));
         }
 
         // Streaming chats, non-streaming chats and completions each put the text in a different field.
@@ -366,19 +371,22 @@ impl ResponseParser {
         // Without `[DONE]`, the remaining bytes must be a non-streaming response. Anything else was truncated.
         if !self.is_done {
             let body = std::mem::take(&mut self.partial_line);
-            self.parse_message(&body)
-                .map_err(|_| Failure::Cut(format!("after {} bytes of text", self.text.len())))?;
+            self.parse_message(&body).map_err(|_| {
+                Failure::Truncated(format!("after {} bytes of text", self.text.len()))
+            })?;
         }
 
         if self.text != script {
-            return Err(Failure::Wrong(format!(
+            return Err(Failure::InvalidResponse(format!(
                 "the response text ({} bytes) differs from the script ({} bytes)",
                 self.text.len(),
                 script.len()
             )));
         }
         let Some(ttft) = self.ttft else {
-            return Err(Failure::Wrong("the response contains no text".to_owned()));
+            return Err(Failure::InvalidResponse(
+                "the response contains no text".to_owned(),
+            ));
         };
 
         Ok(Reply {
@@ -395,7 +403,7 @@ impl ResponseParser {
     /// Returns the number at a JSON pointer within the `usage` object.
     fn token_count(&self, pointer: &str) -> Result<u64, Failure> {
         let count = self.usage.pointer(pointer).and_then(Value::as_u64);
-        count.ok_or_else(|| Failure::Wrong(format!("usage: {}", self.usage)))
+        count.ok_or_else(|| Failure::InvalidResponse(format!("usage: {}", self.usage)))
     }
 }
 
@@ -438,11 +446,17 @@ mod tests {
             assert_eq!((reply.prompt_tokens, reply.cached_tokens), (9, 4));
         }
         assert!(
-            matches!(read(&text.replace("[DONE]", "{}"), 7), Err(Failure::Cut(_))),
+            matches!(
+                read(&text.replace("[DONE]", "{}"), 7),
+                Err(Failure::Truncated(_))
+            ),
             "no end"
         );
         assert!(
-            matches!(read(&text.replace("gr", "GR"), 7), Err(Failure::Wrong(_))),
+            matches!(
+                read(&text.replace("gr", "GR"), 7),
+                Err(Failure::InvalidResponse(_))
+            ),
             "another text"
         );
     }

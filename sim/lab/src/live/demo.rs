@@ -16,10 +16,10 @@ use covey_sim::workload::{Kind, Recording, RecordingConfig, Shape, Workload};
 use futures_util::future::try_join_all;
 use tokio::time::Instant;
 
-use super::client::{Client, Form};
+use super::client::{Client, RequestFormat};
 use super::fault::Fault;
 use super::fleet::Fleet;
-use super::load::{Balance, Load, Pace, Player};
+use super::load::{BalancingPolicy, Load, LoadGenerator, Pacing};
 use super::method::{Method, installed};
 use super::progress::Progress;
 use super::report::{Run, finish, print, table};
@@ -37,9 +37,9 @@ const OVERLOAD_FACTOR: usize = 4;
 /// Throughputs within this ratio count as a tie, because runs this short vary by several percent between seeds.
 const TIE_RATIO: f64 = 1.1;
 /// Concurrent conversations while the dashboard stays open after the comparison.
-const STAY_CONCURRENCY: usize = 6;
+const DASHBOARD_CONCURRENCY: usize = 6;
 /// The environment variable in which `make demo` passes its start time, in Unix seconds.
-const STARTED_VARIABLE: &str = "COVEY_DEMO_STARTED";
+const START_TIME_ENV_VAR: &str = "COVEY_DEMO_STARTED";
 
 /// Arguments of `covey-sim demo`.
 #[derive(Args, Clone, Debug)]
@@ -125,11 +125,11 @@ impl DemoArgs {
 
         Ok(Load {
             workload,
-            pace: Pace::Closed {
+            pacing: Pacing::Closed {
                 concurrency: self.live,
                 ramp: RAMP,
             },
-            form: Form::Streamed,
+            request_format: RequestFormat::Streamed,
             seed,
         })
     }
@@ -151,11 +151,11 @@ impl DemoArgs {
         let sessions_per_client = (seconds / self.options.decode_step_ms.max(1)) as usize + 2;
         Some(Load {
             workload: Workload::new(&self.shape(), concurrency * sessions_per_client, seed),
-            pace: Pace::Timed {
+            pacing: Pacing::Timed {
                 concurrency,
                 duration: Duration::from_secs(seconds),
             },
-            form: Form::Streamed,
+            request_format: RequestFormat::Streamed,
             seed,
         })
     }
@@ -283,7 +283,7 @@ async fn measure_normal_load(
     });
     let mut runs = try_join_all(measurements).await?;
     for run in &mut runs {
-        let successful_requests = run.order.len() as f64;
+        let successful_requests = run.request_order.len() as f64;
         run.requests_per_minute = run
             .seconds
             .map(|seconds| successful_requests * 60.0 / seconds);
@@ -314,7 +314,7 @@ fn read_conversations(file: &Path) -> Result<Workload> {
     let requests = workload.requests();
     let sessions = workload.sessions.len();
     eprintln!(
-        "{name}: {requests} requests of {sessions} conversations; {skipped} with an empty prompt skipped, {truncated_responses} responses cut"
+        "{name}: {requests} requests in {sessions} conversations; {skipped} empty prompts skipped, {truncated_responses} responses truncated"
     );
     Ok(workload)
 }
@@ -374,7 +374,11 @@ fn elapsed_message(demo_time: Duration) -> String {
 }
 
 fn time_since_make_started() -> Option<Duration> {
-    let unix_seconds = std::env::var(STARTED_VARIABLE).ok()?.trim().parse().ok()?;
+    let unix_seconds = std::env::var(START_TIME_ENV_VAR)
+        .ok()?
+        .trim()
+        .parse()
+        .ok()?;
     let started = SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(unix_seconds))?;
     started.elapsed().ok()
 }
@@ -394,27 +398,27 @@ async fn keep_dashboard_open(
 
     print(
         &format!(
-            "\nThe gateways continue with light load. Dashboard: {}/ (Ctrl-C ends the demo)\n",
-            fleet.admin(0)
+            "\nThe gateways keep running under light load. Dashboard: {}/ (Ctrl-C ends the demo)\n",
+            fleet.admin_url(0)
         ),
         args.options.json,
     )?;
 
-    load.pace = Pace::Closed {
-        concurrency: STAY_CONCURRENCY,
+    load.pacing = Pacing::Closed {
+        concurrency: DASHBOARD_CONCURRENCY,
         ramp: RAMP,
     };
     let progress = Progress::hidden();
     loop {
-        let player = Player {
+        let generator = LoadGenerator {
             load,
             client: &client,
             targets: &fleet.targets,
-            balance: Balance::Random,
+            balance: BalancingPolicy::Random,
             session_header: None,
             progress: &progress,
         };
-        player.play().await;
+        generator.run().await;
         load.seed = load.seed.wrapping_add(1);
     }
 }

@@ -11,8 +11,8 @@ use clap::Args;
 use covey_sim::workload::{Kind, Workload};
 use tokio::time::Instant;
 
-use super::client::{Client, Form};
-use super::load::{Balance, Load, Pace, Player, Targets};
+use super::client::{Client, RequestFormat};
+use super::load::{BalancingPolicy, Load, LoadGenerator, Pacing, Targets};
 use super::progress::Progress;
 use super::report::{Run, finish, table};
 use super::run::ERRORS_SHOWN_MAX;
@@ -69,11 +69,11 @@ pub async fn run(args: &SendArgs) -> Result<ExitCode> {
     let shape = Kind::CodingAgents.shape().with_think_s(think_s);
     let load = Load {
         workload: Workload::new(&shape, args.sessions, args.seed),
-        pace: Pace::Closed {
+        pacing: Pacing::Closed {
             concurrency: args.live,
             ramp: RAMP,
         },
-        form: Form::ForAnyProxy,
+        request_format: RequestFormat::ProxyCompatible,
         seed: args.seed,
     };
 
@@ -81,20 +81,20 @@ pub async fn run(args: &SendArgs) -> Result<ExitCode> {
         .gateway
         .iter()
         .map(|url| url.trim_end_matches('/').to_owned());
-    let player = Player {
+    let generator = LoadGenerator {
         load: &load,
         client: &Client::new()?.with_key(args.api_key.as_deref()),
         targets: &Targets {
             model: args.model.clone(),
             ..Targets::new(urls.collect())
         },
-        balance: Balance::Random,
+        balance: BalancingPolicy::Random,
         session_header: args.session_header.as_deref(),
         progress: &Progress::new(TITLE, load.workload.requests()),
     };
 
     let started = Instant::now();
-    let (samples, errors) = interruptible(async { Ok(player.play().await) }).await?;
+    let (samples, errors) = interruptible(async { Ok(generator.run().await) }).await?;
 
     let runs = [Run {
         title: TITLE.to_owned(),

@@ -89,11 +89,11 @@ impl Fleet {
             let flags = engine_flags(setup, &format!("w{index}"))?;
             engines.push(Engine::start(&[&flags], |_| ()).await?);
         }
-        Self::in_front_of(engines, setup, client).await
+        Self::with_engines(engines, setup, client).await
     }
 
     /// Starts gateways for running engines, and waits until the gateways are ready.
-    pub(super) async fn in_front_of(
+    pub(super) async fn with_engines(
         engines: Vec<Engine>,
         setup: &Setup<'_>,
         client: &Client,
@@ -116,7 +116,7 @@ impl Fleet {
 
         fleet.start_gateways(setup, &all_urls, active_urls).await?;
         for gateway in 0..fleet.gateways.len() {
-            fleet.ready(gateway, active_urls).await?;
+            fleet.wait_until_ready(gateway, active_urls).await?;
         }
 
         let target_urls = if setup.method == Method::StickTable {
@@ -226,7 +226,7 @@ impl Fleet {
         }
 
         let mut members: Vec<_> = (0..setup.gateways())
-            .map(|index| self.mesh.member(&format!("g{index}")))
+            .map(|index| self.mesh.add_member(&format!("g{index}")))
             .collect();
         let mut advertised = self.mesh.addresses();
         if setup.fault == Some(Fault::Cut) {
@@ -247,7 +247,7 @@ impl Fleet {
     }
 
     /// Waits until a gateway is ready to route requests to the worker URLs in `workers`.
-    async fn ready(&mut self, gateway: usize, workers: &[String]) -> Result<()> {
+    async fn wait_until_ready(&mut self, gateway: usize, workers: &[String]) -> Result<()> {
         let gateway = &mut self.gateways[gateway];
         if self.method.runs_covey() {
             return gateway.ready().await;
@@ -255,20 +255,20 @@ impl Fleet {
 
         let url = format!("http://{}", gateway.listen);
         let child = &mut gateway.child;
-        child.until_ok(&format!("{url}/readiness")).await?;
+        child.wait_for_ok(&format!("{url}/readiness")).await?;
 
         // sglang-router reports readiness before it has discovered all of its workers.
         if self.method.is_sglang() {
             let has_all = |_, body: &str| workers.iter().all(|worker| body.contains(worker));
             child
-                .until_page(Wait::PRECISE, &format!("{url}/workers"), has_all)
+                .wait_for_response(Wait::PRECISE, &format!("{url}/workers"), has_all)
                 .await?;
         }
         Ok(())
     }
 
     /// Returns the base URL of a gateway's admin port.
-    pub(super) fn admin(&self, gateway: usize) -> String {
+    pub(super) fn admin_url(&self, gateway: usize) -> String {
         format!("http://{}", self.gateways[gateway].admin)
     }
 
@@ -291,7 +291,7 @@ impl Fleet {
     /// Starts a killed gateway again, and waits until it is ready.
     pub(super) async fn restart(&mut self, gateway: usize) -> Result<()> {
         self.gateways[gateway].child.restart()?;
-        self.ready(gateway, &[]).await?;
+        self.wait_until_ready(gateway, &[]).await?;
         self.stopped.remove(&gateway);
         if self.envoys.is_empty() {
             self.targets.stopped[gateway].store(false, Ordering::SeqCst);
@@ -326,16 +326,16 @@ impl Fleet {
     }
 
     /// Returns a gateway's view of the mesh.
-    pub(super) async fn mesh(&self, gateway: usize) -> Result<MeshPage> {
-        let url = format!("{}/mesh", self.admin(gateway));
-        let page = self.client.page(&url, ADMIN_TIMEOUT).await?;
+    pub(super) async fn mesh_status(&self, gateway: usize) -> Result<MeshPage> {
+        let url = format!("{}/mesh", self.admin_url(gateway));
+        let page = self.client.get_text(&url, ADMIN_TIMEOUT).await?;
         serde_json::from_str(&page).context(url)
     }
 
     /// Counts the running gateways that are out of sync: those that report no digest of their replicated state, or a
     /// different digest from the first gateway's.
     pub(super) async fn count_out_of_sync(&self) -> usize {
-        let pages = join_all(self.running().map(|gateway| self.mesh(gateway))).await;
+        let pages = join_all(self.running().map(|gateway| self.mesh_status(gateway))).await;
         let digests: Vec<_> = pages
             .into_iter()
             .map(|page| page.ok()?.status.digest)
@@ -350,8 +350,8 @@ impl Fleet {
     pub(super) async fn feeds(&self, engine: usize) -> Result<Vec<(usize, Feed)>> {
         let mut feeds = Vec::new();
         for gateway in self.running() {
-            let url = format!("{}/feeds", self.admin(gateway));
-            let page = self.client.page(&url, ADMIN_TIMEOUT).await?;
+            let url = format!("{}/feeds", self.admin_url(gateway));
+            let page = self.client.get_text(&url, ADMIN_TIMEOUT).await?;
             let rows: Vec<Feed> = serde_json::from_str(&page).with_context(|| url.clone())?;
 
             let feed = rows

@@ -13,7 +13,7 @@ use futures_util::stream::{self, StreamExt as _};
 use tokio::time::{Instant, sleep_until};
 
 use super::MODEL;
-use super::client::{Chat, Client, Form, Reply};
+use super::client::{Chat, Client, Reply, RequestFormat};
 use super::progress::Progress;
 
 /// How many times a client retries a request that failed because of an injected fault.
@@ -21,7 +21,7 @@ const RETRIES: usize = 5;
 
 /// Determines when requests are sent.
 #[derive(Clone, Debug)]
-pub(super) enum Pace {
+pub(super) enum Pacing {
     /// Closed loop: each request waits for the previous response, and then for its think time.
     Closed {
         /// The number of concurrent conversations.
@@ -44,11 +44,11 @@ pub(super) enum Pace {
         /// When each conversation starts, relative to the start of the run.
         starts: Vec<Duration>,
         /// The time between two requests in a conversation, on top of the think time.
-        turn_min: Duration,
+        turn_interval_min: Duration,
     },
 }
 
-impl Pace {
+impl Pacing {
     /// Returns the duration of the run, if it is fixed.
     pub(super) const fn duration(&self) -> Option<Duration> {
         match self {
@@ -60,11 +60,11 @@ impl Pace {
 
 /// How clients select the target of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Balance {
+pub(super) enum BalancingPolicy {
     /// Each request goes to a random target.
     Random,
     /// Each conversation is pinned to a random target.
-    RandomForSession,
+    RandomPerSession,
     /// Each conversation is pinned to the target that had the fewest in-flight requests when it started.
     StickTable,
 }
@@ -73,8 +73,8 @@ pub(super) enum Balance {
 #[derive(Clone, Debug)]
 pub(super) struct Load {
     pub(super) workload: Workload,
-    pub(super) pace: Pace,
-    pub(super) form: Form,
+    pub(super) pacing: Pacing,
+    pub(super) request_format: RequestFormat,
     pub(super) seed: u64,
 }
 
@@ -102,7 +102,7 @@ pub(super) struct Targets {
     pub(super) kills: Vec<AtomicU32>,
     pub(super) in_flight: Vec<AtomicU32>,
     /// Incremented at the start and at the end of each engine restart, so it is odd while a restart is in progress.
-    pub(super) restart_steps: AtomicU32,
+    pub(super) restart_sequence: AtomicU32,
 }
 
 impl Targets {
@@ -114,7 +114,7 @@ impl Targets {
             urls,
             model: MODEL.to_owned(),
             stopped,
-            restart_steps: AtomicU32::new(0),
+            restart_sequence: AtomicU32::new(0),
         }
     }
 
@@ -136,7 +136,7 @@ impl Targets {
     }
 
     /// Returns `gateway` if it is running, and otherwise the next running gateway.
-    fn running(&self, gateway: usize) -> usize {
+    fn next_running(&self, gateway: usize) -> usize {
         self.rotated_from(gateway)
             .find(|candidate| !self.is_stopped(*candidate))
             .unwrap_or(gateway)
@@ -144,26 +144,26 @@ impl Targets {
 }
 
 /// Plays a [`Load`] against a set of [`Targets`].
-pub(super) struct Player<'a> {
+pub(super) struct LoadGenerator<'a> {
     pub(super) load: &'a Load,
     pub(super) client: &'a Client,
     pub(super) targets: &'a Targets,
-    pub(super) balance: Balance,
+    pub(super) balance: BalancingPolicy,
     /// The header in which to send a session ID, if any.
     pub(super) session_header: Option<&'a str>,
     pub(super) progress: &'a Progress,
 }
 
-impl Player<'_> {
+impl LoadGenerator<'_> {
     /// Plays all conversations. Returns the successful requests in send order, and a message for each failed one.
-    pub(super) async fn play(&self) -> (Vec<Sample>, Vec<String>) {
+    pub(super) async fn run(&self) -> (Vec<Sample>, Vec<String>) {
         let started = Instant::now();
-        let concurrency = match &self.load.pace {
-            Pace::Closed { concurrency, .. } | Pace::Timed { concurrency, .. } => *concurrency,
-            Pace::Open { starts, .. } => starts.len(),
+        let concurrency = match &self.load.pacing {
+            Pacing::Closed { concurrency, .. } | Pacing::Timed { concurrency, .. } => *concurrency,
+            Pacing::Open { starts, .. } => starts.len(),
         };
         let results: Vec<Vec<_>> = stream::iter(&self.load.workload.sessions)
-            .map(|session| self.play_session(session, started))
+            .map(|session| self.run_session(session, started))
             .buffer_unordered(concurrency.max(1))
             .collect()
             .await;
@@ -181,23 +181,29 @@ impl Player<'_> {
     }
 
     /// Sends a conversation's requests in order, each when it is due. `started` is the start time of the whole run.
-    async fn play_session(&self, session: &Session, started: Instant) -> Vec<Result<Sample>> {
-        let deadline = self.load.pace.duration().map(|duration| started + duration);
+    async fn run_session(&self, session: &Session, started: Instant) -> Vec<Result<Sample>> {
+        let deadline = self
+            .load
+            .pacing
+            .duration()
+            .map(|duration| started + duration);
         let mut due = started;
         let mut gateway = 0;
         let mut results = Vec::new();
 
-        for (number, turn) in session.turns.iter().enumerate() {
-            due = match &self.load.pace {
+        for (turn_index, turn) in session.turns.iter().enumerate() {
+            due = match &self.load.pacing {
                 // Stagger the initial conversations.
-                Pace::Closed { concurrency, ramp }
-                    if number == 0 && session.index < *concurrency =>
+                Pacing::Closed { concurrency, ramp }
+                    if turn_index == 0 && session.index < *concurrency =>
                 {
-                    started + *ramp * session.index as u32 + turn.think
+                    started + *ramp * session.index as u32 + turn.think_time
                 }
-                Pace::Closed { .. } | Pace::Timed { .. } => Instant::now() + turn.think,
-                Pace::Open { starts, .. } if number == 0 => started + starts[session.index],
-                Pace::Open { turn_min, .. } => due + *turn_min + turn.think,
+                Pacing::Closed { .. } | Pacing::Timed { .. } => Instant::now() + turn.think_time,
+                Pacing::Open { starts, .. } if turn_index == 0 => started + starts[session.index],
+                Pacing::Open {
+                    turn_interval_min, ..
+                } => due + *turn_interval_min + turn.think_time,
             };
             if let Some(deadline) = deadline
                 && due >= deadline
@@ -208,13 +214,13 @@ impl Player<'_> {
             }
             sleep_until(due).await;
 
-            if number == 0 || self.balance == Balance::Random {
-                gateway = self.select(session.index, number);
+            if turn_index == 0 || self.balance == BalancingPolicy::Random {
+                gateway = self.select(session.index, turn_index);
             }
             self.targets.in_flight[gateway].fetch_add(1, Ordering::SeqCst);
-            results.push(self.request(session, number, gateway).await);
+            results.push(self.request(session, turn_index, gateway).await);
             self.targets.in_flight[gateway].fetch_sub(1, Ordering::SeqCst);
-            self.progress.count();
+            self.progress.increment();
         }
         results
     }
@@ -222,8 +228,8 @@ impl Player<'_> {
     /// Chooses the target for a request.
     fn select(&self, session: usize, turn: usize) -> usize {
         match self.balance {
-            Balance::StickTable => self.targets.least_connections(session),
-            Balance::Random | Balance::RandomForSession => {
+            BalancingPolicy::StickTable => self.targets.least_connections(session),
+            BalancingPolicy::Random | BalancingPolicy::RandomPerSession => {
                 Random::new(self.load.seed, &format!("gateway {session} {turn}"))
                     .index(self.targets.urls.len())
             }
@@ -237,23 +243,23 @@ impl Player<'_> {
         let chat = Chat {
             model: &self.targets.model,
             messages: &messages,
-            answer: &session.turns[turn].response,
+            expected_response: &session.turns[turn].response,
         };
-        let client = self.client.in_session(self.session_header, session.index);
+        let client = self.client.with_session(self.session_header, session.index);
 
         let mut retries = 0;
         loop {
-            gateway = self.targets.running(gateway);
+            gateway = self.targets.next_running(gateway);
             let kills_before = self.targets.kills[gateway].load(Ordering::SeqCst);
-            let restart_steps_before = self.targets.restart_steps.load(Ordering::SeqCst);
+            let restart_sequence_before = self.targets.restart_sequence.load(Ordering::SeqCst);
 
             let sent = Instant::now();
             let reply = client
-                .send(&self.targets.urls[gateway], chat, self.load.form)
+                .send(&self.targets.urls[gateway], chat, self.load.request_format)
                 .await;
 
-            let overlaps_engine_restart = restart_steps_before % 2 == 1
-                || restart_steps_before != self.targets.restart_steps.load(Ordering::SeqCst);
+            let overlaps_engine_restart = restart_sequence_before % 2 == 1
+                || restart_sequence_before != self.targets.restart_sequence.load(Ordering::SeqCst);
             let was_killed = kills_before != self.targets.kills[gateway].load(Ordering::SeqCst);
             let hit_fault =
                 self.targets.is_stopped(gateway) || was_killed || overlaps_engine_restart;
@@ -295,6 +301,9 @@ mod tests {
     fn clients_do_not_use_stopped_gateways() {
         let targets = Targets::new(vec![String::new(); 3]);
         targets.stopped[2].store(true, Ordering::SeqCst);
-        assert_eq!([0, 1, 2].map(|gateway| targets.running(gateway)), [0, 1, 0]);
+        assert_eq!(
+            [0, 1, 2].map(|gateway| targets.next_running(gateway)),
+            [0, 1, 0]
+        );
     }
 }

@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::ValueEnum;
 
 use super::Options;
-use super::load::Balance;
+use super::load::BalancingPolicy;
 use crate::launch::{Child, Gateway, directory, free_address, write_private};
 
 /// Where nginx and HAProxy are commonly installed. These directories are often missing from `PATH`.
@@ -102,18 +102,18 @@ impl Method {
     }
 
     /// Returns whether one gateway receives all requests.
-    pub(super) const fn is_single(self) -> bool {
+    pub(super) const fn is_single_instance(self) -> bool {
         self.is_sglang() || matches!(self, Self::One | Self::VllmRouter)
     }
 
     /// Returns how clients select their target.
-    pub(super) fn balance(self) -> Balance {
+    pub(super) fn balance(self) -> BalancingPolicy {
         if self == Self::StickTable {
-            Balance::StickTable
+            BalancingPolicy::StickTable
         } else if self == Self::Sticky {
-            Balance::RandomForSession
+            BalancingPolicy::RandomPerSession
         } else {
-            Balance::Random
+            BalancingPolicy::Random
         }
     }
 

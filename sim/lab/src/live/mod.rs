@@ -103,11 +103,11 @@ fn command(program: impl AsRef<OsStr>) -> Command {
     command
 }
 
-/// Polls until `holds` returns true, and returns how long that took. `description` appears in the timeout error.
-async fn until(description: &str, holds: impl AsyncFnMut() -> bool) -> Result<Duration> {
+/// Polls until `condition` returns true, and returns how long that took. `description` appears in the timeout error.
+async fn until(description: &str, condition: impl AsyncFnMut() -> bool) -> Result<Duration> {
     let started = Instant::now();
     Wait::PRECISE
-        .until(description, holds, |is_met| *is_met)
+        .until(description, condition, |is_met| *is_met)
         .await?;
     Ok(started.elapsed())
 }

@@ -8,7 +8,7 @@ use covey_engine::BLOCK_TOKENS;
 use covey_sim::compare::PrefixLru;
 use covey_worker::http::chat_job;
 
-use super::client::{Chat, Form};
+use super::client::{Chat, RequestFormat};
 use super::load::Load;
 use super::report::{HitCounter, Run, percent};
 use super::{MODEL, Options};
@@ -26,7 +26,7 @@ pub(super) fn add(runs: &mut Vec<Run>, load: &Load, options: &Options) -> Result
         return Ok(());
     };
     let tokens = options.cache_tokens * options.workers as u64;
-    let optimum = compute(load, &first.order, tokens)?;
+    let optimum = compute(load, &first.request_order, tokens)?;
 
     for run in runs.iter_mut() {
         let had_fault = run.recovery.is_some();
@@ -63,9 +63,9 @@ fn compute(load: &Load, order: &[(usize, usize)], cache_tokens: u64) -> Result<R
         let chat = Chat {
             model: MODEL,
             messages: &session.messages(turn),
-            answer: &session.turns[turn].response,
+            expected_response: &session.turns[turn].response,
         };
-        let job = chat_job(chat.body(Form::Streamed)?.to_string().as_bytes())?;
+        let job = chat_job(chat.body(RequestFormat::Streamed)?.to_string().as_bytes())?;
         let prompt_tokens = u64::from(job.prompt_tokens());
 
         // Truncate the 128-bit block hashes. 64 bits are enough to tell one run's blocks apart.
@@ -102,7 +102,7 @@ fn compute(load: &Load, order: &[(usize, usize)], cache_tokens: u64) -> Result<R
 mod tests {
     use std::time::Duration;
 
-    use super::super::load::Pace;
+    use super::super::load::Pacing;
     use super::*;
     use covey_sim::workload::{Kind, Workload};
 
@@ -110,11 +110,11 @@ mod tests {
         let workload = Workload::new(&Kind::CodingAgents.shape(), 3, 1);
         let load = Load {
             workload,
-            pace: Pace::Closed {
+            pacing: Pacing::Closed {
                 concurrency: 1,
                 ramp: Duration::ZERO,
             },
-            form: Form::Streamed,
+            request_format: RequestFormat::Streamed,
             seed: 1,
         };
         compute(&load, order, cache_tokens)

@@ -30,14 +30,14 @@ impl Progress {
 
     /// Starts a run with a fixed duration.
     pub(super) fn timed(title: &str, duration: Duration) -> Self {
-        let extent = format!("new requests for {} s", duration.as_secs());
-        let template = format!("{{elapsed:>4}} [{extent}] {{pos:>4}} completed, {{msg}}");
-        Self::start(title, &template, &extent)
+        let description = format!("new requests for {} s", duration.as_secs());
+        let template = format!("{{elapsed:>4}} [{description}] {{pos:>4}} completed, {{msg}}");
+        Self::start(title, &template, &description)
     }
 
-    /// Shows a bar in the style of `template`. Without a terminal, logs `extent` instead, which says how long the run
+    /// Shows a bar in the style of `template`. Without a terminal, logs `description`, which says how long the run
     /// is.
-    fn start(title: &str, template: &str, extent: &str) -> Self {
+    fn start(title: &str, template: &str, description: &str) -> Self {
         let bar = BARS
             .add(ProgressBar::no_length())
             .with_message(title.to_owned());
@@ -47,7 +47,7 @@ impl Progress {
 
         let mut last_logged = None;
         if bar.is_hidden() {
-            eprintln!("{title}: {extent}");
+            eprintln!("{title}: {description}");
             last_logged = Some(Mutex::new(Instant::now()));
         }
 
@@ -77,7 +77,7 @@ impl Progress {
     }
 
     /// Counts one completed request, and logs the total if a log line is due.
-    pub(super) fn count(&self) {
+    pub(super) fn increment(&self) {
         self.bar.inc(1);
 
         let Some(last_logged) = &self.last_logged else {

@@ -20,11 +20,11 @@ use super::load::Sample;
 use super::until;
 
 /// The index of the gateway that faults target.
-const GATEWAY: usize = 1;
+const TARGET_GATEWAY: usize = 1;
 /// The index of the engine that faults target.
-const ENGINE: usize = 0;
+const TARGET_ENGINE: usize = 0;
 /// How long a network partition lasts. This exceeds the mesh's 8-second connection timeout.
-const CUT_DURATION: Duration = Duration::from_secs(10);
+const PARTITION_DURATION: Duration = Duration::from_secs(10);
 /// How long to wait to be sure that a stalled mesh thread has resumed.
 const STALL_DURATION: Duration = Duration::from_secs(7);
 /// How far a restarted engine's clock is set back, in seconds.
@@ -37,14 +37,15 @@ const SHARED_TOKENS: u64 = 256;
 pub(super) struct Recovery {
     pub(super) fault: Fault,
     #[serde(skip)]
-    began: Instant,
-    /// When the recovery was observed. This is later than `began` plus `recovered_ms`, because injection takes time.
+    started_at: Instant,
+    /// When the recovery was observed. This is later than `started_at` + `recovered_ms`, because injection takes time.
     #[serde(skip)]
-    ended: Instant,
+    ended_at: Instant,
     /// The recovery time. For a killed gateway it is measured from the restart, and for a partition from when it heals.
     pub(super) recovered_ms: f64,
     /// How many requests succeeded during the fault: first at the targeted gateway, then at all the others.
-    pub(super) answered: [usize; 2],
+    #[serde(rename = "answered")]
+    pub(super) response_counts: [usize; 2],
 }
 
 /// Injects the fault and waits until the fleet has recovered.
@@ -52,26 +53,26 @@ pub(super) struct Recovery {
 /// # Errors
 /// If the fleet does not recover.
 pub(super) async fn inject(fault: Fault, fleet: &mut Fleet) -> Result<Recovery> {
-    let began = Instant::now();
-    let recovered = match fault {
+    let started_at = Instant::now();
+    let recovery_time = match fault {
         Fault::Kill => kill(fleet).await,
-        Fault::Cut => cut(fleet).await,
-        Fault::Panic => break_mesh(fleet, "panic")
+        Fault::Cut => partition(fleet).await,
+        Fault::Panic => inject_mesh_fault(fleet, "panic")
             .await
-            .map(|(recovered, _)| recovered),
+            .map(|(recovery_time, _)| recovery_time),
         Fault::Stall => stall(fleet).await,
         Fault::KillSubscriber => kill_subscribers(fleet, &[Role::Publisher]).await,
         Fault::KillSubscribers => kill_subscribers(fleet, &[Role::Publisher, Role::Standby]).await,
         Fault::RestartEngine => restart_engine(fleet).await,
     };
 
-    let recovered_ms = recovered?.as_secs_f64() * 1_000.0;
+    let recovered_ms = recovery_time?.as_secs_f64() * 1_000.0;
     Ok(Recovery {
         fault,
-        began,
-        ended: Instant::now(),
+        started_at,
+        ended_at: Instant::now(),
         recovered_ms,
-        answered: [0; 2],
+        response_counts: [0; 2],
     })
 }
 
@@ -95,12 +96,12 @@ impl Recovery {
         }
 
         // Recovery was observed through `/feeds`, which reads the same index as routing does. No request sent after
-        // `ended` should therefore be routed based on the cache from before the restart.
+        // `ended_at` should therefore be routed based on the cache from before the restart.
         for sample in samples {
-            if sample.sent > self.ended && self.has_stale_prediction(sample, samples, engine) {
+            if sample.sent > self.ended_at && self.has_stale_prediction(sample, samples, engine) {
                 let Sample { session, turn, .. } = sample;
                 let predicted = sample.reply.predicted_tokens.unwrap_or_default();
-                let delay = sample.sent - self.ended;
+                let delay = sample.sent - self.ended_at;
                 problems.push(format!(
                     "{title}: conversation {session}, turn {turn}: {predicted} tokens were predicted from the \
                      old cache, {delay:.0?} after the restart was detected"
@@ -112,17 +113,17 @@ impl Recovery {
 
     /// Counts the successful requests that were sent between the injection and the recovery.
     fn count_responses(&mut self, samples: &[Sample]) {
-        let mut end = self.began + Duration::from_secs_f64(self.recovered_ms / 1_000.0);
+        let mut end = self.started_at + Duration::from_secs_f64(self.recovered_ms / 1_000.0);
         if self.fault == Fault::Cut {
-            end += CUT_DURATION;
+            end += PARTITION_DURATION;
         }
 
-        let [at_target, at_others] = &mut self.answered;
+        let [at_target, at_others] = &mut self.response_counts;
         for sample in samples {
-            if !(self.began..end).contains(&sample.sent) {
+            if !(self.started_at..end).contains(&sample.sent) {
                 continue;
             }
-            if sample.gateway == GATEWAY {
+            if sample.gateway == TARGET_GATEWAY {
                 *at_target += 1;
             } else {
                 *at_others += 1;
@@ -145,7 +146,7 @@ impl Recovery {
             .iter()
             .filter(|other| other.session == sample.session && other.turn < sample.turn)
             .any(|earlier| {
-                earlier.sent + earlier.reply.ttft > self.began && went_to_engine(earlier)
+                earlier.sent + earlier.reply.ttft > self.started_at && went_to_engine(earlier)
             });
         !served_since_restart
     }
@@ -153,30 +154,30 @@ impl Recovery {
 
 /// Kills and restarts a gateway. Returns how long the gateway takes to become ready again.
 async fn kill(fleet: &mut Fleet) -> Result<Duration> {
-    fleet.kill(GATEWAY);
+    fleet.kill(TARGET_GATEWAY);
 
     let started = Instant::now();
-    fleet.restart(GATEWAY).await?;
+    fleet.restart(TARGET_GATEWAY).await?;
     Ok(started.elapsed())
 }
 
 /// Partitions a gateway from its peers for a while. Returns how long the mesh takes to converge afterwards.
-async fn cut(fleet: &Fleet) -> Result<Duration> {
+async fn partition(fleet: &Fleet) -> Result<Duration> {
     let switch = fleet
         .switch
         .as_ref()
-        .context("this run's network cannot be cut")?;
-    switch.cut(GATEWAY);
-    sleep(CUT_DURATION).await;
+        .context("this run does not support network partitions")?;
+    switch.isolate(TARGET_GATEWAY);
+    sleep(PARTITION_DURATION).await;
 
-    let peers = fleet.mesh(GATEWAY).await?.status.peers;
+    let peers = fleet.mesh_status(TARGET_GATEWAY).await?.status.peers;
     switch.heal();
     if peers.iter().any(|peer| peer.linked) {
-        bail!("the network cut did not separate the gateway from the others");
+        bail!("the network partition did not isolate the gateway");
     }
 
     until(
-        "all gateways are in sync after the network cut",
+        "all gateways are in sync after the network partition",
         async || fleet.count_out_of_sync().await == 0,
     )
     .await
@@ -184,14 +185,14 @@ async fn cut(fleet: &Fleet) -> Result<Duration> {
 
 /// Breaks a gateway's mesh thread through the test hook `hook`, either "panic" or "stall". The gateway then starts a
 /// replacement thread with a new replica ID. Returns how long the replacement takes to get in sync, and its ID.
-async fn break_mesh(fleet: &Fleet, hook: &str) -> Result<(Duration, String)> {
-    let old_replica_id = fleet.mesh(GATEWAY).await?.status.replica_id;
-    let url = format!("{}/test/mesh/{hook}", fleet.admin(GATEWAY));
+async fn inject_mesh_fault(fleet: &Fleet, hook: &str) -> Result<(Duration, String)> {
+    let old_replica_id = fleet.mesh_status(TARGET_GATEWAY).await?.status.replica_id;
+    let url = format!("{}/test/mesh/{hook}", fleet.admin_url(TARGET_GATEWAY));
     fleet.client.post(&url, ADMIN_TIMEOUT).await?;
 
     let mut replica_id = String::new();
     let recovery_time = until("a new mesh thread starts", async || {
-        let Ok(page) = fleet.mesh(GATEWAY).await else {
+        let Ok(page) = fleet.mesh_status(TARGET_GATEWAY).await else {
             return false;
         };
         replica_id = page.status.replica_id;
@@ -203,14 +204,14 @@ async fn break_mesh(fleet: &Fleet, hook: &str) -> Result<(Duration, String)> {
 
 /// Stalls a gateway's mesh thread, and checks that the thread does not interfere with its replacement when it resumes.
 async fn stall(fleet: &Fleet) -> Result<Duration> {
-    let (recovered, replica_id) = break_mesh(fleet, "stall").await?;
-    sleep(STALL_DURATION.saturating_sub(recovered)).await;
+    let (recovery_time, replica_id) = inject_mesh_fault(fleet, "stall").await?;
+    sleep(STALL_DURATION.saturating_sub(recovery_time)).await;
 
-    let status = fleet.mesh(GATEWAY).await?.status;
+    let status = fleet.mesh_status(TARGET_GATEWAY).await?.status;
     if status.replica_id != replica_id || status.phase != Phase::Clean {
         bail!("the stalled mesh thread resumed and interfered with its replacement");
     }
-    Ok(recovered)
+    Ok(recovery_time)
 }
 
 /// Kills the gateways that have these roles for the engine's feed. Returns how long it takes until new events reach all
@@ -218,7 +219,7 @@ async fn stall(fleet: &Fleet) -> Result<Duration> {
 async fn kill_subscribers(fleet: &mut Fleet, roles: &[Role]) -> Result<Duration> {
     let mut feeds = Vec::new();
     until("the engine's KV events have two subscribers", async || {
-        feeds = fleet.feeds(ENGINE).await.unwrap_or_default();
+        feeds = fleet.feeds(TARGET_ENGINE).await.unwrap_or_default();
         gateway_with_role(&feeds, Role::Publisher).is_some()
             && gateway_with_role(&feeds, Role::Standby).is_some()
     })
@@ -251,27 +252,33 @@ async fn restart_engine(fleet: &Fleet) -> Result<Duration> {
         holds_on_all_gateways(fleet, |feed| feed.incarnation.is_some()).await
     })
     .await?;
-    let feeds = fleet.feeds(ENGINE).await?;
+    let feeds = fleet.feeds(TARGET_ENGINE).await?;
     let old_incarnation = feeds.iter().filter_map(|(_, feed)| feed.incarnation).max();
 
-    // Clients retry requests that fail between the two increments of `restart_steps`.
-    fleet.targets.restart_steps.fetch_add(1, Ordering::SeqCst);
+    // Clients retry requests that fail between the two increments of `restart_sequence`.
+    fleet
+        .targets
+        .restart_sequence
+        .fetch_add(1, Ordering::SeqCst);
     let fault = json!({"kind": "restart", "clock_back_s": CLOCK_BACK_S});
-    let url = fleet.engines[ENGINE].url();
-    fleet.client.fault(&url, &fault).await?;
+    let url = fleet.engines[TARGET_ENGINE].url();
+    fleet.client.inject_fault(&url, &fault).await?;
 
     let detection_time = until("all gateways detect the engine restart", async || {
         holds_on_all_gateways(fleet, |feed| feed.incarnation > old_incarnation).await
     })
     .await;
-    fleet.targets.restart_steps.fetch_add(1, Ordering::SeqCst);
+    fleet
+        .targets
+        .restart_sequence
+        .fetch_add(1, Ordering::SeqCst);
     detection_time
 }
 
 /// Returns whether the engine's feed satisfies `condition` on every running gateway.
 async fn holds_on_all_gateways(fleet: &Fleet, condition: impl Fn(&Feed) -> bool) -> bool {
     fleet
-        .feeds(ENGINE)
+        .feeds(TARGET_ENGINE)
         .await
         .is_ok_and(|feeds| feeds.iter().all(|(_, feed)| condition(feed)))
 }
@@ -279,12 +286,12 @@ async fn holds_on_all_gateways(fleet: &Fleet, condition: impl Fn(&Feed) -> bool)
 /// Asks the simulated engine how many event batches it has produced.
 async fn engine_position(fleet: &Fleet) -> Result<u64> {
     #[derive(Deserialize)]
-    struct Truth {
+    struct GroundTruth {
         position: u64,
     }
 
-    let url = format!("{}/covey/truth", fleet.engines[ENGINE].url());
-    let page = fleet.client.page(&url, ADMIN_TIMEOUT).await?;
-    let truth: Truth = serde_json::from_str(&page).context("/covey/truth")?;
+    let url = format!("{}/covey/truth", fleet.engines[TARGET_ENGINE].url());
+    let page = fleet.client.get_text(&url, ADMIN_TIMEOUT).await?;
+    let truth: GroundTruth = serde_json::from_str(&page).context("/covey/truth")?;
     Ok(truth.position)
 }

@@ -52,25 +52,29 @@ pub(super) struct Run {
     /// How long mesh updates took to reach other gateways.
     pub(super) propagation_ms: Option<Quantiles>,
     /// How many gateways were out of sync at the end of the run.
-    pub(super) differing_gateways: Option<usize>,
+    #[serde(rename = "differing_gateways")]
+    pub(super) out_of_sync_gateways: Option<usize>,
     /// The fraction of requests for which the gateway predicted the number of cached tokens exactly.
     pub(super) exact_prediction_rate: Option<f64>,
     pub(super) recovery: Option<Recovery>,
-    pub(super) states: Option<ViewComparison>,
+    #[serde(rename = "states")]
+    pub(super) view_comparison: Option<ViewComparison>,
     /// Failed checks. Any entry makes the command exit with code 1.
     pub(super) problems: Vec<String>,
     /// The `(session, turn)` of each successful request, in send order.
     #[serde(skip)]
-    pub(super) order: Vec<(usize, usize)>,
+    pub(super) request_order: Vec<(usize, usize)>,
 }
 
 /// The outcome of checking the gateways' views of the engine caches against the actual contents.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub(super) struct ViewComparison {
     /// How many views were checked.
-    pub(super) states: usize,
+    #[serde(rename = "states")]
+    pub(super) views_checked: usize,
     /// A description of each view that did not match.
-    pub(super) wrong: Vec<String>,
+    #[serde(rename = "wrong")]
+    pub(super) mismatches: Vec<String>,
     /// The most times that gateways had to start over on an engine's KV events, because of gaps they could not fill.
     pub(super) generations: u32,
 }
@@ -134,7 +138,7 @@ const ROWS: [Row; 20] = [
         Some(format!("{:.0} ms", run.propagation_ms?.p99))
     }),
     ("gateways out of sync at the end", |run| {
-        Some(run.differing_gateways?.to_string())
+        Some(run.out_of_sync_gateways?.to_string())
     }),
     ("exact cache hit predictions", |run| {
         run.exact_prediction_rate.map(percent)
@@ -143,10 +147,10 @@ const ROWS: [Row; 20] = [
         Some(format!("{:.0} ms", run.recovery.as_ref()?.recovered_ms))
     }),
     ("cache views checked against the engine", |run| {
-        Some(run.states.as_ref()?.states.to_string())
+        Some(run.view_comparison.as_ref()?.views_checked.to_string())
     }),
     ("  mismatches", |run| {
-        Some(run.states.as_ref()?.wrong.len().to_string())
+        Some(run.view_comparison.as_ref()?.mismatches.len().to_string())
     }),
 ];
 

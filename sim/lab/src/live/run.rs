@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use super::fault::Fault;
 use super::fleet::{Fleet, HistogramSummary};
-use super::load::{Load, Player, Sample};
+use super::load::{Load, LoadGenerator, Sample};
 use super::method::Method;
 use super::progress::Progress;
 use super::recovery::{Recovery, inject};
@@ -35,28 +35,28 @@ impl Setup<'_> {
     /// Plays the load against a running fleet and returns the results. Records a trace if the setup asks for one.
     pub(super) async fn measure_on(&self, fleet: &mut Fleet, load: &Load) -> Result<Run> {
         if self.method == Method::Covey && !self.is_pinned {
-            eprintln!("Dashboard during this run: {}/", fleet.admin(0));
+            eprintln!("Dashboard during this run: {}/", fleet.admin_url(0));
         }
 
         let Some(file) = self.trace_file else {
-            return self.play(load, fleet).await;
+            return self.run_load(load, fleet).await;
         };
         let tracer = Tracer::start(self, fleet, file).await?;
-        let run = self.play(load, fleet).await?;
+        let run = self.run_load(load, fleet).await?;
         tracer.finish().await?;
         Ok(run)
     }
 
     /// Sends the load while injecting the fault, and then gathers the client-side and gateway-side measurements.
-    async fn play(&self, load: &Load, fleet: &mut Fleet) -> Result<Run> {
+    async fn run_load(&self, load: &Load, fleet: &mut Fleet) -> Result<Run> {
         let title = self.fault.map_or_else(|| self.method.title(), Fault::title);
-        let progress = match load.pace.duration() {
+        let progress = match load.pacing.duration() {
             Some(duration) => Progress::timed(title, duration),
             None => Progress::new(title, load.workload.requests()),
         };
         let client = &fleet.client.clone();
         let targets = fleet.targets.clone();
-        let player = Player {
+        let generator = LoadGenerator {
             load,
             client,
             targets: &targets,
@@ -67,12 +67,12 @@ impl Setup<'_> {
 
         let cpu_before_s = fleet.cpu_s();
         let started = Instant::now();
-        let playing = async {
-            let (samples, errors) = player.play().await;
+        let sending = async {
+            let (samples, errors) = generator.run().await;
             Ok((samples, errors, started.elapsed()))
         };
         let injecting = self.inject_fault(fleet, load, &progress, started);
-        let ((samples, errors, elapsed), recovery) = tokio::try_join!(playing, injecting)?;
+        let ((samples, errors, elapsed), recovery) = tokio::try_join!(sending, injecting)?;
         fleet.check()?;
 
         let mut run = Run {
@@ -81,7 +81,7 @@ impl Setup<'_> {
             recovery,
             ..Run::from_samples(&samples, errors.len(), elapsed.as_secs_f64())
         };
-        if let Some(duration) = load.pace.duration() {
+        if let Some(duration) = load.pacing.duration() {
             run.requests_per_minute = Some(requests_per_minute(&samples, started, duration));
         }
         if self.measures_cpu_time {
@@ -151,7 +151,7 @@ impl Run {
                     .map(|sample| sample.reply.ttft.as_secs_f64() * 1_000.0),
             ),
             lookup_us: quantiles(samples.iter().filter_map(|sample| sample.reply.lookup_us)),
-            order: samples
+            request_order: samples
                 .iter()
                 .map(|sample| (sample.session, sample.turn))
                 .collect(),
@@ -166,14 +166,14 @@ impl Run {
             fleet.count_out_of_sync().await == 0
         })
         .await;
-        self.differing_gateways = Some(fleet.count_out_of_sync().await);
+        self.out_of_sync_gateways = Some(fleet.count_out_of_sync().await);
         if let Err(timeout) = convergence {
             self.problems.push(format!("{timeout:#}"));
         }
 
         let mut propagation = Vec::new();
         for gateway in fleet.running() {
-            propagation.push(fleet.mesh(gateway).await?.propagation_ms);
+            propagation.push(fleet.mesh_status(gateway).await?.propagation_ms);
         }
         self.propagation_ms = merge_quantiles(&propagation);
         Ok(())

@@ -60,7 +60,7 @@ impl<'a> Setup<'a> {
     pub(super) const fn gateways(&self) -> usize {
         if matches!(self.method, Method::StickTable) {
             0
-        } else if self.method.is_single() {
+        } else if self.method.is_single_instance() {
             1
         } else {
             self.options.gateways

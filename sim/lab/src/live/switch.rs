@@ -14,7 +14,7 @@ use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-/// Value of `cut` while no gateway is cut off.
+/// Value of `isolated` while no gateway is cut off.
 const NONE: usize = usize::MAX;
 const DATAGRAM_BYTES_MAX: usize = 65_535;
 /// The backoff after a receive error, which prevents a busy loop if the error persists.
@@ -34,7 +34,7 @@ struct Ports {
     /// Each gateway's switch port.
     sockets: Vec<UdpSocket>,
     /// The index of the gateway that is cut off, or [`NONE`].
-    cut: AtomicUsize,
+    isolated: AtomicUsize,
 }
 
 impl Switch {
@@ -51,7 +51,7 @@ impl Switch {
         let ports = Arc::new(Ports {
             gateways,
             sockets,
-            cut: AtomicUsize::new(NONE),
+            isolated: AtomicUsize::new(NONE),
         });
         let forwarding = (0..ports.gateways.len())
             .map(|to| Arc::clone(&ports).forward(to))
@@ -65,13 +65,13 @@ impl Switch {
     }
 
     /// Starts dropping all datagrams to and from a gateway.
-    pub(super) fn cut(&self, gateway: usize) {
-        self.ports.cut.store(gateway, Ordering::SeqCst);
+    pub(super) fn isolate(&self, gateway: usize) {
+        self.ports.isolated.store(gateway, Ordering::SeqCst);
     }
 
     /// Forwards all datagrams again.
     pub(super) fn heal(&self) {
-        self.cut(NONE);
+        self.isolate(NONE);
     }
 }
 
@@ -88,8 +88,8 @@ impl Ports {
                 continue;
             };
 
-            let cut = self.cut.load(Ordering::SeqCst);
-            if cut != from && cut != to {
+            let isolated = self.isolated.load(Ordering::SeqCst);
+            if isolated != from && isolated != to {
                 // Treat a send error as ordinary packet loss.
                 let _ = self.sockets[from]
                     .send_to(&buffer[..bytes], self.gateways[to])
@@ -124,7 +124,7 @@ mod tests {
         assert_eq!(received(&gateways[1]).await, (b"there".to_vec(), ports[0]));
         gateways[1].send_to(b"back", ports[0]).await.expect("sent");
         assert_eq!(received(&gateways[0]).await, (b"back".to_vec(), ports[1]));
-        switch.cut(1);
+        switch.isolate(1);
         gateways[0].send_to(b"lost", ports[1]).await.expect("sent");
         gateways[1].send_to(b"lost", ports[2]).await.expect("sent");
         gateways[0]

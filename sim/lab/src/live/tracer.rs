@@ -22,7 +22,7 @@ impl Tracer {
 
         let admins: Vec<_> = fleet
             .running()
-            .map(|gateway| fleet.admin(gateway))
+            .map(|gateway| fleet.admin_url(gateway))
             .collect();
         let mut command = super::command(setup.method.program(setup.options)?);
         command

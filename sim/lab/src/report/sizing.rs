@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use covey_sim::compare::{Fit, Goal, Method, Sizing};
+use covey_sim::compare::{Goal, Method, Sizing, SloVerdict};
 use covey_sim::scenario::file::Scenario;
 
 use super::chart::{Axis, Chart, ChartSection, Line};
@@ -128,7 +128,7 @@ fn sweep_overview(points: &[SweepPoint<Vec<Sizing>>], goal: Goal<'_>) -> Report 
             .filter_map(|sizing| {
                 Some((
                     sizing.results.method.to_string(),
-                    found_value(sizing, goal)?,
+                    search_result(sizing, goal)?,
                 ))
             })
             .collect()
@@ -144,7 +144,7 @@ fn sweep_overview(points: &[SweepPoint<Vec<Sizing>>], goal: Goal<'_>) -> Report 
 fn describe_best_point(points: &[SweepPoint<Vec<Sizing>>], goal: Goal<'_>) -> Option<String> {
     let (best, _) = points
         .iter()
-        .filter_map(|point| Some((point, found_value(&point.results[0], goal)?)))
+        .filter_map(|point| Some((point, search_result(&point.results[0], goal)?)))
         .min_by(|(_, left), (_, right)| match goal {
             Goal::Workers(_) => left.total_cmp(right),
             Goal::Load => right.total_cmp(left),
@@ -158,7 +158,7 @@ fn describe_best_point(points: &[SweepPoint<Vec<Sizing>>], goal: Goal<'_>) -> Op
 }
 
 /// Returns the requests per second or the worker count that the search found, or `None` if the SLO cannot be met.
-fn found_value(sizing: &Sizing, goal: Goal<'_>) -> Option<f64> {
+fn search_result(sizing: &Sizing, goal: Goal<'_>) -> Option<f64> {
     if !sizing.is_met {
         return None;
     }
@@ -189,8 +189,8 @@ fn headline(sizings: &[Sizing], goal: Goal<'_>) -> String {
     for sizing in sizings.iter().filter(|sizing| sizing.is_met) {
         let needs_unit = parts.is_empty();
         let amount = match goal {
-            Goal::Load if needs_unit => or_dash(found_value(sizing, goal), rate) + " requests/s",
-            Goal::Load => or_dash(found_value(sizing, goal), rate),
+            Goal::Load if needs_unit => or_dash(search_result(sizing, goal), rate) + " requests/s",
+            Goal::Load => or_dash(search_result(sizing, goal), rate),
             Goal::Workers(_) if needs_unit => pluralize(sizing.workers, "worker"),
             Goal::Workers(_) => sizing.workers.to_string(),
         };
@@ -242,8 +242,8 @@ fn describe_sizing(sizing: &Sizing, goal: Goal<'_>) -> String {
             "With {method}: at least {amount}. To search further, raise the load in the file."
         ),
         None => format!("With {method}: {amount}."),
-        Some(Fit::Misses) => format!("With {method}: {amount}. One fewer misses the SLO."),
-        Some(Fit::Borderline | Fit::Meets) => {
+        Some(SloVerdict::Misses) => format!("With {method}: {amount}. One fewer misses the SLO."),
+        Some(SloVerdict::Borderline | SloVerdict::Meets) => {
             format!("With {method}: {amount}. One fewer is borderline: it depends on the seed.")
         }
     }

@@ -7,7 +7,7 @@ use crate::kit::*;
 
 /// Starts a gateway of a mesh.
 async fn member(workers: &[&FakeWorker], mesh: &Mesh, name: &str) -> Process {
-    Process::for_workers(workers, &[&mesh.member(name), FAST_PROBES]).await
+    Process::for_workers(workers, &[&mesh.add_member(name), FAST_PROBES]).await
 }
 
 fn verdict(gateway: &Process) -> (Option<i32>, String) {

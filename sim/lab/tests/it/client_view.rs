@@ -11,8 +11,8 @@ use crate::kit::*;
 
 async fn pair(worker: &FakeWorker, mesh: &Mesh, settings: &str) -> [TestGateway; 2] {
     let pair = [
-        gateway(&[worker], &[&mesh.member("one"), settings]).await,
-        gateway(&[worker], &[&mesh.member("two"), settings]).await,
+        gateway(&[worker], &[&mesh.add_member("one"), settings]).await,
+        gateway(&[worker], &[&mesh.add_member("two"), settings]).await,
     ];
     for gateway in &pair {
         gateway.ready().await;
@@ -125,7 +125,7 @@ async fn clients_that_time_out_are_failures() {
             .body(chat_body("x", true).to_string())
     };
     let is_named = |it: &MeshSnapshot| {
-        it.serving.word == Serving::Outage && it.serving.why.contains("time out")
+        it.serving.verdict == Serving::Outage && it.serving.reason.contains("time out")
     };
     tokio::select! {
         snapshot = until_snapshot(&two, "the timeouts", is_named) => assert!(snapshot.results.abandoned_ratio > Some(0.5)),

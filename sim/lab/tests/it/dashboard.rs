@@ -10,8 +10,8 @@ use crate::incidents::until_snapshot;
 use crate::kit::*;
 
 async fn pair(worker: &FakeWorker, mesh: &Mesh) -> (TestGateway, TestGateway) {
-    let one = gateway(&[worker], &[&mesh.member("one")]).await;
-    let two = gateway(&[worker], &[&mesh.member("two")]).await;
+    let one = gateway(&[worker], &[&mesh.add_member("one")]).await;
+    let two = gateway(&[worker], &[&mesh.add_member("two")]).await;
     one.ready().await;
     two.ready().await;
     (one, two)
@@ -31,7 +31,7 @@ async fn a_snapshot_contains_the_reports_of_other_gateways() {
         );
     }
     let is_complete = |snapshot: &MeshSnapshot| {
-        snapshot.verdict.word == Verdict::Converged
+        snapshot.verdict.state == Verdict::Converged
             && snapshot.gateways.iter().all(|row| {
                 row.group == Some(0)
                     && row.digest == snapshot.gateways[0].digest
@@ -96,7 +96,7 @@ async fn a_shutdown_is_in_the_stream_at_once_and_the_stream_ends_with_its_gatewa
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let (one, two) = pair(&worker, &mesh).await;
     until_snapshot(&one, "the snapshot", |snapshot| {
-        snapshot.verdict.word == Verdict::Converged && snapshot.verdict.seen == 2
+        snapshot.verdict.state == Verdict::Converged && snapshot.verdict.seen == 2
     })
     .await;
     let mut stream = response_of(one.admin_get("/api/snapshots?after=0")).await;
@@ -143,7 +143,7 @@ async fn a_shutdown_is_in_the_stream_at_once_and_the_stream_ends_with_its_gatewa
     assert!(snapshots[0].seq <= read_from, "the history comes first");
     let last = &snapshots.last().expect("one").verdict;
     assert_eq!(
-        (last.word.name(), last.missing),
+        (last.state.name(), last.missing),
         ("converged", 0),
         "a gateway that shut down is not missing"
     );
@@ -174,7 +174,7 @@ async fn a_page_can_only_load_files_from_this_port() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let alone = gateway(&[&worker], &[]).await;
     until_snapshot(&alone, "the snapshot", |snapshot| {
-        snapshot.verdict.word == Verdict::Converged
+        snapshot.verdict.state == Verdict::Converged
     })
     .await;
     for path in [

@@ -228,7 +228,7 @@ async fn the_number_of_stored_decisions_is_configurable() {
     );
     let (status, why) = none.get("/decisions/a").await;
     assert!(
-        status == 404 && why.contains("the setting decisions is 0"),
+        status == 404 && why.contains("the `decisions` setting is 0"),
         "{why}"
     );
 }

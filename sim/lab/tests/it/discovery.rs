@@ -176,7 +176,7 @@ async fn a_failed_lookup_is_an_incident_until_one_succeeds() {
     let gateway = gateway_at(&[], &[&server, service]).await;
     gateway.ready().await;
     dns.set(Some(&[]));
-    let what = only_incident(&gateway, "discovery_failed").await.what;
+    let what = only_incident(&gateway, "discovery_failed").await.summary;
     assert!(
         what.contains("engines.test") && what.contains("no addresses"),
         "{what}"

@@ -96,7 +96,7 @@ async fn the_example_shares_coverage_with_the_covey_binary() {
     ];
     let workers = [&workers[0], &workers[1]];
     // The example names no models either, so both use the same keyspace.
-    let gateway = Process::for_workers(&workers, &[&mesh.member("binary"), NO_MODELS]).await;
+    let gateway = Process::for_workers(&workers, &[&mesh.add_member("binary"), NO_MODELS]).await;
     let seed = &*mesh.addresses()[0].to_string();
     let [example, udp] = [(); 2].map(|()| free_address().unwrap().to_string());
     let urls = format!("w0={},w1={}", workers[0].url(), workers[1].url());
@@ -112,7 +112,7 @@ async fn a_member_with_only_the_mesh_and_the_covey_binary_find_each_others_token
     let mesh = Mesh::new().unwrap();
     let engines = Served::fleet(2, |_| "--model=m".to_owned()).await;
     let urls: Vec<_> = engines.iter().map(|it| it.engine.url()).collect();
-    let gateway = Process::at(&urls, &[&mesh.member("binary"), NO_MODELS]).await;
+    let gateway = Process::at(&urls, &[&mesh.add_member("binary"), NO_MODELS]).await;
     let args = [
         mesh.addresses()[0].to_string(),
         mesh.secret_file().display().to_string(),

@@ -110,7 +110,7 @@ async fn ollama_serves_a_model_without_its_default_tag_and_doctor_names_its_limi
     for (id, owner) in [("smol:latest", "library"), ("me/smol:latest", "me")] {
         let worker = ollama(id, owner, true).await;
         let gateway = gateway(&[&worker], &[NO_MODELS]).await;
-        until_doctor(&gateway, &["engine: Ollama", "keeps one conversation"]).await;
+        until_doctor(&gateway, &["engine: Ollama", "caches one conversation"]).await;
         let short = id.trim_end_matches(":latest");
         until("it has both names", || {
             gateway

@@ -76,7 +76,7 @@ async fn a_worker_that_only_one_of_four_gateways_lists_has_a_subscriber() {
         &Process::settings("gateway", &urls(&engines[..1])),
     )
     .await;
-    let lister = gateway_for(&engines, &[&mesh.member("g3")]).await;
+    let lister = gateway_for(&engines, &[&mesh.add_member("g3")]).await;
     until_metric(&lister, "covey_mesh_peer_linked", &[], 3.0).await;
     publish(&mut publisher, &lister, 8).await;
 }

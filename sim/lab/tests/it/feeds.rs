@@ -43,7 +43,7 @@ async fn the_standby_publishes_events_after_the_publisher_has_died() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let mut engine = Publisher::start().await;
     let events = format!("w0.events = '{}'", engine.endpoint);
-    let start = async |name| Process::start(&worker, &[&mesh.member(name), &events]).await;
+    let start = async |name| Process::start(&worker, &[&mesh.add_member(name), &events]).await;
     let one = start("one").await;
 
     let two = start("two").await;
@@ -135,7 +135,7 @@ async fn predicted_without_subscription(payloads: Vec<Vec<u8>>, prompt: Vec<u32>
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let mut engine = Publisher::start().await;
     let events = format!("w0.events = '{}'", engine.endpoint);
-    let start = async |name| Process::start(&worker, &[&mesh.member(name), &events]).await;
+    let start = async |name| Process::start(&worker, &[&mesh.add_member(name), &events]).await;
     let one = start("one").await;
     until_subscribed(&engine, 1).await;
     for payload in payloads {

@@ -107,7 +107,7 @@ async fn doctor_names_workers_that_report_no_model() {
         &run(&gateway, &["doctor"]).await.1,
         &[
             "model *: 1 worker;",
-            "it reports no model",
+            "the worker reports no model",
             "/v1/models of the worker cannot be read (status 404",
         ],
     );

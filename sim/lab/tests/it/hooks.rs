@@ -19,7 +19,7 @@ async fn chats_until_a_new_replica_id(
 ) -> bool {
     let (start, mut stale) = (Instant::now(), false);
     let mesh = gateway.mesh();
-    while mesh.replica_id() == before || mesh.condition().phase != Phase::Clean {
+    while mesh.replica_id() == before || mesh.basic_status().phase != Phase::Clean {
         assert!(start.elapsed() < TIMEOUT, "no clean new replica ID");
         let response = gateway
             .chat(&chat_body(&"a long prompt ".repeat(40), false))

@@ -50,7 +50,7 @@ async fn endless_bodies_are_read_within_bounds() {
         let (code, _, log) = run(command);
         assert!(code == Some(2) && log.contains(&admin), "{log}");
         assert!(
-            log.contains(&format!("the response to {path} has more than 64 MiB")),
+            log.contains(&format!("the response to {path} exceeds 64 MiB")),
             "{log}"
         );
     }

@@ -33,7 +33,7 @@ async fn sent_with(mesh: &[&str]) -> Vec<Recorded> {
 async fn mesh_off_and_mesh_on_send_byte_identical_requests() {
     let mesh = Mesh::new().unwrap();
     let off = sent_with(&[]).await;
-    let on = sent_with(&[&mesh.member("gw-a")]).await;
+    let on = sent_with(&[&mesh.add_member("gw-a")]).await;
     assert_eq!(off.len(), 3);
     assert_eq!(off, on);
 }

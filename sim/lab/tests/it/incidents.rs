@@ -47,11 +47,11 @@ fn mesh_address(gateway: &TestGateway) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn another_block_size_is_named_on_both_gateways() {
     let (worker, mesh) = (worker().await, Mesh::new().unwrap());
-    let one = gateway(&[&worker], &[&mesh.member("one")]).await;
-    let extra = [&*mesh.member("two"), "block_bytes = 512"];
+    let one = gateway(&[&worker], &[&mesh.add_member("one")]).await;
+    let extra = [&*mesh.add_member("two"), "block_bytes = 512"];
     let two = gateway(&[&worker], &extra).await;
     for gateway in [&one, &two] {
-        let what = only_incident(gateway, "settings_differ").await.what;
+        let what = only_incident(gateway, "settings_differ").await.summary;
         let parts = ["`block_bytes`", "one has 256", "two has 512"];
         assert!(parts.iter().all(|part| what.contains(part)), "{what}");
     }
@@ -69,15 +69,15 @@ async fn a_wrong_secret_and_another_cluster_are_named_on_both_sides() {
         ("mesh.cluster = 'other'", "cluster names differ"),
     ] {
         let mesh = Mesh::new().unwrap();
-        let one = gateway(&[&worker], &[&mesh.member("one")]).await;
-        let two = gateway(&[&worker], &[&mesh.member("two"), setting]).await;
+        let one = gateway(&[&worker], &[&mesh.add_member("one")]).await;
+        let two = gateway(&[&worker], &[&mesh.add_member("two"), setting]).await;
         pairs.push((one, two, cause, mesh));
     }
     for (one, two, cause, _) in &pairs {
         for (viewer, other) in [(one, two), (two, one)] {
             let incident = only_incident(viewer, "refused").await;
             assert!(
-                incident.what.contains(cause)
+                incident.summary.contains(cause)
                     && incident.location.contains(&mesh_address(other))
                     && !incident.action.contains("--mesh-seeds"),
                 "{incident:?}"
@@ -99,10 +99,13 @@ async fn dead_workers_are_one_outage_that_ends_when_they_return() {
     set_health(false);
     let incident = only_incident(&gateway, "no_worker").await;
     assert!(
-        incident.what.contains(MODEL) && incident.location.contains("w1"),
+        incident.summary.contains(MODEL) && incident.location.contains("w1"),
         "{incident:?}"
     );
-    until_snapshot(&gateway, "outage", |it| it.serving.word == Serving::Outage).await;
+    until_snapshot(&gateway, "outage", |it| {
+        it.serving.verdict == Serving::Outage
+    })
+    .await;
     set_health(true);
     until_no_incident(&gateway).await;
 }
@@ -132,7 +135,7 @@ async fn a_dead_worker_is_an_incident_and_a_starting_or_drained_one_is_none() {
     dying.state().health = 503;
     let incident = only_incident(&gateway, "worker_down").await;
     assert!(
-        incident.what.starts_with("1 worker ") && incident.location.starts_with("w3"),
+        incident.summary.starts_with("1 worker ") && incident.location.starts_with("w3"),
         "{incident:?}"
     );
 }
@@ -141,8 +144,8 @@ async fn a_dead_worker_is_an_incident_and_a_starting_or_drained_one_is_none() {
 async fn results_and_the_causes_of_misses_cover_the_requests_of_both_gateways() {
     let worker = FakeWorker::start(|_| vec![chat_json_for(640, "hi")]).await;
     let mesh = Mesh::new().unwrap();
-    let one = gateway(&[&worker], &[&mesh.member("one")]).await;
-    let extra = [&*mesh.member("two")];
+    let one = gateway(&[&worker], &[&mesh.add_member("one")]).await;
+    let extra = [&*mesh.add_member("two")];
     let two = gateway(&[&worker], &extra).await;
     one.ready().await;
     two.ready().await;

@@ -101,11 +101,14 @@ fn invalid_arguments_and_failed_writes_leave_nothing() {
     for (flags, words) in [
         ("--worker ftp://a", "--worker"),
         ("--worker http://a:1,http://a:1", "listed twice"),
-        ("--seed a", "write HOST:PORT"),
+        ("--seed a", "expected HOST:PORT"),
         ("--seed 0.0.0.0:7080", "cannot connect"),
         ("--seed a:1,localhost:1", "loopback"),
         ("--seed a:1", "add --worker"),
-        ("--seed a:1 --worker http://localhost:1", "another engine"),
+        (
+            "--seed a:1 --worker http://localhost:1",
+            "a different engine",
+        ),
     ] {
         refused(dir.path(), &format!("covey init new {flags}"), words);
     }

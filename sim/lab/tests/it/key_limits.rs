@@ -54,7 +54,13 @@ fn answer(tokens: u64) -> Step {
 async fn start(mesh: &Mesh, worker: &FakeWorker, keys: &Keys, count: usize) -> Vec<Process> {
     let mut all = Vec::new();
     for nth in 0..count {
-        all.push(Process::start(worker, &[&mesh.member(&format!("gw{nth}")), &keys.setting]).await);
+        all.push(
+            Process::start(
+                worker,
+                &[&mesh.add_member(&format!("gw{nth}")), &keys.setting],
+            )
+            .await,
+        );
     }
     until_converged(&Vec::from_iter(&all)).await;
     all
@@ -105,7 +111,7 @@ async fn reported_tokens_count_at_all_gateways_and_after_a_restart() {
     until_refused(&gateways[0]).await;
     gateways.remove(1).signal(Signal::KILL);
     std::fs::write(keys.dir.path().join("1"), secret_text(9)).unwrap();
-    let restarted = Process::start(&worker, &[&mesh.member("gw1"), &keys.setting]).await;
+    let restarted = Process::start(&worker, &[&mesh.add_member("gw1"), &keys.setting]).await;
     until_refused(&restarted).await;
     until("the replaced key is named", || {
         has_incident(&restarted, IncidentKind::SettingsDiffer)

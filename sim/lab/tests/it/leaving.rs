@@ -93,8 +93,8 @@ async fn a_grace_period_that_outlasts_the_conversations_keeps_the_cached_share()
 #[tokio::test(flavor = "multi_thread")]
 async fn only_follow_ups_reach_a_drained_worker_and_only_in_its_grace_period() {
     let (workers, mesh) = (FakeWorker::fleet(&[MODEL; 2]).await, Mesh::new().unwrap());
-    let one = gateway_at(&urls(&workers), &[&mesh.member("one")]).await;
-    let two = gateway_at(&urls(&workers), &[&mesh.member("two")]).await;
+    let one = gateway_at(&urls(&workers), &[&mesh.add_member("one")]).await;
+    let two = gateway_at(&urls(&workers), &[&mesh.add_member("two")]).await;
     tokio::join!(one.ready(), two.ready());
     let system = "A long system prompt. ".repeat(2_000);
     let holder = worker_of(&one, &turn(MODEL, &system, 0, 0)).await;
@@ -107,7 +107,7 @@ async fn only_follow_ups_reach_a_drained_worker_and_only_in_its_grace_period() {
     assert_eq!(
         out,
         format!(
-            "{holder} gets only its own conversations for 1h, and then no requests; 0 are in flight\n"
+            "{holder} serves only its existing conversations for 1h, and then no requests; 0 are in flight\n"
         )
     );
     let (router, first) = (two.router(), turn(MODEL, &system, 0, 0).to_string());
@@ -153,8 +153,8 @@ async fn a_drain_waits_for_its_grace_period_and_for_the_requests_of_all_gateways
         FakeWorker::start(|_| vec![Step::Await, chat_json("hi")]).await,
         Mesh::new().unwrap(),
     );
-    let one = gateway(&[&worker], &[&mesh.member("one")]).await;
-    let two = gateway(&[&worker], &[&mesh.member("two")]).await;
+    let one = gateway(&[&worker], &[&mesh.add_member("one")]).await;
+    let two = gateway(&[&worker], &[&mesh.add_member("two")]).await;
     tokio::join!(one.ready(), two.ready());
     let request = tokio::spawn(status_of(two.post(CHAT).json(&chat_body("x", false))));
     one.until_page("/workers/requests?worker=w0", |page| page == "1")
@@ -260,7 +260,7 @@ async fn a_drain_of_a_worker_that_was_never_up_has_nothing_to_wait_for() {
     let (out, err) = drain(&gateway, &["w0", "--wait", "--grace=1m"]).await;
     assert_eq!(out, "w0 is idle\n");
     assert!(
-        err.contains("\nwarning: it is not drained") && !err.contains("grace"),
+        err.contains("\nwarning: the worker is not drained") && !err.contains("grace"),
         "{err}"
     );
 }

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use covey_status::{IncidentKind, why_not_in_sync};
+use covey_status::{IncidentKind, out_of_sync_reason};
 use serde_json::Value;
 
 use crate::kit::*;
@@ -34,10 +34,10 @@ fn text(process: &Process) -> String {
 async fn status_distinguishes_gateways_that_shut_down_from_killed_ones() {
     let mesh = Mesh::new().unwrap();
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let one = Process::start(&worker, &[&mesh.member("one")]).await;
+    let one = Process::start(&worker, &[&mesh.add_member("one")]).await;
 
-    let two = Process::start(&worker, &[&mesh.member("two")]).await;
-    let three = Process::start(&worker, &[&mesh.member("three")]).await;
+    let two = Process::start(&worker, &[&mesh.add_member("two")]).await;
+    let three = Process::start(&worker, &[&mesh.add_member("three")]).await;
     until_converged(&[&one, &two, &three]).await;
     two.stop().await;
     until("two has shut down, and no gateway is missing", || {
@@ -144,9 +144,9 @@ async fn lines_about(process: Process, text: &str) -> Vec<String> {
 async fn two_gateways_with_one_name_both_work_and_both_warn() {
     let mesh = Mesh::new().unwrap();
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let one = Process::start(&worker, &[&mesh.member("twin")]).await;
+    let one = Process::start(&worker, &[&mesh.add_member("twin")]).await;
     until("the first is ready", || verdict(&one).0 == Some(0)).await;
-    let two = Process::start(&worker, &[&mesh.member("twin")]).await;
+    let two = Process::start(&worker, &[&mesh.add_member("twin")]).await;
     two.started().await;
     let shares = |process: &Process| verdict(process).1["status"]["shares_name"] == true;
     until("both report the shared name", || {
@@ -190,15 +190,15 @@ async fn a_gateway_of_another_cluster_is_refused_and_works_alone_and_another_blo
  {
     let mesh = Mesh::new().unwrap();
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let one = Process::start(&worker, &[&mesh.member("one")]).await;
+    let one = Process::start(&worker, &[&mesh.add_member("one")]).await;
     until("the first is ready", || verdict(&one).0 == Some(0)).await;
 
     let other = Process::start(
         &worker,
-        &[&mesh.member("two"), "mesh.cluster = 'elsewhere'"],
+        &[&mesh.add_member("two"), "mesh.cluster = 'elsewhere'"],
     )
     .await;
-    let blocks = Process::start(&worker, &[&mesh.member("three"), "block_bytes = 128"]).await;
+    let blocks = Process::start(&worker, &[&mesh.add_member("three"), "block_bytes = 128"]).await;
     until("the cluster is refused", || {
         [&one, &other]
             .iter()
@@ -226,7 +226,7 @@ async fn a_gateway_of_another_cluster_is_refused_and_works_alone_and_another_blo
     for process in [&one, &blocks] {
         until("the other two are equal, and name the setting", || {
             has_incident(process, IncidentKind::SettingsDiffer)
-                && why_not_in_sync(&report(process).1.status).is_none()
+                && out_of_sync_reason(&report(process).1.status).is_none()
         })
         .await;
     }
@@ -243,14 +243,14 @@ async fn a_gateway_of_another_cluster_is_refused_and_works_alone_and_another_blo
 async fn a_gateway_with_the_wrong_secret_is_rejected_and_both_logs_contain_the_reason() {
     let (mesh, wrong) = (Mesh::new().unwrap(), Mesh::new().unwrap());
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let one = Process::start(&worker, &[&mesh.member("one")]).await;
+    let one = Process::start(&worker, &[&mesh.add_member("one")]).await;
     until("the first is ready", || verdict(&one).0 == Some(0)).await;
     place(&one).await;
     one.until_above("covey_mesh_blocks", 0.0).await;
     let before = verdict(&one).1["status"].clone();
     let two = Process::start(
         &worker,
-        &[&wrong.member("two"), &Mesh::seeds(&mesh.addresses())],
+        &[&wrong.add_member("two"), &Mesh::seeds(&mesh.addresses())],
     )
     .await;
     one.until_above(
@@ -275,7 +275,7 @@ async fn a_gateway_with_the_wrong_secret_is_rejected_and_both_logs_contain_the_r
         let log = process.stop().await;
         let lines = log
             .lines()
-            .filter(|line| line.contains("has another mesh secret"))
+            .filter(|line| line.contains("has a different mesh secret"))
             .count();
         assert_eq!(lines, 1, "one line for many attempts: {log}");
     }
@@ -285,9 +285,9 @@ async fn a_gateway_with_the_wrong_secret_is_rejected_and_both_logs_contain_the_r
 async fn a_killed_gateway_is_admitted_again_under_its_name_and_ready_within_three_seconds() {
     let mesh = Mesh::new().unwrap();
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let one = Process::start(&worker, &[&mesh.member("one")]).await;
+    let one = Process::start(&worker, &[&mesh.add_member("one")]).await;
 
-    let mut two = Process::start(&worker, &[&mesh.member("two")]).await;
+    let mut two = Process::start(&worker, &[&mesh.add_member("two")]).await;
     place(&one).await;
     one.until_above("covey_mesh_blocks", 0.0).await;
     let began = Instant::now();
@@ -311,7 +311,7 @@ async fn a_killed_gateway_is_admitted_again_under_its_name_and_ready_within_thre
 async fn a_megabyte_of_garbage_on_every_port_has_no_effect() {
     let mesh = Mesh::new().unwrap();
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let one = Process::start(&worker, &[&mesh.member("one")]).await;
+    let one = Process::start(&worker, &[&mesh.add_member("one")]).await;
     until("it is ready", || verdict(&one).0 == Some(0)).await;
     place(&one).await;
     one.until_above("covey_mesh_blocks", 0.0).await;

@@ -46,8 +46,8 @@ fn is(process: &Process, code: i32, expected: &str) -> bool {
 async fn a_replica_that_lost_an_update_is_diverged_and_the_diff_names_the_holder() {
     let mesh = Mesh::new().unwrap();
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let one = Process::start(&worker, &[&mesh.member("one")]).await;
-    let two = Process::start(&worker, &[&mesh.member("two"), "--test-hooks"]).await;
+    let one = Process::start(&worker, &[&mesh.add_member("one")]).await;
+    let two = Process::start(&worker, &[&mesh.add_member("two"), "--test-hooks"]).await;
     until_converged(&[&one, &two]).await;
     one.ask(&"x".repeat(3_000)).await;
     until("both have it, and it is equal", || {
@@ -176,10 +176,10 @@ async fn invalid_queries_of_pages_are_rejected() {
 async fn after_kills_the_verdict_is_degraded_and_then_partitioned() {
     let mesh = Mesh::new().unwrap();
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let one = Process::start(&worker, &[&mesh.member("one")]).await;
+    let one = Process::start(&worker, &[&mesh.add_member("one")]).await;
 
-    let two = Process::start(&worker, &[&mesh.member("two")]).await;
-    let three = Process::start(&worker, &[&mesh.member("three")]).await;
+    let two = Process::start(&worker, &[&mesh.add_member("two")]).await;
+    let three = Process::start(&worker, &[&mesh.add_member("three")]).await;
     until_converged(&[&one, &two, &three]).await;
     three.signal(Signal::KILL);
     let mut seen = Vec::new();
@@ -218,18 +218,18 @@ async fn after_kills_the_verdict_is_degraded_and_then_partitioned() {
 async fn a_gateway_returns_its_latest_snapshots_as_a_recording() {
     let mesh = Mesh::new().unwrap();
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let one = Process::start(&worker, &[&mesh.member("one")]).await;
-    let two = Process::start(&worker, &[&mesh.member("two")]).await;
+    let one = Process::start(&worker, &[&mesh.add_member("one")]).await;
+    let two = Process::start(&worker, &[&mesh.add_member("two")]).await;
     until_converged(&[&one, &two]).await;
     one.ask(&"x".repeat(3_000)).await;
     let parse =
         |line: &str| serde_json::from_str::<covey_status::MeshSnapshot>(line).expect("a snapshot");
     let read = async || Vec::from_iter(one.page("/api/recording").await.lines().map(parse));
-    let snapshots = until_read("three snapshots", read, |all| matches!(&all[..], [_, _, .., it] if it.verdict.word == Verdict::Converged && it.verdict.seen == 2)).await;
+    let snapshots = until_read("three snapshots", read, |all| matches!(&all[..], [_, _, .., it] if it.verdict.state == Verdict::Converged && it.verdict.seen == 2)).await;
     assert!(snapshots.windows(2).all(|pair| pair[0].seq < pair[1].seq));
     let last = snapshots.last().expect("some");
     assert_eq!(
-        (last.verdict.word.name(), last.gateways.len()),
+        (last.verdict.state.name(), last.gateways.len()),
         ("converged", 2)
     );
 }
@@ -238,17 +238,17 @@ async fn a_gateway_returns_its_latest_snapshots_as_a_recording() {
 async fn a_refused_or_lonely_gateway_is_converging_and_then_degraded() {
     let mesh = Mesh::new().unwrap();
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let one = Process::start(&worker, &[&mesh.member("one")]).await;
+    let one = Process::start(&worker, &[&mesh.add_member("one")]).await;
     until("the first is ready", || is(&one, 0, "converged")).await;
     let refused = Process::start(
         &worker,
-        &[&mesh.member("two"), "mesh.cluster = 'elsewhere'"],
+        &[&mesh.add_member("two"), "mesh.cluster = 'elsewhere'"],
     )
     .await;
     // Nothing listens at this address. The gateway is joining until it starts alone.
     let lonely = Process::start(
         &worker,
-        &[&mesh.member("three"), "--mesh-seeds", "127.0.0.1:1"],
+        &[&mesh.add_member("three"), "--mesh-seeds", "127.0.0.1:1"],
     )
     .await;
     // Before its first snapshot, the verdict of a gateway is unknown.

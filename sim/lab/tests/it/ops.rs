@@ -72,8 +72,8 @@ async fn metrics_with(wanted: &[&str]) -> String {
         "state_dir = 'state'",
     ]
     .join("\n");
-    let one = gateway(&[&worker], &[&base, &mesh.member("one")]).await;
-    let two = gateway(&[&worker], &[&base, &mesh.member("two")]).await;
+    let one = gateway(&[&worker], &[&base, &mesh.add_member("one")]).await;
+    let two = gateway(&[&worker], &[&base, &mesh.add_member("two")]).await;
     one.ready().await;
     two.ready().await;
     let mut polls = 0_u32;

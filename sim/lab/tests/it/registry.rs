@@ -60,7 +60,7 @@ async fn a_worker_is_added_drained_and_removed_on_all_gateways() {
     let listed = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let added = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let start =
-        async |name| Process::start(&listed, &[&mesh.member(name), FAST_PROBES, ALLOWED]).await;
+        async |name| Process::start(&listed, &[&mesh.add_member(name), FAST_PROBES, ALLOWED]).await;
     let one = start("one").await;
     let two = start("two").await;
     until("both use the listed worker", || {
@@ -130,7 +130,7 @@ async fn a_worker_is_added_drained_and_removed_on_all_gateways() {
         let (code, text) = workers(&one, args);
         assert!(code == Some(2) && text.contains(reason), "{args:?}: {text}");
     };
-    refused(&["remove", "w0"], "is in the configuration of this gateway");
+    refused(&["remove", "w0"], "is in this gateway's configuration");
     refused(&["drain", "new"], "there is no worker \"new\"");
     refused(
         &["add", "ftp://10.0.0.1"],

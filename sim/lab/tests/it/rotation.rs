@@ -19,7 +19,7 @@ impl Member {
         let path = |name: &str| files.path().join(name);
         write_private(&path("secret"), OLD).unwrap();
         let mut extra = vec![
-            mesh.member(name),
+            mesh.add_member(name),
             format!("mesh.secret_file = {:?}", path("secret")),
             format!(
                 "mesh.accepted_secret_files = {:?}",

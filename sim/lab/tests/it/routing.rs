@@ -250,8 +250,8 @@ async fn a_second_gateway_finds_the_placements_of_the_first_one() {
     let worker = FakeWorker::start(|_| chat_stream(&["hi"])).await;
     let other = FakeWorker::start(|_| chat_stream(&["hi"])).await;
     let urls = [worker.url(), other.url()];
-    let one = gateway_at(&urls, &[&mesh.member("one")]).await;
-    let two = gateway_at(&urls, &[&mesh.member("two")]).await;
+    let one = gateway_at(&urls, &[&mesh.add_member("one")]).await;
+    let two = gateway_at(&urls, &[&mesh.add_member("two")]).await;
     one.ready().await;
     two.ready().await;
     until("both have records of both workers", || {

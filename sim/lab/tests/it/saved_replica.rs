@@ -58,7 +58,7 @@ async fn a_shutdown_saves_the_replica_and_a_foreign_one_is_ignored() {
     .await;
     let log = other.stop().await;
     assert!(
-        log.contains("the saved replica is ignored: it belongs to the mesh \"covey\""),
+        log.contains("ignoring the saved replica: the file belongs to cluster \"covey\""),
         "{log}"
     );
 }

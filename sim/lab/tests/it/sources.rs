@@ -13,7 +13,7 @@ async fn members(
 ) -> Vec<TestGateway> {
     let mut gateways: Vec<TestGateway> = Vec::new();
     for nth in 0..count {
-        let member = mesh.member(&format!("g{nth}"));
+        let member = mesh.add_member(&format!("g{nth}"));
         gateways.push(gateway(workers, &[&[&*member], extra].concat()).await);
     }
     for gateway in &gateways {

@@ -191,7 +191,7 @@ async fn a_worker_that_is_busy_with_requests_of_others_gets_none() {
     busy.state().waiting = 40;
     // The gateway has a seed that does not reply.
     let mesh = Mesh::new().unwrap();
-    let flags = [&mesh.member("a"), "--mesh-seeds=127.0.0.1:1"];
+    let flags = [&mesh.add_member("a"), "--mesh-seeds=127.0.0.1:1"];
     let gateway = gateway(&[&busy, &other], &flags).await;
     let (router, worker) = (gateway.router(), &gateway.workers()[0]);
     until("its report is read", || {

@@ -26,19 +26,22 @@ pub(crate) struct Fixture {
     now_ms: u64,
 }
 
-pub(crate) fn worker(nth: usize) -> WorkerId {
-    WorkerId::new(&format!("worker-{nth}"), 0).expect("a valid name")
+pub(crate) fn worker(index: usize) -> WorkerId {
+    WorkerId::new(&format!("worker-{index}"), 0).expect("the name should be valid")
 }
 
 pub(crate) fn keyspace() -> Arc<Keyspace> {
-    let model = ModelName::new("large").expect("a valid name");
-    Arc::new(Keyspace::new(model, Unit::Bytes, 256, HashKeyId(0)).expect("a valid block size"))
+    let model = ModelName::new("large").expect("the name should be valid");
+    Arc::new(
+        Keyspace::new(model, Unit::Bytes, 256, HashKeyId(0))
+            .expect("the block size should be valid"),
+    )
 }
 
 /// Returns `blocks` block hashes. Chains with different numbers have no block in common.
-pub(crate) fn chain(nth: u64, blocks: u64) -> Vec<BlockHash> {
+pub(crate) fn chain(index: u64, blocks: u64) -> Vec<BlockHash> {
     (0..blocks)
-        .map(|block| BlockHash(1_000 * (nth + 1) + block))
+        .map(|block| BlockHash(1_000 * (index + 1) + block))
         .collect()
 }
 
@@ -46,7 +49,7 @@ pub(crate) fn chain(nth: u64, blocks: u64) -> Vec<BlockHash> {
 pub(crate) fn empty() -> Fixture {
     let config = NodeConfig {
         cluster: "sim".to_owned(),
-        ..NodeConfig::new(GatewayName::new("gw-0").expect("a valid name"))
+        ..NodeConfig::new(GatewayName::new("gw-0").expect("the name should be valid"))
     };
     let node = Node::new(
         config,
@@ -71,8 +74,8 @@ pub(crate) fn empty() -> Fixture {
 /// Creates a node with two workers. Worker 0 caches `chain(0, 6)` and `chain(1, 3)`.
 pub(crate) fn with_coverage() -> Fixture {
     let mut fixture = empty();
-    for nth in 0..2 {
-        fixture.probe(nth, "boot", 64_000);
+    for index in 0..2 {
+        fixture.probe(index, "boot", 64_000);
     }
     fixture.place(0, 0, 6);
     fixture.place(0, 1, 3);
@@ -105,10 +108,10 @@ impl Fixture {
             .map_or_else(Incarnation::unknown, |record| record.incarnation.clone())
     }
 
-    /// Reports a probe result for worker `nth`: its boot ID and its cache capacity in tokens.
-    pub(crate) fn probe(&mut self, nth: usize, boot_id: &str, tokens: u64) {
-        let worker = worker(nth);
-        let boot_id = BootId::new(boot_id).expect("a valid boot ID");
+    /// Reports a probe result for worker `index`: its boot ID and its cache capacity in tokens.
+    pub(crate) fn probe(&mut self, index: usize, boot_id: &str, tokens: u64) {
+        let worker = worker(index);
+        let boot_id = BootId::new(boot_id).expect("the boot ID should be valid");
         let started_at = self.incarnation(&worker);
         self.input(Input::Local(Local::Probed {
             worker,
@@ -118,9 +121,9 @@ impl Fixture {
         }));
     }
 
-    /// Tells the oracle and the node that worker `nth` accepted `chain(chain_number, blocks)`.
-    pub(crate) fn place(&mut self, nth: usize, chain_number: u64, blocks: u64) {
-        let worker = worker(nth);
+    /// Tells the oracle and the node that worker `index` accepted `chain(chain_number, blocks)`.
+    pub(crate) fn place(&mut self, index: usize, chain_number: u64, blocks: u64) {
+        let worker = worker(index);
         let chain = chain(chain_number, blocks);
         let incarnation = self.incarnation(&worker);
         self.oracle.accept(&worker, &incarnation, &chain);

@@ -14,7 +14,7 @@ use super::Violation;
 
 /// A replica's phase, digest and version vector at one point in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReplicaMoment {
+pub struct ReplicaSnapshot {
     /// Whether the replica is joining, clean (its version vector describes its state exactly) or dirty.
     pub phase: Phase,
     /// The state hash.
@@ -23,7 +23,7 @@ pub struct ReplicaMoment {
     pub vector: u64,
 }
 
-impl ReplicaMoment {
+impl ReplicaSnapshot {
     /// Captures the current values of `node`.
     #[must_use]
     pub fn from_node(node: &Node) -> Self {
@@ -46,7 +46,7 @@ impl ReplicaMoment {
 pub struct PeerTruth {
     /// The states that the peer may have been in when it sent the last exchange that the node received. Empty if
     /// unknown.
-    pub moments: Vec<ReplicaMoment>,
+    pub snapshots: Vec<ReplicaSnapshot>,
     /// Whether the two are connected, or were disconnected too recently for the node to notice.
     pub may_be_linked: bool,
     /// The number of ops that the peer has applied and the node has not. `None` if old entries were dropped from their
@@ -60,7 +60,7 @@ pub struct PeerTruth {
 #[derive(Clone, Debug)]
 pub struct StatusTruth {
     /// The node's current state.
-    pub own: ReplicaMoment,
+    pub local: ReplicaSnapshot,
     /// The number of ops written anywhere in the mesh that the node has not applied.
     pub unapplied: u64,
     /// The peers, keyed by replica ID as 32 hex digits.
@@ -92,17 +92,17 @@ pub fn check(status: &Status, truth: &StatusTruth) -> Vec<Violation> {
 fn local_mismatches(status: &Status, truth: &StatusTruth) -> Vec<String> {
     let mut mismatches = Vec::new();
 
-    let phase = truth.own.phase;
+    let phase = truth.local.phase;
     if status.phase != phase {
         mismatches.push(format!("the phase is {phase:?}, not {:?}", status.phase));
     }
 
-    let digest = truth.own.reported_digest();
+    let digest = truth.local.reported_digest();
     if status.digest != digest {
         mismatches.push(format!("the digest is {digest:?}, not {:?}", status.digest));
     }
 
-    let vector = format_hash(truth.own.vector);
+    let vector = format_hash(truth.local.vector);
     if status.vector != vector {
         mismatches.push(format!("the vector is {vector}, not {}", status.vector));
     }
@@ -141,15 +141,15 @@ fn peer_mismatch(peer: &PeerStatus, truth: &PeerTruth) -> Option<String> {
         return Some("the peer is reported as linked, but there is no connection".to_owned());
     }
 
-    let was_true = truth.moments.iter().any(|moment| {
-        peer.phase == Some(moment.phase)
-            && peer.digest == moment.reported_digest()
-            && peer.vector == Some(format_hash(moment.vector))
+    let was_true = truth.snapshots.iter().any(|snapshot| {
+        peer.phase == Some(snapshot.phase)
+            && peer.digest == snapshot.reported_digest()
+            && peer.vector == Some(format_hash(snapshot.vector))
     });
-    if !truth.moments.is_empty() && !was_true {
+    if !truth.snapshots.is_empty() && !was_true {
         return Some(format!(
             "phase {:?}, digest {:?} and vector {:?} are reported, but the peer sent them in state {:?}",
-            peer.phase, peer.digest, peer.vector, truth.moments
+            peer.phase, peer.digest, peer.vector, truth.snapshots
         ));
     }
 
@@ -176,7 +176,7 @@ fn lag_mismatch(peer: &PeerStatus, truth: &PeerTruth) -> Option<String> {
 mod tests {
     use super::*;
 
-    const CLEAN: ReplicaMoment = ReplicaMoment {
+    const CLEAN: ReplicaSnapshot = ReplicaSnapshot {
         phase: Phase::Clean,
         digest: Digest(7),
         vector: 70,
@@ -210,7 +210,7 @@ mod tests {
             ..Status::default()
         };
         let peer = PeerTruth {
-            moments: vec![ReplicaMoment {
+            snapshots: vec![ReplicaSnapshot {
                 phase: Phase::Clean,
                 digest: Digest(8),
                 vector: 80,
@@ -222,7 +222,7 @@ mod tests {
         (
             status,
             StatusTruth {
-                own: CLEAN,
+                local: CLEAN,
                 unapplied: 2,
                 peers: BTreeMap::from([("1".to_owned(), peer)]),
             },
@@ -246,7 +246,7 @@ mod tests {
             "a clean replica has a digest"
         );
         assert!(
-            is_found(|_, truth| truth.own.phase = Phase::Dirty),
+            is_found(|_, truth| truth.local.phase = Phase::Dirty),
             "a dirty replica has none"
         );
         assert!(is_found(|status, _| status.vector = format_hash(71)));

@@ -14,7 +14,7 @@ use covey_mesh::status::Status;
 use covey_mesh::summary::{GatewayReport, MeshView, Summary};
 use covey_status::LAST_SEEN_MS_MAX;
 
-use super::{ReplicaMoment, Violation};
+use super::{ReplicaSnapshot, Violation};
 
 /// How long the simulator remembers an exchange, minus a safety margin. Older exchanges cannot be verified.
 const REMEMBERED_MS: u64 = 9_000;
@@ -43,7 +43,7 @@ pub struct MeshTruth {
     /// The load on each worker as reported to this gateway, summed over the live gateways.
     pub loads: BTreeMap<WorkerId, Load>,
     /// The states that each gateway may have been in when it sent the last summary that the node received.
-    pub summaries: BTreeMap<ReplicaId, Vec<ReplicaMoment>>,
+    pub summaries: BTreeMap<ReplicaId, Vec<ReplicaSnapshot>>,
     /// Milliseconds since each running gateway's last exchange arrived, or `None` if none arrived recently.
     pub arrived_ms: BTreeMap<String, Option<u64>>,
 }
@@ -108,14 +108,17 @@ pub fn check(
 /// Describes a peer's summary if it was not true when the peer sent it.
 fn summary_mismatch(peer: &GatewayReport, truth: &MeshTruth) -> Option<String> {
     let summary = &peer.summary;
-    let moments = truth.summaries.get(&peer.replica_id)?;
-    if moments.iter().any(|moment| describes(summary, moment)) {
+    let snapshots = truth.summaries.get(&peer.replica_id)?;
+    if snapshots
+        .iter()
+        .any(|snapshot| describes(summary, snapshot))
+    {
         return None;
     }
 
     let shown = (summary.phase, &summary.digest, summary.vector);
     Some(format!(
-        "{} is shown as {shown:?}, but it sent that summary in state {moments:?}",
+        "{} is shown as {shown:?}, but it sent that summary in state {snapshots:?}",
         peer.name
     ))
 }
@@ -186,11 +189,11 @@ fn local_mismatches(local: &GatewayReport, truth: &MeshTruth) -> Vec<String> {
     mismatches
 }
 
-/// Returns whether `summary` is correct for a replica in the state `moment`.
-fn describes(summary: &Summary, moment: &ReplicaMoment) -> bool {
-    summary.phase == moment.phase
-        && summary.vector == moment.vector
-        && summary.digest == moment.reported_digest()
+/// Returns whether `summary` is correct for a replica in the state `snapshot`.
+fn describes(summary: &Summary, snapshot: &ReplicaSnapshot) -> bool {
+    summary.phase == snapshot.phase
+        && summary.vector == snapshot.vector
+        && summary.digest == snapshot.reported_digest()
 }
 
 #[cfg(test)]
@@ -234,7 +237,7 @@ mod tests {
             last_seen_ms: Some(100),
             ..PeerStatus::default()
         });
-        let moment = ReplicaMoment {
+        let snapshot = ReplicaSnapshot {
             phase: Phase::Clean,
             digest: Digest(5),
             vector: 50,
@@ -243,7 +246,7 @@ mod tests {
             workers: MeshTruth::workers(&made.node.replica().expand()),
             sent: [(0, 0); 3],
             loads: view.loads.clone(),
-            summaries: BTreeMap::from([(peer, vec![moment])]),
+            summaries: BTreeMap::from([(peer, vec![snapshot])]),
             arrived_ms: BTreeMap::from([(peer.to_string(), Some(100))]),
         };
         (status, view, truth)

@@ -14,9 +14,9 @@ pub struct QueueOccupancy {
     /// Whether the gateway serves several tenants.
     pub is_multi_tenant: bool,
     /// The number of waiting requests from all tenants.
-    pub taken: usize,
+    pub occupied: usize,
     /// The number of waiting requests from the new request's tenant.
-    pub taken_by_tenant: usize,
+    pub occupied_by_tenant: usize,
 }
 
 impl QueueOccupancy {
@@ -24,11 +24,11 @@ impl QueueOccupancy {
     /// entries free as it already holds.
     const fn is_within_fair_share(self) -> bool {
         let reserved = if self.is_multi_tenant {
-            self.taken_by_tenant
+            self.occupied_by_tenant
         } else {
             0
         };
-        self.taken + reserved < self.limit
+        self.occupied + reserved < self.limit
     }
 
     /// Checks that gateway `name` was right to queue the request.
@@ -86,12 +86,12 @@ impl Published {
 mod tests {
     use super::*;
 
-    const fn places(taken: usize, own: usize) -> QueueOccupancy {
+    const fn places(occupied: usize, own: usize) -> QueueOccupancy {
         QueueOccupancy {
             limit: 8,
             is_multi_tenant: true,
-            taken,
-            taken_by_tenant: own,
+            occupied,
+            occupied_by_tenant: own,
         }
     }
 

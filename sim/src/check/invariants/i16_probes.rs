@@ -95,12 +95,12 @@ impl View {
                 "was marked as down although it is reachable"
             } else if wrong_for_us(self.health_correct_at_us) > HEALTH_US_MAX {
                 if truth.is_down {
-                    "has died unnoticed"
+                    "died, but the gateway did not detect it in time"
                 } else {
-                    "has returned unnoticed"
+                    "returned, but the gateway did not detect it in time"
                 }
             } else if wrong_for_us(self.boot_id_correct_at_us) > BOOT_ID_US_MAX {
-                "has restarted unnoticed"
+                "restarted, but the gateway did not detect it in time"
             } else {
                 return None;
             };

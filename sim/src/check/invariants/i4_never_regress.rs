@@ -172,7 +172,7 @@ mod tests {
         assert!(found.iter().all(|violation| violation.invariant == "I4"));
         found
             .into_iter()
-            .map(|violation| violation.what + "; ")
+            .map(|violation| violation.message + "; ")
             .collect()
     }
 

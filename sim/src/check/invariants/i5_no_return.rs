@@ -57,7 +57,7 @@ mod tests {
         }
         let found = check(&below);
         assert!(
-            found.len() == 1 && found[0].what.contains("6 blocks"),
+            found.len() == 1 && found[0].message.contains("6 blocks"),
             "the older chain: {found:?}"
         );
         let mut removed = sound.clone();

@@ -300,7 +300,7 @@ mod tests {
         for change in made
             .changes
             .iter()
-            .filter(|change| !matches!(change, Change::Reach { .. }))
+            .filter(|change| !matches!(change, Change::CoveredPrefix { .. }))
         {
             stale.changed(change.clone());
         }

@@ -114,7 +114,9 @@ fn predict(
         .iter()
         .map(|prompt| {
             let lookup = snapshot.reuse(&keyspace, &prompt.chain, prompt.tokens.into(), &settings);
-            let reuse = number.map(|number| lookup.at(number)).unwrap_or_default();
+            let reuse = number
+                .map(|number| lookup.for_worker(number))
+                .unwrap_or_default();
             Prediction {
                 tokens: reuse.tokens,
                 host_tokens: reuse.host_tokens,
@@ -186,7 +188,7 @@ mod tests {
     use crate::check::invariants::{ReadIndex, fixture};
     use crate::kernel::Random;
     use crate::scenario::CachePlan;
-    use crate::world::caches::any_prompt;
+    use crate::world::caches::random_prompt;
 
     fn feed(position: u64, blocks: &BTreeSet<LaneBlock>) -> ExpandedFeed {
         let mut lanes: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
@@ -220,7 +222,7 @@ mod tests {
         let mut random = Random::new(5, "engine");
         let mut processes = [Cache::new(0, 1, &plan, 100, 0)];
         (0..20).for_each(|_| drop(processes[0].step(&mut random)));
-        let prompts = [(); 20].map(|()| any_prompt(&mut random));
+        let prompts = [(); 20].map(|()| random_prompt(&mut random));
         let worker = fixture::worker(0);
         let engines = EngineStates::new([(worker.clone(), &processes[..])].into_iter());
         let violated = |position, blocks_at| {

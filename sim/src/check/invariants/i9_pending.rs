@@ -22,7 +22,7 @@ use super::Violation;
 pub const PENDING_NUMBERS: u64 = 512;
 
 /// The sets that a gateway announces.
-pub type OwnPending = BTreeMap<WorkerId, PendingSet>;
+pub type LocalPending = BTreeMap<WorkerId, PendingSet>;
 
 /// The prompts that one gateway has in flight at one worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -113,7 +113,7 @@ impl PeerPending {
 
     /// Returns whether the gateway has as much of the peer's `current` sets as the size limits allow, and nothing else.
     #[must_use]
-    pub fn is_current(&self, peer: ReplicaId, current: &OwnPending) -> bool {
+    pub fn is_current(&self, peer: ReplicaId, current: &LocalPending) -> bool {
         let mut received = 0;
         for (worker, hashes) in self.0.get(&peer).into_iter().flatten() {
             if !current.get(worker).is_some_and(|set| set.includes(hashes)) {
@@ -200,7 +200,7 @@ mod tests {
         let _unannounced = seen.set("gw-0", PEER, worker(0), sorted(2..5), &[]);
         let is_current = |numbers| {
             let set = PendingSet::Generated(numbers);
-            seen.is_current(PEER, &OwnPending::from([(worker(0), set)]))
+            seen.is_current(PEER, &LocalPending::from([(worker(0), set)]))
         };
         assert_eq!([2..5, 2..6, 3..6].map(is_current), [true, false, false]);
         for (numbers, is_right) in [(2..4, false), (2..6, false), (2..5, true)] {

@@ -39,9 +39,9 @@ pub use i7_stored::{EngineStates, ExactClaim, check_claims};
 pub use i8_lookup::{Loads, Query, ReadIndex};
 pub use i8_reuse::IndexedFeed;
 pub use i9_bounded::{Bounds, check_node as check_bounds, check_turn};
-pub use i9_pending::{OwnPending, PENDING_NUMBERS, PeerPending, PendingSet};
+pub use i9_pending::{LocalPending, PENDING_NUMBERS, PeerPending, PendingSet};
 pub use i11_requests::{Unrouted, check as check_unrouted};
-pub use i12_status::{PeerTruth, ReplicaMoment, StatusTruth, check as check_status};
+pub use i12_status::{PeerTruth, ReplicaSnapshot, StatusTruth, check as check_status};
 pub use i12_summaries::{MeshTruth, WorkerTruth, check as check_mesh_view};
 pub use i14_shares::{Published, QueueOccupancy};
 
@@ -51,16 +51,16 @@ pub struct Violation {
     /// The invariant's name, such as `I3`.
     pub invariant: &'static str,
     /// A description of what went wrong.
-    pub what: String,
+    pub message: String,
 }
 
 impl Violation {
-    pub(crate) const fn new(invariant: &'static str, what: String) -> Self {
-        Self { invariant, what }
+    pub(crate) const fn new(invariant: &'static str, message: String) -> Self {
+        Self { invariant, message }
     }
 }
 
-/// The complete state of a node at one moment.
+/// The complete state of a node at one point in time.
 #[derive(Clone, Debug)]
 pub struct NodeState {
     /// The gateway's name.

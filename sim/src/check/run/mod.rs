@@ -19,7 +19,7 @@ use super::trace::Collector;
 use crate::scenario::Plan;
 use crate::scenario::file::Verdict;
 use crate::scenario::file::{Expectation, START_MS, Scenario};
-use crate::world::{Checks, Watch, World};
+use crate::world::{Checks, RunOptions, World};
 
 use observer::Observer;
 pub use results::{Repair, Results};
@@ -51,12 +51,12 @@ impl CheckedRun {
         progress: impl FnMut(u64),
     ) -> (World, Results) {
         let observer = Observer::new(steps);
-        let watch = Watch {
+        let options = RunOptions {
             tracer: Some(Box::new(observer.clone())),
             checks: self.checks,
             until_us,
         };
-        let mut world = World::new(self.plan.clone(), watch);
+        let mut world = World::new(self.plan.clone(), options);
 
         let healed_us = run_to_end(&mut world, &observer, progress);
         let results = collect_results(name, &world, &observer, healed_us);
@@ -65,7 +65,7 @@ impl CheckedRun {
 
     /// Returns a verdict for each expectation.
     #[must_use]
-    pub fn judge(&self, results: &Results) -> Vec<Verdict> {
+    pub fn evaluate(&self, results: &Results) -> Vec<Verdict> {
         self.expectations
             .iter()
             .map(|expectation| expectation.judge(results.value(expectation.metric)))
@@ -107,7 +107,7 @@ fn collect_results(
     let violations = outcome
         .violations
         .iter()
-        .map(|violation| format!("{}: {}", violation.invariant, violation.what))
+        .map(|violation| format!("{}: {}", violation.invariant, violation.message))
         .collect();
     let vector_sizes = running_nodes(world).map(|node| node.vector().replica_ids().count() as u64);
 

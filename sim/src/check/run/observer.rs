@@ -16,7 +16,7 @@ const DELAY_MS_MAX: usize = 10_000;
 
 /// The measurements so far.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Measured {
+pub(super) struct Measurements {
     pub(super) repair: Repair,
     /// The frames sent while `is_healing` was set.
     pub(super) heal_frames: u64,
@@ -34,7 +34,7 @@ pub(super) struct Measured {
     delays: Vec<u64>,
 }
 
-impl Measured {
+impl Measurements {
     /// Counts an op that was applied `ms` milliseconds after it was written.
     fn add_delay(&mut self, ms: u64) {
         self.applied += 1;
@@ -65,7 +65,7 @@ impl Measured {
 /// Takes the measurements and forwards trace steps to an optional collector. Clones share the same measurements.
 #[derive(Clone, Debug)]
 pub(super) struct Observer {
-    measured: Arc<Mutex<Measured>>,
+    measured: Arc<Mutex<Measurements>>,
     steps: Option<Collector>,
 }
 
@@ -75,7 +75,7 @@ impl Observer {
         Self { measured, steps }
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, Measured> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, Measurements> {
         self.measured.lock()
     }
 }
@@ -102,7 +102,7 @@ impl Tracer for Observer {
             MeshEvent::Applied { delay_ms } => measured.add_delay(*delay_ms),
             MeshEvent::Joined => measured.ready_ms = measured.ready_ms.max(now.us / 1_000),
             MeshEvent::Dropped {
-                why: DropReason::Limit,
+                reason: DropReason::Limit,
             } => measured.rejected += 1,
             MeshEvent::RepairDone { cost, .. } => {
                 measured.repair.sessions += 1;

@@ -162,14 +162,14 @@ impl Network {
 
     /// Returns whether frames from one gateway to another arrive.
     #[must_use]
-    pub fn passes(&self, from: usize, to: usize) -> bool {
+    pub fn is_reachable(&self, from: usize, to: usize) -> bool {
         !self.stopped[from * self.nodes + to]
     }
 
     /// Returns whether frames arrive in both directions.
     #[must_use]
-    pub fn passes_both(&self, one: usize, other: usize) -> bool {
-        self.passes(one, other) && self.passes(other, one)
+    pub fn are_mutually_reachable(&self, one: usize, other: usize) -> bool {
+        self.is_reachable(one, other) && self.is_reachable(other, one)
     }
 
     /// Returns the index into `links`, which is the same for either argument order.

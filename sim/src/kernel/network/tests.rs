@@ -29,11 +29,11 @@ fn a_cut_between_two_leaves_other_paths_and_ends_separately() {
     let mut network = Network::new(1, 3, NetworkPlan::default());
     let cut = network.cut(Cut::Pair { one: 0, other: 2 });
     let other = network.cut(Cut::OneWay { from: 0, to: 2 });
-    assert!(!network.passes(0, 2) && !network.passes(2, 0));
-    assert!(network.passes_both(0, 1) && network.passes_both(1, 2));
+    assert!(!network.is_reachable(0, 2) && !network.is_reachable(2, 0));
+    assert!(network.are_mutually_reachable(0, 1) && network.are_mutually_reachable(1, 2));
     assert!(network.end_cut(cut) && !network.end_cut(cut));
-    assert!(!network.passes(0, 2) && network.passes(2, 0));
-    assert!(network.end_cut(other) && network.passes_both(0, 2));
+    assert!(!network.is_reachable(0, 2) && network.is_reachable(2, 0));
+    assert!(network.end_cut(other) && network.are_mutually_reachable(0, 2));
 }
 
 #[test]
@@ -41,8 +41,8 @@ fn inbound_and_outbound_cuts_stop_one_direction() {
     let mut network = Network::new(1, 3, NetworkPlan::default());
     let _ = network.cut(Cut::Inbound { node: 0 });
     let _ = network.cut(Cut::Outbound { node: 1 });
-    assert!(!network.passes(2, 0) && network.passes(0, 2));
-    assert!(!network.passes(1, 2) && network.passes(2, 1));
+    assert!(!network.is_reachable(2, 0) && network.is_reachable(0, 2));
+    assert!(!network.is_reachable(1, 2) && network.is_reachable(2, 1));
 }
 
 #[test]

@@ -68,7 +68,7 @@ fn a_node_that_does_not_exist_is_reported_with_its_field() {
         for_ms: 1,
     }));
     assert!(
-        text.contains("events[3].fault.cut.cut.split.side has bits above"),
+        text.contains("events[3].fault.cut.cut.split.side selects nodes that do not exist"),
         "{text}"
     );
     let text = error(event(Fault::Deploy {
@@ -153,12 +153,20 @@ fn the_reported_field_of_every_fault_is_a_path_in_the_json() {
 
 #[test]
 fn sizes_out_of_range_are_rejected_with_the_valid_range() {
-    assert!(error(|plan| plan.nodes = 1).contains("nodes is 1: set 2 to 320"));
-    assert!(error(|plan| plan.nodes = 321).contains("nodes is 321: set 2 to 320"));
-    assert!(error(|plan| plan.workers = 5_000).contains("workers is 5000: set 1 to 4096"));
+    assert!(error(|plan| plan.nodes = 1).contains("nodes is 1, but must be between 2 and 320"));
+    assert!(error(|plan| plan.nodes = 321).contains("nodes is 321, but must be between 2 and 320"));
+    assert!(
+        error(|plan| plan.workers = 5_000)
+            .contains("workers is 5000, but must be between 1 and 4096")
+    );
     assert!(error(|plan| plan.ops_per_min = 0).contains("ops_per_min is 0"));
-    assert!(error(|plan| plan.hash_bits = 65).contains("hash_bits is 65: set 1 to 64"));
-    assert!(error(|plan| plan.sizes.replica_ids = 5).contains("sizes.replica_ids is 5: set 6 to"));
+    assert!(
+        error(|plan| plan.hash_bits = 65).contains("hash_bits is 65, but must be between 1 and 64")
+    );
+    assert!(
+        error(|plan| plan.sizes.replica_ids = 5)
+            .contains("sizes.replica_ids is 5, but must be between 6 and")
+    );
     assert!(
         error(|plan| plan.offsets_ms = vec![0; 4])
             .contains("offsets_ms has 4 entries, but there are 5 nodes")
@@ -169,7 +177,7 @@ fn sizes_out_of_range_are_rejected_with_the_valid_range() {
     );
     assert!(
         error(|plan| plan.network.break_chance = f64::NAN)
-            .contains("network.break_chance is NaN: set 0 to 1")
+            .contains("network.break_chance is NaN, but must be between 0 and 1")
     );
     let queues = SendQueuePlan {
         nodes: vec![0, 5],
@@ -184,7 +192,10 @@ fn sizes_out_of_range_are_rejected_with_the_valid_range() {
         every_ms: 10,
         for_ms: 10,
     };
-    assert!(error(|plan| plan.slow = vec![slow]).contains("slow[0].every_ms is 10: set 11 to"));
+    assert!(
+        error(|plan| plan.slow = vec![slow])
+            .contains("slow[0].every_ms is 10, but must be between 11 and")
+    );
 }
 
 #[test]

@@ -10,10 +10,10 @@ impl Plan {
     pub(super) fn draw_network(&mut self) {
         let mut random = self.random_stream("network");
         if random.chance(0.5) {
-            self.network.delay_ms = random.magnitude(1, 150);
+            self.network.delay_ms = random.log_uniform_int(1, 150);
         }
         if random.chance(0.5) {
-            self.network.jitter_ms = random.magnitude(1, 200);
+            self.network.jitter_ms = random.log_uniform_int(1, 200);
         }
         if random.chance(0.5) {
             self.network.break_chance = random.log_uniform_probability(0.000_02, 0.005);
@@ -38,8 +38,8 @@ impl Plan {
 
         self.network.queues = Some(SendQueuePlan {
             nodes,
-            bytes: random.magnitude(1_500, 400_000),
-            bytes_per_s: random.magnitude(20_000, 2_000_000),
+            bytes: random.log_uniform_int(1_500, 400_000),
+            bytes_per_s: random.log_uniform_int(20_000, 2_000_000),
         });
     }
 
@@ -65,7 +65,7 @@ impl Plan {
 
     /// Draws a subset of the gateways, as a bitmask.
     fn draw_node_mask(&self, random: &mut Random) -> u64 {
-        random.word() & ((1 << self.nodes) - 1)
+        random.next_u64() & ((1 << self.nodes) - 1)
     }
 
     /// Draws one-off, flapping and staggered partitions. A partition shorter than the idle timeout only delays frames,
@@ -75,17 +75,17 @@ impl Plan {
             for _ in 0..random.between(1, 4) {
                 let cut = self.draw_cut(&mut random);
                 let at_ms = self.draw_time_ms(&mut random);
-                let for_ms = random.magnitude(50, self.faults_ms);
+                let for_ms = random.log_uniform_int(50, self.faults_ms);
                 self.schedule(at_ms, Fault::Cut { cut, for_ms });
             }
         }
 
         if let Some(mut random) = self.enable_with_chance("flaps", 0.4) {
             let cut = self.draw_cut(&mut random);
-            let on_ms = random.magnitude(20, 6_000);
-            let off_ms = random.magnitude(20, 4_000);
+            let on_ms = random.log_uniform_int(20, 6_000);
+            let off_ms = random.log_uniform_int(20, 4_000);
             let at_ms = self.draw_time_ms(&mut random);
-            let for_ms = random.magnitude(500, 20_000);
+            let for_ms = random.log_uniform_int(500, 20_000);
             let flap = Fault::Flap {
                 cut,
                 on_ms,
@@ -99,7 +99,7 @@ impl Plan {
         if let Some(mut random) = self.enable_with_chance("stagger", 0.3) {
             let nodes = self.draw_node_mask(&mut random).max(1);
             let at_ms = self.draw_time_ms(&mut random);
-            let step_ms = random.magnitude(10, 3_000);
+            let step_ms = random.log_uniform_int(10, 3_000);
             self.schedule(at_ms, Fault::Stagger { nodes, step_ms });
         }
     }

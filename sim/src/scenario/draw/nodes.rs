@@ -36,7 +36,7 @@ impl Plan {
             let at_ms = self.draw_time_ms(&mut random);
             let node = random.index(self.nodes);
             let ms = EXTREME_JUMPS_MS[random.index(EXTREME_JUMPS_MS.len())];
-            let corrected_ms = at_ms + random.magnitude(50, 8_000);
+            let corrected_ms = at_ms + random.log_uniform_int(50, 8_000);
             self.schedule(at_ms, Fault::Step { node, ms });
             if corrected_ms < self.faults_ms {
                 self.schedule(corrected_ms, Fault::Step { node, ms: -ms });
@@ -47,7 +47,7 @@ impl Plan {
             let at_ms = self.draw_time_ms(&mut random);
             let freeze = Fault::Freeze {
                 node: random.index(self.nodes),
-                for_ms: random.magnitude(50, 6_000),
+                for_ms: random.log_uniform_int(50, 6_000),
                 catches_up: random.chance(0.5),
             };
             self.schedule(at_ms, freeze);
@@ -70,7 +70,7 @@ impl Plan {
             };
             self.schedule(at_ms, stop);
 
-            let restart_ms = at_ms + random.magnitude(1, 5_000);
+            let restart_ms = at_ms + random.log_uniform_int(1, 5_000);
             if random.chance(0.8) {
                 self.schedule(restart_ms, Fault::Restart { node });
             }
@@ -83,15 +83,15 @@ impl Plan {
             for _ in 0..random.between(1, 3) {
                 let at_ms = self.draw_time_ms(&mut random);
                 let node = random.index(self.nodes);
-                let for_ms = random.magnitude(10, 10_000);
+                let for_ms = random.log_uniform_int(10, 10_000);
                 self.schedule(at_ms, Fault::Pause { node, for_ms });
             }
         }
 
         if let Some(mut random) = self.enable_with_chance("slow", 0.4) {
             let node = random.index(self.nodes);
-            let for_ms = random.magnitude(10, 1_500);
-            let every_ms = for_ms + random.magnitude(50, 4_000);
+            let for_ms = random.log_uniform_int(10, 1_500);
+            let every_ms = for_ms + random.log_uniform_int(50, 4_000);
             self.slow.push(Slow {
                 node,
                 every_ms,
@@ -104,7 +104,7 @@ impl Plan {
     pub(super) fn draw_restarts(&mut self) {
         // One gateway starts early, and all others join it at almost the same time.
         if let Some(mut random) = self.enable_with_chance("starts", 0.4) {
-            let join_ms = random.magnitude(500, self.faults_ms / 2);
+            let join_ms = random.log_uniform_int(500, self.faults_ms / 2);
             let early_node = random.index(self.nodes);
             for node in 0..self.nodes {
                 let start_ms = if node == early_node { 0 } else { join_ms };
@@ -114,7 +114,7 @@ impl Plan {
 
         if let Some(mut random) = self.enable_with_chance("repeated-restart", 0.15) {
             let node = random.index(self.nodes);
-            let every_ms = random.magnitude(200, 1_500);
+            let every_ms = random.log_uniform_int(200, 1_500);
             for round in 0..random.between(3, 3 + 2 * self.nodes as u64) {
                 self.schedule(round * every_ms, Fault::Crash { node });
                 self.schedule(round * every_ms + 100, Fault::Restart { node });
@@ -124,8 +124,8 @@ impl Plan {
         if let Some(mut random) = self.enable_with_chance("rolling-restart", 0.5) {
             let at_ms = self.draw_time_ms(&mut random);
             let restart = Fault::RollingRestart {
-                gap_ms: random.magnitude(50, 3_000),
-                down_ms: random.magnitude(1, 2_000),
+                gap_ms: random.log_uniform_int(50, 3_000),
+                down_ms: random.log_uniform_int(1, 2_000),
                 leave: random.chance(0.5),
             };
             self.schedule(at_ms, restart);
@@ -141,8 +141,8 @@ impl Plan {
 
         self.saves = Some(SavePlan {
             // Longer runs save less often.
-            interval_ms: random.magnitude(500, 5_000) * (1 + self.faults_ms / 30_000),
-            section_ms: random.magnitude(2, 200),
+            interval_ms: random.log_uniform_int(500, 5_000) * (1 + self.faults_ms / 30_000),
+            section_ms: random.log_uniform_int(2, 200),
             // Intersecting two random bitmasks selects each gateway with probability ¼.
             lost_disks: random.below(1 << self.nodes) & random.below(1 << self.nodes),
         });
@@ -152,7 +152,7 @@ impl Plan {
             let at_ms = random.between(self.faults_ms / 2, self.faults_ms);
             let restart = Fault::RollingRestart {
                 gap_ms: 0,
-                down_ms: random.magnitude(1, 2_000),
+                down_ms: random.log_uniform_int(1, 2_000),
                 leave: random.chance(0.3),
             };
             self.schedule(at_ms, restart);
@@ -164,7 +164,7 @@ impl Plan {
         if let Some(mut random) = self.enable_with_chance("snapshots", 0.15) {
             let at_ms = self.draw_time_ms(&mut random);
             let node = random.index(self.nodes);
-            let after_ms = random.magnitude(100, 5_000);
+            let after_ms = random.log_uniform_int(100, 5_000);
             self.schedule(at_ms, Fault::Restore { node, after_ms });
         }
 
@@ -192,7 +192,7 @@ impl Plan {
         if let Some(mut random) = self.enable_with_chance("versions", 0.25) {
             let at_ms = self.draw_time_ms(&mut random);
             let node = random.index(self.nodes);
-            let for_ms = random.magnitude(200, 8_000);
+            let for_ms = random.log_uniform_int(200, 8_000);
             self.schedule(at_ms, Fault::NewerVersion { node, for_ms });
         }
     }
@@ -207,7 +207,7 @@ impl Plan {
                 let suspicion = Fault::Suspect {
                     node,
                     of: suspect,
-                    for_ms: random.magnitude(100, 5_000),
+                    for_ms: random.log_uniform_int(100, 5_000),
                 };
                 self.schedule(at_ms, suspicion);
             }
@@ -215,15 +215,15 @@ impl Plan {
 
         let mut random = self.random_stream("members");
         if random.chance(0.5) {
-            self.member_delay_ms = random.magnitude(100, 4_000);
+            self.member_delay_ms = random.log_uniform_int(100, 4_000);
         }
 
         if random.chance(0.5) {
             let at_ms = self.draw_time_ms(&mut random);
             let flap = Fault::MemberFlap {
                 node: random.index(self.nodes),
-                every_ms: random.magnitude(20, 1_500),
-                for_ms: random.magnitude(200, 8_000),
+                every_ms: random.log_uniform_int(20, 1_500),
+                for_ms: random.log_uniform_int(200, 8_000),
             };
             self.schedule(at_ms, flap);
         }
@@ -265,8 +265,8 @@ fn draw_defect(random: &mut Random) -> Defect {
             ms: draw_signed(random, 700, 90_000),
         },
         _ => {
-            let for_ms = random.magnitude(20, 2_500);
-            let every_ms = for_ms + random.magnitude(100, 3_000);
+            let for_ms = random.log_uniform_int(20, 2_500);
+            let every_ms = for_ms + random.log_uniform_int(100, 3_000);
             Defect::Slow { every_ms, for_ms }
         }
     }
@@ -274,6 +274,6 @@ fn draw_defect(random: &mut Random) -> Defect {
 
 /// Draws a log-uniform magnitude between `min` and `max`, with a random sign.
 fn draw_signed(random: &mut Random, min: u64, max: u64) -> i64 {
-    let magnitude = random.magnitude(min, max);
+    let magnitude = random.log_uniform_int(min, max);
     random.sign(magnitude)
 }

@@ -19,19 +19,21 @@ impl Plan {
 
         let mut random = self.random_stream("serving");
         self.nodes = self.nodes.min(5);
-        self.workers = random.magnitude(1, 6) as usize;
-        self.capacity_tokens = random.magnitude(64, 800);
+        self.workers = random.log_uniform_int(1, 6) as usize;
+        self.capacity_tokens = random.log_uniform_int(64, 800);
         // Allow enough time for queueing to start, which takes three reports that an engine is full.
         self.faults_ms = random.between(6_000, 12_000);
 
         let tenants = random.between(1, 4);
-        let mut tenant_rates: Vec<_> = (0..tenants).map(|_| random.magnitude(2, 60)).collect();
+        let mut tenant_rates: Vec<_> = (0..tenants)
+            .map(|_| random.log_uniform_int(2, 60))
+            .collect();
         let mut engine = draw_engine(&mut random);
 
         // Add a tenant that floods the fleet. The flood should hit the engines' concurrency limit rather than their
         // cache size.
         if random.chance(0.5) {
-            tenant_rates.push(random.magnitude(100, 400));
+            tenant_rates.push(random.log_uniform_int(100, 400));
             self.workers = self.workers.min(3);
             self.capacity_tokens = self.capacity_tokens.max(200) * engine.cache.groups.len() as u64;
             engine.running_max = random.between(2, 4) as usize;
@@ -61,7 +63,7 @@ impl Plan {
             assumed_cache_tokens: None,
             slo: None,
             tuning,
-            gateway_waiting_max: Some(random.magnitude(1, 24) as usize),
+            gateway_waiting_max: Some(random.log_uniform_int(1, 24) as usize),
         });
     }
 
@@ -111,7 +113,9 @@ impl Plan {
                 bytes_per_token: random.chance(0.75).then_some(bytes_per_token),
                 streaming: [0.0, 0.5, 1.0, 1.0][random.index(4)],
                 has_session_ids: random.chance(0.5),
-                timeout_ms: random.chance(0.2).then(|| random.magnitude(20, 2_000)),
+                timeout_ms: random
+                    .chance(0.2)
+                    .then(|| random.log_uniform_int(20, 2_000)),
                 retries: random.chance(0.2).into(),
                 ..ClientPlan::default()
             });
@@ -148,7 +152,7 @@ impl Plan {
             let outage = Fault::WorkersDown {
                 worker,
                 count: random.between(1, (self.workers - worker) as u64) as usize,
-                for_ms: random.magnitude(50, 6_000),
+                for_ms: random.log_uniform_int(50, 6_000),
             };
             self.schedule(at_ms, outage);
         }
@@ -189,7 +193,7 @@ impl Plan {
 /// Draws a parameter for the engine's cost model. Sometimes returns 0, which disables that cost.
 fn draw_optional_cost(random: &mut Random, min: u64, max: u64) -> u64 {
     let is_enabled = random.chance(0.7);
-    let value = random.magnitude(min, max);
+    let value = random.log_uniform_int(min, max);
     if is_enabled { value } else { 0 }
 }
 
@@ -200,13 +204,13 @@ fn draw_engine(random: &mut Random) -> EnginePlan {
     let decode_read_tokens_per_s = draw_optional_cost(random, 20_000, 1_000_000);
 
     EnginePlan {
-        prefill_tokens_per_s: random.magnitude(1_000, 20_000) as u32,
+        prefill_tokens_per_s: random.log_uniform_int(1_000, 20_000) as u32,
         attention_tokens,
-        chunk_tokens: random.magnitude(16, 128) as u32,
+        chunk_tokens: random.log_uniform_int(16, 128) as u32,
         decode_step_us,
         decode_read_tokens_per_s,
-        running_max: random.magnitude(1, 16) as usize,
-        waiting_max: random.magnitude(1, 64) as usize,
+        running_max: random.log_uniform_int(1, 16) as usize,
+        waiting_max: random.log_uniform_int(1, 64) as usize,
         cache: if random.chance(0.5) {
             draw_cache(random)
         } else {

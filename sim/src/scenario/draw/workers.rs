@@ -37,12 +37,12 @@ impl Plan {
         if let Some(mut random) = self.enable_with_chance("token-flaps", 0.5) {
             let at_ms = self.draw_time_ms(&mut random);
             let worker = random.index(self.workers);
-            let for_ms = random.magnitude(300, 8_000);
+            let for_ms = random.log_uniform_int(300, 8_000);
             self.schedule(at_ms, Fault::WorkerFlap { worker, for_ms });
         }
 
         if let Some(mut random) = self.enable_with_chance("probes", 0.5) {
-            self.probe_delay_ms = random.magnitude(400, 8_000);
+            self.probe_delay_ms = random.log_uniform_int(400, 8_000);
         }
     }
 
@@ -56,10 +56,10 @@ impl Plan {
         };
 
         let mut feeds = FeedPlan {
-            batch_ms: random.magnitude(15, 200),
-            copies: random.magnitude(8, 120),
-            kept: random.magnitude(2, 2_000),
-            delay_ms: random.magnitude(1, 30),
+            batch_ms: random.log_uniform_int(15, 200),
+            copies: random.log_uniform_int(8, 120),
+            retained_batches: random.log_uniform_int(2, 2_000),
+            delay_ms: random.log_uniform_int(1, 30),
             ..FeedPlan::RELIABLE
         };
         draw_delivery_faults(&mut feeds, &mut self.random_stream("feed-faults"));
@@ -93,7 +93,7 @@ impl Plan {
             let worker = random.index(self.workers);
 
             let mut node_mask = 0;
-            for _ in 0..random.magnitude(1, self.nodes as u64) {
+            for _ in 0..random.log_uniform_int(1, self.nodes as u64) {
                 node_mask |= 1 << random.index(self.nodes);
             }
             self.schedule(
@@ -113,7 +113,7 @@ impl Plan {
             self.pending_hashes_max = if random.chance(0.3) {
                 random.between(limit + 1, limit + 100)
             } else {
-                random.magnitude(1, limit)
+                random.log_uniform_int(1, limit)
             };
         }
     }
@@ -144,10 +144,10 @@ impl Plan {
     pub(super) fn draw_removals(&mut self) {
         if let Some(mut random) = self.enable_with_chance("removals", 0.5) {
             let removals_max = (self.workers as u64 / 3).max(2);
-            for _ in 0..random.magnitude(1, removals_max) {
+            for _ in 0..random.log_uniform_int(1, removals_max) {
                 let at_ms = self.draw_time_ms(&mut random);
                 let worker = random.index(self.workers);
-                let for_ms = random.magnitude(50, 6_000);
+                let for_ms = random.log_uniform_int(50, 6_000);
                 self.schedule(at_ms, Fault::Remove { worker, for_ms });
             }
         }
@@ -190,7 +190,7 @@ impl Plan {
             for _ in 0..random.between(1, 4) {
                 let at_ms = self.draw_time_ms(&mut random);
                 let worker = random.index(self.workers);
-                let tokens = random.magnitude(64, self.capacity_tokens.max(64) * 4);
+                let tokens = random.log_uniform_int(64, self.capacity_tokens.max(64) * 4);
                 self.schedule(at_ms, Fault::Capacity { worker, tokens });
             }
         }
@@ -207,7 +207,7 @@ impl Plan {
 /// Makes KV event delivery unreliable with a random mix of jitter, loss, duplication and failed replays.
 fn draw_delivery_faults(feeds: &mut FeedPlan, random: &mut Random) {
     if random.chance(0.5) {
-        feeds.jitter_ms = random.magnitude(1, 300);
+        feeds.jitter_ms = random.log_uniform_int(1, 300);
     }
     if random.chance(0.5) {
         feeds.loss = random.between(1, 100) as f64 / 1_000.0;
@@ -241,7 +241,7 @@ pub(super) fn draw_cache(random: &mut Random) -> CachePlan {
     CachePlan {
         groups,
         host_blocks: if has_host_memory {
-            random.magnitude(8, 160)
+            random.log_uniform_int(8, 160)
         } else {
             0
         },

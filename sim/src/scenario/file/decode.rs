@@ -26,7 +26,7 @@ pub(super) fn check_values(file: &Value) -> Result<(), KeyError> {
 /// Recursively rejects nulls. TOML has no null, so they can only come from `nan` or `inf`.
 fn check_finite(value: &Value) -> Result<(), KeyError> {
     match value {
-        Value::Null => return Err(KeyError::here("write a finite number")),
+        Value::Null => return Err(KeyError::here("must be a finite number")),
         Value::Object(table) => {
             for (key, value) in table {
                 check_finite(value).map_err(|error| error.under(key))?;
@@ -81,9 +81,11 @@ fn explain(message: &str) -> String {
     };
     let is_out_of_range = found.starts_with("invalid value");
     match expected {
-        "u32" if is_out_of_range => format!("{offender} is out of range; write 0 to {}", u32::MAX),
+        "u32" if is_out_of_range => {
+            format!("{offender} is out of range; expected 0 to {}", u32::MAX)
+        }
         "u64" | "usize" if is_out_of_range => {
-            format!("{offender} is out of range; write a non-negative number")
+            format!("{offender} is out of range; expected a non-negative number")
         }
         "u32" | "u64" | "usize" => {
             format!("{found}, expected a whole number without quotes, such as 8 or 400_000")
@@ -127,6 +129,6 @@ pub(super) fn suggest(unknown: &str, known: &[&str]) -> String {
 
     match nearest {
         Some(word) if similarity(word) >= SIMILARITY_MIN => format!("did you mean `{word}`?"),
-        _ => format!("write one of: {}", known.join(", ")),
+        _ => format!("expected one of: {}", known.join(", ")),
     }
 }

@@ -57,8 +57,7 @@ impl Description {
         let keys: Keys = decode::deserialize(document).map_err(locate)?;
         check_methods(&keys).map_err(locate)?;
         if overrides.trace.is_some() && origin.is_overridden("workload.sessions") {
-            let problem =
-                "--trace keeps its recorded times; set `workload.speed` or `workload.clients`";
+            let problem = "--trace replays requests at their recorded times; set `workload.speed` or `workload.clients`";
             return Err(locate(KeyError::new("workload.sessions", problem)));
         }
 
@@ -246,7 +245,7 @@ impl Description {
         let mut notes = groups::preset_notes(&self.keys);
         for trace in self.workloads.iter().filter_map(Traffic::trace) {
             for warning in trace.warnings() {
-                notes.push(format!("About the trace: {warning}."));
+                notes.push(format!("Trace warning: {warning}."));
             }
         }
 
@@ -304,12 +303,15 @@ fn quick_workers(workloads: &[Traffic], configured: usize) -> usize {
 fn gateway_plan(keys: &Keys) -> Result<Plan, KeyError> {
     let delay = keys.network.delay;
     if delay.ms() > 60_000 {
-        return Err(KeyError::new("network.delay", "write at most \"60s\""));
+        return Err(KeyError::new("network.delay", "must be at most \"60s\""));
     }
     if let Some(interval) = keys.save_interval
         && !(100..=86_400_000).contains(&interval.ms())
     {
-        return Err(KeyError::new("save_interval", "write \"100ms\" to \"24h\""));
+        return Err(KeyError::new(
+            "save_interval",
+            "must be between \"100ms\" and \"24h\"",
+        ));
     }
 
     let remainder_us = (delay.us % 1_000) as u16;
@@ -346,7 +348,7 @@ fn check_methods(keys: &Keys) -> Result<(), KeyError> {
 
     for (index, method) in keys.compare.iter().enumerate() {
         if keys.compare[..index].contains(method) {
-            let problem = format!("`{method}` is in the list twice");
+            let problem = format!("`{method}` is listed twice");
             return Err(KeyError::new("compare", problem));
         }
     }

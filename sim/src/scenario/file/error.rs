@@ -12,7 +12,7 @@ use toml::de::{DeTable, DeValue};
 /// How many characters of an invalid line to quote.
 const EXCERPT_CHARS_MAX: usize = 60;
 /// Advice for a file that looks like a trace.
-const TRACE_ADVICE: &str = "if this is a trace, write `--trace` before its name";
+const TRACE_ADVICE: &str = "if this is a trace, pass it with `--trace`";
 /// A pseudo key for errors in a trace that was given on the command line.
 pub(super) const TRACE_OPTION: &str = "--trace";
 
@@ -161,7 +161,7 @@ where
         return Ok(value);
     }
 
-    let problem = format!("{value} is out of range; write {min} to {max}");
+    let problem = format!("{value} is out of range; expected {min} to {max}");
     Err(KeyError::new(key, problem))
 }
 

@@ -324,19 +324,22 @@ pub fn describe_verdicts(expectations: &[Expectation], verdicts: &[Verdict]) -> 
             met.push(expected);
         } else if let Some(result) = verdict.result {
             let actual = format_result(result, expectation.unit);
-            sentences.push(format!("MISSED: {expected}, but it is {actual}."));
+            sentences.push(format!("MISSED: {expected}, but the result was {actual}."));
         } else {
             sentences.push(format!("MISSED: {expected}, but it was not measured."));
         }
     }
 
     if !met.is_empty() {
-        let which = if sentences.is_empty() {
+        let quantifier = if sentences.is_empty() {
             "All"
         } else {
             "The other"
         };
-        sentences.push(format!("{which} expectations are met: {}.", met.join(", ")));
+        sentences.push(format!(
+            "{quantifier} expectations are met: {}.",
+            met.join(", ")
+        ));
     }
     sentences
 }

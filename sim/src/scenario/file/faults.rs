@@ -18,7 +18,7 @@ use crate::scenario::{Cut, Event, Fault};
 use crate::world::Process;
 
 /// The default recovery time after a fault, before the next fault starts or the run ends.
-pub const CALM_MS: u64 = 5_000;
+pub const FAULT_RECOVERY_MS: u64 = 5_000;
 /// The default fault duration.
 const FAULT_MS: u64 = 15_000;
 /// The default downtime per gateway in a rolling restart, and also the gap before the next gateway stops.
@@ -86,7 +86,7 @@ impl Timeline {
             let in_table = |error: KeyError| error.under(&format!("fault[{index}]"));
             let default_start_ms = timeline
                 .end_ms()
-                .map_or(first_start_ms, |end_ms| end_ms + CALM_MS);
+                .map_or(first_start_ms, |end_ms| end_ms + FAULT_RECOVERY_MS);
             let fault = ScheduledFault::new(keys, fleet, default_start_ms).map_err(in_table)?;
 
             // A capacity search may try a fleet so small that its faults have to share workers, which is not an error.
@@ -141,7 +141,7 @@ impl ScheduledFault {
         let targets = parse_targets(kind, value, fleet).map_err(|error| error.under(key))?;
 
         let factor = if kind == Kind::Surge {
-            let problem = "write the factor as a number without quotes, such as 2.5";
+            let problem = "the factor must be a number without quotes, such as 2.5";
             let factor = value.as_f64().ok_or_else(|| KeyError::new(key, problem))?;
             in_range(key, factor, 0.0, 100.0)?
         } else {
@@ -237,7 +237,7 @@ impl ScheduledFault {
         let batch = (position / self.batch_size) as u64;
 
         // The gap between batches gives health checks time to find the new workers.
-        let start_ms = self.during_ms.start + batch * (duration_ms + CALM_MS);
+        let start_ms = self.during_ms.start + batch * (duration_ms + FAULT_RECOVERY_MS);
         start_ms..start_ms + duration_ms
     }
 
@@ -397,7 +397,7 @@ fn check_options(keys: &FaultKeys, kind: &str) -> Result<(), KeyError> {
             "for",
             "`grace`, `startup` and `batch` determine an update's duration; remove this key",
         )),
-        Some(Time { us: 0 }) => Err(KeyError::new("for", "write at least \"1ms\"")),
+        Some(Time { us: 0 }) => Err(KeyError::new("for", "must be at least \"1ms\"")),
         Some(_) | None => Ok(()),
     }
 }

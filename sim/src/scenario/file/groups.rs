@@ -222,7 +222,10 @@ fn group_name(keys: &GroupKeys, earlier: &[WorkerGroup]) -> Result<String, KeyEr
 
     let is_taken = earlier.iter().any(|group| group.name == name);
     if name.is_empty() || name.contains(',') || is_taken {
-        return Err(KeyError::new("name", "write a unique name without commas"));
+        return Err(KeyError::new(
+            "name",
+            "the name must be unique and must not contain commas",
+        ));
     }
     Ok(name)
 }
@@ -235,11 +238,12 @@ fn uniform_fleet(
 ) -> Result<WorkerGroup, KeyError> {
     // `keys.groups` lists the model's attention groups, which are unrelated to worker groups.
     if !keys.groups.contains(&Group::Full) || keys.groups.len() > LANES_MAX {
-        let problem = format!("write at most {LANES_MAX} groups, including at least one \"full\"");
+        let problem =
+            format!("must have at most {LANES_MAX} groups, including at least one \"full\"");
         return Err(KeyError::new("groups", problem));
     }
     if keys.decode_step.ms() > 60_000 {
-        return Err(KeyError::new("decode_step", "write at most \"60s\""));
+        return Err(KeyError::new("decode_step", "must be at most \"60s\""));
     }
 
     let engine = EnginePlan {

@@ -33,7 +33,7 @@ pub use advanced::to_toml;
 pub use description::Description;
 pub use error::FileError;
 pub use expect::{Expectation, Metric, ProtocolMetric, Unit, Verdict, describe_verdicts};
-pub use faults::{CALM_MS, FaultWindow};
+pub use faults::{FAULT_RECOVERY_MS, FaultWindow};
 pub use groups::WORKERS_MAX;
 pub use keys::SloKeys;
 pub use renames::Rename;

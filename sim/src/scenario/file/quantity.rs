@@ -24,7 +24,7 @@ pub enum QuantityError {
     #[error("{0:?} is not a rate, such as \"20/s\" or \"90/min\"")]
     InvalidRate(String),
     /// The value is not a percentage between 0 and 100.
-    #[error("{0} is not a percentage; write \"0%\" to \"100%\"")]
+    #[error("{0} is not a percentage; expected \"0%\" to \"100%\"")]
     InvalidPercentage(String),
 }
 

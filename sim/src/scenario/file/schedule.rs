@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use super::START_MS;
 use super::error::KeyError;
-use super::faults::{CALM_MS, Timeline};
+use super::faults::{FAULT_RECOVERY_MS, Timeline};
 use super::keys::Keys;
 use super::quantity::Time;
 use super::targets::FleetSize;
@@ -112,7 +112,7 @@ impl Schedule {
         let recovery_ms = if self.has_automatic_warmup {
             STEADY_RECOVERY_MS
         } else {
-            CALM_MS
+            FAULT_RECOVERY_MS
         };
         Some(self.timeline.end_ms()? + recovery_ms)
     }
@@ -223,7 +223,7 @@ impl Schedule {
             }
             if end_s > duration_s {
                 let problem = format!(
-                    "the fault lasts from {start_s} s to {end_s} s, but the requests end at {duration_s} s; change `at`, `for` or `duration`"
+                    "the fault is active from {start_s} s to {end_s} s, but the requests end at {duration_s} s; change `at`, `for` or `duration`"
                 );
                 return Err(KeyError::new(&table, problem));
             }

@@ -27,7 +27,7 @@ pub struct Setting {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SettingError {
     /// The key or the value is missing.
-    #[error("write KEY=VALUE, such as workers=8, or workers=4,8,16 for a sweep")]
+    #[error("expected KEY=VALUE, such as workers=8, or workers=4,8,16 for a sweep")]
     Syntax,
     /// The key continues past this path, which holds a plain value.
     #[error("`{0}` is not a table; set its whole value")]

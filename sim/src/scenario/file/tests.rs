@@ -7,7 +7,7 @@ use super::expect::ExpectKeys;
 use super::keys::{EngineKeys, FaultKeys, GroupKeys, Keys, LoadKeys, NetworkKeys, WorkloadKeys};
 use super::*;
 use crate::scenario::{Cut, Fault, presets};
-use crate::workload::{Arrivals, Distribution, Law, Sessions};
+use crate::workload::{Arrivals, Distribution, DistributionFamily, Sessions};
 
 const FLEET: &str = include_str!("../../../scenarios/examples/fleet.toml");
 const PAGE: &str = include_str!("../../../../gateway-plugin/docs/simulator.md");
@@ -181,7 +181,7 @@ fn a_trace_that_does_not_fit_its_scenario_is_rejected_with_advice() {
             "duration = '60s'\nfault = [{ kill = 'w1' }]",
             "the trace ends at 1 s",
         ),
-        ("999", "{\"timestamp\": 0}", "write `--trace`"),
+        ("999", "{\"timestamp\": 0}", "pass it with `--trace`"),
     ] {
         std::fs::write(&trace, line("0") + &line(last_ms)).expect("a valid test");
         let overrides = Overrides {
@@ -260,13 +260,13 @@ fn each_key_of_a_workload_replaces_one_distribution_of_its_kind() {
         Distribution::uniform(1_000_000, 120_000_000)
     );
     assert_eq!(
-        shape.first.law,
-        Law::LogNormal {
+        shape.first_message.family,
+        DistributionFamily::LogNormal {
             median: 300.0,
             p99: 4_000.0
         }
     );
-    assert_eq!(shape.shared, Distribution::constant(256));
+    assert_eq!(shape.shared_prefix, Distribution::constant(256));
 }
 
 #[test]
@@ -527,10 +527,10 @@ fn an_invalid_override_is_reported_under_the_name_that_it_uses() {
 /// Each case is a file, `=>`, and the start of its error after the name of the file.
 const ERRORS: &str = r#"
 seed = 1 ; gatways = 8 => line 2: gatways: unknown key; did you mean `gateways`?
-gateways = 321 => line 1: gateways: 321 is out of range; write 1 to 320
+gateways = 321 => line 1: gateways: 321 is out of range; expected 1 to 320
 workers = "8" => line 1: workers: invalid type: string "8", expected a whole number
 compare = [ ; "covey", ; "nomesh"] => line 3: compare[1]: unknown value `nomesh`; did you mean `no-mesh`?
-compare = ["covey", "covey"] => line 1: compare: `covey` is in the list twice
+compare = ["covey", "covey"] => line 1: compare: `covey` is listed twice
 workload.kind = "agent" => line 1: workload.kind: unknown value `agent`; did you mean `agents`?
 workload = { sessions = 600 } => line 1: workload.sessions: 600 needs a unit, as in "600/s"
 workload = { trace = "absent.jsonl" } => line 1: workload.trace:
@@ -542,14 +542,14 @@ duration = 12:00:00 => line 1: duration: "12:00:00" is not a time
 check = true ; compare = ["sticky"] => line 2: compare: `check = true` runs the first method
 workers = -1 => line 1: workers: -1 is out of range
 workload.sessions = "5/0s" => line 1: workload.sessions: "5/0s" is not a rate
-workload.speed = nan => line 1: workload.speed: write a finite number
+workload.speed = nan => line 1: workload.speed: must be a finite number
 engine = [2000] => line 1: engine: expected one table
-engine.decode_step = "1h" => line 1: engine.decode_step: write at most
+engine.decode_step = "1h" => line 1: engine.decode_step: must be at most
 engine.cache_tokens = 4_000_000_000 => line 1: engine.cache_tokens: 4000000000 is out of range
 [[fault]] ; duration = "5s" => line 2: fault[0].duration: unknown key; did you mean `for`?
 [engine] ; cache = 5 => line 2: engine.cache: unknown key; did you mean `cache_tokens`?
 [engine] ; seeds = 5 => line 2: engine.seeds: unknown key in this table
-[engine] ; groups = ["recurrent"] => line 2: engine.groups: write at most
+[engine] ; groups = ["recurrent"] => line 2: engine.groups: must have at most
 [fault] ; kill = "w1" => line 1: fault: expected a list
 [[fault]] ; kill = "w1" ; [[fault]] ; kill = "w2" ; for = 60 => line 5: fault[1].for: 60 needs a unit
 [[fault]] ; kil = "w1" => line 2: fault[0].kil: unknown key; did you mean `kill`?
@@ -559,7 +559,7 @@ engine.cache_tokens = 4_000_000_000 => line 1: engine.cache_tokens: 4000000000 i
 [[fault]] ; partition = "gw-*" => line 2: fault[0].partition: a partition separates
 [[fault]] ; kill = "w1" ; pause = "gw-1" => line 3: fault[0].pause: this fault already has `kill`
 warmup = "15s" ; [[fault]] ; kill = "w1" ; at = "5s" => line 4: fault[0].at: 5 s is within the warm-up
-duration = "30s" ; [[fault]] ; kill = "w1" => line 2: fault[0]: the fault lasts from 25 s to 40 s
+duration = "30s" ; [[fault]] ; kill = "w1" => line 2: fault[0]: the fault is active from 25 s to 40 s
 [expect] ; cache_hit_rate = ">= 0.75" => line 2: expect.cache_hit_rate: ">= 0.75" needs a number with its unit
 [expect] ; ttft = "2s" => line 2: expect.ttft: "2s" needs one of >=
 compare = ["sticky"] ; expect.converge = "< 1s" => line 2: expect.converge: expectations apply to the first method
@@ -567,15 +567,15 @@ expect.ready = "< 1s" => line 1: expect.ready: this key requires `check = true`
 check = true ; expect.cache_hit_rate = "> 1%" => line 2: expect.cache_hit_rate: a run with `check = true` does not measure requests
 check = true ; expect.invariants = "off" => line 2: expect.invariants: unknown value `off`
 [[workload]] ; [[workload]] ; turn = 3 => line 3: workload[1].turn: unknown key; did you mean `turns`?
-[workload] ; turns = [2, 5] => line 2: workload.turns: "[2,5]" is not a number; write one value, a range
+[workload] ; turns = [2, 5] => line 2: workload.turns: "[2,5]" is not a number; expected a single value, a range
 [workload] ; turns = "5..2" => line 2: workload.turns: the values contradict each other
-[workload] ; turns = { median = 3 } => line 2: workload.turns: write one value, a range
+[workload] ; turns = { median = 3 } => line 2: workload.turns: expected a single value, a range
 [workload] ; pause = { mean = 3 } => line 2: workload.pause: 3 needs a unit
 [workload] ; output_tokens = 0 => line 2: workload.output_tokens: 0 is out of range
 [workload] ; streaming = 0.5 => line 2: workload.streaming: 0.5 is not a percentage
-[workload] ; load = [ ; { at = "9s", factor = 1 }, ; { at = "1s", factor = 1 }] => line 4: workload.load[1].at: write the points in
+[workload] ; load = [ ; { at = "9s", factor = 1 }, ; { at = "1s", factor = 1 }] => line 4: workload.load[1].at: the points must be in
 workload.model = "qwem" ; [[group]] ; model = "qwen" => line 1: workload.model: no worker serves `qwem`; did you mean `qwen`?
-workers = 5 ; [[group]] ; workers = 4 => line 1: workers: the fleet has 5 workers, but its groups state 4
+workers = 5 ; [[group]] ; workers = 4 => line 1: workers: the fleet has 5 workers, but its groups add up to 4
 [[group]] ; role = "prefill" => line 2: group[0].role: prefill workers need decode workers
 [[group]] ; engine.slots = 0 => line 2: group[0].engine.slots: 0 is out of range
 engine.preset = "llama-8b-h100" => line 1: engine.preset: unknown preset `llama-8b-h100`; did you mean `llama-3.1-8b-h100`?
@@ -583,7 +583,7 @@ group = [{ name = "zone-a" }] ; [[fault]] ; kill = "zone_a" => line 3: fault[0].
 [[fault]] ; drain = "gw-1" => line 2: fault[0].drain: this fault is for workers
 [[fault]] ; kill = "w1" ; grace = "5s" => line 3: fault[0].grace: only `drain` or `update` accepts this key
 [[fault]] ; kill = "w1" ; [[fault]] ; add = "w1" => line 3: fault[1]: this fault conflicts with `kill w1`
-[[fault]] ; surge = "2x" => line 2: fault[0].surge: write the factor
+[[fault]] ; surge = "2x" => line 2: fault[0].surge: the factor must be
 [advanced] ; network.jiter_ms = 1 => line 2: advanced.network.jiter_ms: unknown key; did you mean `jitter_ms`?
 [advanced] ; events = [ ; { at_ms = 5, fault.crash.node = 9 }] => line 3: advanced.events[0].fault.crash.node: the value is 9
 [slo] ; [goodput] => line 2: goodput: `goodput` is the old name of `slo`, and both are set
@@ -592,7 +592,7 @@ group = [{ name = "zone-a" }] ; [[fault]] ; kill = "zone_a" => line 3: fault[0].
 [goodput] ; share = "9%" ; ttft = 1 => line 3: goodput.ttft: 1 needs a unit
 [expect] ; cached = "> 1%" ; cached_followups = "1%" => line 3: expect.cached_followups: "1%" needs one of
 [[workload]] ; tenant = "a" ; [[workload]] ; key = 5 => line 4: workload[1].key: invalid type
-compare = ["mesh", "covey"] => line 1: compare: `covey` is in the list twice
+compare = ["mesh", "covey"] => line 1: compare: `covey` is listed twice
 "#;
 
 #[test]

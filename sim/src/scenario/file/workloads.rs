@@ -17,7 +17,8 @@ use super::quantity::{Time, text_of};
 use crate::workload::generate::{PAUSE_US_MAX, TOKENS_MAX};
 use crate::workload::trace::Trace;
 use crate::workload::{
-    Arrivals, ClientPlan, Distribution, Kind, Law, LoadPoint, MODEL, Sessions, Shape, Traffic,
+    Arrivals, ClientPlan, Distribution, DistributionFamily, Kind, LoadPoint, MODEL, Sessions,
+    Shape, Traffic,
 };
 
 /// The default load. At this rate, the default engine spends about a third of its time on prefill.
@@ -50,7 +51,7 @@ pub(super) fn parse_workloads(
         .as_array()
         .map_or(std::slice::from_ref(value), Vec::as_slice);
     if !(1..=64).contains(&tables.len()) {
-        return Err(KeyError::new("workload", "write 1 to 64 workloads"));
+        return Err(KeyError::new("workload", "expected 1 to 64 workloads"));
     }
 
     let mut workloads = Vec::<Traffic>::new();
@@ -185,7 +186,7 @@ fn load_profile(keys: &WorkloadKeys) -> Result<Vec<LoadPoint>, KeyError> {
     for (index, point) in keys.load.iter().flatten().enumerate() {
         let at_ms = point.at.ms();
         if points.last().is_some_and(|previous| previous.at_ms > at_ms) {
-            let problem = "write the points in chronological order";
+            let problem = "the points must be in chronological order";
             return Err(KeyError::new(&format!("load[{index}].at"), problem));
         }
 
@@ -200,7 +201,7 @@ fn client_plan(keys: &WorkloadKeys, context: &Context<'_>) -> Result<ClientPlan,
     let bytes_per_token = keys.bytes_per_token.unwrap_or(BYTES_PER_TOKEN);
     in_range("bytes_per_token", bytes_per_token, 1.0, 16.0)?;
     if keys.timeout.is_some_and(|timeout| timeout.us == 0) {
-        let problem = "write at least \"1ms\", or remove the key for no timeout";
+        let problem = "must be at least \"1ms\"; remove the key to disable the timeout";
         return Err(KeyError::new("timeout", problem));
     }
 
@@ -248,7 +249,7 @@ fn resolve_model(requested: Option<&str>, groups: &[GroupSize<'_>]) -> Result<St
         (None, &[only]) => return Ok(only.to_owned()),
         (Some(model), _) if served.contains(&model) => return Ok(model.to_owned()),
         (None, _) => format!(
-            "the fleet has several models; write one of: {}",
+            "the fleet has several models; choose one of: {}",
             served.join(", ")
         ),
         // The file declares no models, so there is no name to suggest.
@@ -282,19 +283,19 @@ fn override_shape(mut shape: Shape, keys: &WorkloadKeys) -> Result<Shape, KeyErr
             "shared_tokens",
             &keys.shared_tokens,
             tokens_from(0),
-            &mut shape.shared,
+            &mut shape.shared_prefix,
         ),
         (
             "prompt_tokens",
             &keys.prompt_tokens,
             tokens_from(1),
-            &mut shape.first,
+            &mut shape.first_message,
         ),
         (
             "followup_tokens",
             &keys.followup_tokens,
             tokens_from(0),
-            &mut shape.next,
+            &mut shape.followup_message,
         ),
         (
             "output_tokens",
@@ -352,7 +353,7 @@ enum Domain {
 }
 
 impl Domain {
-    const SYNTAX_HELP: &str = "write one value, a range such as \"200..800\", { mean = 300 }, or { median = 300, p99 = 4000 }";
+    const SYNTAX_HELP: &str = "expected a single value, a range such as \"200..800\", { mean = 300 }, or { median = 300, p99 = 4000 }";
 
     /// Parses a distribution. A mean makes it exponential, a median and p99 make it log-normal, and bounds alone make
     /// it uniform.
@@ -365,10 +366,12 @@ impl Domain {
         let median = parse(keys.median)?;
         let p99 = parse(keys.p99)?;
 
-        let law = match (mean, median, p99) {
-            (None, None, None) if max.is_some() => Law::Uniform,
-            (Some(mean), None, None) => Law::Exponential { mean },
-            (None, Some(median), Some(p99)) if median > 0.0 => Law::LogNormal { median, p99 },
+        let family = match (mean, median, p99) {
+            (None, None, None) if max.is_some() => DistributionFamily::Uniform,
+            (Some(mean), None, None) => DistributionFamily::Exponential { mean },
+            (None, Some(median), Some(p99)) if median > 0.0 => {
+                DistributionFamily::LogNormal { median, p99 }
+            }
             _ => return Err(KeyError::here(Self::SYNTAX_HELP)),
         };
 
@@ -380,7 +383,7 @@ impl Domain {
         let max = max.unwrap_or(default_max as f64);
         if min.fract() != 0.0 || max.fract() != 0.0 {
             return Err(KeyError::here(
-                "write whole numbers, or a table such as { mean = 2.5 }",
+                "expected whole numbers, or a table such as { mean = 2.5 }",
             ));
         }
 
@@ -392,9 +395,9 @@ impl Domain {
         }
 
         Ok(Distribution {
-            least: min as u64,
-            most: max as u64,
-            law,
+            min: min as u64,
+            max: max as u64,
+            family,
         })
     }
 

@@ -24,10 +24,10 @@ const BLOCK_TOKENS: u32 = 64;
 const OUTPUT_TOKENS_DEFAULT: u64 = 200;
 
 /// A recorded request whose blocks were moved into the prefix tree.
-struct Recorded {
+struct RecordedRequest {
     line: TracedRequest,
     /// The tree index of the request's last block, or `None` if it has no blocks.
-    tip: Option<usize>,
+    last_block: Option<usize>,
 }
 
 /// Memoized simulated block IDs, with an entry for every request's tip. An entry is filled by the first list that
@@ -59,12 +59,12 @@ pub(super) fn read(
             Line::Request(mut line) => {
                 // The token count comes from a worker, and cannot be trusted.
                 line.prompt_tokens = line.prompt_tokens.clamp(1, TOKENS_MAX);
-                let tip = tree
+                let last_block = tree
                     .insert(&line)
                     .map_err(|problem| file.line_error(problem))?;
                 // Free the hashes, which are now in the tree.
                 line.blocks = Vec::new();
-                recorded.push(Recorded { line, tip });
+                recorded.push(RecordedRequest { line, last_block });
             }
             Line::Summary(last) => summary = Some(last),
         }
@@ -88,9 +88,7 @@ fn warn_about_missing_requests(summary: Option<Summary>, warnings: &mut Vec<Stri
 
     let count = summary.dropped.saturating_add(summary.unfinished);
     if count > 0 {
-        warnings.push(format!(
-            "requests that were dropped or had not ended: {count}"
-        ));
+        warnings.push(format!("dropped or unfinished requests: {count}"));
     }
 
     let lost_gateways = summary.lost.join(", ").escape_debug().to_string();
@@ -100,7 +98,7 @@ fn warn_about_missing_requests(summary: Option<Summary>, warnings: &mut Vec<Stri
 }
 
 /// Removes failed requests, because clients retry them and their response lengths are unknown.
-fn remove_failed(recorded: &mut Vec<Recorded>, warnings: &mut Vec<String>) {
+fn remove_failed(recorded: &mut Vec<RecordedRequest>, warnings: &mut Vec<String>) {
     let total = recorded.len();
     recorded.retain(|request| !request.line.has_failed());
 
@@ -111,7 +109,7 @@ fn remove_failed(recorded: &mut Vec<Recorded>, warnings: &mut Vec<String>) {
 }
 
 /// Keeps only the requests for the most requested model, because a workload targets a single model.
-fn keep_busiest_model(recorded: &mut Vec<Recorded>, warnings: &mut Vec<String>) {
+fn keep_busiest_model(recorded: &mut Vec<RecordedRequest>, warnings: &mut Vec<String>) {
     let mut request_counts = BTreeMap::<String, usize>::new();
     for model in recorded
         .iter()
@@ -133,7 +131,7 @@ fn keep_busiest_model(recorded: &mut Vec<Recorded>, warnings: &mut Vec<String>) 
 }
 
 /// Returns the length to assume for responses without a recorded length: the median of the known lengths.
-fn fallback_output_tokens(recorded: &[Recorded], warnings: &mut Vec<String>) -> u64 {
+fn fallback_output_tokens(recorded: &[RecordedRequest], warnings: &mut Vec<String>) -> u64 {
     let mut known: Vec<_> = recorded
         .iter()
         .filter_map(|request| request.line.output_tokens)
@@ -153,27 +151,27 @@ fn fallback_output_tokens(recorded: &[Recorded], warnings: &mut Vec<String>) -> 
 
 /// Converts recorded requests to simulated ones, and numbers their tenants consecutively.
 fn to_client_requests(
-    recorded: &[Recorded],
+    recorded: &[RecordedRequest],
     tree: &PrefixTree,
     warnings: &mut Vec<String>,
 ) -> Vec<ClientRequest> {
     let fallback_tokens = fallback_output_tokens(recorded, warnings);
     let mut block_lists: BlockLists = recorded
         .iter()
-        .filter_map(|request| Some((request.tip?, None)))
+        .filter_map(|request| Some((request.last_block?, None)))
         .collect();
     let mut tenant_numbers = HashMap::new();
 
     // Work backwards, so that a session's earlier turns can reuse the last turn's block list.
     let mut requests = Vec::with_capacity(recorded.len());
-    for Recorded { line, tip } in recorded.iter().rev() {
+    for RecordedRequest { line, last_block } in recorded.iter().rev() {
         let output_tokens = line
             .output_tokens
             .unwrap_or(fallback_tokens)
             .clamp(1, TOKENS_MAX);
         let total_tokens = line.prompt_tokens + output_tokens;
-        let blocks = match *tip {
-            Some(tip) => tree.simulated_ids(tip, total_tokens, &mut block_lists),
+        let blocks = match *last_block {
+            Some(last_block) => tree.simulated_ids(last_block, total_tokens, &mut block_lists),
             None => Arc::default(),
         };
 
@@ -219,13 +217,13 @@ struct Block {
 impl PrefixTree {
     /// Adds a request's new blocks and estimates their token positions. Returns the request's tip.
     fn insert(&mut self, line: &TracedRequest) -> Result<Option<usize>, TraceProblem> {
-        let mut tip = None;
+        let mut last_block = None;
         if let Some(parent) = line.parent {
             let index = self
                 .by_hash
                 .get(&parent.0)
                 .ok_or(TraceProblem::UnknownParent)?;
-            tip = Some(*index);
+            last_block = Some(*index);
         }
 
         // The recorder can forget blocks and list them again. Skip those that are already in the tree.
@@ -233,12 +231,12 @@ impl PrefixTree {
         while let [hash, rest @ ..] = new_hashes
             && let Some(known) = self.by_hash.get(&hash.0)
         {
-            tip = Some(*known);
+            last_block = Some(*known);
             new_hashes = rest;
         }
 
-        let known_depth = tip.map_or(0, |tip| self.blocks[tip].depth);
-        let known_tokens = tip.map_or(0.0, |tip| self.blocks[tip].end_tokens);
+        let known_depth = last_block.map_or(0, |last_block| self.blocks[last_block].depth);
+        let known_tokens = last_block.map_or(0.0, |last_block| self.blocks[last_block].end_tokens);
         let prompt_tokens = line.prompt_tokens as f64;
         // The block count is fractional. Keep it positive, because it is used as a divisor.
         let prompt_blocks = line.prompt_blocks.max(1e-3);
@@ -260,14 +258,14 @@ impl PrefixTree {
             let index = self.blocks.len();
             self.by_hash.insert(hash.0, index);
             self.blocks.push(Block {
-                parent: tip,
+                parent: last_block,
                 depth,
                 end_tokens,
                 ends_prompt: f64::from(depth + 1) > prompt_blocks,
             });
-            tip = Some(index);
+            last_block = Some(index);
         }
-        Ok(tip)
+        Ok(last_block)
     }
 
     /// Returns whether a request starts with an earlier request's entire prompt.
@@ -276,12 +274,17 @@ impl PrefixTree {
         parent.is_some_and(|parent| self.blocks[*parent].ends_prompt)
     }
 
-    /// Returns the simulated block IDs for a request that ends at `tip`. `total_tokens` includes its response.
-    fn simulated_ids(&self, tip: usize, total_tokens: u64, lists: &mut BlockLists) -> Arc<[u64]> {
-        if let Some(Some(list)) = lists.get(&tip) {
+    /// Returns the simulated block IDs for a request that ends at `last_block`. `total_tokens` includes its response.
+    fn simulated_ids(
+        &self,
+        last_block: usize,
+        total_tokens: u64,
+        lists: &mut BlockLists,
+    ) -> Arc<[u64]> {
+        if let Some(Some(list)) = lists.get(&last_block) {
             // A longer list can only be shared if the recorded blocks cover the whole request, apart from a final
             // partial block. Otherwise, the unrecorded tokens would wrongly match the next turn.
-            let covered = simulated_block_count(self.blocks[tip].end_tokens);
+            let covered = simulated_block_count(self.blocks[last_block].end_tokens);
             let is_fully_recorded = covered as u64 + 1 >= total_tokens / u64::from(BLOCK_TOKENS);
             return if is_fully_recorded {
                 Arc::clone(list)
@@ -292,7 +295,7 @@ impl PrefixTree {
 
         // Each simulated block takes its ID from its position and the recorded block that covers it.
         let path_to_root: Vec<_> =
-            std::iter::successors(Some(tip), |block| self.blocks[*block].parent).collect();
+            std::iter::successors(Some(last_block), |block| self.blocks[*block].parent).collect();
         let mut ids = Vec::new();
         for &block in path_to_root.iter().rev() {
             for position in ids.len()..simulated_block_count(self.blocks[block].end_tokens) {

@@ -17,9 +17,9 @@ use crate::workload::{ClientRequest, Requests};
 /// The block size in Mooncake's published traces.
 const BLOCK_TOKENS: u32 = 512;
 /// The fraction of lines that must be consistent with an inferred block size.
-const FITTING_MIN: f64 = 0.9;
+const MATCHING_FRACTION_MIN: f64 = 0.9;
 /// Plausible mean intervals between requests. A value outside this range suggests a wrong timestamp unit.
-const USUAL_GAP_MS: std::ops::Range<f64> = 2.0..60_000.0;
+const PLAUSIBLE_GAP_MS: std::ops::Range<f64> = 2.0..60_000.0;
 
 #[derive(Deserialize)]
 struct Line {
@@ -76,7 +76,7 @@ pub(super) fn read(
     let first_ms = times_ms.clone().fold(f64::MAX, f64::min);
     let span_ms = times_ms.fold(f64::MIN, f64::max) - first_ms;
     let mean_gap_ms = span_ms / lines.len() as f64;
-    if span_ms > 0.0 && !USUAL_GAP_MS.contains(&mean_gap_ms) {
+    if span_ms > 0.0 && !PLAUSIBLE_GAP_MS.contains(&mean_gap_ms) {
         warnings.push(format!(
             "{:.3} requests/s is an unusual rate; check that `timestamp` is in milliseconds",
             1e3 / mean_gap_ms
@@ -133,15 +133,16 @@ fn infer_block_tokens(lines: &[Line]) -> Option<u32> {
         .chain(powers_of_two)
         .chain([BLOCK_TOKENS])
         .filter(|size| (2..=BLOCK_UNITS_MAX).contains(size))
-        .max_by_key(|size| count_fitting_lines(lines, *size))?;
-    (count_fitting_lines(lines, best) as f64 >= FITTING_MIN * lines.len() as f64).then_some(best)
+        .max_by_key(|size| count_matching_lines(lines, *size))?;
+    (count_matching_lines(lines, best) as f64 >= MATCHING_FRACTION_MIN * lines.len() as f64)
+        .then_some(best)
 }
 
 /// Counts the lines whose ID count is consistent with a block size.
 ///
 /// Some traces include an ID for a final partial block, and some do not. The two conventions are counted separately,
 /// because mixing them would also make slightly wrong sizes fit every line.
-fn count_fitting_lines(lines: &[Line], block_tokens: u32) -> usize {
+fn count_matching_lines(lines: &[Line], block_tokens: u32) -> usize {
     let mut without_partial_block = 0;
     let mut with_partial_block = 0;
     for line in lines {

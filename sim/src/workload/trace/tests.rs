@@ -115,7 +115,7 @@ fn the_block_size_follows_from_the_numbers_of_ids() {
 fn errors_name_the_line_and_the_cause() {
     let valid = file([traced(None, 1..3, 2.0, 128)]);
     for (text, expected) in [
-        ("", "it is empty"),
+        ("", "the file is empty"),
         ("{\"timestamp\": 1}\n", "line 1 has an unknown format"),
         ("a,b\n", "line 1: expected value"),
         (&format!("{MOONCAKE}{{}}\n"), "line 4: missing field"),

@@ -15,7 +15,7 @@ use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
 use covey_crdt::lane::{LaneId, Tier};
 use covey_engine::{BlockKey, BlockTokens, Engine, Group, Hit};
 use covey_events::Event;
-use turns::Turns;
+use turns::ActivityGenerator;
 
 use crate::kernel::Random;
 use crate::scenario::CachePlan;
@@ -64,7 +64,7 @@ pub(super) fn blocks_of(
 
 /// Draws a random chain that an engine may have cached.
 #[must_use]
-pub fn any_chain(random: &mut Random) -> Vec<BlockHash> {
+pub fn random_chain(random: &mut Random) -> Vec<BlockHash> {
     chain(random.below(SESSIONS), random.between(1, DEPTH_MAX))
 }
 
@@ -79,7 +79,7 @@ pub struct Prompt {
 
 /// Returns a prompt that engines may have computed.
 #[must_use]
-pub fn any_prompt(random: &mut Random) -> Prompt {
+pub fn random_prompt(random: &mut Random) -> Prompt {
     let tokens = random.between(1, (DEPTH_MAX + 1) * u64::from(BLOCK_TOKENS));
     Prompt {
         chain: chain(random.below(SESSIONS), tokens / u64::from(BLOCK_TOKENS)),
@@ -94,50 +94,50 @@ pub struct Cache {
     pub boot_number: u64,
     groups: Vec<Group>,
     /// Generates cache activity. `None` if the engine serves clients instead.
-    turns: Option<Box<Turns>>,
+    generator: Option<Box<ActivityGenerator>>,
     /// The replay buffer: the most recent batches and their sequence numbers.
-    kept: VecDeque<(u64, Arc<Vec<Event>>)>,
-    kept_max: usize,
+    replay_buffer: VecDeque<(u64, Arc<Vec<Event>>)>,
+    replay_batches_max: usize,
     /// The cache contents at each position, including duplicate blocks.
     states: Vec<Vec<LaneBlock>>,
     /// The sequence numbers of the batches that cleared device memory.
     resets: Vec<u64>,
     /// The first batch that stored device blocks for only some attention groups.
-    first_partial: Option<u64>,
+    first_partial_store_seq: Option<u64>,
     /// The first batch that stored device blocks for all attention groups.
-    first_whole: Option<u64>,
+    first_full_store_seq: Option<u64>,
 }
 
 impl Cache {
     /// Creates an empty cache for an engine that generates its own random requests. `seed` seeds the engine's block
-    /// hashes, the cache holds about `copies_max` blocks, and the last `kept_max` batches can be replayed.
+    /// hashes, the cache holds about `copies_max` blocks, and the last `replay_batches_max` batches can be replayed.
     #[must_use]
     pub fn new(
         boot_number: u64,
         seed: u64,
         plan: &CachePlan,
         copies_max: usize,
-        kept_max: usize,
+        replay_batches_max: usize,
     ) -> Self {
         Self {
-            turns: Some(Box::new(Turns::new(plan, seed, copies_max))),
-            ..Self::recording(boot_number, &plan.groups, kept_max)
+            generator: Some(Box::new(ActivityGenerator::new(plan, seed, copies_max))),
+            ..Self::recording(boot_number, &plan.groups, replay_batches_max)
         }
     }
 
     /// Creates the empty cache of an engine that serves clients. Its batches come from [`Self::push`].
     #[must_use]
-    pub fn recording(boot_number: u64, groups: &[Group], kept_max: usize) -> Self {
+    pub fn recording(boot_number: u64, groups: &[Group], replay_batches_max: usize) -> Self {
         Self {
             boot_number,
             groups: groups.to_vec(),
-            turns: None,
-            kept: VecDeque::new(),
-            kept_max,
+            generator: None,
+            replay_buffer: VecDeque::new(),
+            replay_batches_max,
             states: vec![Vec::new()],
             resets: Vec::new(),
-            first_partial: None,
-            first_whole: None,
+            first_partial_store_seq: None,
+            first_full_store_seq: None,
         }
     }
 
@@ -176,7 +176,8 @@ impl Cache {
     #[must_use]
     pub fn can_hide_groups(&self, position: u64, has_all_batches: bool) -> bool {
         let is_before = |seq: Option<u64>| seq.is_some_and(|seq| seq < position);
-        is_before(self.first_partial) && !(has_all_batches && is_before(self.first_whole))
+        is_before(self.first_partial_store_seq)
+            && !(has_all_batches && is_before(self.first_full_store_seq))
     }
 
     /// Returns the attention groups.
@@ -202,13 +203,18 @@ impl Cache {
 
     /// Returns the buffered batches whose sequence number is at least `from`.
     pub fn replay(&self, from: u64) -> impl Iterator<Item = &(u64, Arc<Vec<Event>>)> {
-        self.kept.iter().filter(move |(seq, _)| *seq >= from)
+        self.replay_buffer
+            .iter()
+            .filter(move |(seq, _)| *seq >= from)
     }
 
     /// Generates the next batch of random cache activity, which may be empty. Returns its sequence number and events.
     pub fn step(&mut self, random: &mut Random) -> (u64, Arc<Vec<Event>>) {
         let seq = self.position();
-        let changed = self.turns.as_mut().and_then(|turns| turns.step(random));
+        let changed = self
+            .generator
+            .as_mut()
+            .and_then(|generator| generator.step(random));
         let (events, blocks) =
             changed.unwrap_or_else(|| (Vec::new(), self.states[seq as usize].clone()));
         self.push(events, blocks)
@@ -231,16 +237,16 @@ impl Cache {
             .collect();
         if !stored_groups.is_empty() {
             if stored_groups.len() < self.groups.len() {
-                self.first_partial.get_or_insert(seq);
+                self.first_partial_store_seq.get_or_insert(seq);
             } else {
-                self.first_whole.get_or_insert(seq);
+                self.first_full_store_seq.get_or_insert(seq);
             }
         }
 
         let events = Arc::new(events);
-        self.kept.push_back((seq, Arc::clone(&events)));
-        if self.kept.len() > self.kept_max {
-            self.kept.pop_front();
+        self.replay_buffer.push_back((seq, Arc::clone(&events)));
+        if self.replay_buffer.len() > self.replay_batches_max {
+            self.replay_buffer.pop_front();
         }
         (seq, events)
     }

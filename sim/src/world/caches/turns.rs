@@ -37,13 +37,13 @@ static MESH_HASHES: LazyLock<HashMap<BlockKey, BlockHash>> = LazyLock::new(|| {
 
 /// An engine that serves random conversation turns.
 #[derive(Clone, Debug)]
-pub(super) struct Turns {
+pub(super) struct ActivityGenerator {
     engine: Engine,
     now: MonoTime,
     requests: u64,
 }
 
-impl Turns {
+impl ActivityGenerator {
     /// Creates an engine whose cache holds `copies_max` blocks, plus [`GROUP_BLOCKS`] per attention group.
     pub(super) fn new(plan: &CachePlan, seed: u64, copies_max: usize) -> Self {
         let blocks = copies_max as u64 + GROUP_BLOCKS * plan.groups.len() as u64;

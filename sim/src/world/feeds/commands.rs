@@ -38,7 +38,7 @@ impl World {
             node,
             Input::Local(Local::CanReadEvents {
                 worker,
-                can: is_listed,
+                can_read: is_listed,
             }),
         );
     }
@@ -82,7 +82,7 @@ impl World {
 
         if let Change::Feed { worker, feed } = change {
             if let Some(feed) = feed {
-                if let Some(tracer) = &mut self.watch.tracer
+                if let Some(tracer) = &mut self.options.tracer
                     && let Some(published_us) = feeds.published_us(worker, feed.key.position)
                 {
                     let lag_ms = (self.now_us - published_us) / 1_000;

@@ -118,7 +118,7 @@ impl World {
         if let Some(service) = &self.service {
             // Client requests drive this cache, so its history only needs recording.
             let groups = &service.group(worker).engine.cache.groups;
-            let replay_batches = feeds.plan.kept as usize;
+            let replay_batches = feeds.plan.retained_batches as usize;
             return processes.push(Cache::recording(boot_id, groups, replay_batches));
         }
 
@@ -133,7 +133,7 @@ impl World {
             seed,
             &layout,
             feeds.plan.copies as usize,
-            feeds.plan.kept as usize,
+            feeds.plan.retained_batches as usize,
         ));
     }
 
@@ -166,7 +166,7 @@ impl World {
                 node,
                 Input::Local(Local::CanReadEvents {
                     worker: old.clone(),
-                    can: false,
+                    can_read: false,
                 }),
             );
             self.register_feed(node, worker);

@@ -20,7 +20,7 @@ use covey_mesh::output::FeedCommand;
 
 use crate::kernel::Random;
 use crate::scenario::FeedPlan;
-use crate::world::caches::{Cache, any_chain};
+use crate::world::caches::{Cache, random_chain};
 
 /// A gateway's subscriber for one worker, and its simulated connection.
 pub(super) struct SimSubscriber {
@@ -113,13 +113,13 @@ impl Feeds {
     }
 
     /// Returns a chain that engines may hold, for a request.
-    pub(super) fn any_chain(&mut self) -> Vec<BlockHash> {
-        any_chain(&mut self.engine_steps)
+    pub(super) fn random_chain(&mut self) -> Vec<BlockHash> {
+        random_chain(&mut self.engine_steps)
     }
 
     /// Returns a chain that engines may hold, for a lookup.
     pub(super) fn lookup_chain(&mut self) -> Vec<BlockHash> {
-        any_chain(&mut self.lookups)
+        random_chain(&mut self.lookups)
     }
 
     fn subscriber(&mut self, node: usize, worker: usize) -> Option<&mut SimSubscriber> {

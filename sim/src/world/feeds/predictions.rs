@@ -7,7 +7,7 @@ use super::super::World;
 use super::super::outcome::Checks;
 use crate::check::invariants::{EngineStates, IndexedFeed};
 use crate::workload::Source;
-use crate::world::caches::any_prompt;
+use crate::world::caches::random_prompt;
 
 /// Number of prompts that a check looks up at each worker.
 const PROMPTS: usize = 8;
@@ -25,7 +25,7 @@ impl World {
     pub(in crate::world) fn check_repaired(&mut self) {
         let Some(feeds) = &mut self.feeds else { return };
         for node in std::mem::take(&mut feeds.repaired) {
-            if self.watch.checks == Checks::Full {
+            if self.options.checks == Checks::Full {
                 self.check_predictions(node);
             }
         }
@@ -46,7 +46,7 @@ impl World {
             return;
         }
 
-        let prompts = [(); PROMPTS].map(|()| any_prompt(&mut feeds.lookups));
+        let prompts = [(); PROMPTS].map(|()| random_prompt(&mut feeds.lookups));
         let processes = feeds.processes.iter();
         let engines =
             EngineStates::new(processes.map(|(worker, caches)| (worker.clone(), &caches[..])));

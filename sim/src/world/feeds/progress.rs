@@ -108,7 +108,7 @@ impl World {
                     let position = cache.position();
                     let subscribers = self.describe_subscribers(worker);
                     return format!(
-                        "{name} has the feed of {id} at {progress:?}, not at {position}; subscribers: {subscribers:?}"
+                        "{name}: the feed of {id} is at {progress:?}, not at {position}; subscribers: {subscribers:?}"
                     );
                 }
 

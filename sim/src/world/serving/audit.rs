@@ -71,8 +71,8 @@ enum WaitList {
 
 impl World {
     /// Returns a gateway's index and router, or `None` if it has no router or checks are disabled.
-    fn audited(&self, node: Option<usize>) -> Option<(usize, &Router)> {
-        if self.watch.checks == Checks::Off {
+    fn audited_router(&self, node: Option<usize>) -> Option<(usize, &Router)> {
+        if self.options.checks == Checks::Off {
             return None;
         }
         let node = node?;
@@ -92,7 +92,7 @@ impl World {
 
     /// Returns what a gateway's router has published to the mesh, or `None` if the gateway is not audited.
     pub(super) fn published(&self, node: Option<usize>) -> Option<Published> {
-        let (_, router) = self.audited(node)?;
+        let (_, router) = self.audited_router(node)?;
         Some(Published {
             placements: router.link().placements(),
             pending: router.pending_prompts().current,
@@ -101,7 +101,7 @@ impl World {
 
     /// Records that a request has to wait at its gateway, and checks that its tenant was entitled to the queue space.
     pub(super) fn audit_waiting(&mut self, request_id: usize, node: Option<usize>) {
-        let Some((node, router)) = self.audited(node) else {
+        let Some((node, router)) = self.audited_router(node) else {
             return;
         };
 
@@ -114,7 +114,7 @@ impl World {
 
         // The occupancy excludes this request. If the router's queue is longer, this request must be in it.
         let [queue, workers] = self.occupancy(request_id, node, router, false);
-        let (kind, occupancy) = if queued > queue.taken {
+        let (kind, occupancy) = if queued > queue.occupied {
             (WaitList::Queue, queue)
         } else {
             self.check_first_attempt(request_id, node, Unrouted::Delayed);
@@ -138,7 +138,7 @@ impl World {
             }
 
             // A tenant with nothing queued got in, although other tenants have filled half of the queue.
-            if occupancy.taken_by_tenant == 0 && 2 * occupancy.taken >= occupancy.limit {
+            if occupancy.occupied_by_tenant == 0 && 2 * occupancy.occupied >= occupancy.limit {
                 self.increment_counter("key-passed-flood");
             }
         }
@@ -154,7 +154,7 @@ impl World {
         node: Option<usize>,
         rejection: &Rejection,
     ) {
-        let Some((node, router)) = self.audited(node) else {
+        let Some((node, router)) = self.audited_router(node) else {
             return;
         };
 
@@ -187,14 +187,14 @@ impl World {
 
     /// Records that an engine accepted a request, along with the blocks that the engine will compute for it.
     pub(super) fn audit_sent(&mut self, request_id: usize, node: Option<usize>, worker: usize) {
-        if self.watch.checks == Checks::Off {
+        if self.options.checks == Checks::Off {
             return;
         }
-        self.count_kind(request_id);
+        self.count_request_kind(request_id);
 
         let role = self.service().group(worker).role;
         let worker = self.worker_ids.get(worker);
-        let router = self.audited(node).map(|(_, router)| router);
+        let router = self.audited_router(node).map(|(_, router)| router);
         let incarnation = router.map(|router| router.link().incarnation(&worker));
         let has_events = self.feeds.is_some();
 
@@ -244,7 +244,7 @@ impl World {
     }
 
     /// Counts the less common request types, to record that the run exercised them.
-    fn count_kind(&mut self, request_id: usize) {
+    fn count_request_kind(&mut self, request_id: usize) {
         let service = self.service();
         let sent = &service.in_flight[&request_id].sent;
         let plan = service.clients.plan(sent);
@@ -277,7 +277,7 @@ impl World {
     }
 
     /// Returns the occupancy of a gateway's two wait lists, indexed by [`WaitList`] and excluding the given request.
-    /// `taken` counts all requests, and `own` counts those from the same tenant.
+    /// `occupied` counts all requests, and `own` counts those from the same tenant.
     ///
     /// `include_woken` also counts queued requests that were woken but not yet polled.
     fn occupancy(
@@ -298,8 +298,8 @@ impl World {
         let mut occupancy = [QueueOccupancy {
             limit: config.waiting_max.div_ceil(parts),
             is_multi_tenant: service.clients.is_multi_tenant,
-            taken: 0,
-            taken_by_tenant: 0,
+            occupied: 0,
+            occupied_by_tenant: 0,
         }; 2];
 
         let tenant = |request_id: usize| service.in_flight[&request_id].sent.request.tenant;
@@ -315,13 +315,16 @@ impl World {
             let request = &service.in_flight[&other];
             let is_woken = request.exchange.as_ref().is_some_and(Exchange::is_woken);
             // After a graceful restart, the request waits at the previous router.
-            let is_here = waiting_at == node && request.node == Some(node);
+            let is_at_this_gateway = waiting_at == node && request.node == Some(node);
             let is_in_same_queue = (include_woken || !is_woken)
                 && self.requested_model(other) == self.requested_model(request_id);
 
-            if other != request_id && is_here && (kind == WaitList::Workers || is_in_same_queue) {
-                occupancy[kind as usize].taken += 1;
-                occupancy[kind as usize].taken_by_tenant +=
+            if other != request_id
+                && is_at_this_gateway
+                && (kind == WaitList::Workers || is_in_same_queue)
+            {
+                occupancy[kind as usize].occupied += 1;
+                occupancy[kind as usize].occupied_by_tenant +=
                     usize::from(tenant(other) == tenant(request_id));
             }
         }
@@ -331,7 +334,8 @@ impl World {
     /// Checks that a request was not delayed or rejected for lack of workers while a usable one existed (I11). Retries
     /// are exempt.
     fn check_first_attempt(&mut self, request_id: usize, node: usize, outcome: Unrouted<'_>) {
-        let (Some(service), Some((_, router))) = (&self.service, self.audited(Some(node))) else {
+        let (Some(service), Some((_, router))) = (&self.service, self.audited_router(Some(node)))
+        else {
             return;
         };
         let exchange = service.in_flight[&request_id].exchange.as_ref();

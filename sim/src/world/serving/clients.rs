@@ -86,7 +86,7 @@ impl Clients {
                 due.push((workload, started));
             }
         }
-        while let Some(workload) = self.next_shared(load_factor) {
+        while let Some(workload) = self.next_shared_workload(load_factor) {
             due.push((workload, self.streams[workload].start_after_pause()));
         }
 
@@ -109,7 +109,7 @@ impl Clients {
     ///
     /// The workload with the fewest sessions per client wins, which preserves the configured mix. Returns `None` if no
     /// client is idle or no workload has sessions left.
-    fn next_shared(&self, load_factor: impl Fn(&SessionStream) -> f64) -> Option<usize> {
+    fn next_shared_workload(&self, load_factor: impl Fn(&SessionStream) -> f64) -> Option<usize> {
         let shared = self
             .streams
             .iter()

@@ -148,7 +148,7 @@ impl World {
     ) -> Result<(), Failure> {
         let now = self.advance(worker);
         let node = self.service().in_flight[&request_id].node;
-        if !self.reaches(node, worker) {
+        if !self.can_reach(node, worker) {
             return Err(Failure::Unreachable);
         }
         let Some(engine) = &mut self.service().servers[worker].engine else {
@@ -178,7 +178,7 @@ impl World {
     /// after each KV event batch.
     fn advance(&mut self, worker: usize) -> MonoTime {
         let now = MonoTime { us: self.now_us };
-        let is_checked = self.watch.checks > Checks::Off;
+        let is_checked = self.options.checks > Checks::Off;
         let service = self.service();
         let server = &mut service.servers[worker];
         let mesh_hashes = &service.audit.mesh_hashes;

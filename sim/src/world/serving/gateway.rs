@@ -31,8 +31,8 @@ pub(in crate::world) struct Gateway {
     pub(super) stats: Stats,
     inbox: Arc<Inbox>,
     /// The workers that service discovery reports.
-    listed: BTreeSet<WorkerId>,
-    /// Whether `listed` changed since the router was last configured.
+    discovered_workers: BTreeSet<WorkerId>,
+    /// Whether `discovered_workers` changed since the router was last configured.
     is_list_changed: bool,
     last_sample: LoadSample,
     /// Time of the last sample, or of the next one if it is scheduled.
@@ -82,7 +82,7 @@ impl Gateway {
             keeps_pending_until_us: 0,
             stats: Stats::default(),
             inbox,
-            listed: BTreeSet::new(),
+            discovered_workers: BTreeSet::new(),
             is_list_changed: false,
             last_sample: LoadSample::default(),
             sample_us: 0,
@@ -101,9 +101,9 @@ impl Gateway {
     /// Adds or removes a worker. The change takes effect at the next [`Self::refresh`].
     pub(in crate::world) fn list(&mut self, worker: &WorkerId, is_listed: bool) {
         self.is_list_changed |= if is_listed {
-            self.listed.insert(worker.clone())
+            self.discovered_workers.insert(worker.clone())
         } else {
-            self.listed.remove(worker)
+            self.discovered_workers.remove(worker)
         };
     }
 
@@ -111,11 +111,11 @@ impl Gateway {
     pub(super) fn refresh(&mut self, is_joining: bool, spec: impl Fn(&WorkerId) -> WorkerSpec) {
         if std::mem::take(&mut self.is_list_changed) {
             let mut config = Config::clone(&self.router.config());
-            config.workers = self.listed.iter().map(spec).collect();
+            config.workers = self.discovered_workers.iter().map(spec).collect();
             self.router
                 .configure(config)
                 .expect("worker IDs should be unique");
-            self.prober.list(&self.router);
+            self.prober.wake_all(&self.router);
         }
 
         self.inbox.is_joining.store(is_joining, Ordering::Relaxed);

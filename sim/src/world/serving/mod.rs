@@ -61,7 +61,7 @@ pub(super) struct Service {
     /// Worker replies that are held until a suspended gateway resumes.
     postponed: Vec<(usize, Reply)>,
     /// Routers that are finishing their requests after a graceful shutdown.
-    departed: Vec<Arc<Router>>,
+    draining_routers: Vec<Arc<Router>>,
     /// The baseline algorithm that replaces Covey's routers, if one is being benchmarked.
     baseline: Option<BaselineRouter>,
     /// The virtual time that all routers read, in microseconds.
@@ -114,7 +114,7 @@ impl Service {
             in_flight: BTreeMap::new(),
             woken: Woken::default(),
             postponed: Vec::new(),
-            departed: Vec::new(),
+            draining_routers: Vec::new(),
             baseline: BaselineRouter::for_plan(plan, serving, block_tokens),
             clock: Arc::default(),
             balancer: Random::new(plan.seed, "load balancer"),

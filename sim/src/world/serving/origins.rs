@@ -33,7 +33,7 @@ impl Origins {
     }
 
     /// Marks all blocks on a stopped worker as lost.
-    pub(super) fn lose(&mut self, worker: usize) {
+    pub(super) fn mark_lost(&mut self, worker: usize) {
         for owner in self.workers.values_mut() {
             if *owner == Some(worker) {
                 *owner = None;

@@ -14,31 +14,31 @@ use parking_lot::Mutex;
 use crate::check::invariants::i16_probes::View;
 
 /// The run queue, as `(due time in microseconds, worker)`. Woken tasks are due at time 0.
-type Agenda = Arc<Mutex<BTreeSet<(u64, WorkerNo)>>>;
+type WakeQueue = Arc<Mutex<BTreeSet<(u64, WorkerNo)>>>;
 
 #[derive(Default)]
 pub(super) struct Prober {
-    agenda: Agenda,
+    wake_queue: WakeQueue,
     /// The gateway's view of each worker at the last invariant check, by worker index.
     pub(super) views: BTreeMap<usize, View>,
 }
 
 /// The waker for one worker's probe task.
 struct Task {
-    agenda: Agenda,
+    wake_queue: WakeQueue,
     worker: WorkerNo,
 }
 
 impl Wake for Task {
     fn wake(self: Arc<Self>) {
-        self.agenda.lock().insert((0, self.worker));
+        self.wake_queue.lock().insert((0, self.worker));
     }
 }
 
 impl Prober {
     /// Wakes the task of every configured worker, which also starts tasks for new workers.
-    pub(super) fn list(&self, router: &Router) {
-        self.agenda.lock().extend(
+    pub(super) fn wake_all(&self, router: &Router) {
+        self.wake_queue.lock().extend(
             router
                 .fleet_snapshot()
                 .workers()
@@ -50,23 +50,23 @@ impl Prober {
     pub(super) fn next(&self, router: &Router, now_us: u64) -> Option<(Arc<Worker>, Probe)> {
         loop {
             // Pop the earliest task that is due.
-            let (_, worker_no) = self
-                .agenda
+            let (_, worker_index) = self
+                .wake_queue
                 .lock()
                 .extract_if(..(now_us + 1, WorkerNo(0)), |_| true)
                 .next()?;
             let snapshot = router.fleet_snapshot();
-            let Some(worker) = snapshot.worker(worker_no) else {
+            let Some(worker) = snapshot.worker(worker_index) else {
                 continue;
             };
-            if !snapshot.is_listed(worker_no) {
+            if !snapshot.is_listed(worker_index) {
                 continue;
             }
 
             // Ask the router which probe is due first. The router wakes the task if that changes.
             let waker = Waker::from(Arc::new(Task {
-                agenda: Arc::clone(&self.agenda),
-                worker: worker_no,
+                wake_queue: Arc::clone(&self.wake_queue),
+                worker: worker_index,
             }));
             let mut context = Context::from_waker(&waker);
             let probes = router.probes();
@@ -75,7 +75,7 @@ impl Prober {
                 .map(|probe| (probes.due_us(worker, probe, now_us, &mut context), probe))
                 .min_by_key(|(due_us, _)| *due_us)?;
 
-            self.agenda.lock().insert((due_us, worker_no));
+            self.wake_queue.lock().insert((due_us, worker_index));
             if due_us <= now_us {
                 probes.record_start(worker, probe);
                 return Some((Arc::clone(worker), probe));

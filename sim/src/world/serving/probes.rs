@@ -2,7 +2,7 @@
 //! time (invariant I16).
 //!
 //! Gateways share the probing work: a worker's *owners* probe it on behalf of the whole mesh. `node` and `worker` are
-//! simulator indexes, while `listed` is the router's record of a worker.
+//! simulator indexes, while `worker_entry` is the router's record of a worker.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ impl World {
         let probes = router.probes();
         let now_us = self.now_us;
 
-        while let Some((listed, probe)) = self.slots[node]
+        while let Some((worker_entry, probe)) = self.slots[node]
             .gateway
             .as_ref()
             .and_then(|gateway| gateway.prober.next(router, now_us))
@@ -30,9 +30,9 @@ impl World {
             // `None` means that the worker is unreachable, or was replaced by a deployment.
             let worker = self
                 .worker_ids
-                .number(listed.id())
-                .filter(|worker| self.reaches(Some(node), *worker));
-            if self.watch.checks > Checks::Off {
+                .number(worker_entry.id())
+                .filter(|worker| self.can_reach(Some(node), *worker));
+            if self.options.checks > Checks::Off {
                 self.increment_counter(if probe == Probe::Metrics {
                     "metrics-read"
                 } else {
@@ -41,20 +41,22 @@ impl World {
             }
 
             match (probe, worker) {
-                (Probe::Health, Some(_)) => probes.record_check(&listed, Check::Passed),
-                (Probe::Health, None) => probes.record_check(&listed, Check::Failed),
+                (Probe::Health, Some(_)) => probes.record_check(&worker_entry, Check::Passed),
+                (Probe::Health, None) => probes.record_check(&worker_entry, Check::Failed),
                 (Probe::Models, Some(_)) => {
-                    probes.record_description(&listed, Description::default());
-                    probes.record_probe_end(&listed, now_us);
+                    probes.record_description(&worker_entry, Description::default());
+                    probes.record_probe_end(&worker_entry, now_us);
                 }
-                (Probe::Metrics, Some(worker)) => self.read_metrics(node, worker, router, &listed),
+                (Probe::Metrics, Some(worker)) => {
+                    self.read_metrics(node, worker, router, &worker_entry)
+                }
                 (Probe::Models | Probe::Metrics, None) => {}
             }
         }
     }
 
     /// Returns whether a gateway can open a connection to a worker.
-    pub(super) fn reaches(&self, node: Option<usize>, worker: usize) -> bool {
+    pub(super) fn can_reach(&self, node: Option<usize>, worker: usize) -> bool {
         let blocked_until_us = self
             .service
             .as_ref()
@@ -69,7 +71,7 @@ impl World {
         let is_owner = |node: &usize| {
             self.router(*node)
                 .and_then(|router| router.worker(&self.worker_ids.get(worker)))
-                .is_some_and(|listed| listed.is_probe_owner())
+                .is_some_and(|worker_entry| worker_entry.is_probe_owner())
         };
         (0..self.slots.len()).filter(is_owner).take(2).collect()
     }
@@ -86,7 +88,7 @@ impl World {
     }
 
     /// Scrapes a worker's metrics and reports them to the router.
-    fn read_metrics(&mut self, node: usize, worker: usize, router: &Router, listed: &Worker) {
+    fn read_metrics(&mut self, node: usize, worker: usize, router: &Router, worker_entry: &Worker) {
         let boot_id = self
             .worker_ids
             .boot_id(worker, self.engines[worker].boot_id());
@@ -122,14 +124,14 @@ impl World {
         let link = router.link();
         router
             .probes()
-            .record_report(listed, &report, &link.incarnation(listed.id()));
+            .record_report(worker_entry, &report, &link.incarnation(worker_entry.id()));
 
         // Compare the request counts later, once the peers' load reports have had time to arrive.
         let total = Signal::Total {
             node,
             worker,
             requests: requests.all(),
-            accounted: link.mesh_load(listed).requests,
+            accounted: link.mesh_load(worker_entry).requests,
         };
         self.signal_at(now_us + micros(REGISTERS_SETTLE), total);
 
@@ -149,17 +151,17 @@ impl World {
         let Some(router) = self.router(node) else {
             return;
         };
-        if let Some(listed) = router.worker(&self.worker_ids.get(worker)) {
+        if let Some(worker_entry) = router.worker(&self.worker_ids.get(worker)) {
             self.refresh_router(node);
             router
                 .probes()
-                .record_total(&listed, requests, mesh_requests);
+                .record_total(&worker_entry, requests, mesh_requests);
         }
     }
 
     /// Compares each gateway's view of each worker with the worker's real state (I16).
     pub(super) fn check_health(&mut self) {
-        if self.watch.checks == Checks::Off || !self.now_us.is_multiple_of(HEALTH_CHECK_US) {
+        if self.options.checks == Checks::Off || !self.now_us.is_multiple_of(HEALTH_CHECK_US) {
             return;
         }
 
@@ -178,8 +180,8 @@ impl World {
 
             let snapshot = gateway.router.fleet_snapshot();
             let mut views = BTreeMap::new();
-            for listed in snapshot.workers() {
-                let Some(worker) = self.worker_ids.number(listed.id()) else {
+            for worker_entry in snapshot.workers() {
+                let Some(worker) = self.worker_ids.number(worker_entry.id()) else {
                     continue;
                 };
                 let engine = &self.engines[worker];
@@ -197,7 +199,7 @@ impl World {
                 };
 
                 let before = gateway.prober.views.get(&worker).copied();
-                let view = View::observe(listed, &truth, before, self.now_us);
+                let view = View::observe(worker_entry, &truth, before, self.now_us);
                 self.outcome.violations.extend(view.check(
                     slot.name.as_str(),
                     worker,

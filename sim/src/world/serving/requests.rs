@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use covey_engine::Job;
 use covey_router::{Failure, Rejection};
-use covey_status::own::{Ended, Fate};
+use covey_status::own::{FinishedRequest, RequestOutcome};
 
 use super::super::{Process, World};
 use super::Signal;
@@ -50,7 +50,7 @@ pub(super) struct InFlight {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     /// One worker computes the prompt and the response.
-    Whole,
+    PrefillAndDecode,
     /// A prefill worker is computing the prompt for the worker `decode`, or the KV blocks are being transferred.
     Prefill { decode: usize },
     /// The decode worker has received the prompt.
@@ -70,15 +70,15 @@ pub(super) enum Reply {
 
 /// How a client's attempt ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Ending {
+enum AttemptOutcome {
     Completed,
     /// No worker was available, or the client gave up.
-    Unserved(Fate<'static>),
+    Unserved(RequestOutcome<'static>),
     Broken(Process),
 }
 
 /// Uses the same error label as a real gateway.
-const NO_WORKER: Ending = Ending::Unserved(Fate::Broken("no_worker"));
+const NO_WORKER: AttemptOutcome = AttemptOutcome::Unserved(RequestOutcome::Broken("no_worker"));
 
 impl World {
     /// Returns whether clients are still sending new requests.
@@ -198,7 +198,7 @@ impl World {
             node,
             arrived_us: now_us,
             worker: None,
-            stage: Stage::Whole,
+            stage: Stage::PrefillAndDecode,
             tried: Vec::new(),
         };
         service.in_flight.insert(request_id, in_flight);
@@ -220,7 +220,10 @@ impl World {
             if let Some(gateway) = node.and_then(|node| self.slots[node].gateway.as_mut()) {
                 gateway.keeps_pending_until_us = self.now_us + PENDING_AFTER_ABORT_US;
             }
-            self.end_request(request_id, Ending::Unserved(Fate::Disconnected));
+            self.end_request(
+                request_id,
+                AttemptOutcome::Unserved(RequestOutcome::Disconnected),
+            );
         }
     }
 
@@ -264,12 +267,12 @@ impl World {
                     Poll::Pending => return self.audit_waiting(request_id, node),
                     Poll::Ready(Err(rejection)) => {
                         self.audit_unrouted(request_id, node, &rejection);
-                        let ending = if matches!(rejection, Rejection::NoWorker(_)) {
+                        let outcome = if matches!(rejection, Rejection::NoWorker(_)) {
                             NO_WORKER
                         } else {
-                            Ending::Unserved(Fate::Shed("overloaded"))
+                            AttemptOutcome::Unserved(RequestOutcome::Shed("overloaded"))
                         };
-                        return self.end_request(request_id, ending);
+                        return self.end_request(request_id, outcome);
                     }
                     // A worker that was replaced by a deployment has no index, and counts as unreachable below.
                     Poll::Ready(Ok(id)) => self.worker_ids.number(&id),
@@ -380,7 +383,7 @@ impl World {
             }
         }
 
-        self.send_request(request_id, worker, Stage::Whole)
+        self.send_request(request_id, worker, Stage::PrefillAndDecode)
     }
 
     /// Reports a failure of the prefill worker. Returns whether the request can continue.
@@ -403,7 +406,7 @@ impl World {
     ) -> Result<(), Failure> {
         let job = self.in_flight(request_id).job.clone();
         let job = match stage {
-            Stage::Whole => job,
+            Stage::PrefillAndDecode => job,
             Stage::Prefill { .. } => job.prompt_only(),
             Stage::Decode => job.received(),
         };
@@ -455,7 +458,7 @@ impl World {
     }
 
     /// Detaches a request from the worker that was running it, and returns that worker.
-    fn leave_worker(&mut self, request_id: usize) -> Option<usize> {
+    fn detach_from_worker(&mut self, request_id: usize) -> Option<usize> {
         let service = self.service();
         let request = service.in_flight.get_mut(&request_id)?;
         let worker = request.worker.take()?;
@@ -483,7 +486,7 @@ impl World {
         // Detach from the worker even if the reply is postponed. Otherwise, a later crash of that worker would produce
         // a second final reply, which would break the request's next attempt.
         if matches!(reply, Reply::Completed | Reply::Broken(_)) {
-            self.leave_worker(request_id);
+            self.detach_from_worker(request_id);
         }
         let service = self
             .service
@@ -529,7 +532,7 @@ impl World {
                 }
                 self.start_transfer(request_id, decode);
             }
-            (Reply::Completed, _) => self.end_request(request_id, Ending::Completed),
+            (Reply::Completed, _) => self.end_request(request_id, AttemptOutcome::Completed),
             (Reply::Transferred, Stage::Prefill { decode }) => {
                 self.increment_counter("request-transferred");
                 if let Err(failure) = self.send_request(request_id, decode, Stage::Decode) {
@@ -539,7 +542,7 @@ impl World {
             (Reply::Transferred, _) => unreachable!("a KV transfer should follow a prefill"),
             (Reply::Broken(prefill), Stage::Prefill { decode }) => {
                 if !self.fail_prefill(request_id, Failure::Broken) {
-                    self.end_request(request_id, Ending::Broken(Process::Worker(prefill)));
+                    self.end_request(request_id, AttemptOutcome::Broken(Process::Worker(prefill)));
                 } else if let Err(failure) = self.start_attempt(request_id, decode) {
                     self.retry_or_end(request_id, decode, failure);
                 }
@@ -572,13 +575,13 @@ impl World {
             self.increment_counter("request-repeated");
             self.route(request_id);
         } else {
-            self.end_request(request_id, Ending::Broken(Process::Worker(worker)));
+            self.end_request(request_id, AttemptOutcome::Broken(Process::Worker(worker)));
         }
     }
 
     /// Adds a finished request to its gateway's dashboard statistics. Returns `None` if the request has no router that
     /// could count it.
-    fn count_request(&mut self, request_id: usize, ending: Ending) -> Option<()> {
+    fn count_request(&mut self, request_id: usize, outcome: AttemptOutcome) -> Option<()> {
         let service = self.service.as_ref()?;
         let request = service.in_flight.get(&request_id)?;
         let gateway = self.slots[request.node?].gateway.as_mut()?;
@@ -590,7 +593,8 @@ impl World {
         let since_arrival =
             |at_us: u64| Duration::from_micros(at_us.saturating_sub(request.arrived_us));
         // Only a complete response reports token usage.
-        let reported = |tokens: u32| (ending == Ending::Completed).then_some(u64::from(tokens));
+        let reported =
+            |tokens: u32| (outcome == AttemptOutcome::Completed).then_some(u64::from(tokens));
 
         // A gateway can only observe the time to first token on a streaming response.
         let has_stream = request.sent.is_stream && !exchange.is_waiting();
@@ -599,15 +603,15 @@ impl World {
             _ => None,
         };
 
-        let ended = Ended {
+        let ended = FinishedRequest {
             decision: exchange.prefill_decision.as_deref().or(exchange.decision()),
             tenant: clients.is_multi_tenant.then_some(&tenant),
-            fate: match ending {
-                Ending::Completed => Fate::Completed,
-                Ending::Unserved(fate) => fate,
-                Ending::Broken(_) => Fate::Broken("broken"),
+            outcome: match outcome {
+                AttemptOutcome::Completed => RequestOutcome::Completed,
+                AttemptOutcome::Unserved(request_outcome) => request_outcome,
+                AttemptOutcome::Broken(_) => RequestOutcome::Broken("broken"),
             },
-            waited: exchange
+            queue_time: exchange
                 .decision()
                 .map_or(since_arrival(self.now_us), |decision| decision.waited),
             first_token,
@@ -615,7 +619,7 @@ impl World {
             prompt_tokens: reported(served.prompt_tokens),
             cached_tokens: reported(served.cached_tokens),
             output_tokens: reported(served.output_tokens),
-            ..Ended::default()
+            ..FinishedRequest::default()
         };
 
         let worker = exchange.decision().map(|decision| &decision.chosen.worker);
@@ -630,9 +634,9 @@ impl World {
 
     /// Ends an attempt: cancels any remaining engine work, records the result, notifies the router, and schedules the
     /// client's retry or next turn.
-    fn end_request(&mut self, request_id: usize, ending: Ending) {
-        self.count_request(request_id, ending);
-        if let Some(worker) = self.leave_worker(request_id) {
+    fn end_request(&mut self, request_id: usize, outcome: AttemptOutcome) {
+        self.count_request(request_id, outcome);
+        if let Some(worker) = self.detach_from_worker(request_id) {
             self.cancel_job(request_id, worker);
         }
 
@@ -647,21 +651,21 @@ impl World {
         service.audit.end(request_id);
 
         let served = &mut service.clients.served[request.sent.served];
-        match ending {
-            Ending::Completed => served.completed_us = Some(now_us - served.arrived_us),
-            Ending::Unserved(_) => served.failed_at_us = Some(now_us),
-            Ending::Broken(process) => {
+        match outcome {
+            AttemptOutcome::Completed => served.completed_us = Some(now_us - served.arrived_us),
+            AttemptOutcome::Unserved(_) => served.failed_at_us = Some(now_us),
+            AttemptOutcome::Broken(process) => {
                 served.failed_at_us = Some(now_us);
                 served.broken_by = Some(process);
             }
         }
 
         if let Some(exchange) = request.exchange {
-            match (ending, request.stage) {
-                (Ending::Completed, _) => exchange.complete(served),
+            match (outcome, request.stage) {
+                (AttemptOutcome::Completed, _) => exchange.complete(served),
                 // The selected worker is not at fault, so release it without reporting a failure.
-                (Ending::Unserved(_), _) | (_, Stage::Prefill { .. }) => drop(exchange),
-                (Ending::Broken(_), _) => exchange.fail(),
+                (AttemptOutcome::Unserved(_), _) | (_, Stage::Prefill { .. }) => drop(exchange),
+                (AttemptOutcome::Broken(_), _) => exchange.fail(),
             }
         }
 
@@ -693,7 +697,7 @@ impl World {
     /// Breaks the connections to an engine that has stopped.
     pub(super) fn break_requests_at(&mut self, worker: usize) {
         if let Some(origins) = &mut self.service().origins {
-            origins.lose(worker);
+            origins.mark_lost(worker);
         }
         for request_id in self.requests_where(|request| request.worker == Some(worker)) {
             self.reply(request_id, Reply::Broken(worker));
@@ -704,7 +708,7 @@ impl World {
     pub(in crate::world) fn kill_router(&mut self, node: usize) {
         self.slots[node].gateway = None;
         for request_id in self.requests_where(|request| request.node == Some(node)) {
-            self.end_request(request_id, Ending::Broken(Process::Gateway(node)));
+            self.end_request(request_id, AttemptOutcome::Broken(Process::Gateway(node)));
         }
         if let Some(baseline) = self
             .service
@@ -716,13 +720,13 @@ impl World {
     }
 
     /// Detaches a gateway's router during a graceful shutdown, so that it can finish its requests.
-    pub(in crate::world) fn dismiss_router(&mut self, node: usize) {
+    pub(in crate::world) fn drain_router(&mut self, node: usize) {
         let Some(service) = &mut self.service else {
             return;
         };
         let gateway = self.slots[node].gateway.take();
         service
-            .departed
+            .draining_routers
             .extend(gateway.map(super::Gateway::into_router));
 
         for request in service.in_flight.values_mut() {

@@ -93,12 +93,12 @@ impl World {
 
             // Remember what was announced, so that the checks can compare it with what the peers receive.
             if let Local::Load { worker, load } = &update
-                && self.watch.checks > Checks::Off
+                && self.options.checks > Checks::Off
             {
-                self.slots[node].own_loads.insert(worker.clone(), *load);
+                self.slots[node].local_loads.insert(worker.clone(), *load);
             }
             if let Local::Pending(sets) = &update
-                && self.watch.checks > Checks::Off
+                && self.options.checks > Checks::Off
             {
                 self.record_routed(node, sets);
             }
@@ -124,7 +124,7 @@ impl World {
 
         if self.has_arrivals() {
             self.start_sessions(TICK_US);
-        } else if self.watch.checks == Checks::Off {
+        } else if self.options.checks == Checks::Off {
             // Without checks there is no recovery phase, so the run ends when the requests have drained.
             self.is_done =
                 self.service().is_idle() || now_us > self.plan.faults_ms * 1_000 + DRAIN_US_MAX;
@@ -133,9 +133,9 @@ impl World {
         // Keep ticking the routers of gateways that shut down, for as long as a request still references them.
         let service = self.service();
         service
-            .departed
+            .draining_routers
             .retain(|router| Arc::strong_count(router) > 1);
-        for router in &service.departed {
+        for router in &service.draining_routers {
             let _ = router.tick();
         }
 
@@ -145,7 +145,7 @@ impl World {
             .as_mut()
             .and_then(|service| service.baseline.as_mut())
         {
-            baseline.synchronize(|from, to| self.network.passes_both(from, to));
+            baseline.synchronize(|from, to| self.network.are_mutually_reachable(from, to));
         }
     }
 

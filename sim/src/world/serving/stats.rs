@@ -6,7 +6,7 @@ use std::time::Duration;
 use covey_crdt::id::{ModelName, WorkerId};
 use covey_mesh::input::{RoutingStats, sanitize_text};
 use covey_router::Router;
-use covey_status::own::{Ended, OwnProblems, OwnResults, shared_settings};
+use covey_status::own::{FinishedRequest, LocalProblems, LocalResults, shared_settings};
 
 use super::super::World;
 
@@ -15,8 +15,8 @@ use super::super::World;
 pub(super) struct Stats {
     /// The sums over all pools.
     sums: RoutingStats,
-    results: OwnResults,
-    problems: OwnProblems,
+    results: LocalResults,
+    problems: LocalProblems,
 }
 
 impl Stats {
@@ -26,7 +26,7 @@ impl Stats {
         router: &Router,
         model: &str,
         worker: Option<&WorkerId>,
-        mut ended: Ended<'_>,
+        mut ended: FinishedRequest<'_>,
     ) {
         let model =
             ModelName::new(model).expect("model names should have been validated with the plan");
@@ -37,12 +37,12 @@ impl Stats {
         };
 
         // A worker's latency excludes the time that the request spent queued at the gateway.
-        let attempt = Ended {
-            waited: Duration::ZERO,
+        let attempt = FinishedRequest {
+            queue_time: Duration::ZERO,
             first_token: ended
                 .first_token
-                .map(|ttft| ttft.saturating_sub(ended.waited)),
-            duration: ended.duration.saturating_sub(ended.waited),
+                .map(|ttft| ttft.saturating_sub(ended.queue_time)),
+            duration: ended.duration.saturating_sub(ended.queue_time),
             ..ended
         };
         self.results.count_attempt(worker, &attempt);

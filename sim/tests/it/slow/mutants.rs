@@ -16,7 +16,7 @@ use covey_sim::compare::{Period, measure};
 use covey_sim::scenario::file::{Overrides, Scenario};
 use covey_sim::scenario::presets;
 use covey_sim::scenario::{Cut, Event, Fault, FeedPlan, Plan};
-use covey_sim::world::{Checks, Watch, World};
+use covey_sim::world::{Checks, RunOptions, World};
 
 #[test]
 fn every_mutant_is_found_by_a_seed_that_is_sound_without_it() {
@@ -44,10 +44,10 @@ fn under_load<T>(
             .scenario()
             .plan;
         change(&mut plan);
-        let watch = Watch {
+        let watch = RunOptions {
             until_us: Some(until_s * 1_000_000),
             checks: Checks::Digests,
-            ..Watch::default()
+            ..RunOptions::default()
         };
         let mut world = World::new(plan, watch);
         world.run_to_end();
@@ -161,7 +161,7 @@ fn longest_feed_outage_ms(fault: Fault) -> u64 {
         events: vec![Event { at_ms, fault }],
         ..Plan::default()
     };
-    let mut world = World::new(plan, Watch::default());
+    let mut world = World::new(plan, RunOptions::default());
     let (mut advanced, mut longest_us) = (BTreeMap::new(), 0);
     while world.step() && !world.is_recovering() {
         let now_us = world.now_us();

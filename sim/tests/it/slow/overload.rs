@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use covey_sim::compare::{compare, contest};
+use covey_sim::compare::{compare, compare_random_scenario};
 use covey_sim::scenario::file::{Description, Overrides};
 
 #[test]
@@ -28,11 +28,11 @@ fn each_file_meets_its_expectations_with_its_first_seed() {
 
 #[test]
 fn the_workload_swarm_reports_a_loss_only_if_there_is_one() {
-    let mut contest = contest(2).unwrap();
-    assert_eq!(contest.loss(), None);
-    contest.covey.tpot_median_s = Some(1.0);
-    contest.load = 0.5;
-    assert!(contest.loss().unwrap().contains("per output token"));
-    contest.covey.goodput_ratio = Some(0.9);
-    assert!(contest.loss().unwrap().starts_with("goodput 90.0 %"));
+    let mut comparison = compare_random_scenario(2).unwrap();
+    assert_eq!(comparison.loss(), None);
+    comparison.covey.tpot_median_s = Some(1.0);
+    comparison.load = 0.5;
+    assert!(comparison.loss().unwrap().contains("per output token"));
+    comparison.covey.goodput_ratio = Some(0.9);
+    assert!(comparison.loss().unwrap().starts_with("goodput 90.0 %"));
 }

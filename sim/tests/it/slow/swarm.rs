@@ -8,7 +8,11 @@ fn five_hundred_seeds_have_no_violation_take_every_rare_path_and_converge_quickl
     let report = swarm(CHECKED_SEEDS, 0, |_, _| {});
     println!("{}", report.convergence);
     assert!(report.failures.is_empty(), "{:?}", report.failures);
-    assert_eq!((report.seeds, report.twice), (500, 10), "2 % run twice");
+    assert_eq!(
+        (report.seeds, report.determinism_checks),
+        (500, 10),
+        "2 % run twice"
+    );
     assert!(
         report.counters_missing().is_empty(),
         "missing: {:?}; present: {:?}",

@@ -222,9 +222,8 @@ fn parse_text(body: &[u8]) -> Result<(Prompt, Options), ApiError> {
 }
 
 fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
-    serde_json::from_slice(body).map_err(|error| {
-        ApiError::bad_request("body", &format!("the body is not a request: {error}"))
-    })
+    serde_json::from_slice(body)
+        .map_err(|error| ApiError::bad_request("body", &format!("invalid request body: {error}")))
 }
 
 /// Returns the client's script or generated text, truncated to the output token limit.

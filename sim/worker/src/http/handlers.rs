@@ -53,7 +53,7 @@ pub(super) fn routes(server: Arc<Server>) -> Router {
         .route("/covey/transfer/{id}", get(claim_blocks))
         .fallback(|| async { ApiError::new(StatusCode::NOT_FOUND, None, "no such route") })
         .method_not_allowed_fallback(|| async {
-            ApiError::new(StatusCode::METHOD_NOT_ALLOWED, None, "wrong method")
+            ApiError::new(StatusCode::METHOD_NOT_ALLOWED, None, "method not allowed")
         })
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .with_state(server)

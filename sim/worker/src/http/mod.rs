@@ -102,7 +102,7 @@ pub enum WorkerError {
     #[error("--tokenizer: {0}")]
     Tokenizer(LoadTokenizer),
     /// There are no attention groups, or more than a gateway can track.
-    #[error("--groups needs 1 to {LANES_MAX} groups")]
+    #[error("--groups must specify 1 to {LANES_MAX} groups")]
     GroupCount,
 }
 

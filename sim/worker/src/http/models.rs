@@ -69,7 +69,7 @@ impl Models {
         let tokens = u64::from(request.job.prompt_tokens()) + u64::from(output_tokens);
         if tokens > self.context_tokens {
             let message = format!(
-                "this model's maximum context length is {} tokens, but prompt and response have {tokens}",
+                "this model's maximum context length is {} tokens, but the request needs {tokens}",
                 self.context_tokens
             );
             return Err(ApiError::bad_request("max_tokens", &message));

@@ -58,7 +58,7 @@ impl Ranks {
         }
 
         let last = self.0.len() - 1;
-        let message = format!("{RANK_HEADER} is {value:?}: this worker has the ranks 0 to {last}");
+        let message = format!("{RANK_HEADER} is {value:?}: the rank must be between 0 and {last}");
         Err(ApiError::bad_request(RANK_HEADER, &message))
     }
 

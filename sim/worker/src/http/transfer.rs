@@ -273,7 +273,7 @@ impl Drop for Offer {
 }
 
 fn blocks_not_found() -> ApiError {
-    ApiError::new(StatusCode::NOT_FOUND, None, "there are no such KV blocks")
+    ApiError::new(StatusCode::NOT_FOUND, None, "the KV blocks were not found")
 }
 
 /// Returns a random offer ID. Every `RandomState` has different keys, so hashing a constant is enough.

@@ -58,7 +58,7 @@ impl Feed {
             let op = StoredOp {
                 worker: worker.clone(),
                 key,
-                begins,
+                resets_state: begins,
                 is_last,
                 is_complete: true,
                 layout: cache.layout().cloned(),
@@ -118,7 +118,7 @@ impl Feed {
         let (reading, chain) = (self.index.load(), cache.chain(&tokens, None, None));
         let mut lookup = reading.reuse(cache.keyspace()?, &chain, 160, &settings);
         lookup.find_holders(1, |_| true, 0);
-        Some(lookup.at(WorkerNo(0)))
+        Some(lookup.for_worker(WorkerNo(0)))
     }
 }
 

@@ -48,7 +48,7 @@ fn a_generation_of_an_isolated_gateway_does_not_replace_a_complete_feed() {
     };
     let mut publisher = overtaken(Role::Publisher);
     publisher.handle(MonoTime::from_ms(5), view(&publisher, 3));
-    let higher = |output: &Output| matches!(output, Output::Publish(op) if op.begins && op.is_complete && op.key.generation.counter == 4);
+    let higher = |output: &Output| matches!(output, Output::Publish(op) if op.resets_state && op.is_complete && op.key.generation.counter == 4);
     assert!(
         outputs(&mut publisher).iter().any(higher),
         "the publisher has the complete state"
@@ -71,7 +71,7 @@ fn a_generation_of_an_isolated_gateway_does_not_replace_a_complete_feed() {
 /// feed then goes back to the older state.
 #[test]
 fn a_standby_that_is_behind_waits_for_the_state_of_the_publisher() {
-    let opens = |output: &Output| matches!(output, Output::Publish(op) if op.begins);
+    let opens = |output: &Output| matches!(output, Output::Publish(op) if op.resets_state);
     for has_replay in [false, true] {
         let mut standby = begun(has_replay);
         standby.handle(

@@ -14,11 +14,11 @@ use std::collections::BTreeSet;
 use covey_mesh::inspection::Difference;
 use covey_mesh::status::Phase;
 
-use super::reading::{PartId, Reading};
+use super::reading::{PartId, StateDump};
 use super::report::{DiffReport, GatewayRow, LogDiff, PartDiff};
 
 /// Finds and classifies the differences between two gateways. `before` and `after` each hold one reading per gateway.
-pub(super) fn compare(before: &[Reading; 2], after: &[Reading; 2]) -> DiffReport {
+pub(super) fn compare(before: &[StateDump; 2], after: &[StateDump; 2]) -> DiffReport {
     let [one, other] = after;
     let logs: Vec<LogDiff> = missing_ops(&before[0], other)
         .chain(missing_ops(&before[1], one))
@@ -59,12 +59,12 @@ pub(super) fn compare(before: &[Reading; 2], after: &[Reading; 2]) -> DiffReport
 
 /// Returns the explanation for any parts that differ. A lost update is assumed only if both replicas were clean
 /// throughout and neither is missing ops.
-fn classify(before: &[Reading; 2], after: &[Reading; 2], logs: &[LogDiff]) -> Difference {
-    let always_clean = before
+fn classify(before: &[StateDump; 2], after: &[StateDump; 2], logs: &[LogDiff]) -> Difference {
+    let stayed_in_sync = before
         .iter()
         .chain(after)
         .all(|reading| reading.first.phase == Phase::Clean && reading.last.phase == Phase::Clean);
-    if !always_clean {
+    if !stayed_in_sync {
         return Difference::Dirty;
     }
 
@@ -73,7 +73,7 @@ fn classify(before: &[Reading; 2], after: &[Reading; 2], logs: &[LogDiff]) -> Di
 }
 
 /// Returns the logs in which `behind` has not caught up with `ahead`, an earlier reading of the other gateway.
-fn missing_ops(ahead: &Reading, behind: &Reading) -> impl Iterator<Item = LogDiff> {
+fn missing_ops(ahead: &StateDump, behind: &StateDump) -> impl Iterator<Item = LogDiff> {
     ahead.last.logs.iter().filter_map(|ahead_log| {
         let behind_log = behind
             .first
@@ -107,14 +107,14 @@ fn missing_ops(ahead: &Reading, behind: &Reading) -> impl Iterator<Item = LogDif
 }
 
 /// Describes a part that differs between the gateways. `class` is the overall explanation from [`classify`].
-fn part_diff(id: &PartId, after: &[Reading; 2], class: Difference) -> PartDiff {
+fn part_diff(id: &PartId, after: &[StateDump; 2], class: Difference) -> PartDiff {
     let parts = after.each_ref().map(|reading| reading.parts.get(id));
 
     // The watermark is a holder's eviction threshold. If it differs while ops are missing, one gateway has evicted
     // blocks (a capacity cut) and the other has yet to follow.
     let watermarks = parts.map(|part| part.and_then(|part| part.watermark));
     let is_missing_ops = matches!(class, Difference::Lag | Difference::Held);
-    let is_cut = is_missing_ops && watermarks[0] != watermarks[1];
+    let is_eviction_pending = is_missing_ops && watermarks[0] != watermarks[1];
 
     let worker = match id.rank {
         0 => id.worker.clone(),
@@ -124,12 +124,16 @@ fn part_diff(id: &PartId, after: &[Reading; 2], class: Difference) -> PartDiff {
         worker,
         model: parts.iter().flatten().find_map(|part| part.model.clone()),
         blocks: parts.map(|part| part.map_or(0, |part| part.blocks)),
-        class: if is_cut { Difference::Cut } else { class },
+        class: if is_eviction_pending {
+            Difference::Cut
+        } else {
+            class
+        },
     }
 }
 
 /// Totals a gateway's applied ops, non-empty holders and blocks.
-fn gateway_row(reading: &Reading) -> GatewayRow {
+fn gateway_row(reading: &StateDump) -> GatewayRow {
     let applied_ops = reading.last.logs.iter().map(|log| log.seq);
     let holders = reading.parts.values().filter(|part| part.blocks > 0);
 

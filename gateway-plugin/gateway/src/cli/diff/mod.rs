@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 pub use report::{DiffReport, GatewayRow, LogDiff, PartDiff};
 
-use self::reading::Reading;
+use self::reading::StateDump;
 use super::client::{AdminClient, ToolError};
 use crate::admin::printable::json_line;
 use crate::cli::args::DiffArgs;
@@ -68,7 +68,7 @@ pub async fn diff(args: &DiffArgs) -> Result<(DiffReport, String), ToolError> {
 async fn read_both(
     clients: &[AdminClient; 2],
     timeout: Duration,
-) -> Result<[Reading; 2], ToolError> {
+) -> Result<[StateDump; 2], ToolError> {
     let (one, other) = tokio::try_join!(
         reading::read(&clients[0], timeout),
         reading::read(&clients[1], timeout)

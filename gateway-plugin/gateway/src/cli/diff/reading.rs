@@ -39,7 +39,7 @@ pub(super) struct Part {
 
 /// A gateway's state, assembled from all pages.
 #[derive(Clone, Debug)]
-pub(super) struct Reading {
+pub(super) struct StateDump {
     pub(super) admin: String,
     /// Replication progress at the first page. Every page reflects at least these updates.
     pub(super) first: PageHeader,
@@ -48,7 +48,7 @@ pub(super) struct Reading {
     pub(super) parts: BTreeMap<PartId, Part>,
 }
 
-impl Reading {
+impl StateDump {
     /// Starts a reading from its first page.
     pub(super) fn new(admin: &str, page: StatePage) -> Self {
         let mut reading = Self {
@@ -100,7 +100,7 @@ impl Reading {
 }
 
 /// Reads a gateway's state. `timeout` covers all pages together.
-pub(super) async fn read(client: &AdminClient, timeout: Duration) -> Result<Reading, ToolError> {
+pub(super) async fn read(client: &AdminClient, timeout: Duration) -> Result<StateDump, ToolError> {
     tokio::time::timeout(timeout, read_pages(client))
         .await
         .unwrap_or_else(|_| {
@@ -113,10 +113,10 @@ pub(super) async fn read(client: &AdminClient, timeout: Duration) -> Result<Read
 }
 
 /// Fetches pages until the gateway reports that there are no more.
-async fn read_pages(client: &AdminClient) -> Result<Reading, ToolError> {
+async fn read_pages(client: &AdminClient) -> Result<StateDump, ToolError> {
     let mut page: StatePage = client.json("/mesh/state").await?;
     let mut next = next_path(&page);
-    let mut reading = Reading::new(&client.admin, page);
+    let mut reading = StateDump::new(&client.admin, page);
 
     for _ in 1..PAGES_MAX {
         let Some(path) = next else { return Ok(reading) };
@@ -131,7 +131,7 @@ async fn read_pages(client: &AdminClient) -> Result<Reading, ToolError> {
 
 /// Returns the next page's path, using the last worker as the cursor, or `None` if this is the last page.
 fn next_path(page: &StatePage) -> Option<String> {
-    if !page.more {
+    if !page.has_more {
         return None;
     }
 

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::admin::printable::printable_report;
 
 /// The maximum number of differing parts in the text output. The JSON output lists them all.
-const LISTED_MAX: usize = 40;
+const ROWS_MAX: usize = 40;
 
 /// A gateway's state when it was last read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -116,14 +116,14 @@ impl DiffReport {
         for log in &report.logs {
             let _ = writeln!(out, "{}", log_line(log));
         }
-        for part in report.parts.iter().take(LISTED_MAX) {
+        for part in report.parts.iter().take(ROWS_MAX) {
             let _ = writeln!(out, "{}", part_line(part));
         }
-        if report.parts.len() > LISTED_MAX {
+        if report.parts.len() > ROWS_MAX {
             let _ = writeln!(
                 out,
                 "      and {} more (--json lists all)",
-                report.parts.len() - LISTED_MAX
+                report.parts.len() - ROWS_MAX
             );
         }
 

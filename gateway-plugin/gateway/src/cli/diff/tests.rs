@@ -22,7 +22,7 @@ struct Two {
     nodes: [Node; 2],
     snapshots: VecDeque<(usize, Bytes)>,
     now_ms: u64,
-    is_cut: bool,
+    is_eviction_pending: bool,
 }
 
 fn worker() -> WorkerId {
@@ -54,7 +54,7 @@ impl Two {
             nodes,
             snapshots: VecDeque::new(),
             now_ms: 0,
-            is_cut: false,
+            is_eviction_pending: false,
         };
         two.reconnect();
         two.run(3_000);
@@ -68,7 +68,7 @@ impl Two {
     fn reconnect(&mut self) {
         self.snapshots.clear();
         for link in [Link::Down, Link::Up] {
-            self.is_cut = false;
+            self.is_eviction_pending = false;
             self.feed(0, Input::Link(link(ReplicaId(2))));
             self.feed(1, Input::Link(link(ReplicaId(1))));
         }
@@ -82,7 +82,7 @@ impl Two {
         );
         while let Some(output) = self.nodes[nth].poll_output() {
             if let Output::Send { bytes, .. } = output
-                && !self.is_cut
+                && !self.is_eviction_pending
             {
                 self.snapshots.push_back((1 - nth, bytes));
             }
@@ -144,22 +144,22 @@ impl Two {
         );
     }
 
-    fn reading(&self, nth: usize) -> Reading {
+    fn reading(&self, nth: usize) -> StateDump {
         let Page::State(page) = self.nodes[nth].inspect(&Query::State { after: None }) else {
             panic!("a state")
         };
         let json = serde_json::to_string(&page).expect("plain data serializes");
         let page: StatePage = serde_json::from_str(&json).expect("the same page");
-        assert!(!page.more, "one page is sufficient");
-        Reading::new(["a:1", "b:2"][nth], page)
+        assert!(!page.has_more, "one page is sufficient");
+        StateDump::new(["a:1", "b:2"][nth], page)
     }
 
-    fn readings(&self) -> [Reading; 2] {
+    fn readings(&self) -> [StateDump; 2] {
         [self.reading(0), self.reading(1)]
     }
 
     /// Reads both nodes twice and compares them. `change` alters the second readings.
-    fn diff_with(&mut self, settle_ms: u64, change: impl Fn(&mut [Reading; 2])) -> DiffReport {
+    fn diff_with(&mut self, settle_ms: u64, change: impl Fn(&mut [StateDump; 2])) -> DiffReport {
         let before = self.readings();
         self.run(settle_ms);
         let mut after = self.readings();
@@ -205,7 +205,7 @@ fn ops_in_flight_are_no_difference() {
 #[test]
 fn ops_that_do_not_arrive_are_lag_or_held() {
     let mut two = Two::new();
-    two.is_cut = true;
+    two.is_eviction_pending = true;
     two.place("m", 1, 3_000);
     let report = two.diff(500);
     assert_eq!(
@@ -285,7 +285,7 @@ fn a_watermark_that_only_one_gateway_has_is_a_cut() {
     let mut two = Two::new();
     two.place("m", 1, 9);
     two.run(100);
-    two.is_cut = true;
+    two.is_eviction_pending = true;
     two.feed(0, Input::Local(Local::Reset { worker: worker() }));
     let report = two.diff(500);
     assert_eq!(
@@ -300,7 +300,7 @@ fn a_new_incarnation_that_has_not_arrived_is_lag() {
     let mut two = Two::new();
     two.place("m", 1, 9);
     two.run(100);
-    two.is_cut = true;
+    two.is_eviction_pending = true;
     two.probe(0, "again");
     let report = two.diff(500);
     assert!(report.class().is_some_and(|it| it != Difference::Lost));

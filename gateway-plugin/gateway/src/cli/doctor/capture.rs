@@ -183,15 +183,14 @@ fn read(
             Ok(0) => break,
             Ok(_) if reader.limit() == 0 => {
                 report_skipped(&format!(
-                    "the rest of the file, because it has more than {} GiB",
+                    "the rest of the file, because it exceeds {} GiB",
                     FILE_BYTES_MAX >> 30
                 ));
                 break;
             }
-            Ok(LINE_BYTES_MAX..) => report_skipped(&format!(
-                "the line has more than {} MiB",
-                LINE_BYTES_MAX >> 20
-            )),
+            Ok(LINE_BYTES_MAX..) => {
+                report_skipped(&format!("the line exceeds {} MiB", LINE_BYTES_MAX >> 20))
+            }
             Ok(_) => {
                 if let Err(error) = capture.push(part, number, line.trim_ascii_end()) {
                     report_skipped(&error.to_string());
@@ -345,7 +344,7 @@ const fn remedy(cause: Option<Cause>) -> &'static str {
         Some(Cause::UnknownChunk) => {
             "set --chunk-tokens to `attention_chunk_size` from the model's config.json"
         }
-        Some(Cause::UnknownRule) => "use vLLM 0.22 or later, and the newest Covey",
+        Some(Cause::UnknownRule) => "use vLLM 0.22 or later, and the latest Covey release",
         Some(Cause::NoSalts) => "upgrade the engine if clients send `cache_salt`",
         None => {
             "if other clients used the engine or its events were late, record again while it is idle, with a longer --pause; \

@@ -61,10 +61,10 @@ pub(super) fn notes(model: &ModelView) -> Vec<String> {
     } = model;
     let mut notes = Vec::new();
 
-    if queue.gateways > 0 || queue.engines > 0 {
+    if queue.queued_at_gateways > 0 || queue.queued_at_engines > 0 {
         notes.push(format!(
             "waiting for {name} now: {} requests in gateways, {} in engines",
-            queue.gateways, queue.engines
+            queue.queued_at_gateways, queue.queued_at_engines
         ));
     }
     if let Some(phases) = results.time_ms {

@@ -37,7 +37,7 @@ fn mesh(gateways: usize, workers: usize) -> MeshReport {
     report.assessment = Assessment {
         t_ms: 61_000,
         verdict: Verdict::Converged,
-        why: format!("{gateways} gateways agree"),
+        reason: format!("{gateways} gateways agree"),
         since_ms: 1_000,
         groups: (0..gateways).map(|nth| (format!("gw-{nth}"), 0)).collect(),
         ..Assessment::default()
@@ -63,12 +63,12 @@ fn assert_in_order(text: &str, parts: &[&str]) {
 fn the_verdicts_come_first_and_then_incidents_results_gateways_and_workers() {
     let mut report = mesh(2, 1);
     let assessment = &mut report.assessment;
-    assessment.serving.word = Serving::Outage;
-    assessment.serving.why = "no worker".to_owned();
+    assessment.serving.verdict = Serving::Outage;
+    assessment.serving.reason = "no worker".to_owned();
     assessment.feeds.exact = 3;
     assessment.incidents.push(Incident {
         severity: Severity::Critical,
-        what: "No worker is left".to_owned(),
+        summary: "No worker is left".to_owned(),
         location: "w0".to_owned(),
         since_ms: 19_000,
         effect: "Every request fails.".to_owned(),
@@ -108,7 +108,7 @@ fn the_verdicts_come_first_and_then_incidents_results_gateways_and_workers() {
 fn gateways_that_agree_are_shown_as_equal_although_their_digests_differ() {
     let text = text(&mesh(5, 1));
     assert_eq!(text.matches(" in sync equal ").count(), 4, "{text}");
-    for contradiction in ["abcdef", "behind", "At this moment", "feeds"] {
+    for contradiction in ["abcdef", "behind", "Currently", "feeds"] {
         assert!(!text.contains(contradiction), "{text}");
     }
 }
@@ -122,7 +122,7 @@ fn a_large_fleet_fits_on_a_screen_and_its_unusual_members_come_first() {
     report.workers[1_999].view.ineligible = Some("down".to_owned());
     let text = text(&report);
     let parts = [
-        "At this moment, gw-51 is not connected.",
+        "Currently, gw-51 is not connected.",
         "\ngw-0 in sync this one - -\ngw-51 unreachable - ",
         "\ngw-60 syncing behind ",
         "and 53 more gateways, 52 of them equal",

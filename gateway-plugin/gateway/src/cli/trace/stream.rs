@@ -125,7 +125,7 @@ impl Stream {
         };
 
         super::print_notice(&format!(
-            "warning: lost the gateway {} at {}: {reason}",
+            "warning: lost the connection to gateway {} at {}: {reason}",
             self.name, self.admin
         ));
         self.lost = Some(Disconnect {

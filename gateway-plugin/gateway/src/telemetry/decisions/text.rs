@@ -224,7 +224,7 @@ fn role_text(role: &str) -> &'static str {
 /// Explains the decision's reason code. In these messages, "it" is the selected worker.
 fn reason_text(decision: &DecisionView) -> &'static str {
     match decision.reason.as_str() {
-        "cache_hit" => "it has a useful part of the prompt cached, and the lowest score",
+        "cache_hit" => "the worker has a useful part of the prompt cached, and the lowest score",
         "less_loaded" => {
             "other workers have more of the prompt cached, but their load costs more than the cache saves"
         }
@@ -234,7 +234,7 @@ fn reason_text(decision: &DecisionView) -> &'static str {
         "round_robin" => "the worker was next in round-robin order",
         "chance" => "random selection",
         "session" if decision.policy == "sticky" => "the session ID maps to this worker",
-        "session" => "the session has affinity to it, and no other worker was better",
+        "session" => "the session has affinity to this worker, and no other worker was better",
         "prefix" => "the prompt's prefix hashes to this worker",
         "headroom" => "the workers with better scores had no KV cache headroom",
         "reserve" => "one tenant is flooding the pool, so some workers are reserved for the others",
@@ -248,7 +248,7 @@ fn reason_text(decision: &DecisionView) -> &'static str {
 /// Explains the cache lookup's outcome code. In these messages, "it" is the selected worker.
 fn coverage_text(outcome: &str) -> &'static str {
     match outcome {
-        "hit" => "it has a prefix of the prompt cached",
+        "hit" => "the selected worker has a prefix of the prompt cached",
         "miss" => "only other workers have a prefix of the prompt cached",
         "none" => "no worker has a prefix of the prompt cached",
         "unscorable" => {

@@ -150,8 +150,14 @@ fn write_capacity(page: &mut Page<'_>, pools: &[ModelView]) -> Result<(), Error>
     for pool in pools {
         let model = ("model", pool.name.as_str());
         let queue = pool.queue;
-        waiting.push((vec![model, ("place", "gateways")], queue.gateways.into()));
-        waiting.push((vec![model, ("place", "engines")], queue.engines.into()));
+        waiting.push((
+            vec![model, ("place", "gateways")],
+            queue.queued_at_gateways.into(),
+        ));
+        waiting.push((
+            vec![model, ("place", "engines")],
+            queue.queued_at_engines.into(),
+        ));
 
         let Some(headroom) = &pool.headroom else {
             continue;

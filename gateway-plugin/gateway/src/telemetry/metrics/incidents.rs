@@ -16,7 +16,7 @@ const WHERE_CHARS_MAX: usize = 200;
 
 /// Writes the verdict and the incidents of a recent snapshot.
 pub(super) fn write(page: &mut Page<'_>, recent: Option<&MeshSnapshot>) -> Result<(), Error> {
-    let serving = recent.map_or(Serving::Unknown, |snapshot| snapshot.serving.word);
+    let serving = recent.map_or(Serving::Unknown, |snapshot| snapshot.serving.verdict);
     let verdicts = Serving::VARIANTS.iter();
     page.state_set(
         "covey_serving_verdict",
@@ -106,7 +106,7 @@ mod tests {
             ],
             ..MeshSnapshot::default()
         };
-        snapshot.serving.word = Serving::Outage;
+        snapshot.serving.verdict = Serving::Outage;
         let mut samples = samples(Some(snapshot));
         let all = Serving::VARIANTS.len() + IncidentKind::VARIANTS.len() + 2;
         assert_eq!(samples.len(), all);

@@ -116,7 +116,7 @@ pub(super) fn write(
     incidents::write(page, recent)?;
 
     let verdict = match recent {
-        Some(snapshot) if status_age_ms <= SILENT_MS_MAX => snapshot.verdict.word,
+        Some(snapshot) if status_age_ms <= SILENT_MS_MAX => snapshot.verdict.state,
         _ => Verdict::Unknown,
     };
     page.state_set(

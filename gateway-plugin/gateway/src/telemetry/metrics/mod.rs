@@ -73,7 +73,7 @@ fn write_serving(page: &mut Page<'_>, scrape: &Scrape) -> fmt::Result {
 fn write_mesh(page: &mut Page<'_>, scrape: &Scrape) -> fmt::Result {
     let covey = &scrape.covey;
     let router = covey.router();
-    let status_age = covey.mesh().silent_for();
+    let status_age = covey.mesh().heartbeat_age();
     let net = covey.mesh().metrics();
 
     page.gauge(
@@ -187,7 +187,7 @@ mod tests {
             .expect("after 1970")
             .as_millis();
         let verdict = VerdictView {
-            word: covey_status::Verdict::Degraded,
+            state: covey_status::Verdict::Degraded,
             converged_ms: Some(5_500),
             ..VerdictView::default()
         };
@@ -239,7 +239,7 @@ mod tests {
     fn unknown_values_are_absent_and_times_do_not_advance_with_the_clock() {
         let status = two_equal();
         let mut converged = snapshot(0);
-        converged.verdict.word = covey_status::Verdict::Converged;
+        converged.verdict.state = covey_status::Verdict::Converged;
         let now = text(&status, Duration::ZERO, Some(converged));
         for sample in [
             "covey_mesh_converged 1",

@@ -54,7 +54,7 @@ fn snapshot() -> MeshSnapshot {
         }],
         ..Default::default()
     };
-    (snapshot.verdict.word, snapshot.verdict.converged_ms) = (Verdict::Converged, Some(1));
+    (snapshot.verdict.state, snapshot.verdict.converged_ms) = (Verdict::Converged, Some(1));
     snapshot
 }
 

@@ -11,7 +11,7 @@ use std::borrow::Cow;
 use std::ops::Range;
 
 pub(crate) use self::document::Document;
-pub(crate) use self::text::{Text, WORD_BYTES_MAX};
+pub(crate) use self::text::{KEYWORD_BYTES_MAX, Text};
 
 /// The longest name, salt or ID that is decoded, in bytes. vLLM accepts salts of up to 1,024 characters.
 const STRING_BYTES_MAX: usize = 4 << 10;
@@ -126,11 +126,11 @@ impl<'a> Json<'a> {
     /// Returns a short string, such as a type name, in a form that can be compared with literals. Returns an empty
     /// slice for long strings and other values. `buffer` is scratch space for unescaping.
     #[inline(always)]
-    pub(crate) fn word<'b>(self, buffer: &'b mut [u8; WORD_BYTES_MAX]) -> &'b [u8]
+    pub(crate) fn keyword<'b>(self, buffer: &'b mut [u8; KEYWORD_BYTES_MAX]) -> &'b [u8]
     where
         'a: 'b,
     {
-        self.text().unwrap_or_default().word(buffer)
+        self.text().unwrap_or_default().keyword(buffer)
     }
 
     /// Decodes a complete, non-empty string. Long strings are truncated to bound the memory that a name can take.
@@ -157,12 +157,12 @@ impl<'a> Json<'a> {
 
     /// Parses a boolean. Numbers and words such as `"yes"` are accepted too, as in pydantic, which the engines use.
     pub(crate) fn flag(self) -> Option<bool> {
-        let word = self.text().map_or(self, |text| text.0).bytes().trim_ascii();
-        let is_word = |candidate: &&str| word.eq_ignore_ascii_case(candidate.as_bytes());
+        let keyword = self.text().map_or(self, |text| text.0).bytes().trim_ascii();
+        let matches_keyword = |candidate: &&str| keyword.eq_ignore_ascii_case(candidate.as_bytes());
 
-        if ["true", "t", "yes", "y", "on"].iter().any(is_word) {
+        if ["true", "t", "yes", "y", "on"].iter().any(matches_keyword) {
             Some(true)
-        } else if ["false", "f", "no", "n", "off"].iter().any(is_word) {
+        } else if ["false", "f", "no", "n", "off"].iter().any(matches_keyword) {
             Some(false)
         } else {
             self.number().map(|number| number != 0.0)

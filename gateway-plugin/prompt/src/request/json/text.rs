@@ -13,7 +13,7 @@ use super::Json;
 /// Length of `\uXXXX`.
 const ESCAPE_BYTES: usize = 6;
 /// All known keys and type names are shorter than this.
-pub(crate) const WORD_BYTES_MAX: usize = 64;
+pub(crate) const KEYWORD_BYTES_MAX: usize = 64;
 
 /// The bytes between the quotes of a string.
 #[derive(Clone, Copy, Debug, Default)]
@@ -76,34 +76,34 @@ impl<'a> Text<'a> {
     /// Returns the index of this text in `names`, which must not contain characters that need escaping.
     #[inline(always)]
     pub(crate) fn position(self, names: &[&str]) -> Option<usize> {
-        let mut buffer = [0; WORD_BYTES_MAX];
-        let word = self.word(&mut buffer);
+        let mut buffer = [0; KEYWORD_BYTES_MAX];
+        let keyword = self.keyword(&mut buffer);
 
         // Most names of equal length differ in their last byte, so checking it first avoids a call to `memcmp`.
         names
             .iter()
-            .position(|name| name.as_bytes().last() == word.last() && name.as_bytes() == word)
+            .position(|name| name.as_bytes().last() == keyword.last() && name.as_bytes() == keyword)
     }
 
     /// Returns the canonical form of a key or type name, or an empty slice if the text is too long to be one. `buffer`
     /// is used only if the text needs unescaping.
     #[inline(always)]
-    pub(super) fn word<'b>(self, buffer: &'b mut [u8; WORD_BYTES_MAX]) -> &'b [u8]
+    pub(super) fn keyword<'b>(self, buffer: &'b mut [u8; KEYWORD_BYTES_MAX]) -> &'b [u8]
     where
         'a: 'b,
     {
-        if self.raw_bytes() > WORD_BYTES_MAX * ESCAPE_BYTES {
+        if self.raw_bytes() > KEYWORD_BYTES_MAX * ESCAPE_BYTES {
             return b"";
         }
 
-        let word = if self.0.is_canonical() {
+        let keyword = if self.0.is_canonical() {
             self.0.bytes()
         } else {
             self.prefix(buffer)
         };
 
-        if word.len() < WORD_BYTES_MAX {
-            word
+        if keyword.len() < KEYWORD_BYTES_MAX {
+            keyword
         } else {
             b""
         }

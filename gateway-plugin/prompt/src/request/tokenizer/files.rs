@@ -42,7 +42,7 @@ pub enum LoadTokenizer {
         /// The file's path.
         path: PathBuf,
         /// The parser's error message.
-        why: String,
+        reason: String,
     },
 }
 
@@ -57,12 +57,16 @@ impl fmt::Display for LoadTokenizer {
             Self::TooLarge { path, bytes } => {
                 write!(
                     f,
-                    "{} has {bytes} bytes; the maximum is {FILE_BYTES_MAX}",
+                    "{} is {bytes} bytes long; the maximum is {FILE_BYTES_MAX}",
                     path.display()
                 )
             }
-            Self::Malformed { path, why } => {
-                write!(f, "{} is not a valid tokenizer file: {why}", path.display())
+            Self::Malformed { path, reason } => {
+                write!(
+                    f,
+                    "{} is not a valid tokenizer file: {reason}",
+                    path.display()
+                )
             }
         }
     }
@@ -227,6 +231,6 @@ fn read_json(path: &Path) -> Result<Map<String, Value>, LoadTokenizer> {
 pub(super) fn malformed(path: &Path, error: &dyn fmt::Display) -> LoadTokenizer {
     LoadTokenizer::Malformed {
         path: path.to_owned(),
-        why: error.to_string(),
+        reason: error.to_string(),
     }
 }

@@ -51,7 +51,7 @@ pub(super) fn write_part(
 /// Returns whether a content part of type `kind` holds an image, audio, video or a binary file.
 fn is_media(value: Json<'_>, kind: Json<'_>) -> bool {
     let mut buffer = [0; _];
-    let kind = kind.word(&mut buffer);
+    let kind = kind.keyword(&mut buffer);
 
     if kind == b"document" {
         // Anthropic's documents can be plain text: https://docs.claude.com/en/docs/build-with-claude/citations

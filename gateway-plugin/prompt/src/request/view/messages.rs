@@ -85,7 +85,7 @@ pub(super) fn write_blocks(writer: &mut ViewWriter<'_>, content: Json<'_>) {
     };
 
     for (block, [kind, text, result, call_id, id, name, input, thinking]) in blocks {
-        match kind.word(&mut [0; _]) {
+        match kind.keyword(&mut [0; _]) {
             b"thinking" => writer.reasoning(thinking),
             b"redacted_thinking" => {}
             // Servers open a text block before they know whether text follows, and clients drop it if it stays empty.

@@ -25,7 +25,7 @@ pub(super) fn render(completion: &Completion, form: CompletionForm) -> Vec<u8> {
         CompletionForm::Continuation if !completion.reasoning.is_empty() => {}
         CompletionForm::Message | CompletionForm::Continuation => {
             write_message(writer, completion);
-            end_if_whole(writer, completion.is_whole());
+            end_if_complete(writer, completion.is_whole());
         }
         CompletionForm::Items => {
             let (items, _) = completion.items();
@@ -34,7 +34,7 @@ pub(super) fn render(completion: &Completion, form: CompletionForm) -> Vec<u8> {
         CompletionForm::Blocks => {
             let (blocks, has_all_items) = completion.items();
             messages::write_blocks(writer, Document::scan(&blocks).root());
-            end_if_whole(writer, has_all_items && completion.is_whole());
+            end_if_complete(writer, has_all_items && completion.is_whole());
         }
     });
     view
@@ -61,7 +61,7 @@ fn write_message(writer: &mut ViewWriter<'_>, completion: &Completion) {
 }
 
 /// Closes the assistant message that the prompt opened, if the whole output was collected.
-fn end_if_whole(writer: &mut ViewWriter<'_>, is_whole: bool) {
+fn end_if_complete(writer: &mut ViewWriter<'_>, is_whole: bool) {
     if is_whole {
         writer.resume_message();
         writer.end_message();

@@ -65,7 +65,7 @@ impl<'w, 'o> ItemWriter<'w, 'o> {
         ]);
 
         for (item, [kind, role, content, id, name, arguments, input, output]) in items {
-            match kind.word(&mut [0; _]) {
+            match kind.keyword(&mut [0; _]) {
                 b"" if item.text().is_some() => {
                     content::write(self.client_message(USER.root()), item)
                 }

@@ -90,11 +90,13 @@ impl UnknownRule {
     pub const fn advice(self) -> &'static str {
         match self {
             Self::Kind => {
-                "an attention group has an unknown kind: use vLLM 0.22 or later, and the newest Covey"
+                "an attention group has an unknown kind: use vLLM 0.22 or later, and the latest Covey release"
             }
-            Self::Window => "the events lack the size of a sliding window: use vLLM 0.22 or later",
+            Self::Window => {
+                "the KV events do not include the sliding window size: use vLLM 0.22 or later"
+            }
             Self::Chunk => {
-                "events lack the chunk size of chunked local attention: set tokens.attention_chunks to the \
+                "the KV events do not include the chunk size of chunked local attention: set tokens.attention_chunks to the \
                  attention_chunk_size in the model's config.json"
             }
         }

@@ -43,7 +43,7 @@ fn search(rig: &mut Rig, prompt: &[BlockHash]) -> (Option<(u32, u64)>, u32) {
     let best = rig.look_up(prompt, prompt.len() as u32 * 64, |mut lookup| {
         lookup.find_holders(3, |_| probes.replace(probes.get() + 1) < u32::MAX, 7);
         let best = lookup.holders().steps().first()?.iter().next()?;
-        Some((best.0, lookup.at(best).tokens))
+        Some((best.0, lookup.for_worker(best).tokens))
     });
     (best, probes.get())
 }

@@ -13,17 +13,17 @@ use smallvec::SmallVec;
 
 use crate::bits::Bits;
 use crate::fleet::{Worker, WorkerNo};
+use crate::index::local_ids::{LocalId, LocalIds};
 use crate::index::reuse_ages::ReuseAges;
-use crate::index::runs::SpaceNo;
-use crate::index::seats::{Seat, Seats};
+use crate::index::runs::SpaceId;
 
 /// The workers with coverage in a keyspace.
 #[derive(Clone, Debug)]
 pub(super) struct Members {
     pub(super) keyspace: Arc<Keyspace>,
-    /// Copy-on-write, because lookup results keep a reference to the seats.
-    pub(super) seats: Arc<Seats>,
-    /// The seats of workers that were removed or have no record yet. Lookups leave these workers out.
+    /// Copy-on-write, because lookup results keep a reference to the local IDs.
+    pub(super) local_ids: Arc<LocalIds>,
+    /// The local IDs of workers that were removed or have no record yet. Lookups leave these workers out.
     pub(super) hidden: Bits,
     pub(super) reuse_ages: ReuseAges,
 }
@@ -35,7 +35,7 @@ pub(super) struct Space {
     pub(super) members: usize,
     pub(super) lane: LaneId,
     pub(super) coverage: Coverage,
-    pub(super) seats: Bits,
+    pub(super) local_ids: Bits,
 }
 
 impl Space {
@@ -53,8 +53,8 @@ impl Space {
 pub(super) struct Holder {
     pub(super) worker: WorkerNo,
     pub(super) lane: LaneId,
-    pub(super) seat: Seat,
-    pub(super) space: SpaceNo,
+    pub(super) local_id: LocalId,
+    pub(super) space: SpaceId,
 }
 
 /// The latest age profile of a worker's placed blocks in one keyspace.

@@ -9,7 +9,8 @@ use super::*;
 use crate::bits::Bits;
 use crate::fleet::Worker;
 
-/// A fleet in which the workers 2 to 5 have large numbers, so that they compete for the seats of the workers 0 and 1.
+/// A fleet in which the workers 2 to 5 have large numbers, so that they compete for the local IDs of the workers 0 and
+/// 1.
 static LARGE_FLEET: LazyLock<(Arc<Fleet>, Vec<Arc<Worker>>)> = LazyLock::new(|| {
     let fleet = Arc::new(Fleet::default());
     let others = 6..6 + u64::from(Bits::INLINE);

@@ -58,7 +58,7 @@ fn holder(slot: u32, worker_no: u64, keyspace_no: u64, lane: u8) -> Change {
 }
 
 fn reach(slot: u32, run: u32, before: u32, after: u32) -> Change {
-    Change::Reach {
+    Change::CoveredPrefix {
         slot: HolderSlot(slot),
         run: RunId(run),
         before,

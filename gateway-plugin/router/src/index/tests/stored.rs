@@ -126,7 +126,7 @@ impl Rig {
         let op = StoredOp {
             worker,
             key,
-            begins,
+            resets_state: begins,
             is_last: true,
             is_complete: true,
             layout: None,

@@ -77,7 +77,10 @@ impl Fleet {
                 subscriber::Input::Incarnation(link.incarnation(&worker)),
             );
             subscriber.handle(rig.now, subscriber::Input::Connected);
-            link.submit(Local::CanReadEvents { worker, can: true });
+            link.submit(Local::CanReadEvents {
+                worker,
+                can_read: true,
+            });
             Engine {
                 blocks: BTreeSet::new(),
                 subscriber,

@@ -11,7 +11,7 @@ use covey_router::fleet::Check;
 use covey_router::{Clock, Config, Router, WorkerSpec};
 
 use super::*;
-use crate::own::{Ended, Fate, OwnProblems, OwnResults};
+use crate::own::{FinishedRequest, LocalProblems, LocalResults, RequestOutcome};
 use crate::results::counts::{QueueView, Row};
 use crate::{IncidentKind, Serving};
 
@@ -23,7 +23,7 @@ struct Rig {
     builder: SnapshotBuilder,
     snapshots: Vec<MeshSnapshot>,
     stats: [RoutingStats; 5],
-    results: [OwnResults; 5],
+    results: [LocalResults; 5],
     /// The queue that every gateway reports.
     queue: Option<QueueView>,
     /// For each disconnected pair of gateways, the second at which their link was cut.
@@ -105,20 +105,20 @@ impl Rig {
     /// Counts one second of traffic on every gateway, and packs it into a batch.
     fn count_requests(&mut self) {
         let (requests, failed) = self.traffic;
-        let served = Ended {
+        let served = FinishedRequest {
             first_token: Some(Duration::from_millis(90)),
             prompt_tokens: Some(1_000),
             cached_tokens: Some(800),
-            ..Ended::default()
+            ..FinishedRequest::default()
         };
         for nth in 0..NAMES.len() {
             self.count(nth, requests - failed, &served);
             self.count(
                 nth,
                 failed,
-                &Ended {
-                    fate: Fate::Broken("broken"),
-                    ..Ended::default()
+                &FinishedRequest {
+                    outcome: RequestOutcome::Broken("broken"),
+                    ..FinishedRequest::default()
                 },
             );
             self.results[nth].pack(
@@ -131,7 +131,7 @@ impl Rig {
         }
     }
 
-    fn count(&mut self, gateway: usize, requests: u64, ended: &Ended<'_>) {
+    fn count(&mut self, gateway: usize, requests: u64, ended: &FinishedRequest<'_>) {
         (0..requests)
             .for_each(|_| self.results[gateway].count(ModelName::new("m").ok().as_ref(), ended));
     }
@@ -191,8 +191,8 @@ impl Rig {
         self.traffic = (10, 0);
         self.stats.iter_mut().for_each(|it| it.problems.clear());
         assert_eq!(self.run(10).incidents, []);
-        let mut serving: Vec<_> = self.snapshots.iter().map(|it| it.serving.word).collect();
-        let mut mesh: Vec<_> = self.snapshots.iter().map(|it| it.verdict.word).collect();
+        let mut serving: Vec<_> = self.snapshots.iter().map(|it| it.serving.verdict).collect();
+        let mut mesh: Vec<_> = self.snapshots.iter().map(|it| it.verdict.state).collect();
         serving.dedup();
         mesh.dedup();
         (serving, mesh)
@@ -273,7 +273,7 @@ fn lasting_failures_are_an_incident_and_a_burst_is_not() {
     let snapshot = rig.run(9);
     assert_eq!(listed(snapshot), [("requests_failing", "model m")]);
     let what = "20 % of requests are failing; the last error was `broken`";
-    assert_eq!(snapshot.serving.why, what);
+    assert_eq!(snapshot.serving.reason, what);
     assert_eq!(
         rig.heal().0,
         [Serving::Served, Serving::Failing, Serving::Served]
@@ -297,9 +297,9 @@ fn requests_without_a_worker_are_not_blamed_on_the_logs() {
         rig.count(
             1,
             50,
-            &Ended {
-                fate: Fate::Broken("no_worker"),
-                ..Ended::default()
+            &FinishedRequest {
+                outcome: RequestOutcome::Broken("no_worker"),
+                ..FinishedRequest::default()
             },
         );
         rig.run(1);
@@ -314,8 +314,8 @@ fn a_worker_that_has_never_answered_is_visible_but_no_incident() {
     rig.set_worker("typo", WorkerState::Starting);
     let snapshot = rig.run(9);
     assert_eq!(snapshot.incidents, []);
-    let why = "4 of 4 workers take requests; 1 has not responded yet";
-    assert_eq!(snapshot.serving.why, why);
+    let why = "4 of 4 workers are accepting requests; 1 has not responded yet";
+    assert_eq!(snapshot.serving.reason, why);
 }
 
 #[test]
@@ -335,7 +335,7 @@ fn the_loss_of_the_only_peer_can_be_a_crash() {
     let mut rows = rig.run(8).gateways.clone();
     rows.truncate(2);
     let links = Links::new(&rows, &[true, false]);
-    let texts: Vec<_> = links.findings().map(|it| it.text.what).collect();
+    let texts: Vec<_> = links.findings().map(|it| it.text.summary).collect();
     assert_eq!(
         texts,
         ["gw-1 cannot be reached: it has stopped, or the mesh is partitioned"]
@@ -352,8 +352,8 @@ fn a_differing_setting_names_the_minority_and_both_values() {
     let snapshot = rig.run(6);
     assert_eq!(listed(snapshot), [("settings_differ", "gw-2")]);
     let values = "gw-2 has 512; gw-0, gw-1, gw-3, gw-4 have 256";
-    assert!(snapshot.incidents[0].what.ends_with(values));
-    assert_eq!(snapshot.verdict.word, Verdict::Degraded);
+    assert!(snapshot.incidents[0].summary.ends_with(values));
+    assert_eq!(snapshot.verdict.state, Verdict::Degraded);
 }
 
 #[test]
@@ -373,11 +373,11 @@ fn an_empty_pool_names_the_failed_discovery_and_a_refusal_explains_a_lonely_gate
     assert_eq!(listed(snapshot), [("no_worker", "gw-0, gw-1"), refused]);
     assert!(
         snapshot.incidents[0]
-            .what
+            .summary
             .contains("vllm.prod failed: no such name")
     );
     assert_eq!(
-        snapshot.serving.word,
+        snapshot.serving.verdict,
         Serving::Failing,
         "three gateways still serve requests"
     );
@@ -435,7 +435,7 @@ fn each_reported_kind_has_all_its_sentences() {
         rig.report_problem(&[1], kind.name(), "m", &["w0"]);
         for incident in &rig.run(kind.delay_ms() / 1_000 + 2).incidents {
             let texts = [
-                &incident.what,
+                &incident.summary,
                 &incident.location,
                 &incident.effect,
                 &incident.action,
@@ -456,7 +456,7 @@ fn without_a_running_gateway_nothing_is_known() {
     let (view, none) = (MeshView::default(), BTreeMap::new());
     let snapshot = SnapshotBuilder::default().snapshot(input(0, &view, None, &none));
     assert_eq!(
-        (snapshot.serving.word, snapshot.verdict.word),
+        (snapshot.serving.verdict, snapshot.verdict.state),
         (Serving::Unknown, Verdict::Unknown)
     );
 }
@@ -468,29 +468,29 @@ fn one_gateway_without_workers_is_no_outage_of_an_idle_mesh() {
     rig.run(5);
     rig.report_problem(&[1], "no_worker", "m", &["w0"]);
     let snapshot = rig.run(10);
-    assert_eq!(snapshot.serving.word, Serving::Failing);
+    assert_eq!(snapshot.serving.verdict, Serving::Failing);
     assert!(snapshot.incidents[0].effect.ends_with("fails at gw-1."));
     rig.report_problem(&[0, 2, 3, 4], "no_worker", "m", &["w0"]);
-    assert_eq!(rig.run(1).serving.word, Serving::Outage);
+    assert_eq!(rig.run(1).serving.verdict, Serving::Outage);
 }
 
 #[test]
 fn successes_that_are_reported_late_do_not_delay_an_outage() {
     let mut rig = Rig::running();
     rig.report_problem(&[0, 1, 2, 3, 4], "no_worker", "m", &["w0"]);
-    assert_eq!(rig.run(2).serving.word, Serving::Outage);
+    assert_eq!(rig.run(2).serving.verdict, Serving::Outage);
 }
 
 /// Runs one second in which `gw-1` has these requests and failed requests. Returns whether there is an incident.
 fn has_incident_after(rig: &mut Rig, requests: u64, failed: u64) -> bool {
     rig.traffic = (0, 0);
-    rig.count(1, requests - failed, &Ended::default());
+    rig.count(1, requests - failed, &FinishedRequest::default());
     rig.count(
         1,
         failed,
-        &Ended {
-            fate: Fate::Broken("broken"),
-            ..Ended::default()
+        &FinishedRequest {
+            outcome: RequestOutcome::Broken("broken"),
+            ..FinishedRequest::default()
         },
     );
     !rig.run(1).incidents.is_empty()
@@ -517,7 +517,7 @@ fn a_peer_that_keeps_inventing_models_causes_a_bounded_number_of_rows() {
         for nth in 1..32 {
             rig.results[1].count(
                 ModelName::new(&format!("{second}-{nth}")).ok().as_ref(),
-                &Ended::default(),
+                &FinishedRequest::default(),
             );
         }
         rig.run(1);
@@ -542,7 +542,7 @@ fn a_worker_with_several_models_is_counted_once() {
     }
     let (mut builder, mut view) = (SnapshotBuilder::default(), mesh());
     let mut snapshot = |t_ms| {
-        let problems = OwnProblems::default().report(&router, true, Vec::new());
+        let problems = LocalProblems::default().report(&router, true, Vec::new());
         change(&mut view, 0, |summary| {
             summary.routing.get_or_insert_default().problems = problems
         });
@@ -551,11 +551,17 @@ fn a_worker_with_several_models_is_counted_once() {
             ..input(t_ms, &view, None, &WorkerView::by_id(&router, &[]))
         })
     };
-    assert_eq!(snapshot(0).serving.why, "2 of 2 workers take requests");
+    assert_eq!(
+        snapshot(0).serving.reason,
+        "2 of 2 workers are accepting requests"
+    );
     router.probes().record_unreachable(&workers[1]);
-    assert_eq!(snapshot(1_000).serving.why, "1 of 2 workers take requests");
+    assert_eq!(
+        snapshot(1_000).serving.reason,
+        "1 of 2 workers are accepting requests"
+    );
     let incidents = snapshot(9_000).incidents;
-    let texts: Vec<_> = incidents.iter().map(|it| &it.what).collect();
+    let texts: Vec<_> = incidents.iter().map(|it| &it.summary).collect();
     assert_eq!(texts, ["1 worker of model a is down"]);
 }
 

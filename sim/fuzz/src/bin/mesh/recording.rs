@@ -133,7 +133,7 @@ impl Run {
             };
             let has_events = Local::CanReadEvents {
                 worker: worker(),
-                can: true,
+                can_read: true,
             };
             self.local(node, listed);
             self.local(node, has_events);

@@ -10,7 +10,7 @@ use clap::Args;
 use covey_mesh::summary::GatewayReport;
 use covey_sim::check::trace::node_name;
 use covey_sim::scenario::Plan;
-use covey_sim::world::{Outcome, Watch, World, WorldSnapshot};
+use covey_sim::world::{Outcome, RunOptions, World, WorldSnapshot};
 use covey_status::{FaultView, MeshSnapshot, SnapshotBuilder, SnapshotInput, Source, Viewer};
 
 use super::units::parse_micros;
@@ -56,7 +56,7 @@ impl HistoryArgs {
 
         let Some(index) = (0..plan.nodes).find(|index| node_name(*index) == *name) else {
             let last = node_name(plan.nodes - 1);
-            bail!("--as {name}: the scenario has gw-0 to {last}");
+            bail!("--as {name}: expected a gateway from gw-0 to {last}");
         };
         Ok(Some(index))
     }
@@ -203,7 +203,7 @@ pub fn record_history(
     viewer: Option<usize>,
     mut sink: impl FnMut(MeshSnapshot) -> bool,
 ) -> Outcome {
-    let mut world = World::new(plan.clone(), Watch::default());
+    let mut world = World::new(plan.clone(), RunOptions::default());
     let mut recorder = PeriodicRecorder::new(plan, interval_ms, viewer);
     while world.step() {
         recorder.observe(&world, &mut sink);

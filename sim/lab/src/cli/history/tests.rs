@@ -57,7 +57,7 @@ fn a_partition_and_its_end_are_visible_within_seconds_for_every_viewer() {
                 .iter()
                 .find(|snapshot| snapshot.t_ms >= ms)
                 .expect("recorded to the end");
-            (snapshot.verdict.word.name(), snapshot)
+            (snapshot.verdict.state.name(), snapshot)
         };
         assert_eq!(at(3_900).0, "converged", "{viewer:?}");
         // A gateway is silent after 1.2 s, and this is an incident 2 s later.
@@ -85,7 +85,7 @@ fn a_partition_and_its_end_are_visible_within_seconds_for_every_viewer() {
                 .all(|fault| fault.kind != "partition")
         );
         assert_eq!(
-            snapshots.last().expect("snapshots").verdict.word.name(),
+            snapshots.last().expect("snapshots").verdict.state.name(),
             "converged",
             "{viewer:?}"
         );
@@ -148,7 +148,7 @@ fn a_suspended_gateway_has_an_old_report_and_a_stopped_one_has_none() {
     assert_eq!(at(7_600).gateways[2].age_ms, None);
     let crashed = at(11_000);
     assert!(
-        crashed.gateways[2].age_ms.is_none() && crashed.verdict.word.name() == "degraded",
+        crashed.gateways[2].age_ms.is_none() && crashed.verdict.state.name() == "degraded",
         "{:?}",
         crashed.verdict
     );

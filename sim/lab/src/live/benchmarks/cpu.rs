@@ -16,9 +16,9 @@ use rustix::thread::{sched_getaffinity, sched_setaffinity};
 use tokio::runtime::Builder;
 use tokio::task::yield_now;
 
-use crate::live::client::{Client, Form};
+use crate::live::client::{Client, RequestFormat};
 use crate::live::fleet::Fleet;
-use crate::live::load::{Load, Pace};
+use crate::live::load::{Load, Pacing};
 use crate::live::method::{Method, installed};
 use crate::live::progress::Progress;
 use crate::live::report::{Run, finish, table};
@@ -29,8 +29,8 @@ use covey_worker::stub;
 
 /// Single 5 kB requests, about half of which is a shared prefix.
 const SHAPE: Shape = Shape {
-    shared: Distribution::constant(498),
-    first: Distribution::constant(643),
+    shared_prefix: Distribution::constant(498),
+    first_message: Distribution::constant(643),
     output: Distribution::constant(20),
     ..Shape::SINGLE
 };
@@ -99,7 +99,7 @@ pub(super) async fn run(args: &CpuArgs) -> Result<ExitCode> {
 
     let sections = tokio::select! {
         sections = interruptible(measure_all(args)) => sections?,
-        () = never_sleep() => unreachable!("the busy loop never returns"),
+        () = busy_loop() => unreachable!("the busy loop never returns"),
     };
 
     let mut text = String::new();
@@ -121,24 +121,27 @@ pub(super) async fn run(args: &CpuArgs) -> Result<ExitCode> {
 /// Measures every installed method with short chats, and then with each conversation size in each API.
 async fn measure_all(args: &CpuArgs) -> Result<Vec<Section>> {
     let seed = args.options.seed;
-    let pace = Pace::Closed {
+    let pacing = Pacing::Closed {
         concurrency: args.clients,
         ramp: Duration::ZERO,
     };
     let mut load = Load {
         workload: Workload::new(&SHAPE, args.requests, seed),
-        pace,
-        form: Form::Whole,
+        pacing,
+        request_format: RequestFormat::NonStreaming,
         seed,
     };
     let methods = installed(&args.methods, &args.options);
 
     let mut sections = Vec::new();
-    for (form, title) in [
-        (Form::Whole, "5 kB with non-streaming responses"),
-        (Form::Streamed, "5 kB with streamed responses"),
+    for (request_format, title) in [
+        (
+            RequestFormat::NonStreaming,
+            "5 kB with non-streaming responses",
+        ),
+        (RequestFormat::Streamed, "5 kB with streamed responses"),
     ] {
-        load.form = form;
+        load.request_format = request_format;
         sections.push(Section {
             title: title.to_owned(),
             runs: measure_short_chats(&methods, &load, &args.options).await?,
@@ -238,7 +241,7 @@ async fn send_turns(
             Ok(_) => errors.push("the response does not contain the expected text".to_owned()),
             Err(error) => errors.push(format!("{error:#}")),
         }
-        progress.count();
+        progress.increment();
     }
     errors
 }
@@ -262,7 +265,7 @@ async fn measure_short_chats(
 }
 
 /// Keeps the runtime busy, so that its thread never parks.
-async fn never_sleep() {
+async fn busy_loop() {
     loop {
         yield_now().await;
     }

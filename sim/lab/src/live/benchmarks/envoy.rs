@@ -11,9 +11,9 @@ use anyhow::{Result, bail};
 use clap::Args;
 use covey_sim::workload::{Distribution, Kind, Shape, Workload};
 
-use crate::live::client::Form;
+use crate::live::client::RequestFormat;
 use crate::live::fault::Fault;
-use crate::live::load::{Load, Pace};
+use crate::live::load::{Load, Pacing};
 use crate::live::method::Method;
 use crate::live::report::{Run, finish, table};
 use crate::live::setup::{Envoys, Setup};
@@ -22,10 +22,10 @@ use crate::live::{Options, interruptible, up_to};
 /// The delay between the starts of the initial conversations.
 const RAMP: Duration = Duration::from_millis(100);
 /// Short requests.
-const SHORT: Shape = Shape {
+const SHORT_REQUESTS: Shape = Shape {
     prefixes: 8,
-    shared: Distribution::constant(108),
-    first: Distribution::uniform(103, 243),
+    shared_prefix: Distribution::constant(108),
+    first_message: Distribution::uniform(103, 243),
     output: Distribution::uniform(5, 10),
     ..Shape::SINGLE
 };
@@ -76,16 +76,16 @@ async fn measure_all(args: &EnvoyArgs) -> Result<[Run; 4]> {
     let seed = args.options.seed;
     let agents = Load {
         workload: Workload::new(&Kind::CodingAgents.shape(), 32, seed),
-        pace: Pace::Closed {
+        pacing: Pacing::Closed {
             concurrency: 24,
             ramp: RAMP,
         },
-        form: Form::Streamed,
+        request_format: RequestFormat::Streamed,
         seed,
     };
     let short_load = Load {
-        workload: Workload::new(&SHORT, args.requests, seed),
-        pace: Pace::Closed {
+        workload: Workload::new(&SHORT_REQUESTS, args.requests, seed),
+        pacing: Pacing::Closed {
             concurrency: 64,
             ramp: RAMP,
         },

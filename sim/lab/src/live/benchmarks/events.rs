@@ -14,10 +14,10 @@ use covey_sim::workload::{Kind, Workload};
 
 use super::states::Recorder;
 use crate::launch::Engine;
-use crate::live::client::{Client, Form};
+use crate::live::client::{Client, RequestFormat};
 use crate::live::fault::Fault;
 use crate::live::fleet::{Fleet, engine_flags};
-use crate::live::load::{Load, Pace};
+use crate::live::load::{Load, Pacing};
 use crate::live::method::Method;
 use crate::live::report::{Run, finish, table};
 use crate::live::setup::Setup;
@@ -73,11 +73,11 @@ async fn measure_all(args: &EventsArgs) -> Result<Vec<Run>> {
     let shape = Kind::ShortChat.shape().with_think_s(1.0);
     let load = Load {
         workload: Workload::new(&shape, args.sessions, seed),
-        pace: Pace::Closed {
+        pacing: Pacing::Closed {
             concurrency: args.live,
             ramp: RAMP,
         },
-        form: Form::TokenIds,
+        request_format: RequestFormat::TokenIds,
         seed,
     };
     let mut setup = Setup {
@@ -106,15 +106,15 @@ async fn measure(setup: &Setup<'_>, load: &Load) -> Result<Run> {
             Engine::start(&[&flags], |worker| histories.push(worker.keep_history())).await?;
         engines.push(engine);
     }
-    let mut fleet = Fleet::in_front_of(engines, setup, &Client::new()?).await?;
+    let mut fleet = Fleet::with_engines(engines, setup, &Client::new()?).await?;
 
     let recorder = Recorder::start(&fleet);
     let mut run = setup.measure_on(&mut fleet, load).await?;
     let comparison = recorder.finish(&fleet, &histories).await;
 
-    if let Some(mismatch) = comparison.wrong.first() {
+    if let Some(mismatch) = comparison.mismatches.first() {
         run.problems.push(mismatch.clone());
     }
-    run.states = Some(comparison);
+    run.view_comparison = Some(comparison);
     Ok(run)
 }

@@ -65,13 +65,14 @@ async fn measure(args: &IdleArgs, name: &'static str, program: &Path) -> Result<
     let mut gateways = Vec::new();
     eprintln!("{name}: starting {} gateways", args.gateways);
     for index in 0..args.gateways {
-        let member = format!("{name}-{index}");
-        let settings = Settings::new("gateway", &workers.urls).with(&[&mesh.member(&member)]);
-        let mut gateway = Gateway::start(&member, command(program), &settings)?;
+        let gateway_name = format!("{name}-{index}");
+        let settings =
+            Settings::new("gateway", &workers.urls).with(&[&mesh.add_member(&gateway_name)]);
+        let mut gateway = Gateway::start(&gateway_name, command(program), &settings)?;
         gateway.ready().await?;
         gateways.push(gateway);
     }
-    until_linked(&mut gateways).await?;
+    wait_until_linked(&mut gateways).await?;
     sleep(Duration::from_secs(args.warm_up_s)).await;
 
     let before = Totals::read(&gateways, &workers)?;
@@ -82,36 +83,40 @@ async fn measure(args: &IdleArgs, name: &'static str, program: &Path) -> Result<
     let mib = kib.sum::<Result<f64>>()? / 1_024.0 / args.gateways as f64;
 
     // Check the links again, because a disconnected mesh would look misleadingly cheap.
-    until_linked(&mut gateways).await?;
+    wait_until_linked(&mut gateways).await?;
 
     let seconds = (after.at - before.at).as_secs_f64();
     let gateway_seconds = args.gateways as f64 * seconds;
     let worker_seconds = args.workers as f64 * seconds;
-    let cpu = (after.cpu_s - before.cpu_s) * 1e3 / gateway_seconds;
+    let millicores = (after.cpu_s - before.cpu_s) * 1e3 / gateway_seconds;
     let datagrams = (after.datagrams - before.datagrams) as f64 / gateway_seconds;
     let probes = (after.probes - before.probes) as f64 / worker_seconds;
     let reads = (after.metrics_reads - before.metrics_reads) as f64 / worker_seconds;
     let logs: String = gateways.iter().map(|gateway| gateway.child.log()).collect();
-    let down = reported_down(&logs) as f64;
+    let workers_down = reported_down(&logs) as f64;
 
     Ok(vec![
-        Cost::new("millicores", "gateway: CPU, millicores", cpu),
+        Cost::new("millicores", "gateway: CPU, millicores", millicores),
         Cost::new("resident_mib", "gateway: memory, MiB", mib),
         Cost::new("datagrams_per_s", "gateway: sent datagrams/s", datagrams),
         Cost::new("probes_per_s", "worker: probes/s", probes),
         Cost::new("metrics_reads_per_s", "worker: metrics scrapes/s", reads),
-        Cost::new("workers_down", "workers wrongly reported down", down),
+        Cost::new(
+            "workers_down",
+            "workers wrongly reported down",
+            workers_down,
+        ),
     ])
 }
 
 /// Waits until each gateway has links to all others.
-async fn until_linked(gateways: &mut [Gateway]) -> Result<()> {
+async fn wait_until_linked(gateways: &mut [Gateway]) -> Result<()> {
     let peers = gateways.len() - 1;
     for gateway in gateways {
         let url = format!("http://{}/mesh", gateway.admin);
         gateway
             .child
-            .until_page(Wait::DEFAULT, &url, |_, body| {
+            .wait_for_response(Wait::DEFAULT, &url, |_, body| {
                 linked_peers(body) == Some(peers)
             })
             .await?;

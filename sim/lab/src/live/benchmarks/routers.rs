@@ -12,9 +12,9 @@ use covey_sim::workload::{self, Distribution, Shape, Workload};
 
 use super::arrivals::arrivals;
 use super::scaling::Scaler;
-use crate::live::client::{Client, Form};
+use crate::live::client::{Client, RequestFormat};
 use crate::live::fleet::Fleet;
-use crate::live::load::{Load, Pace};
+use crate::live::load::{Load, Pacing};
 use crate::live::method::{Method, installed};
 use crate::live::report::{Run, finish, percent, table};
 use crate::live::setup::Setup;
@@ -46,9 +46,9 @@ impl Kind {
     fn shape(self) -> Shape {
         let agents = Shape {
             prefixes: 3,
-            shared: Distribution::constant(2_000),
-            first: about(3_000),
-            next: about(600),
+            shared_prefix: Distribution::constant(2_000),
+            first_message: uniform_around(3_000),
+            followup_message: uniform_around(600),
             output: Distribution::uniform(6, 20),
             turns: Distribution::uniform(4, 16),
             ..Shape::SINGLE.with_think_s(2.0)
@@ -60,9 +60,9 @@ impl Kind {
             Self::Agents | Self::AddedAndDrained => agents,
             Self::SharedPrefix => Shape {
                 prefixes: 1,
-                shared: Distribution::constant(8_000),
-                first: about(400),
-                next: about(300),
+                shared_prefix: Distribution::constant(8_000),
+                first_message: uniform_around(400),
+                followup_message: uniform_around(300),
                 ..agents
             },
             Self::SmallCaches => Shape {
@@ -72,8 +72,8 @@ impl Kind {
             Self::Documents => Shape {
                 prefixes: 80,
                 zipf: 0.8,
-                shared: Distribution::constant(6_000),
-                first: about(100),
+                shared_prefix: Distribution::constant(6_000),
+                first_message: uniform_around(100),
                 turns: Distribution::constant(1),
                 ..agents
             },
@@ -82,7 +82,7 @@ impl Kind {
 }
 
 /// Returns a uniform distribution within 50% of `tokens`.
-fn about(tokens: u64) -> Distribution {
+fn uniform_around(tokens: u64) -> Distribution {
     Distribution::uniform(tokens / 2, tokens * 3 / 2)
 }
 
@@ -148,28 +148,34 @@ impl BenchmarkArgs {
         let seed = self.options.seed;
         let duration = Duration::from_secs(self.seconds);
 
-        let (sessions, pace) = match self.workload {
+        let (sessions, pacing) = match self.workload {
             Kind::Agentic | Kind::Chat | Kind::Documents => {
                 let starts = arrivals(seed, self.rate, duration);
-                let turn_min = Duration::from_millis(self.turn_ms);
-                (starts.len(), Pace::Open { starts, turn_min })
+                let turn_interval_min = Duration::from_millis(self.turn_ms);
+                (
+                    starts.len(),
+                    Pacing::Open {
+                        starts,
+                        turn_interval_min,
+                    },
+                )
             }
             Kind::Agents | Kind::AddedAndDrained | Kind::SharedPrefix | Kind::SmallCaches => {
                 // Generate more conversations than the clients can finish. The pauses alone make an average
                 // conversation last at least 10 s.
                 let sessions_per_client = self.seconds as usize / 8 + 2;
-                let pace = Pace::Timed {
+                let pacing = Pacing::Timed {
                     concurrency: self.clients,
                     duration,
                 };
-                (self.clients * sessions_per_client, pace)
+                (self.clients * sessions_per_client, pacing)
             }
         };
 
         Load {
             workload: Workload::new(&self.workload.shape(), sessions, seed),
-            pace,
-            form: Form::Streamed,
+            pacing,
+            request_format: RequestFormat::Streamed,
             seed,
         }
     }
@@ -221,7 +227,7 @@ async fn measure_all(args: &BenchmarkArgs, load: &Load) -> Result<Vec<Run>> {
     }
 
     // In a closed loop, each method completes a different set of requests, so there is no common optimum.
-    let is_open_loop = load.pace.duration().is_none();
+    let is_open_loop = load.pacing.duration().is_none();
     if is_open_loop {
         optimum::add(&mut runs, load, &args.options)?;
     }
@@ -233,7 +239,7 @@ async fn measure(setup: &Setup<'_>, load: &Load) -> Result<Run> {
     let mut fleet = Fleet::start(setup, &Client::new()?).await?;
 
     if setup.has_scaling
-        && let Some(duration) = load.pace.duration()
+        && let Some(duration) = load.pacing.duration()
     {
         let scaler = Scaler::new(&fleet, setup.method);
         let (run, ()) = tokio::try_join!(

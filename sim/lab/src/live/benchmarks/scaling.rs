@@ -105,7 +105,7 @@ impl Scaler {
 
         // With SMG, look up the ID that it assigned to the worker, and delete the worker.
         let url = format!("http://{api}/workers");
-        let body = self.client.page(&url, ADMIN_TIMEOUT).await?;
+        let body = self.client.get_text(&url, ADMIN_TIMEOUT).await?;
         let listing: Value = body.parse().unwrap_or_default();
         let mut workers = listing["workers"].as_array().into_iter().flatten();
         let id = workers

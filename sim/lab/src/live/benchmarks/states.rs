@@ -45,7 +45,7 @@ struct CacheView {
 
 impl CacheView {
     /// Counts the blocks in this view that are missing from `actual`, which must be sorted.
-    fn false_blocks(&self, actual: &[BlockHash]) -> usize {
+    fn false_positives(&self, actual: &[BlockHash]) -> usize {
         self.blocks
             .iter()
             .filter(|block| actual.binary_search(block).is_err())
@@ -54,7 +54,8 @@ impl CacheView {
 
     /// Returns whether the view is correct. A complete view must equal `actual`, and any other must be a subset.
     fn matches(&self, actual: &[BlockHash]) -> bool {
-        self.false_blocks(actual) == 0 && (!self.is_complete || self.blocks.len() == actual.len())
+        self.false_positives(actual) == 0
+            && (!self.is_complete || self.blocks.len() == actual.len())
     }
 }
 
@@ -76,7 +77,10 @@ impl Recorder {
         for engine in &fleet.engines {
             let name = &engine.args.id;
             for gateway in fleet.running() {
-                let url = format!("{}/mesh/state/stored?worker={name}", fleet.admin(gateway));
+                let url = format!(
+                    "{}/mesh/state/stored?worker={name}",
+                    fleet.admin_url(gateway)
+                );
                 tasks.spawn(sample_views(
                     fleet.client.clone(),
                     url,
@@ -151,7 +155,7 @@ impl ViewComparison {
                 return;
             };
 
-            self.states += 1;
+            self.views_checked += 1;
             if caches.iter().any(|cache| view.matches(cache)) {
                 continue;
             }
@@ -161,12 +165,12 @@ impl ViewComparison {
             } else {
                 "partial"
             };
-            self.wrong.push(format!(
+            self.mismatches.push(format!(
                 "g{}'s {kind} view of {engine} at position {} has {} blocks, {} of them wrong; the engine had {}",
                 view.gateway,
                 view.position,
                 view.blocks.len(),
-                view.false_blocks(actual),
+                view.false_positives(actual),
                 actual.len()
             ));
         }
@@ -216,7 +220,10 @@ async fn sample_views(
     views: Arc<Mutex<Views>>,
 ) {
     loop {
-        let body = client.page(&url, ADMIN_TIMEOUT).await.unwrap_or_default();
+        let body = client
+            .get_text(&url, ADMIN_TIMEOUT)
+            .await
+            .unwrap_or_default();
 
         // Skip views that span several pages, and views taken while an event batch was only partly applied.
         if let Ok(page) = serde_json::from_str::<StoredPage>(&body)
@@ -328,7 +335,7 @@ mod tests {
                 blocks: blocks.to_vec(),
             };
             compared.compare("w0", &mut [CacheReplay::new(&events)], &mut [state]);
-            (compared.states, compared.wrong.len())
+            (compared.views_checked, compared.mismatches.len())
         };
         assert_eq!(judged(&cached, true, position), (1, 0));
         assert_eq!(judged(&cached[1..], true, position), (1, 1));
@@ -353,7 +360,7 @@ mod tests {
                 blocks,
             };
             compared.compare("w0", processes, &mut [state]);
-            compared.wrong.len()
+            compared.mismatches.len()
         };
         assert_eq!(wrong_with(&mut [CacheReplay::new(&other)]), 1);
         assert_eq!(

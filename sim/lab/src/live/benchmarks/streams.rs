@@ -24,7 +24,7 @@ use crate::live::{command, interruptible, up_to};
 
 const WORKERS: usize = 8;
 /// How many streams may be waiting for their first token at the same time.
-const OPENING_MAX: usize = 32;
+const CONCURRENT_OPENS_MAX: usize = 32;
 /// The response length, chosen so that no stream ends during a measurement.
 const OUTPUT_TOKENS: usize = 500_000;
 
@@ -71,7 +71,7 @@ async fn measure_all(args: &StreamsArgs) -> Result<Vec<Costs>> {
     if let Some(program) = on_path("nginx") {
         let mut nginx = Method::Nginx.start_third_party(command(program), &workers.urls)?;
         let url = format!("http://{}/readiness", nginx.listen);
-        nginx.child.until_ok(&url).await?;
+        nginx.child.wait_for_ok(&url).await?;
         results.push(measure(args, "nginx", &nginx).await?);
     } else {
         eprintln!("SKIPPED: nginx is not on the PATH");
@@ -82,8 +82,8 @@ async fn measure_all(args: &StreamsArgs) -> Result<Vec<Costs>> {
 /// Opens all streams through `gateway`, and measures its memory growth and CPU time while tokens flow.
 async fn measure(args: &StreamsArgs, name: &'static str, gateway: &Gateway) -> Result<Costs> {
     let child = &gateway.child;
-    let failed = |error: reqwest::Error| child.error(&format!("failed a request ({error})"));
-    let http = launch::http().build().map_err(failed)?;
+    let request_error = |error: reqwest::Error| child.error(&format!("failed a request ({error})"));
+    let http = launch::http().build().map_err(request_error)?;
 
     // Warm up first, so that paging in the gateway's code is not counted as stream memory.
     let warm_up = Chat {
@@ -91,8 +91,11 @@ async fn measure(args: &StreamsArgs, name: &'static str, gateway: &Gateway) -> R
         prompt_bytes: args.prompt_bytes,
         output_tokens: 2,
     };
-    let response = warm_up.send(&http, gateway.listen).await.map_err(failed)?;
-    response.bytes().await.map_err(failed)?;
+    let response = warm_up
+        .send(&http, gateway.listen)
+        .await
+        .map_err(request_error)?;
+    response.bytes().await.map_err(request_error)?;
     let idle_kib = child.resident_kib()?;
 
     let newlines = Arc::new(AtomicUsize::new(0));
@@ -105,9 +108,12 @@ async fn measure(args: &StreamsArgs, name: &'static str, gateway: &Gateway) -> R
         };
         chat.send(&http, gateway.listen)
     });
-    let mut responses = requests.buffer_unordered(OPENING_MAX);
+    let mut responses = requests.buffer_unordered(CONCURRENT_OPENS_MAX);
     while let Some(response) = responses.next().await {
-        readers.spawn(read(response.map_err(failed)?, Arc::clone(&newlines)));
+        readers.spawn(count_newlines(
+            response.map_err(request_error)?,
+            Arc::clone(&newlines),
+        ));
     }
 
     let start_s = child.cpu_s().unwrap_or_default();
@@ -135,7 +141,7 @@ async fn measure(args: &StreamsArgs, name: &'static str, gateway: &Gateway) -> R
 }
 
 /// Reads a response until it ends, and counts its newlines.
-async fn read(mut response: reqwest::Response, newlines: Arc<AtomicUsize>) {
+async fn count_newlines(mut response: reqwest::Response, newlines: Arc<AtomicUsize>) {
     while let Ok(Some(data)) = response.chunk().await {
         let count = data.iter().filter(|byte| **byte == b'\n').count();
         newlines.fetch_add(count, Ordering::Relaxed);

@@ -184,7 +184,7 @@ async fn a_mesh_with_a_derived_hash_key_rotates_its_secret_without_a_loss() {
         &mut fleet,
         old,
         &["their mesh secrets differ"],
-        &["another mesh secret"],
+        &["a different mesh secret"],
     )
     .await;
 }

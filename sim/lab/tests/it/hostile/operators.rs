@@ -54,7 +54,7 @@ async fn an_added_worker_gets_prompts_only_within_the_allowed_networks() {
     let victim = Process::start(
         &worker,
         &[
-            &mesh.member("victim"),
+            &mesh.add_member("victim"),
             "engines.allowed_networks = ['10.0.0.0/8']",
             "policy = 'round-robin'",
         ],
@@ -75,7 +75,7 @@ async fn an_added_worker_gets_prompts_only_within_the_allowed_networks() {
                 .contains("engines.allowed_networks")
         );
     }
-    let attacker = Process::start(&worker, &[&mesh.member("attacker"), LOOPBACK]).await;
+    let attacker = Process::start(&worker, &[&mesh.add_member("attacker"), LOOPBACK]).await;
     attacker.started().await;
     assert_eq!(
         status_of(add(&attacker, &format!("evil={}", evil.url()))).await,
@@ -94,7 +94,7 @@ async fn an_added_worker_gets_prompts_only_within_the_allowed_networks() {
 async fn neither_strangers_nor_clients_can_fill_the_log() {
     let mesh = Mesh::new().unwrap();
     let worker = FakeWorker::start(|_| vec![Step::Send("".into())]).await;
-    let process = Process::start(&worker, &[&mesh.member("one")]).await;
+    let process = Process::start(&worker, &[&mesh.add_member("one")]).await;
     let (other, refused) = (
         Mesh::new().unwrap(),
         "covey_mesh_handshakes_refused_total{reason=\"secret\"}",
@@ -104,7 +104,10 @@ async fn neither_strangers_nor_clients_can_fill_the_log() {
         let before = process.metric(refused).await;
         let _stranger = Process::start(
             &worker,
-            &[&other.member("stranger"), &Mesh::seeds(&mesh.addresses())],
+            &[
+                &other.add_member("stranger"),
+                &Mesh::seeds(&mesh.addresses()),
+            ],
         )
         .await;
         process.until_above(refused, before).await;
@@ -117,7 +120,11 @@ async fn neither_strangers_nor_clients_can_fill_the_log() {
         );
     }
     let log = process.stop().await;
-    assert_eq!(log.matches("has another mesh secret").count(), 1, "{log}");
+    assert_eq!(
+        log.matches("has a different mesh secret").count(),
+        1,
+        "{log}"
+    );
     assert!(
         (20..=40).contains(&log.matches("a worker failed a request").count()),
         "{log}"

@@ -110,7 +110,11 @@ async fn a_stored_response_belongs_to_its_key_on_every_gateway_and_does_not_expi
     .await;
     let mesh = Mesh::new().unwrap();
     let start = async |name| {
-        Tenants::start(&[&worker], &[&mesh.member(name), "placement_ttl = '1s'"]).await
+        Tenants::start(
+            &[&worker],
+            &[&mesh.add_member(name), "placement_ttl = '1s'"],
+        )
+        .await
     };
     let one = start("one").await;
     assert_eq!(

@@ -7,7 +7,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use covey_lab::live::client::{Chat, Client, Failure, Form};
+use covey_lab::live::client::{Chat, Client, Failure, RequestFormat};
 use covey_sim::workload::Message;
 use futures_util::future::join_all;
 use serde_json::json;
@@ -133,7 +133,7 @@ async fn load_adapter(client: &Client, worker: &Served, urls: &[String]) {
     assert_eq!(worker.send("/v1/load_lora_adapter", &body).await.0, 200);
 
     let lists_adapter = async |url: &String| {
-        let page = client.page(&format!("{url}/v1/models"), TIMEOUT).await;
+        let page = client.get_text(&format!("{url}/v1/models"), TIMEOUT).await;
         page.unwrap().contains(&format!("\"{ADAPTER}\""))
     };
     // A URL may be an Envoy that balances over several pickers, so sample repeatedly.
@@ -168,14 +168,14 @@ async fn converse(
             format!("Step {turn}: {}", "yes ".repeat(words)),
         ));
         let form = if number.is_multiple_of(2) {
-            Form::Streamed
+            RequestFormat::Streamed
         } else {
-            Form::Whole
+            RequestFormat::NonStreaming
         };
         let chat = Chat {
             model,
             messages: &messages,
-            answer,
+            expected_response: answer,
         };
 
         // Limit concurrency per model. On a busy machine, queues would form and justify moving follow-ups.

@@ -7,7 +7,7 @@ use std::process::{Command, Output};
 
 use covey_gateway::admin::MeshReport;
 use covey_lab::launch::{Child, Gateway, Mesh, Settings, Wait};
-use covey_status::{IncidentKind, why_not_in_sync};
+use covey_status::{IncidentKind, out_of_sync_reason};
 use covey_worker::scripted::FakeWorker;
 use rustix::process::Signal;
 
@@ -122,7 +122,9 @@ impl Process {
     pub(crate) async fn members(mesh: &Mesh, count: usize, settings: &Settings) -> Vec<Self> {
         let mut members = Vec::new();
         for index in 0..count {
-            let member_settings = settings.clone().with(&[&mesh.member(&format!("g{index}"))]);
+            let member_settings = settings
+                .clone()
+                .with(&[&mesh.add_member(&format!("g{index}"))]);
             let member = Self::launch(covey(&[]), &member_settings).await;
             member.started().await;
             members.push(member);
@@ -156,7 +158,7 @@ impl Process {
     pub(crate) async fn listening(&mut self) {
         let url = self.admin_url("/readyz");
         self.child
-            .until_page(Wait::DEFAULT, &url, |_, _| true)
+            .wait_for_response(Wait::DEFAULT, &url, |_, _| true)
             .await
             .unwrap();
 
@@ -239,7 +241,7 @@ pub(crate) fn status(admin: &str, extra: &[&str]) -> Output {
 pub(crate) fn has_converged(gateway: &Process, peers: usize) -> bool {
     let (code, report) = report(gateway);
     let present = report.status.peers.iter().filter(|peer| !peer.left);
-    code == Some(0) && present.count() == peers && why_not_in_sync(&report.status).is_none()
+    code == Some(0) && present.count() == peers && out_of_sync_reason(&report.status).is_none()
 }
 
 /// Returns the exit code and the report of `covey status`.

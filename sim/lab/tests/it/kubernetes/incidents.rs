@@ -9,13 +9,13 @@ use crate::kit::*;
 async fn a_wrong_pool_name_and_an_empty_pool_are_named_and_a_starting_pod_is_normal() {
     let cluster = Cluster::start().await;
     let gateway = gateway_at(&[], &[POOL, &cluster.setting()]).await;
-    let what = only_incident(&gateway, "no_worker").await.what;
+    let what = only_incident(&gateway, "no_worker").await.summary;
     assert!(what.contains("no valid InferencePool llama"), "{what}");
     cluster.pool(&[8000]);
     until_snapshot(
         &gateway,
         "the pool is empty",
-        |it| matches!(&it.incidents[..], [only] if only.what.contains("the pool is empty")),
+        |it| matches!(&it.incidents[..], [only] if only.summary.contains("the pool is empty")),
     )
     .await;
     cluster.pod(1, false);

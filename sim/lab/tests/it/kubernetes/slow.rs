@@ -257,7 +257,11 @@ async fn a_rolling_update_of_eight_workers_fails_no_request() {
         ];
         let gateway = gateway_at(
             &[],
-            &[&settings.join("\n"), &cluster.setting(), &mesh.member(name)],
+            &[
+                &settings.join("\n"),
+                &cluster.setting(),
+                &mesh.add_member(name),
+            ],
         )
         .await;
         gateway.ready().await;

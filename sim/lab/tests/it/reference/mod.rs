@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use clap::{Arg, Command};
 use covey_gateway::command_line::command;
-use covey_gateway::config::{Settings, flag_of};
+use covey_gateway::config::{Settings, flag_for_setting};
 
 use self::page::{check, escaped, table};
 
@@ -56,7 +56,7 @@ fn keys_below(header: &str) -> Option<Vec<String>> {
     let error = Settings::parse(&format!("{header}\n'?' = 0"))
         .err()?
         .to_string();
-    let (_, keys) = error.split_once("the keys here are: ")?;
+    let (_, keys) = error.split_once("valid keys are: ")?;
     Some(keys.split(", ").map(str::to_owned).collect())
 }
 
@@ -77,8 +77,8 @@ fn settings_below(
             .unwrap_or_else(|| panic!("covey.toml lacks {key}"));
         meaning[..1].make_ascii_uppercase();
         meaning.push('.');
-        if let Some(flag) = flags().find(|it| it.get_long() == Some(&flag_of(&key))) {
-            meaning += &format!(" Flag: `--{}`.{}", flag_of(&key), variable(flag));
+        if let Some(flag) = flags().find(|it| it.get_long() == Some(&flag_for_setting(&key))) {
+            meaning += &format!(" Flag: `--{}`.{}", flag_for_setting(&key), variable(flag));
         }
         match [format!("[{key}]"), format!("[[{key}]]")]
             .iter()

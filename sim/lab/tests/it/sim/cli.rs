@@ -44,7 +44,10 @@ fn invalid_arguments_are_reported_with_the_valid_form() {
             vec!["run", "--scenario", "month", "x.toml"],
             "cannot be used with",
         ),
-        (vec!["swarm", "--seeds", "9..9"], "FROM must be below TO"),
+        (
+            vec!["swarm", "--seeds", "9..9"],
+            "FROM must be less than TO",
+        ),
         (vec!["swarm", "--seeds", "9"], "FROM..TO"),
         (vec!["swarm", "--jobs", "0"], "--jobs"),
         (vec!["swarm", "--time", "soon"], "not a time with a unit"),
@@ -75,7 +78,7 @@ fn a_scenario_that_cannot_run_has_the_exit_code_2() {
         ),
         (
             vec!["run", "--seed", "1", "--save", "/nonexistent/s"],
-            "/nonexistent/s cannot be written",
+            "cannot write /nonexistent/s",
         ),
         (vec!["run", "--until", "1s"], "need --seed"),
         (
@@ -216,7 +219,7 @@ fn the_output_of_a_gateway_that_cannot_start_is_reported() {
         2,
     );
     assert!(
-        text.contains("g0 has ended") && text.contains("unrecognized subcommand 'gateway'"),
+        text.contains("g0 has exited") && text.contains("unrecognized subcommand 'gateway'"),
         "{text}"
     );
 }

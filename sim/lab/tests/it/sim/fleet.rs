@@ -83,7 +83,7 @@ async fn requests_wait_for_full_engines_without_idle_slots() {
                 role: "user",
                 content: format!("Request {number}"),
             }],
-            answer: "Here is an answer that has eighty letters and takes as many bytes as it should be",
+            expected_response: "Here is an answer that has eighty letters and takes as many bytes as it should be",
         };
         let url = gateways[number % GATEWAYS].url("");
         client.chat(&url, chat).await.unwrap();

@@ -22,7 +22,7 @@ fn request(conversation: u32, shared: u32, own: u32) -> Value {
 async fn check(flags: &[&str], expected: [u64; 3]) {
     let served = Served::with_events(&[&["--cache-tokens=2560"], flags].concat()).await;
     let mesh = Mesh::new().unwrap();
-    let first = in_front_of(&served, &[&mesh.member("first")]).await;
+    let first = in_front_of(&served, &[&mesh.add_member("first")]).await;
     warm(&first, &served, 1).await;
     // These requests pass no gateway. So there are no placements, and only events can explain a prediction.
     for conversation in 0..20 {
@@ -47,7 +47,7 @@ async fn check(flags: &[&str], expected: [u64; 3]) {
         }
     };
     probe(&first, 0).await;
-    probe(&in_front_of(&served, &[&mesh.member("late")]).await, 1).await;
+    probe(&in_front_of(&served, &[&mesh.add_member("late")]).await, 1).await;
 }
 
 #[tokio::test]

@@ -45,7 +45,7 @@ async fn ask(
     let chat = Chat {
         model,
         messages: &messages,
-        answer: &"yes ".repeat(answer_tokens),
+        expected_response: &"yes ".repeat(answer_tokens),
     };
     client
         .chat(&urls[number % urls.len()], chat)

@@ -74,7 +74,7 @@ async fn the_header_selects_the_rank_and_invalid_ones_are_rejected() {
     for wrong in ["2", "-1", "one", ""] {
         let (status, text) = post_to(&served, wrong, 1).await;
         assert!(
-            status == 400 && text.contains("this worker has the ranks 0 to 1"),
+            status == 400 && text.contains("the rank must be between 0 and 1"),
             "{wrong}: {text}"
         );
     }

@@ -52,7 +52,7 @@ fn recorded_prompts_are_found_through_both_gateways() {
         "demo",
         &[&FEW[..], &["--conversations", trace.to_str().unwrap()]].concat(),
     );
-    let played = "small.jsonl.zst: 36 requests of 6 conversations; 6 with an empty prompt skipped, 6 responses cut";
+    let played = "small.jsonl.zst: 36 requests in 6 conversations; 6 empty prompts skipped, 6 responses truncated";
     assert!(text.contains(played), "{text}");
     for run in &runs.as_array().unwrap()[..2] {
         assert_eq!(

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use covey_lab::live::client::{Chat, Client, Form, Reply};
+use covey_lab::live::client::{Chat, Client, Reply, RequestFormat};
 use covey_sim::workload::Message;
 
 use crate::kit::*;
@@ -36,12 +36,12 @@ async fn chat(gateways: &[Process], conversation: usize, turns: usize) -> Reply 
     let chat = Chat {
         model: "demo",
         messages: &messages,
-        answer: "Yes.",
+        expected_response: "Yes.",
     };
     let url = gateways[(conversation + turns) % 3].url("");
     Client::new()
         .unwrap()
-        .send(&url, chat, Form::Whole)
+        .send(&url, chat, RequestFormat::NonStreaming)
         .await
         .unwrap()
 }

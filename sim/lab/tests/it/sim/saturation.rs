@@ -34,7 +34,7 @@ async fn burst(fleet: &Lockstep, gateway: &Process, count: usize) -> Burst {
         let chat = Chat {
             model: "demo",
             messages: &conversation(&system, number),
-            answer: ANSWER,
+            expected_response: ANSWER,
         };
         client.chat(&gateway.url(""), chat).await.unwrap();
     };
@@ -84,7 +84,7 @@ async fn a_restarted_engine_gets_new_conversations_at_once() {
                 Chat {
                     model: "demo",
                     messages: &messages,
-                    answer: "Yes, sir.",
+                    expected_response: "Yes, sir.",
                 },
             )
             .await

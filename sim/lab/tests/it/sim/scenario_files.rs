@@ -45,7 +45,7 @@ fn a_checked_file_fails_if_it_misses_an_expectation() {
     assert_eq!(code, Some(1), "{report}");
     for part in [
         "All invariants held",
-        "MISSED: ready <= 1ms, but it is",
+        "MISSED: ready <= 1ms, but the result was",
         "are met: converge <= 2s, losses == 0",
     ] {
         assert!(report.contains(part), "{part}\n{report}");
@@ -60,7 +60,7 @@ fn the_report_starts_with_a_conclusion_fits_a_screen_and_repeats_exactly() {
     assert!(report.starts_with("With covey, "), "{report}");
     for part in [
         "failed, all in `kill w0..2`",
-        "MISSED: errors == 0, but it is",
+        "MISSED: errors == 0, but the result was",
         "are met: cache_hit_rate >= 10%",
     ] {
         assert!(report.contains(part), "{part}\n{report}");

@@ -29,7 +29,7 @@ async fn the_second_turn_reuses_the_first_one_and_its_response() {
         let chat = Chat {
             model: "demo",
             messages: &messages,
-            answer: &session.turns[turn].response,
+            expected_response: &session.turns[turn].response,
         };
         replies.push(client.chat(&served.engine.url(), chat).await.unwrap());
     }
@@ -204,7 +204,7 @@ async fn errors_are_json_with_the_reason() {
     let served = Served::start(&["--cache-tokens=160"]).await;
     let long = json!({"prompt": "z".repeat(4_000)}).to_string();
     for (route, body, status, word) in [
-        ("/v1/completions", "{", 400, "not a request"),
+        ("/v1/completions", "{", 400, "invalid request body"),
         ("/v1/completions", "{}", 400, "prompt"),
         (
             "/v1/completions",
@@ -257,7 +257,7 @@ async fn errors_are_json_with_the_reason() {
             "messages[0].content",
         ),
         ("/v1/nothing", "{}", 404, "no such route"),
-        ("/health", "{}", 405, "wrong method"),
+        ("/health", "{}", 405, "method not allowed"),
     ] {
         let (got, text) = served.send(route, body).await;
         let error: Value =
@@ -305,7 +305,7 @@ async fn rejected_requests_and_stopped_servers_are_different_failures() {
     let chat = Chat {
         model: "other",
         messages: &messages,
-        answer: "a",
+        expected_response: "a",
     };
     let refused = client.chat(&served.engine.url(), chat).await.unwrap_err();
     assert!(

@@ -1,6 +1,6 @@
 //! The conversations of the demo are those that the simulator generates.
 
-use covey_lab::live::client::{Chat, Form};
+use covey_lab::live::client::{Chat, RequestFormat};
 use covey_sim::workload::{Arrivals, Kind, SessionStream, Sessions, Traffic, Workload};
 use covey_worker::http::chat_job;
 
@@ -27,9 +27,12 @@ fn texts_have_the_lengths_of_the_simulated_requests() {
         let chat = Chat {
             model: "m",
             messages: &session.messages(nth),
-            answer: &session.turns[nth].response,
+            expected_response: &session.turns[nth].response,
         };
-        let body = chat.body(Form::Streamed).expect("a body").to_string();
+        let body = chat
+            .body(RequestFormat::Streamed)
+            .expect("a body")
+            .to_string();
         let job = chat_job(body.as_bytes()).expect("a valid request");
         assert!(job.prompt_tokens().abs_diff(request.prompt_tokens) <= 4);
         assert_eq!(job.output_tokens(), request.output_tokens);

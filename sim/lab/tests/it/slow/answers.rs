@@ -5,7 +5,7 @@ use std::path::Path;
 
 use covey_lab::cli::history::SnapshotRecorder;
 use covey_sim::scenario::file::{Overrides, Scenario};
-use covey_sim::world::{Checks, Served, Watch, World};
+use covey_sim::world::{Checks, RunOptions, Served, World};
 use covey_status::MeshSnapshot;
 
 /// Passes the snapshots of the first gateway to `see`, one for each second.
@@ -14,9 +14,9 @@ fn watch(seconds: u64, keys: &str, mut see: impl FnMut(&MeshSnapshot, &World)) {
     let scenario = Scenario::parse(&text, Path::new("test.toml"), Overrides::default()).unwrap();
     let mut world = World::new(
         scenario.plan,
-        Watch {
+        RunOptions {
             checks: Checks::Off,
-            ..Watch::default()
+            ..RunOptions::default()
         },
     );
     world.record_origins();

@@ -233,7 +233,7 @@ impl Cluster {
             return Err("I1: equal clean vectors and digests, different states".to_owned());
         }
         match invariants::check(&[state], &self.oracle, &EngineStates::default()).first() {
-            Some(violation) => Err(format!("{}: {}", violation.invariant, violation.what)),
+            Some(violation) => Err(format!("{}: {}", violation.invariant, violation.message)),
             None => Ok(()),
         }
     }

@@ -49,7 +49,7 @@ fn explore(scenario: Scenario) {
                     .last_state()
                     .violations
                     .iter()
-                    .map(|v| v.what.clone())
+                    .map(|v| v.message.clone())
                     .collect();
                 let why = if violations.is_empty() {
                     model.diverged().unwrap_or_default()

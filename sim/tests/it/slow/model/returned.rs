@@ -16,7 +16,7 @@ pub(crate) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
     let mut wrong = |key: &HolderKey, what: &str| {
         found.push(Violation {
             invariant: "I5",
-            what: format!("{}: {} covers {what}", node.name, key.worker),
+            message: format!("{}: {} covers {what}", node.name, key.worker),
         });
     };
     for (key, (_, blocks)) in &node.state.coverage {

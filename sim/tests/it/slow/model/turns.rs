@@ -137,7 +137,7 @@ impl Turns {
         let decreased = high_water.advance("a node", &node, oracle);
         let unexpected = outputs.unexpected.map(|what| Violation {
             invariant: "link",
-            what,
+            message: what,
         });
         let (state, mut violations) = self.store(node, oracle);
         violations.extend(decreased.into_iter().chain(unexpected));
@@ -174,7 +174,7 @@ impl Turns {
             );
             violations.push(Violation {
                 invariant: "I1",
-                what,
+                message: what,
             });
         }
         violations.extend(invariants::check(

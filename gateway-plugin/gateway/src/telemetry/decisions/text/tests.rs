@@ -75,8 +75,8 @@ fn a_decision_has_worker_reason_comparison_prediction_and_result() {
     let expected = "\
 request    r-17, decided by gw-a 4.2 s ago
 worker     w1, selected by policy cache-aware
-reason     it has a useful part of the prompt cached, and the lowest score (cache_hit)
-coverage   it has a prefix of the prompt cached (hit)
+reason     the worker has a useful part of the prompt cached, and the lowest score (cache_hit)
+coverage   the selected worker has a prefix of the prompt cached (hit)
 predicted  11,264 of 12,040 prompt tokens cached on w1
 sources    11,900 tokens from placements, 0 from pending prompts, 11,264 from KV events
 KV events  overrule placements: the self-check has passed for chat requests
@@ -123,7 +123,7 @@ fn other_results_are_described() {
         ),
         (
             |d| d.reason = "session".into(),
-            "the session has affinity to it, and no other worker was better (session)",
+            "the session has affinity to this worker, and no other worker was better (session)",
         ),
         (
             |d| (d.attempt, d.age_ms) = (2, 7_400_000),

@@ -318,13 +318,13 @@ fn the_search_finds_the_eligible_holders_that_save_the_most() {
                 let of_all = best(
                     eligible
                         .iter()
-                        .map(|no| lookup.at(*no).saved_tokens)
+                        .map(|no| lookup.for_worker(*no).saved_tokens)
                         .collect(),
                 );
                 lookup.find_holders(2, |no| eligible.contains(&no), seed);
                 let found = lookup.holders().steps().iter().flat_map(|step| step.iter());
                 assert_eq!(
-                    best(found.map(|no| lookup.at(no).saved_tokens).collect()),
+                    best(found.map(|no| lookup.for_worker(no).saved_tokens).collect()),
                     of_all,
                     "seed {seed}"
                 );

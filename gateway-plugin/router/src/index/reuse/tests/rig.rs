@@ -105,7 +105,7 @@ impl Rig {
                 position: *position,
                 part: 0,
             },
-            begins: *position == 0,
+            resets_state: *position == 0,
             is_last: true,
             is_complete: true,
             layout,
@@ -164,6 +164,6 @@ impl Rig {
 
     pub(super) fn reuse(&mut self, worker: u32, chain: &[BlockHash], tokens: u32) -> Reuse {
         let no = self.no(worker);
-        self.look_up(chain, tokens, |lookup| lookup.at(no))
+        self.look_up(chain, tokens, |lookup| lookup.for_worker(no))
     }
 }

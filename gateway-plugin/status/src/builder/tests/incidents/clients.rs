@@ -6,24 +6,24 @@ use super::*;
 use crate::results::counts::{Counts, Subject};
 
 /// Returns a stream of 100 tokens.
-fn stream(key: Option<&str>, first_token_ms: u64, token_ms: u64) -> Ended<'_> {
-    Ended {
+fn stream(key: Option<&str>, first_token_ms: u64, token_ms: u64) -> FinishedRequest<'_> {
+    FinishedRequest {
         tenant: key,
         first_token: Some(Duration::from_millis(first_token_ms)),
         duration: Duration::from_millis(first_token_ms + 100 * token_ms),
         prompt_tokens: Some(2_000),
         cached_tokens: Some(1_000),
         output_tokens: Some(101),
-        ..Ended::default()
+        ..FinishedRequest::default()
     }
 }
 
-fn left_after(key: Option<&str>, ms: u64) -> Ended<'_> {
-    Ended {
+fn left_after(key: Option<&str>, ms: u64) -> FinishedRequest<'_> {
+    FinishedRequest {
         tenant: key,
-        fate: Fate::Disconnected,
+        outcome: RequestOutcome::Disconnected,
         duration: Duration::from_millis(ms),
-        ..Ended::default()
+        ..FinishedRequest::default()
     }
 }
 
@@ -40,7 +40,7 @@ fn after(queue: Option<QueueView>, mut second: impl FnMut(&mut Rig)) -> MeshSnap
 
 fn state(snapshot: &MeshSnapshot) -> (Serving, Vec<&str>) {
     (
-        snapshot.serving.word,
+        snapshot.serving.verdict,
         snapshot
             .incidents
             .iter()
@@ -51,7 +51,7 @@ fn state(snapshot: &MeshSnapshot) -> (Serving, Vec<&str>) {
 
 fn queue(gateways: u32, overdue: u32) -> Option<QueueView> {
     Some(QueueView {
-        gateways,
+        queued_at_gateways: gateways,
         overdue,
         ..QueueView::default()
     })
@@ -67,7 +67,7 @@ fn an_overload_without_errors_is_an_incident_also_before_a_request_has_ended() {
     ] {
         assert_eq!(state(&snapshot), (Serving::Slow, vec!["overload"]));
         assert!(
-            snapshot.serving.why.contains("700 requests are waiting"),
+            snapshot.serving.reason.contains("700 requests are waiting"),
             "{snapshot:?}"
         );
     }
@@ -84,7 +84,7 @@ fn requests_whose_clients_time_out_have_failed() {
         (Serving::Failing, vec!["requests_failing"])
     );
     assert_eq!(snapshot.results.failed_ratio, Some(0.95));
-    assert!(snapshot.serving.why.contains("time out"));
+    assert!(snapshot.serving.reason.contains("time out"));
 }
 
 #[test]
@@ -99,16 +99,16 @@ fn a_laptop_and_quick_cancellations_are_no_alarm() {
 
 #[test]
 fn the_aborts_and_limits_of_one_key_are_an_alarm_only_if_the_others_suffer_too() {
-    let with = |other: Ended<'_>| {
+    let with = |other: FinishedRequest<'_>| {
         after(None, |rig| {
             rig.count(1, 20, &left_after(Some("a"), 3_000));
             rig.count(
                 1,
                 20,
-                &Ended {
+                &FinishedRequest {
                     tenant: Some("a"),
-                    fate: Fate::RateLimited,
-                    ..Ended::default()
+                    outcome: RequestOutcome::RateLimited,
+                    ..FinishedRequest::default()
                 },
             );
             rig.count(2, 2, &other);
@@ -116,7 +116,7 @@ fn the_aborts_and_limits_of_one_key_are_an_alarm_only_if_the_others_suffer_too()
     };
     let snapshot = with(stream(Some("b"), 100, 20));
     assert_eq!(state(&snapshot), (Serving::Served, vec![]));
-    assert!(snapshot.serving.why.contains("from tenant a time out"));
+    assert!(snapshot.serving.reason.contains("from tenant a time out"));
     let own = &snapshot.tenants[0].results;
     assert_eq!(
         (own.requests_per_s, own.failed_ratio, own.rate_limited_ratio),
@@ -130,7 +130,7 @@ fn the_aborts_and_limits_of_one_key_are_an_alarm_only_if_the_others_suffer_too()
 
 #[test]
 fn a_key_is_named_only_if_it_has_most_requests_and_they_wait() {
-    let with = |queue, first_token_ms, others: Ended<'_>, count| {
+    let with = |queue, first_token_ms, others: FinishedRequest<'_>, count| {
         after(queue, |rig| {
             rig.count(1, 20, &stream(Some("batch"), first_token_ms, 20));
             rig.count(2, count, &others);
@@ -181,7 +181,7 @@ fn a_slow_worker_is_named_unless_it_has_more_work() {
 
 #[test]
 fn a_worker_at_which_all_clients_time_out_is_slow_unless_load_explains_it() {
-    let is_named = |requests, ended: Ended<'_>, others: Ended<'_>| {
+    let is_named = |requests, ended: FinishedRequest<'_>, others: FinishedRequest<'_>| {
         let snapshot = after(None, |rig| {
             for (id, requests, ended) in [
                 ("w0", 5, others),
@@ -194,8 +194,8 @@ fn a_worker_at_which_all_clients_time_out_is_slow_unless_load_explains_it() {
         state(&snapshot).1 == ["worker_slow"] && snapshot.incidents[0].location == "w2"
     };
     let (fast, unanswered) = (stream(None, 100, 10), left_after(None, 10_000));
-    let cut_off = Ended {
-        fate: Fate::Disconnected,
+    let cut_off = FinishedRequest {
+        outcome: RequestOutcome::Disconnected,
         ..stream(None, 100, 100)
     };
     for ended in [unanswered, cut_off] {
@@ -215,8 +215,8 @@ fn percentiles_are_within_5_percent_and_the_phases_add_up() {
             rig.count(
                 1,
                 49,
-                &Ended {
-                    waited: Duration::from_millis(1),
+                &FinishedRequest {
+                    queue_time: Duration::from_millis(1),
                     ..stream(None, 3, 20)
                 },
             );
@@ -248,10 +248,10 @@ fn thousands_of_keys_and_workers_give_bounded_reports_that_lose_no_request() {
     rig.count(
         2,
         1,
-        &Ended {
+        &FinishedRequest {
             tenant: Some("limited"),
-            fate: Fate::RateLimited,
-            ..Ended::default()
+            outcome: RequestOutcome::RateLimited,
+            ..FinishedRequest::default()
         },
     );
     let snapshot = rig.run(50);

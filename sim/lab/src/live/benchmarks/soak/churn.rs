@@ -1,7 +1,7 @@
 //! Generates churn during a soak test: adds and removes workers, restarts engines and gateways, and reloads the
 //! configuration.
 //!
-//! Only one change happens at a time, and the gateway that is being checked for leaks ([`MEASURED`]) is never killed.
+//! Only one change happens at a time, and the gateway that is checked for leaks ([`MEASURED_GATEWAY`]) is never killed.
 
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result};
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::MEASURED;
+use super::MEASURED_GATEWAY;
 use crate::launch::Engine;
 use crate::live::client::Client;
 use crate::live::command;
@@ -45,7 +45,7 @@ impl<'a> Churn<'a> {
         }
 
         Ok(Self {
-            fleet: Fleet::in_front_of(engines, setup, client).await?,
+            fleet: Fleet::with_engines(engines, setup, client).await?,
             setup,
             program,
         })
@@ -97,7 +97,7 @@ impl<'a> Churn<'a> {
 
     /// Sends a command to the admin port of the measured gateway.
     async fn admin(&self, path: &str, worker: &str) -> Result<()> {
-        let url = format!("{}/{path}", self.fleet.admin(MEASURED));
+        let url = format!("{}/{path}", self.fleet.admin_url(MEASURED_GATEWAY));
         let body = json!({"worker": worker}).to_string();
         self.fleet.client.post_json(&url, body).await.context(url)?;
         Ok(())
@@ -107,13 +107,13 @@ impl<'a> Churn<'a> {
     async fn restart_engine(&mut self, engine: usize) -> Result<()> {
         let engine = &mut self.fleet.engines[engine];
 
-        // Clients retry requests that fail between the two increments of `restart_steps`.
-        let steps = &self.fleet.targets.restart_steps;
-        steps.fetch_add(1, Ordering::SeqCst);
+        // Clients retry requests that fail between the two increments of `restart_sequence`.
+        let sequence = &self.fleet.targets.restart_sequence;
+        sequence.fetch_add(1, Ordering::SeqCst);
         engine.kill()?;
         sleep(DOWNTIME).await;
         engine.restart().await?;
-        steps.fetch_add(1, Ordering::SeqCst);
+        sequence.fetch_add(1, Ordering::SeqCst);
         Ok(())
     }
 
@@ -122,7 +122,7 @@ impl<'a> Churn<'a> {
         let other_gateways: Vec<_> = self
             .fleet
             .running()
-            .filter(|gateway| *gateway != MEASURED)
+            .filter(|gateway| *gateway != MEASURED_GATEWAY)
             .collect();
         let Some(index) = cycle.checked_rem(other_gateways.len()) else {
             return Ok(());

@@ -22,8 +22,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use self::churn::Churn;
 use self::usage::{Growth, Usage};
 use super::arrivals::arrivals;
-use crate::live::client::{Client, Form};
-use crate::live::load::{Balance, Load, Pace, Player, Targets};
+use crate::live::client::{Client, RequestFormat};
+use crate::live::load::{BalancingPolicy, Load, LoadGenerator, Pacing, Targets};
 use crate::live::method::Method;
 use crate::live::progress::Progress;
 use crate::live::report::{percent, print, print_json};
@@ -31,35 +31,39 @@ use crate::live::setup::Setup;
 use crate::live::{Options, interruptible, up_to};
 
 /// The index of the gateway that is checked for leaks.
-const MEASURED: usize = 0;
+const MEASURED_GATEWAY: usize = 0;
 /// The length of a round. Each round starts a batch of conversations, and samples resource usage once.
-const ROUND: Duration = Duration::from_secs(10);
+const ROUND_DURATION: Duration = Duration::from_secs(10);
 const ROUNDS_PER_MINUTE: usize = 6;
 /// How many rounds may have unfinished conversations at the same time.
-const ROUNDS_LIVE_MAX: usize = 6;
+const CONCURRENT_ROUNDS_MAX: usize = 6;
 /// Rounds cycle through these request forms, to exercise both the text-based and the token-based cache index.
-const FORMS: [Form; 3] = [Form::Streamed, Form::TokenIds, Form::Whole];
+const REQUEST_FORMATS: [RequestFormat; 3] = [
+    RequestFormat::Streamed,
+    RequestFormat::TokenIds,
+    RequestFormat::NonStreaming,
+];
 /// Requests per conversation.
 const TURNS: usize = 4;
 /// The steady load uses short conversations, because leaks grow with the request count but CPU cost with request size.
 const SHAPE: Shape = Shape {
-    shared: Distribution::constant(72),
-    first: Distribution::uniform(143, 343),
-    next: Distribution::uniform(87, 147),
+    shared_prefix: Distribution::constant(72),
+    first_message: Distribution::uniform(143, 343),
+    followup_message: Distribution::uniform(87, 147),
     output: Distribution::uniform(3, 6),
     turns: Distribution::constant(TURNS as u64),
     ..Kind::ShortChat.shape().with_think_s(1.0)
 };
 /// Rounds between overloads. The period divides 30 minutes, so the last third of a 90-minute run starts and ends at the
 /// same point in the cycle.
-const OVERLOAD_EVERY: usize = 5 * ROUNDS_PER_MINUTE;
+const OVERLOAD_INTERVAL_ROUNDS: usize = 5 * ROUNDS_PER_MINUTE;
 /// How long an overload lasts. During this time, agents send requests on top of the steady load.
-const OVERLOAD: Duration = Duration::from_secs(30);
+const OVERLOAD_DURATION: Duration = Duration::from_secs(30);
 /// The average length of an agent conversation, in tokens.
 const AGENT_TOKENS: u64 = 2_000;
 /// The agent conversations that cause an overload.
 const AGENT: Shape = Shape {
-    first: Distribution::uniform(1_200, 1_800),
+    first_message: Distribution::uniform(1_200, 1_800),
     output: Distribution::uniform(20, 40),
     turns: Distribution::uniform(4, 10),
     ..SHAPE.with_think_s(0.3)
@@ -165,11 +169,13 @@ async fn soak(args: &SoakArgs, totals: &RefCell<Totals>) -> Result<Vec<Usage>> {
     let mut churn = Churn::start(&setup, engine_program, &client).await?;
 
     let targets = churn.fleet.targets.clone();
-    let process = churn.fleet.gateways[MEASURED].child.proc_directory();
+    let process = churn.fleet.gateways[MEASURED_GATEWAY]
+        .child
+        .proc_directory();
     print(
         &format!(
-            "Gateway g{MEASURED} is measured and never restarted. Its dashboard: {}/\n\n",
-            churn.fleet.admin(MEASURED)
+            "Gateway g{MEASURED_GATEWAY} is measured and never restarted. Its dashboard: {}/\n\n",
+            churn.fleet.admin_url(MEASURED_GATEWAY)
         ),
         args.options.json,
     )?;
@@ -177,26 +183,33 @@ async fn soak(args: &SoakArgs, totals: &RefCell<Totals>) -> Result<Vec<Usage>> {
     let started = Instant::now();
     let rounds = args.minutes * ROUNDS_PER_MINUTE;
     let measuring = measure(&process, started, rounds, totals, args.options.json);
-    let playing = stream::iter(0..rounds).for_each_concurrent(ROUNDS_LIVE_MAX, async |round| {
-        sleep_until(started + ROUND * round as u32).await;
-        play(&load(args, round), &client, &targets, totals).await;
-    });
+    let sending =
+        stream::iter(0..rounds).for_each_concurrent(CONCURRENT_ROUNDS_MAX, async |round| {
+            sleep_until(started + ROUND_DURATION * round as u32).await;
+            run_load(&load(args, round), &client, &targets, totals).await;
+        });
 
-    let metrics = format!("{}/metrics", churn.fleet.admin(MEASURED));
+    let metrics = format!("{}/metrics", churn.fleet.admin_url(MEASURED_GATEWAY));
     let overloading = async {
         // Skip a final partial period, because the idle connections left by a late overload would look like a leak.
-        for period in 0..(rounds / OVERLOAD_EVERY).max(1) {
-            let round = period * OVERLOAD_EVERY;
-            sleep_until(started + ROUND * round as u32).await;
+        for period in 0..(rounds / OVERLOAD_INTERVAL_ROUNDS).max(1) {
+            let round = period * OVERLOAD_INTERVAL_ROUNDS;
+            sleep_until(started + ROUND_DURATION * round as u32).await;
 
             // Batch numbers start at `rounds`, so that the seeds differ from those of the steady load.
-            let patient = overload(args, rounds + round);
-            let impatient = overload(args, rounds + round + 1);
+            let completed_load = overload(args, rounds + round);
+            let cancelled_load = overload(args, rounds + round + 1);
             let ((), _, waiting) = tokio::join!(
-                play(&patient, &client, &targets, totals),
-                // The impatient clients disconnect while their requests are queued or running.
-                timeout(OVERLOAD / 2, play(&impatient, &client, &targets, totals)),
-                timeout(OVERLOAD, until_requests_wait(&client, &metrics)),
+                run_load(&completed_load, &client, &targets, totals),
+                // The clients of `cancelled_load` disconnect while their requests are queued or running.
+                timeout(
+                    OVERLOAD_DURATION / 2,
+                    run_load(&cancelled_load, &client, &targets, totals)
+                ),
+                timeout(
+                    OVERLOAD_DURATION,
+                    wait_for_queued_requests(&client, &metrics)
+                ),
             );
 
             let mut totals = totals.borrow_mut();
@@ -206,7 +219,7 @@ async fn soak(args: &SoakArgs, totals: &RefCell<Totals>) -> Result<Vec<Usage>> {
     };
 
     tokio::select! {
-        (usages, (), ()) = async { tokio::join!(measuring, playing, overloading) } => usages,
+        (usages, (), ()) = async { tokio::join!(measuring, sending, overloading) } => usages,
         error = churn.run() => Err(error),
     }
 }
@@ -214,14 +227,14 @@ async fn soak(args: &SoakArgs, totals: &RefCell<Totals>) -> Result<Vec<Usage>> {
 /// Generates one round of steady load. Every round has different conversations, which keeps the engines evicting.
 fn load(args: &SoakArgs, round: usize) -> Load {
     let seed = (args.options.seed << 32) ^ round as u64;
-    let starts = arrivals(seed, args.rate as f64 / TURNS as f64, ROUND);
+    let starts = arrivals(seed, args.rate as f64 / TURNS as f64, ROUND_DURATION);
     Load {
         workload: Workload::new(&SHAPE, starts.len(), seed),
-        pace: Pace::Open {
+        pacing: Pacing::Open {
             starts,
-            turn_min: Duration::ZERO,
+            turn_interval_min: Duration::ZERO,
         },
-        form: FORMS[round % FORMS.len()],
+        request_format: REQUEST_FORMATS[round % REQUEST_FORMATS.len()],
         seed,
     }
 }
@@ -235,19 +248,22 @@ fn overload(args: &SoakArgs, batch: usize) -> Load {
     Load {
         // A conversation takes about four seconds, so ten per client outlast the overload.
         workload: Workload::new(&AGENT, 10 * concurrency, seed),
-        pace: Pace::Timed {
+        pacing: Pacing::Timed {
             concurrency,
-            duration: OVERLOAD,
+            duration: OVERLOAD_DURATION,
         },
-        form: Form::Streamed,
+        request_format: RequestFormat::Streamed,
         seed,
     }
 }
 
 /// Polls a gateway's metrics until they show queued requests.
-async fn until_requests_wait(client: &Client, metrics_url: &str) {
+async fn wait_for_queued_requests(client: &Client, metrics_url: &str) {
     loop {
-        let metrics = client.page(metrics_url, OVERLOAD).await.unwrap_or_default();
+        let metrics = client
+            .get_text(metrics_url, OVERLOAD_DURATION)
+            .await
+            .unwrap_or_default();
         if metrics
             .lines()
             .filter_map(queue_length)
@@ -266,16 +282,16 @@ fn queue_length(line: &str) -> Option<f64> {
 }
 
 /// Plays a load and adds its results to the totals. Prints only the first few errors of the whole soak test.
-async fn play(load: &Load, client: &Client, targets: &Targets, totals: &RefCell<Totals>) {
-    let player = Player {
+async fn run_load(load: &Load, client: &Client, targets: &Targets, totals: &RefCell<Totals>) {
+    let generator = LoadGenerator {
         load,
         client,
         targets,
-        balance: Balance::Random,
+        balance: BalancingPolicy::Random,
         session_header: None,
         progress: &Progress::hidden(),
     };
-    let (samples, errors) = player.play().await;
+    let (samples, errors) = generator.run().await;
 
     let mut totals = totals.borrow_mut();
     let errors_to_print = ERRORS_SHOWN_MAX.saturating_sub(totals.errors);
@@ -308,8 +324,8 @@ async fn measure(
     let mut usages = Vec::new();
     let mut before = Totals::default();
     for round in 1..=rounds {
-        sleep_until(started + ROUND * round as u32).await;
-        let usage = Usage::read(process, ROUND * round as u32)?;
+        sleep_until(started + ROUND_DURATION * round as u32).await;
+        let usage = Usage::read(process, ROUND_DURATION * round as u32)?;
         usages.push(usage);
 
         if round % ROUNDS_PER_MINUTE == 0 {

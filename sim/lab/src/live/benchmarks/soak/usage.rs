@@ -94,10 +94,10 @@ impl Growth {
     pub(super) fn problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
         if self.is_warm && self.relative_memory_growth() > MEMORY_GROWTH_MAX {
-            problems.push("the resident memory grows".to_owned());
+            problems.push("resident memory keeps growing".to_owned());
         }
         if self.after.open_files - self.before.open_files > FILES_GROWTH_MAX {
-            problems.push("the number of open files grows".to_owned());
+            problems.push("the number of open files keeps growing".to_owned());
         }
         problems
     }
@@ -147,9 +147,9 @@ mod tests {
     #[test]
     fn slow_leaks_fail() {
         let memory = problems(90, |minute| (60.0 + minute * 0.05, 50.0));
-        assert_eq!(memory, ["the resident memory grows"]);
+        assert_eq!(memory, ["resident memory keeps growing"]);
         let files = problems(90, |minute| (60.0, 50.0 + minute));
-        assert_eq!(files, ["the number of open files grows"]);
+        assert_eq!(files, ["the number of open files keeps growing"]);
     }
 
     #[test]

@@ -44,7 +44,7 @@ impl Prometheus {
             .current_dir(folder.path());
         let mut child = Child::start("Prometheus", command, folder).unwrap();
         let url = format!("http://{free}");
-        child.until_ok(&format!("{url}/-/ready")).await.unwrap();
+        child.wait_for_ok(&format!("{url}/-/ready")).await.unwrap();
         Self {
             _child: child,
             url,
