@@ -204,7 +204,8 @@ impl Engine {
         self.step_end.is_none() && self.kv_log.reset(&mut self.pool, &self.host)
     }
 
-    /// Queues a request. An idle engine starts a step immediately, while a busy engine finishes its current step first.
+    /// Queues a request. After the request overhead, an idle engine starts a step immediately, while a busy engine
+    /// finishes its current step first.
     ///
     /// # Errors
     /// Fails if the queue is full, or if the request exceeds the cache and [`EngineConfig::rejects_long_requests`] is
@@ -221,6 +222,7 @@ impl Engine {
         }
 
         let mut request = Sequence::new(id, job, &self.config, self.request_tokens_max);
+        request.ready_at.us = now.us.saturating_add(self.config.costs.request_overhead_us);
         let hit = self.expected_hit(request.chain(), prompt_tokens);
         request.announce(&mut self.upcoming, hit.device_tokens..upcoming_end);
 
@@ -381,6 +383,16 @@ impl Engine {
     /// Schedules the next step's work, running requests first, and sets the step's end time.
     fn start_step(&mut self, start: MonoTime) {
         debug_assert!(self.step_end.is_none(), "steps should never overlap");
+
+        // An idle engine sleeps until its first request is ready.
+        if let Some(first) = self.waiting.front()
+            && first.ready_at > start
+            && self.running.is_empty()
+        {
+            self.step_end = Some(first.ready_at);
+            return;
+        }
+
         self.timer.start(&self.config);
         self.host.complete_transfers();
 
@@ -388,7 +400,7 @@ impl Engine {
         self.schedule_running();
         // A preemption means that the cache is full, so this step admits no new requests.
         if self.stats.preempted == preempted_before {
-            self.admit_waiting();
+            self.admit_waiting(start);
         }
 
         let duration_us = self.timer.finish(&self.config);
@@ -449,12 +461,12 @@ impl Engine {
     }
 
     /// Admits waiting requests in FIFO order, until the token budget, the concurrency limit or the cache is exhausted.
-    fn admit_waiting(&mut self) {
+    fn admit_waiting(&mut self, now: MonoTime) {
         while self.timer.budget() > 0 && self.running.len() < self.config.running_max {
             let Some(request) = self.waiting.front_mut() else {
                 break;
             };
-            if self.pool.availability() < self.availability_needed {
+            if request.ready_at > now || self.pool.availability() < self.availability_needed {
                 break;
             }
 

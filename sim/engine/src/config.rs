@@ -3,6 +3,7 @@
 //! A *step* is one forward pass. An *attention group* is a set of model layers with the same kind of KV cache.
 
 use super::content::BLOCK_TOKENS;
+use super::costs::StepCosts;
 use super::group::Group;
 
 /// Micro-tokens per token. The prefill budget uses this unit so that fractional tokens carry over between steps.
@@ -34,6 +35,8 @@ pub struct EngineConfig {
     pub decode_step_us: u64,
     /// The rate at which decoding requests read their context. Zero makes these reads free.
     pub decode_read_tokens_per_s: u64,
+    /// Overheads, and the costs that grow with the batch size.
+    pub costs: StepCosts,
     /// Maximum number of running requests, at least 1.
     pub running_max: usize,
     /// Maximum number of waiting requests. Additional requests are rejected.
@@ -63,6 +66,7 @@ impl Default for EngineConfig {
             chunk_tokens: 0,
             decode_step_us: 12_000,
             decode_read_tokens_per_s: 0,
+            costs: StepCosts::default(),
             running_max: 256,
             waiting_max: 1_024,
             hash_seed: 0,

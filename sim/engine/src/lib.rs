@@ -12,6 +12,7 @@
 mod batch;
 mod config;
 mod content;
+mod costs;
 mod event;
 mod event_reader;
 mod group;
@@ -33,6 +34,7 @@ pub use config::EngineConfig;
 pub use content::{
     BLOCK_TOKENS, BlockContent, BlockKey, BlockTokens, TOKEN_BYTES, chain, text_tokens, tokens_in,
 };
+pub use costs::StepCosts;
 pub use event::{Event, Reject};
 pub use event_reader::EventReader;
 pub use group::{Group, ParseGroupError};

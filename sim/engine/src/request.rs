@@ -12,6 +12,7 @@
 use std::ops::Range;
 
 use covey_crdt::lane::Tier;
+use covey_mesh::input::MonoTime;
 
 use super::config::EngineConfig;
 use super::content::BlockKey;
@@ -57,6 +58,8 @@ pub(crate) struct Sequence {
     pub(crate) emitted: u32,
     /// Whether the request was ever admitted. Readmissions after preemption do not count in the statistics.
     pub(crate) was_admitted: bool,
+    /// When the request overhead has passed, so that the scheduler can admit the request.
+    pub(crate) ready_at: MonoTime,
 }
 
 /// An allocation failed because too few blocks were free. The pool is unchanged.
@@ -113,6 +116,7 @@ impl Sequence {
             queued: 0,
             emitted: 0,
             was_admitted: false,
+            ready_at: MonoTime { us: 0 },
         }
     }
 

@@ -25,8 +25,8 @@ pub struct Stats {
     pub host_hit_tokens: u64,
     /// Computed prompt tokens, including those of preempted requests.
     pub prefilled_tokens: u64,
-    /// Time spent on prefill and on reading decode contexts. Excludes the fixed step time, which does not grow with
-    /// load.
+    /// Time spent on prefill, on decoding requests and on reading experts. Excludes the fixed step time, which does not
+    /// grow with load.
     pub work_us: u64,
     /// Number of preemptions.
     pub preempted: u64,

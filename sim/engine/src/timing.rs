@@ -1,10 +1,13 @@
 //! [`StepTimer`]: the token budget and the duration of an engine step (one forward pass).
 //!
 //! Durations follow the roofline model. A step reads the model weights while it computes, so the slower of the two
-//! determines its duration. Reading the context of each decoding request takes additional time:
+//! determines its duration. The other costs add to that time:
 //!
 //! ```text
-//! max(decode_step_us, Σ (1 + position / attention_tokens) / prefill_tokens_per_s) + context / decode_read_tokens_per_s
+//! step_overhead
+//!   + max(decode_step, Σ (1 + position / attention_tokens) / prefill_tokens_per_s)   over prompt tokens
+//!   + Σ (decode_per_request + context / decode_read_tokens_per_s)                    over decoding requests
+//!   + expert_read × (1 − (1 − active_experts) ^ tokens in the step)
 //! ```
 //!
 //! Prefill work is counted in *micro-tokens*, millionths of the cost of a prompt's first token. Dividing micro-tokens
@@ -25,6 +28,10 @@ pub(crate) struct StepTimer {
     work: u64,
     /// Total context length of the step's decoding requests.
     context_tokens: u64,
+    /// Number of requests that decode in the step.
+    decoding_requests: u64,
+    /// Number of prompt tokens that the step computes.
+    prefill_tokens: u64,
     /// The fractional token budget that carries over to the next step, in micro-tokens.
     budget_remainder: u64,
     /// The budget remainder that this step inherited. Earlier steps already accounted for its time.
@@ -53,6 +60,7 @@ impl StepTimer {
     /// Adds a prefill chunk of `tokens` tokens that starts at `position` in its prompt.
     pub(crate) fn add_prefill(&mut self, config: &EngineConfig, position: u32, tokens: u32) {
         self.budget -= tokens;
+        self.prefill_tokens += u64::from(tokens);
         self.work += u64::from(tokens) * MICRO;
 
         if config.attention_tokens > 0 {
@@ -76,6 +84,7 @@ impl StepTimer {
 
     /// Adds a decoding request with the given context length.
     pub(crate) fn add_decode(&mut self, context_tokens: u32) {
+        self.decoding_requests += 1;
         self.context_tokens += u64::from(context_tokens);
     }
 
@@ -99,8 +108,17 @@ impl StepTimer {
             .checked_div(config.decode_read_tokens_per_s)
             .unwrap_or(0);
 
-        self.work_us += self.with_slowdown(prefill_us + read_us);
-        self.with_slowdown(prefill_us.max(config.decode_step_us) + read_us)
+        let costs = &config.costs;
+        let decoding_requests = std::mem::take(&mut self.decoding_requests);
+        let step_tokens = std::mem::take(&mut self.prefill_tokens) + decoding_requests;
+        let batch_us = read_us
+            + decoding_requests * costs.decode_per_request_us
+            + costs.expert_time_us(step_tokens);
+
+        self.work_us += self.with_slowdown(prefill_us + batch_us);
+        self.with_slowdown(
+            costs.step_overhead_us + prefill_us.max(config.decode_step_us) + batch_us,
+        )
     }
 
     const fn with_slowdown(&self, duration_us: u64) -> u64 {

@@ -90,6 +90,71 @@ impl Driver {
     }
 }
 
+/// Returns an engine with a 10 ms step, whose prompts take almost no time.
+fn with_costs(costs: StepCosts) -> Driver {
+    let config = EngineConfig {
+        prefill_tokens_per_s: 1_000_000,
+        chunk_tokens: 8_192,
+        decode_step_us: 10_000,
+        costs,
+        ..queue()
+    };
+    Driver::new(&config, 100_000)
+}
+
+/// Returns the duration of a step in which `requests` requests decode.
+fn decode_step_us(costs: StepCosts, requests: u64) -> u64 {
+    let mut driver = with_costs(costs);
+    for request in 0..requests {
+        driver.submit(0, job(&[request + 1], 10, 500));
+    }
+
+    driver.run_until(1_000_000);
+    let start = driver.engine.next_deadline().unwrap();
+    driver.run_until(start.us);
+    driver.engine.next_deadline().unwrap().us - start.us
+}
+
+#[test]
+fn each_decoding_request_lengthens_the_step() {
+    let costs = StepCosts {
+        step_overhead_us: 2_000,
+        decode_per_request_us: 50,
+        ..StepCosts::default()
+    };
+    assert_eq!(decode_step_us(costs, 1), 12_050);
+    assert_eq!(decode_step_us(costs, 40), 14_000);
+}
+
+#[test]
+fn a_step_reads_only_the_experts_that_its_tokens_select() {
+    let costs = StepCosts {
+        expert_read_us: 16_000,
+        active_experts_ppm: 500_000,
+        ..StepCosts::default()
+    };
+    let steps_us = [1, 2, 3, 100].map(|requests| decode_step_us(costs, requests));
+    assert_eq!(steps_us, [18_000, 22_000, 24_000, 26_000]);
+
+    // Prompt tokens select experts too.
+    let mut driver = with_costs(costs);
+    driver.submit(0, job(&[1], 100, 1));
+    assert_eq!(driver.finish(), [(0, 26_000, 26_000)]);
+}
+
+#[test]
+fn the_request_overhead_delays_only_its_own_request() {
+    let mut driver = with_costs(StepCosts {
+        request_overhead_us: 25_000,
+        ..StepCosts::default()
+    });
+    driver.submit(0, job(&[1], 10, 11));
+    // This request is ready at 66 ms, and joins the step that starts at 75 ms.
+    driver.submit(41_000, job(&[2], 10, 1));
+
+    assert_eq!(driver.finish(), [(0, 35_000, 135_000), (0, 85_000, 85_000)]);
+}
+
 #[test]
 fn without_decoding_the_engine_is_a_queue_in_front_of_its_rate() {
     let mut driver = Driver::new(&queue(), 1_000);

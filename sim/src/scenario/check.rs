@@ -336,11 +336,18 @@ fn check_engine(path: &str, engine: &EnginePlan) -> Result<(), InvalidPlan> {
         check_range(&format!("{path}.{name}"), value, POSITIVE_U32)?;
     }
 
-    check_range(
-        &format!("{path}.decode_step_us"),
-        engine.decode_step_us,
-        0..=60_000_000,
-    )?;
+    let costs = engine.costs;
+    let durations = [
+        ("decode_step_us", engine.decode_step_us),
+        ("costs.step_overhead_us", costs.step_overhead_us),
+        ("costs.decode_per_request_us", costs.decode_per_request_us),
+        ("costs.expert_read_us", costs.expert_read_us),
+        ("costs.request_overhead_us", costs.request_overhead_us),
+    ];
+    for (name, duration_us) in durations {
+        check_range(&format!("{path}.{name}"), duration_us, 0..=60_000_000)?;
+    }
+
     check_cache(&format!("{path}.cache"), &engine.cache)
 }
 

@@ -1,6 +1,6 @@
 //! The parts of a plan that describe request serving: the clients, the engines and the routing method.
 
-use covey_engine::EngineConfig;
+use covey_engine::{EngineConfig, StepCosts};
 use covey_router::{Slo, Tuning};
 use serde::{Deserialize, Serialize};
 
@@ -108,6 +108,9 @@ pub struct EnginePlan {
     pub decode_step_us: u64,
     /// The rate at which decoding reads context tokens, or 0 if reading takes no time.
     pub decode_read_tokens_per_s: u64,
+    /// Overheads, and the costs that grow with the batch size.
+    #[serde(skip_serializing_if = "StepCosts::is_zero")]
+    pub costs: StepCosts,
     /// Maximum number of concurrently running requests.
     pub running_max: usize,
     /// Maximum number of queued requests. The engine rejects any more with status 503.
@@ -136,6 +139,7 @@ impl EnginePlan {
             chunk_tokens: self.chunk_tokens,
             decode_step_us: self.decode_step_us,
             decode_read_tokens_per_s: self.decode_read_tokens_per_s,
+            costs: self.costs,
             running_max: self.running_max,
             waiting_max: self.waiting_max,
             hash_seed,
@@ -155,6 +159,7 @@ impl Default for EnginePlan {
             chunk_tokens: 8_192,
             decode_step_us: 10_000,
             decode_read_tokens_per_s: 20_000_000,
+            costs: StepCosts::default(),
             running_max: 256,
             waiting_max: 100_000,
             host_tokens_per_s: None,

@@ -223,6 +223,7 @@ impl Description {
             faults: schedule.timeline.windows,
             slo: keys.slo,
             expectations: keys.expect.parse(quick_scale)?,
+            engines: vec![super::EngineProfile::default(); self.groups.len()],
             notes,
         };
         check_expectations(&scenario)?;

@@ -4,13 +4,14 @@
 
 use covey_crdt::id::ModelName;
 use covey_crdt::limits::LANES_MAX;
-use covey_engine::Group;
+use covey_engine::{Group, StepCosts};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use super::decode::{deserialize, suggest};
 use super::error::{KeyError, in_range};
 use super::keys::{EngineKeys, GroupKeys, Keys};
+use super::quantity::Time;
 use crate::scenario::{CachePlan, EnginePlan, WorkerGroup, WorkerRole};
 use crate::workload::MODEL;
 
@@ -242,9 +243,6 @@ fn uniform_fleet(
             format!("must have at most {LANES_MAX} groups, including at least one \"full\"");
         return Err(KeyError::new("groups", problem));
     }
-    if keys.decode_step.ms() > 60_000 {
-        return Err(KeyError::new("decode_step", "must be at most \"60s\""));
-    }
 
     let engine = EnginePlan {
         prefill_tokens_per_s: in_range(
@@ -255,8 +253,9 @@ fn uniform_fleet(
         )?,
         attention_tokens: keys.attention_tokens,
         chunk_tokens: in_range("chunk_tokens", keys.chunk_tokens, 1, 1 << 30)?,
-        decode_step_us: keys.decode_step.us,
+        decode_step_us: engine_time_us("decode_step", keys.decode_step)?,
         decode_read_tokens_per_s: keys.decode_read_tokens_per_s,
+        costs: step_costs(keys)?,
         running_max: in_range("slots", keys.slots, 1, 1 << 20)?,
         waiting_max: in_range("queue", keys.queue, 1, 1 << 30)?,
         host_tokens_per_s: keys
@@ -280,4 +279,29 @@ fn uniform_fleet(
     let cache_tokens_max = (FLEET_CACHE_TOKENS_MAX / fleet_size as u64).min(1 << 32);
     let cache_tokens = in_range("cache_tokens", keys.cache_tokens, 1_024, cache_tokens_max)?;
     Ok(WorkerGroup::new(fleet_size, cache_tokens, engine))
+}
+
+/// Validates an engine's overheads and batch-dependent costs.
+fn step_costs(keys: &EngineKeys) -> Result<StepCosts, KeyError> {
+    let active_experts_ppm = (keys.active_experts.0 * 1e6).round() as u32;
+    if keys.expert_read.us > 0 && active_experts_ppm == 0 {
+        let problem =
+            "requires `active_experts`, such as \"3.1%\" if each token uses 4 of 128 experts";
+        return Err(KeyError::new("expert_read", problem));
+    }
+
+    Ok(StepCosts {
+        step_overhead_us: engine_time_us("step_overhead", keys.step_overhead)?,
+        decode_per_request_us: engine_time_us("decode_per_request", keys.decode_per_request)?,
+        expert_read_us: engine_time_us("expert_read", keys.expert_read)?,
+        active_experts_ppm,
+        request_overhead_us: engine_time_us("request_overhead", keys.request_overhead)?,
+    })
+}
+
+fn engine_time_us(key: &str, time: Time) -> Result<u64, KeyError> {
+    if time.ms() > 60_000 {
+        return Err(KeyError::new(key, "must be at most \"60s\""));
+    }
+    Ok(time.us)
 }

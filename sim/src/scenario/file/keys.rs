@@ -229,11 +229,23 @@ pub(super) struct EngineKeys {
     pub(super) attention_tokens: u32,
     /// Maximum number of prompt tokens per step (chunked prefill). Default: `8_192`.
     pub(super) chunk_tokens: u32,
-    /// Time per output token for a single short request. Default: `"10ms"`.
+    /// Time to read the weights that every step uses. Prefill overlaps with this time. Default: `"10ms"`.
     pub(super) decode_step: Time,
     /// The rate at which a step reads the contexts of all decoding requests. If this and `decode_step` are both zero,
     /// decoding takes no time. Default: `20_000_000`.
     pub(super) decode_read_tokens_per_s: u64,
+    /// Time that each decoding request adds to a step, such as `"50us"`. Default: `"0ms"`.
+    pub(super) decode_per_request: Time,
+    /// Time that is added to every step, for scheduling and kernel launches. Default: `"0ms"`.
+    pub(super) step_overhead: Time,
+    /// Time to read all experts of a mixture-of-experts (MoE) model. A step reads only the experts that its tokens
+    /// select. Default: `"0ms"`.
+    pub(super) expert_read: Time,
+    /// Percentage of the experts that one token selects. Required with `expert_read`. Default: `"0%"`.
+    pub(super) active_experts: Fraction,
+    /// Delay before the engine can schedule a request, for HTTP handling and tokenization. It adds to the TTFT, but
+    /// does not occupy the GPU. Default: `"0ms"`.
+    pub(super) request_overhead: Time,
     /// Maximum number of concurrently running requests. Default: `256`.
     pub(super) slots: usize,
     /// Maximum number of queued requests. The engine rejects any more. Default: `100_000`.
@@ -264,6 +276,11 @@ impl Default for EngineKeys {
                 us: plan.decode_step_us,
             },
             decode_read_tokens_per_s: plan.decode_read_tokens_per_s,
+            decode_per_request: Time::from_ms(0),
+            step_overhead: Time::from_ms(0),
+            expert_read: Time::from_ms(0),
+            active_experts: Fraction(0.0),
+            request_overhead: Time::from_ms(0),
             slots: plan.running_max,
             queue: plan.waiting_max,
             groups: plan.cache.groups,

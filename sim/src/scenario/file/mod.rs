@@ -8,6 +8,7 @@
 mod advanced;
 mod decode;
 mod description;
+mod engine_profile;
 mod error;
 mod expect;
 mod faults;
@@ -31,6 +32,7 @@ use crate::world::Checks;
 
 pub use advanced::to_toml;
 pub use description::Description;
+pub use engine_profile::{EngineProfile, Gpus, StepTimeRange};
 pub use error::FileError;
 pub use expect::{Expectation, Metric, ProtocolMetric, Unit, Verdict, describe_verdicts};
 pub use faults::{FAULT_RECOVERY_MS, FaultWindow};
@@ -79,6 +81,8 @@ pub struct Scenario {
     pub slo: SloKeys,
     /// Expected results of the first method.
     pub expectations: Vec<Expectation>,
+    /// The source and accuracy of each worker group's engine.
+    pub engines: Vec<EngineProfile>,
     /// Caveats about presets and traces, as sentences for the report.
     pub notes: Vec<String>,
 }
