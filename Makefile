@@ -3,7 +3,7 @@
 
 .DEFAULT_GOAL := help
 .PHONY: help demo dashboard docs reference test test-build check slow-tests page-tests check-costs checks lint verify fix mutants coverage fuzz soak \
-  benchmark benchmark-build race cpu chart suite goodput bench bench-baselines bench-rivals dist image cargo release
+  benchmark benchmark-build race cpu chart fit-engines suite goodput bench bench-baselines bench-rivals dist image cargo release
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 PROGRAMS := -p covey-gateway --bin covey -p covey-lab --bin covey-sim
@@ -135,6 +135,10 @@ cpu: benchmark-build ## Compare the CPU time per request with nginx and other ro
 chart: release ## Simulate throughput over load, and draw the chart of the README
 	@$(SIM) run sim/scenarios/benchmarks/throughput.toml --set workload.clients=10,20,40,60,80,100,120,160,240,320 --json | \
 	  .ci/install matplotlib -- python3 sim/scenarios/benchmarks/throughput.py gateway-plugin/docs/img/throughput.svg
+
+fit-engines: cargo ## Fit the simulated engines to published GPU measurements
+	@cargo build -p covey-roofline --example derive
+	@.ci/install gpu-data -- python3 -B sim/scenarios/accuracy/fit.py "$(TARGET)/debug/examples/derive"
 
 suite: release ## Simulate large fleets
 	@$(SIM) run sim/scenarios/benchmarks/published.toml $(ARGS)

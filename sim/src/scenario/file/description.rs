@@ -15,7 +15,7 @@ use super::origin::Origin;
 use super::schedule::Schedule;
 use super::targets::FleetSize;
 use super::workloads::{Context, parse_workloads};
-use super::{Overrides, Rename, START_MS, Scenario, advanced, decode, groups};
+use super::{EngineProfile, Overrides, Rename, START_MS, Scenario, advanced, decode, groups};
 use crate::scenario::{NetworkPlan, Plan, SavePlan, Serving, WorkerGroup};
 use crate::workload::{Arrivals, Source, Traffic};
 
@@ -31,6 +31,8 @@ pub struct Description {
     origin: Origin,
     keys: Keys,
     groups: Vec<WorkerGroup>,
+    /// One profile per group.
+    engines: Vec<EngineProfile>,
     workloads: Vec<Traffic>,
     is_quick: bool,
 }
@@ -63,19 +65,22 @@ impl Description {
 
         // The default load depends on the group sizes, and the engines in turn depend on the workloads' block size.
         let sizes = groups::group_sizes(&keys).map_err(locate)?;
+        let folder = path.parent().unwrap_or(Path::new(""));
         let context = Context {
             groups: &sizes,
-            folder: path.parent().unwrap_or(Path::new("")),
+            folder,
             trace: overrides.trace,
         };
         let workloads = parse_workloads(keys.workload.as_ref(), context).map_err(locate)?;
-        let groups = groups::build_groups(&keys, &sizes, Traffic::block_tokens(&workloads))
-            .map_err(locate)?;
+        let (groups, engines) =
+            groups::build_groups(&keys, &sizes, Traffic::block_tokens(&workloads), folder)
+                .map_err(locate)?;
 
         Ok(Self {
             origin,
             keys,
             groups,
+            engines,
             workloads,
             is_quick: overrides.is_quick,
         })
@@ -223,7 +228,7 @@ impl Description {
             faults: schedule.timeline.windows,
             slo: keys.slo,
             expectations: keys.expect.parse(quick_scale)?,
-            engines: vec![super::EngineProfile::default(); self.groups.len()],
+            engines: self.engines.clone(),
             notes,
         };
         check_expectations(&scenario)?;
@@ -241,9 +246,15 @@ impl Description {
         Ok(if self.is_quick { 1 } else { seeds })
     }
 
-    /// Returns the report's caveats about engine presets, traces and `--quick`.
+    /// Returns the report's caveats about engines, traces and `--quick`.
     fn notes(&self, quick_scale: f64) -> Vec<String> {
-        let mut notes = groups::preset_notes(&self.keys);
+        let mut notes = Vec::new();
+        for note in self.engines.iter().flat_map(|engine| &engine.notes) {
+            if !notes.contains(note) {
+                notes.push(note.clone());
+            }
+        }
+
         for trace in self.workloads.iter().filter_map(Traffic::trace) {
             for warning in trace.warnings() {
                 notes.push(format!("Trace warning: {warning}."));

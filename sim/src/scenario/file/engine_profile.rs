@@ -1,5 +1,7 @@
 //! [`EngineProfile`]: the real deployment that a simulated engine represents, and how closely they agree.
 
+use serde::Deserialize;
+
 /// What reports say about one worker group's engine.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct EngineProfile {
@@ -22,8 +24,8 @@ pub struct Gpus {
     pub per_worker: usize,
 }
 
-/// Real step times as multiples of simulated ones, according to published measurements.
-#[derive(Clone, Copy, Debug, PartialEq)]
+/// Real step times as multiples of simulated ones. The range covers the middle 90 % of published measurements.
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
 pub struct StepTimeRange {
     /// The optimistic end of the range, at most 1.
     pub fastest: f64,

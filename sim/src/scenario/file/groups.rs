@@ -1,14 +1,15 @@
-//! Builds a scenario's worker groups from its `[[group]]` and `[engine]` tables and the engine presets.
+//! Builds a scenario's worker groups from its `[[group]]` and `[engine]` tables.
 //!
 //! A *group* is a set of identical workers. A file without `[[group]]` tables has one implicit group.
+
+use std::path::Path;
 
 use covey_crdt::id::ModelName;
 use covey_crdt::limits::LANES_MAX;
 use covey_engine::{Group, StepCosts};
-use serde::Deserialize;
-use serde_json::{Map, Value};
 
-use super::decode::{deserialize, suggest};
+use super::engine_profile::EngineProfile;
+use super::engines::{self, EngineTable};
 use super::error::{KeyError, in_range};
 use super::keys::{EngineKeys, GroupKeys, Keys};
 use super::quantity::Time;
@@ -21,44 +22,11 @@ const DEFAULT_WORKERS: usize = 12;
 /// The maximum total cache size. Simulated engines allocate all their blocks up front, which takes about 5 GB at this
 /// limit.
 const FLEET_CACHE_TOKENS_MAX: u64 = 8_000_000_000;
-const PRESETS: &str = include_str!("../../../scenarios/engines.toml");
-
-/// An `[engine]` table that has not been deserialized yet, so that it can be merged with others.
-type EngineTable = Map<String, Value>;
 
 /// A group's model and worker count.
 pub(super) struct GroupSize<'a> {
     pub(super) model: &'a str,
     pub(super) workers: usize,
-}
-
-/// Engine parameters for a specific model and GPU type.
-#[derive(Deserialize)]
-struct Preset {
-    /// Where the parameters come from.
-    source: String,
-    /// How far the engine model deviates from that source.
-    error: String,
-    #[serde(flatten)]
-    keys: EngineTable,
-}
-
-impl Preset {
-    /// Validates an engine table's keys. Returns the name and contents of its preset, if it selects one.
-    fn selected_by(table: &EngineTable) -> Result<Option<(String, Self)>, KeyError> {
-        let Some(name) = deserialize::<EngineKeys>(table.clone().into())?.preset else {
-            return Ok(None);
-        };
-
-        let presets: Map<String, Value> =
-            toml::from_str(PRESETS).expect("the built-in engine presets should be valid TOML");
-        let Some(preset) = presets.get(&name) else {
-            let names: Vec<_> = presets.keys().map(String::as_str).collect();
-            let problem = format!("unknown preset `{name}`; {}", suggest(&name, &names));
-            return Err(KeyError::new("preset", problem));
-        };
-        Ok(Some((name, deserialize(preset.clone())?)))
-    }
 }
 
 /// Determines each group's size. Groups without a `workers` key split the rest of the fleet evenly.
@@ -112,63 +80,60 @@ pub(super) fn group_sizes(keys: &Keys) -> Result<Vec<GroupSize<'_>>, KeyError> {
     Ok(sizes)
 }
 
-/// Builds and validates the worker groups. `sizes` is the result of [`group_sizes`].
+/// Builds and validates the worker groups, and describes each group's engine. `sizes` is the result of [`group_sizes`],
+/// and paths are relative to `folder`.
 pub(super) fn build_groups(
     keys: &Keys,
     sizes: &[GroupSize<'_>],
     block_tokens: u32,
-) -> Result<Vec<WorkerGroup>, KeyError> {
+    folder: &Path,
+) -> Result<(Vec<WorkerGroup>, Vec<EngineProfile>), KeyError> {
     let fleet_size: usize = sizes.iter().map(|size| size.workers).sum();
-    let with_engine = |overrides: &EngineTable| {
-        merge_engine_keys(&keys.engine, overrides)
-            .and_then(|engine| uniform_fleet(&engine, fleet_size, block_tokens))
-            .map_err(|error| error.under("engine"))
+    let in_engine = |error: KeyError| error.under("engine");
+    let with_engine = |top_level: &EngineTable, overrides: &EngineTable| {
+        let (engine, profile) =
+            engines::resolve(top_level, overrides, folder).map_err(in_engine)?;
+        let fleet = uniform_fleet(&engine, fleet_size, block_tokens).map_err(in_engine)?;
+        Ok((fleet, profile))
     };
 
-    // Always validate the top-level engine first, so that its errors are not blamed on a group.
-    let implicit_group = with_engine(&Map::new())?;
+    let no_overrides = EngineTable::new();
     if keys.group.is_empty() {
-        return Ok(vec![implicit_group]);
+        let (implicit_group, profile) = with_engine(&keys.engine, &no_overrides)?;
+        return Ok((vec![implicit_group], vec![profile]));
+    }
+
+    // Validate the top-level engine first, so that its errors are not blamed on a group. Its deployment may be
+    // incomplete if every group adds to it.
+    if keys
+        .group
+        .iter()
+        .all(|group| engines::names_deployment(&group.engine))
+    {
+        engines::check_keys(&keys.engine).map_err(in_engine)?;
+    } else {
+        with_engine(&keys.engine, &no_overrides)?;
     }
 
     let mut groups = Vec::new();
+    let mut profiles = Vec::new();
     for (index, (group, size)) in keys.group.iter().zip(sizes).enumerate() {
         let in_table = |error: KeyError| error.under(&format!("group[{index}]"));
         ModelName::new(size.model).map_err(|error| in_table(KeyError::new("model", error)))?;
+        let (fleet, profile) = with_engine(&keys.engine, &group.engine).map_err(in_table)?;
+
         groups.push(WorkerGroup {
             name: group_name(group, &groups).map_err(in_table)?,
             workers: size.workers,
             model: size.model.to_owned(),
             role: group.role,
-            ..with_engine(&group.engine).map_err(in_table)?
+            ..fleet
         });
+        profiles.push(profile);
     }
 
     resolve_roles(&mut groups)?;
-    Ok(groups)
-}
-
-/// Merges the top-level `[engine]` table with a group's engine table.
-///
-/// From lowest to highest precedence, the layers are the top-level preset, the top-level keys, the group's preset and
-/// the group's keys. A group with a preset ignores the top-level preset entirely.
-fn merge_engine_keys(top_level: &EngineTable, group: &EngineTable) -> Result<EngineKeys, KeyError> {
-    let top_level_preset = Preset::selected_by(top_level)?;
-    let group_preset = Preset::selected_by(group)?;
-
-    let mut merged = Map::new();
-    if let Some((_, preset)) = top_level_preset
-        && group_preset.is_none()
-    {
-        merged.extend(preset.keys);
-    }
-    merged.extend(top_level.clone());
-    if let Some((_, preset)) = group_preset {
-        merged.extend(preset.keys);
-    }
-    merged.extend(group.clone());
-
-    deserialize(merged.into())
+    Ok((groups, profiles))
 }
 
 /// Checks that prefill workers have decode workers to hand over to, and turns disaggregation off for models without
@@ -194,24 +159,6 @@ fn has_workers(groups: &[WorkerGroup], model: &str, role: WorkerRole) -> bool {
     groups
         .iter()
         .any(|group| group.model == model && group.role == role && group.workers > 0)
-}
-
-/// Returns one note for the report about each preset in use, with its source and accuracy.
-pub(super) fn preset_notes(keys: &Keys) -> Vec<String> {
-    let group_tables = keys.group.iter().map(|group| &group.engine);
-
-    let mut notes = Vec::new();
-    for table in group_tables.chain([&keys.engine]) {
-        if let Ok(Some((name, Preset { source, error, .. }))) = Preset::selected_by(table) {
-            notes.push(format!(
-                "The engine {name} is {source}, not a measurement. The fit is off by up to {error}."
-            ));
-        }
-    }
-
-    notes.sort();
-    notes.dedup();
-    notes
 }
 
 /// Returns a group's validated name, which defaults to `group-N`. Commas are reserved for separating fault targets.

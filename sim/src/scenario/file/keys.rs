@@ -6,6 +6,7 @@
 use std::num::NonZeroU64;
 use std::path::PathBuf;
 
+use covey_roofline::{KvPrecision, WeightPrecision};
 use covey_router::Tuning;
 use serde::Deserialize;
 use serde_json::{Map, Value};
@@ -217,9 +218,23 @@ pub(super) struct GroupKeys {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields, default, expecting = "a table: [engine]")]
 pub(super) struct EngineKeys {
-    /// A predefined model and GPU combination, such as `"llama-3.1-8b-h100"`. Other keys in the same table override its
-    /// values.
+    /// A [predefined model and GPU combination](calibrate.md#presets), such as `"llama-3.1-8b-h100"`. Other keys in the
+    /// same table override its values.
     pub(super) preset: Option<String>,
+    /// A [built-in model](calibrate.md#any-model-on-any-gpu) such as `"Qwen/Qwen3-32B"`, or the path of a Hugging Face
+    /// `config.json` relative to the scenario file. The speeds, cache size and attention groups are derived from the
+    /// model, unless other keys set them. Requires `gpu`.
+    pub(super) model: Option<String>,
+    /// The GPU type: A100, A100-40GB, L40S, H100, H200, B200 or MI300X.
+    pub(super) gpu: Option<String>,
+    /// Number of GPUs per worker (tensor parallelism). Default: 1.
+    pub(super) tensor_parallel: Option<u32>,
+    /// The precision of the weights: bf16, fp8, int8, fp4 or int4. Default: the model's own precision.
+    pub(super) weights: Option<WeightPrecision>,
+    /// The precision of the KV cache: bf16 or fp8. Default: bf16.
+    pub(super) kv_cache: Option<KvPrecision>,
+    /// Percentage of each GPU's memory that the engine uses, as in vLLM. Default: 90%.
+    pub(super) gpu_memory_utilization: Option<Fraction>,
     /// GPU KV cache size per worker. The total across all workers is limited to 8 billion tokens. Default: `400_000`.
     pub(super) cache_tokens: u64,
     /// Prefill rate at the start of a prompt. Default: `20_000`.
@@ -268,6 +283,12 @@ impl Default for EngineKeys {
         let plan = EnginePlan::default();
         Self {
             preset: None,
+            model: None,
+            gpu: None,
+            tensor_parallel: None,
+            weights: None,
+            kv_cache: None,
+            gpu_memory_utilization: None,
             cache_tokens: 400_000,
             prefill_tokens_per_s: plan.prefill_tokens_per_s,
             attention_tokens: plan.attention_tokens,

@@ -8,7 +8,9 @@
 mod advanced;
 mod decode;
 mod description;
+mod engine_presets;
 mod engine_profile;
+mod engines;
 mod error;
 mod expect;
 mod faults;

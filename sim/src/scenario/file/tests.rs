@@ -276,7 +276,7 @@ fn a_group_inherits_the_keys_of_the_engine_but_not_a_preset_that_it_replaces() {
     let groups = scenario.plan.groups().into_iter().map(|it| {
         (
             it.workers,
-            it.cache_tokens,
+            it.cache_tokens / 1_000 * 1_000,
             it.engine.running_max,
             it.engine.cache.groups.len(),
         )
@@ -288,8 +288,9 @@ fn a_group_inherits_the_keys_of_the_engine_but_not_a_preset_that_it_replaces() {
     let presets = include_str!("../../../scenarios/engines.toml").lines();
     for name in presets.filter_map(|line| line.strip_prefix('[')?.strip_suffix(']')) {
         assert_eq!(
-            parse(&format!("engine.preset = {name}")).map(|it| it.notes.len()),
-            Ok(1)
+            parse(&format!("engine.preset = {name}"))
+                .map(|it| it.notes[0].contains("throughput error")),
+            Ok(true)
         );
     }
 }

@@ -1,0 +1,137 @@
+//! [`Config`]: reads the fields of a Hugging Face `config.json`.
+//!
+//! Model families use different names for the same field, so most lookups take a list of alternatives.
+
+use serde_json::Value;
+
+use crate::WeightPrecision;
+
+/// No real dimension is this large. The limit keeps a corrupt file from producing absurd sizes.
+const DIMENSION_MAX: u32 = 1 << 24;
+
+/// Why a `config.json` cannot be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ConfigError {
+    /// The model family, or one of its layer types, is not supported.
+    #[error(
+        "unknown architecture `{name}`; measure a running engine with `covey-sim calibrate` instead. Supported: {}",
+        supported.join(", ")
+    )]
+    UnknownArchitecture {
+        /// The value of `model_type`, or an entry of `layer_types`.
+        name: String,
+        /// The valid alternatives.
+        supported: Vec<&'static str>,
+    },
+    /// A required field is missing or invalid.
+    #[error(
+        "the field `{field}` must be {expected}; use the model's complete config.json, or add the field"
+    )]
+    InvalidField {
+        /// The field's name.
+        field: &'static str,
+        /// A description of the valid values.
+        expected: &'static str,
+    },
+}
+
+/// A parsed `config.json`.
+#[derive(Clone, Copy)]
+pub(crate) struct Config<'a>(pub(crate) &'a Value);
+
+impl<'a> Config<'a> {
+    /// Returns a field, or null if it is missing. Multimodal models describe their language model in `text_config`.
+    pub(crate) fn field(self, name: &str) -> &'a Value {
+        match &self.0["text_config"][name] {
+            Value::Null => &self.0[name],
+            value => value,
+        }
+    }
+
+    /// Returns the model family, such as `llama`.
+    pub(crate) fn model_type(self) -> Result<&'a str, ConfigError> {
+        let name = self
+            .field("model_type")
+            .as_str()
+            .ok_or(ConfigError::InvalidField {
+                field: "model_type",
+                expected: "the architecture's name, such as \"llama\"",
+            })?;
+        Ok(name.trim_end_matches("_text"))
+    }
+
+    /// Returns the first of the given fields that is set. Null, zero and -1 all mean "not set" in these files.
+    pub(crate) fn optional(self, names: &[&'static str]) -> Result<Option<u32>, ConfigError> {
+        for name in names {
+            let value = self.field(name);
+            if value.is_null() || matches!(value.as_i64(), Some(0 | -1)) {
+                continue;
+            }
+
+            return match value.as_u64() {
+                Some(number) if number <= DIMENSION_MAX.into() => Ok(Some(number as u32)),
+                _ => Err(not_a_dimension(name)),
+            };
+        }
+        Ok(None)
+    }
+
+    /// Like [`Self::optional`], but one of the fields must be set.
+    pub(crate) fn required(self, names: &[&'static str]) -> Result<u32, ConfigError> {
+        self.optional(names)?
+            .ok_or_else(|| not_a_dimension(names[0]))
+    }
+
+    /// Returns a required field as a floating-point number, for computing sizes.
+    pub(crate) fn size(self, name: &'static str) -> Result<f64, ConfigError> {
+        self.required(&[name]).map(f64::from)
+    }
+
+    /// Returns the first of the given fields that is set, or `default`.
+    pub(crate) fn size_or(self, names: &[&'static str], default: f64) -> Result<f64, ConfigError> {
+        Ok(self.optional(names)?.map_or(default, f64::from))
+    }
+
+    /// Returns the checkpoint's weight format, or `None` if its quantization is not recognized.
+    pub(crate) fn weight_precision(self) -> Option<WeightPrecision> {
+        let quantization = self.field("quantization_config");
+        if quantization.is_null() {
+            return Some(WeightPrecision::Bf16);
+        }
+
+        let method = format!(
+            "{} {}",
+            quantization["quant_method"], quantization["quant_algo"]
+        )
+        .to_lowercase();
+        if method.contains("mixed") {
+            return None;
+        }
+        if method.contains("fp4") {
+            return Some(WeightPrecision::Fp4);
+        }
+        if method.contains("fp8") {
+            return Some(WeightPrecision::Fp8);
+        }
+
+        // AWQ and GPTQ state `bits`, while compressed-tensors describes groups of layers.
+        let group = &quantization["config_groups"]["group_0"]["weights"];
+        let bits = quantization["bits"]
+            .as_u64()
+            .or(group["num_bits"].as_u64())?;
+        match (bits, group["type"] == "float") {
+            (4, true) => Some(WeightPrecision::Fp4),
+            (4, false) => Some(WeightPrecision::Int4),
+            (8, true) => Some(WeightPrecision::Fp8),
+            (8, false) => Some(WeightPrecision::Int8),
+            _ => None,
+        }
+    }
+}
+
+const fn not_a_dimension(field: &'static str) -> ConfigError {
+    ConfigError::InvalidField {
+        field,
+        expected: "a whole number between 1 and 16,777,216",
+    }
+}

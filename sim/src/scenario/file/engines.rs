@@ -1,0 +1,339 @@
+//! Resolves an `[engine]` table that names a preset, or a model and its GPUs, into speeds and a cache size.
+//!
+//! From lowest to highest precedence, a worker group's engine consists of:
+//!
+//! 1. the keys that are derived from the top-level deployment, unless the group changes that deployment;
+//! 2. the top-level keys;
+//! 3. the keys that are derived from the group's deployment, if the group changes it;
+//! 4. the group's keys.
+
+use std::path::Path;
+
+use covey_roofline::{
+    Constants, Deployment, DeploymentError, GPUS, Gpu, KvCache, Model, Speeds, catalog,
+};
+use serde_json::{Map, Value, json};
+
+use super::decode::{deserialize, suggest};
+use super::engine_presets::{MeasuredErrors, Preset};
+use super::engine_profile::{EngineProfile, Gpus};
+use super::error::{KeyError, in_range};
+use super::keys::EngineKeys;
+
+/// The keys that select a deployment, as opposed to those that are derived from it.
+const DEPLOYMENT_KEYS: [&str; 7] = [
+    "preset",
+    "model",
+    "gpu",
+    "tensor_parallel",
+    "weights",
+    "kv_cache",
+    "gpu_memory_utilization",
+];
+/// vLLM's default for `--gpu-memory-utilization`.
+const MEMORY_UTILIZATION_DEFAULT: f64 = 0.9;
+/// A larger file is probably the model's weights rather than its configuration.
+const CONFIG_BYTES_MAX: u64 = 64 << 20;
+
+/// An `[engine]` table that has not been deserialized yet, so that it can be merged with others.
+pub(super) type EngineTable = Map<String, Value>;
+
+/// Merges the top-level `[engine]` table with a group's, and fills in the keys that follow from their deployment. Paths
+/// are relative to `folder`.
+pub(super) fn resolve(
+    top_level: &EngineTable,
+    group: &EngineTable,
+    folder: &Path,
+) -> Result<(EngineKeys, EngineProfile), KeyError> {
+    let explicit = explicit_table(top_level, group)?;
+    if !names_deployment(&explicit) {
+        return Ok((deserialize(explicit.into())?, EngineProfile::default()));
+    }
+    let engine = DerivedEngine::new(&deserialize(explicit.clone().into())?, folder)?;
+
+    let speeds = speed_keys(&engine.speeds);
+    let overrides = if names_deployment(group) {
+        group
+    } else {
+        &explicit
+    };
+    let overrides_speeds = speeds.keys().any(|key| overrides.contains_key(key));
+
+    let mut merged = explicit.clone();
+    merged.extend(speeds);
+    merged.extend(cache_keys(&engine.cache));
+    merged.extend(overrides.clone());
+    let mut keys: EngineKeys = deserialize(merged.into())?;
+
+    // A running request needs its recurrent state before and after each step.
+    if !explicit.contains_key("slots")
+        && let Some(requests) = keys.cache_tokens.checked_div(2 * engine.cache.state_tokens)
+    {
+        keys.slots = keys.slots.min(requests.max(1) as usize);
+    }
+    Ok((keys, engine.profile(overrides_speeds)))
+}
+
+/// Validates a table's key names, value types and preset, without requiring a complete deployment.
+pub(super) fn check_keys(table: &EngineTable) -> Result<(), KeyError> {
+    with_preset_expanded(table).map(drop)
+}
+
+/// Returns whether a table has any of the keys that select a deployment.
+pub(super) fn names_deployment(table: &EngineTable) -> bool {
+    DEPLOYMENT_KEYS.iter().any(|key| table.contains_key(*key))
+}
+
+/// Merges the keys that the file states, either directly or through a preset's deployment.
+fn explicit_table(top_level: &EngineTable, group: &EngineTable) -> Result<EngineTable, KeyError> {
+    let mut table = with_preset_expanded(top_level)?;
+    if group.contains_key("model") && !top_level.contains_key("weights") {
+        // A preset's weight format belongs to the preset's model.
+        table.remove("weights");
+    }
+    table.extend(with_preset_expanded(group)?);
+    Ok(table)
+}
+
+/// Adds a preset's deployment keys to a table, unless the table sets them itself.
+fn with_preset_expanded(table: &EngineTable) -> Result<EngineTable, KeyError> {
+    let keys: EngineKeys = deserialize(table.clone().into())?;
+    let Some(name) = keys.preset else {
+        return Ok(table.clone());
+    };
+    if keys.model.is_some() {
+        return Err(KeyError::new(
+            "model",
+            "`preset` already selects a model; remove one of the two keys",
+        ));
+    }
+
+    let mut expanded = Preset::find(&name)?.deployment.clone();
+    expanded.extend(table.clone());
+    Ok(expanded)
+}
+
+/// A deployment with its cache and speeds.
+struct DerivedEngine {
+    deployment: Deployment,
+    cache: KvCache,
+    speeds: Speeds,
+    /// The engine whose measurements the speeds are fitted to, or `None` if they come from the roofline model.
+    fitted_to: Option<&'static str>,
+    errors: MeasuredErrors,
+}
+
+impl DerivedEngine {
+    fn new(keys: &EngineKeys, folder: &Path) -> Result<Self, KeyError> {
+        let deployment = read_deployment(keys, folder)?;
+        let cache = KvCache::derive(&deployment).map_err(|error| match error {
+            DeploymentError::UnevenSplit { .. } => KeyError::new("tensor_parallel", error),
+            DeploymentError::OutOfMemory { .. } => KeyError::new("model", error),
+        })?;
+
+        let mut engine = Self {
+            speeds: Speeds::derive(&deployment, &Constants::default()),
+            deployment,
+            cache,
+            fitted_to: None,
+            errors: MeasuredErrors::of_roofline(),
+        };
+        if let Some(name) = &keys.preset {
+            engine.apply_fit(name)?;
+        }
+        Ok(engine)
+    }
+
+    /// Switches to a preset's fitted speeds, unless other keys have changed the deployment that was measured.
+    fn apply_fit(&mut self, preset_name: &str) -> Result<(), KeyError> {
+        let preset = Preset::find(preset_name)?;
+        let measured = Deployment {
+            // The memory utilization only affects the cache size.
+            memory_utilization: self.deployment.memory_utilization,
+            ..read_deployment(
+                &deserialize(preset.deployment.clone().into())?,
+                Path::new(""),
+            )?
+        };
+
+        if measured == self.deployment
+            && let Some((speeds, errors)) = Preset::fit(preset_name)
+        {
+            self.speeds = speeds;
+            self.errors = errors;
+            self.fitted_to = preset.fitted_to.as_deref();
+        }
+        Ok(())
+    }
+
+    fn profile(&self, overrides_speeds: bool) -> EngineProfile {
+        let deployment = &self.deployment;
+        let mut notes = vec![self.accuracy_note()];
+        notes.extend(deployment.caveats());
+
+        if self.cache.state_tokens > 0 {
+            notes.push(format!(
+                "A recurrent state of {} is as large as {} cached tokens, but takes only one block per group in the \
+                 simulator. A real cache holds fewer short conversations.",
+                deployment.model.name, self.cache.state_tokens
+            ));
+        }
+        if overrides_speeds {
+            notes.push(format!(
+                "The scenario overrides some speeds of {deployment}, so the measured errors may not apply."
+            ));
+        }
+
+        EngineProfile {
+            description: Some(deployment.to_string()),
+            gpus: Some(Gpus {
+                name: deployment.gpu.name.to_owned(),
+                per_worker: deployment.tensor_parallel as usize,
+            }),
+            step_time_range: Some(self.errors.step_time_range),
+            notes,
+        }
+    }
+
+    /// Says where the speeds come from, and how well they agree with real GPUs.
+    fn accuracy_note(&self) -> String {
+        let MeasuredErrors {
+            points,
+            median_percent,
+            p90_percent,
+            ..
+        } = self.errors;
+        let source = match self.fitted_to {
+            Some(engine) => format!("fitted to {points} published measurements of {engine}"),
+            None => format!(
+                "estimated by a roofline model, which was tested on {points} published measurements"
+            ),
+        };
+
+        let deployment = &self.deployment;
+        format!(
+            "The speeds of {deployment} ({} weights, {} KV cache) are {source}. The median throughput error is \
+             {median_percent} % (p90: {p90_percent} %).",
+            deployment.weights, deployment.kv_cache
+        )
+    }
+}
+
+/// Validates the deployment keys, and applies their defaults.
+fn read_deployment(keys: &EngineKeys, folder: &Path) -> Result<Deployment, KeyError> {
+    let Some(model) = &keys.model else {
+        let problem = "required with keys such as `gpu`; name a model such as \"Qwen3-32B\", or its config.json";
+        return Err(KeyError::new("model", problem));
+    };
+    let model = read_model(model, folder).map_err(|error| error.under("model"))?;
+
+    let gpu = keys.gpu.as_deref().and_then(Gpu::find).ok_or_else(|| {
+        let names: Vec<_> = GPUS.iter().map(|gpu| gpu.name).collect();
+        let problem = match &keys.gpu {
+            Some(name) => format!("unknown GPU `{name}`"),
+            None => "required with `model`".to_owned(),
+        };
+        KeyError::new(
+            "gpu",
+            format!("{problem}; expected one of: {}", names.join(", ")),
+        )
+    })?;
+
+    let weights = keys.weights.or(model.weights).ok_or_else(|| {
+        let problem = "required, because the model's `quantization_config` is mixed or unknown; use \"bf16\", \"fp8\", \
+                       \"int8\", \"fp4\" or \"int4\"";
+        KeyError::new("weights", problem)
+    })?;
+
+    Ok(Deployment {
+        model,
+        gpu,
+        tensor_parallel: in_range("tensor_parallel", keys.tensor_parallel.unwrap_or(1), 1, 64)?,
+        weights,
+        kv_cache: keys.kv_cache.unwrap_or_default(),
+        memory_utilization: keys
+            .gpu_memory_utilization
+            .map_or(MEMORY_UTILIZATION_DEFAULT, |fraction| fraction.0),
+    })
+}
+
+/// Finds a built-in model by name, or reads a `config.json` given its own path or its directory's.
+fn read_model(name: &str, folder: &Path) -> Result<Model, KeyError> {
+    let is_explicit_path = name.starts_with(['.', '/']);
+    if !is_explicit_path && let Some(model) = catalog::find(name) {
+        return Ok(model);
+    }
+
+    let mut path = folder.join(name);
+    if path.is_dir() {
+        path.push("config.json");
+    }
+    let is_json = path
+        .extension()
+        .is_some_and(|extension| extension == "json");
+    if !is_explicit_path && !is_json && !path.exists() {
+        let repository = name.rsplit('/').next().unwrap_or(name);
+        return Err(KeyError::here(format!(
+            "`{name}` is not a built-in model. Download its config.json from Hugging Face, and set this key to the \
+             file's path. For a built-in model, {}",
+            suggest(repository, &catalog::names())
+        )));
+    }
+
+    let in_file =
+        |problem: &dyn std::fmt::Display| KeyError::here(format!("{}: {problem}", path.display()));
+    if path
+        .metadata()
+        .is_ok_and(|file| file.len() > CONFIG_BYTES_MAX)
+    {
+        return Err(in_file(&"the file is too large to be a config.json"));
+    }
+    let bytes = std::fs::read(&path).map_err(|error| in_file(&error))?;
+    let config = serde_json::from_slice(&bytes)
+        .map_err(|error| in_file(&format!("invalid JSON: {error}")))?;
+    Model::from_config(name.trim_end_matches("/config.json"), &config)
+        .map_err(|error| in_file(&error))
+}
+
+fn speed_keys(speeds: &Speeds) -> EngineTable {
+    let time = |us: f64| json!(format!("{us:.0}us"));
+    table([
+        (
+            "prefill_tokens_per_s",
+            json!(speeds.prefill_tokens_per_s as u32),
+        ),
+        ("attention_tokens", json!(speeds.attention_tokens as u32)),
+        ("decode_step", time(speeds.decode_step_us.max(1.0))),
+        (
+            "decode_read_tokens_per_s",
+            json!(speeds.decode_read_tokens_per_s as u64),
+        ),
+        ("decode_per_request", time(speeds.decode_per_request_us)),
+        ("step_overhead", time(speeds.step_overhead_us)),
+        ("expert_read", time(speeds.expert_read_us)),
+        (
+            "active_experts",
+            json!(format!("{}%", 100.0 * speeds.active_experts)),
+        ),
+        ("request_overhead", time(speeds.request_overhead_us)),
+    ])
+}
+
+fn cache_keys(cache: &KvCache) -> EngineTable {
+    table([
+        ("cache_tokens", json!(cache.tokens)),
+        ("groups", json!(cache.groups)),
+        ("host_tokens_per_s", json!(cache.host_tokens_per_s)),
+        ("transfer_tokens_per_s", json!(cache.transfer_tokens_per_s)),
+    ])
+}
+
+fn table<const N: usize>(entries: [(&str, Value); N]) -> EngineTable {
+    entries
+        .into_iter()
+        .map(|(key, value)| (key.to_owned(), value))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,118 @@
+use std::path::Path;
+
+use crate::scenario::file::{Overrides, Scenario};
+
+fn parse(text: &str) -> Scenario {
+    Scenario::parse(text, Path::new("f.toml"), Overrides::default()).unwrap()
+}
+
+fn notes(engine: &str) -> String {
+    parse(&format!("engine = {{ {engine} }}")).notes.join(" ")
+}
+
+#[test]
+fn a_preset_is_only_called_fitted_while_it_describes_what_was_measured() {
+    let preset = "preset = 'qwen3-32b-2xh100'";
+    assert!(notes(preset).contains("fitted to 30 published measurements of vLLM"));
+    assert!(notes(&format!("{preset}, gpu_memory_utilization = '95%'")).contains("fitted to"));
+    assert!(notes(&format!("{preset}, decode_step = '5ms'")).contains("may not apply"));
+
+    for change in [
+        "gpu = 'B200'",
+        "tensor_parallel = 4",
+        "weights = 'fp8'",
+        "kv_cache = 'fp8'",
+    ] {
+        assert!(
+            notes(&format!("{preset}, {change}")).contains("roofline"),
+            "{change}"
+        );
+    }
+}
+
+#[test]
+fn reports_say_what_has_not_been_validated() {
+    assert!(!notes("model = 'Qwen3-8B', gpu = 'H100'").contains("not been validated"));
+    assert!(
+        notes("model = 'Qwen3-8B', gpu = 'mi300x'").contains("The MI300X has not been validated")
+    );
+    assert!(
+        notes("model = 'Mixtral-8x7B', gpu = 'H200'").contains("`mixtral` has not been validated")
+    );
+}
+
+#[test]
+fn groups_can_run_the_same_model_on_different_gpus() {
+    let scenario = parse(
+        "engine.model = 'Qwen/Qwen3-32B'
+         group = [{ engine = { gpu = 'A100', tensor_parallel = 2 } }, { engine.gpu = 'B200' }]",
+    );
+
+    let descriptions: Vec<_> = scenario
+        .engines
+        .iter()
+        .map(|engine| engine.description.as_deref())
+        .collect();
+    assert_eq!(
+        descriptions,
+        [Some("Qwen3-32B on 2 A100"), Some("Qwen3-32B on 1 B200")]
+    );
+
+    let groups = scenario.plan.groups();
+    assert!(groups[1].engine.prefill_tokens_per_s > 2 * groups[0].engine.prefill_tokens_per_s);
+}
+
+#[test]
+fn a_config_file_is_found_relative_to_the_scenario() {
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::create_dir(folder.path().join("tuned")).unwrap();
+    let config = r#"{"model_type": "llama", "hidden_size": 4096, "intermediate_size": 14336, "num_hidden_layers": 32,
+                     "num_attention_heads": 32, "num_key_value_heads": 8, "vocab_size": 128256}"#;
+    std::fs::write(folder.path().join("tuned/config.json"), config).unwrap();
+
+    let built_in = parse("engine = { model = 'llama-3.1-8b', gpu = 'L40S' }");
+    for path in ["tuned", "tuned/config.json"] {
+        let text = format!("engine = {{ model = '{path}', gpu = 'L40S' }}");
+        let from_file =
+            Scenario::parse(&text, &folder.path().join("f.toml"), Overrides::default()).unwrap();
+        assert_eq!(from_file.plan, built_in.plan);
+    }
+}
+
+#[test]
+fn an_unusable_deployment_gets_an_error_with_advice() {
+    let cases = [
+        (
+            "model = 'DeepSeek-R1', gpu = 'H200'",
+            "use tensor_parallel = 8,",
+        ),
+        (
+            "model = 'Qwen3-32B', gpu = 'H100', tensor_parallel = 3",
+            "engine.tensor_parallel: the model's 64",
+        ),
+        (
+            "model = 'Qwen3-32', gpu = 'H100'",
+            "did you mean `Qwen3-32B`?",
+        ),
+        (
+            "model = 'missing.json', gpu = 'H100'",
+            "engine.model: missing.json: ",
+        ),
+        (
+            "model = 'Qwen3-8B', gpu = 'T4'",
+            "unknown GPU `T4`; expected one of: A100",
+        ),
+        ("model = 'Qwen3-8B'", "engine.gpu: required"),
+        ("gpu = 'H100'", "engine.model: required"),
+        (
+            "model = 'Qwen3-8B', preset = 'gpt-oss-120b-h200'",
+            "remove one of the two keys",
+        ),
+        ("expert_read = '10ms'", "requires `active_experts`"),
+    ];
+    for (engine, expected) in cases {
+        let text = format!("engine = {{ {engine} }}");
+        let error = Scenario::parse(&text, Path::new("f.toml"), Overrides::default()).unwrap_err();
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+}
