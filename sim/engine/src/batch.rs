@@ -348,6 +348,7 @@ impl Engine {
         request.emitted += 1;
         if is_first_token {
             self.stats.prompt_tokens += u64::from(request.job.prompt_tokens());
+            request.save_prompt();
             // The prefill is done, so its blocks are no longer upcoming.
             request.withdraw(&mut self.upcoming);
             if self.config.decodes_instantly() {
@@ -501,8 +502,16 @@ impl Engine {
             request.uncomputed_tokens()
         };
         self.backlog.set_queued(&mut request.queued, prefill_tokens);
-        self.timer
-            .add_host_load(&self.config, request.hit.host_tokens);
+        self.timer.add_load(
+            &self.config,
+            request.hit.host_tokens,
+            self.config.host_tokens_per_s,
+        );
+        self.timer.add_load(
+            &self.config,
+            request.hit.store_tokens,
+            self.config.external_store_tokens_per_s,
+        );
         self.timer
             .add_prefill(&self.config, request.computed, chunk_tokens);
 
@@ -519,10 +528,10 @@ impl Engine {
         let cached_tokens = hit.tokens().max(request.computed);
 
         self.stats.queried_tokens += u64::from(prompt_tokens);
-        self.stats.hit_tokens += u64::from(cached_tokens - hit.host_tokens);
-        if self.host.is_enabled() {
-            self.stats.host_queried_tokens += u64::from(prompt_tokens - hit.device_tokens);
-            self.stats.host_hit_tokens += u64::from(hit.host_tokens);
+        self.stats.hit_tokens += u64::from(cached_tokens - hit.loaded_tokens());
+        if self.host.is_enabled() || self.config.external_store.is_some() {
+            self.stats.external_queried_tokens += u64::from(prompt_tokens - hit.device_tokens);
+            self.stats.external_hit_tokens += u64::from(hit.loaded_tokens());
         }
 
         self.events.push_back(Event::Admitted {

@@ -23,6 +23,9 @@ pub struct Hit {
     pub device_tokens: u32,
     /// Additional tokens that can be loaded from host memory.
     pub host_tokens: u32,
+    /// Tokens beyond the device and host hits that come from the external store. The store is only queried when a
+    /// request is admitted, so predictions leave this at zero.
+    pub store_tokens: u32,
     /// Length of the longest prefix that any group has on the device. If this exceeds `device_tokens`, it marks where
     /// the prompt diverges from an earlier one.
     pub shared_tokens: u32,
@@ -50,6 +53,7 @@ impl Hit {
         Self {
             device_tokens: device.reusable_blocks * block_tokens,
             host_tokens: lookup.host_tokens(device.reusable_blocks),
+            store_tokens: 0,
             shared_tokens: device.shared_blocks * block_tokens,
         }
     }
@@ -76,6 +80,7 @@ impl Hit {
         Self {
             device_tokens: low * block_tokens,
             host_tokens: 0,
+            store_tokens: 0,
             shared_tokens: low * block_tokens,
         }
     }
@@ -83,7 +88,12 @@ impl Hit {
     /// Returns the number of tokens that the response reports as cached.
     #[must_use]
     pub const fn tokens(self) -> u32 {
-        self.device_tokens + self.host_tokens
+        self.device_tokens + self.loaded_tokens()
+    }
+
+    /// Returns the number of tokens that must be copied to the device.
+    pub(crate) const fn loaded_tokens(self) -> u32 {
+        self.host_tokens + self.store_tokens
     }
 }
 

@@ -144,11 +144,80 @@ fn a_prompt_that_the_device_has_evicted_is_loaded_from_host_memory() {
             assert_eq!(cached, [0, 0, 0, expected], "{groups:?}");
             let stats = driver.engine.stats();
             assert_eq!(
-                (stats.hit_tokens, stats.host_hit_tokens),
+                (stats.hit_tokens, stats.external_hit_tokens),
                 (0, u64::from(expected))
             );
         }
     }
+}
+
+#[test]
+fn caching_all_window_blocks_finds_any_prefix_but_holds_fewer_prompts() {
+    let driver = |blocks| {
+        Driver::new(EngineConfig {
+            caches_all_window_blocks: true,
+            ..config(&[SLIDING, Group::Full], blocks, 0)
+        })
+    };
+
+    let mut large = driver(100);
+    let cached = [1, 2].map(|number| large.complete(&prompt(number, 21, 42)));
+    assert_eq!(cached, [0, 20]);
+
+    // By default, both prompts fit into 31 blocks. See `blocks_that_are_not_retained_evict_nothing`.
+    let mut small = driver(31);
+    let cached = [1, 2, 1].map(|number| small.complete(&prompt(number, 0, 42)));
+    assert!(cached[2] < 40, "{cached:?}");
+}
+
+fn with_store(groups: &[Group], store_tokens: u64) -> EngineConfig {
+    EngineConfig {
+        external_store: ExternalStore::with_capacity(store_tokens, BLOCK),
+        external_store_tokens_per_s: Some(2_000),
+        ..config(groups, 100, 0)
+    }
+}
+
+#[test]
+fn an_engine_loads_a_prompt_that_another_engine_saved() {
+    for groups in [
+        &[Group::Full][..],
+        &[SLIDING, Group::Full],
+        &[Group::Recurrent, Group::Full],
+    ] {
+        let config = with_store(groups, 400);
+        assert_eq!(Driver::new(config.clone()).complete(&prompt(1, 0, 42)), 0);
+
+        let mut other = Driver::new(config);
+        assert_eq!(other.complete(&prompt(1, 0, 42)), 40, "{groups:?}");
+        assert_eq!(other.now.us, 22_000, "20 ms to load and 2 ms to compute");
+
+        // The loaded blocks are now on the device.
+        other.complete(&prompt(1, 0, 42));
+        let stats = other.engine.stats();
+        assert_eq!((stats.hit_tokens, stats.queried_tokens), (40, 84));
+        assert_eq!(
+            (stats.external_hit_tokens, stats.external_queried_tokens),
+            (40, 44)
+        );
+    }
+}
+
+#[test]
+fn the_external_store_evicts_the_end_of_the_least_recent_prompt() {
+    let config = with_store(&[Group::Full], 96);
+    let on_new_engine = |number| Driver::new(config.clone()).complete(&prompt(number, 0, 42));
+    assert_eq!([1, 2, 1, 3, 2].map(on_new_engine), [0, 0, 40, 0, 16]);
+}
+
+#[test]
+fn a_prompt_is_not_shared_before_it_is_computed() {
+    let config = with_store(&[Group::Full], 400);
+    let mut busy = Driver::new(config.clone());
+    busy.submit(Job::new("", &prompt(1, 0, 9), &[0]))
+        .expect("the prompt should fit");
+
+    assert_eq!(Driver::new(config).complete(&prompt(1, 0, 9)), 0);
 }
 
 #[test]
@@ -157,7 +226,7 @@ fn a_reset_keeps_host_memory() {
     driver.complete(&prompt(1, 0, 42));
     assert!(driver.engine.reset_cache(driver.now));
     assert_eq!(driver.complete(&prompt(1, 0, 42)), 40);
-    assert_eq!(driver.engine.stats().host_hit_tokens, 40);
+    assert_eq!(driver.engine.stats().external_hit_tokens, 40);
 }
 
 #[test]

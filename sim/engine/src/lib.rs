@@ -1,8 +1,8 @@
 //! A model of a vLLM-like inference engine in virtual time, with prefix caching and continuous batching.
 //!
 //! [`Engine`] takes requests and the current time, and produces events. Its KV cache is a [`BlockPool`] shared by all
-//! attention groups ([`Group`]), optionally backed by host memory. Each step reports its cache changes as a
-//! [`KvBatch`], which [`payload`] encodes in vLLM's wire format.
+//! attention groups ([`Group`]), optionally backed by host memory and an [`ExternalStore`]. Each step reports its cache
+//! changes as a [`KvBatch`], which [`payload`] encodes in vLLM's wire format.
 //!
 //! This crate does no I/O. The `covey-worker` crate runs the same model in real time behind an HTTP server.
 //!
@@ -15,6 +15,7 @@ mod content;
 mod costs;
 mod event;
 mod event_reader;
+mod external_store;
 mod group;
 mod hasher;
 mod hit;
@@ -37,6 +38,7 @@ pub use content::{
 pub use costs::StepCosts;
 pub use event::{Event, Reject};
 pub use event_reader::EventReader;
+pub use external_store::ExternalStore;
 pub use group::{Group, ParseGroupError};
 pub use hit::Hit;
 pub use job::{BlockIds, Job};

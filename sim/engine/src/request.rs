@@ -5,7 +5,8 @@
 //! only its latest state.
 //!
 //! A group *retains* a block if it keeps the block in the prefix cache for later requests. Full attention retains every
-//! block. The other kinds retain only what is needed to resume at two [`Checkpoints`].
+//! block. The other kinds retain only what is needed to resume at two [`Checkpoints`], unless
+//! [`EngineConfig::caches_all_window_blocks`] is set.
 //!
 //! [`KVCacheManager`]: https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/kv_cache_manager.py
 
@@ -16,6 +17,7 @@ use covey_mesh::input::MonoTime;
 
 use super::config::EngineConfig;
 use super::content::BlockKey;
+use super::external_store::ExternalStore;
 use super::group::Group;
 use super::hit::Hit;
 use super::job::{Chain, Job};
@@ -38,6 +40,8 @@ pub(crate) struct Sequence {
     /// How many tokens fit into the cache, as a multiple of `block_tokens`. Later tokens take time but get no blocks.
     cacheable_tokens_max: u32,
     groups: Vec<Group>,
+    caches_all_window_blocks: bool,
+    external_store: Option<ExternalStore>,
     /// One table per attention group. Empty while the request waits.
     tables: Vec<BlockTable>,
     /// The cached prefix found at the latest admission.
@@ -106,6 +110,8 @@ impl Sequence {
             job,
             block_tokens: config.block_tokens,
             groups: config.groups.clone(),
+            caches_all_window_blocks: config.caches_all_window_blocks,
+            external_store: config.external_store.clone(),
             tables: Vec::new(),
             hit: Hit::default(),
             offloaded_blocks: 0,
@@ -205,9 +211,15 @@ impl Sequence {
     /// Returns whether `entry` is retained when prefixes with the given lengths, in blocks, have to stay reusable.
     fn is_retained_for(&self, entry: TableEntry, prefixes: &[u32]) -> bool {
         let group = self.groups[entry.group];
-        if group == Group::Full {
+        let retains_all = match group {
+            Group::Full => true,
+            Group::Sliding { .. } => self.caches_all_window_blocks,
+            Group::Recurrent => false,
+        };
+        if retains_all {
             return true;
         }
+
         prefixes
             .iter()
             .any(|prefix| group.needs(entry.index as u32, *prefix, self.block_tokens))
@@ -292,20 +304,31 @@ impl Sequence {
             return Err(shortage);
         }
 
-        if self.hit.host_tokens > 0 {
-            // Blocks loaded from host memory get separate KV events, ahead of the computed blocks.
+        if self.hit.loaded_tokens() > 0 {
+            // Loaded blocks get separate KV events, ahead of the computed blocks.
             self.cache(pool, self.hit.tokens());
         }
         Ok(chunk_tokens)
     }
 
-    /// Looks up the request's context in the device cache and in host memory.
+    /// Looks up the request's context in the device cache, in host memory and in the external store.
     fn find_hit(&self, pool: &BlockPool, host: &HostPool) -> Hit {
+        let mut hit = self.find_hit_with(pool, |group, key| host.contains(group, key));
+
+        if let Some(store) = &self.external_store {
+            let with_store = self.find_hit_with(pool, |group, key| store.contains(group, key));
+            hit.store_tokens = with_store.tokens().saturating_sub(hit.tokens());
+        }
+        hit
+    }
+
+    /// Looks up the request's context in the device cache, and extends the hit with the blocks that `can_load` accepts.
+    fn find_hit_with(&self, pool: &BlockPool, can_load: impl Fn(u32, BlockKey) -> bool) -> Hit {
         let is_cached = |tier, group, index: u32| {
             let key = self.chain.key(index as usize);
             match tier {
                 Tier::Device => pool.find(group, key).is_some(),
-                Tier::Host => host.contains(group, key),
+                Tier::Host => can_load(group, key),
                 Tier::Storage => false,
             }
         };
@@ -449,6 +472,27 @@ impl Sequence {
         is_stored
     }
 
+    /// Saves the prompt's retained blocks in the external store, if there is one. The prefill must be complete.
+    pub(crate) fn save_prompt(&self) {
+        let Some(store) = &self.external_store else {
+            return;
+        };
+
+        let prefixes = self.used_prefixes();
+        let blocks = self
+            .entries(0..self.full_blocks(self.job.prompt_tokens()))
+            .filter(|entry| self.is_retained_for(*entry, &prefixes))
+            .map(|entry| (entry.group as u32, self.chain.key(entry.index)));
+        store.save(blocks);
+    }
+
+    /// Returns the lengths, in blocks, of the prefixes that this request stored or reused.
+    fn used_prefixes(&self) -> [u32; 3] {
+        let checkpoints = self.checkpoints();
+        let hit_blocks = self.hit.tokens() / self.block_tokens;
+        [checkpoints.prompt_end, checkpoints.branch_point, hit_blocks]
+    }
+
     /// Offers the newly completed blocks among the first `tokens` tokens to the prefix cache.
     fn cache(&mut self, pool: &mut BlockPool, tokens: u32) {
         let end = self.full_blocks(tokens) as usize;
@@ -493,9 +537,7 @@ impl Sequence {
     /// Releases all blocks, back to front, so that both memory tiers evict the request's tail before its prefix.
     pub(crate) fn release(&mut self, pool: &mut BlockPool, host: &mut HostPool) {
         // Mark the host blocks that this request stored or reused as recently used.
-        let checkpoints = self.checkpoints();
-        let hit_blocks = self.hit.tokens() / self.block_tokens;
-        let prefixes = [checkpoints.prompt_end, checkpoints.branch_point, hit_blocks];
+        let prefixes = self.used_prefixes();
         for entry in self.entries(0..self.offloaded_blocks).rev() {
             if self.is_retained_for(entry, &prefixes) {
                 host.touch(entry.group as u32, self.chain.key(entry.index));

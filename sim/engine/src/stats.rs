@@ -19,10 +19,10 @@ pub struct Stats {
     pub queried_tokens: u64,
     /// Queried tokens that were cached on the device.
     pub hit_tokens: u64,
-    /// Prompt tokens that were looked up in host memory, because they were not on the device.
-    pub host_queried_tokens: u64,
-    /// Queried tokens that were loaded from host memory.
-    pub host_hit_tokens: u64,
+    /// Prompt tokens that were looked up in host memory or the external store, because they were not on the device.
+    pub external_queried_tokens: u64,
+    /// Queried tokens that were loaded from host memory or the external store.
+    pub external_hit_tokens: u64,
     /// Computed prompt tokens, including those of preempted requests.
     pub prefilled_tokens: u64,
     /// Time spent on prefill, on decoding requests and on reading experts. Excludes the fixed step time, which does not
@@ -34,6 +34,15 @@ pub struct Stats {
     pub finished: u64,
     /// Number of cancelled requests.
     pub cancelled: u64,
+}
+
+impl Stats {
+    /// Returns the fraction of the device cache that running requests occupy, like `vllm:kv_cache_usage_perc`. Blocks
+    /// that are cached but unreferenced count as free.
+    #[must_use]
+    pub fn kv_usage(&self) -> f64 {
+        f64::from(self.blocks_used) / f64::from(self.blocks.max(1))
+    }
 }
 
 /// The work that an engine has accepted and not completed.

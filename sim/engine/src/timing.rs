@@ -15,8 +15,8 @@
 
 use super::config::{EngineConfig, MICRO};
 
-/// How many times faster loading from host memory is than prefill, unless a rate is configured.
-const HOST_SPEEDUP_DEFAULT: u64 = 4;
+/// How many times faster loading cached blocks is than prefill, unless a rate is configured.
+const LOAD_SPEEDUP_DEFAULT: u64 = 4;
 const MICROSECONDS_PER_SECOND: u64 = 1_000_000;
 
 /// Adds up the work of the step being scheduled, and carries rounding remainders from one step to the next.
@@ -73,12 +73,15 @@ impl StepTimer {
         }
     }
 
-    /// Adds the time to load `tokens` tokens from host memory, expressed as equivalent prefill work.
-    pub(crate) fn add_host_load(&mut self, config: &EngineConfig, tokens: u32) {
+    /// Adds the time to load `tokens` cached tokens onto the device, expressed as equivalent prefill work.
+    pub(crate) fn add_load(
+        &mut self,
+        config: &EngineConfig,
+        tokens: u32,
+        tokens_per_s: Option<u64>,
+    ) {
         let prefill_rate = u64::from(config.prefill_tokens_per_s);
-        let load_rate = config
-            .host_tokens_per_s
-            .unwrap_or(HOST_SPEEDUP_DEFAULT * prefill_rate);
+        let load_rate = tokens_per_s.unwrap_or(LOAD_SPEEDUP_DEFAULT * prefill_rate);
         self.work += u64::from(tokens) * (MICRO * prefill_rate / load_rate.max(1));
     }
 

@@ -105,9 +105,10 @@ impl BaselineRouter {
         self.tie_breaker.shuffle(&mut candidates);
 
         // With prefill/decode disaggregation, only the prefill workers' caches matter. Pick decode workers by load.
-        if candidates
-            .iter()
-            .all(|candidate| candidate.group.role == WorkerRole::Decode)
+        if self.rule != Rule::Random
+            && candidates
+                .iter()
+                .all(|candidate| candidate.group.role == WorkerRole::Decode)
         {
             let least_loaded = candidates
                 .iter()
@@ -172,8 +173,8 @@ impl BaselineRouter {
                     ..Hit::default()
                 }
             }
-            // A stick table ignores caches, so the lookup can be skipped.
-            None if self.rule == Rule::StickTable => Hit::default(),
+            // These rules ignore caches, so the lookup can be skipped.
+            None if matches!(self.rule, Rule::StickTable | Rule::Random) => Hit::default(),
             None => engine.hit(job),
         };
 
@@ -195,7 +196,7 @@ impl BaselineRouter {
             active_tokens: active_blocks as u64 * u64::from(self.block_tokens),
             backlog: engine.backlog(),
             waiting: stats.waiting,
-            kv_usage: f64::from(stats.blocks_used) / f64::from(stats.blocks),
+            kv_usage: stats.kv_usage(),
             prefill_s_per_token: (1.0 + attention_overhead)
                 / f64::from(group.engine.prefill_tokens_per_s),
         }

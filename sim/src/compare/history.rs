@@ -8,6 +8,7 @@
 
 use std::ops::Range;
 
+use super::EngineMetrics;
 use super::results::{Unsettled, meets_slo};
 use super::statistics::ratio;
 use crate::scenario::file::SloKeys;
@@ -276,6 +277,13 @@ impl History {
 
         // An engine step is counted in full when it starts, which can push the ratio above 1.
         ratio(busy_us as f64 / 1e6, worker_seconds as f64).map(|utilization| utilization.min(1.0))
+    }
+
+    /// Summarizes a worker group's KV cache metrics.
+    pub(super) fn engine_metrics(&self, window_us: &Range<u64>, group: usize) -> EngineMetrics {
+        let samples = self.samples_in(window_us).iter();
+        let gauges: Vec<_> = samples.map(|sample| sample.groups[group]).collect();
+        EngineMetrics::new(&gauges)
     }
 
     /// Returns the mean number of requests waiting for a first token. A `workload` of `None` selects all workloads.

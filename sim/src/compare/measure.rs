@@ -232,6 +232,7 @@ impl<'a> Run<'a> {
                 name: group.name,
                 workers: group.workers,
                 utilization,
+                engines: self.history.engine_metrics(&self.measured_us, index),
             });
         }
 

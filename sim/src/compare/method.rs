@@ -31,6 +31,8 @@ pub enum Method {
     LeastLoad,
     /// Covey's `round-robin` policy
     RoundRobin,
+    /// A random worker for each request, like a Kubernetes Service
+    Random,
     /// LMetric's algorithm, with exact worker state
     Lmetric,
     /// SMetric's algorithm, with exact worker state
@@ -68,6 +70,7 @@ impl Method {
             Self::LeastLoad => Some(Policy::LeastLoad),
             Self::RoundRobin => Some(Policy::RoundRobin),
             Self::StickTable
+            | Self::Random
             | Self::Lmetric
             | Self::Smetric
             | Self::LlmD

@@ -3,6 +3,7 @@
 mod active_blocks;
 mod baseline;
 mod convergence;
+mod engine_metrics;
 mod history;
 mod measure;
 mod method;
@@ -16,6 +17,7 @@ mod statistics;
 mod workload_swarm;
 
 pub(crate) use baseline::{BaselineRouter, Candidate};
+pub use engine_metrics::EngineMetrics;
 pub use measure::{InvariantError, measure};
 pub use method::Method;
 pub use prefix_lru::PrefixLru;

@@ -6,6 +6,7 @@
 
 use serde::Serialize;
 
+use super::EngineMetrics;
 use super::statistics::{mean, percentile, ratio};
 use crate::scenario::file::{Metric, Scenario, SloKeys, Unit};
 use crate::world::Served;
@@ -150,6 +151,9 @@ pub struct GroupResults {
     pub workers: usize,
     /// See [`Period::utilization`].
     pub utilization: Option<f64>,
+    /// The engines' KV cache metrics.
+    #[serde(flatten)]
+    pub engines: EngineMetrics,
 }
 
 /// Results of one fault.
@@ -210,6 +214,8 @@ pub struct Period {
     pub ttft_max_s: Option<f64>,
     /// Median TPOT. A response's TPOT is the mean time between its tokens.
     pub tpot_median_s: Option<f64>,
+    /// Mean TPOT.
+    pub tpot_mean_s: Option<f64>,
     /// 99th percentile TPOT.
     pub tpot_p99_s: Option<f64>,
     /// Requests that completed but exceeded the TPOT limit.
@@ -268,6 +274,7 @@ impl Period {
             ttft_p99_s: percentile(&ttfts_s, 99),
             ttft_max_s: ttfts_s.last().copied(),
             tpot_median_s: percentile(&tpots_s, 50),
+            tpot_mean_s: mean(tpots_s.iter().copied()),
             tpot_p99_s: percentile(&tpots_s, 99),
             tpot_violations: requests()
                 .filter(|request| tpot_us(request) > Some(slo.tpot.us))
@@ -327,6 +334,7 @@ impl Period {
             ttft_p99_s: mean(|run| run.ttft_p99_s),
             ttft_max_s: mean(|run| run.ttft_max_s),
             tpot_median_s: mean(|run| run.tpot_median_s),
+            tpot_mean_s: mean(|run| run.tpot_mean_s),
             tpot_p99_s: mean(|run| run.tpot_p99_s),
             tpot_violations: count(|run| run.tpot_violations),
             retries: count(|run| run.retries),
@@ -428,7 +436,9 @@ fn mean_workload(runs: &[&Results], index: usize) -> WorkloadResults {
 }
 
 fn mean_group(runs: &[&Results], index: usize) -> GroupResults {
+    let engines: Vec<_> = runs.iter().map(|run| run.groups[index].engines).collect();
     GroupResults {
+        engines: EngineMetrics::mean(&engines),
         utilization: mean(runs.iter().filter_map(|run| run.groups[index].utilization)),
         ..runs[0].groups[index].clone()
     }

@@ -14,6 +14,8 @@ use covey_engine::Backlog;
 /// A baseline's routing algorithm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rule {
+    /// Picks a worker uniformly at random.
+    Random,
     /// Session affinity, with least connections for new sessions.
     StickTable,
     /// Minimizes the product of pending prefill tokens and request count.
@@ -85,6 +87,7 @@ impl Rule {
     /// Returns a baseline method's algorithm, or `None` if the method uses Covey's router.
     pub(super) const fn for_method(method: Method) -> Option<Self> {
         match method {
+            Method::Random => Some(Self::Random),
             Method::StickTable => Some(Self::StickTable),
             Method::Lmetric => Some(Self::LMetric),
             Method::Smetric => Some(Self::SMetric),
@@ -106,6 +109,8 @@ impl Rule {
     /// Returns the selected worker's number, or `None` if `workers` is empty.
     pub(super) fn select(self, query: &Query, workers: &[WorkerState]) -> Option<usize> {
         let selected = match self {
+            // The caller has shuffled the workers.
+            Self::Random => workers.first(),
             Self::StickTable => stick_table(query, workers),
             Self::LMetric => lmetric(query, workers),
             Self::SMetric => smetric(query, workers),

@@ -336,6 +336,20 @@ fn check_engine(path: &str, engine: &EnginePlan) -> Result<(), InvalidPlan> {
         check_range(&format!("{path}.{name}"), value, POSITIVE_U32)?;
     }
 
+    let optional_fields = [
+        ("external_store_tokens", engine.external_store_tokens),
+        (
+            "external_store_tokens_per_s",
+            engine.external_store_tokens_per_s,
+        ),
+        ("reported_cache_tokens", engine.reported_cache_tokens),
+    ];
+    for (name, value) in optional_fields {
+        if let Some(value) = value {
+            check_range(&format!("{path}.{name}"), value, 1..=1 << 40)?;
+        }
+    }
+
     let costs = engine.costs;
     let durations = [
         ("decode_step_us", engine.decode_step_us),

@@ -74,6 +74,13 @@ impl WorkerGroup {
         }
     }
 
+    /// Returns whether two groups use the same external KV store, assuming that they use one at all.
+    pub(crate) fn shares_store_with(&self, other: &Self) -> bool {
+        self.model == other.model
+            && self.engine.cache.groups == other.engine.cache.groups
+            && self.engine.external_store_tokens == other.engine.external_store_tokens
+    }
+
     /// Returns a worker's GPU or host cache size in tokens, whichever is larger.
     pub(crate) fn largest_tier_tokens(&self, block_tokens: u32) -> u64 {
         self.cache_tokens
@@ -121,10 +128,26 @@ pub struct EnginePlan {
     pub transfer_tokens_per_s: u64,
     /// Attention groups and host memory.
     pub cache: CachePlan,
+    /// Whether sliding-window groups cache all their blocks, as in vLLM 0.27.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub caches_all_window_blocks: bool,
+    /// The size of the shared external KV store, or `None` if the engine uses no store.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub external_store_tokens: Option<u64>,
+    /// The rate of loading from the external KV store, or `None` for four times the prefill rate.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub external_store_tokens_per_s: Option<u64>,
+    /// The GPU cache size in the engine's metrics, or `None` for the actual size.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reported_cache_tokens: Option<u64>,
+    /// Whether responses leave out `cached_tokens`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub omits_cached_tokens: bool,
 }
 
 impl EnginePlan {
-    /// Builds the engine model's configuration for the given cache size and block size.
+    /// Builds the engine model's configuration for the given cache size and block size. The caller attaches the
+    /// external KV store, because several engines share it.
     #[must_use]
     pub fn config(&self, cache_tokens: u64, block_tokens: u32, hash_seed: u64) -> EngineConfig {
         EngineConfig {
@@ -134,6 +157,9 @@ impl EnginePlan {
             host_tokens: self.cache.host_blocks * u64::from(block_tokens),
             has_self_describing_events: self.cache.has_self_describing_events,
             host_tokens_per_s: self.host_tokens_per_s,
+            external_store: None,
+            external_store_tokens_per_s: self.external_store_tokens_per_s,
+            caches_all_window_blocks: self.caches_all_window_blocks,
             prefill_tokens_per_s: self.prefill_tokens_per_s,
             attention_tokens: self.attention_tokens,
             chunk_tokens: self.chunk_tokens,
@@ -166,6 +192,11 @@ impl Default for EnginePlan {
             // 128 KiB per token, at 80 % of 400 Gbit/s.
             transfer_tokens_per_s: 300_000,
             cache: CachePlan::default(),
+            caches_all_window_blocks: false,
+            external_store_tokens: None,
+            external_store_tokens_per_s: None,
+            reported_cache_tokens: None,
+            omits_cached_tokens: false,
         }
     }
 }

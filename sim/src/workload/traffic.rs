@@ -143,6 +143,9 @@ pub struct ClientPlan {
     pub has_session_ids: bool,
     /// The fraction of sessions that stream their responses.
     pub streaming: f64,
+    /// Whether streaming responses come without token counts.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub omits_stream_usage: bool,
     /// Bytes of text per token, or `None` if clients send token IDs.
     pub bytes_per_token: Option<f64>,
     /// How long a client waits for output before abandoning an attempt.
@@ -161,6 +164,7 @@ impl Default for ClientPlan {
             gateways: None,
             has_session_ids: true,
             streaming: 1.0,
+            omits_stream_usage: false,
             bytes_per_token: None,
             timeout_ms: None,
             retries: 0,

@@ -61,6 +61,29 @@ pub(crate) struct GroupGauges {
     pub(crate) work_us: u64,
     /// Tokens that the running engines have computed.
     pub(crate) computed_tokens: u64,
+    /// Sum of the running engines' KV cache usage fractions.
+    pub(crate) kv_usage_sum: f64,
+    /// Prompt tokens that were looked up in a GPU cache.
+    pub(crate) queried_tokens: u64,
+    /// Prompt tokens that were found in a GPU cache.
+    pub(crate) hit_tokens: u64,
+    /// Prompt tokens that were looked up in host memory or an external KV store.
+    pub(crate) external_queried_tokens: u64,
+    /// Prompt tokens that were loaded from host memory or an external KV store.
+    pub(crate) external_hit_tokens: u64,
+    pub(crate) preemptions: u64,
+}
+
+impl GroupGauges {
+    /// Adds the counters that keep counting after their engine has stopped.
+    pub(super) const fn add_counters(&mut self, stats: &covey_engine::Stats) {
+        self.work_us += stats.work_us;
+        self.queried_tokens += stats.queried_tokens;
+        self.hit_tokens += stats.hit_tokens;
+        self.external_queried_tokens += stats.external_queried_tokens;
+        self.external_hit_tokens += stats.external_hit_tokens;
+        self.preemptions += stats.preempted;
+    }
 }
 
 /// The record of one request, including any client retries.

@@ -238,7 +238,8 @@ impl World {
             .serving
             .as_ref()
             .and_then(|serving| serving.assumed_cache_tokens);
-        let capacity_tokens = assumed_tokens.unwrap_or(engine.capacity_tokens.max(host_tokens));
+        let device_tokens = self.reported_capacity_tokens(worker);
+        let capacity_tokens = assumed_tokens.unwrap_or(device_tokens.max(host_tokens));
         let boot_id = self.worker_ids.boot_id(worker, boot_id);
 
         let Some(node) = &self.slots[slot].node else {

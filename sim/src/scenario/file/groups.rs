@@ -191,6 +191,12 @@ fn uniform_fleet(
         return Err(KeyError::new("groups", problem));
     }
 
+    let store_tokens = in_range(
+        "external_store_tokens",
+        keys.external_store_tokens,
+        0,
+        1 << 34,
+    )?;
     let engine = EnginePlan {
         prefill_tokens_per_s: in_range(
             "prefill_tokens_per_s",
@@ -221,6 +227,17 @@ fn uniform_fleet(
                 .div_ceil(block_tokens.into()),
             has_self_describing_events: keys.self_describing_events,
         },
+        caches_all_window_blocks: keys.cache_all_window_blocks,
+        external_store_tokens: (store_tokens > 0).then_some(store_tokens),
+        external_store_tokens_per_s: keys
+            .external_store_tokens_per_s
+            .map(|rate| in_range("external_store_tokens_per_s", rate, 1_000, 1 << 30))
+            .transpose()?,
+        reported_cache_tokens: keys
+            .reported_cache_tokens
+            .map(|tokens| in_range("reported_cache_tokens", tokens, 1_024, 1 << 32))
+            .transpose()?,
+        omits_cached_tokens: keys.omit_cached_tokens,
     };
 
     let cache_tokens_max = (FLEET_CACHE_TOKENS_MAX / fleet_size as u64).min(1 << 32);

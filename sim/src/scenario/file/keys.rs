@@ -171,6 +171,9 @@ pub(super) struct WorkloadKeys {
     pub(super) session_ids: Option<bool>,
     /// Percentage of sessions that stream their responses. Default: `"90%"`.
     pub(super) streaming: Option<Fraction>,
+    /// Whether streaming clients request token counts with `stream_options.include_usage`. Otherwise, gateways see
+    /// neither the prompt length nor the cached tokens of a stream. Default: `true`.
+    pub(super) stream_usage: Option<bool>,
     /// Bytes of text per token. Gateways initially assume 4, and learn the actual ratio from responses. Default: `3.6`.
     pub(super) bytes_per_token: Option<f64>,
     /// Whether clients send token IDs instead of text. Default: `false`.
@@ -276,6 +279,20 @@ pub(super) struct EngineKeys {
     pub(super) transfer_tokens_per_s: u64,
     /// Whether KV events for offloaded blocks include their tokens. Default: `false`.
     pub(super) self_describing_events: bool,
+    /// Whether sliding-window groups cache all their blocks, as in vLLM 0.27. Any shared prefix is then reusable at
+    /// once, but fewer prompts fit into the cache. Default: `false`.
+    pub(super) cache_all_window_blocks: bool,
+    /// Total size of an [external KV store](simulator.md#external-kv-stores) such as LMCache. Workers share one store
+    /// if they have the same model, attention groups and store size. Default: `0`.
+    pub(super) external_store_tokens: u64,
+    /// The rate at which each worker loads from the external KV store. Loading delays the whole step. Default: four
+    /// times the prefill rate.
+    pub(super) external_store_tokens_per_s: Option<u64>,
+    /// The GPU KV cache size that the engine reports to gateways. Default: the actual size.
+    pub(super) reported_cache_tokens: Option<u64>,
+    /// Whether responses leave out `cached_tokens`, like vLLM without `--enable-prompt-tokens-details`. Default:
+    /// `false`.
+    pub(super) omit_cached_tokens: bool,
 }
 
 impl Default for EngineKeys {
@@ -309,6 +326,11 @@ impl Default for EngineKeys {
             host_tokens_per_s: None,
             transfer_tokens_per_s: plan.transfer_tokens_per_s,
             self_describing_events: false,
+            cache_all_window_blocks: false,
+            external_store_tokens: 0,
+            external_store_tokens_per_s: None,
+            reported_cache_tokens: None,
+            omit_cached_tokens: false,
         }
     }
 }

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use covey_engine::payload;
-use covey_engine::{Engine, Event, Job, Reject, RequestId};
+use covey_engine::{Engine, Event, ExternalStore, Job, Reject, RequestId, Stats};
 use covey_events::decode;
 use covey_mesh::input::MonoTime;
 use covey_router::Failure;
@@ -18,6 +18,7 @@ use super::super::caches::{self, LaneBlock};
 use super::super::{Checks, GroupGauges, World};
 use super::Signal;
 use super::requests::Reply;
+use crate::scenario::WorkerGroup;
 
 /// A worker's machine, which outlives engine restarts.
 #[derive(Debug, Default)]
@@ -31,8 +32,8 @@ pub(super) struct Server {
     /// For each blocked gateway, when it can connect to this worker again.
     pub(super) blocked_until_us: BTreeMap<usize, u64>,
     slowdown_percent: i64,
-    /// The work done by earlier engine processes.
-    past_work_us: u64,
+    /// The final statistics of earlier engine processes.
+    past_stats: Vec<Stats>,
     /// `None` while no process runs.
     pub(super) engine: Option<Engine>,
     /// When the next step event is scheduled.
@@ -51,20 +52,23 @@ impl Server {
 
     /// Adds this worker's statistics to its group's totals.
     pub(super) fn add_to(&self, gauges: &mut GroupGauges) {
-        gauges.work_us += self.past_work_us;
+        for stats in &self.past_stats {
+            gauges.add_counters(stats);
+        }
+
         if let Some(stats) = self.engine.as_ref().map(Engine::stats) {
             gauges.running += 1;
-            gauges.work_us += stats.work_us;
+            gauges.add_counters(&stats);
+            gauges.kv_usage_sum += stats.kv_usage();
             gauges.computed_tokens += stats.prefilled_tokens + stats.generated_tokens;
         }
     }
 
     fn stop(&mut self, now_us: u64) {
         self.changed_us = now_us;
-        self.past_work_us += self
-            .engine
-            .take()
-            .map_or(0, |engine| engine.stats().work_us);
+        if let Some(engine) = self.engine.take() {
+            self.past_stats.push(engine.stats());
+        }
         self.step_us = None;
         self.drained_us = None;
         self.states.clear();
@@ -118,6 +122,9 @@ impl World {
                 .engine
                 .config(process.capacity_tokens, block_tokens, hash_seed);
         config.has_events = self.feeds.is_some();
+        config
+            .external_store
+            .clone_from(&service.external_stores[service.servers[worker].group]);
         service.servers[worker].engine = Some(Engine::new(config));
 
         // Apply the machine's existing slowdown to the new engine.
@@ -252,4 +259,24 @@ impl World {
             }
         }
     }
+}
+
+/// Creates the external KV stores, and returns the one that each worker group uses.
+pub(super) fn external_stores(
+    groups: &[WorkerGroup],
+    block_tokens: u32,
+) -> Vec<Option<ExternalStore>> {
+    let mut stores: Vec<Option<ExternalStore>> = Vec::new();
+    for (index, group) in groups.iter().enumerate() {
+        let tokens = group.engine.external_store_tokens.unwrap_or(0);
+        let sharing_group = groups[..index]
+            .iter()
+            .position(|earlier| earlier.shares_store_with(group));
+
+        stores.push(match sharing_group {
+            Some(earlier) => stores[earlier].clone(),
+            None => ExternalStore::with_capacity(tokens, block_tokens),
+        });
+    }
+    stores
 }

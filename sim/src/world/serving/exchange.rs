@@ -18,6 +18,8 @@ use parking_lot::Mutex;
 
 use super::super::Served;
 use super::clients::{Clients, Sent};
+use super::response::{Response, UsageDetail};
+use crate::scenario::EnginePlan;
 
 /// The IDs of waiting requests that are ready to be polled again.
 pub(super) type Woken = Arc<Mutex<Vec<usize>>>;
@@ -33,12 +35,16 @@ pub(super) struct Exchange {
     waiter: Arc<Waiter>,
     is_first_attempt: bool,
     response: Response,
+    /// Whether the response includes token counts. A stream has them only if the client asks.
+    has_usage: bool,
 }
 
-/// What a worker generates.
-enum Response {
-    Text(Vec<u8>),
-    TokenIds(Vec<u32>),
+/// The token counts that a gateway read from a response, or estimated.
+#[derive(Default)]
+pub(super) struct ObservedTokens {
+    pub(super) prompt: Option<u64>,
+    pub(super) cached: Option<u64>,
+    pub(super) output: Option<u64>,
 }
 
 /// A request's waker.
@@ -116,6 +122,7 @@ impl Exchange {
             is_first_attempt: true,
             prefill: None,
             prefill_decision: None,
+            has_usage: !(sent.is_stream && plan.omits_stream_usage),
             response,
         }
     }
@@ -187,8 +194,8 @@ impl Exchange {
     }
 
     /// Reports a successful prefill to the router, as a response with one output token.
-    pub(super) fn complete_prefill(&mut self, served: &Served) {
-        let Some(lease) = self.prefill.take() else {
+    pub(super) fn complete_prefill(&mut self, served: &Served, engine: &EnginePlan) {
+        let Some(mut lease) = self.prefill.take() else {
             return;
         };
         self.prefill_decision = Some(Arc::clone(lease.decision()));
@@ -197,7 +204,11 @@ impl Exchange {
             output_tokens: 1,
             ..*served
         };
-        complete(lease, r#""text":"x""#, &usage);
+        // A prefill request never streams, so its response always has usage.
+        let body = Response::Text(b"x".to_vec()).body(&usage, usage_detail(engine));
+        lease.responded(200);
+        lease.read(body.as_bytes(), true);
+        lease.finish(End::Completed);
     }
 
     /// Returns the prompt hashes that the router uses for cache-aware routing.
@@ -221,14 +232,43 @@ impl Exchange {
         }
     }
 
-    /// Reports the finished response and its token usage to the router.
-    pub(super) fn complete(mut self, served: &Served) {
-        let output = match &self.response {
-            Response::Text(text) => format!(r#""text":"{}""#, String::from_utf8_lossy(text)),
-            Response::TokenIds(ids) => format!(r#""token_ids":{ids:?}"#),
+    /// Passes the finished response to the router, with the usage that `engine` would report to this client.
+    pub(super) fn read_response(&mut self, served: &Served, engine: &EnginePlan) {
+        let Some(lease) = &mut self.lease else {
+            return;
         };
+        let detail = if self.has_usage {
+            usage_detail(engine)
+        } else {
+            UsageDetail::Absent
+        };
+
+        lease.responded(200);
+        lease.read(self.response.body(served, detail).as_bytes(), true);
+    }
+
+    /// Returns the token counts for the gateway's statistics. All are `None` until the response has been read.
+    pub(super) fn observed_tokens(&self) -> ObservedTokens {
+        let Some(lease) = self
+            .lease
+            .as_ref()
+            .filter(|lease| lease.output().has_begun())
+        else {
+            return ObservedTokens::default();
+        };
+
+        let counts = lease.output().tokens();
+        ObservedTokens {
+            prompt: Some(counts.prompt_tokens(lease.request(), lease.estimated_prompt_tokens())),
+            cached: lease.output().usage().and_then(|usage| usage.cached_tokens),
+            output: Some(counts.output()),
+        }
+    }
+
+    /// Ends a request whose response has been read.
+    pub(super) fn complete(mut self) {
         if let Some(lease) = self.lease.take() {
-            complete(lease, &output, served);
+            lease.finish(End::Completed);
         }
     }
 
@@ -249,14 +289,11 @@ pub(super) fn token_key(model: &str, block_tokens: u32, tokens: &[u32]) -> Reque
     RequestKey::from_tokens(&keyspace, &HashKey::ZERO, Scope::default(), tokens)
 }
 
-/// Feeds an OpenAI-style response body to a lease and finishes it. `output` is the JSON field with the generated
-/// output.
-fn complete(mut lease: Lease, output: &str, served: &Served) {
-    let body = format!(
-        r#"{{"choices":[{{"index":0,{output}}}],"usage":{{"prompt_tokens":{},"completion_tokens":{},"prompt_tokens_details":{{"cached_tokens":{}}}}}}}"#,
-        served.prompt_tokens, served.output_tokens, served.cached_tokens,
-    );
-    lease.responded(200);
-    lease.read(body.as_bytes(), true);
-    lease.finish(End::Completed);
+/// Returns the token counts that an engine includes when it reports usage.
+const fn usage_detail(engine: &EnginePlan) -> UsageDetail {
+    if engine.omits_cached_tokens {
+        UsageDetail::Lengths
+    } else {
+        UsageDetail::Full
+    }
 }

@@ -21,6 +21,7 @@ mod origins;
 mod prober;
 mod probes;
 mod requests;
+mod response;
 mod routers;
 pub(super) mod signal;
 mod stats;
@@ -31,6 +32,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use audit::Audit;
 use clients::Clients;
+use covey_engine::ExternalStore;
 use covey_router::{Config, Router};
 use engines::Server;
 use exchange::Woken;
@@ -53,6 +55,8 @@ pub(super) struct Service {
     groups: Vec<WorkerGroup>,
     clients: Clients,
     servers: Vec<Server>,
+    /// Each worker group's external KV store.
+    external_stores: Vec<Option<ExternalStore>>,
     /// Number of attempts that clients have sent.
     sent: usize,
     /// In-flight attempts by request ID. Each client retry gets a new ID.
@@ -109,6 +113,7 @@ impl Service {
             config,
             clients,
             servers: servers.collect(),
+            external_stores: engines::external_stores(&groups, block_tokens),
             groups,
             sent: 0,
             in_flight: BTreeMap::new(),

@@ -87,13 +87,21 @@ impl World {
         }
     }
 
+    /// Returns the GPU cache size in a worker's metrics, which can differ from the actual size.
+    pub(in crate::world) fn reported_capacity_tokens(&self, worker: usize) -> u64 {
+        self.service
+            .as_ref()
+            .and_then(|service| service.group(worker).engine.reported_cache_tokens)
+            .unwrap_or(self.engines[worker].capacity_tokens)
+    }
+
     /// Scrapes a worker's metrics and reports them to the router.
     fn read_metrics(&mut self, node: usize, worker: usize, router: &Router, worker_entry: &Worker) {
         let boot_id = self
             .worker_ids
             .boot_id(worker, self.engines[worker].boot_id());
         let now_us = self.now_us;
-        let capacity_tokens = self.engines[worker].capacity_tokens;
+        let capacity_tokens = self.reported_capacity_tokens(worker);
         let service = self.service();
         let Some(stats) = service.servers[worker]
             .engine
@@ -117,7 +125,7 @@ impl World {
             generated_tokens: stats.generated_tokens,
             hits: Hits {
                 device_tokens: stats.hit_tokens,
-                loaded_tokens: stats.host_hit_tokens,
+                loaded_tokens: stats.external_hit_tokens,
             },
             progress: Some(stats.prefilled_tokens + stats.generated_tokens),
         };

@@ -515,6 +515,11 @@ impl World {
             origins.record(&request.sent.request, worker);
         }
 
+        let worker = served
+            .worker
+            .expect("a request with a reply should have been sent to a worker");
+        let engine = &service.groups[service.servers[worker].group].engine;
+
         match (reply, request.stage) {
             // The client never sees the prefill worker's token.
             (Reply::FirstToken, Stage::Prefill { .. }) => {}
@@ -528,11 +533,16 @@ impl World {
             }
             (Reply::Completed, Stage::Prefill { decode }) => {
                 if let Some(exchange) = &mut request.exchange {
-                    exchange.complete_prefill(served);
+                    exchange.complete_prefill(served, engine);
                 }
                 self.start_transfer(request_id, decode);
             }
-            (Reply::Completed, _) => self.end_request(request_id, AttemptOutcome::Completed),
+            (Reply::Completed, _) => {
+                if let Some(exchange) = &mut request.exchange {
+                    exchange.read_response(served, engine);
+                }
+                self.end_request(request_id, AttemptOutcome::Completed);
+            }
             (Reply::Transferred, Stage::Prefill { decode }) => {
                 self.increment_counter("request-transferred");
                 if let Err(failure) = self.send_request(request_id, decode, Stage::Decode) {
@@ -592,9 +602,7 @@ impl World {
 
         let since_arrival =
             |at_us: u64| Duration::from_micros(at_us.saturating_sub(request.arrived_us));
-        // Only a complete response reports token usage.
-        let reported =
-            |tokens: u32| (outcome == AttemptOutcome::Completed).then_some(u64::from(tokens));
+        let tokens = exchange.observed_tokens();
 
         // A gateway can only observe the time to first token on a streaming response.
         let has_stream = request.sent.is_stream && !exchange.is_waiting();
@@ -616,9 +624,9 @@ impl World {
                 .map_or(since_arrival(self.now_us), |decision| decision.waited),
             first_token,
             duration: since_arrival(self.now_us),
-            prompt_tokens: reported(served.prompt_tokens),
-            cached_tokens: reported(served.cached_tokens),
-            output_tokens: reported(served.output_tokens),
+            prompt_tokens: tokens.prompt,
+            cached_tokens: tokens.cached,
+            output_tokens: tokens.output,
             ..FinishedRequest::default()
         };
 
@@ -662,7 +670,7 @@ impl World {
 
         if let Some(exchange) = request.exchange {
             match (outcome, request.stage) {
-                (AttemptOutcome::Completed, _) => exchange.complete(served),
+                (AttemptOutcome::Completed, _) => exchange.complete(),
                 // The selected worker is not at fault, so release it without reporting a failure.
                 (AttemptOutcome::Unserved(_), _) | (_, Stage::Prefill { .. }) => drop(exchange),
                 (AttemptOutcome::Broken(_), _) => exchange.fail(),

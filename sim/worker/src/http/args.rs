@@ -26,6 +26,12 @@ pub struct WorkerArgs {
     /// KV cache size in tokens
     #[arg(long, default_value_t = 120_000, value_parser = clap::value_parser!(u64).range(16..=1 << 32))]
     pub cache_tokens: u64,
+    /// The KV cache size to report in /metrics, in tokens. Default: the actual size
+    #[arg(long, value_name = "TOKENS", value_parser = clap::value_parser!(u64).range(16..=1 << 32))]
+    pub reported_cache_tokens: Option<u64>,
+    /// Leave cached_tokens out of responses, like vLLM without --enable-prompt-tokens-details
+    #[arg(long, conflicts_with = "fixed_responses")]
+    pub omit_cached_tokens: bool,
     /// Maximum context length, counting prompt and response. Default: the longest request that fits into the cache
     #[arg(long, value_name = "TOKENS")]
     pub max_model_len: Option<u64>,
@@ -91,7 +97,7 @@ impl WorkerArgs {
             decode_read_tokens_per_s: self.decode_read_tokens_per_s,
             decode_step_us: self.decode_step_ms * 1_000,
             running_max: self.running_max as usize,
-            ..self.cache.engine_config()?
+            ..self.cache.engine_config(self.block_tokens)?
         })
     }
 }

@@ -2,11 +2,11 @@
 
 use clap::Args;
 use covey_crdt::limits::LANES_MAX;
-use covey_engine::{EngineConfig, Group};
+use covey_engine::{EngineConfig, ExternalStore, Group};
 
 use super::WorkerError;
 
-/// Attention groups and the host tier of an engine.
+/// An engine's attention groups, host memory and external KV store.
 #[derive(Args, Clone, Debug)]
 pub struct CacheArgs {
     /// The model's attention groups, in order: full, recurrent, or sliding:TOKENS with the window size. Example:
@@ -28,6 +28,17 @@ pub struct CacheArgs {
     /// By default, these events only contain hashes
     #[arg(long, requires = "host_tokens")]
     pub self_describing_events: bool,
+    /// Cache all blocks of sliding-window groups, as vLLM 0.27 does. By default, only the windows at the end of a
+    /// prompt and of a shared prefix stay cached
+    #[arg(long)]
+    pub cache_all_window_blocks: bool,
+    /// Size of an external KV store like LMCache, in tokens. All data-parallel ranks share the store, but separate
+    /// worker processes do not. 0 disables the store
+    #[arg(long, value_name = "TOKENS", default_value_t = 0, value_parser = clap::value_parser!(u64).range(0..=1 << 32))]
+    pub external_store_tokens: u64,
+    /// Load rate from the external KV store, in tokens per second [default: 4 × --prefill-tokens-per-s]
+    #[arg(long, value_name = "TOKENS", requires = "external_store_tokens", value_parser = clap::value_parser!(u64).range(1_000..))]
+    pub external_store_tokens_per_s: Option<u64>,
 }
 
 impl Default for CacheArgs {
@@ -37,13 +48,16 @@ impl Default for CacheArgs {
             host_tokens: 0,
             host_tokens_per_s: None,
             self_describing_events: false,
+            cache_all_window_blocks: false,
+            external_store_tokens: 0,
+            external_store_tokens_per_s: None,
         }
     }
 }
 
 impl CacheArgs {
     /// Applies these arguments to the default engine configuration. Fails if there are no groups, or too many.
-    pub(super) fn engine_config(&self) -> Result<EngineConfig, WorkerError> {
+    pub(super) fn engine_config(&self, block_tokens: u32) -> Result<EngineConfig, WorkerError> {
         if !(1..=LANES_MAX).contains(&self.groups.len()) {
             return Err(WorkerError::GroupCount);
         }
@@ -53,6 +67,9 @@ impl CacheArgs {
             host_tokens: self.host_tokens,
             host_tokens_per_s: self.host_tokens_per_s,
             has_self_describing_events: self.self_describing_events,
+            caches_all_window_blocks: self.cache_all_window_blocks,
+            external_store: ExternalStore::with_capacity(self.external_store_tokens, block_tokens),
+            external_store_tokens_per_s: self.external_store_tokens_per_s,
             ..EngineConfig::default()
         })
     }

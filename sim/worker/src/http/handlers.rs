@@ -105,7 +105,13 @@ async fn complete(
         .as_ref()
         .unwrap_or(&server.models.base)
         .clone();
-    let reply = Reply::new(request, handle, &model, &fingerprint(&server.id, rank));
+    let reply = Reply::new(
+        request,
+        handle,
+        &model,
+        &fingerprint(&server.id, rank),
+        server.omits_cached_tokens,
+    );
 
     if let Some(offer) = offer {
         let body = reply.into_json().await?;
@@ -160,7 +166,12 @@ async fn event_sources(State(server): State<Arc<Server>>) -> Json<Value> {
 }
 
 async fn scrape(State(server): State<Arc<Server>>) -> Response {
-    let text = metrics::render(&server.ranks, &server.models, *server.is_awake.borrow());
+    let text = metrics::render(
+        &server.ranks,
+        &server.models,
+        server.reported_cache_tokens,
+        *server.is_awake.borrow(),
+    );
     let headers = [(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
     (headers, text).into_response()
 }

@@ -15,7 +15,7 @@ struct Metric {
     value: fn(&Stats) -> f64,
 }
 
-const METRICS: [Metric; 13] = [
+const METRICS: [Metric; 14] = [
     Metric {
         name: "vllm:num_requests_running",
         kind: "gauge",
@@ -32,7 +32,7 @@ const METRICS: [Metric; 13] = [
         name: "vllm:kv_cache_usage_perc",
         kind: "gauge",
         help: "Fraction of KV blocks in use, 0 to 1.",
-        value: |stats| f64::from(stats.blocks_used) / f64::from(stats.blocks),
+        value: Stats::kv_usage,
     },
     Metric {
         name: "vllm:num_preemptions_total",
@@ -67,14 +67,20 @@ const METRICS: [Metric; 13] = [
     Metric {
         name: "vllm:external_prefix_cache_queries_total",
         kind: "counter",
-        help: "Prompt tokens that were looked up in host memory.",
-        value: |stats| stats.host_queried_tokens as f64,
+        help: "Prompt tokens that were looked up in host memory or the external store.",
+        value: |stats| stats.external_queried_tokens as f64,
     },
     Metric {
         name: "vllm:external_prefix_cache_hits_total",
         kind: "counter",
-        help: "Prompt tokens that were loaded from host memory.",
-        value: |stats| stats.host_hit_tokens as f64,
+        help: "Prompt tokens that were loaded from host memory or the external store.",
+        value: |stats| stats.external_hit_tokens as f64,
+    },
+    Metric {
+        name: "vllm:prompt_tokens_cached_total",
+        kind: "counter",
+        help: "Cached prompt tokens, both local and external.",
+        value: |stats| (stats.hit_tokens + stats.external_hit_tokens) as f64,
     },
     Metric {
         name: "vllm:request_success_total",
@@ -96,8 +102,13 @@ const METRICS: [Metric; 13] = [
     },
 ];
 
-/// Renders the whole page.
-pub(super) fn render(ranks: &Ranks, models: &Models, is_awake: bool) -> String {
+/// Renders the whole page. `reported_cache_tokens` overrides the advertised cache size.
+pub(super) fn render(
+    ranks: &Ranks,
+    models: &Models,
+    reported_cache_tokens: Option<u64>,
+    is_awake: bool,
+) -> String {
     let first_rank = ranks.first();
     let mut page = Page {
         text: String::new(),
@@ -113,8 +124,11 @@ pub(super) fn render(ranks: &Ranks, models: &Models, is_awake: bool) -> String {
         page.write_metric(metric);
     }
 
+    let mut advertised = first_rank.config().clone();
+    advertised.cache_tokens = reported_cache_tokens.unwrap_or(advertised.cache_tokens);
+
     page.write_sleep_state(is_awake);
-    page.write_cache_config(first_rank.config(), models.context_tokens);
+    page.write_cache_config(&advertised, models.context_tokens);
     page.write_start_time(first_rank.started_unix_s());
     page.text
 }
@@ -176,8 +190,8 @@ impl Page {
             r#"block_size="{}",cache_dtype="auto",enable_prefix_caching="True""#,
             config.block_tokens
         );
-        for (rank, stats) in self.rank_stats.iter().enumerate() {
-            let blocks = stats.blocks as usize * ranks_per_series;
+        let blocks = config.blocks() as usize * ranks_per_series;
+        for rank in 0..self.rank_stats.len() {
             let labels =
                 format!(r#"{settings},engine="{rank}",{capacity_label}num_gpu_blocks="{blocks}""#);
             let _ = writeln!(self.text, "{name}{{{labels}}} 1.0");

@@ -117,6 +117,9 @@ struct Server {
     is_draining: AtomicBool,
     id: String,
     ranks: Ranks,
+    /// Overrides the cache size in `/metrics`.
+    reported_cache_tokens: Option<u64>,
+    omits_cached_tokens: bool,
     tokenizer: Tokenization,
     transfers: Transfers,
 }
@@ -159,6 +162,8 @@ impl Worker {
             is_draining: AtomicBool::new(false),
             id: args.id.clone(),
             ranks: Ranks::new(drivers),
+            reported_cache_tokens: args.reported_cache_tokens,
+            omits_cached_tokens: args.omit_cached_tokens,
             tokenizer,
             transfers: Transfers::new(args.disaggregation_mode, address),
         };

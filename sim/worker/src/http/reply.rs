@@ -26,6 +26,7 @@ pub(super) struct Reply {
     model: String,
     fingerprint: String,
     cached_tokens: u32,
+    omits_cached_tokens: bool,
     /// How much of the response text was already streamed.
     sent_bytes: usize,
     /// How many token IDs were already sent.
@@ -40,6 +41,7 @@ impl Reply {
         handle: RequestHandle,
         model: &str,
         fingerprint: &str,
+        omits_cached_tokens: bool,
     ) -> Self {
         let id_prefix = match request.route {
             Route::Chat => "chatcmpl",
@@ -54,6 +56,7 @@ impl Reply {
             model: model.to_owned(),
             fingerprint: fingerprint.to_owned(),
             cached_tokens: 0,
+            omits_cached_tokens,
             sent_bytes: 0,
             sent_ids: 0,
             has_ended: false,
@@ -232,11 +235,17 @@ impl Reply {
     fn usage(&self) -> Value {
         let prompt = self.request.job.prompt_tokens();
         let output = self.request.job.output_tokens();
+        let details = if self.omits_cached_tokens {
+            Value::Null
+        } else {
+            json!({"cached_tokens": self.cached_tokens})
+        };
+
         json!({
             "prompt_tokens": prompt,
             "total_tokens": prompt + output,
             "completion_tokens": output,
-            "prompt_tokens_details": {"cached_tokens": self.cached_tokens},
+            "prompt_tokens_details": details,
         })
     }
 }

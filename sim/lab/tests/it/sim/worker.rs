@@ -58,6 +58,33 @@ async fn the_second_turn_reuses_the_first_one_and_its_response() {
 }
 
 #[tokio::test]
+async fn metrics_show_the_external_hits_that_responses_omit() {
+    let served = Served::start(&["--omit-cached-tokens", "--external-store-tokens=1000"]).await;
+    let body = json!({"prompt": "word".repeat(40), "max_tokens": 1});
+    served.post_json("/v1/completions", &body).await;
+    served.send("/reset_prefix_cache", "").await;
+
+    let response = served.post_json("/v1/completions", &body).await;
+    assert_eq!(response["usage"]["prompt_tokens"], 40);
+    assert_eq!(response["usage"]["prompt_tokens_details"], Value::Null);
+    assert_eq!(
+        served.metric("vllm:external_prefix_cache_hits_total").await,
+        32.0
+    );
+}
+
+#[tokio::test]
+async fn a_worker_can_overstate_its_cache_size() {
+    let served = Served::start(&["--cache-tokens=160", "--reported-cache-tokens=3200"]).await;
+    let (_, metrics) = text_of(served.admin_get("/metrics")).await;
+    assert!(metrics.contains(r#"num_gpu_blocks="200""#), "{metrics}");
+
+    let too_long = json!({"prompt": "word".repeat(200), "max_tokens": 1});
+    let (status, _) = served.send("/v1/completions", &too_long.to_string()).await;
+    assert_eq!(status, 400);
+}
+
+#[tokio::test]
 async fn other_routers_recognize_the_worker_as_vllm_and_find_its_load() {
     let served = Served::start(&[]).await;
     let (_, models) = text_of(served.admin_get("/v1/models")).await;
