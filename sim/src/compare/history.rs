@@ -192,11 +192,13 @@ impl History {
         let mut computed_tokens = 0.0;
         let mut gpu_capacity = 0.0;
         let mut largest_tier_capacity = 0.0;
+        let mut store_tokens = 0;
         for (group, gauges) in self.groups.iter().zip(&self.samples[self.now_s()].groups) {
             if group.model != traffic.client.model {
                 continue;
             }
             computed_tokens += gauges.computed_tokens as f64;
+            store_tokens = store_tokens.max(group.engine.external_store_tokens.unwrap_or(0));
 
             // Decode workers receive their prompts from prefill workers, so their caches add no hits.
             if group.role != WorkerRole::Decode {
@@ -205,7 +207,7 @@ impl History {
                 largest_tier_capacity += workers * group.largest_tier_tokens(block_tokens) as f64;
             }
         }
-        if computed_tokens >= FILL_FACTOR * largest_tier_capacity {
+        if computed_tokens >= FILL_FACTOR * f64::max(largest_tier_capacity, store_tokens as f64) {
             return true;
         }
 

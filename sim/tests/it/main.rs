@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 mod converge;
+mod engines;
 mod fair_shares;
 mod fleets;
 mod overload;
