@@ -4,21 +4,21 @@
 //! not be measured becomes a comment, so that it keeps its default.
 
 use super::description::Description;
-use super::fit::{Decode, Prefill, Quality};
+use super::decode::Decode;
+use super::fit::Quality;
+use super::prefill_steps::PrefillCosts;
 
 /// A fit with a larger relative error triggers a warning.
 const FIT_ERROR_MAX: f64 = 0.25;
 /// The upper bound for the prefill rate and the chunk size.
 const TOKENS_MAX: u64 = 1 << 30;
-/// A measured chunk size within this fraction of a power of two is rounded to it.
-const POWER_OF_TWO_TOLERANCE: f64 = 0.07;
 
 /// The measured properties of an inference engine.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Calibration {
-    /// The time to first token for `n` prompt tokens: `overhead_s + per_token_s × n + quadratic_s × n²`.
-    pub(super) prefill: Prefill,
-    /// The step time for a batch with `n` context tokens: `step_s + per_token_s × n`.
+/// The delay before a request is scheduled, including the network round trip.
+pub(super) request_overhead_s: f64,
+pub(super) prefill: PrefillCosts,
     pub(super) decode: Decode,
     /// The maximum number of concurrent requests.
     pub(super) slots: Limit,
@@ -74,11 +74,12 @@ impl Calibration {
             None => "# cache_tokens is unknown: the engine does not report it. Copy it from the engine's log.".to_owned(),
         });
         lines.extend(prefill_lines(&self.prefill));
-        lines.extend(decode_lines(&self.decode));
+        lines.push(time_assignment("request_overhead", self.request_overhead_s));
+lines.extend(decode_lines(&self.decode, self.prefill.step_overhead_s));
 
         lines.push(match self.chunk_tokens {
             Limit::Found(tokens) => {
-                assignment("chunk_tokens", self.round_chunk_tokens(tokens.into()))
+                assignment("chunk_tokens", u64::from(tokens).min(TOKENS_MAX))
             }
             Limit::AtLeast(tokens) => lower_bound_comment("chunk_tokens", tokens),
         });
@@ -93,22 +94,10 @@ impl Calibration {
         );
         lines.join("\n")
     }
-
-    /// Converts a noisy chunk size measurement to the most likely engine setting, which is usually a power of two.
-    fn round_chunk_tokens(&self, measured: f64) -> u64 {
-        let power_of_two = measured.log2().round().exp2();
-        let is_close = (power_of_two / measured - 1.0).abs() < POWER_OF_TWO_TOLERANCE;
-        let tokens = if is_close { power_of_two } else { measured };
-
-        // The engine model prefills one chunk per step, so smaller chunks could not reach the measured prefill rate.
-        let tokens_per_step = self.decode.step_s / self.prefill.per_token_s;
-        (tokens.max(tokens_per_step).round() as u64).clamp(1, TOKENS_MAX)
-    }
 }
 
 /// Converts the prefill curve to scenario keys.
-fn prefill_lines(prefill: &Prefill) -> [String; 4] {
-    let overhead_ms = prefill.overhead_s * 1e3;
+fn prefill_lines(prefill: &PrefillCosts) -> [String; 3] {
     let tokens_per_s = round_significant(prefill.per_token_s.recip());
 
     // In the engine model, the token at position p costs per_token_s × (1 + p / attention_tokens). Summing over p
@@ -117,22 +106,27 @@ fn prefill_lines(prefill: &Prefill) -> [String; 4] {
 
     [
         quality_comment("Prompts", prefill.quality),
-        format!("# Each prompt had {overhead_ms:.1} ms of fixed overhead, which is not simulated."),
         assignment("prefill_tokens_per_s", tokens_per_s.clamp(1, TOKENS_MAX)),
         assignment("attention_tokens", attention_tokens.min(u32::MAX.into())),
     ]
 }
 
 /// Converts the decode curve to scenario keys.
-fn decode_lines(decode: &Decode) -> [String; 3] {
-    let step_ms = (decode.step_s * 1e3).clamp(0.01, 60_000.0);
-    let read_tokens_per_s = round_significant(decode.per_token_s.recip());
+fn decode_lines(decode: &Decode, step_overhead_s: f64) -> [String; 8] {
+// A `decode_step` of zero would disable batching.
+let weight_read_s = (decode.fixed_s - step_overhead_s).max(10e-6);
+let read_tokens_per_s = round_significant(decode.per_token_s.recip());
 
-    [
-        quality_comment("Batches", decode.quality),
-        format!("decode_step = \"{step_ms:.2}ms\""),
-        assignment("decode_read_tokens_per_s", read_tokens_per_s),
-    ]
+[
+quality_comment("Batches", decode.quality),
+format!("# The largest measured batch size was {}.", decode.requests_max),
+time_assignment("step_overhead", step_overhead_s),
+time_assignment("decode_step", weight_read_s),
+time_assignment("decode_per_request", decode.per_request_s),
+assignment("decode_read_tokens_per_s", read_tokens_per_s),
+time_assignment("expert_read", decode.expert_read_s),
+format!("active_experts = \"{:.2}%\"", decode.active_experts * 100.0),
+]
 }
 
 /// Returns a TOML comment with a fit's range and error.
@@ -147,6 +141,12 @@ fn quality_comment(subject: &str, quality: Quality) -> String {
 fn lower_bound_comment(key: &str, lower_bound: u32) -> String {
     let lower_bound = group_digits(lower_bound.into(), ",");
     format!("# {key} is unknown, but at least {lower_bound}. Copy it from the engine's settings.")
+}
+
+/// Formats a time in milliseconds, with the engine model's resolution of one microsecond.
+fn time_assignment(key: &str, seconds: f64) -> String {
+let ms = (seconds.min(60.0) * 1e6).round() / 1e3;
+format!("{key} = \"{ms}ms\"")
 }
 
 fn assignment(key: &str, value: u64) -> String {

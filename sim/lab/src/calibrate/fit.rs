@@ -1,36 +1,33 @@
-//! Fits the engine model's prefill and decode formulas to measured times, using weighted least squares.
+//! Fits a smooth curve to the time to first token (TTFT). The experiments use the curve to size their prompts, and
+//! [`super::prefill_steps`] refines it into the engine model's costs.
 //!
 //! Coefficients are never negative, however noisy the measurements are: such a fit is retried with fewer terms.
+
+use super::least_squares::{Observation, Solution};
 
 /// The highest-order term is treated as noise unless it explains at least this fraction of the largest sample's time.
 const SIGNIFICANT_FRACTION: f64 = 0.05;
 
 /// A polynomial's constant, linear and quadratic coefficients.
 type Coefficients = [f64; 3];
-/// A linear equation: the factors for up to three unknowns, followed by the right-hand side.
-type Equation = [f64; 4];
-/// The index of an [`Equation`]'s right-hand side.
-const RHS: usize = 3;
 
-/// One timing measurement.
+/// The measured TTFT of a prompt.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sample {
-    /// The prompt length for prefill, or the batch's total context length for decode.
     pub(super) tokens: f64,
-    /// The time to first token (TTFT) for prefill, or the duration of one step for decode.
     pub(super) seconds: f64,
 }
 
 /// The TTFT for a prompt of `n` tokens: `overhead_s + per_token_s × n + quadratic_s × n²`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Prefill {
-    /// Fixed latency from the network and the HTTP server. The engine model has no such term, but fitting without it
-    /// would underestimate the prefill rate.
+    /// Latency that does not depend on the prompt length.
     pub(super) overhead_s: f64,
     pub(super) per_token_s: f64,
     /// The quadratic cost of attention.
     pub(super) quadratic_s: f64,
-    pub(super) quality: Quality,
+    /// The longest prompt that was measured.
+    pub(super) tokens_max: f64,
 }
 
 impl Prefill {
@@ -71,7 +68,7 @@ impl Prefill {
             overhead_s,
             per_token_s,
             quadratic_s,
-            quality: Quality::evaluate(samples, [overhead_s, per_token_s, quadratic_s]),
+            tokens_max: samples[samples.len() - 1].tokens,
         }
     }
 
@@ -88,29 +85,8 @@ impl Prefill {
     }
 }
 
-/// The time per output token for a batch with `n` context tokens in total: `step_s + per_token_s × n`.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Decode {
-    pub(super) step_s: f64,
-    pub(super) per_token_s: f64,
-    pub(super) quality: Quality,
-}
-
-impl Decode {
-    /// Fits the formula to `samples`, which must be non-empty and sorted by context length.
-    pub(super) fn fit(samples: &[Sample]) -> Self {
-        let coefficients = fit_with_fallback(samples, &[0, 1], 0.0).unwrap_or_default();
-        let [step_s, per_token_s, _] = coefficients;
-        Self {
-            step_s,
-            per_token_s,
-            quality: Quality::evaluate(samples, coefficients),
-        }
-    }
-}
-
 /// How well a fit matches its samples, and which range they cover.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Quality {
     pub(super) tokens_min: f64,
     pub(super) tokens_max: f64,
@@ -120,21 +96,13 @@ pub(super) struct Quality {
 }
 
 impl Quality {
-    /// Compares a polynomial with the sorted samples that it was fitted to.
-    fn evaluate(samples: &[Sample], [constant, linear, quadratic]: Coefficients) -> Self {
-        let mut error = 0.0_f64;
-        for sample in samples {
-            let predicted_s = constant + sample.tokens * (linear + sample.tokens * quadratic);
-            error = error.max((predicted_s / sample.seconds - 1.0).abs());
-        }
-
-        Self {
-            tokens_min: samples[0].tokens,
-            tokens_max: samples[samples.len() - 1].tokens,
-            error,
-            samples: samples.len(),
-        }
-    }
+    /// Records a sample of `tokens` tokens. `ratio` is its predicted time divided by its measured time.
+pub(super) fn add(&mut self, tokens: f64, ratio: f64) {
+if self.samples == 0 || tokens < self.tokens_min { self.tokens_min = tokens; }
+self.tokens_max = self.tokens_max.max(tokens);
+self.error = self.error.max((ratio - 1.0).abs());
+self.samples += 1;
+}
 }
 
 /// Returns the median, or `None` for an empty list. For an even count, the lower middle value is used, because
@@ -159,51 +127,12 @@ fn fit_with_fallback(samples: &[Sample], powers: &[usize], slack_s: f64) -> Opti
 /// insignificant.
 fn fit_polynomial(samples: &[Sample], powers: &[usize], slack_s: f64) -> Option<Coefficients> {
     let largest = samples.last()?;
-    if samples.len() < powers.len() {
-        return None;
-    }
+let observations: Vec<_> = samples.iter().map(|sample| Observation {
+terms: [1.0, sample.tokens, sample.tokens.powi(2), 0.0], seconds: sample.seconds, scale_s: sample.seconds + slack_s }).collect();
+let [coefficients @ .., _] = Solution::fit(&observations, powers)?.coefficients;
 
-    // Build the normal equations. Token counts are scaled to 0..=1 to keep the system well conditioned.
-    let mut equations = vec![Equation::default(); powers.len()];
-    for sample in samples {
-        let x = sample.tokens / largest.tokens;
-        let terms: Vec<f64> = powers.iter().map(|&power| x.powi(power as i32)).collect();
-        let weight = (sample.seconds + slack_s).powi(-2);
-
-        for (equation, row_term) in equations.iter_mut().zip(&terms) {
-            for (column, column_term) in terms.iter().enumerate() {
-                equation[column] += weight * row_term * column_term;
-            }
-            equation[RHS] += weight * row_term * sample.seconds;
-        }
-    }
-
-    // Because of the scaling, each unknown is the time that its term contributes to the largest sample.
-    let contributions_s = solve(equations);
-    let highest_term_s = contributions_s[powers.len() - 1];
-    let is_significant =
-        powers.len() == 1 || highest_term_s >= SIGNIFICANT_FRACTION * largest.seconds;
-    let is_positive = contributions_s.iter().all(|seconds| *seconds > 0.0);
-    if !is_significant || !is_positive {
-        return None;
-    }
-
-    let mut coefficients = Coefficients::default();
-    for (seconds, &power) in contributions_s.iter().zip(powers) {
-        coefficients[power] = seconds / largest.tokens.powi(power as i32);
-    }
-    Some(coefficients)
-}
-
-/// Solves normal equations by Gauss-Jordan elimination. Their matrix is positive definite, so no row swaps are needed.
-fn solve(mut equations: Vec<Equation>) -> Vec<f64> {
-    for pivot in 0..equations.len() {
-        let normalized = equations[pivot].map(|value| value / equations[pivot][pivot]);
-        for row in &mut equations {
-            *row = std::array::from_fn(|column| row[column] - row[pivot] * normalized[column]);
-        }
-        equations[pivot] = normalized;
-    }
-
-    equations.iter().map(|equation| equation[RHS]).collect()
+let highest_power = powers[powers.len() - 1];
+let highest_term_s = coefficients[highest_power] * largest.tokens.powi(highest_power as i32);
+let is_significant = powers.len() == 1 || highest_term_s >= SIGNIFICANT_FRACTION * largest.seconds;
+is_significant.then_some(coefficients)
 }

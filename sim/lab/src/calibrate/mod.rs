@@ -4,9 +4,12 @@
 //! consist of random token IDs, which gives them exact lengths without a tokenizer and avoids cache hits.
 
 mod calibration;
+mod decode;
 mod description;
 mod endpoint;
 mod fit;
+mod least_squares;
+mod prefill_steps;
 mod procedure;
 mod target;
 #[cfg(test)]

@@ -2,7 +2,8 @@
 //!
 //! - prefill: the time to first token (TTFT) as a function of prompt length;
 //! - *slots*: how many requests the engine runs concurrently;
-//! - decode: the duration of a *step*, which generates one token per request, as a function of total context length;
+//! - decode: the duration of a *step*, which generates one token per request, as a function of batch size and
+//!   total context length;
 //! - the chunk size of chunked prefill: how many prompt tokens the engine computes per step.
 //!
 //! Each experiment gets a fraction of the time budget, and scales its requests to the engine's speed and limits.
@@ -14,7 +15,9 @@ use covey_sim::kernel::Random;
 
 use super::calibration::{Calibration, Limit};
 use super::description::Description;
-use super::fit::{Decode, Prefill, Sample, median};
+use super::decode::{Decode, StepSample};
+use super::fit::{Prefill, Sample, median};
+use super::prefill_steps::PrefillSteps;
 use super::target::{Request, Target, random_tokens};
 use super::timeline;
 
@@ -31,7 +34,13 @@ const SLOT_TOKENS: u32 = 256;
 /// The request counts used to find the slot limit. Each is just above a common limit, and the largest stays below the
 /// usual limit of 1,024 open files.
 const CONCURRENCY_LEVELS: [u32; 4] = [5, 20, 80, 320];
-/// The maximum number of requests in a decode batch.
+/// The maximum number of requests in a decode batch with short prompts.
+const SHORT_BATCH_SIZE_MAX: u32 = 256;
+/// The chunk size that scenarios use if it could not be measured.
+const CHUNK_TOKENS_DEFAULT: u32 = 8_192;
+/// A measured chunk size within this fraction of a power of two is rounded to it.
+const POWER_OF_TWO_TOLERANCE: f64 = 0.07;
+/// The maximum number of requests in a decode batch with long prompts.
 const BATCH_SIZE_MAX: u32 = 32;
 /// The maximum number of prompt tokens in a decode batch.
 const BATCH_TOKENS_MAX: u32 = 131_072;
@@ -41,11 +50,12 @@ const CACHE_TOKENS_PER_REQUEST: u32 = 512;
 const ROUNDS_MAX: usize = 5;
 
 // The fraction of the total time that each phase may use.
-const PREFILL_BUDGET: f64 = 0.4;
+const PREFILL_BUDGET: f64 = 0.32;
 const SLOTS_BUDGET: f64 = 0.1;
 const CACHE_WARMING_BUDGET: f64 = 0.12;
-const DECODE_BUDGET: f64 = 0.23;
-const CHUNK_BUDGET: f64 = 0.15;
+const BATCH_SIZE_BUDGET: f64 = 0.18;
+const CONTEXT_BUDGET: f64 = 0.15;
+const CHUNK_BUDGET: f64 = 0.13;
 
 /// Everything needed to run a calibration.
 pub(crate) struct Procedure<'a, T> {
@@ -73,7 +83,7 @@ impl<T: Target> Procedure<'_, T> {
         )?;
 
         (self.progress)("2/5 measuring prefill with increasing prompt lengths");
-        let base_ttft_s = self.measure_ttft_s(SHORT_PROMPT_TOKENS).await?;
+        let base_ttft_s = self.measure_base_ttft_s().await?;
         let prefill_samples = self.measure_prefill().await?;
         let prefill = Prefill::fit(&prefill_samples, base_step.seconds, base_ttft_s);
 
@@ -85,24 +95,41 @@ impl<T: Target> Procedure<'_, T> {
         let (Limit::Found(usable_slots) | Limit::AtLeast(usable_slots)) = slots;
 
         (self.progress)("4/5 measuring decoding with increasing batch sizes");
-        let batch = self.prepare_decode_batch(&prefill, usable_slots).await?;
-        let decode = Decode::fit(&self.measure_decode(&batch, base_step).await?);
+let mut steps = self.measure_batch_sizes(usable_slots).await?;
+if steps.is_empty() { steps.push(base_step); }
+let batch = self.prepare_decode_batch(&prefill, usable_slots).await?;
+steps.extend(self.measure_long_contexts(&batch).await?);
+let decode = Decode::fit(&steps);
+
+// A short prompt needs a single step, so the rest of its TTFT is overhead.
+let first_step_s = decode.fixed_s + decode.expert_s(SHORT_PROMPT_TOKENS.into());
+let request_overhead_s = (base_ttft_s - first_step_s).max(0.0);
 
         (self.progress)("5/5 measuring how a long prompt delays decoding");
         let chunk_tokens = if usable_slots == 1 {
             // The experiment needs two concurrent requests.
             Limit::AtLeast(1)
         } else {
-            self.measure_chunk_tokens(&prefill, decode.step_s).await?
+            self.measure_chunk_tokens(&prefill, decode.step_s(1, 0.0), request_overhead_s).await?
         };
 
-        Ok(Calibration {
-            prefill,
+let prefill_steps = PrefillSteps { decode: &decode, request_overhead_s, chunk_tokens: match chunk_tokens {
+Limit::Found(tokens) => tokens,
+Limit::AtLeast(tokens) => tokens.max(CHUNK_TOKENS_DEFAULT),
+}};
+Ok(Calibration { request_overhead_s, prefill: prefill_steps.fit(&prefill_samples, &prefill),
             decode,
             slots,
             chunk_tokens,
         })
     }
+
+/// Returns the median TTFT of a prompt whose compute time is negligible.
+async fn measure_base_ttft_s(&mut self) -> Result<f64> {
+let mut times_s = Vec::new();
+for _ in 0..ROUNDS_MAX { times_s.push(self.measure_ttft_s(SHORT_PROMPT_TOKENS).await?); }
+Ok(median(times_s).unwrap_or_default())
+}
 
     /// Returns the median TTFT of uncached prompts, in ascending order of length.
     async fn measure_prefill(&mut self) -> Result<Vec<Sample>> {
@@ -190,8 +217,7 @@ impl<T: Target> Procedure<'_, T> {
     /// Builds the largest batch for the decode experiment, and loads its prompts into the engine's cache so that all
     /// requests will start decoding at about the same time.
     ///
-    /// The prompts have no common prefix, because an engine may read a shared prefix only once per step. Their length
-    /// should be realistic, because the engine model folds any per-request cost into the cost per context token.
+    /// The prompts have no common prefix, because an engine may read a shared prefix only once per step.
     async fn prepare_decode_batch(
         &mut self,
         prefill: &Prefill,
@@ -221,56 +247,51 @@ impl<T: Target> Procedure<'_, T> {
         Ok(batch)
     }
 
-    /// Returns the median step time for one short request, and then for an eighth, a quarter, half and all of
-    /// `full_batch`. `base_step` is an earlier measurement of a short request.
-    async fn measure_decode(
-        &mut self,
-        full_batch: &[Request],
-        base_step: Sample,
-    ) -> Result<Vec<Sample>> {
-        let short_request = [self.request(SHORT_PROMPT_TOKENS, OUTPUT_TOKENS)];
-        let mut steps_by_batch = vec![(&short_request[..], vec![base_step])];
+/// Returns the median step times for 1, 2, 4 and more requests. The prompts are short, which separates the costs
+/// of requests and experts from the cost of reading contexts.
+async fn measure_batch_sizes(&mut self, slots: u32) -> Result<Vec<StepSample>> {
+let mut budget = self.budget(BATCH_SIZE_BUDGET);
+let largest = slots.min(self.cache_tokens() / SLOT_TOKENS).clamp(1, SHORT_BATCH_SIZE_MAX);
 
-        let mut sizes = [8, 4, 2, 1]
-            .map(|divisor| full_batch.len().div_ceil(divisor))
-            .to_vec();
-        sizes.dedup();
-        for size in sizes {
-            steps_by_batch.push((&full_batch[..size], Vec::new()));
-        }
+let mut steps = Vec::new();
+loop {
+for doublings in 0..=largest.next_power_of_two().ilog2() {
+let size = largest.min(1 << doublings);
 
-        let mut budget = self.budget(DECODE_BUDGET);
-        loop {
-            for (batch, steps) in &mut steps_by_batch {
-                steps.extend(self.measure_step(batch).await?);
-            }
-            if !budget.try_next_round(self.target.now_s()) {
-                break;
-            }
-        }
+// Larger batches take longer to start, so they need longer responses to overlap.
+let output_tokens = OUTPUT_TOKENS.max(size / 3);
+let batch: Vec<_> = (0..size).map(|_| self.request(SHORT_PROMPT_TOKENS, output_tokens)).collect();
+steps.extend(self.measure_step(&batch).await?);
 
-        let mut samples = Vec::new();
-        for (_, steps) in &steps_by_batch {
-            if let Some(seconds) = median(steps.iter().map(|step| step.seconds).collect()) {
-                samples.push(Sample {
-                    tokens: steps[0].tokens,
-                    seconds,
-                });
-            }
-        }
-        Ok(samples)
-    }
+if self.target.now_s() > budget.end_s { break; }
+}
+if !budget.try_next_round(self.target.now_s()) { return Ok(median_per_batch_size(steps)); }
+}
+}
+
+/// Returns the median step times for a quarter, half and all of `full_batch`.
+async fn measure_long_contexts(&mut self, full_batch: &[Request]) -> Result<Vec<StepSample>> {
+let mut budget = self.budget(CONTEXT_BUDGET);
+let mut sizes = [4, 2, 1].map(|divisor| full_batch.len().div_ceil(divisor)).to_vec();
+sizes.dedup();
+
+let mut steps = Vec::new();
+loop {
+for &size in &sizes { steps.extend(self.measure_step(&full_batch[..size]).await?); }
+if !budget.try_next_round(self.target.now_s()) { return Ok(median_per_batch_size(steps)); }
+}
+}
 
     /// Finds the prefill chunk size by sending a long prompt while another request is decoding. The decoding request
     /// receives one token per chunk, so the gaps between its tokens reveal the chunk size.
-    async fn measure_chunk_tokens(&mut self, prefill: &Prefill, step_s: f64) -> Result<Limit> {
+    async fn measure_chunk_tokens(&mut self, prefill: &Prefill, step_s: f64, request_overhead_s: f64) -> Result<Limit> {
         // The prefill must be short enough to allow several rounds, and must end before the decoding request does.
         // The prompt also stays within the range of lengths for which the prefill curve was fitted.
         let output_tokens = self.prompt_tokens_max().min(4_096) / 2;
         let prefill_s = (0.04 * self.duration_s).min(0.8 * f64::from(output_tokens) * step_s);
         let prompt_tokens = prefill
             .tokens_in(prefill_s)
-            .min(prefill.quality.tokens_max)
+            .min(prefill.tokens_max)
             .max(f64::from(PROMPT_TOKENS_MIN))
             .floor();
 
@@ -283,7 +304,7 @@ impl<T: Target> Procedure<'_, T> {
             };
             let long_request = Request {
                 // Give the other request time to start decoding.
-                delay_s: 2.0 * prefill.overhead_s + 10.0 * step_s,
+                delay_s: 2.0 * request_overhead_s + 10.0 * step_s,
                 ..self.request(prompt_tokens as u32, 1)
             };
             let timelines = self.target.run(&[decoding_request, long_request]).await?;
@@ -300,8 +321,7 @@ impl<T: Target> Procedure<'_, T> {
                     decoding,
                     long_timeline,
                     prompt_tokens,
-                    prefill,
-                ));
+prefill, request_overhead_s));
             }
             if !budget.try_next_round(self.target.now_s()) {
                 break;
@@ -309,7 +329,11 @@ impl<T: Target> Procedure<'_, T> {
         }
 
         Ok(match median(estimates) {
-            Some(chunk) if chunk < 0.75 * prompt_tokens => Limit::Found(chunk.round() as u32),
+            Some(chunk) if chunk < 0.75 * prompt_tokens => {
+// The engine model prefills one chunk per step, so smaller chunks could not reach the measured rate.
+let tokens_per_step = (step_s / prefill.per_token_s).max(1.0);
+Limit::Found(round_chunk_tokens(chunk).max(tokens_per_step).round() as u32)
+}
             // Most of the prompt fit in one chunk, so the real limit may be higher.
             Some(chunk) => Limit::AtLeast(chunk as u32),
             None => Limit::AtLeast(1),
@@ -326,7 +350,7 @@ impl<T: Target> Procedure<'_, T> {
     }
 
     /// Returns the step time for a batch of equally long requests, or `None` if they barely overlapped.
-    async fn measure_step(&mut self, batch: &[Request]) -> Result<Option<Sample>> {
+    async fn measure_step(&mut self, batch: &[Request]) -> Result<Option<StepSample>> {
         let timelines = self.target.run(batch).await?;
         let prompt_tokens = batch[0].prompt.len() as u32;
         Ok(timeline::decode_step(&timelines, prompt_tokens))
@@ -361,6 +385,20 @@ impl<T: Target> Procedure<'_, T> {
             completed_rounds: 0,
         }
     }
+}
+
+/// Keeps the sample with the [median] time for each batch size.
+fn median_per_batch_size(mut steps: Vec<StepSample>) -> Vec<StepSample> {
+steps.sort_by(|left, right| left.seconds.total_cmp(&right.seconds));
+steps.sort_by_key(|step| step.requests);
+steps.chunk_by(|left, right| left.requests == right.requests).map(|rounds| rounds[(rounds.len() - 1) / 2]).collect()
+}
+
+/// Converts a noisy chunk size measurement to the most likely engine setting, which is usually a power of two.
+fn round_chunk_tokens(measured: f64) -> f64 {
+let power_of_two = measured.log2().round().exp2();
+let is_close = (power_of_two / measured - 1.0).abs() < POWER_OF_TWO_TOLERANCE;
+if is_close { power_of_two } else { measured }
 }
 
 /// The time budget for one experiment.

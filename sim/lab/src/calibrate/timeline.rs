@@ -3,7 +3,8 @@
 //! An engine works in steps. Each step generates one token for every decoding request, and can also prefill one chunk
 //! of a new prompt. Token arrival times therefore reveal the step time, the concurrency limit and the chunk size.
 
-use super::fit::{Prefill, Sample, median};
+use super::decode::StepSample;
+use super::fit::{Prefill, median};
 
 /// A chunk counts as full if its size differs from the median by less than this fraction.
 const FULL_CHUNK_TOLERANCE: f64 = 0.4;
@@ -64,7 +65,7 @@ impl Timeline {
 
 /// Returns the batch's total context length and median step time, measured while all its requests were decoding.
 /// Returns `None` if any request has fewer than three events in that window.
-pub(super) fn decode_step(batch: &[Timeline], prompt_tokens: u32) -> Option<Sample> {
+pub(super) fn decode_step(batch: &[Timeline], prompt_tokens: u32) -> Option<StepSample> {
     let from_s = batch.iter().map(Timeline::first_token_s).reduce(f64::max)?;
     let to_s = batch.iter().map(Timeline::last_token_s).reduce(f64::min)?;
 
@@ -87,8 +88,7 @@ pub(super) fn decode_step(batch: &[Timeline], prompt_tokens: u32) -> Option<Samp
         context_tokens += f64::from(prompt_tokens + midpoint.tokens);
     }
 
-    Some(Sample {
-        tokens: context_tokens,
+    Some(StepSample {requests: batch.len() as u32, context_tokens,
         seconds: median(step_times_s)?,
     })
 }
@@ -134,23 +134,26 @@ fn is_single_wave(batch: &[Timeline], count: usize) -> bool {
 }
 
 /// Estimates the prefill chunk size: how many tokens of `long_request`'s prompt the engine computed between two
-/// tokens of the `decoding` request. Returns `None` if decoding had not started when the prompt was sent.
+/// tokens of the `decoding` request. Returns `None` if decoding had not started when the prefill did.
 pub(super) fn chunk_tokens(
     decoding: &Timeline,
     long_request: &Timeline,
     prompt_tokens: f64,
     prefill: &Prefill,
+request_overhead_s: f64,
 ) -> Option<f64> {
-    if decoding.first_token_s() > long_request.sent_s {
+let start_s = long_request.sent_s + request_overhead_s;
+let prefill_s = long_request.first_token_s() - start_s;
+    if decoding.first_token_s() > start_s || prefill_s <= 0.0 {
         return None;
     }
 
     // Convert each token's arrival time to a position in the prompt, using the fitted prefill curve. This prefill can
     // be slower than the curve predicts, so rescale the times to make the totals agree.
-    let scale = prefill.compute_s(prompt_tokens) / long_request.ttft_s();
+    let scale = prefill.compute_s(prompt_tokens) / prefill_s;
     let mut positions = vec![0.0];
-    for output in decoding.outputs_between(long_request.sent_s, long_request.first_token_s()) {
-        positions.push(prefill.tokens_in((output.at_s - long_request.sent_s) * scale));
+    for output in decoding.outputs_between(start_s, long_request.first_token_s()) {
+        positions.push(prefill.tokens_in((output.at_s - start_s) * scale));
     }
     positions.push(prompt_tokens);
 

@@ -8,6 +8,7 @@ use covey_engine::EngineConfig;
 
 use super::WorkerError;
 use super::cache_args::CacheArgs;
+use super::cost_args::{CostArgs, parse_step_ms_as_us};
 use super::kv::KvArgs;
 use super::transfer::Mode;
 
@@ -51,8 +52,11 @@ pub struct WorkerArgs {
     #[arg(long, default_value_t = 0)]
     pub decode_read_tokens_per_s: u64,
     /// Minimum step time in milliseconds. Each decoding request generates one token per step
-    #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u64).range(1..=60_000))]
-    pub decode_step_ms: u64,
+    #[arg(long = "decode-step-ms", value_name = "MS", default_value = "12", value_parser = parse_step_ms_as_us)]
+    pub decode_step_us: u64,
+    /// Overheads and batch-dependent costs.
+    #[command(flatten)]
+    pub costs: CostArgs,
     /// Maximum number of running requests
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..))]
     pub running_max: u32,
@@ -95,7 +99,8 @@ impl WorkerArgs {
             attention_tokens: self.attention_tokens,
             chunk_tokens: self.chunk_tokens,
             decode_read_tokens_per_s: self.decode_read_tokens_per_s,
-            decode_step_us: self.decode_step_ms * 1_000,
+            decode_step_us: self.decode_step_us,
+costs: self.costs.step_costs(),
             running_max: self.running_max as usize,
             ..self.cache.engine_config(self.block_tokens)?
         })

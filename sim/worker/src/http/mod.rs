@@ -21,6 +21,7 @@ mod args;
 mod cache_args;
 mod completion;
 mod control;
+mod cost_args;
 mod driver;
 mod error;
 mod handlers;

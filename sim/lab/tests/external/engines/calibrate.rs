@@ -144,7 +144,7 @@ fn measured(requests: &[Request], timelines: &[Timeline]) -> Period {
     };
     let ttfts_s = sorted(Timeline::ttft_s);
     let steps_s = sorted(|it| {
-        (it.last_s() - it.first_s()) / f64::from(it.outputs.last().unwrap().tokens - 1)
+        (it.last_token_s() - it.first_token_s()) / f64::from(it.outputs.last().unwrap().tokens - 1)
     });
     let cached_tokens: u64 = timelines.iter().map(|it| it.cached_tokens).sum();
     let prompt_tokens: usize = requests.iter().map(|it| it.prompt.len()).sum();
