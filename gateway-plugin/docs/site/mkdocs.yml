@@ -50,6 +50,7 @@ nav:
       - models.md
       - policy.md
   - Tasks:
+      - replay-logs.md
       - size-a-fleet.md
       - update-engines.md
       - latency.md

@@ -6,9 +6,11 @@ use std::path::{Path, PathBuf};
 use covey_status::trace::VERSION;
 
 use super::generate::TOKENS_MAX;
+use super::lines::LINE_MIB_MAX;
 
 /// Help text for a file in an unrecognized format.
-const FORMATS: &str = "a trace has one JSON object on each line, plain or compressed with zstd: the output of `covey trace`, or \
+const FORMATS: &str = "a trace has one JSON object on each line, plain or compressed with zstd or gzip: \
+    OpenAI-style request bodies with a `timestamp`, LiteLLM's standard logging payload, the output of `covey trace`, or \
     requests in Mooncake's format with `timestamp` (ms), `input_length`, `output_length` and `hash_ids`";
 
 /// A trace cannot be used. The message identifies the file, and the line if a single line is at fault.
@@ -30,10 +32,9 @@ impl TraceError {
         }
     }
 
-    /// Adds a description of the supported formats to the message.
-    pub(super) fn with_format_help(mut self) -> Self {
-        self.problem = TraceProblem::UnreadableFirstLine(Box::new(self.problem));
-        self
+    /// Returns whether a compressed file ended prematurely.
+    pub(super) fn is_unexpected_end(&self) -> bool {
+        matches!(&self.problem, TraceProblem::Io(error) if error.kind() == io::ErrorKind::UnexpectedEof)
     }
 }
 
@@ -44,11 +45,17 @@ pub(super) enum TraceProblem {
     Io(io::Error),
     #[error("{}", describe_json_error(.0))]
     Json(serde_json::Error),
-    #[error("{0}; {FORMATS}")]
-    UnreadableFirstLine(Box<Self>),
-    #[error("line 1 has an unknown format; {FORMATS}")]
-    UnknownFormat,
-    #[error("the file is empty, or ends within its first line")]
+    #[error("no line has a request to replay: {reasons}; {FORMATS}")]
+    NoUsableLines { reasons: String },
+    #[error("the line is longer than {LINE_MIB_MAX} MiB")]
+    LineTooLong,
+    #[error(
+        "no request is for the model {selected:?}; set `trace_model` to a model in the log ({models})"
+    )]
+    UnknownModel { selected: String, models: String },
+    #[error("`trace_model` applies only to request logs; remove the key")]
+    ModelNotSelectable,
+    #[error("the file is empty")]
     Empty,
     #[error("the file has no successful requests")]
     NoRequests,

@@ -1,23 +1,34 @@
-//! Reads JSON Lines files, either plain or compressed with Zstandard.
+//! Reads JSON Lines files, either plain or compressed with Zstandard or gzip.
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Cursor, Read as _};
+use std::io::{self, BufRead, BufReader, Read as _};
 use std::path::Path;
 
+use flate2::bufread::MultiGzDecoder;
 use serde::de::DeserializeOwned;
 
 use super::error::{TraceError, TraceProblem};
 
 /// The magic number at the start of a Zstandard file.
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
+const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
+/// Some Windows tools write this at the start of a UTF-8 file.
+const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+/// The size limit for a line, which bounds the memory needed to parse it.
+pub(super) const LINE_MIB_MAX: usize = 32;
+const LINE_BYTES_MAX: usize = LINE_MIB_MAX << 20;
 
 /// A streaming reader that parses one line at a time and skips blank lines.
 pub(crate) struct Lines<'a> {
-    path: &'a Path,
+    pub(super) path: &'a Path,
     reader: Box<dyn BufRead>,
     line: Vec<u8>,
     /// The current line's number, starting from 1.
-    line_number: usize,
+    pub(super) line_number: usize,
+    /// The number of uncompressed bytes consumed so far.
+    pub(super) bytes_read: u64,
+    /// Whether the next call to [`Self::advance`] stays on the current line.
+    is_put_back: bool,
     /// Whether the last line was cut off, for example because the recorder was killed. Such a line is skipped.
     pub(super) is_truncated: bool,
 }
@@ -31,26 +42,22 @@ impl<'a> Lines<'a> {
             reader,
             line: Vec::new(),
             line_number: 0,
+            bytes_read: 0,
+            is_put_back: false,
             is_truncated: false,
         })
     }
 
     /// Parses the next non-blank line. Returns `None` at the end of the file, or if the last line is cut off.
     pub(super) fn read<T: DeserializeOwned>(&mut self) -> Result<Option<T>, TraceError> {
-        self.line.clear();
-        while self.line.trim_ascii().is_empty() {
-            self.line.clear();
-            self.line_number += 1;
-            let bytes_read = self
-                .reader
-                .read_until(b'\n', &mut self.line)
-                .map_err(|error| self.file_error(TraceProblem::Io(error)))?;
-            if bytes_read == 0 {
-                return Ok(None);
-            }
+        if !self.advance()? {
+            return Ok(None);
         }
+        let Some(line) = self.current() else {
+            return Err(self.line_error(TraceProblem::LineTooLong));
+        };
 
-        match serde_json::from_slice(self.line.trim_ascii_end()) {
+        match serde_json::from_slice(line) {
             Ok(value) => Ok(Some(value)),
             Err(error) if error.is_eof() && !self.line.ends_with(b"\n") => {
                 self.is_truncated = true;
@@ -60,15 +67,50 @@ impl<'a> Lines<'a> {
         }
     }
 
-    /// Parses the next line without consuming it.
-    pub(super) fn peek<T: DeserializeOwned>(&mut self) -> Result<Option<T>, TraceError> {
-        let value = self.read()?;
+    /// Moves to the next non-blank line. Returns `false` at the end of the file.
+    pub(super) fn advance(&mut self) -> Result<bool, TraceError> {
+        if std::mem::take(&mut self.is_put_back) {
+            return Ok(true);
+        }
 
-        // Put the line back in front of the remaining input.
-        let rest = std::mem::replace(&mut self.reader, Box::new(io::empty()));
-        self.reader = Box::new(Cursor::new(std::mem::take(&mut self.line)).chain(rest));
-        self.line_number -= 1;
-        Ok(value)
+        loop {
+            self.read_line()
+                .map_err(|error| self.file_error(TraceProblem::Io(error)))?;
+            if self.line.is_empty() {
+                return Ok(false);
+            }
+            if self.current().is_none_or(|line| !line.is_empty()) {
+                return Ok(true);
+            }
+        }
+    }
+
+    /// Returns the current line, or `None` if it exceeds the size limit.
+    pub(super) fn current(&self) -> Option<&[u8]> {
+        let line = self
+            .line
+            .strip_prefix(BYTE_ORDER_MARK)
+            .unwrap_or(&self.line);
+        (self.line.len() <= LINE_BYTES_MAX).then(|| line.trim_ascii_end())
+    }
+
+    /// Makes the next read return the current line again.
+    pub(super) const fn put_back(&mut self) {
+        self.is_put_back = true;
+    }
+
+    /// Reads one line, and discards whatever exceeds the size limit.
+    fn read_line(&mut self) -> io::Result<()> {
+        self.line.clear();
+        self.line_number += 1;
+
+        let mut limited = self.reader.by_ref().take(LINE_BYTES_MAX as u64 + 1);
+        let mut bytes = limited.read_until(b'\n', &mut self.line)?;
+        if bytes > LINE_BYTES_MAX && !self.line.ends_with(b"\n") {
+            bytes += self.reader.skip_until(b'\n')?;
+        }
+        self.bytes_read += bytes as u64;
+        Ok(())
     }
 
     /// Creates an error that points at the current line.
@@ -96,6 +138,9 @@ fn open_decompressed(path: &Path) -> io::Result<Box<dyn BufRead>> {
     let mut file = BufReader::new(File::open(path)?);
     if file.fill_buf()?.starts_with(&ZSTD_MAGIC) {
         return Ok(Box::new(BufReader::new(zstd::Decoder::with_buffer(file)?)));
+    }
+    if file.fill_buf()?.starts_with(&GZIP_MAGIC) {
+        return Ok(Box::new(BufReader::new(MultiGzDecoder::new(file))));
     }
     Ok(Box::new(file))
 }

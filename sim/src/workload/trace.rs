@@ -3,6 +3,7 @@
 //! The format is detected from the first line. Each submodule converts one format to requests with block IDs.
 
 mod covey;
+mod log;
 mod mooncake;
 #[cfg(test)]
 mod tests;
@@ -23,9 +24,11 @@ use crate::kernel::Random;
 
 /// Recorded requests, grouped into sessions. A trace serializes as its path, and deserializing it reads the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "PathBuf", into = "PathBuf")]
+#[serde(try_from = "SavedTrace", into = "SavedTrace")]
 pub struct Trace {
     path: PathBuf,
+    /// See [`ReadOptions::model`].
+    model: Option<String>,
     requests: Arc<Requests>,
     /// Each session's request indices. A request without a session ID forms a session by itself.
     sessions: Arc<[Vec<usize>]>,
@@ -35,30 +38,34 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// Reads `covey trace` output, a Mooncake trace, or recorded prompt texts. The file may be compressed with zstd.
+    /// Reads a request log, `covey trace` output, a Mooncake trace, or recorded prompt texts. The file may be
+    /// compressed with zstd or gzip.
     ///
     /// # Errors
     /// Fails if the file cannot be read, is malformed, or has no successful requests.
     pub fn read(path: &Path) -> Result<Self, TraceError> {
-        let mut lines = Lines::open(path)?;
-        let first_line = lines
-            .peek::<Value>()
-            .map_err(TraceError::with_format_help)?;
-        let Some(first_line) = first_line else {
-            return Err(lines.file_error(TraceProblem::Empty));
-        };
+        Self::read_with(path, ReadOptions::default())
+    }
 
-        let has_field = |name| first_line.get(name).is_some();
-        let is_mooncake = has_field("hash_ids");
+    /// Like [`Self::read`], with options for request logs.
+    pub(crate) fn read_with(path: &Path, options: ReadOptions<'_>) -> Result<Self, TraceError> {
+        let mut lines = Lines::open(path)?;
+        if !lines.advance()? {
+            return Err(lines.file_error(TraceProblem::Empty));
+        }
+        let format = Format::detect(lines.current().unwrap_or_default());
+        lines.put_back();
+
+        if options.model.is_some() && format != Format::Log {
+            return Err(lines.file_error(TraceProblem::ModelNotSelectable));
+        }
+
         let mut warnings = Vec::new();
-        let mut requests = if has_field("covey_trace") {
-            covey::read(&mut lines, &mut warnings)?
-        } else if is_mooncake {
-            mooncake::read(&mut lines, &mut warnings)?
-        } else if has_field("input") {
-            text::read(&mut lines, &mut warnings)?
-        } else {
-            return Err(lines.file_error(TraceProblem::UnknownFormat));
+        let mut requests = match format {
+            Format::Covey => covey::read(&mut lines, &mut warnings)?,
+            Format::Mooncake => mooncake::read(&mut lines, &mut warnings)?,
+            Format::Text => text::read(&mut lines, &mut warnings)?,
+            Format::Log => log::read(&mut lines, options, &mut warnings)?,
         };
 
         if requests.list.is_empty() {
@@ -72,9 +79,10 @@ impl Trace {
         Ok(Self {
             sessions: group_by_session(&mut requests.list).into(),
             path: path.to_owned(),
+            model: options.model.map(str::to_owned),
             requests: Arc::new(requests),
             warnings,
-            is_precise: !is_mooncake,
+            is_precise: format != Format::Mooncake,
         })
     }
 
@@ -176,17 +184,82 @@ pub(super) struct Start {
     pub(super) copy: u64,
 }
 
-impl TryFrom<PathBuf> for Trace {
-    type Error = TraceError;
+/// Options for reading a request log.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ReadOptions<'a> {
+    /// The model whose requests to replay, or `*` for all. The default is the busiest model.
+    pub(crate) model: Option<&'a str>,
+    /// Receives progress messages and a summary of the bad lines.
+    pub(crate) progress: Option<fn(&str)>,
+}
 
-    fn try_from(path: PathBuf) -> Result<Self, TraceError> {
-        Self::read(&path)
+impl ReadOptions<'_> {
+    fn report(self, message: &str) {
+        if let Some(progress) = self.progress {
+            progress(message);
+        }
     }
 }
 
-impl From<Trace> for PathBuf {
-    fn from(trace: Trace) -> Self {
-        trace.path
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Format {
+    Covey,
+    Mooncake,
+    Text,
+    Log,
+}
+
+impl Format {
+    /// Identifies a format. Anything unrecognized counts as a request log, whose first line may be damaged.
+    fn detect(first_line: &[u8]) -> Self {
+        let line: Value = serde_json::from_slice(first_line).unwrap_or_default();
+        let has_texts = ["input", "output", "session_id"]
+            .iter()
+            .all(|field| line[field].is_string());
+
+        if line.get("covey_trace").is_some() {
+            Self::Covey
+        } else if line.get("hash_ids").is_some() {
+            Self::Mooncake
+        } else if has_texts && line["timestamp"].is_number() {
+            Self::Text
+        } else {
+            Self::Log
+        }
+    }
+}
+
+/// How a saved plan refers to a trace.
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+enum SavedTrace {
+    Path(PathBuf),
+    WithModel { path: PathBuf, model: String },
+}
+
+impl TryFrom<SavedTrace> for Trace {
+    type Error = TraceError;
+
+    fn try_from(saved: SavedTrace) -> Result<Self, TraceError> {
+        match saved {
+            SavedTrace::Path(path) => Self::read(&path),
+            SavedTrace::WithModel { path, model } => {
+                let options = ReadOptions {
+                    model: Some(&model),
+                    progress: None,
+                };
+                Self::read_with(&path, options)
+            }
+        }
+    }
+}
+
+impl From<Trace> for SavedTrace {
+    fn from(Trace { path, model, .. }: Trace) -> Self {
+        match model {
+            Some(model) => Self::WithModel { path, model },
+            None => Self::Path(path),
+        }
     }
 }
 

@@ -3,8 +3,8 @@
 //! The output is always a valid scenario. Values are clamped to the ranges that scenarios accept, and a key that could
 //! not be measured becomes a comment, so that it keeps its default.
 
-use super::description::Description;
 use super::decode::Decode;
+use super::description::Description;
 use super::fit::Quality;
 use super::prefill_steps::PrefillCosts;
 
@@ -16,9 +16,9 @@ const TOKENS_MAX: u64 = 1 << 30;
 /// The measured properties of an inference engine.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Calibration {
-/// The delay before a request is scheduled, including the network round trip.
-pub(super) request_overhead_s: f64,
-pub(super) prefill: PrefillCosts,
+    /// The delay before a request is scheduled, including the network round trip.
+    pub(super) request_overhead_s: f64,
+    pub(super) prefill: PrefillCosts,
     pub(super) decode: Decode,
     /// The maximum number of concurrent requests.
     pub(super) slots: Limit,
@@ -75,12 +75,10 @@ impl Calibration {
         });
         lines.extend(prefill_lines(&self.prefill));
         lines.push(time_assignment("request_overhead", self.request_overhead_s));
-lines.extend(decode_lines(&self.decode, self.prefill.step_overhead_s));
+        lines.extend(decode_lines(&self.decode, self.prefill.step_overhead_s));
 
         lines.push(match self.chunk_tokens {
-            Limit::Found(tokens) => {
-                assignment("chunk_tokens", u64::from(tokens).min(TOKENS_MAX))
-            }
+            Limit::Found(tokens) => assignment("chunk_tokens", u64::from(tokens).min(TOKENS_MAX)),
             Limit::AtLeast(tokens) => lower_bound_comment("chunk_tokens", tokens),
         });
         lines.push(match self.slots {
@@ -113,20 +111,23 @@ fn prefill_lines(prefill: &PrefillCosts) -> [String; 3] {
 
 /// Converts the decode curve to scenario keys.
 fn decode_lines(decode: &Decode, step_overhead_s: f64) -> [String; 8] {
-// A `decode_step` of zero would disable batching.
-let weight_read_s = (decode.fixed_s - step_overhead_s).max(10e-6);
-let read_tokens_per_s = round_significant(decode.per_token_s.recip());
+    // A `decode_step` of zero would disable batching.
+    let weight_read_s = (decode.fixed_s - step_overhead_s).max(10e-6);
+    let read_tokens_per_s = round_significant(decode.per_token_s.recip());
 
-[
-quality_comment("Batches", decode.quality),
-format!("# The largest measured batch size was {}.", decode.requests_max),
-time_assignment("step_overhead", step_overhead_s),
-time_assignment("decode_step", weight_read_s),
-time_assignment("decode_per_request", decode.per_request_s),
-assignment("decode_read_tokens_per_s", read_tokens_per_s),
-time_assignment("expert_read", decode.expert_read_s),
-format!("active_experts = \"{:.2}%\"", decode.active_experts * 100.0),
-]
+    [
+        quality_comment("Batches", decode.quality),
+        format!(
+            "# The largest measured batch size was {}.",
+            decode.requests_max
+        ),
+        time_assignment("step_overhead", step_overhead_s),
+        time_assignment("decode_step", weight_read_s),
+        time_assignment("decode_per_request", decode.per_request_s),
+        assignment("decode_read_tokens_per_s", read_tokens_per_s),
+        time_assignment("expert_read", decode.expert_read_s),
+        format!("active_experts = \"{:.2}%\"", decode.active_experts * 100.0),
+    ]
 }
 
 /// Returns a TOML comment with a fit's range and error.
@@ -145,8 +146,8 @@ fn lower_bound_comment(key: &str, lower_bound: u32) -> String {
 
 /// Formats a time in milliseconds, with the engine model's resolution of one microsecond.
 fn time_assignment(key: &str, seconds: f64) -> String {
-let ms = (seconds.min(60.0) * 1e6).round() / 1e3;
-format!("{key} = \"{ms}ms\"")
+    let ms = (seconds.min(60.0) * 1e6).round() / 1e3;
+    format!("{key} = \"{ms}ms\"")
 }
 
 fn assignment(key: &str, value: u64) -> String {

@@ -15,7 +15,12 @@ const REQUESTS: usize = 2;
 const EXPERTS: usize = 3;
 
 /// The combinations of terms to try, each with and without [`EXPERTS`].
-const DENSE_MODELS: [&[usize]; 4] = [&[FIXED], &[FIXED, CONTEXT], &[FIXED, REQUESTS], &[FIXED, CONTEXT, REQUESTS]];
+const DENSE_MODELS: [&[usize]; 4] = [
+    &[FIXED],
+    &[FIXED, CONTEXT],
+    &[FIXED, REQUESTS],
+    &[FIXED, CONTEXT, REQUESTS],
+];
 /// Four parameters describe how an MoE model depends on the batch size, so fewer sizes would fit any engine.
 const MOE_BATCH_SIZES_MIN: usize = 5;
 
@@ -74,7 +79,8 @@ impl Decode {
         best.requests_max = requests_max;
         for sample in samples {
             let predicted_s = best.step_s(sample.requests, sample.context_tokens);
-            best.quality.add(sample.context_tokens, predicted_s / sample.seconds);
+            best.quality
+                .add(sample.context_tokens, predicted_s / sample.seconds);
         }
         best
     }
@@ -82,7 +88,10 @@ impl Decode {
     /// Returns the duration of a step in which `requests` requests decode.
     pub(super) fn step_s(&self, requests: u32, context_tokens: f64) -> f64 {
         let requests = f64::from(requests);
-        self.fixed_s + self.per_token_s * context_tokens + self.per_request_s * requests + self.expert_s(requests)
+        self.fixed_s
+            + self.per_token_s * context_tokens
+            + self.per_request_s * requests
+            + self.expert_s(requests)
     }
 
     /// Returns how long a step with `tokens` tokens spends reading experts.
@@ -91,7 +100,11 @@ impl Decode {
     }
 
     /// Fits one candidate model, and returns it with its [score](Solution::score).
-    fn fit_terms(samples: &[StepSample], dense_terms: &[usize], active_experts: f64) -> Option<(Self, f64)> {
+    fn fit_terms(
+        samples: &[StepSample],
+        dense_terms: &[usize],
+        active_experts: f64,
+    ) -> Option<(Self, f64)> {
         let mut observations = Vec::new();
         for sample in samples {
             let requests = f64::from(sample.requests);
@@ -111,7 +124,14 @@ impl Decode {
 
         let solution = Solution::fit(&observations, &terms)?;
         let [fixed_s, per_token_s, per_request_s, expert_read_s] = solution.coefficients;
-        let model = Self { fixed_s, per_token_s, per_request_s, expert_read_s, active_experts, ..Self::default() };
+        let model = Self {
+            fixed_s,
+            per_token_s,
+            per_request_s,
+            expert_read_s,
+            active_experts,
+            ..Self::default()
+        };
         Some((model, solution.score(terms.len() + usize::from(is_moe))))
     }
 }

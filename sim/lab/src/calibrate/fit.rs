@@ -97,12 +97,14 @@ pub(super) struct Quality {
 
 impl Quality {
     /// Records a sample of `tokens` tokens. `ratio` is its predicted time divided by its measured time.
-pub(super) fn add(&mut self, tokens: f64, ratio: f64) {
-if self.samples == 0 || tokens < self.tokens_min { self.tokens_min = tokens; }
-self.tokens_max = self.tokens_max.max(tokens);
-self.error = self.error.max((ratio - 1.0).abs());
-self.samples += 1;
-}
+    pub(super) fn add(&mut self, tokens: f64, ratio: f64) {
+        if self.samples == 0 || tokens < self.tokens_min {
+            self.tokens_min = tokens;
+        }
+        self.tokens_max = self.tokens_max.max(tokens);
+        self.error = self.error.max((ratio - 1.0).abs());
+        self.samples += 1;
+    }
 }
 
 /// Returns the median, or `None` for an empty list. For an even count, the lower middle value is used, because
@@ -127,12 +129,19 @@ fn fit_with_fallback(samples: &[Sample], powers: &[usize], slack_s: f64) -> Opti
 /// insignificant.
 fn fit_polynomial(samples: &[Sample], powers: &[usize], slack_s: f64) -> Option<Coefficients> {
     let largest = samples.last()?;
-let observations: Vec<_> = samples.iter().map(|sample| Observation {
-terms: [1.0, sample.tokens, sample.tokens.powi(2), 0.0], seconds: sample.seconds, scale_s: sample.seconds + slack_s }).collect();
-let [coefficients @ .., _] = Solution::fit(&observations, powers)?.coefficients;
+    let observations: Vec<_> = samples
+        .iter()
+        .map(|sample| Observation {
+            terms: [1.0, sample.tokens, sample.tokens.powi(2), 0.0],
+            seconds: sample.seconds,
+            scale_s: sample.seconds + slack_s,
+        })
+        .collect();
+    let [coefficients @ .., _] = Solution::fit(&observations, powers)?.coefficients;
 
-let highest_power = powers[powers.len() - 1];
-let highest_term_s = coefficients[highest_power] * largest.tokens.powi(highest_power as i32);
-let is_significant = powers.len() == 1 || highest_term_s >= SIGNIFICANT_FRACTION * largest.seconds;
-is_significant.then_some(coefficients)
+    let highest_power = powers[powers.len() - 1];
+    let highest_term_s = coefficients[highest_power] * largest.tokens.powi(highest_power as i32);
+    let is_significant =
+        powers.len() == 1 || highest_term_s >= SIGNIFICANT_FRACTION * largest.seconds;
+    is_significant.then_some(coefficients)
 }

@@ -48,11 +48,17 @@ impl Solution {
 
         let mut squared_errors = 0.0;
         for observation in observations {
-            let predicted_s: f64 = used.iter().map(|&term| coefficients[term] * observation.terms[term]).sum();
+            let predicted_s: f64 = used
+                .iter()
+                .map(|&term| coefficients[term] * observation.terms[term])
+                .sum();
             squared_errors += ((predicted_s - observation.seconds) / observation.scale_s).powi(2);
         }
 
-        Some(Self { coefficients, error: (squared_errors / observations.len() as f64).sqrt() })
+        Some(Self {
+            coefficients,
+            error: (squared_errors / observations.len() as f64).sqrt(),
+        })
     }
 
     /// Returns a score for model selection, where lower is better. Like the Akaike information criterion, the score
@@ -86,5 +92,8 @@ fn solve(mut equations: Vec<Equation>) -> Vec<f64> {
         equations[pivot] = normalized;
     }
 
-    equations.iter().map(|equation| equation[TERMS_MAX]).collect()
+    equations
+        .iter()
+        .map(|equation| equation[TERMS_MAX])
+        .collect()
 }

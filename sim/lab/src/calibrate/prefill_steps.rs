@@ -37,13 +37,20 @@ pub(super) struct PrefillSteps<'a> {
 impl PrefillSteps<'_> {
     /// Fits the remaining costs to the TTFTs in `samples`. The smooth `curve` provides the first estimate.
     pub(super) fn fit(&self, samples: &[Sample], curve: &Prefill) -> PrefillCosts {
-        let estimate = PrefillCosts { per_token_s: curve.per_token_s, quadratic_s: curve.quadratic_s, ..PrefillCosts::default() };
+        let estimate = PrefillCosts {
+            per_token_s: curve.per_token_s,
+            quadratic_s: curve.quadratic_s,
+            ..PrefillCosts::default()
+        };
 
         let mut best = estimate;
         let mut best_score = f64::INFINITY;
         for candidate in 0..OVERHEAD_CANDIDATES {
             let fraction = f64::from(candidate) / f64::from(OVERHEAD_CANDIDATES);
-            let start = PrefillCosts { step_overhead_s: fraction * self.decode.fixed_s, ..estimate };
+            let start = PrefillCosts {
+                step_overhead_s: fraction * self.decode.fixed_s,
+                ..estimate
+            };
 
             // Try the linear term with and without the quadratic one.
             for terms in [&[0][..], &[0, 1]] {
@@ -59,19 +66,29 @@ impl PrefillSteps<'_> {
         for sample in samples {
             let observation = self.observe(*sample, &best);
             let [linear, quadratic, ..] = observation.terms;
-            let error_s = best.per_token_s * linear + best.quadratic_s * quadratic - observation.seconds;
-            best.quality.add(sample.tokens, 1.0 + error_s / sample.seconds);
+            let error_s =
+                best.per_token_s * linear + best.quadratic_s * quadratic - observation.seconds;
+            best.quality
+                .add(sample.tokens, 1.0 + error_s / sample.seconds);
         }
         best
     }
 
     /// Fits the rates for the step overhead in `costs`. Returns the result with its [score](Solution::score).
-    fn fit_rates(&self, samples: &[Sample], mut costs: PrefillCosts, terms: &[usize]) -> Option<(PrefillCosts, f64)> {
+    fn fit_rates(
+        &self,
+        samples: &[Sample],
+        mut costs: PrefillCosts,
+        terms: &[usize],
+    ) -> Option<(PrefillCosts, f64)> {
         let parameters = terms.len() + usize::from(costs.step_overhead_s > 0.0);
         let mut score = f64::INFINITY;
 
         for _ in 0..ITERATIONS {
-            let observations: Vec<_> = samples.iter().map(|sample| self.observe(*sample, &costs)).collect();
+            let observations: Vec<_> = samples
+                .iter()
+                .map(|sample| self.observe(*sample, &costs))
+                .collect();
             let solution = Solution::fit(&observations, terms)?;
             [costs.per_token_s, costs.quadratic_s, ..] = solution.coefficients;
             score = solution.score(parameters);

@@ -14,8 +14,8 @@ use anyhow::{Context as _, Result};
 use covey_sim::kernel::Random;
 
 use super::calibration::{Calibration, Limit};
-use super::description::Description;
 use super::decode::{Decode, StepSample};
+use super::description::Description;
 use super::fit::{Prefill, Sample, median};
 use super::prefill_steps::PrefillSteps;
 use super::target::{Request, Target, random_tokens};
@@ -95,41 +95,52 @@ impl<T: Target> Procedure<'_, T> {
         let (Limit::Found(usable_slots) | Limit::AtLeast(usable_slots)) = slots;
 
         (self.progress)("4/5 measuring decoding with increasing batch sizes");
-let mut steps = self.measure_batch_sizes(usable_slots).await?;
-if steps.is_empty() { steps.push(base_step); }
-let batch = self.prepare_decode_batch(&prefill, usable_slots).await?;
-steps.extend(self.measure_long_contexts(&batch).await?);
-let decode = Decode::fit(&steps);
+        let mut steps = self.measure_batch_sizes(usable_slots).await?;
+        if steps.is_empty() {
+            steps.push(base_step);
+        }
+        let batch = self.prepare_decode_batch(&prefill, usable_slots).await?;
+        steps.extend(self.measure_long_contexts(&batch).await?);
+        let decode = Decode::fit(&steps);
 
-// A short prompt needs a single step, so the rest of its TTFT is overhead.
-let first_step_s = decode.fixed_s + decode.expert_s(SHORT_PROMPT_TOKENS.into());
-let request_overhead_s = (base_ttft_s - first_step_s).max(0.0);
+        // A short prompt needs a single step, so the rest of its TTFT is overhead.
+        let first_step_s = decode.fixed_s + decode.expert_s(SHORT_PROMPT_TOKENS.into());
+        let request_overhead_s = (base_ttft_s - first_step_s).max(0.0);
 
         (self.progress)("5/5 measuring how a long prompt delays decoding");
         let chunk_tokens = if usable_slots == 1 {
             // The experiment needs two concurrent requests.
             Limit::AtLeast(1)
         } else {
-            self.measure_chunk_tokens(&prefill, decode.step_s(1, 0.0), request_overhead_s).await?
+            self.measure_chunk_tokens(&prefill, decode.step_s(1, 0.0), request_overhead_s)
+                .await?
         };
 
-let prefill_steps = PrefillSteps { decode: &decode, request_overhead_s, chunk_tokens: match chunk_tokens {
-Limit::Found(tokens) => tokens,
-Limit::AtLeast(tokens) => tokens.max(CHUNK_TOKENS_DEFAULT),
-}};
-Ok(Calibration { request_overhead_s, prefill: prefill_steps.fit(&prefill_samples, &prefill),
+        let prefill_steps = PrefillSteps {
+            decode: &decode,
+            request_overhead_s,
+            chunk_tokens: match chunk_tokens {
+                Limit::Found(tokens) => tokens,
+                Limit::AtLeast(tokens) => tokens.max(CHUNK_TOKENS_DEFAULT),
+            },
+        };
+        Ok(Calibration {
+            request_overhead_s,
+            prefill: prefill_steps.fit(&prefill_samples, &prefill),
             decode,
             slots,
             chunk_tokens,
         })
     }
 
-/// Returns the median TTFT of a prompt whose compute time is negligible.
-async fn measure_base_ttft_s(&mut self) -> Result<f64> {
-let mut times_s = Vec::new();
-for _ in 0..ROUNDS_MAX { times_s.push(self.measure_ttft_s(SHORT_PROMPT_TOKENS).await?); }
-Ok(median(times_s).unwrap_or_default())
-}
+    /// Returns the median TTFT of a prompt whose compute time is negligible.
+    async fn measure_base_ttft_s(&mut self) -> Result<f64> {
+        let mut times_s = Vec::new();
+        for _ in 0..ROUNDS_MAX {
+            times_s.push(self.measure_ttft_s(SHORT_PROMPT_TOKENS).await?);
+        }
+        Ok(median(times_s).unwrap_or_default())
+    }
 
     /// Returns the median TTFT of uncached prompts, in ascending order of length.
     async fn measure_prefill(&mut self) -> Result<Vec<Sample>> {
@@ -247,44 +258,63 @@ Ok(median(times_s).unwrap_or_default())
         Ok(batch)
     }
 
-/// Returns the median step times for 1, 2, 4 and more requests. The prompts are short, which separates the costs
-/// of requests and experts from the cost of reading contexts.
-async fn measure_batch_sizes(&mut self, slots: u32) -> Result<Vec<StepSample>> {
-let mut budget = self.budget(BATCH_SIZE_BUDGET);
-let largest = slots.min(self.cache_tokens() / SLOT_TOKENS).clamp(1, SHORT_BATCH_SIZE_MAX);
+    /// Returns the median step times for 1, 2, 4 and more requests. The prompts are short, which separates the costs
+    /// of requests and experts from the cost of reading contexts.
+    async fn measure_batch_sizes(&mut self, slots: u32) -> Result<Vec<StepSample>> {
+        let mut budget = self.budget(BATCH_SIZE_BUDGET);
+        let largest = slots
+            .min(self.cache_tokens() / SLOT_TOKENS)
+            .clamp(1, SHORT_BATCH_SIZE_MAX);
 
-let mut steps = Vec::new();
-loop {
-for doublings in 0..=largest.next_power_of_two().ilog2() {
-let size = largest.min(1 << doublings);
+        let mut steps = Vec::new();
+        loop {
+            for doublings in 0..=largest.next_power_of_two().ilog2() {
+                let size = largest.min(1 << doublings);
 
-// Larger batches take longer to start, so they need longer responses to overlap.
-let output_tokens = OUTPUT_TOKENS.max(size / 3);
-let batch: Vec<_> = (0..size).map(|_| self.request(SHORT_PROMPT_TOKENS, output_tokens)).collect();
-steps.extend(self.measure_step(&batch).await?);
+                // Larger batches take longer to start, so they need longer responses to overlap.
+                let output_tokens = OUTPUT_TOKENS.max(size / 3);
+                let batch: Vec<_> = (0..size)
+                    .map(|_| self.request(SHORT_PROMPT_TOKENS, output_tokens))
+                    .collect();
+                steps.extend(self.measure_step(&batch).await?);
 
-if self.target.now_s() > budget.end_s { break; }
-}
-if !budget.try_next_round(self.target.now_s()) { return Ok(median_per_batch_size(steps)); }
-}
-}
+                if self.target.now_s() > budget.end_s {
+                    break;
+                }
+            }
+            if !budget.try_next_round(self.target.now_s()) {
+                return Ok(median_per_batch_size(steps));
+            }
+        }
+    }
 
-/// Returns the median step times for a quarter, half and all of `full_batch`.
-async fn measure_long_contexts(&mut self, full_batch: &[Request]) -> Result<Vec<StepSample>> {
-let mut budget = self.budget(CONTEXT_BUDGET);
-let mut sizes = [4, 2, 1].map(|divisor| full_batch.len().div_ceil(divisor)).to_vec();
-sizes.dedup();
+    /// Returns the median step times for a quarter, half and all of `full_batch`.
+    async fn measure_long_contexts(&mut self, full_batch: &[Request]) -> Result<Vec<StepSample>> {
+        let mut budget = self.budget(CONTEXT_BUDGET);
+        let mut sizes = [4, 2, 1]
+            .map(|divisor| full_batch.len().div_ceil(divisor))
+            .to_vec();
+        sizes.dedup();
 
-let mut steps = Vec::new();
-loop {
-for &size in &sizes { steps.extend(self.measure_step(&full_batch[..size]).await?); }
-if !budget.try_next_round(self.target.now_s()) { return Ok(median_per_batch_size(steps)); }
-}
-}
+        let mut steps = Vec::new();
+        loop {
+            for &size in &sizes {
+                steps.extend(self.measure_step(&full_batch[..size]).await?);
+            }
+            if !budget.try_next_round(self.target.now_s()) {
+                return Ok(median_per_batch_size(steps));
+            }
+        }
+    }
 
     /// Finds the prefill chunk size by sending a long prompt while another request is decoding. The decoding request
     /// receives one token per chunk, so the gaps between its tokens reveal the chunk size.
-    async fn measure_chunk_tokens(&mut self, prefill: &Prefill, step_s: f64, request_overhead_s: f64) -> Result<Limit> {
+    async fn measure_chunk_tokens(
+        &mut self,
+        prefill: &Prefill,
+        step_s: f64,
+        request_overhead_s: f64,
+    ) -> Result<Limit> {
         // The prefill must be short enough to allow several rounds, and must end before the decoding request does.
         // The prompt also stays within the range of lengths for which the prefill curve was fitted.
         let output_tokens = self.prompt_tokens_max().min(4_096) / 2;
@@ -321,7 +351,9 @@ if !budget.try_next_round(self.target.now_s()) { return Ok(median_per_batch_size
                     decoding,
                     long_timeline,
                     prompt_tokens,
-prefill, request_overhead_s));
+                    prefill,
+                    request_overhead_s,
+                ));
             }
             if !budget.try_next_round(self.target.now_s()) {
                 break;
@@ -330,10 +362,10 @@ prefill, request_overhead_s));
 
         Ok(match median(estimates) {
             Some(chunk) if chunk < 0.75 * prompt_tokens => {
-// The engine model prefills one chunk per step, so smaller chunks could not reach the measured rate.
-let tokens_per_step = (step_s / prefill.per_token_s).max(1.0);
-Limit::Found(round_chunk_tokens(chunk).max(tokens_per_step).round() as u32)
-}
+                // The engine model prefills one chunk per step, so smaller chunks could not reach the measured rate.
+                let tokens_per_step = (step_s / prefill.per_token_s).max(1.0);
+                Limit::Found(round_chunk_tokens(chunk).max(tokens_per_step).round() as u32)
+            }
             // Most of the prompt fit in one chunk, so the real limit may be higher.
             Some(chunk) => Limit::AtLeast(chunk as u32),
             None => Limit::AtLeast(1),
@@ -389,16 +421,19 @@ Limit::Found(round_chunk_tokens(chunk).max(tokens_per_step).round() as u32)
 
 /// Keeps the sample with the [median] time for each batch size.
 fn median_per_batch_size(mut steps: Vec<StepSample>) -> Vec<StepSample> {
-steps.sort_by(|left, right| left.seconds.total_cmp(&right.seconds));
-steps.sort_by_key(|step| step.requests);
-steps.chunk_by(|left, right| left.requests == right.requests).map(|rounds| rounds[(rounds.len() - 1) / 2]).collect()
+    steps.sort_by(|left, right| left.seconds.total_cmp(&right.seconds));
+    steps.sort_by_key(|step| step.requests);
+    steps
+        .chunk_by(|left, right| left.requests == right.requests)
+        .map(|rounds| rounds[(rounds.len() - 1) / 2])
+        .collect()
 }
 
 /// Converts a noisy chunk size measurement to the most likely engine setting, which is usually a power of two.
 fn round_chunk_tokens(measured: f64) -> f64 {
-let power_of_two = measured.log2().round().exp2();
-let is_close = (power_of_two / measured - 1.0).abs() < POWER_OF_TWO_TOLERANCE;
-if is_close { power_of_two } else { measured }
+    let power_of_two = measured.log2().round().exp2();
+    let is_close = (power_of_two / measured - 1.0).abs() < POWER_OF_TWO_TOLERANCE;
+    if is_close { power_of_two } else { measured }
 }
 
 /// The time budget for one experiment.

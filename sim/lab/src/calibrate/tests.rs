@@ -24,9 +24,16 @@ struct Model {
 }
 
 impl Model {
-fn new(config: EngineConfig, context_tokens: u32, slowdown: fn(u32) -> f64) -> Self {
-Self { engine: Engine::new(config), now: MonoTime { us: 0 }, context_tokens, random: Random::new(1, "network"), runs: 0, slowdown }
-}
+    fn new(config: EngineConfig, context_tokens: u32, slowdown: fn(u32) -> f64) -> Self {
+        Self {
+            engine: Engine::new(config),
+            now: MonoTime { us: 0 },
+            context_tokens,
+            random: Random::new(1, "network"),
+            runs: 0,
+            slowdown,
+        }
+    }
 }
 
 impl Target for Model {
@@ -133,12 +140,12 @@ fn engine(values: [u32; 7]) -> EngineConfig {
         running_max: slots as usize,
         has_events: false,
         ..EngineConfig::default()
-}
+    }
 }
 
 /// Returns the table of an engine, which must be a valid scenario and be ready in time.
 fn calibrate(config: EngineConfig, context_tokens: u32, slowdown: fn(u32) -> f64) -> String {
-let description = Description {
+    let description = Description {
         context_tokens,
         cache_tokens: Some(config.cache_tokens as u32),
         ..Description::default()
@@ -168,7 +175,9 @@ fn value(table: &str, key: &str) -> Option<f64> {
 fn assert_recovered(slowdown: fn(u32) -> f64) {
     for values in ENGINES {
         let table = calibrate(engine(values), values[0], slowdown);
-for key in ["decode_per_request", "expert_read"] { assert_eq!(value(&table, key), Some(0.0), "{table}"); }
+        for key in ["decode_per_request", "expert_read"] {
+            assert_eq!(value(&table, key), Some(0.0), "{table}");
+        }
         for (key, expected) in KEYS.into_iter().zip(values.map(f64::from)) {
             let is_near = |found: f64| (found - expected).abs() <= 0.1 * expected;
             assert!(
@@ -191,93 +200,138 @@ fn occasional_slow_responses_do_not_change_the_result() {
 
 /// Returns two dense and three mixture-of-experts engines with overheads.
 fn engines_with_costs() -> [EngineConfig; 5] {
-let dense = |step_overhead_us, decode_per_request_us, request_overhead_us| StepCosts { step_overhead_us, decode_per_request_us, request_overhead_us, ..StepCosts::default() };
-let moe = |expert_read_us, active_experts_ppm| StepCosts { expert_read_us, active_experts_ppm, ..dense(2_000, 40, 30_000) };
+    let dense = |step_overhead_us, decode_per_request_us, request_overhead_us| StepCosts {
+        step_overhead_us,
+        decode_per_request_us,
+        request_overhead_us,
+        ..StepCosts::default()
+    };
+    let moe = |expert_read_us, active_experts_ppm| StepCosts {
+        expert_read_us,
+        active_experts_ppm,
+        ..dense(2_000, 40, 30_000)
+    };
 
-[
-([300_000, 19_000, 60_000, 11, 20_000_000, 8_192, 256], dense(4_000, 60, 100_000)),
-([100_000, 6_000, 0, 20, 5_000_000, 2_048, 32], dense(0, 300, 20_000)),
-([900_000, 50_000, 40_000, 2, 60_000_000, 8_192, 256], moe(16_000, 31_250)),
-([400_000, 30_000, 30_000, 4, 25_000_000, 2_048, 128], moe(25_000, 62_500)),
-([200_000, 12_000, 90_000, 3, 15_000_000, 512, 64], moe(20_000, 250_000)),
-].map(|(values, costs)| EngineConfig { costs, ..engine(values) })
+    [
+        (
+            [300_000, 19_000, 60_000, 11, 20_000_000, 8_192, 256],
+            dense(4_000, 60, 100_000),
+        ),
+        (
+            [100_000, 6_000, 0, 20, 5_000_000, 2_048, 32],
+            dense(0, 300, 20_000),
+        ),
+        (
+            [900_000, 50_000, 40_000, 2, 60_000_000, 8_192, 256],
+            moe(16_000, 31_250),
+        ),
+        (
+            [400_000, 30_000, 30_000, 4, 25_000_000, 2_048, 128],
+            moe(25_000, 62_500),
+        ),
+        (
+            [200_000, 12_000, 90_000, 3, 15_000_000, 512, 64],
+            moe(20_000, 250_000),
+        ),
+    ]
+    .map(|(values, costs)| EngineConfig {
+        costs,
+        ..engine(values)
+    })
 }
 
 /// Returns `real` with all timing parameters replaced by those in a calibrated table.
 fn with_timing_from(table: &str, real: &EngineConfig) -> EngineConfig {
-let number = |key| value(table, key).unwrap_or_else(|| panic!("no {key}:\n{table}"));
-let time_us = |key| (number(key) * 1e3).round() as u64;
+    let number = |key| value(table, key).unwrap_or_else(|| panic!("no {key}:\n{table}"));
+    let time_us = |key| (number(key) * 1e3).round() as u64;
 
-EngineConfig {
-prefill_tokens_per_s: number("prefill_tokens_per_s") as u32,
-attention_tokens: number("attention_tokens") as u32,
-chunk_tokens: number("chunk_tokens") as u32,
-decode_step_us: time_us("decode_step"),
-decode_read_tokens_per_s: number("decode_read_tokens_per_s") as u64,
-costs: StepCosts {
-step_overhead_us: time_us("step_overhead"),
-decode_per_request_us: time_us("decode_per_request"),
-expert_read_us: time_us("expert_read"),
-active_experts_ppm: (number("active_experts") * 1e4) as u32,
-// The test's network adds its delay again.
-request_overhead_us: time_us("request_overhead") - 3_500,
-},
-..real.clone()
-}
+    EngineConfig {
+        prefill_tokens_per_s: number("prefill_tokens_per_s") as u32,
+        attention_tokens: number("attention_tokens") as u32,
+        chunk_tokens: number("chunk_tokens") as u32,
+        decode_step_us: time_us("decode_step"),
+        decode_read_tokens_per_s: number("decode_read_tokens_per_s") as u64,
+        costs: StepCosts {
+            step_overhead_us: time_us("step_overhead"),
+            decode_per_request_us: time_us("decode_per_request"),
+            expert_read_us: time_us("expert_read"),
+            active_experts_ppm: (number("active_experts") * 1e4) as u32,
+            // The test's network adds its delay again.
+            request_overhead_us: time_us("request_overhead") - 3_500,
+        },
+        ..real.clone()
+    }
 }
 
 /// Returns the total TTFT and decode time of staggered requests, whose steps mix prefill and decoding.
 fn latencies_s(config: &EngineConfig, count: u32, prompt_tokens: u32) -> [f64; 2] {
-let mut random = Random::new(2, "prompts");
-let requests: Vec<_> = (0..count).map(|index| Request { delay_s: 0.002 * f64::from(index), ..Request::new(random_tokens(&mut random, prompt_tokens), 200) }).collect();
+    let mut random = Random::new(2, "prompts");
+    let requests: Vec<_> = (0..count)
+        .map(|index| Request {
+            delay_s: 0.002 * f64::from(index),
+            ..Request::new(random_tokens(&mut random, prompt_tokens), 200)
+        })
+        .collect();
 
-let mut model = Model::new(config.clone(), u32::MAX, |_| 1.0);
-let result = model.run(&requests).now_or_never().expect("no waiting");
-let timelines = result.expect("responses");
-let decode_s = |timeline: &Timeline| timeline.last_token_s() - timeline.first_token_s();
-[timelines.iter().map(Timeline::ttft_s).sum(), timelines.iter().map(decode_s).sum()]
+    let mut model = Model::new(config.clone(), u32::MAX, |_| 1.0);
+    let result = model.run(&requests).now_or_never().expect("no waiting");
+    let timelines = result.expect("responses");
+    let decode_s = |timeline: &Timeline| timeline.last_token_s() - timeline.first_token_s();
+    [
+        timelines.iter().map(Timeline::ttft_s).sum(),
+        timelines.iter().map(decode_s).sum(),
+    ]
 }
 
 #[test]
 fn dense_and_moe_engines_are_predicted_on_loads_that_were_not_measured() {
-let noise: fn(u32) -> f64 = |run| Random::new(run.into(), "noise").log_uniform(0.98, 1.02);
+    let noise: fn(u32) -> f64 = |run| Random::new(run.into(), "noise").log_uniform(0.98, 1.02);
 
-for (slowdown, tolerance) in [(noise, 0.1), (|_| 1.0, 0.05)] {
-for real in engines_with_costs() {
-let table = calibrate(real.clone(), 65_536, slowdown);
-let fitted = with_timing_from(&table, &real);
+    for (slowdown, tolerance) in [(noise, 0.1), (|_| 1.0, 0.05)] {
+        for real in engines_with_costs() {
+            let table = calibrate(real.clone(), 65_536, slowdown);
+            let fitted = with_timing_from(&table, &real);
 
-for (count, tokens) in [(1, 300), (3, 20_000), (24, 3_000), (200, 900)] {
-let expected = latencies_s(&real, count, tokens);
-let predicted = latencies_s(&fitted, count, tokens);
-for (predicted_s, expected_s) in predicted.into_iter().zip(expected) {
-assert!((predicted_s / expected_s - 1.0).abs() < tolerance, "{count} × {tokens} tokens: {predicted:?} is not {expected:?}\n{table}");
-}
-}
-}
-}
+            for (count, tokens) in [(1, 300), (3, 20_000), (24, 3_000), (200, 900)] {
+                let expected = latencies_s(&real, count, tokens);
+                let predicted = latencies_s(&fitted, count, tokens);
+                for (predicted_s, expected_s) in predicted.into_iter().zip(expected) {
+                    assert!(
+                        (predicted_s / expected_s - 1.0).abs() < tolerance,
+                        "{count} × {tokens} tokens: {predicted:?} is not {expected:?}\n{table}"
+                    );
+                }
+            }
+        }
+    }
 }
 
 #[test]
 fn each_cost_is_attributed_to_its_own_key() {
-for real in engines_with_costs() {
-let table = calibrate(real.clone(), 65_536, |_| 1.0);
-let fitted = with_timing_from(&table, &real).costs;
-let real = real.costs;
+    for real in engines_with_costs() {
+        let table = calibrate(real.clone(), 65_536, |_| 1.0);
+        let fitted = with_timing_from(&table, &real).costs;
+        let real = real.costs;
 
-for (found, expected) in [
-(fitted.decode_per_request_us, real.decode_per_request_us),
-(fitted.expert_read_us, real.expert_read_us),
-(fitted.active_experts_ppm.into(), real.active_experts_ppm.into()),
-(fitted.request_overhead_us, real.request_overhead_us),
-] {
-assert!(found.abs_diff(expected) <= expected / 10, "{real:?}\n{table}");
-}
+        for (found, expected) in [
+            (fitted.decode_per_request_us, real.decode_per_request_us),
+            (fitted.expert_read_us, real.expert_read_us),
+            (
+                fitted.active_experts_ppm.into(),
+                real.active_experts_ppm.into(),
+            ),
+            (fitted.request_overhead_us, real.request_overhead_us),
+        ] {
+            assert!(
+                found.abs_diff(expected) <= expected / 10,
+                "{real:?}\n{table}"
+            );
+        }
 
-// The network's jitter of 1 ms limits the resolution.
-let error_us = fitted.step_overhead_us.abs_diff(real.step_overhead_us);
-assert!(error_us <= 1_000, "{real:?}\n{table}");
-}
+        // The network's jitter of 1 ms limits the resolution.
+        let error_us = fitted.step_overhead_us.abs_diff(real.step_overhead_us);
+        assert!(error_us <= 1_000, "{real:?}\n{table}");
+    }
 }
 
 #[test]
@@ -291,7 +345,11 @@ fn constant_disturbance_causes_a_warning() {
 #[test]
 fn limits_that_were_not_reached_are_not_guessed() {
     for tokens in [CONTEXT_TOKENS_MIN, 8_192] {
-        let table = calibrate(engine([tokens, 2_000, 0, 10, 0, 8_192, 1_024]), tokens, |_| 1.0);
+        let table = calibrate(
+            engine([tokens, 2_000, 0, 10, 0, 8_192, 1_024]),
+            tokens,
+            |_| 1.0,
+        );
         assert_eq!(
             ["chunk_tokens", "slots"].map(|key| value(&table, key)),
             [None; 2],

@@ -88,7 +88,9 @@ pub(super) fn decode_step(batch: &[Timeline], prompt_tokens: u32) -> Option<Step
         context_tokens += f64::from(prompt_tokens + midpoint.tokens);
     }
 
-    Some(StepSample {requests: batch.len() as u32, context_tokens,
+    Some(StepSample {
+        requests: batch.len() as u32,
+        context_tokens,
         seconds: median(step_times_s)?,
     })
 }
@@ -140,10 +142,10 @@ pub(super) fn chunk_tokens(
     long_request: &Timeline,
     prompt_tokens: f64,
     prefill: &Prefill,
-request_overhead_s: f64,
+    request_overhead_s: f64,
 ) -> Option<f64> {
-let start_s = long_request.sent_s + request_overhead_s;
-let prefill_s = long_request.first_token_s() - start_s;
+    let start_s = long_request.sent_s + request_overhead_s;
+    let prefill_s = long_request.first_token_s() - start_s;
     if decoding.first_token_s() > start_s || prefill_s <= 0.0 {
         return None;
     }

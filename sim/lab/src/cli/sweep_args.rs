@@ -21,7 +21,8 @@ pub(super) struct SweepArgs {
     /// Override a scenario key, such as workers=8. Give several values for a sweep: workload.sessions=10/s,20/s
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
-    /// Replace the workload with recorded requests, from `covey trace` or in Mooncake's format
+    /// Replace the workload with recorded requests: a log of OpenAI-style requests or LiteLLM payloads in JSON Lines,
+    /// the output of `covey trace`, or a Mooncake trace
     #[arg(long, value_name = "FILE")]
     trace: Option<PathBuf>,
     /// Also write the results as an HTML page with charts
@@ -75,6 +76,7 @@ impl SweepArgs {
                 trace: self.trace.as_deref(),
                 settings: &settings,
                 is_quick: false,
+                progress: Some(super::print_stderr),
             })?;
             points.push((swept, loaded));
         }
@@ -99,6 +101,11 @@ impl SweepArgs {
         };
         if let Some(warning) = report.warning {
             document["warning"] = warning.into();
+        }
+
+        let warnings = trace_warnings(points);
+        if !warnings.is_empty() {
+            document["trace_warnings"] = warnings.into();
         }
         print_json(&document);
     }
@@ -174,4 +181,23 @@ fn sweep_json<T>(points: &[SweepPoint<T>], to_json: fn(&SweepPoint<T>) -> Value)
         entries.push(entry);
     }
     json!({ "sweep": entries })
+}
+
+/// Returns the distinct warnings about all traces in a sweep.
+fn trace_warnings<T>(points: &[SweepPoint<T>]) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for workload in points
+        .iter()
+        .flat_map(|point| point.scenario.plan.traffic())
+    {
+        let Some(trace) = workload.trace() else {
+            continue;
+        };
+        for warning in trace.warnings() {
+            if !warnings.contains(warning) {
+                warnings.push(warning.clone());
+            }
+        }
+    }
+    warnings
 }

@@ -70,6 +70,7 @@ impl Description {
             groups: &sizes,
             folder,
             trace: overrides.trace,
+            progress: overrides.progress,
         };
         let workloads = parse_workloads(keys.workload.as_ref(), context).map_err(locate)?;
         let (groups, engines) =

@@ -120,6 +120,9 @@ pub(super) struct WorkloadKeys {
     /// A trace to replay instead of generating sessions. The path is relative to the scenario file. With `clients` or
     /// `sessions`, the recorded start times are ignored, and the sessions repeat in order indefinitely.
     pub(super) trace: Option<PathBuf>,
+    /// The model whose requests to replay from a [request log](replay-logs.md), or `"*"` for all. Default: the busiest
+    /// model.
+    pub(super) trace_model: Option<String>,
     /// Number of copies of the trace to replay simultaneously. They share only the first block. Default: 1.
     pub(super) copies: Option<u64>,
     /// Replay speed multiplier, which also applies to pauses. Default: 1.

@@ -58,6 +58,8 @@ pub struct Overrides<'a> {
     pub is_quick: bool,
     /// Values that override the file's (`--set`).
     pub settings: &'a [Setting],
+    /// Receives progress messages while a request log is read.
+    pub progress: Option<fn(&str)>,
 }
 
 /// A fleet with its workload and faults, the methods to compare, and the expected results.

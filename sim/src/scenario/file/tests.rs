@@ -15,6 +15,7 @@ const QUICK: Overrides<'_> = Overrides {
     trace: None,
     is_quick: true,
     settings: &[],
+    progress: None,
 };
 
 fn parse(text: &str) -> Result<Scenario, FileError> {
@@ -188,6 +189,7 @@ fn a_trace_that_does_not_fit_its_scenario_is_rejected_with_advice() {
             trace: Some(&trace),
             is_quick: false,
             settings: &[],
+            progress: None,
         };
         let error = Scenario::parse(text, Path::new(""), overrides).expect_err("an invalid file");
         assert!(error.to_string().contains(advice), "{error}");
@@ -236,6 +238,7 @@ fn a_trace_is_found_next_to_its_scenario_and_runs_to_its_end() {
         trace: Some(&trace),
         is_quick: false,
         settings: &[],
+        progress: None,
     };
     let replaced = Scenario::parse("workload.kind = 'chat'", Path::new("f.toml"), overrides)
         .expect("a valid test");

@@ -15,7 +15,7 @@ use super::groups::GroupSize;
 use super::keys::WorkloadKeys;
 use super::quantity::{Time, text_of};
 use crate::workload::generate::{PAUSE_US_MAX, TOKENS_MAX};
-use crate::workload::trace::Trace;
+use crate::workload::trace::{ReadOptions, Trace};
 use crate::workload::{
     Arrivals, ClientPlan, Distribution, DistributionFamily, Kind, LoadPoint, MODEL, Sessions,
     Shape, Traffic,
@@ -38,6 +38,8 @@ pub(super) struct Context<'a> {
     pub(super) folder: &'a Path,
     /// The `--trace` option, which replaces the first workload's sessions.
     pub(super) trace: Option<&'a Path>,
+    /// Receives progress messages while a request log is read.
+    pub(super) progress: Option<fn(&str)>,
 }
 
 /// Parses the `workload` key, which is a table or a list of tables. If the key is absent, returns the default workload.
@@ -90,11 +92,20 @@ fn build_workload(keys: &WorkloadKeys, context: &Context<'_>) -> Result<Traffic,
         return Err(KeyError::new("trace", problem));
     }
 
-    let read_trace =
-        |key, path: &Path| Trace::read(path).map_err(|error| KeyError::new(key, error));
+    let options = ReadOptions {
+        model: keys.trace_model.as_deref(),
+        progress: context.progress,
+    };
+    let read_trace = |key, path: &Path| {
+        Trace::read_with(path, options).map_err(|error| KeyError::new(key, error))
+    };
     let trace = match (context.trace, &keys.trace) {
         (Some(path), _) => Some(read_trace(TRACE_OPTION, path)?),
         (None, Some(path)) => Some(read_trace("trace", &context.folder.join(path))?),
+        (None, None) if options.model.is_some() => {
+            let problem = "needs a request log; set `trace`, or pass --trace";
+            return Err(KeyError::new("trace_model", problem));
+        }
         (None, None) => None,
     };
 

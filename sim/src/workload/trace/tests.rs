@@ -49,7 +49,7 @@ fn file(requests: impl IntoIterator<Item = TracedRequest>) -> String {
 }
 
 /// Returns the tokens of the second prompt that the first request leaves in a cache.
-fn shared_tokens(one: &ClientRequest, other: &ClientRequest) -> usize {
+pub(super) fn shared_tokens(one: &ClientRequest, other: &ClientRequest) -> usize {
     let cached = ((one.prompt_tokens + one.output_tokens) / 64) as usize;
     let pairs = one.blocks.iter().zip(other.blocks.iter());
     let pairs = pairs.take(cached.min(other.prompt_tokens as usize / 64));
@@ -116,8 +116,8 @@ fn errors_name_the_line_and_the_cause() {
     let valid = file([traced(None, 1..3, 2.0, 128)]);
     for (text, expected) in [
         ("", "the file is empty"),
-        ("{\"timestamp\": 1}\n", "line 1 has an unknown format"),
-        ("a,b\n", "line 1: expected value"),
+        ("{\"timestamp\": 1}\n", "line 1: no valid `messages`"),
+        ("a,b\n", "line 1: invalid JSON"),
         (&format!("{MOONCAKE}{{}}\n"), "line 4: missing field"),
         (
             &valid.replace("\"version\":1", "\"version\":2"),

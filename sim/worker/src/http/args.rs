@@ -100,7 +100,7 @@ impl WorkerArgs {
             chunk_tokens: self.chunk_tokens,
             decode_read_tokens_per_s: self.decode_read_tokens_per_s,
             decode_step_us: self.decode_step_us,
-costs: self.costs.step_costs(),
+            costs: self.costs.step_costs(),
             running_max: self.running_max as usize,
             ..self.cache.engine_config(self.block_tokens)?
         })

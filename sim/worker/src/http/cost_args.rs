@@ -52,7 +52,9 @@ fn parse_ms_as_us(text: &str) -> Result<u64, &'static str> {
 
 fn parse_percent_as_ppm(text: &str) -> Result<u32, &'static str> {
     match text.strip_suffix('%').map(str::parse::<f64>) {
-        Some(Ok(percent)) if (0.01..=100.0).contains(&percent) => Ok((percent * 1e4).round() as u32),
+        Some(Ok(percent)) if (0.01..=100.0).contains(&percent) => {
+            Ok((percent * 1e4).round() as u32)
+        }
         _ => Err("expected a percentage from 0.01% to 100%, including the percent sign"),
     }
 }

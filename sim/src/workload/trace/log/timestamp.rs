@@ -1,0 +1,66 @@
+//! Finds and parses the arrival time in a line of a request log.
+
+use serde_json::Value;
+use time::OffsetDateTime;
+use time::format_description::well_known::{Iso8601, Rfc3339};
+
+use super::skipped::SkipReason;
+
+/// The fields that can hold the time. Start times come first, because a line is usually written when its request ends.
+const FIELDS: [&str; 10] = [
+    "startTime",
+    "start_time",
+    "started_at",
+    "timestamp_ms",
+    "timestamp",
+    "@timestamp",
+    "time",
+    "ts",
+    "created_at",
+    "created",
+];
+
+/// Returns the first valid timestamp in `objects`, in microseconds since the Unix epoch.
+pub(super) fn find_us(objects: &[&Value]) -> Result<u64, SkipReason> {
+    let mut reason = SkipReason::NoTimestamp;
+    for object in objects {
+        for field in FIELDS {
+            let at_us = match &object[field] {
+                Value::Null => continue,
+                Value::String(text) => match text.parse() {
+                    Ok(number) => number_us(number, field),
+                    Err(_) => date_us(text),
+                },
+                value => value.as_f64().and_then(|number| number_us(number, field)),
+            };
+            match at_us {
+                Some(at_us) => return Ok(at_us),
+                None => reason = SkipReason::InvalidTimestamp,
+            }
+        }
+    }
+    Err(reason)
+}
+
+/// Converts Unix time in seconds, milliseconds, microseconds or nanoseconds. For any date after 1973, the magnitude
+/// identifies the unit.
+fn number_us(number: f64, field: &str) -> Option<u64> {
+    let unit_us = match number {
+        0.0..1e11 if !field.ends_with("_ms") => 1e6,
+        0.0..1e14 => 1e3,
+        1e14..1e17 => 1.0,
+        1e17..1e20 => 1e-3,
+        _ => return None,
+    };
+    Some((number * unit_us).round() as u64)
+}
+
+/// Parses RFC 3339 or ISO 8601. Python's format is accepted too: it has a space instead of the `T`, and often no zone.
+fn date_us(text: &str) -> Option<u64> {
+    let text = text.trim().replacen(' ', "T", 1);
+    let date = OffsetDateTime::parse(&text, &Rfc3339)
+        .or_else(|_| OffsetDateTime::parse(&text, &Iso8601::DEFAULT))
+        .or_else(|_| OffsetDateTime::parse(&format!("{text}Z"), &Iso8601::DEFAULT))
+        .ok()?;
+    u64::try_from(date.unix_timestamp_nanos() / 1_000).ok()
+}
