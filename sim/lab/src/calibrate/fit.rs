@@ -18,11 +18,9 @@ pub(super) struct Sample {
     pub(super) seconds: f64,
 }
 
-/// The TTFT for a prompt of `n` tokens: `overhead_s + per_token_s × n + quadratic_s × n²`.
+/// The TTFT for a prompt of `n` tokens: a fixed overhead plus `per_token_s × n + quadratic_s × n²`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Prefill {
-    /// Latency that does not depend on the prompt length.
-    pub(super) overhead_s: f64,
     pub(super) per_token_s: f64,
     /// The quadratic cost of attention.
     pub(super) quadratic_s: f64,
@@ -65,7 +63,6 @@ impl Prefill {
             fit_with_fallback(&without_overhead, &[1, 2], slack_s).unwrap_or_default();
 
         Self {
-            overhead_s,
             per_token_s,
             quadratic_s,
             tokens_max: samples[samples.len() - 1].tokens,
