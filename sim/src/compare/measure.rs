@@ -438,6 +438,11 @@ impl<'a> Run<'a> {
             {
                 sample.completed.push(request);
             }
+            if let Some(task) = request.task_end
+                && contains(&windows_us, task.ended_us)
+            {
+                sample.tasks.push(task);
+            }
         }
 
         Period::new(&sample, &self.scenario.slo, self.world.plan().workers)

@@ -8,8 +8,9 @@ use serde::Serialize;
 
 use super::EngineMetrics;
 use super::statistics::{mean, percentile, ratio};
-use crate::scenario::file::{Metric, Scenario, SloKeys, Unit};
-use crate::world::Served;
+use crate::scenario::file::{Expectation, Metric, Scenario, SloKeys, Unit};
+use crate::workload::RequestRole;
+use crate::world::{Served, TaskEnd, TaskOutcome};
 
 /// The results of one run, or the mean of several runs with the same routing method.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -80,13 +81,23 @@ impl Results {
         Some(longest_s)
     }
 
-    /// Returns a metric for the whole run in the given unit, or `None` if it was not measured.
-    pub(super) fn value(&self, metric: Metric, unit: Unit) -> Option<f64> {
-        if metric == Metric::Converge {
-            self.converge_s_max()
-        } else {
-            self.whole.value(metric, unit)
+    /// Returns the result that an expectation tests, in its unit, or `None` if it was not measured.
+    pub(super) fn value(&self, expectation: &Expectation) -> Option<f64> {
+        if expectation.metric == Metric::Converge {
+            return self.converge_s_max();
         }
+
+        let period = match &expectation.workload {
+            Some(name) => {
+                &self
+                    .workloads
+                    .iter()
+                    .find(|workload| workload.name == *name)?
+                    .whole
+            }
+            None => &self.whole,
+        };
+        period.value(expectation.metric, expectation.unit)
     }
 }
 
@@ -118,7 +129,9 @@ impl WorkloadResults {
         let meets_expectations = scenario
             .expectations
             .iter()
-            .filter(|expectation| expectation.is_part_of_slo())
+            .filter(|expectation| {
+                expectation.is_part_of_slo() && expectation.applies_to(&self.name)
+            })
             .all(|expectation| {
                 let measured = self.whole.value(expectation.metric, expectation.unit);
                 measured.is_none_or(|value| expectation.is_met_by(value))
@@ -183,12 +196,30 @@ pub(super) struct Sample<'a> {
     pub(super) requests: Vec<&'a Served>,
     /// The requests that completed during the period, regardless of when they arrived.
     pub(super) completed: Vec<&'a Served>,
+    /// The tasks that ended during the period, regardless of when they started.
+    pub(super) tasks: Vec<TaskEnd>,
     pub(super) utilization: Option<f64>,
     pub(super) waiting: Option<f64>,
     /// Length of the period.
     pub(super) seconds: f64,
     /// End of the run in virtual microseconds.
     pub(super) end_us: u64,
+}
+
+impl Sample<'_> {
+    fn tasks_with(&self, outcome: TaskOutcome) -> impl Iterator<Item = &TaskEnd> {
+        self.tasks
+            .iter()
+            .filter(move |task| task.outcome == outcome)
+    }
+
+    fn turns_per_min(&self) -> Option<f64> {
+        let turns = self
+            .completed
+            .iter()
+            .filter(|request| request.role != RequestRole::SideCall);
+        ratio(turns.count() as f64, self.seconds / 60.0)
+    }
 }
 
 /// Metrics for part of a run. Counts can be fractional in a mean. A metric is `None` if no request contributes to it.
@@ -212,6 +243,28 @@ pub struct Period {
     pub ttft_p99_s: Option<f64>,
     /// Maximum TTFT.
     pub ttft_max_s: Option<f64>,
+    /// 90th percentile TTFT.
+    pub ttft_p90_s: Option<f64>,
+    /// Median TTFT of each task's first turn.
+    pub first_turn_ttft_median_s: Option<f64>,
+    /// 90th percentile TTFT of each task's first turn.
+    pub first_turn_ttft_p90_s: Option<f64>,
+    /// Median end-to-end latency, from sending a request to its last token.
+    pub e2e_latency_median_s: Option<f64>,
+    /// 90th percentile end-to-end latency.
+    pub e2e_latency_p90_s: Option<f64>,
+    /// Median time from a finished task's first request to its last token, including pauses.
+    pub task_time_median_s: Option<f64>,
+    /// 90th percentile time to finish a task.
+    pub task_time_p90_s: Option<f64>,
+    /// Tasks whose turns all succeeded.
+    pub tasks_finished: f64,
+    /// Tasks that failed after a successful first turn.
+    pub tasks_abandoned: f64,
+    /// Tasks whose first turn failed.
+    pub tasks_turned_away: f64,
+    /// Completed turns per minute, including those of sub-agents and excluding side calls.
+    pub turns_per_min: Option<f64>,
     /// Median TPOT. A response's TPOT is the mean time between its tokens.
     pub tpot_median_s: Option<f64>,
     /// Mean TPOT.
@@ -251,6 +304,15 @@ impl Period {
         let ttfts_s =
             sorted_seconds(not_failed().filter_map(|request| ttft_us(request, sample.end_us)));
         let tpots_s = sorted_seconds(requests().filter_map(tpot_us));
+        let first_turns = not_failed().filter(|request| request.is_first_turn);
+        let first_turn_ttfts_s =
+            sorted_seconds(first_turns.filter_map(|request| ttft_us(request, sample.end_us)));
+        let latencies_s =
+            sorted_seconds(not_failed().map(|request| latency_us(request, sample.end_us)));
+        let finished_tasks = sample.tasks_with(TaskOutcome::Finished);
+        let task_times_s =
+            sorted_seconds(finished_tasks.map(|task| task.ended_us - task.started_us));
+
         let request_count = sample.requests.len() as f64;
         let within_slo = requests().filter(|request| meets_slo(request, slo)).count() as f64;
         let output_tokens: u64 = sample
@@ -273,6 +335,17 @@ impl Period {
             ttft_median_s: percentile(&ttfts_s, 50),
             ttft_p99_s: percentile(&ttfts_s, 99),
             ttft_max_s: ttfts_s.last().copied(),
+            ttft_p90_s: percentile(&ttfts_s, 90),
+            first_turn_ttft_median_s: percentile(&first_turn_ttfts_s, 50),
+            first_turn_ttft_p90_s: percentile(&first_turn_ttfts_s, 90),
+            e2e_latency_median_s: percentile(&latencies_s, 50),
+            e2e_latency_p90_s: percentile(&latencies_s, 90),
+            task_time_median_s: percentile(&task_times_s, 50),
+            task_time_p90_s: percentile(&task_times_s, 90),
+            tasks_finished: sample.tasks_with(TaskOutcome::Finished).count() as f64,
+            tasks_abandoned: sample.tasks_with(TaskOutcome::Abandoned).count() as f64,
+            tasks_turned_away: sample.tasks_with(TaskOutcome::TurnedAway).count() as f64,
+            turns_per_min: sample.turns_per_min(),
             tpot_median_s: percentile(&tpots_s, 50),
             tpot_mean_s: mean(tpots_s.iter().copied()),
             tpot_p99_s: percentile(&tpots_s, 99),
@@ -298,6 +371,8 @@ impl Period {
     /// Returns a metric in the given unit, or `None` if it was not measured. Unfinished requests count as errors.
     pub(super) fn value(&self, metric: Metric, unit: Unit) -> Option<f64> {
         let errors = self.errors + self.unfinished;
+        let admitted_tasks = self.tasks_finished + self.tasks_abandoned;
+        let ended_tasks = admitted_tasks + self.tasks_turned_away;
 
         match (metric, unit) {
             (Metric::CacheHitRate, _) => self.cache_hit_rate,
@@ -305,6 +380,20 @@ impl Period {
             (Metric::TtftMedian, _) => self.ttft_median_s,
             (Metric::TtftMean, _) => self.ttft_mean_s,
             (Metric::TtftP99, _) => self.ttft_p99_s,
+            (Metric::TtftP90, _) => self.ttft_p90_s,
+            (Metric::FirstTurnTtftMedian, _) => self.first_turn_ttft_median_s,
+            (Metric::FirstTurnTtftP90, _) => self.first_turn_ttft_p90_s,
+            (Metric::E2eLatencyMedian, _) => self.e2e_latency_median_s,
+            (Metric::E2eLatencyP90, _) => self.e2e_latency_p90_s,
+            (Metric::TaskTimeMedian, _) => self.task_time_median_s,
+            (Metric::TaskTimeP90, _) => self.task_time_p90_s,
+            (Metric::TasksFinished, Unit::Fraction) => ratio(self.tasks_finished, ended_tasks),
+            (Metric::TasksFinished, _) => (self.requests > 0.0).then_some(self.tasks_finished),
+            (Metric::TasksAbandoned, Unit::Fraction) => ratio(self.tasks_abandoned, admitted_tasks),
+            (Metric::TasksAbandoned, _) => (self.requests > 0.0).then_some(self.tasks_abandoned),
+            (Metric::TasksTurnedAway, Unit::Fraction) => ratio(self.tasks_turned_away, ended_tasks),
+            (Metric::TasksTurnedAway, _) => (self.requests > 0.0).then_some(self.tasks_turned_away),
+            (Metric::Turns, _) => self.turns_per_min,
             (Metric::Errors, Unit::Fraction) => ratio(errors, self.requests),
             // A run without requests must not meet `errors = "== 0"`.
             (Metric::Errors, _) => (self.requests > 0.0).then_some(errors),
@@ -333,6 +422,17 @@ impl Period {
             ttft_median_s: mean(|run| run.ttft_median_s),
             ttft_p99_s: mean(|run| run.ttft_p99_s),
             ttft_max_s: mean(|run| run.ttft_max_s),
+            ttft_p90_s: mean(|run| run.ttft_p90_s),
+            first_turn_ttft_median_s: mean(|run| run.first_turn_ttft_median_s),
+            first_turn_ttft_p90_s: mean(|run| run.first_turn_ttft_p90_s),
+            e2e_latency_median_s: mean(|run| run.e2e_latency_median_s),
+            e2e_latency_p90_s: mean(|run| run.e2e_latency_p90_s),
+            task_time_median_s: mean(|run| run.task_time_median_s),
+            task_time_p90_s: mean(|run| run.task_time_p90_s),
+            tasks_finished: count(|run| run.tasks_finished),
+            tasks_abandoned: count(|run| run.tasks_abandoned),
+            tasks_turned_away: count(|run| run.tasks_turned_away),
+            turns_per_min: mean(|run| run.turns_per_min),
             tpot_median_s: mean(|run| run.tpot_median_s),
             tpot_mean_s: mean(|run| run.tpot_mean_s),
             tpot_p99_s: mean(|run| run.tpot_p99_s),
@@ -368,6 +468,13 @@ fn ttft_us(request: &Served, run_end_us: u64) -> Option<u64> {
         return Some(run_end_us - request.arrived_us);
     }
     request.first_token_us
+}
+
+/// Returns a request's end-to-end latency. If the request was unfinished when the run ended, returns its age.
+fn latency_us(request: &Served, run_end_us: u64) -> u64 {
+    request
+        .completed_us
+        .unwrap_or_else(|| run_end_us - request.arrived_us)
 }
 
 /// Returns the mean time between output tokens, or `None` if the response is incomplete or has only one token.

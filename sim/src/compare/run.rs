@@ -79,7 +79,7 @@ pub fn compare(
     }
 
     let verdicts = scenario.expectations.iter().map(|expectation| {
-        let result = methods[0].mean.value(expectation.metric, expectation.unit);
+        let result = methods[0].mean.value(expectation);
         expectation.judge(result)
     });
     Ok(Comparison {

@@ -41,6 +41,17 @@ pub enum DistributionFamily {
     },
 }
 
+impl DistributionFamily {
+    /// Creates a log-normal distribution whose logarithm has the standard deviation `sigma`.
+    #[must_use]
+    pub fn log_normal(median: f64, sigma: f64) -> Self {
+        Self::LogNormal {
+            median,
+            p99: median * (sigma * Z_99).exp(),
+        }
+    }
+}
+
 impl Distribution {
     /// Creates a distribution that always returns `number`.
     #[must_use]

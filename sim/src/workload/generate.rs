@@ -196,7 +196,7 @@ impl Shape {
     }
 
     /// Draws one session's lengths and pauses. The first request is sent after `first_pause_us`.
-    fn draw_spec(&self, first_pause_us: u64, random: &mut Random) -> SessionSpec {
+    pub(super) fn draw_spec(&self, first_pause_us: u64, random: &mut Random) -> SessionSpec {
         let turn_count = self.turns.draw(random);
         let mut turns = Vec::with_capacity(turn_count as usize);
         for turn in 0..turn_count {
@@ -231,7 +231,7 @@ impl Shape {
 impl SessionSpec {
     /// Builds one request per turn, each with the whole conversation so far as its prompt. The session ends early if it
     /// grows beyond [`TOKENS_MAX`].
-    fn requests(&self, session: u64) -> Vec<ClientRequest> {
+    pub(super) fn requests(&self, session: u64) -> Vec<ClientRequest> {
         let blocks = self.block_ids(session);
         let shared_blocks = self.shared_tokens as u32 / BLOCK_TOKENS;
 

@@ -7,6 +7,7 @@
 //! The same seed and source always produce the same requests.
 
 mod agent;
+mod chat;
 mod corpus;
 mod distribution;
 mod error;
@@ -17,19 +18,23 @@ mod request;
 mod session;
 pub mod short;
 mod stream;
+mod task;
 pub mod trace;
 mod traffic;
 
 pub use agent::AgentRequests;
+pub use chat::ChatTurn;
+pub(crate) use chat::chat_body;
 pub use corpus::SYSTEM_PROMPT;
 pub use distribution::{Distribution, DistributionFamily};
 pub use error::TraceError;
 pub use generate::{Kind, Shape};
 pub use recording::{Recording, RecordingConfig};
-pub use request::{ClientRequest, Requests};
+pub use request::{ClientRequest, RequestRole, Requests};
 pub use session::{Message, Prompts, Session, Turn, Workload};
 pub use stream::{NewSession, SessionStream};
-pub use traffic::{Arrivals, ClientPlan, LoadPoint, MODEL, Sessions, Source, Traffic};
+pub use task::{Children, Images, TaskShape};
+pub use traffic::{Arrivals, ClientPlan, LoadPoint, MODEL, OnFailure, Sessions, Source, Traffic};
 
 #[cfg(test)]
 mod tests;

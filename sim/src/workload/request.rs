@@ -5,6 +5,8 @@ use std::sync::Arc;
 use covey_engine::{BlockIds, Job};
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::ChatTurn;
+
 /// Recorded requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Requests {
@@ -39,6 +41,24 @@ pub struct ClientRequest {
     pub prompt_tokens: u32,
     /// Length of the response, at least 1.
     pub output_tokens: u32,
+    /// The request's part in its task.
+    pub role: RequestRole,
+    /// Side calls and sub-agents. They run concurrently after the pause, and this request waits for all of them.
+    pub children: Vec<Vec<Self>>,
+    /// The messages of the whole conversation, including later turns, if the workload has images.
+    pub chat: Option<Arc<[ChatTurn]>>,
+}
+
+/// A request's part in its task.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum RequestRole {
+    /// A turn of the main conversation.
+    #[default]
+    Main,
+    /// A turn of a sub-agent's conversation.
+    SubAgent,
+    /// An auxiliary request, such as a safety check. It does not count as a turn, and the task survives its failure.
+    SideCall,
 }
 
 impl ClientRequest {

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::generate::RAMP;
+use super::task::TaskGenerator;
 use super::trace::{Start, Trace};
 use super::{Arrivals, ClientRequest, MODEL, Sessions, Traffic, short};
 use crate::kernel::Random;
@@ -31,6 +32,8 @@ pub struct NewSession {
     pub is_stream: bool,
     /// The session's requests. Never empty.
     pub turns: Vec<ClientRequest>,
+    /// The requests of each further rollout, if the session is a rollout group.
+    pub other_rollouts: Vec<Vec<ClientRequest>>,
 }
 
 /// A generator for one workload's sessions.
@@ -42,6 +45,7 @@ pub struct SessionStream {
     seed: u64,
     block_tokens: u32,
     random: Random,
+    tasks: TaskGenerator,
     /// Decides which sessions stream their responses.
     streaming: Random,
     clock_us: f64,
@@ -66,7 +70,9 @@ impl SessionStream {
             _ => format!("sessions {number}"),
         };
 
+        let task_random = Random::new(seed, &format!("tasks of {label}"));
         let mut stream = Self {
+            tasks: TaskGenerator::new(traffic.task.clone(), task_random),
             traffic,
             number: number as u64,
             seed,
@@ -134,6 +140,10 @@ impl SessionStream {
         if !matches!(self.traffic.arrivals, Arrivals::Recorded { .. }) {
             self.random = Random::new(self.seed, &format!("measured sessions {}", self.number));
             self.streaming = Random::new(self.random.next_u64(), "streaming");
+            self.tasks.reseed(Random::new(
+                self.seed,
+                &format!("measured tasks {}", self.number),
+            ));
             self.starts.clear();
             self.schedule_after(self.clock_us);
         }
@@ -209,19 +219,36 @@ impl SessionStream {
         self.begin_pass_if_needed(1);
 
         let mut replay_salt = 0;
-        let mut turns = match &self.traffic.sessions {
-            Sessions::Generated(shape) => shape.session(self.started as u64, &mut self.random),
-            Sessions::Short => vec![short::request(&mut self.random)],
+        let mut tasks = match &self.traffic.sessions {
+            Sessions::Generated(shape) => {
+                let spec = shape.draw_spec(0, &mut self.random);
+                self.tasks.session(shape, &spec, self.started as u64)
+            }
+            Sessions::Short => vec![vec![short::request(&mut self.random)]],
             Sessions::Recorded(trace) => {
                 let start = self
                     .starts
                     .pop()
                     .expect("a trace should have at least one session");
                 replay_salt = (self.passes - 1) << PASS_SALT_SHIFT | start.copy;
-                trace.session(start.session)
+                vec![trace.session(start.session)]
             }
         };
 
+        for turns in &mut tasks {
+            self.apply_settings(turns, replay_salt);
+        }
+
+        NewSession {
+            after_us,
+            is_stream: self.streaming.chance(self.traffic.client.streaming),
+            turns: tasks.remove(0),
+            other_rollouts: tasks,
+        }
+    }
+
+    /// Applies the workload's context limit and client settings to a conversation and its children.
+    fn apply_settings(&self, turns: &mut Vec<ClientRequest>, replay_salt: u64) {
         // End the session before it exceeds the context limit, but always keep the first turn.
         let tokens_max = self.traffic.context_tokens_max;
         let fitting_turns = turns
@@ -229,10 +256,14 @@ impl SessionStream {
             .take_while(|turn| u64::from(turn.prompt_tokens + turn.output_tokens) <= tokens_max)
             .count();
         turns.truncate(fitting_turns.max(1));
-        self.remap_ids(&mut turns, replay_salt);
+        self.remap_ids(turns, replay_salt);
 
         let client = &self.traffic.client;
-        for turn in &mut turns {
+        for turn in turns {
+            for child in &mut turn.children {
+                self.apply_settings(child, replay_salt);
+            }
+
             if let Some(tenant) = client.key {
                 turn.tenant = tenant;
             }
@@ -245,12 +276,6 @@ impl SessionStream {
                     .pause_us
                     .map(|pause_us| (pause_us as f64 / speed) as u64);
             }
-        }
-
-        NewSession {
-            after_us,
-            is_stream: self.streaming.chance(client.streaming),
-            turns,
         }
     }
 

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::generate::{BLOCK_TOKENS, PAUSE_US_MAX, TOKENS_MAX};
 use super::trace::Trace;
-use super::{Shape, short};
+use super::{Shape, TaskShape, short};
 
 /// The default model name for workers and workloads.
 pub const MODEL: &str = "large";
@@ -59,6 +59,9 @@ pub struct Traffic {
     pub name: String,
     /// What the sessions contain.
     pub sessions: Sessions,
+    /// What generated sessions contain besides one text conversation.
+    #[serde(default, skip_serializing_if = "TaskShape::is_plain")]
+    pub task: TaskShape,
     /// When sessions start.
     pub arrivals: Arrivals,
     /// Whether the workload pools its clients with other workloads that set this flag. Sessions then start in
@@ -150,6 +153,9 @@ pub struct ClientPlan {
     pub bytes_per_token: Option<f64>,
     /// How long a client waits for output before abandoning an attempt.
     pub timeout_ms: Option<u64>,
+    /// What a client does when a turn has failed and no retries are left.
+    #[serde(skip_serializing_if = "is_default")]
+    pub on_failure: OnFailure,
     /// Maximum number of retries after a timeout or an error.
     pub retries: u32,
 }
@@ -167,9 +173,21 @@ impl Default for ClientPlan {
             omits_stream_usage: false,
             bytes_per_token: None,
             timeout_ms: None,
+            on_failure: OnFailure::default(),
             retries: 0,
         }
     }
+}
+
+/// What a client does with the rest of a task after a turn has failed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum OnFailure {
+    /// Sends the remaining turns anyway, like a load generator.
+    #[default]
+    Continue,
+    /// Drops the remaining turns, like a real agent.
+    Abandon,
 }
 
 impl Traffic {
@@ -179,6 +197,7 @@ impl Traffic {
         Self {
             name: String::new(),
             sessions,
+            task: TaskShape::default(),
             arrivals,
             shares_clients: false,
             load: Vec::new(),
@@ -259,6 +278,10 @@ impl Arrivals {
             Self::Recorded { speed, .. } => *speed *= factor,
         }
     }
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 /// Rounds a positive number to three significant digits, but keeps all digits before the decimal point.

@@ -69,7 +69,7 @@ use worker_ids::WorkerIds;
 use workers::Engine;
 
 pub use bound::CONVERGE_MS;
-pub use outcome::{Checks, Outcome, Process, RunOptions, Served, TrueOrigin};
+pub use outcome::{Checks, Outcome, Process, RunOptions, Served, TaskEnd, TaskOutcome, TrueOrigin};
 pub(crate) use outcome::{GroupGauges, WorkloadGauges};
 pub use snapshot::WorldSnapshot;
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::check::invariants::Violation;
 use crate::check::trace::Tracer;
+use crate::workload::RequestRole;
 
 /// How thoroughly invariants are checked. Expanding a replica lists all its blocks, which is expensive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, serde::Deserialize)]
@@ -118,8 +119,36 @@ pub struct Served {
     pub output_tokens: u32,
     /// Whether the request continues an existing session.
     pub is_followup: bool,
+    /// Whether the request starts a task.
+    pub is_first_turn: bool,
+    /// The request's part in its task.
+    pub role: RequestRole,
+    /// The task's result, if this request decided it. At most one request per task has a result.
+    pub task_end: Option<TaskEnd>,
     /// Where the prompt's prefix was cached. Empty unless [recording is enabled](super::World::record_origins).
     pub origin: TrueOrigin,
+}
+
+/// The result of a task, which is a conversation together with its side calls and sub-agents.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TaskEnd {
+    /// How the task ended.
+    pub outcome: TaskOutcome,
+    /// The virtual time of the task's first request.
+    pub started_us: u64,
+    /// The virtual time of the task's last token, or of its first failed turn.
+    pub ended_us: u64,
+}
+
+/// How a task ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TaskOutcome {
+    /// All turns succeeded.
+    Finished,
+    /// The first turn succeeded, and a later one failed.
+    Abandoned,
+    /// The first turn failed.
+    TurnedAway,
 }
 
 /// Ground truth for attributing cache misses: where a prompt's prefix had been computed when it was sent.

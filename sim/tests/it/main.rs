@@ -14,5 +14,6 @@ mod sizing;
 mod slow;
 mod steady_state;
 mod swarm;
+mod tasks;
 mod trace;
 mod traffic;

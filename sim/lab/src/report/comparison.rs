@@ -11,7 +11,7 @@ use covey_sim::scenario::file::{Scenario, describe_verdicts, to_file_seconds};
 use super::chart::{Axis, Chart, ChartSection, Line};
 use super::format::{count, or_dash, percent, time};
 use super::table::{METRICS, Metric, Row, Table, metrics_row};
-use super::{Report, scenario};
+use super::{Report, scenario, tasks};
 
 /// The conclusion mentions throughput only if it differs between methods by more than this factor.
 const NOTABLE_THROUGHPUT_RATIO: f64 = 1.25;
@@ -47,6 +47,10 @@ pub(crate) fn comparison_report(scenario: &Scenario, comparison: &Comparison) ->
     remarks.extend(comparison.methods.iter().filter_map(describe_unfinished));
     remarks.extend(scenario::legend(scenario));
 
+    let mut tables = tables(scenario, &methods);
+    let whole_run = ("whole run".to_owned(), comparison.methods.as_slice());
+    tables.extend(tasks::tables(scenario, &[whole_run]));
+
     Report {
         warning: None,
         conclusion,
@@ -54,7 +58,7 @@ pub(crate) fn comparison_report(scenario: &Scenario, comparison: &Comparison) ->
             scenario::describe_fleet(scenario),
             scenario::describe_measurement(scenario, &methods),
         ],
-        tables: tables(scenario, &methods),
+        tables,
         remarks,
         chart_sections: vec![time_series(scenario, &methods)],
     }

@@ -9,6 +9,7 @@ mod scenario;
 mod sizing;
 mod sweep;
 mod table;
+mod tasks;
 
 use minijinja::{Environment, Value};
 use serde::Serialize;
@@ -41,7 +42,8 @@ impl Report {
     /// Renders the report for a terminal.
     pub(crate) fn to_text(&self) -> String {
         let mut parts = vec![format::wrap(&self.conclusion), format::wrap(&self.setup)];
-        parts.extend(self.tables.iter().map(Table::to_text));
+        let tables = self.tables.iter().filter(|table| !table.is_html_only);
+        parts.extend(tables.map(Table::to_text));
         parts.push(format::wrap(&self.remarks));
         parts.join("\n")
     }

@@ -10,6 +10,7 @@ use covey_sim::scenario::file::{Scenario, Setting, describe_verdicts};
 use super::chart::{Axis, Chart, ChartSection, Line};
 use super::format::{or_dash, percent, time};
 use super::table::{METRICS, Metric, Table};
+use super::tasks::{self, LATENCY_METRICS, TASK_METRICS};
 use super::{Report, scenario};
 
 /// One combination of swept values, with its results.
@@ -73,8 +74,14 @@ pub(crate) fn sweep_report(points: &[SweepPoint<Comparison>]) -> Report {
         ),
         scenario::describe_measurement(&first.scenario, &all_results),
     ];
+    let comparisons: Vec<_> = points
+        .iter()
+        .map(|point| (point.label(), point.results.methods.as_slice()))
+        .collect();
     let charts = METRICS
         .iter()
+        .chain(&TASK_METRICS)
+        .chain(&LATENCY_METRICS)
         .map(|metric| metric_chart(metric, points))
         .collect();
 
@@ -85,6 +92,7 @@ pub(crate) fn sweep_report(points: &[SweepPoint<Comparison>]) -> Report {
         tables: [results_table, groups_table]
             .into_iter()
             .filter(Table::has_several_value_columns)
+            .chain(tasks::tables(&first.scenario, &comparisons))
             .collect(),
         remarks: legend(points),
         chart_sections: vec![ChartSection::new("Sweep", charts)],

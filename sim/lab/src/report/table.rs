@@ -78,6 +78,8 @@ pub(super) type Row = Vec<String>;
 pub(super) struct Table {
     header: Row,
     sections: Vec<Section>,
+    /// Whether the text report omits the table.
+    pub(super) is_html_only: bool,
 }
 
 #[derive(Serialize)]
@@ -92,6 +94,7 @@ impl Table {
         Self {
             header: [""].into_iter().chain(columns).map(str::to_owned).collect(),
             sections: Vec::new(),
+            is_html_only: false,
         }
     }
 

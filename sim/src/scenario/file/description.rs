@@ -228,7 +228,7 @@ impl Description {
             measured_ms: schedule.measured_ms,
             faults: schedule.timeline.windows,
             slo: keys.slo,
-            expectations: keys.expect.parse(quick_scale)?,
+            expectations: keys.expect.parse(quick_scale, &self.workloads)?,
             engines: self.engines.clone(),
             notes,
         };

@@ -4,12 +4,15 @@
 //! protocol. Except for convergence time, each metric is available in only one of these modes.
 
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::decode::suggest;
 use super::error::KeyError;
 use super::quantity::{duration, number, rate_per_s, text_of};
+use crate::workload::Traffic;
 use crate::world::Checks;
 
 /// Each comparison operator and the orderings that satisfy it. Longer operators come first, because `<` is a prefix of
@@ -36,6 +39,28 @@ pub(super) struct ExpectKeys {
     ttft_mean: Option<Value>,
     /// 99th percentile TTFT.
     ttft_p99: Option<Value>,
+    /// 90th percentile TTFT.
+    ttft_p90: Option<Value>,
+    /// Median TTFT of each task's first turn.
+    first_turn_ttft: Option<Value>,
+    /// 90th percentile TTFT of each task's first turn.
+    first_turn_ttft_p90: Option<Value>,
+    /// Median end-to-end latency, from sending a request to its last token.
+    e2e_latency: Option<Value>,
+    /// 90th percentile end-to-end latency.
+    e2e_latency_p90: Option<Value>,
+    /// Median time from a finished task's first request to its last token, including pauses.
+    task_time: Option<Value>,
+    /// 90th percentile time to finish a task.
+    task_time_p90: Option<Value>,
+    /// Tasks whose turns all succeeded: `">= 100"`, or `">= 95%"` of all tasks that ended.
+    tasks_finished: Option<Value>,
+    /// Tasks that failed after a successful first turn: `"== 0"`, or `"<= 3%"` of the finished and abandoned tasks.
+    tasks_abandoned: Option<Value>,
+    /// Tasks whose first turn failed: `"== 0"`, or `"<= 10%"` of all tasks that ended.
+    tasks_turned_away: Option<Value>,
+    /// Completed turns per minute, excluding side calls: `">= 400/min"`.
+    turns: Option<Value>,
     /// Requests that failed or never finished: `"== 0"` or `"<= 0.1%"`.
     errors: Option<Value>,
     /// Longest time to converge after a fault: `"<= 5s"`.
@@ -59,6 +84,10 @@ pub(super) struct ExpectKeys {
     /// How often replicas are verified block by block: `"full"` (one replica per second), `"at-end"`, or `"digests"`
     /// (never, for large fleets). Requires `check = true`. Default: full.
     invariants: Option<Checks>,
+    /// Expectations for single workloads, by name: `by_workload.questions.ttft_p90 = "<= 2s"`. Accepts all keys that
+    /// measure requests or tasks.
+    #[serde(default)]
+    by_workload: BTreeMap<String, Self>,
 }
 
 impl ExpectKeys {
@@ -76,6 +105,9 @@ impl ExpectKeys {
                 return Err(KeyError::new(key, problem).under("expect"));
             }
         }
+        if is_checked && !self.by_workload.is_empty() {
+            return Err(KeyError::new("expect.by_workload", problem));
+        }
         if self.invariants.is_some() && !is_checked {
             return Err(KeyError::new("expect.invariants", problem));
         }
@@ -84,13 +116,61 @@ impl ExpectKeys {
     }
 
     /// Parses all conditions. `load_scale` is the fraction of the configured load that actually runs.
-    pub(super) fn parse(&self, load_scale: f64) -> Result<Vec<Expectation>, KeyError> {
+    pub(super) fn parse(
+        &self,
+        load_scale: f64,
+        workloads: &[Traffic],
+    ) -> Result<Vec<Expectation>, KeyError> {
+        let mut expectations = self
+            .parse_conditions(load_scale)
+            .map_err(|error| error.under("expect"))?;
+
+        let names: Vec<_> = workloads
+            .iter()
+            .map(|workload| workload.name.as_str())
+            .collect();
+        for (name, table) in &self.by_workload {
+            let path = format!("expect.by_workload.{name}");
+            if !names.contains(&name.as_str()) {
+                let problem = format!("no workload has this name; {}", suggest(name, &names));
+                return Err(KeyError::new(&path, problem));
+            }
+
+            let parsed = table.parse_for_workload(name, load_scale);
+            expectations.extend(parsed.map_err(|error| error.under(&path))?);
+        }
+        Ok(expectations)
+    }
+
+    /// Parses one table in `by_workload`.
+    fn parse_for_workload(
+        &self,
+        name: &str,
+        load_scale: f64,
+    ) -> Result<Vec<Expectation>, KeyError> {
+        let measures_mesh = self
+            .conditions()
+            .any(|(_, metric, _)| matches!(metric, Metric::Converge | Metric::Protocol(_)));
+        if measures_mesh || self.invariants.is_some() || !self.by_workload.is_empty() {
+            return Err(KeyError::here(
+                "only requests and tasks are measured per workload; move the other keys to [expect]",
+            ));
+        }
+
+        let mut expectations = self.parse_conditions(load_scale)?;
+        for expectation in &mut expectations {
+            expectation.text = format!("{} for {name}", expectation.text);
+            expectation.workload = Some(name.to_owned());
+        }
+        Ok(expectations)
+    }
+
+    fn parse_conditions(&self, load_scale: f64) -> Result<Vec<Expectation>, KeyError> {
         self.conditions()
             .map(|(key, metric, value)| {
                 Expectation::parse(key, metric, &text_of(value), load_scale)
             })
-            .collect::<Result<_, _>>()
-            .map_err(|error| error.under("expect"))
+            .collect()
     }
 
     /// Returns the key, metric and unparsed condition for each expectation that the file sets.
@@ -107,6 +187,41 @@ impl ExpectKeys {
             ("ttft", Metric::TtftMedian, &self.ttft),
             ("ttft_mean", Metric::TtftMean, &self.ttft_mean),
             ("ttft_p99", Metric::TtftP99, &self.ttft_p99),
+            ("ttft_p90", Metric::TtftP90, &self.ttft_p90),
+            (
+                "first_turn_ttft",
+                Metric::FirstTurnTtftMedian,
+                &self.first_turn_ttft,
+            ),
+            (
+                "first_turn_ttft_p90",
+                Metric::FirstTurnTtftP90,
+                &self.first_turn_ttft_p90,
+            ),
+            ("e2e_latency", Metric::E2eLatencyMedian, &self.e2e_latency),
+            (
+                "e2e_latency_p90",
+                Metric::E2eLatencyP90,
+                &self.e2e_latency_p90,
+            ),
+            ("task_time", Metric::TaskTimeMedian, &self.task_time),
+            ("task_time_p90", Metric::TaskTimeP90, &self.task_time_p90),
+            (
+                "tasks_finished",
+                Metric::TasksFinished,
+                &self.tasks_finished,
+            ),
+            (
+                "tasks_abandoned",
+                Metric::TasksAbandoned,
+                &self.tasks_abandoned,
+            ),
+            (
+                "tasks_turned_away",
+                Metric::TasksTurnedAway,
+                &self.tasks_turned_away,
+            ),
+            ("turns", Metric::Turns, &self.turns),
             ("errors", Metric::Errors, &self.errors),
             ("converge", Metric::Converge, &self.converge),
             ("goodput", Metric::Goodput, &self.goodput),
@@ -140,6 +255,28 @@ pub enum Metric {
     TtftMean,
     /// 99th percentile of the time to first token.
     TtftP99,
+    /// 90th percentile TTFT.
+    TtftP90,
+    /// Median TTFT of each task's first turn.
+    FirstTurnTtftMedian,
+    /// 90th percentile TTFT of each task's first turn.
+    FirstTurnTtftP90,
+    /// Median end-to-end latency, from sending a request to its last token.
+    E2eLatencyMedian,
+    /// 90th percentile end-to-end latency.
+    E2eLatencyP90,
+    /// Median time from a finished task's first request to its last token, including pauses.
+    TaskTimeMedian,
+    /// 90th percentile time to finish a task.
+    TaskTimeP90,
+    /// Tasks whose turns all succeeded.
+    TasksFinished,
+    /// Tasks that failed after a successful first turn.
+    TasksAbandoned,
+    /// Tasks whose first turn failed.
+    TasksTurnedAway,
+    /// Completed turns per minute, excluding side calls.
+    Turns,
     /// Requests that failed or never finished, as a count or a fraction.
     Errors,
     /// Longest time to converge after a fault.
@@ -175,12 +312,23 @@ impl Metric {
             Self::TtftMedian
             | Self::TtftMean
             | Self::TtftP99
+            | Self::TtftP90
+            | Self::FirstTurnTtftMedian
+            | Self::FirstTurnTtftP90
+            | Self::E2eLatencyMedian
+            | Self::E2eLatencyP90
+            | Self::TaskTimeMedian
+            | Self::TaskTimeP90
             | Self::Tpot
             | Self::Converge
             | Self::Protocol(ProtocolMetric::Ready | ProtocolMetric::PropagationP99) => {
                 (&[Unit::Seconds], "\"<= 2s\"")
             }
-            Self::Errors => (&[Unit::Number, Unit::Fraction], "\"== 0\" or \"<= 0.1%\""),
+            Self::TasksFinished => (&[Unit::Number, Unit::Fraction], "\">= 100\" or \">= 95%\""),
+            Self::Turns => (&[Unit::PerMinute], "\">= 400/min\""),
+            Self::Errors | Self::TasksAbandoned | Self::TasksTurnedAway => {
+                (&[Unit::Number, Unit::Fraction], "\"== 0\" or \"<= 0.1%\"")
+            }
             Self::Goodput => (
                 &[Unit::Fraction, Unit::PerSecond],
                 "\">= 99%\" or \">= 500/s\"",
@@ -201,6 +349,8 @@ pub enum Unit {
     Seconds,
     /// A number per second.
     PerSecond,
+    /// A number per minute.
+    PerMinute,
     /// A count or a ratio.
     Number,
 }
@@ -211,6 +361,7 @@ impl Unit {
             Self::Fraction => Some(number(text.strip_suffix('%')?)? / 100.0),
             Self::Seconds => duration(text).ok().map(|time| time.as_secs_f64()),
             Self::PerSecond => rate_per_s(text).ok(),
+            Self::PerMinute => Some(rate_per_s(text).ok()? * 60.0),
             Self::Number => number(text),
         }
     }
@@ -223,6 +374,8 @@ pub struct Expectation {
     pub text: String,
     /// The metric to test.
     pub metric: Metric,
+    /// The name of the workload to test, or `None` for all requests.
+    pub workload: Option<String>,
     /// The unit in which the result is compared.
     pub unit: Unit,
     /// The outcomes of comparing the result with `bound` that satisfy the condition.
@@ -258,14 +411,15 @@ impl Expectation {
             .ok_or_else(|| missing("a number with its unit"))?;
 
         let mut text = format!("{key} {condition}");
-        if unit == Unit::PerSecond && load_scale < 1.0 {
+        if matches!(unit, Unit::PerSecond | Unit::PerMinute) && load_scale < 1.0 {
             bound *= load_scale;
-            text += &format!(" (scaled to {bound:.1}/s)");
+            text += &format!(" (scaled to {})", format_result(bound, unit));
         }
 
         Ok(Self {
             text,
             metric,
+            workload: None,
             unit,
             accepted_orderings,
             bound,
@@ -278,10 +432,26 @@ impl Expectation {
         matches!(
             (self.metric, self.unit),
             (
-                Metric::TtftMedian | Metric::TtftMean | Metric::TtftP99 | Metric::Tpot,
+                Metric::TtftMedian
+                    | Metric::TtftMean
+                    | Metric::TtftP99
+                    | Metric::TtftP90
+                    | Metric::FirstTurnTtftMedian
+                    | Metric::FirstTurnTtftP90
+                    | Metric::E2eLatencyMedian
+                    | Metric::E2eLatencyP90
+                    | Metric::TaskTimeMedian
+                    | Metric::TaskTimeP90
+                    | Metric::Tpot,
                 _
             ) | (Metric::Goodput, Unit::Fraction)
         )
+    }
+
+    /// Returns whether the expectation covers the named workload's requests.
+    #[must_use]
+    pub fn applies_to(&self, workload: &str) -> bool {
+        self.workload.as_ref().is_none_or(|name| name == workload)
     }
 
     /// Evaluates a result, given in the expectation's unit. A missing result always fails.
@@ -350,6 +520,7 @@ fn format_result(result: f64, unit: Unit) -> String {
         Unit::Fraction => format!("{:.2}%", result * 100.0),
         Unit::Seconds => format!("{result:.3} s"),
         Unit::PerSecond => format!("{result:.1}/s"),
+        Unit::PerMinute => format!("{result:.1}/min"),
         Unit::Number => ((result * 1e3).round() / 1e3).to_string(),
     }
 }

@@ -15,6 +15,7 @@ use super::expect::ExpectKeys;
 use super::quantity::{Fraction, Offset, Rate, Time};
 use crate::compare::Method;
 use crate::scenario::{EnginePlan, WorkerRole};
+use crate::workload::OnFailure;
 use crate::workload::generate::Kind;
 use covey_engine::Group;
 
@@ -155,6 +156,15 @@ pub(super) struct WorkloadKeys {
     pub(super) max_pause: Option<Time>,
     /// The context limit. A session ends before any turn that would exceed it.
     pub(super) max_context_tokens: Option<u64>,
+    /// Turns each session into a group of this many [rollouts](#rollout-groups), which start together with the same
+    /// prompt. `sessions`, `clients` and `total_sessions` then count groups. Default: `1`.
+    pub(super) rollouts: Option<u64>,
+    /// Small [side calls](#side-calls) between turns.
+    pub(super) side_calls: Option<SideCallKeys>,
+    /// [Sub-agents](#sub-agents) that run between turns.
+    pub(super) sub_agents: Option<SubAgentKeys>,
+    /// [Images](#images) in the messages.
+    pub(super) images: Option<ImageKeys>,
     /// The workload's name in reports and `--set`. Default: its kind, or custom.
     pub(super) name: Option<String>,
     /// The model to request, which a [group](#groups) must serve. Default: the fleet's only model.
@@ -187,6 +197,97 @@ pub(super) struct WorkloadKeys {
     /// Maximum number of retries after a timeout or an error, with a backoff of 0.5 to 8 s. A stream that has already
     /// delivered output is not retried. Default: `0`.
     pub(super) retries: Option<u32>,
+    /// What a client does when a turn has failed and no retries are left. `"abandon"` drops the rest of the task, like
+    /// a real agent. `"continue"` sends the remaining turns, which keeps the load constant. Either way, the
+    /// [task](simulator.md#tasks) is reported as abandoned or turned away. Default: `"continue"`.
+    pub(super) on_failure: Option<OnFailure>,
+}
+
+/// Auxiliary requests between turns.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(
+    deny_unknown_fields,
+    default,
+    expecting = "a table such as { probability = \"30%\" }"
+)]
+pub(super) struct SideCallKeys {
+    /// Percentage of follow-up turns that are preceded by a side call. Default: 30 %.
+    pub(super) probability: Fraction,
+    /// Length of a side call's prompt, which shares nothing with other requests. Default: 350.
+    pub(super) prompt_tokens: Value,
+    /// Length of a side call's response. Default: 20.
+    pub(super) output_tokens: Value,
+}
+
+impl Default for SideCallKeys {
+    fn default() -> Self {
+        Self {
+            probability: Fraction(0.3),
+            prompt_tokens: 350.into(),
+            output_tokens: 20.into(),
+        }
+    }
+}
+
+/// Conversations that an agent starts between its turns.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(
+    deny_unknown_fields,
+    default,
+    expecting = "a table such as { count = 3 }"
+)]
+pub(super) struct SubAgentKeys {
+    /// Percentage of follow-up turns that wait for sub-agents. Default: 20 %.
+    pub(super) probability: Fraction,
+    /// Number of sub-agents that run concurrently before such a turn, up to 64. Default: 3.
+    pub(super) count: Value,
+    /// Length of the system prompt that all of the workload's sub-agents share. Default: 2,048.
+    pub(super) shared_tokens: Value,
+    /// Length of a sub-agent's first message. Default: 600 to 1,800.
+    pub(super) prompt_tokens: Value,
+    /// Number of requests per sub-agent. Default: 2 to 5.
+    pub(super) turns: Value,
+}
+
+impl Default for SubAgentKeys {
+    fn default() -> Self {
+        Self {
+            probability: Fraction(0.2),
+            count: 3.into(),
+            shared_tokens: 2_048.into(),
+            prompt_tokens: "600..1800".into(),
+            turns: "2..5".into(),
+        }
+    }
+}
+
+/// Images in chat messages.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(
+    deny_unknown_fields,
+    default,
+    expecting = "a table such as { size = \"330kB\", tokens = 256 }"
+)]
+pub(super) struct ImageKeys {
+    /// Percentage of messages that have images. Default: 100 %.
+    pub(super) probability: Fraction,
+    /// Number of images in such a message, up to 16. Default: 1.
+    pub(super) count: Value,
+    /// An image's Base64 size in the request body, from `"1kB"` to `"16MB"`. Default: 330 kB.
+    pub(super) size: Value,
+    /// An image's length in the engine, in addition to the message's text. Default: 256.
+    pub(super) tokens: Value,
+}
+
+impl Default for ImageKeys {
+    fn default() -> Self {
+        Self {
+            probability: Fraction(1.0),
+            count: 1.into(),
+            size: "330kB".into(),
+            tokens: 256.into(),
+        }
+    }
 }
 
 /// A point in a load profile.

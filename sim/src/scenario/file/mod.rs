@@ -23,6 +23,7 @@ mod renames;
 mod schedule;
 mod setting;
 mod targets;
+mod tasks;
 mod workloads;
 
 use std::ops::Range;

@@ -191,7 +191,7 @@ impl Schedule {
 
         for workload in workloads {
             if let Arrivals::Rate { per_s } = workload.arrivals
-                && per_s * duration_s > SESSIONS_MAX
+                && per_s * duration_s * workload.task.rollouts as f64 > SESSIONS_MAX
             {
                 return reject(format!(
                     "a run is limited to {SESSIONS_MAX} sessions; shorten the run, or lower the rate"
@@ -331,15 +331,19 @@ fn requests_per_s(workload: &Traffic) -> f64 {
     let sessions = SessionStream::new(sampled, 0, 0, block_tokens).advance(1_000_000, 1.0);
 
     let turns = sessions.iter().flat_map(|session| &session.turns);
+    let turns = turns.flat_map(|turn| turn.children.iter().flatten().chain([turn]));
     let requests = turns.clone().count() as f64;
     let total_pause_us: u64 = turns
         .map(|turn| turn.pause_us.unwrap_or(0).min(workload.pause_us_max))
         .sum();
     let mean_pause_s = total_pause_us as f64 / 1e6 / requests;
 
+    let rollouts = workload.task.rollouts as f64;
     match workload.arrivals {
-        Arrivals::Rate { per_s } => per_s * requests / sessions.len() as f64,
-        Arrivals::Clients { clients, .. } => clients as f64 / (ASSUMED_LATENCY_S + mean_pause_s),
+        Arrivals::Rate { per_s } => rollouts * per_s * requests / sessions.len() as f64,
+        Arrivals::Clients { clients, .. } => {
+            rollouts * clients as f64 / (ASSUMED_LATENCY_S + mean_pause_s)
+        }
         // A trace with recorded times determines the run length by itself.
         Arrivals::Recorded { .. } => 0.0,
     }

@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 
 use super::decode::keys_of;
 use super::expect::ExpectKeys;
-use super::keys::{EngineKeys, FaultKeys, GroupKeys, Keys, LoadKeys, NetworkKeys, WorkloadKeys};
+use super::keys::{
+    EngineKeys, FaultKeys, GroupKeys, ImageKeys, Keys, LoadKeys, NetworkKeys, SideCallKeys,
+    SubAgentKeys, WorkloadKeys,
+};
 use super::*;
 use crate::scenario::{Cut, Fault, presets};
 use crate::workload::{Arrivals, Distribution, DistributionFamily, Sessions};
@@ -644,6 +647,9 @@ fn the_documentation_has_each_key_with_its_default() {
     let tables = [
         ("workload", keys_of::<WorkloadKeys>()),
         ("workload.load", keys_of::<LoadKeys>()),
+        ("workload.side_calls", keys_of::<SideCallKeys>()),
+        ("workload.sub_agents", keys_of::<SubAgentKeys>()),
+        ("workload.images", keys_of::<ImageKeys>()),
         ("tuning", keys_of::<covey_router::Tuning>()),
         ("engine", keys_of::<EngineKeys>()),
         ("group", keys_of::<GroupKeys>()),

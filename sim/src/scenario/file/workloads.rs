@@ -14,11 +14,12 @@ use super::error::{KeyError, TRACE_OPTION, in_range};
 use super::groups::GroupSize;
 use super::keys::WorkloadKeys;
 use super::quantity::{Time, text_of};
+use super::tasks::task_shape;
 use crate::workload::generate::{PAUSE_US_MAX, TOKENS_MAX};
 use crate::workload::trace::{ReadOptions, Trace};
 use crate::workload::{
     Arrivals, ClientPlan, Distribution, DistributionFamily, Kind, LoadPoint, MODEL, Sessions,
-    Shape, Traffic,
+    Shape, TaskShape, Traffic,
 };
 
 /// The default load. At this rate, the default engine spends about a third of its time on prefill.
@@ -118,6 +119,12 @@ fn build_workload(keys: &WorkloadKeys, context: &Context<'_>) -> Result<Traffic,
         None => text_of(&serde_json::json!(kind)),
     };
 
+    // `--trace` replaces the generated sessions with everything in them.
+    let mut task = task_shape(keys, &shape)?;
+    if trace.is_some() {
+        task = TaskShape::default();
+    }
+
     let client = client_plan(keys, context)?;
     let workers = context
         .groups
@@ -131,6 +138,7 @@ fn build_workload(keys: &WorkloadKeys, context: &Context<'_>) -> Result<Traffic,
         name: keys.name.clone().unwrap_or(default_name),
         arrivals: arrivals(keys, trace.is_some(), workers)?,
         sessions: trace.map_or_else(|| Sessions::Generated(shape.into()), Sessions::Recorded),
+        task,
         shares_clients: keys.share_clients == Some(true),
         load: load_profile(keys)?,
         context_tokens_max: in_range("max_context_tokens", context_limit, 1, TOKENS_MAX)?,
@@ -162,7 +170,8 @@ fn arrivals(keys: &WorkloadKeys, has_trace: bool, workers: usize) -> Result<Arri
 
     match (keys.sessions, keys.clients, keys.total_sessions) {
         (rate, None, None) => {
-            let default_per_s = SESSIONS_PER_S_PER_WORKER * workers as f64;
+            let rollouts = keys.rollouts.unwrap_or(1) as f64;
+            let default_per_s = SESSIONS_PER_S_PER_WORKER * workers as f64 / rollouts;
             let per_s = rate.map_or(default_per_s, |rate| rate.per_s);
             in_range("sessions", per_s, 0.001, 100_000.0)?;
             Ok(Arrivals::Rate { per_s })
@@ -243,6 +252,7 @@ fn client_plan(keys: &WorkloadKeys, context: &Context<'_>) -> Result<ClientPlan,
         omits_stream_usage: keys.stream_usage == Some(false),
         bytes_per_token: sends_text.then_some(bytes_per_token),
         timeout_ms: keys.timeout.map(Time::ms),
+        on_failure: keys.on_failure.unwrap_or_default(),
         retries: in_range("retries", keys.retries.unwrap_or(0), 0, 100)?,
     })
 }
@@ -338,6 +348,7 @@ struct DistributionKeys {
     mean: Option<Value>,
     median: Option<Value>,
     p99: Option<Value>,
+    sigma: Option<f64>,
 }
 
 impl DistributionKeys {
@@ -359,7 +370,7 @@ impl DistributionKeys {
 
 /// The values that a distribution can take.
 #[derive(Clone, Copy)]
-enum Domain {
+pub(super) enum Domain {
     Count { min: u64, max: u64 },
     Duration,
 }
@@ -367,9 +378,9 @@ enum Domain {
 impl Domain {
     const SYNTAX_HELP: &str = "expected a single value, a range such as \"200..800\", { mean = 300 }, or { median = 300, p99 = 4000 }";
 
-    /// Parses a distribution. A mean makes it exponential, a median and p99 make it log-normal, and bounds alone make
-    /// it uniform.
-    fn parse_distribution(self, value: &Value) -> Result<Distribution, KeyError> {
+    /// Parses a distribution. A mean makes it exponential, a median with p99 or sigma makes it log-normal, and bounds
+    /// alone make it uniform.
+    pub(super) fn parse_distribution(self, value: &Value) -> Result<Distribution, KeyError> {
         let keys = DistributionKeys::from_value(value)?;
         let parse = |value: Option<Value>| value.map(|value| self.parse_number(value)).transpose();
         let min = parse(keys.min)?;
@@ -378,11 +389,14 @@ impl Domain {
         let median = parse(keys.median)?;
         let p99 = parse(keys.p99)?;
 
-        let family = match (mean, median, p99) {
-            (None, None, None) if max.is_some() => DistributionFamily::Uniform,
-            (Some(mean), None, None) => DistributionFamily::Exponential { mean },
-            (None, Some(median), Some(p99)) if median > 0.0 => {
+        let family = match (mean, median, p99, keys.sigma) {
+            (None, None, None, None) if max.is_some() => DistributionFamily::Uniform,
+            (Some(mean), None, None, None) => DistributionFamily::Exponential { mean },
+            (None, Some(median), Some(p99), None) if median > 0.0 => {
                 DistributionFamily::LogNormal { median, p99 }
+            }
+            (None, Some(median), None, Some(sigma)) if median > 0.0 => {
+                DistributionFamily::log_normal(median, in_range("sigma", sigma, 0.0, 10.0)?)
             }
             _ => return Err(KeyError::here(Self::SYNTAX_HELP)),
         };

@@ -1,13 +1,16 @@
 //! The simulated clients, and the record of every request that they send.
 //!
 //! Each workload produces sessions, which are conversations with one or more turns. A session has at most one request
-//! in flight, and moves on to its next turn even if a request ultimately fails.
+//! in flight. Rollouts, sub-agents and side calls run concurrently, so each of them is a separate session here. A *main*
+//! session tracks the state of its task, and outlives the *child* sessions that it waits for.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::super::{Served, WorkloadGauges};
+use super::super::{Served, TaskEnd, TaskOutcome, WorkloadGauges};
 use crate::kernel::Random;
-use crate::workload::{Arrivals, ClientPlan, ClientRequest, SessionStream, Traffic};
+use crate::workload::{
+    Arrivals, ClientPlan, ClientRequest, OnFailure, RequestRole, SessionStream, Traffic,
+};
 
 /// The delay before the first retry. As in OpenAI's SDK, the backoff is exponential, with up to 25% subtracted as
 /// jitter.
@@ -26,6 +29,8 @@ pub(super) struct Clients {
     pub(super) served: Vec<Served>,
     streams: Vec<SessionStream>,
     sessions: BTreeMap<usize, Session>,
+    /// The number of running main sessions in each rollout group. An ordinary session is a group of one.
+    groups: BTreeMap<usize, usize>,
     started: usize,
     jitter: Random,
 }
@@ -37,6 +42,27 @@ struct Session {
     turns: VecDeque<ClientRequest>,
     /// The current request's index in [`Clients::served`], once it has been sent.
     served: Option<usize>,
+    owner: Owner,
+    /// The number of child sessions that the next turn is waiting for.
+    running_children: usize,
+    /// The task's progress. A child session only has a copy from when it started.
+    task: TaskState,
+}
+
+/// What is waiting for a session to end.
+#[derive(Clone, Copy)]
+enum Owner {
+    /// A main session's entry in [`Clients::groups`].
+    Group(usize),
+    /// A child session's parent in [`Clients::sessions`].
+    Parent(usize),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TaskState {
+    NotStarted,
+    Running { started_us: u64 },
+    Ended,
 }
 
 /// One attempt by a client to send a request.
@@ -64,6 +90,7 @@ impl Clients {
             served: Vec::new(),
             streams: traffic.into_iter().enumerate().map(stream).collect(),
             sessions: BTreeMap::new(),
+            groups: BTreeMap::new(),
             started: 0,
             jitter: Random::new(seed, "backoff"),
         }
@@ -92,17 +119,36 @@ impl Clients {
 
         let mut first_requests = Vec::with_capacity(due.len());
         for (workload, started) in due {
-            let session = Session {
-                workload,
-                is_stream: started.is_stream,
-                turns: started.turns.into(),
-                served: None,
-            };
-            self.started += 1;
-            self.sessions.insert(self.started, session);
-            first_requests.push((started.after_us, self.started));
+            let group = self.started;
+            self.groups.insert(group, 1 + started.other_rollouts.len());
+
+            for turns in [started.turns].into_iter().chain(started.other_rollouts) {
+                let session_id = self.add_session(Session {
+                    workload,
+                    is_stream: started.is_stream,
+                    turns: turns.into(),
+                    served: None,
+                    owner: Owner::Group(group),
+                    running_children: 0,
+                    task: TaskState::NotStarted,
+                });
+                first_requests.push((started.after_us, session_id));
+            }
         }
         first_requests
+    }
+
+    /// Stores a new session, and returns its ID.
+    fn add_session(&mut self, session: Session) -> usize {
+        self.started += 1;
+        self.sessions.insert(self.started, session);
+        self.started
+    }
+
+    fn session_mut(&mut self, session_id: usize) -> &mut Session {
+        self.sessions
+            .get_mut(&session_id)
+            .expect("a session should outlive its requests and its children")
     }
 
     /// Picks the next workload for an idle client, among the workloads that share one set of closed-loop clients.
@@ -148,6 +194,11 @@ impl Clients {
             return None;
         };
 
+        let is_first_turn = session.task == TaskState::NotStarted;
+        if is_first_turn {
+            session.task = TaskState::Running { started_us: now_us };
+        }
+
         // A retry reuses the record of the first attempt.
         let served = *session.served.get_or_insert_with(|| {
             self.served.push(Served {
@@ -157,6 +208,8 @@ impl Clients {
                 shared_tokens: request.shared_tokens.unwrap_or(request.prompt_tokens),
                 output_tokens: request.output_tokens,
                 is_followup: request.is_followup,
+                is_first_turn,
+                role: request.role,
                 ..Served::default()
             });
             self.served.len() - 1
@@ -171,9 +224,9 @@ impl Clients {
         })
     }
 
-    /// Handles the result of an attempt by retrying or moving on to the next turn. Returns the microseconds until the
-    /// client acts again, or `None` if the session is over.
-    pub(super) fn receive(&mut self, sent: &Sent, now_us: u64) -> Option<u64> {
+    /// Handles the result of an attempt by retrying or moving on to the next turn. Returns the delay in microseconds
+    /// and the ID of each session that acts next.
+    pub(super) fn receive(&mut self, sent: &Sent, now_us: u64) -> Vec<(u64, usize)> {
         let served = &mut self.served[sent.served];
         let traffic = self.streams[sent.workload].traffic();
 
@@ -184,35 +237,131 @@ impl Clients {
             served.retries += 1;
             served.failed_at_us = None;
             served.first_token_us = None;
-            return Some(backoff_us - self.jitter.below(backoff_us / 4));
+            return vec![(backoff_us - self.jitter.below(backoff_us / 4), sent.session)];
         }
 
-        let session = self.sessions.get_mut(&sent.session)?;
+        let is_closed_loop = matches!(traffic.arrivals, Arrivals::Clients { .. });
+        let session = self.session_mut(sent.session);
         session.turns.pop_front();
         session.served = None;
+        self.update_task(sent, now_us);
 
-        let pause_us = match session.turns.front() {
+        let pause_us = self.pause_us(sent, now_us);
+        let session = &self.sessions[&sent.session];
+        let next_sessions = if !session.turns.is_empty() {
+            self.prepare_turn(sent.session)
+        } else if is_closed_loop && matches!(session.owner, Owner::Group(_)) {
+            // A closed-loop client acts once more, to replace its finished session.
+            vec![sent.session]
+        } else {
+            self.end_session(sent.session).into_iter().collect()
+        };
+        next_sessions
+            .into_iter()
+            .map(|session_id| (pause_us, session_id))
+            .collect()
+    }
+
+    /// Records the task's result if the request that just ended decides it, and drops the turns of an abandoned task.
+    fn update_task(&mut self, sent: &Sent, now_us: u64) {
+        let served = self.served[sent.served];
+        let has_failed = served.has_failed() && served.role != RequestRole::SideCall;
+        let gives_up = has_failed && self.plan(sent).on_failure == OnFailure::Abandon;
+
+        let main_id = match self.sessions[&sent.session].owner {
+            Owner::Group(_) => sent.session,
+            Owner::Parent(parent_id) => parent_id,
+        };
+        let main = self.session_mut(main_id);
+        if gives_up {
+            main.turns.clear();
+        }
+        let is_over = main.turns.is_empty();
+
+        if let TaskState::Running { started_us } = main.task
+            && (has_failed || is_over)
+        {
+            let outcome = match (has_failed, served.is_first_turn) {
+                (false, _) => TaskOutcome::Finished,
+                (true, false) => TaskOutcome::Abandoned,
+                (true, true) => TaskOutcome::TurnedAway,
+            };
+            main.task = TaskState::Ended;
+            self.served[sent.served].task_end = Some(TaskEnd {
+                outcome,
+                started_us,
+                ended_us: now_us,
+            });
+        }
+
+        // Each sub-agent of an abandoned task stops at its next response.
+        if is_over {
+            self.session_mut(sent.session).turns.clear();
+        }
+    }
+
+    /// Returns the time between the end of a request and its client's next action.
+    fn pause_us(&self, sent: &Sent, now_us: u64) -> u64 {
+        let served = &self.served[sent.served];
+        let pause_us = match self.sessions[&sent.session].turns.front() {
             // Without an explicit think time, preserve the recorded interval between the two arrivals.
             Some(next) => next.pause_us.unwrap_or_else(|| {
                 (next.at_us - sent.request.at_us).saturating_sub(now_us - served.arrived_us)
             }),
-
-            // A closed-loop client acts again immediately, to replace its finished session.
-            None if matches!(traffic.arrivals, Arrivals::Clients { .. }) => 0,
-            None => {
-                self.end_session(sent.session);
-                return None;
-            }
+            None => 0,
         };
 
         // Errors take no time, so a closed loop without a pause would stop the clock.
         let pause_us_min = if served.has_failed() { BACKOFF_US } else { 1 };
-        Some(pause_us.min(traffic.pause_us_max).max(pause_us_min))
+        let pause_us_max = self.streams[sent.workload].traffic().pause_us_max;
+        pause_us.min(pause_us_max).max(pause_us_min)
     }
 
-    fn end_session(&mut self, session_id: usize) {
-        if let Some(session) = self.sessions.remove(&session_id) {
-            self.streams[session.workload].end_session();
+    /// Starts the children that a session's next turn waits for, and returns their IDs. If the turn has no children,
+    /// returns the session's own ID.
+    fn prepare_turn(&mut self, session_id: usize) -> Vec<usize> {
+        let session = self.session_mut(session_id);
+        let children = std::mem::take(&mut session.turns[0].children);
+        if children.is_empty() {
+            return vec![session_id];
+        }
+        session.running_children = children.len();
+
+        let mut child_ids = Vec::new();
+        for turns in children {
+            let child = Session {
+                turns: turns.into(),
+                owner: Owner::Parent(session_id),
+                running_children: 0,
+                ..self.sessions[&session_id]
+            };
+            child_ids.push(self.add_session(child));
+        }
+        child_ids
+    }
+
+    /// Removes a session. Returns its parent's ID if the parent can now continue.
+    fn end_session(&mut self, session_id: usize) -> Option<usize> {
+        let session = self.sessions.remove(&session_id)?;
+
+        match session.owner {
+            Owner::Parent(parent_id) => {
+                let parent = self.session_mut(parent_id);
+                parent.running_children -= 1;
+                (parent.running_children == 0).then_some(parent_id)
+            }
+            Owner::Group(group) => {
+                let running = self
+                    .groups
+                    .get_mut(&group)
+                    .expect("a group should outlive its rollouts");
+                *running -= 1;
+                if *running == 0 {
+                    self.groups.remove(&group);
+                    self.streams[session.workload].end_session();
+                }
+                None
+            }
         }
     }
 

@@ -12,7 +12,7 @@ use covey_crdt::hash::{BlockHash, HashKey};
 use covey_crdt::id::{ModelName, WorkerId};
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::scope::Scope;
-use covey_prompt::{Api, Request, RequestKey, Tenant};
+use covey_prompt::{Api, Completion, Request, RequestKey, Tenant};
 use covey_router::{Decision, Dispatch, End, Failure, Lease, Rejection, Router};
 use parking_lot::Mutex;
 
@@ -20,6 +20,7 @@ use super::super::Served;
 use super::clients::{Clients, Sent};
 use super::response::{Response, UsageDetail};
 use crate::scenario::EnginePlan;
+use crate::workload::chat_body;
 
 /// The IDs of waiting requests that are ready to be polled again.
 pub(super) type Woken = Arc<Mutex<Vec<usize>>>;
@@ -80,8 +81,21 @@ impl Exchange {
         let job = request.job(sent.served as u64, block_tokens);
         let hash_tokens = || token_key(&plan.model, block_tokens, &job.prompt());
 
-        let (mut routed, response) = match plan.bytes_per_token {
-            Some(bytes_per_token) => {
+        let (mut routed, response) = match (plan.bytes_per_token, &request.chat) {
+            (Some(bytes_per_token), Some(chat)) => {
+                let (prompt, response) =
+                    request.text(sent.served as u64, block_tokens, bytes_per_token);
+                let body = chat_body(&plan.model, chat, &prompt, bytes_per_token);
+                let mut routed = router.read(Some(Api::Chat), &body);
+
+                // A gateway's tokenizer cannot handle images.
+                if has_tokenizer && routed.prompt.media_bytes == 0 {
+                    routed.prompt.set_engine_key(hash_tokens());
+                }
+                let content = String::from_utf8_lossy(&response).into_owned();
+                (routed, Response::Chat(content))
+            }
+            (Some(bytes_per_token), None) => {
                 let (prompt, response) =
                     request.text(sent.served as u64, block_tokens, bytes_per_token);
                 let head = format!(r#"{{"model":{},"prompt":""#, serde_json::json!(plan.model));
@@ -95,7 +109,7 @@ impl Exchange {
                 }
                 (routed, Response::Text(response))
             }
-            None => {
+            (None, _) => {
                 let mut routed = Request::hashed(hash_tokens());
                 routed.api = Some(Api::Completions);
                 routed.model = Some(plan.model.clone());
@@ -220,6 +234,12 @@ impl Exchange {
     pub(super) fn chain(&self) -> Arc<[BlockHash]> {
         match &self.response {
             Response::Text(text) => self.key().extended(text),
+            Response::Chat(content) => {
+                let mut completion = Completion::default();
+                completion.push_content(content);
+                completion.finish();
+                self.dispatch.request().prompt.extended(&completion)
+            }
             Response::TokenIds(ids) => self.key().extended_by(ids),
         }
     }

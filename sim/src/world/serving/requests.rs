@@ -677,8 +677,7 @@ impl World {
             }
         }
 
-        if let Some(pause_us) = service.clients.receive(&request.sent, now_us) {
-            let session = request.sent.session;
+        for (pause_us, session) in service.clients.receive(&request.sent, now_us) {
             self.signal_at(now_us + pause_us, Signal::Send { session });
         }
         self.flush_if_attached(request.node);

@@ -7,6 +7,8 @@ use super::super::Served;
 /// What a worker generates.
 pub(super) enum Response {
     Text(Vec<u8>),
+    /// The content of an assistant message, in ASCII.
+    Chat(String),
     TokenIds(Vec<u32>),
 }
 
@@ -31,11 +33,16 @@ impl Response {
             UsageDetail::Full => format!(r#"{{"cached_tokens":{}}}"#, served.cached_tokens),
         };
 
+        let output = match self {
+            Self::Chat(content) => {
+                format!(r#""message":{{"content":"{content}"}},"finish_reason":"stop""#)
+            }
+            Self::Text(_) | Self::TokenIds(_) => self.output_field(0..self.len()),
+        };
+
         format!(
-            r#"{{"choices":[{{"index":0,{}}}],"usage":{{"prompt_tokens":{},"completion_tokens":{},"prompt_tokens_details":{details}}}}}"#,
-            self.output_field(0..self.len()),
-            served.prompt_tokens,
-            served.output_tokens,
+            r#"{{"choices":[{{"index":0,{output}}}],"usage":{{"prompt_tokens":{},"completion_tokens":{},"prompt_tokens_details":{details}}}}}"#,
+            served.prompt_tokens, served.output_tokens,
         )
     }
 
@@ -60,6 +67,7 @@ impl Response {
     const fn len(&self) -> usize {
         match self {
             Self::Text(text) => text.len(),
+            Self::Chat(content) => content.len(),
             Self::TokenIds(ids) => ids.len(),
         }
     }
@@ -68,6 +76,7 @@ impl Response {
     fn output_field(&self, range: Range<usize>) -> String {
         match self {
             Self::Text(text) => format!(r#""text":"{}""#, String::from_utf8_lossy(&text[range])),
+            Self::Chat(content) => format!(r#""delta":{{"content":"{}"}}"#, &content[range]),
             Self::TokenIds(ids) => format!(r#""token_ids":{:?}"#, &ids[range]),
         }
     }

@@ -1,0 +1,108 @@
+//! Builds a workload's [`TaskShape`] from its `rollouts`, `side_calls`, `sub_agents` and `images` keys.
+
+use bytesize::ByteSize;
+use serde_json::Value;
+
+use super::error::{KeyError, in_range};
+use super::keys::{ImageKeys, SideCallKeys, SubAgentKeys, WorkloadKeys};
+use super::quantity::text_of;
+use super::workloads::Domain;
+use crate::workload::generate::TOKENS_MAX;
+use crate::workload::{Children, Distribution, Images, Shape, TaskShape};
+
+/// The smallest image. A smaller size is most likely a number without its unit.
+const IMAGE_BYTES_MIN: u64 = 1_000;
+
+/// Validates the keys and fills in their defaults. `main` describes the workload's main conversations.
+pub(super) fn task_shape(keys: &WorkloadKeys, main: &Shape) -> Result<TaskShape, KeyError> {
+    let mut task = TaskShape {
+        rollouts: in_range("rollouts", keys.rollouts.unwrap_or(1), 1, 256)?,
+        ..TaskShape::default()
+    };
+
+    if let Some(table) = &keys.side_calls {
+        task.side_calls = Some(side_calls(table, main).map_err(|error| error.under("side_calls"))?);
+    }
+    if let Some(table) = &keys.sub_agents {
+        task.sub_agents = Some(sub_agents(table, main).map_err(|error| error.under("sub_agents"))?);
+    }
+    if let Some(table) = &keys.images {
+        task.images = Some(images(table).map_err(|error| error.under("images"))?);
+    }
+
+    if task.images.is_some() && keys.token_ids == Some(true) {
+        let problem = "images are sent in chat messages; remove `token_ids`";
+        return Err(KeyError::new("images", problem));
+    }
+    if keys.trace.is_some() && !task.is_plain() {
+        let problem = "`rollouts`, `side_calls`, `sub_agents` and `images` need generated sessions; remove them, or remove the trace";
+        return Err(KeyError::new("trace", problem));
+    }
+    Ok(task)
+}
+
+fn side_calls(keys: &SideCallKeys, main: &Shape) -> Result<Children, KeyError> {
+    require_followups(main)?;
+
+    Ok(Children {
+        probability: keys.probability.0,
+        count: Distribution::constant(1),
+        shape: Shape {
+            first_message: distribution("prompt_tokens", &keys.prompt_tokens, 1, TOKENS_MAX)?,
+            output: distribution("output_tokens", &keys.output_tokens, 1, TOKENS_MAX)?,
+            ..Shape::SINGLE
+        },
+    })
+}
+
+fn sub_agents(keys: &SubAgentKeys, main: &Shape) -> Result<Children, KeyError> {
+    require_followups(main)?;
+
+    Ok(Children {
+        probability: keys.probability.0,
+        count: distribution("count", &keys.count, 1, 64)?,
+        shape: Shape {
+            prefixes: 1,
+            shared_prefix: distribution("shared_tokens", &keys.shared_tokens, 0, TOKENS_MAX)?,
+            first_message: distribution("prompt_tokens", &keys.prompt_tokens, 1, TOKENS_MAX)?,
+            turns: distribution("turns", &keys.turns, 1, 1_000)?,
+            ..*main
+        },
+    })
+}
+
+fn images(keys: &ImageKeys) -> Result<Images, KeyError> {
+    let bytes = match text_of(&keys.size).parse() {
+        Ok(ByteSize(bytes @ IMAGE_BYTES_MIN..=Images::BYTES_MAX)) => bytes,
+        _ => {
+            let problem = format!(
+                "expected a size from \"1kB\" to \"16MB\", but found {}",
+                keys.size
+            );
+            return Err(KeyError::new("size", problem));
+        }
+    };
+
+    Ok(Images {
+        probability: keys.probability.0,
+        count: distribution("count", &keys.count, 1, Images::COUNT_MAX)?,
+        bytes,
+        tokens: distribution("tokens", &keys.tokens, 1, 100_000)?,
+    })
+}
+
+/// Rejects child conversations in a workload that would never start one.
+fn require_followups(main: &Shape) -> Result<(), KeyError> {
+    if main.turns.max < 2 {
+        return Err(KeyError::here(
+            "these requests are sent between turns, but each session has only one; raise the workload's `turns`",
+        ));
+    }
+    Ok(())
+}
+
+fn distribution(key: &str, value: &Value, min: u64, max: u64) -> Result<Distribution, KeyError> {
+    Domain::Count { min, max }
+        .parse_distribution(value)
+        .map_err(|error| error.under(key))
+}
