@@ -11,6 +11,8 @@ import tempfile
 import urllib.request
 
 FLEET = "gateways = 2\nworkers = 8\nseeds = 1\ncompare = ['covey']\n"
+TTFT_LIMIT = "slo.ttft = '1s'\nslo.ttft_per_1000_tokens = '62.5ms'\n"
+TPOT_LIMIT = "slo.tpot = '50ms'\n"
 # Each workload's scenario keys, and the session rate at which its capacity search starts.
 WORKLOADS = {
     "agents": ("workload.kind = 'agents'", 30),
@@ -47,7 +49,8 @@ def dashboard_estimate(command):
 def compare_workload(program, keys, initial_rate):
     """Yields the estimated and the planned worker count at each of the three loads."""
     with tempfile.NamedTemporaryFile("w", suffix=".toml") as file:
-        print(FLEET + keys, file=file, flush=True)
+        slo = TTFT_LIMIT if "slo.tpot" in keys else TTFT_LIMIT + TPOT_LIMIT
+        print(FLEET + slo + keys, file=file, flush=True)
 
         def command(verb, rate):
             return [program, verb, file.name, f"--set=workload.sessions={rate:.3f}/s"]

@@ -8,10 +8,11 @@
 
 use std::ops::Range;
 
+use covey_router::Slo;
+
 use super::EngineMetrics;
 use super::results::{Unsettled, meets_slo};
 use super::statistics::ratio;
-use crate::scenario::file::SloKeys;
 use crate::scenario::{Plan, WorkerGroup, WorkerRole};
 use crate::workload::{Arrivals, Traffic};
 use crate::world::{GroupGauges, Served, WorkloadGauges, World};
@@ -90,14 +91,14 @@ impl History {
     }
 
     /// Returns [`Self::is_slo_unreachable`] for each workload.
-    pub(super) fn slo_unreachable(&self, served: &[Served], slo: &SloKeys) -> Vec<bool> {
+    pub(super) fn slo_unreachable(&self, served: &[Served], slo: &Slo) -> Vec<bool> {
         (0..self.traffic.len())
             .map(|workload| self.is_slo_unreachable(workload, served, slo))
             .collect()
     }
 
     /// Returns whether a workload reaches less than half of its SLO target and shows no sign of improving.
-    fn is_slo_unreachable(&self, workload: usize, served: &[Served], slo: &SloKeys) -> bool {
+    fn is_slo_unreachable(&self, workload: usize, served: &[Served], slo: &Slo) -> bool {
         // A trace's load varies, so one bad minute proves nothing.
         let traffic = &self.traffic[workload];
         if traffic.trace().is_some() {
@@ -111,7 +112,7 @@ impl History {
         let ended_count = ended.clone().count() as f64;
         let within_slo = ended.filter(|request| meets_slo(request, slo)).count() as f64;
         let noise_margin = ended_count.sqrt() * 3.0;
-        let is_far_below_target = within_slo + noise_margin < slo.target.0 / 2.0 * ended_count;
+        let is_far_below_target = within_slo + noise_margin < slo.target / 2.0 * ended_count;
 
         is_far_below_target
             && self.are_caches_warm(traffic, &recent)

@@ -308,7 +308,7 @@ impl<'a> Run<'a> {
 
         // A rising load naturally puts more requests in flight. That only indicates a queue if the SLO is missed.
         let required = if load_varies {
-            self.scenario.slo.target.0
+            self.scenario.slo.target
         } else {
             KEEPING_UP_GOODPUT
         };
@@ -324,7 +324,7 @@ impl<'a> Run<'a> {
             to_seconds(self.measured_us.start) / 2
         } else if let Some(tail_us) = self.tail_us() {
             to_seconds(tail_us.start)
-        } else if fault_free.goodput_ratio < Some(self.scenario.slo.target.0) {
+        } else if fault_free.goodput_ratio < Some(self.scenario.slo.target) {
             to_seconds(self.measured_us.start)
         } else {
             // The fleet met the SLO without faults, so any growth is due to a fault rather than overload.

@@ -4,11 +4,12 @@
 //! requests that meet both limits, and the *goodput ratio* is their fraction of all requests. The field names in this
 //! file are also the field names in `--json` output.
 
+use covey_router::Slo;
 use serde::Serialize;
 
 use super::EngineMetrics;
 use super::statistics::{mean, percentile, ratio};
-use crate::scenario::file::{Expectation, Metric, Scenario, SloKeys, Unit};
+use crate::scenario::file::{Expectation, Metric, Scenario, Unit};
 use crate::workload::RequestRole;
 use crate::world::{Served, TaskEnd, TaskOutcome};
 
@@ -125,7 +126,7 @@ impl WorkloadResults {
     /// scenario's latency expectations. Returns `None` if the workload had no requests.
     #[must_use]
     pub fn meets_slo(&self, scenario: &Scenario) -> Option<bool> {
-        let reaches_target = self.goodput_ratio_min? >= scenario.slo.target.0;
+        let reaches_target = self.goodput_ratio_min? >= scenario.slo.target;
         let meets_expectations = scenario
             .expectations
             .iter()
@@ -295,7 +296,7 @@ pub struct Period {
 
 impl Period {
     /// Computes the metrics for a sample of requests. `workers` is the fleet size.
-    pub(super) fn new(sample: &Sample<'_>, slo: &SloKeys, workers: usize) -> Self {
+    pub(super) fn new(sample: &Sample<'_>, slo: &Slo, workers: usize) -> Self {
         let requests = || sample.requests.iter().copied();
         // TTFT and cache metrics exclude failed requests, whose first token may predate this period.
         let not_failed = || requests().filter(|request| !request.has_failed());
@@ -350,7 +351,7 @@ impl Period {
             tpot_mean_s: mean(tpots_s.iter().copied()),
             tpot_p99_s: percentile(&tpots_s, 99),
             tpot_violations: requests()
-                .filter(|request| tpot_us(request) > Some(slo.tpot.us))
+                .filter(|request| exceeds_tpot_limit(request, slo))
                 .count() as f64,
             retries: requests()
                 .map(|request| u64::from(request.retries))
@@ -451,15 +452,18 @@ impl Period {
 }
 
 /// Returns whether a request completed within the SLO's TTFT and TPOT limits.
-pub(super) fn meets_slo(request: &Served, slo: &SloKeys) -> bool {
-    let prompt_tokens = u64::from(request.prompt_tokens);
-    let prefill_allowance_us = slo.ttft_per_1000_tokens.us.saturating_mul(prompt_tokens) / 1_000;
+pub(super) fn meets_slo(request: &Served, slo: &Slo) -> bool {
+    let ttft_limit_ms = slo.ttft_limit_ms(request.prompt_tokens.into());
 
     request.completed_us.is_some()
         && request
             .first_token_us
-            .is_some_and(|ttft_us| ttft_us <= slo.ttft.us + prefill_allowance_us)
-        && tpot_us(request).is_none_or(|tpot_us| tpot_us <= slo.tpot.us)
+            .is_some_and(|ttft_us| ttft_us as f64 / 1e3 <= ttft_limit_ms)
+        && !exceeds_tpot_limit(request, slo)
+}
+
+fn exceeds_tpot_limit(request: &Served, slo: &Slo) -> bool {
+    tpot_us(request).is_some_and(|tpot_us| tpot_us as f64 / 1e3 > slo.tpot_ms)
 }
 
 /// Returns a request's TTFT. If the request was still waiting when the run ended, returns its wait so far.
@@ -602,7 +606,13 @@ mod tests {
             end_us: 9_000_000,
             ..Sample::default()
         };
-        let period = Period::new(&sample, &SloKeys::default(), 5);
+        let slo = Slo {
+            ttft_ms: 1_000.0,
+            ttft_per_1000_tokens_ms: 62.5,
+            tpot_ms: 50.0,
+            target: 0.9,
+        };
+        let period = Period::new(&sample, &slo, 5);
         assert_eq!(
             (period.goodput_per_s, period.goodput_ratio),
             (Some(0.5), Some(0.2))

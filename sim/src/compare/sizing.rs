@@ -497,7 +497,7 @@ impl Sizer<'_> {
 
     /// Judges how reliably a dimension's workloads meet the SLO, given one run per seed.
     fn slo_verdict(&self, dimension: &Dimension, runs: &[Option<Results>]) -> SloVerdict {
-        let target = self.scenario.slo.target.0;
+        let target = self.scenario.slo.target;
         let goodput_ratios = dimension.goodput_ratios(runs);
 
         let mut passed = 0;

@@ -17,6 +17,8 @@ use super::{Method, Period, Results, RunError, measure};
 use crate::kernel::Random;
 use crate::scenario::file::{FileError, Overrides, Scenario};
 
+/// The SLO of every generated scenario, which is typical for interactive use.
+const SLO: &str = r#"slo = { ttft = "1s", ttft_per_1000_tokens = "62.5ms", tpot = "50ms" }"#;
 /// The methods that route without knowing cache contents.
 const SIMPLE_METHODS: [Method; 4] = [
     Method::RoundRobin,
@@ -297,6 +299,7 @@ impl ScenarioTemplate {
 
         let mut toml = format!("compare = [\"covey\", \"covey-events\", {methods}]\n");
         let _ = writeln!(toml, "duration = \"{duration_s:.0}s\"");
+        let _ = writeln!(toml, "{SLO}");
         toml += &self.toml;
         let _ = writeln!(toml, "session_ids = {has_session_ids}");
         let _ = writeln!(toml, "sessions = \"{:.2}/min\"", sessions_per_s * 60.0);

@@ -7,6 +7,8 @@ use covey_sim::compare::{Results, compare};
 use covey_sim::scenario::file::{Overrides, START_MS, Scenario};
 use covey_sim::world::{Checks, RunOptions, Served, World};
 
+const INTERACTIVE_SLO: &str =
+    "slo = { ttft = '1s', ttft_per_1000_tokens = '62.5ms', tpot = '50ms' }";
 const NO_DECODING: &str = r#"
 [engine]
 prefill_tokens_per_s = 10_000
@@ -20,9 +22,21 @@ workload = { kind = "agents", sessions = "20/s" }
 warmup = "4s"
 "#;
 
+/// Joins the parts of a file. Unless they set an SLO, adds one that is tight enough to tell routing methods apart.
+pub(crate) fn scenario_text(parts: &[&str]) -> String {
+    let text = parts.join("\n");
+    if ["slo.", "slo =", "[slo]"]
+        .iter()
+        .any(|key| text.contains(key))
+    {
+        return text;
+    }
+    format!("{INTERACTIVE_SLO}\n{text}")
+}
+
 pub(crate) fn scenario(parts: &[&str]) -> Scenario {
     let parsed = Scenario::parse(
-        &format!("seeds = 1\n{}", parts.join("\n")),
+        &format!("seeds = 1\n{}", scenario_text(parts)),
         Path::new("test.toml"),
         Overrides::default(),
     );

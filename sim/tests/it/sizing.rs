@@ -5,7 +5,7 @@ use std::path::Path;
 use covey_sim::compare::{Goal, Sizing, SloVerdict, size};
 use covey_sim::scenario::file::{Description, Overrides};
 
-use super::routing::results;
+use super::routing::{results, scenario_text};
 
 const FLEET: &str =
     "gateways = 1\ncompare = ['stick-table']\nduration = '60s'\nengine.cache_tokens = 100_000";
@@ -13,7 +13,7 @@ const LOAD: &str = "workload = { kind = 'uniform', sessions = '38/s' }";
 
 fn sized(parts: &[&str], goal: Goal<'_>) -> Sizing {
     let description = Description::parse(
-        &parts.join("\n"),
+        &scenario_text(parts),
         Path::new("test.toml"),
         Overrides::default(),
     );
@@ -119,4 +119,31 @@ fn sessions_that_end_early_do_not_pass_for_a_load_that_is_served() {
         .whole
         .throughput_per_s;
     assert!((15.0..20.0).contains(&per_s.unwrap()));
+}
+
+#[test]
+fn an_explicit_ttft_has_no_allowance_for_long_prompts() {
+    // Prefilling one of these prompts takes about 1.9 s.
+    let long_prompts = "workload = { kind = 'uniform', clients = 1, prompt_tokens = 30_000 }
+        workers = 1\nwarmup = '5s'";
+    let goodput = |slo| {
+        results::<1>(&[FLEET, long_prompts, slo])[0]
+            .whole
+            .goodput_ratio
+    };
+
+    assert_eq!(goodput("slo.ttft = '1s'"), Some(0.0));
+    assert_eq!(
+        goodput("slo = { ttft = '1s', ttft_per_1000_tokens = '50ms' }"),
+        Some(1.0)
+    );
+}
+
+#[test]
+fn the_default_slo_is_the_same_as_in_the_gateway() {
+    let description = Description::parse("", Path::new(""), Overrides::default()).unwrap();
+    assert_eq!(
+        description.scenario().unwrap().slo,
+        covey_router::Slo::default()
+    );
 }

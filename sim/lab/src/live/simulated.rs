@@ -39,6 +39,7 @@ pub(super) fn scenario(options: &Options, clients: usize, sessions: usize) -> St
         workload = {{ kind = 'coding-agents', clients = {clients}, total_sessions = {sessions}, bytes_per_token = 4, streaming = true }}
         warmup = '0s'
         seeds = 1
+        slo = {{ ttft = '1s', ttft_per_1000_tokens = '62.5ms', tpot = '50ms' }}
         compare = ['covey']
         [engine]
         cache_tokens = {cache_tokens}

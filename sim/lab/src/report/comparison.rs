@@ -143,7 +143,7 @@ fn throughput_differs(left: &Period, right: &Period) -> bool {
 /// hide them. Returns `None` if all of them meet the target.
 pub(super) fn describe_slo_misses(scenario: &Scenario, method: &MethodResults) -> Option<String> {
     let results = &method.mean;
-    let target = scenario.slo.target.0;
+    let target = scenario.slo.target;
 
     let mut periods = vec![("without a fault".to_owned(), results.before_faults)];
     for fault in &results.faults {

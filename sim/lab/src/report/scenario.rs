@@ -3,6 +3,7 @@
 //! Each routing method runs once per seed. A run starts with a warm-up, during which its caches, sessions and queues
 //! should settle into a steady state. If they do not, the results depend on the run's length, and the report says so.
 
+use covey_router::Slo;
 use covey_sim::compare::{MethodResults, Unsettled, WorkloadResults};
 use covey_sim::scenario::file::Scenario;
 
@@ -137,16 +138,28 @@ fn warmup_advice(scenario: &Scenario) -> &'static str {
 
 /// Returns the definitions of goodput, TTFT and TPOT with the scenario's SLO, followed by the scenario's notes.
 pub(super) fn legend(scenario: &Scenario) -> Vec<String> {
-    let slo = scenario.slo;
     let definition = format!(
-        "Goodput counts the requests that meet the SLO: a time to first token (TTFT) of at most {} ms + {} ms \
-         per 1,000 prompt tokens, and a time per output token (TPOT) of at most {} ms.",
-        slo.ttft.us as f64 / 1e3,
-        slo.ttft_per_1000_tokens.us as f64 / 1e3,
-        slo.tpot.us as f64 / 1e3,
+        "Goodput counts the requests that meet the SLO: {}.",
+        describe_limits(&scenario.slo)
     );
 
     let mut legend = vec![definition];
     legend.extend_from_slice(&scenario.notes);
     legend
+}
+
+/// Describes an SLO's latency limits.
+pub(super) fn describe_limits(slo: &Slo) -> String {
+    let mut ttft_limit = format!("{} ms", slo.ttft_ms);
+    if slo.ttft_per_1000_tokens_ms > 0.0 {
+        ttft_limit += &format!(
+            " + {} ms per 1,000 prompt tokens",
+            slo.ttft_per_1000_tokens_ms
+        );
+    }
+
+    format!(
+        "a time to first token (TTFT) of at most {ttft_limit}, and a time per output token (TPOT) of at most {} ms",
+        slo.tpot_ms
+    )
 }

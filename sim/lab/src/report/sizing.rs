@@ -252,7 +252,7 @@ fn describe_sizing(sizing: &Sizing, goal: Goal<'_>) -> String {
 /// Describes the conditions that the search had to satisfy: the goodput target, and any entries of the scenario's
 /// `[expect]` table that count toward the SLO.
 fn describe_slo(scenario: &Scenario) -> String {
-    let target = percent(scenario.slo.target.0);
+    let target = percent(scenario.slo.target);
     let mut text = format!("Target: {target} of requests meet the SLO in a steady state");
 
     if !scenario.faults.is_empty() {
@@ -290,7 +290,7 @@ fn search_chart(sizings: &[Sizing], model: Option<&str>, goal: Goal<'_>) -> Char
     let x_values = lines.iter().flat_map(|line| &line.points).map(|&(x, _)| x);
     let x_min = x_values.clone().fold(f64::NAN, f64::min);
     let x_max = x_values.fold(f64::NAN, f64::max);
-    let target = sizings[0].scenario.slo.target.0;
+    let target = sizings[0].scenario.slo.target;
     lines.push(Line {
         name: "SLO".to_owned(),
         points: vec![(x_min, target), (x_max, target)],

@@ -227,7 +227,7 @@ impl Description {
             has_automatic_warmup: schedule.has_automatic_warmup,
             measured_ms: schedule.measured_ms,
             faults: schedule.timeline.windows,
-            slo: keys.slo,
+            slo: keys.slo.into(),
             expectations: keys.expect.parse(quick_scale, &self.workloads)?,
             engines: self.engines.clone(),
             notes,

@@ -455,38 +455,35 @@ impl Default for NetworkKeys {
     }
 }
 
-/// The service level objective (SLO): latency limits, and the fraction of requests that must meet them.
-#[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
+/// The service level objective (SLO). The keys and their defaults are the same as in the gateway's settings.
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default, expecting = "a table: [slo]")]
-pub struct SloKeys {
-    /// The base limit for time to first token (TTFT). Default: `"1s"`.
-    pub ttft: Time,
-    /// Additional TTFT allowed per 1,000 prompt tokens. Default: `"62.5ms"`.
-    pub ttft_per_1000_tokens: Time,
-    /// The limit for time per output token (TPOT), averaged over a response. Default: `"50ms"`.
-    pub tpot: Time,
+pub(super) struct SloKeys {
+    /// The limit for time to first token (TTFT). Default: 10 s plus 500 ms per 1,000 prompt tokens.
+    pub(super) ttft: Option<Time>,
+    /// Additional TTFT allowed per 1,000 prompt tokens. Default: none if `ttft` is set, otherwise 500 ms.
+    pub(super) ttft_per_1000_tokens: Option<Time>,
+    /// The limit for time per output token (TPOT), averaged over a response. Default: `"500ms"`.
+    pub(super) tpot: Option<Time>,
     /// Percentage of requests that must meet both limits. Default: `"90%"`.
-    pub target: Fraction,
+    pub(super) target: Option<Fraction>,
 }
 
 impl From<SloKeys> for covey_router::Slo {
     fn from(keys: SloKeys) -> Self {
-        Self {
-            ttft_ms: keys.ttft.us as f64 / 1e3,
-            ttft_per_1000_tokens_ms: keys.ttft_per_1000_tokens.us as f64 / 1e3,
-            tpot_ms: keys.tpot.us as f64 / 1e3,
-            target: keys.target.0,
+        let to_ms = |time: Time| time.us as f64 / 1e3;
+        let mut defaults = Self::default();
+        if keys.ttft.is_some() {
+            defaults.ttft_per_1000_tokens_ms = 0.0;
         }
-    }
-}
 
-impl Default for SloKeys {
-    fn default() -> Self {
         Self {
-            ttft: Time::from_ms(1_000),
-            ttft_per_1000_tokens: Time { us: 62_500 },
-            tpot: Time::from_ms(50),
-            target: Fraction(0.9),
+            ttft_ms: keys.ttft.map_or(defaults.ttft_ms, to_ms),
+            ttft_per_1000_tokens_ms: keys
+                .ttft_per_1000_tokens
+                .map_or(defaults.ttft_per_1000_tokens_ms, to_ms),
+            tpot_ms: keys.tpot.map_or(defaults.tpot_ms, to_ms),
+            target: keys.target.map_or(defaults.target, |target| target.0),
         }
     }
 }

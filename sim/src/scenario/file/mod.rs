@@ -29,6 +29,8 @@ mod workloads;
 use std::ops::Range;
 use std::path::Path;
 
+use covey_router::Slo;
+
 use super::Plan;
 use crate::compare::Method;
 use crate::world::Checks;
@@ -40,7 +42,6 @@ pub use error::FileError;
 pub use expect::{Expectation, Metric, ProtocolMetric, Unit, Verdict, describe_verdicts};
 pub use faults::{FAULT_RECOVERY_MS, FaultWindow};
 pub use groups::WORKERS_MAX;
-pub use keys::SloKeys;
 pub use renames::Rename;
 pub use schedule::to_file_seconds;
 pub use setting::{Setting, SettingError};
@@ -83,7 +84,7 @@ pub struct Scenario {
     /// The faults in file order.
     pub faults: Vec<FaultWindow>,
     /// The SLO against which goodput is measured.
-    pub slo: SloKeys,
+    pub slo: Slo,
     /// Expected results of the first method.
     pub expectations: Vec<Expectation>,
     /// The source and accuracy of each worker group's engine.

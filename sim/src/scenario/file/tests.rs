@@ -6,7 +6,7 @@ use super::decode::keys_of;
 use super::expect::ExpectKeys;
 use super::keys::{
     EngineKeys, FaultKeys, GroupKeys, ImageKeys, Keys, LoadKeys, NetworkKeys, SideCallKeys,
-    SubAgentKeys, WorkloadKeys,
+    SloKeys, SubAgentKeys, WorkloadKeys,
 };
 use super::*;
 use crate::scenario::{Cut, Fault, presets};
@@ -395,6 +395,7 @@ fn all_published_scenarios_are_valid() {
         b"{\"timestamp\":0,\"input_length\":600,\"hash_ids\":[1]}\n",
     );
     for folder in [
+        "accuracy",
         "examples",
         "questions",
         "overload",

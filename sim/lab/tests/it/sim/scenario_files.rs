@@ -73,6 +73,7 @@ fn the_report_starts_with_a_conclusion_fits_a_screen_and_repeats_exactly() {
 fn the_conclusion_about_an_overload_has_the_gain_and_its_price() {
     let text = "gateways = 1\nworkers = 2\nseeds = 1\nwarmup = '60s'\nduration = '120s'
         engine.cache_tokens = 100_000
+        slo = { ttft = '1s', ttft_per_1000_tokens = '62.5ms', tpot = '50ms' }
         workload = { kind = 'coding-agents', clients = 48 }
         compare = ['covey', 'stick-table']";
     let (_, report) = run(text, &[]);
@@ -185,6 +186,7 @@ fn the_seed_of_the_command_line_replaces_that_of_the_file() {
 fn sweeps_and_plans_give_their_answer_first_and_write_equal_pages() {
     let folder = tempfile::tempdir().unwrap();
     let text = "# <script>\ngateways = 1\nworkers = 3\nseeds = 2\nduration = '30s'\ncompare = ['covey', 'stick-table']
+        slo = { ttft = '1s', ttft_per_1000_tokens = '62.5ms', tpot = '50ms' }
         workload = { kind = 'uniform', sessions = '23/s' }\nfault = [{ surge = 1.1, at = '5s', for = '5s' }]";
     std::fs::write(folder.path().join("f.toml"), text).unwrap();
     let answer = |args: &[&str]| {

@@ -8,9 +8,12 @@ use covey_sim::scenario::file::{Overrides, Scenario};
 use covey_sim::world::{Checks, RunOptions, Served, World};
 use covey_status::MeshSnapshot;
 
+const SLO: &str = "slo = { ttft = '1s', ttft_per_1000_tokens = '62.5ms', tpot = '50ms' }";
+
 /// Passes the snapshots of the first gateway to `see`, one for each second.
 fn watch(seconds: u64, keys: &str, mut see: impl FnMut(&MeshSnapshot, &World)) {
-    let text = format!("gateways = 2\nworkers = 6\nwarmup = '1s'\nduration = '{seconds}s'\n{keys}");
+    let text =
+        format!("gateways = 2\nworkers = 6\nwarmup = '1s'\nduration = '{seconds}s'\n{SLO}\n{keys}");
     let scenario = Scenario::parse(&text, Path::new("test.toml"), Overrides::default()).unwrap();
     let mut world = World::new(
         scenario.plan,
