@@ -29,7 +29,7 @@ WORKLOADS = {
 
 def plan(command, *options):
     """Runs a capacity search, and returns the first method's result."""
-    process = subprocess.run([*command, "--json", *options], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
+    process = subprocess.run([*command, "--json", "--no-range", *options], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
     return json.loads(process.stdout)["methods"][0]
 
 

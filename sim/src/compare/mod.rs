@@ -25,6 +25,9 @@ pub use results::{
     FaultResults, GatewayCost, GroupResults, Period, Results, Unsettled, WorkloadResults,
 };
 pub use run::{Comparison, MethodResults, RunError, SeedResults, compare};
-pub use sizing::{Goal, Sizing, SizingError, SloVerdict, Trial, size};
+pub use sizing::{
+    CACHE_REDUCTION_PERCENT, Capacity, ErrorRange, Goal, Outcome, Sensitivity, Sizing, SizingError,
+    SloVerdict, Trial, add_sensitivity, size,
+};
 pub use statistics::deviation;
 pub use workload_swarm::{RandomComparison, RandomComparisonError, compare_random_scenario};

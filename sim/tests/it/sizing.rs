@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use covey_sim::compare::{Goal, Sizing, SloVerdict, size};
+use covey_sim::compare::{Goal, Sizing, SloVerdict, add_sensitivity, size};
 use covey_sim::scenario::file::{Description, Overrides};
 
 use super::routing::{results, scenario_text};
@@ -146,4 +146,90 @@ fn the_default_slo_is_the_same_as_in_the_gateway() {
         description.scenario().unwrap().slo,
         covey_router::Slo::default()
     );
+}
+
+const PRESET: &str = "engine.preset = 'qwen3-32b-2xh100'\nseeds = 1\nwarmup = '20s'";
+
+fn sized_with_sensitivity(parts: &[&str], goal: Goal<'_>) -> Sizing {
+    let description =
+        Description::parse(&scenario_text(parts), Path::new(""), Overrides::default()).unwrap();
+    let mut sizings = size(&description, goal, &|_, _| ()).unwrap();
+    add_sensitivity(&description, goal, &mut sizings, &|_, _| ()).unwrap();
+    sizings.remove(0)
+}
+
+#[test]
+fn the_range_surrounds_the_worker_count_and_ignores_empty_groups() {
+    let fleet = "seeds = 1\nwarmup = '20s'\nslo.tpot = '25ms'
+        group = [{ workers = 0 }, { workers = 8, engine.preset = 'qwen3-32b-2xh100' }]";
+    let sizing = sized_with_sensitivity(&[FLEET, LOAD, fleet], Goal::Workers(&[]));
+    let range = sizing.sensitivity.range.unwrap();
+    let fewest = range.optimistic.capacity.unwrap();
+    let most = range.pessimistic.capacity.unwrap();
+
+    assert!(
+        fewest.workers < sizing.workers && sizing.workers < most.workers,
+        "{fewest:?} {most:?}"
+    );
+    assert_eq!(sizing.gpus["H100"], 2 * sizing.workers);
+    assert_eq!(most.gpus["H100"], 2 * most.workers);
+}
+
+#[test]
+fn the_load_range_of_a_saturated_fleet_follows_the_step_time_error() {
+    let fleet = "workers = 2\nslo.ttft = '3s'";
+    let sizing = sized_with_sensitivity(&[FLEET, LOAD, PRESET, fleet], Goal::Load);
+    let error = sizing.scenario.engines[0].step_time_range.unwrap();
+    let range = sizing.sensitivity.range.unwrap();
+
+    for (outcome, step_time) in [
+        (range.optimistic, error.fastest),
+        (range.pessimistic, error.slowest),
+    ] {
+        let relative_load = outcome.capacity.unwrap().load / sizing.load;
+        assert!(
+            (0.95..1.05).contains(&(relative_load * step_time)),
+            "{relative_load} at {step_time}"
+        );
+    }
+}
+
+#[test]
+fn a_limit_near_the_idle_latency_is_reachable_at_only_one_end_of_the_range() {
+    let idle = "workers = 1\nworkload = { kind = 'uniform', clients = 1, prompt_tokens = 100 }";
+    let idle_tpot_s = results::<1>(&[
+        FLEET,
+        idle,
+        "engine.preset = 'qwen3-32b-2xh100'\nwarmup = '5s'",
+    ])[0]
+        .whole
+        .tpot_median_s
+        .unwrap();
+
+    for (margin, is_met) in [(1.02, true), (0.98, false)] {
+        let slo = format!("slo.tpot = '{:.0}us'", margin * idle_tpot_s * 1e6);
+        let sizing = sized_with_sensitivity(&[FLEET, PRESET, idle, &slo], Goal::Workers(&[]));
+        let range = sizing.sensitivity.range.unwrap();
+
+        assert_eq!(sizing.is_met, is_met);
+        assert_eq!(range.optimistic.capacity.unwrap().workers, 1);
+        assert_eq!(range.pessimistic.capacity, None);
+    }
+}
+
+#[test]
+fn a_smaller_cache_is_reported_only_if_it_changes_the_answer() {
+    // A cache holds ten of these requests, but only nine once it has shrunk.
+    let cache_bound = "workers = 1\nseeds = 1\nwarmup = '60s'
+        workload = { kind = 'uniform', clients = 10, prompt_tokens = 9_000, output_tokens = 700, shared_tokens = 0 }
+        engine.prefill_tokens_per_s = 1_000_000\nslo = { ttft = '300ms', target = '99%' }";
+    let sizing = sized_with_sensitivity(&[FLEET, cache_bound], Goal::Workers(&[]));
+    let smaller_cache = sizing.sensitivity.smaller_cache.unwrap().capacity.unwrap();
+    assert_eq!([sizing.workers, smaller_cache.workers], [1, 2]);
+
+    for goal in [Goal::Workers(&[]), Goal::Load] {
+        let compute_bound = sized_with_sensitivity(&[FLEET, LOAD, "workers = 2\nseeds = 1"], goal);
+        assert!(compute_bound.sensitivity.smaller_cache.is_none());
+        assert!(compute_bound.sensitivity.range.is_none() && compute_bound.gpus.is_empty());
+    }
 }

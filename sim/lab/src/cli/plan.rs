@@ -9,20 +9,17 @@ use std::time::Instant;
 
 use anyhow::{Result, bail};
 use clap::{Args, ValueEnum};
-use covey_sim::compare::{Goal, Method, size};
+use covey_sim::compare::{Goal, Method, add_sensitivity, size};
 use covey_sim::scenario::file::{Description, Scenario};
 use parking_lot::Mutex;
 use serde_json::json;
 
 use super::sweep_args::SweepArgs;
-use super::{exit_code, print, print_stderr, warn_about_deprecated_names};
+use super::{exit_code, print_stderr, warn_about_deprecated_names};
 use crate::report::{SweepPoint, sizing_report};
 
 /// The minimum time between progress lines, in seconds.
 const LOG_INTERVAL_S: u64 = 5;
-
-/// The engine model has no per-request cost in a decode step, so large batches decode faster than on real GPUs.
-const TPOT_WARNING: &str = "Warning: plan underestimates the workers needed for a tight limit on the time per output token (TPOT).";
 
 /// Arguments for `covey-sim plan`.
 #[derive(Args, Debug)]
@@ -42,6 +39,9 @@ pub struct PlanArgs {
     /// First seed [default: the seed in the file]
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
+    /// Save time by skipping the searches with faster engines, slower engines and smaller caches
+    #[arg(long)]
+    no_range: bool,
     #[command(flatten)]
     sweep: SweepArgs,
 }
@@ -72,6 +72,9 @@ impl PlanArgs {
         for group in &self.group {
             command += &format!(" --group {group}");
         }
+        if self.no_range {
+            command += " --no-range";
+        }
         if let Some(seed) = self.seed {
             command += &format!(" --seed {seed}");
         }
@@ -93,20 +96,15 @@ pub fn plan(args: &PlanArgs) -> Result<ExitCode> {
         warn_about_deprecated_names(description);
     }
 
-    // The warning precedes all progress lines. With --json, standard output must contain only the JSON document.
-    if args.sweep.json {
-        print_stderr(TPOT_WARNING);
-    } else {
-        print(&format!("{TPOT_WARNING}\n\n"));
-    }
-
     let progress = Mutex::new(SearchProgress::start());
+    let on_run = |method, trial: &Scenario| progress.lock().on_run(method, trial);
     let mut points = Vec::new();
     let mut scenario_toml = String::new();
     for (settings, (scenario, description)) in inputs {
-        let results = size(&description, goal, &|method, trial| {
-            progress.lock().on_run(method, trial)
-        })?;
+        let mut results = size(&description, goal, &on_run)?;
+        if !args.no_range {
+            add_sensitivity(&description, goal, &mut results, &on_run)?;
+        }
         points.push(SweepPoint {
             settings,
             scenario,
@@ -115,8 +113,7 @@ pub fn plan(args: &PlanArgs) -> Result<ExitCode> {
         description.text().clone_into(&mut scenario_toml);
     }
 
-    let mut report = sizing_report(&points, goal);
-    report.warning = Some(TPOT_WARNING);
+    let report = sizing_report(&points, goal);
     args.sweep.print_results(
         &report,
         &points,

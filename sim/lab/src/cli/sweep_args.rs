@@ -99,8 +99,8 @@ impl SweepArgs {
             [only] => to_json(only),
             _ => sweep_json(points, to_json),
         };
-        if let Some(warning) = report.warning {
-            document["warning"] = warning.into();
+        if let Some(warnings) = &report.warnings {
+            document["warnings"] = json!(warnings);
         }
 
         let warnings = trace_warnings(points);

@@ -3,7 +3,9 @@
 use std::error::Error;
 use std::ops::Range;
 
+use plotters::coord::Shift;
 use plotters::prelude::*;
+use plotters::style::text_anchor::{HPos, Pos, VPos};
 use serde::Serialize;
 
 /// The Okabe-Ito palette, which color-blind readers can distinguish.
@@ -24,6 +26,8 @@ const SIZE: (u32, u32) = (560, 230);
 const MARKERS_MAX: usize = 20;
 /// Fault labels alternate between this many rows, so that neighboring labels do not overlap.
 const FAULT_LABEL_ROWS: usize = 2;
+/// The minimum distance between integer ticks, as a fraction of the axis. Closer labels would overlap.
+const TICK_GAP_MIN: f64 = 0.06;
 
 /// A named series of (x, y) points.
 pub(super) struct Line {
@@ -31,13 +35,19 @@ pub(super) struct Line {
     pub(super) points: Vec<(f64, f64)>,
 }
 
-/// A chart's x-axis.
+/// A chart's x-axis and annotations.
 pub(super) struct Axis {
     title: String,
     /// Labels for the positions 0, 1, 2 and so on. Empty for a numeric axis.
     pub(super) categories: Vec<String>,
     /// The name and time range of each fault, drawn as a shaded band.
     pub(super) faults: Vec<(String, Range<f64>)>,
+    /// Whether ticks are labeled with whole numbers, and include the `answers`.
+    pub(super) has_integer_ticks: bool,
+    /// For each line, the position to mark with a vertical rule in its color.
+    pub(super) answers: Vec<Option<f64>>,
+    /// A y value to mark with a horizontal rule.
+    pub(super) target: Option<f64>,
 }
 
 impl Axis {
@@ -47,11 +57,40 @@ impl Axis {
             title: title.to_owned(),
             categories: Vec::new(),
             faults: Vec::new(),
+            has_integer_ticks: false,
+            answers: Vec::new(),
+            target: None,
         }
     }
 
+    /// Returns ticks at the answers, and at the round numbers that fit between them. Earlier answers take precedence.
+    fn integer_ticks(&self, range: &Range<f64>) -> Vec<f64> {
+        let gap_min = TICK_GAP_MIN * (range.end - range.start);
+        let magnitude = 10_f64.powf(gap_min.log10().floor()).max(1.0);
+        let step = [magnitude, 2.0 * magnitude, 5.0 * magnitude]
+            .into_iter()
+            .find(|step| *step >= gap_min)
+            .unwrap_or(10.0 * magnitude);
+        let multiples = (range.start / step).ceil() as u64..=(range.end / step) as u64;
+        let round_numbers = multiples.map(|multiple| multiple as f64 * step);
+
+        let mut ticks = Vec::<f64>::new();
+        for candidate in self.answers.iter().flatten().copied().chain(round_numbers) {
+            if ticks
+                .iter()
+                .all(|tick| (tick - candidate).abs() >= gap_min.max(1.0))
+            {
+                ticks.push(candidate);
+            }
+        }
+        ticks
+    }
+
+    /// Returns how many ticks `plotters` may place by itself.
     fn ticks_max(&self) -> usize {
-        if self.categories.is_empty() {
+        if self.has_integer_ticks {
+            0
+        } else if self.categories.is_empty() {
             8
         } else {
             self.categories.len() + 1
@@ -141,7 +180,11 @@ fn x_range(lines: &[Line]) -> Range<f64> {
 /// Returns the top of the y-axis: 5% above the highest point, plus 10% for each row of fault labels.
 fn y_top(axis: &Axis, lines: &[Line]) -> f64 {
     let values = lines.iter().flat_map(|line| &line.points).map(|&(_, y)| y);
-    let max = values.filter(|y| *y > 0.0).reduce(f64::max).unwrap_or(1.0);
+    let max = values
+        .chain(axis.target)
+        .filter(|y| *y > 0.0)
+        .reduce(f64::max)
+        .unwrap_or(1.0);
 
     let label_rows = axis.faults.len().min(FAULT_LABEL_ROWS);
     (1.05 + 0.1 * label_rows as f64) * max
@@ -188,6 +231,30 @@ fn draw(
         chart.draw_series([Text::new(name.clone(), position, font.color(&FAULT_COLOR))])?;
     }
 
+    let range = x_range(lines);
+    if axis.has_integer_ticks {
+        for tick in axis.integer_ticks(&range) {
+            draw_tick(&area, chart.backend_coord(&(tick, 0.0)), tick)?;
+        }
+    }
+    if let Some(target) = axis.target {
+        let rule = vec![(range.start, target), (range.end, target)];
+        chart.draw_series([PathElement::new(rule, FAULT_COLOR)])?;
+        let label = format!("target: {}", format_y(target).replace(".0%", "%"));
+        let style = font
+            .color(&FAULT_COLOR)
+            .pos(Pos::new(HPos::Right, VPos::Top));
+        chart.draw_series([Text::new(label, (range.end, target - 0.02 * top), style)])?;
+    }
+    for (index, answer) in axis.answers.iter().enumerate().rev() {
+        if let Some(x) = *answer {
+            chart.draw_series([PathElement::new(
+                vec![(x, 0.0), (x, top)],
+                line_color(index),
+            )])?;
+        }
+    }
+
     // Draw in reverse order, so that the first line ends up on top.
     for (index, line) in lines.iter().enumerate().rev() {
         let style = line_color(index).filled().stroke_width(2);
@@ -201,4 +268,20 @@ fn draw(
     }
 
     Ok(area.present()?)
+}
+
+/// Draws a tick and its label below a pixel on the x-axis.
+fn draw_tick(
+    area: &DrawingArea<SVGBackend<'_>, Shift>,
+    (x, y): (i32, i32),
+    value: f64,
+) -> Result<(), Box<dyn Error>> {
+    let font = ("sans-serif", 15).into_font();
+    let style = font
+        .color(&TEXT_COLOR)
+        .pos(Pos::new(HPos::Center, VPos::Top));
+
+    area.draw(&PathElement::new(vec![(x, y), (x, y + 5)], TEXT_COLOR))?;
+    area.draw(&Text::new(format!("{value:.0}"), (x, y + 10), style))?;
+    Ok(())
 }

@@ -52,7 +52,8 @@ pub(crate) fn comparison_report(scenario: &Scenario, comparison: &Comparison) ->
     tables.extend(tasks::tables(scenario, &[whole_run]));
 
     Report {
-        warning: None,
+        warnings: None,
+        summary: None,
         conclusion,
         setup: vec![
             scenario::describe_fleet(scenario),

@@ -24,9 +24,10 @@ use table::Table;
 /// A conclusion, followed by the tables and charts that support it.
 #[derive(Default, Serialize)]
 pub(crate) struct Report {
-    /// A caveat for the HTML page and the JSON output. [`Self::to_text`] omits it, because the command prints it before
-    /// the simulation starts.
-    pub(crate) warning: Option<&'static str>,
+    /// Reasons to doubt a capacity plan, for all output formats. `None` in other reports.
+    pub(crate) warnings: Option<Vec<String>>,
+    /// If set, the HTML page starts with this summary and the first chart section, and folds the rest away.
+    summary: Option<sizing::Summary>,
     /// The main findings. The first sentence becomes the page's headline.
     conclusion: Vec<String>,
     /// Sentences that describe the fleet, its traffic and the measurement period.
@@ -41,7 +42,11 @@ pub(crate) struct Report {
 impl Report {
     /// Renders the report for a terminal.
     pub(crate) fn to_text(&self) -> String {
-        let mut parts = vec![format::wrap(&self.conclusion), format::wrap(&self.setup)];
+        let mut parts = vec![format::wrap(&self.conclusion)];
+        for warning in self.warnings.iter().flatten() {
+            parts.push(format::wrap(&[format!("Warning: {warning}")]));
+        }
+        parts.push(format::wrap(&self.setup));
         let tables = self.tables.iter().filter(|table| !table.is_html_only);
         parts.extend(tables.map(Table::to_text));
         parts.push(format::wrap(&self.remarks));

@@ -86,7 +86,8 @@ pub(crate) fn sweep_report(points: &[SweepPoint<Comparison>]) -> Report {
         .collect();
 
     Report {
-        warning: None,
+        warnings: None,
+        summary: None,
         conclusion,
         setup,
         tables: [results_table, groups_table]

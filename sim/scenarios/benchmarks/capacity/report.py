@@ -92,7 +92,7 @@ def main():
             print(file.stem, file=sys.stderr)
             arguments = [file, *(["--trace", args.traces / trace[1]] if trace else [])]
             inputs[file.stem] = arguments, tomllib.loads(file.read_text())["workload"]
-            results[file.stem] = simulate(args.program, ["plan", "--find=load"], arguments, {})
+            results[file.stem] = simulate(args.program, ["plan", "--find=load", "--no-range"], arguments, {})
 
     print_table("requests/s", results, capacity)
     print_table("cache hit rate", results, lambda sizing, _: f"{100 * sizing['mean']['whole']['cache_hit_rate']:.1f} %")

@@ -31,7 +31,7 @@ use std::path::Path;
 
 use covey_router::Slo;
 
-use super::Plan;
+use super::{Plan, WorkerGroup};
 use crate::compare::Method;
 use crate::world::Checks;
 
@@ -100,6 +100,21 @@ impl Scenario {
     /// Fails if a trace cannot be read, or a key is invalid.
     pub fn parse(text: &str, path: &Path, overrides: Overrides<'_>) -> Result<Self, FileError> {
         Description::parse(text, path, overrides)?.scenario()
+    }
+
+    /// Returns the groups that have workers, each with its engine's profile.
+    #[must_use]
+    pub fn groups_with_engines(&self) -> Vec<(WorkerGroup, &EngineProfile)> {
+        // `Plan::groups` omits empty groups, which would misalign the profiles.
+        let groups = match &self.plan.serving {
+            Some(serving) if !serving.groups.is_empty() => serving.groups.clone(),
+            _ => self.plan.groups(),
+        };
+        groups
+            .into_iter()
+            .zip(&self.engines)
+            .filter(|(group, _)| group.workers > 0)
+            .collect()
     }
 
     /// Returns the plan for one method and seed. With the same `seed_index`, all methods receive the same requests.

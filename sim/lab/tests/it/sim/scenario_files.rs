@@ -220,47 +220,73 @@ fn sweeps_and_plans_give_their_answer_first_and_write_equal_pages() {
     assert!(answer(&sweep) == (text, page));
     let (text, page) = answer(&["plan"]);
     assert!(
-        text.contains("\n\nYou need 2 workers with Covey, 2 with a stick table.\n"),
+        text.starts_with("With Covey, you need 2 workers.")
+            && text.contains("\nWith a stick table, you need 2 workers."),
         "{text}"
     );
     assert!(page.contains("surge × 1.1\n</text>"));
 }
 
-#[test]
-fn plan_warns_about_tight_tpot_limits_first_and_in_every_format() {
+/// Plans a small fleet. Returns the text without line breaks, the JSON document and the HTML page.
+fn plan_in_every_format(keys: &str, options: &[&str]) -> (String, Value, String) {
     let folder = tempfile::tempdir().unwrap();
-    let scenario = "gateways = 1\nworkers = 1\nseeds = 1\nduration = '30s'\ncompare = ['covey']
-        workload = { kind = 'uniform', sessions = '2/s' }";
-    std::fs::write(folder.path().join("f.toml"), scenario).unwrap();
-
-    // Both streams go to one file, which keeps the order that a terminal would show.
-    let terminal_path = folder.path().join("terminal.txt");
-    let terminal = std::fs::File::create(&terminal_path).unwrap();
-    let status = covey_sim(folder.path(), &["plan", "f.toml", "--report", "r.html"])
-        .stdout(terminal.try_clone().unwrap())
-        .stderr(terminal)
-        .status()
-        .unwrap();
-    let text = std::fs::read_to_string(terminal_path).unwrap();
-    assert!(status.success(), "{text}");
-
-    let warning = text.lines().next().unwrap();
-    assert!(warning.contains("underestimates"), "{text}");
-    assert!(warning.contains("TPOT"), "{text}");
-
-    let page = std::fs::read_to_string(folder.path().join("r.html")).unwrap();
-    let (above_answer, _) = page.split_once("<h1>").unwrap();
-    assert!(above_answer.contains(warning), "{above_answer}");
-
-    // A single search and a sweep have different JSON layouts.
-    for setting in ["gateways=1", "gateways=1,2"] {
-        let output = covey_sim(folder.path(), &["plan", "f.toml", "--json"])
-            .args(["--set", setting])
+    let fleet = "gateways = 1\nworkers = 4\nseeds = 1\nwarmup = '20s'\nduration = '30s'
+        compare = ['stick-table']\nworkload = { kind = 'uniform', sessions = '30/s' }";
+    std::fs::write(folder.path().join("f.toml"), format!("{fleet}\n{keys}")).unwrap();
+    let stdout = |format: &str| {
+        let output = covey_sim(folder.path(), &["plan", "f.toml", format])
+            .args(options)
             .output()
             .unwrap();
-        let document: Value = serde_json::from_slice(&output.stdout).unwrap();
-        assert_eq!(document["warning"], warning);
-        assert!(output.stderr.starts_with(warning.as_bytes()), "{output:?}");
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+
+    let text = stdout("--report=r.html").replace('\n', " ");
+    let document = serde_json::from_str(&stdout("--json")).unwrap();
+    let page = std::fs::read_to_string(folder.path().join("r.html")).unwrap();
+    (text, document, page)
+}
+
+#[test]
+fn plan_warns_about_a_generic_engine_and_default_limits_in_every_format() {
+    // A single search and a sweep have different layouts.
+    for setting in ["--set=gateways=1", "--set=gateways=1,2"] {
+        let (text, document, page) = plan_in_every_format("", &[setting]);
+        for output in [text, document["warnings"].to_string(), page] {
+            for part in ["matches no real GPU", "slo.ttft", "slo.tpot"] {
+                assert_eq!(output.matches(part).count(), 1, "{part}\n{output}");
+            }
+        }
+    }
+}
+
+#[test]
+fn plan_gives_the_same_range_in_every_format_and_has_a_tick_at_the_answer() {
+    let keys = "engine.preset = 'qwen3-32b-2xh100'\nslo = { ttft = '1s', tpot = '30ms' }";
+    let (text, document, page) = plan_in_every_format(keys, &[]);
+    let method = &document["methods"][0];
+    let [fewest, workers, most] = [
+        &method["range"]["optimistic"]["capacity"],
+        method,
+        &method["range"]["pessimistic"]["capacity"],
+    ]
+    .map(|result| result["workers"].as_u64().unwrap());
+    let hardware = |workers: u64| format!("{workers} workers ({} H100)", 2 * workers);
+
+    let answer = format!(
+        "With a stick table, you need {}; {fewest} to {most} given",
+        hardware(workers)
+    );
+    assert!(text.starts_with(&answer), "{text}");
+
+    let (above_chart, rest) = page.split_once("<svg").unwrap();
+    let (chart, _) = rest.split_once("</svg>").unwrap();
+    let ticks: Vec<f64> = chart.lines().filter_map(|line| line.parse().ok()).collect();
+    assert!(ticks.iter().all(|tick| tick.fract() == 0.0), "{ticks:?}");
+    for size in [fewest, workers, most] {
+        assert!(above_chart.contains(&hardware(size)), "{above_chart}");
+        assert!(ticks.contains(&(size as f64)), "{ticks:?}");
     }
 }
 

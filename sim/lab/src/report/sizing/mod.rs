@@ -4,16 +4,20 @@
 //! fleet meets its SLO. A [`Sizing`] is the outcome of one search, and its *trials* are the sizes or loads it tried. A
 //! sweep repeats the searches for several values of a scenario key.
 
-use std::collections::BTreeSet;
+mod answer;
+mod charts;
+mod summary;
 
 use covey_sim::compare::{Goal, Method, Sizing, SloVerdict};
 use covey_sim::scenario::file::Scenario;
 
-use super::chart::{Axis, Chart, ChartSection, Line};
-use super::format::{count, or_dash, percent, pluralize, rate};
+use super::chart::ChartSection;
+use super::format::{count, percent, pluralize};
 use super::sweep::{self, SweepPoint};
 use super::table::Table;
 use super::{Report, comparison, scenario};
+
+pub(super) use summary::Summary;
 
 /// Builds the report for `covey-sim plan`. `points` has a single element unless the command is a sweep.
 pub(crate) fn sizing_report(points: &[SweepPoint<Vec<Sizing>>], goal: Goal<'_>) -> Report {
@@ -40,7 +44,32 @@ pub(crate) fn sizing_report(points: &[SweepPoint<Vec<Sizing>>], goal: Goal<'_>) 
         ),
     ];
     report.remarks.extend(sweep::legend(points));
+    report.warnings = Some(warnings(points, goal));
     report
+}
+
+/// Collects the warnings for all sweep points and methods, without duplicates.
+fn warnings(points: &[SweepPoint<Vec<Sizing>>], goal: Goal<'_>) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for point in points {
+        for warning in answer::input_warnings(&point.scenario) {
+            if !warnings.contains(&warning) {
+                warnings.push(warning);
+            }
+        }
+
+        let prefix = if points.len() > 1 {
+            format!("{}: ", point.label())
+        } else {
+            String::new()
+        };
+        for sizing in &point.results {
+            for warning in answer::sensitivity_warnings(sizing, goal) {
+                warnings.push(format!("{prefix}{warning}"));
+            }
+        }
+    }
+    warnings
 }
 
 /// Builds the conclusion, tables and charts for a single scenario. `sizings` has one element per method.
@@ -48,8 +77,10 @@ fn detailed_report(sizings: &[Sizing], goal: Goal<'_>) -> Report {
     let first_scenario = &sizings[0].scenario;
     let methods: Vec<_> = sizings.iter().map(|sizing| &sizing.results).collect();
 
-    let mut conclusion = vec![headline(sizings, goal)];
-    conclusion.extend(sizings.iter().map(|sizing| describe_sizing(sizing, goal)));
+    let mut conclusion: Vec<_> = sizings
+        .iter()
+        .map(|sizing| describe_sizing(sizing, goal))
+        .collect();
     for sizing in sizings.iter().filter(|sizing| !sizing.is_met) {
         conclusion.extend(comparison::describe_slo_misses(
             &sizing.scenario,
@@ -70,23 +101,16 @@ fn detailed_report(sizings: &[Sizing], goal: Goal<'_>) -> Report {
         ));
     }
 
-    // Each model's worker pool is sized separately, and gets a separate chart.
-    let models: BTreeSet<_> = sizings[0]
-        .trials
-        .iter()
-        .map(|trial| trial.model.as_deref())
-        .collect();
-    let search_charts = models
-        .into_iter()
-        .map(|model| search_chart(sizings, model, goal))
-        .collect();
-
     Report {
+        summary: Some(Summary::new(sizings, goal)),
         conclusion,
         tables: comparison::tables(first_scenario, &methods),
         remarks,
         chart_sections: vec![
-            ChartSection::new("The search", search_charts),
+            ChartSection::new(
+                "Requests within the latency target",
+                charts::search_charts(sizings, goal),
+            ),
             comparison::time_series(first_scenario, &methods),
         ],
         ..Report::default()
@@ -104,9 +128,11 @@ fn sweep_overview(points: &[SweepPoint<Vec<Sizing>>], goal: Goal<'_>) -> Report 
         let label = point.label();
         let methods: Vec<_> = point.results.iter().map(|sizing| &sizing.results).collect();
 
-        report
-            .conclusion
-            .push(format!("{label}: {}", headline(&point.results, goal)));
+        for sizing in &point.results {
+            report
+                .conclusion
+                .push(format!("{label}: {}", headline(sizing, goal)));
+        }
         for warning in scenario::steady_state_warnings(&point.scenario, &methods) {
             report.remarks.push(format!("{label}: {warning}"));
         }
@@ -183,68 +209,62 @@ fn method_phrase(method: Method) -> String {
     }
 }
 
-/// Summarizes all methods that meet the SLO, such as "You need 4 workers with Covey, 6 with a stick table."
-fn headline(sizings: &[Sizing], goal: Goal<'_>) -> String {
-    let mut parts = Vec::new();
-    for sizing in sizings.iter().filter(|sizing| sizing.is_met) {
-        let needs_unit = parts.is_empty();
-        let amount = match goal {
-            Goal::Load if needs_unit => or_dash(search_result(sizing, goal), rate) + " requests/s",
-            Goal::Load => or_dash(search_result(sizing, goal), rate),
-            Goal::Workers(_) if needs_unit => pluralize(sizing.workers, "worker"),
-            Goal::Workers(_) => sizing.workers.to_string(),
-        };
-        parts.push(format!(
-            "{amount} with {}",
-            method_phrase(sizing.results.method)
-        ));
-    }
-
-    if parts.is_empty() {
-        return "No method meets the SLO.".to_owned();
-    }
-    match goal {
-        Goal::Load => format!("The fleet sustains {}.", parts.join(", ")),
-        Goal::Workers(_) => format!("You need {}.", parts.join(", ")),
-    }
-}
-
-/// Describes the size or load found for one method, and what would happen with one worker fewer.
-fn describe_sizing(sizing: &Sizing, goal: Goal<'_>) -> String {
+/// States one method's answer, such as "With Covey, you need 17 workers (34 H100); 14 to 22 given the model's error."
+fn headline(sizing: &Sizing, goal: Goal<'_>) -> String {
     let method = method_phrase(sizing.results.method);
-    let groups = &sizing.results.mean.groups;
-    let amount = match goal {
-        Goal::Load => scenario::describe_traffic(&sizing.scenario),
-        Goal::Workers(_) if groups.len() == 1 => pluralize(sizing.workers, "worker"),
-        Goal::Workers(_) => {
-            let sizes: Vec<_> = groups
-                .iter()
-                .map(|group| format!("{} × {}", group.workers, group.name))
-                .collect();
-            sizes.join(", ")
-        }
+    let Some(capacity) = sizing.capacity() else {
+        let limit = match goal {
+            Goal::Load => scenario::describe_traffic(&sizing.scenario),
+            Goal::Workers(_) => pluralize(sizing.workers, "worker"),
+        };
+        return format!("With {method}, even {limit} miss the SLO.");
     };
 
+    let amount = answer::describe_capacity(&capacity, goal);
+    let mut text = match goal {
+        Goal::Workers(_) => format!("With {method}, you need {amount}"),
+        Goal::Load => {
+            let hardware = answer::describe_hardware(sizing.workers, &sizing.gpus);
+            format!("With {method}, {hardware} can serve {amount}")
+        }
+    };
+    if let Some(range) = answer::describe_range(sizing, goal) {
+        text += &format!("; {range} given the model's error");
+    }
+    text + "."
+}
+
+/// States one method's answer, followed by its group sizes or load, and what would happen with one worker fewer.
+fn describe_sizing(sizing: &Sizing, goal: Goal<'_>) -> String {
+    let mut text = headline(sizing, goal);
     if !sizing.is_met {
-        return format!(
-            "With {method}, even {amount} miss the SLO. Relax the SLO, or change the engine or the faults."
-        );
+        return text + " Relax the SLO, or change the engine or the faults.";
     }
 
-    // Trials are in ascending order. If the highest load passed, the true capacity may be higher still.
-    let is_lower_bound = matches!(goal, Goal::Load)
-        && sizing
-            .trials
-            .last()
-            .is_some_and(|trial| trial.value == sizing.load);
-    match sizing.one_fewer {
-        None if is_lower_bound => format!(
-            "With {method}: at least {amount}. To search further, raise the load in the file."
-        ),
-        None => format!("With {method}: {amount}."),
-        Some(SloVerdict::Misses) => format!("With {method}: {amount}. One fewer misses the SLO."),
+    let groups = &sizing.results.mean.groups;
+    if matches!(goal, Goal::Load) {
+        text += &format!(
+            " The estimate corresponds to {}.",
+            scenario::describe_traffic(&sizing.scenario)
+        );
+
+        // Trials are in ascending order. If the highest load passed, the true capacity may be higher still.
+        if sizing.trials.last().is_some_and(|trial| trial.is_answer) {
+            text += " This is a lower bound. To search further, raise the load in the file.";
+        }
+    } else if groups.len() > 1 {
+        let sizes: Vec<_> = groups
+            .iter()
+            .map(|group| format!("{} × {}", group.workers, group.name))
+            .collect();
+        text += &format!(" The groups are {}.", sizes.join(", "));
+    }
+
+    text + match sizing.one_fewer {
+        None => "",
+        Some(SloVerdict::Misses) => " In the simulation, one worker fewer misses the SLO.",
         Some(SloVerdict::Borderline | SloVerdict::Meets) => {
-            format!("With {method}: {amount}. One fewer is borderline: it depends on the seed.")
+            " In the simulation, one worker fewer is borderline."
         }
     }
 }
@@ -267,39 +287,4 @@ fn describe_slo(scenario: &Scenario) -> String {
         }
     }
     text + "."
-}
-
-/// Plots each trial's lowest goodput against its worker count or load, with one line per method. `model` selects the
-/// worker pool if several were sized.
-fn search_chart(sizings: &[Sizing], model: Option<&str>, goal: Goal<'_>) -> Chart {
-    let mut lines = Vec::new();
-    for sizing in sizings {
-        let trials = sizing
-            .trials
-            .iter()
-            .filter(|trial| trial.model.as_deref() == model);
-        lines.push(Line {
-            name: sizing.results.method.to_string(),
-            points: trials
-                .map(|trial| (trial.value, trial.goodput_ratio_min))
-                .collect(),
-        });
-    }
-
-    // Draw the SLO target as a horizontal line across all trials.
-    let x_values = lines.iter().flat_map(|line| &line.points).map(|&(x, _)| x);
-    let x_min = x_values.clone().fold(f64::NAN, f64::min);
-    let x_max = x_values.fold(f64::NAN, f64::max);
-    let target = sizings[0].scenario.slo.target;
-    lines.push(Line {
-        name: "SLO".to_owned(),
-        points: vec![(x_min, target), (x_max, target)],
-    });
-
-    let axis = match (goal, model) {
-        (Goal::Load, _) => Axis::new("multiple of the configured load"),
-        (Goal::Workers(_), Some(model)) => Axis::new(&format!("workers for {model}")),
-        (Goal::Workers(_), None) => Axis::new("workers"),
-    };
-    Chart::new("Lowest goodput", &axis, &lines, percent)
 }

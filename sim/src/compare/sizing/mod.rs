@@ -8,6 +8,9 @@
 //!
 //! The *goodput ratio* is the fraction of requests that meet the SLO.
 
+mod sensitivity;
+mod variation;
+
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
@@ -22,6 +25,10 @@ use super::search::Search;
 use super::statistics::{deviation, mean};
 use crate::scenario::file::{Description, FileError, Scenario, WORKERS_MAX};
 use crate::workload::Traffic;
+
+pub use sensitivity::{Capacity, ErrorRange, Outcome, Sensitivity, add_sensitivity};
+pub use variation::CACHE_REDUCTION_PERCENT;
+use variation::Variation;
 
 /// The ratio between adjacent load levels.
 const LOAD_STEP: f64 = 1.01;
@@ -66,18 +73,39 @@ pub struct Sizing {
     pub is_met: bool,
     /// Total number of workers.
     pub workers: usize,
+    /// Number of GPUs by type. Empty unless every worker's GPUs are known.
+    pub gpus: BTreeMap<String, usize>,
     /// The load as a multiple of the configured load.
     pub load: f64,
     /// The best fit that any pool reaches with one worker fewer. `None` in a load search, or if no pool can shrink.
     pub one_fewer: Option<SloVerdict>,
     /// The sizes or loads that were tried, in ascending order.
     pub trials: Vec<Trial>,
+    /// How much the result depends on the engine model. Empty until [`add_sensitivity`] is called.
+    #[serde(flatten)]
+    pub sensitivity: Sensitivity,
     /// The runs at the final size and load.
     #[serde(flatten)]
     pub results: MethodResults,
     /// The scenario with the final size and load.
     #[serde(skip)]
     pub scenario: Scenario,
+    /// The final level of each dimension.
+    #[serde(skip)]
+    levels: Vec<i64>,
+}
+
+impl Sizing {
+    /// Returns the fleet and load that the search found, or `None` if the SLO cannot be met.
+    #[must_use]
+    pub fn capacity(&self) -> Option<Capacity> {
+        self.is_met.then(|| Capacity {
+            workers: self.workers,
+            gpus: self.gpus.clone(),
+            load: self.load,
+            throughput_per_s: self.results.mean.whole.throughput_per_s.unwrap_or_default(),
+        })
+    }
 }
 
 /// A pool size or load that the search tried.
@@ -89,6 +117,8 @@ pub struct Trial {
     pub value: f64,
     /// The lowest goodput ratio in any workload and period, averaged over the seeds. Aborted runs count as 0.
     pub goodput_ratio_min: f64,
+    /// Whether the search settled on this size or load.
+    pub is_answer: bool,
 }
 
 /// Why a capacity search failed. Except for [`Self::Invariant`], the user must correct the scenario or the goal.
@@ -124,6 +154,7 @@ pub enum SizingError {
 }
 
 /// A quantity to search for: one pool's size, or the load.
+#[derive(Clone)]
 struct Dimension {
     /// The model whose workloads must meet the SLO, or `None` for all models.
     model: Option<String>,
@@ -139,10 +170,13 @@ struct Dimension {
 type RunCache = BTreeMap<Vec<i64>, Vec<Option<Results>>>;
 
 /// The inputs that the searches for all methods share.
+#[derive(Clone)]
 struct Sizer<'a> {
     description: &'a Description,
     scenario: Scenario,
     dimensions: Vec<Dimension>,
+    /// The change to the engines in a sensitivity analysis.
+    variation: Option<Variation>,
     on_run: &'a (dyn Fn(Method, &Scenario) + Sync),
 }
 
@@ -155,26 +189,7 @@ pub fn size(
     goal: Goal<'_>,
     on_run: &(dyn Fn(Method, &Scenario) + Sync),
 ) -> Result<Vec<Sizing>, SizingError> {
-    let scenario = description.scenario()?;
-    if scenario.is_checked {
-        return Err(SizingError::CheckedScenario);
-    }
-
-    let dimensions = match goal {
-        Goal::Workers(group_names) => pool_dimensions(description, &scenario, group_names)?,
-        Goal::Load => vec![Dimension {
-            model: None,
-            groups: Vec::new(),
-            levels: LOAD_LEVELS,
-            configured_level: 0,
-        }],
-    };
-    let sizer = Sizer {
-        description,
-        scenario,
-        dimensions,
-        on_run,
-    };
+    let sizer = Sizer::new(description, goal, on_run)?;
 
     // Baselines simulate several times faster than Covey's gateways, so two of them provide the initial guesses.
     let (stick_table, lmetric) = rayon::join(
@@ -305,7 +320,35 @@ impl Dimension {
     }
 }
 
-impl Sizer<'_> {
+impl<'a> Sizer<'a> {
+    fn new(
+        description: &'a Description,
+        goal: Goal<'_>,
+        on_run: &'a (dyn Fn(Method, &Scenario) + Sync),
+    ) -> Result<Self, SizingError> {
+        let scenario = description.scenario()?;
+        if scenario.is_checked {
+            return Err(SizingError::CheckedScenario);
+        }
+
+        let dimensions = match goal {
+            Goal::Workers(group_names) => pool_dimensions(description, &scenario, group_names)?,
+            Goal::Load => vec![Dimension {
+                model: None,
+                groups: Vec::new(),
+                levels: LOAD_LEVELS,
+                configured_level: 0,
+            }],
+        };
+        Ok(Self {
+            description,
+            scenario,
+            dimensions,
+            variation: None,
+            on_run,
+        })
+    }
+
     /// Estimates the levels that a method needs, using one seed and starting from the configured values.
     fn initial_guess(&self, method: Method) -> Result<Vec<i64>, SizingError> {
         let configured: Vec<_> = self
@@ -321,7 +364,7 @@ impl Sizer<'_> {
     /// Finds the levels that one method needs, and assembles its report.
     fn size(&self, method: Method, guess: &[i64]) -> Result<Sizing, SizingError> {
         let mut cache = RunCache::new();
-        let searches = self.refine_guess(method, &mut cache, guess)?;
+        let searches = self.refine_guess(method, &mut cache, guess, BASELINE_GUESS_ERROR)?;
         let levels = current_levels(&searches);
         let one_fewer = self.verdict_with_one_fewer(method, &mut cache, &levels)?;
 
@@ -332,23 +375,29 @@ impl Sizer<'_> {
             return Err(SizingError::NoRequests);
         }
 
-        // Workloads on pools that were not resized must meet the SLO too.
-        let fixed_pools_meet_slo = results.mean.workloads.iter().all(|workload| {
+        Ok(Sizing {
+            is_met: searches.iter().all(|search| search.passed().is_some())
+                && self.fixed_pools_meet_slo(&results.mean),
+            workers: scenario.plan.workers,
+            gpus: count_gpus(&scenario),
+            load: self.load_at(&levels),
+            one_fewer,
+            trials: self.trials(&cache, &searches),
+            sensitivity: Sensitivity::default(),
+            results,
+            scenario,
+            levels,
+        })
+    }
+
+    /// Returns whether the workloads on pools that were not resized meet the SLO.
+    fn fixed_pools_meet_slo(&self, results: &Results) -> bool {
+        results.workloads.iter().all(|workload| {
             let was_searched = self
                 .dimensions
                 .iter()
                 .any(|dimension| dimension.affects(&workload.model));
-            was_searched || workload.meets_slo(&scenario) != Some(false)
-        });
-
-        Ok(Sizing {
-            is_met: searches.iter().all(|search| search.passed().is_some()) && fixed_pools_meet_slo,
-            workers: scenario.plan.workers,
-            load: self.load_at(&levels),
-            one_fewer,
-            trials: self.trials(&cache),
-            results,
-            scenario,
+            was_searched || workload.meets_slo(&self.scenario) != Some(false)
         })
     }
 
@@ -358,8 +407,9 @@ impl Sizer<'_> {
         method: Method,
         cache: &mut RunCache,
         guess: &[i64],
+        relative_error: f64,
     ) -> Result<Vec<Search>, SizingError> {
-        let mut rough = self.start_searches(guess, BASELINE_GUESS_ERROR);
+        let mut rough = self.start_searches(guess, relative_error);
         self.complete_searches(method, cache, &mut rough, 1)?;
 
         let seeds = self.scenario.seeds;
@@ -554,17 +604,23 @@ impl Sizer<'_> {
 
         let load = self.load_at(levels);
         let load_override = self.dimensions[0].is_load().then_some(load);
-        self.description
+        let mut scenario = self
+            .description
             .resized(&workers, load_override)
             .map_err(|error| SizingError::Resized {
                 workers: workers.iter().sum(),
                 load,
                 error,
-            })
+            })?;
+
+        if let Some(variation) = self.variation {
+            variation.apply(&mut scenario);
+        }
+        Ok(scenario)
     }
 
     /// Summarizes the cached runs as one trial per dimension and level.
-    fn trials(&self, cache: &RunCache) -> Vec<Trial> {
+    fn trials(&self, cache: &RunCache, searches: &[Search]) -> Vec<Trial> {
         let mut trials = Vec::new();
         for (index, dimension) in self.dimensions.iter().enumerate() {
             let mut ratios_by_level = BTreeMap::<i64, Vec<f64>>::new();
@@ -585,6 +641,7 @@ impl Sizer<'_> {
                     model: model.cloned(),
                     value: dimension.value(level),
                     goodput_ratio_min: mean(goodput_ratios.into_iter()).unwrap_or_default(),
+                    is_answer: searches[index].passed() == Some(level),
                 });
             }
         }
@@ -592,6 +649,18 @@ impl Sizer<'_> {
         trials.sort_by(|left, right| left.value.total_cmp(&right.value));
         trials
     }
+}
+
+/// Counts a fleet's GPUs by type. Returns nothing if some are unknown, because a partial count would mislead.
+fn count_gpus(scenario: &Scenario) -> BTreeMap<String, usize> {
+    let mut counts = BTreeMap::new();
+    for (group, engine) in scenario.groups_with_engines() {
+        let Some(gpus) = &engine.gpus else {
+            return BTreeMap::new();
+        };
+        *counts.entry(gpus.name.clone()).or_default() += group.workers * gpus.per_worker;
+    }
+    counts
 }
 
 fn current_levels(searches: &[Search]) -> Vec<i64> {
