@@ -42,6 +42,8 @@ jobs:
       - uses: Swatinem/rust-cache@v2
       # The traces have no public download. Each scenario that needs one appears as a warning on the summary page.
       - run: make check-scenarios ARGS=--allow-missing-traces
+      - if: ${{ !cancelled() }}
+        run: make check-accuracy
 
   fuzz:
     runs-on: ubuntu-24.04

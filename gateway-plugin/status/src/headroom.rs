@@ -23,7 +23,7 @@ const CACHE_MAX: f64 = 0.875;
 /// The TPOT of the slower requests, relative to the mean.
 const TPOT_SPREAD: f64 = 1.2;
 /// How many context tokens a GPU reads in the fixed time of one step. Typical for dense models (see
-/// `sim/scenarios/engines.toml`).
+/// `sim/scenarios/engine-speeds.toml`).
 const STEP_CONTEXT_TOKENS: f64 = 250_000.0;
 /// How many prompt tokens a GPU prefills in the fixed time of one step.
 const STEP_PROMPT_TOKENS: f64 = 300.0;

@@ -202,7 +202,7 @@ class Checker:
         print("Capacity plans")
         for scenario, real in REAL_FLEET_SIZES.items():
             plan = run_simulator(self.simulator, "plan", FOLDER / scenario)["methods"][0]
-            fewest, most = RANGE
+            fewest, most = (plan["range"][end]["capacity"]["workers"] for end in ("optimistic", "pessimistic"))
             line = f"  {scenario}: {plan['workers']} workers ({fewest} to {most}), measurements imply {real}"
             self.report(line, fewest <= real <= most <= 2 * fewest)
 

@@ -10,7 +10,7 @@ import math
 import subprocess
 import sys
 from collections import Counter
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import numpy
@@ -79,7 +79,7 @@ def approximate_throughput(engine, load):
     speeds = engine["speeds"]
     prompt, output = load.mean(load.input_tokens), load.mean(load.output_tokens)
     context = prompt + output / 2
-    running = min(load.clients, max(1, engine["cache_tokens"] / context))
+    running = load.clients
 
     # While one response is generated, every running request is replaced once.
     decode_s = step_s(speeds, running, context)
@@ -87,23 +87,53 @@ def approximate_throughput(engine, load):
     return running / (speeds["request_overhead_us"] / 1e6 + output * decode_s + running * prefill_delay_s)
 
 
+def approximate_ttft_s(speeds, load):
+    """Returns the mean TTFT of a run for which `has_usable_ttft` is true."""
+    prompt = load.mean(load.input_tokens)
+    others = load.clients - 1
+
+    # A client sends ten requests. The first one waits for the prefills of half of the other clients.
+    prefill_s = (1 + others / 2 / 10) * prefill_step_s(speeds, prompt, others, prompt)
+    return speeds["request_overhead_us"] / 1e6 + step_s(speeds, others, prompt) / 2 + prefill_s
+
+
+def has_usable_ttft(point):
+    """TTFT depends mostly on how the clients start, unless there are few of them and their load is known."""
+    return point.load.clients <= 4 and point.load.shortest < 1
+
+
+def fits_in_cache(engine, load):
+    """The approximations ignore preemption, so they would mistake a full cache for slow steps."""
+    return load.clients * load.mean(load.input_tokens + load.output_tokens) <= 0.9 * engine["cache_tokens"]
+
+
+def robust(error):
+    """Returns the residual whose square is the pseudo-Huber loss of `error`."""
+    loss = 2 * OUTLIER_ERROR * (math.hypot(OUTLIER_ERROR, error) - OUTLIER_ERROR)
+    return math.copysign(math.sqrt(loss), error)
+
+
 def log_errors(engines, points):
     """Returns the residuals for the given measurements, and for the prefill rates of their deployments."""
+    points = [point for point in points if fits_in_cache(engines[point.deployment], point.load)]
+
     # Every model has the same total weight, regardless of how often it was measured.
     counts = Counter(point.deployment.model for point in points)
     errors = []
     for point in points:
         error = math.log(approximate_throughput(engines[point.deployment], point.load) / point.throughput)
         weight = len(points) / len(counts) / counts[point.deployment.model]
-        robust_loss = 2 * OUTLIER_ERROR * (math.hypot(OUTLIER_ERROR, error) - OUTLIER_ERROR)
-        errors.append(math.copysign(math.sqrt(weight * robust_loss), error))
+        errors.append(math.sqrt(weight) * robust(error))
 
     for deployment, rate in PREFILL_RATES.items():
         if deployment in engines:
-            speeds = engines[deployment]["speeds"]
-            ttft_s = speeds["request_overhead_us"] / 1e6 + prefill_step_s(speeds, PREFILL_TOKENS)
-            errors.append(PREFILL_WEIGHT * math.log(PREFILL_TOKENS / ttft_s / rate))
+            errors.append(PREFILL_WEIGHT * prefill_log_error(engines[deployment]["speeds"], rate))
     return errors
+
+
+def prefill_log_error(speeds, published_rate):
+    ttft_s = speeds["request_overhead_us"] / 1e6 + prefill_step_s(speeds, PREFILL_TOKENS)
+    return math.log(PREFILL_TOKENS / ttft_s / published_rate)
 
 
 def minimize(initial, residuals, regularization):
@@ -125,13 +155,9 @@ def request_overhead_us(engines, points):
     """Returns the median part of the TTFT that steps do not explain, in vLLM's runs with the fewest clients."""
     remainders = []
     for point in points:
-        if point.engine == "vLLM" and point.load.clients <= 4 and point.load.shortest < 1:
-            speeds = engines[point.deployment]["speeds"]
-            prompt = point.load.mean(point.load.input_tokens)
-            others = point.load.clients - 1
-            # A client sends ten requests. The first one waits for the prefills of half of the other clients.
-            prefill_s = (1 + others / 2 / 10) * prefill_step_s(speeds, prompt, others, prompt)
-            remainders.append(point.ttft_s - step_s(speeds, others, prompt) / 2 - prefill_s)
+        if point.engine == "vLLM" and has_usable_ttft(point):
+            speeds = engines[point.deployment]["speeds"] | {"request_overhead_us": 0}
+            remainders.append(point.ttft_s - approximate_ttft_s(speeds, point.load))
     return 1e6 * float(numpy.median(remainders))
 
 
@@ -159,10 +185,19 @@ def fit_preset(roofline, constants, points):
     fixed = ("attention_tokens", "decode_step_us", "request_overhead_us")
     initial = {name: value for name, value in engine["speeds"].items() if value > 0 and name not in fixed}
 
-    def residuals(speeds):
-        return log_errors({deployment: engine | {"speeds": engine["speeds"] | speeds}}, points)
+    def residuals(adjusted):
+        speeds = engine["speeds"] | adjusted
+        errors = log_errors({deployment: engine | {"speeds": speeds}}, points)
+        # Like a prefill rate, TTFT separates the cost of computing a prompt from the cost of reading it while decoding.
+        for point in filter(has_usable_ttft, points):
+            errors.append(robust(math.log(approximate_ttft_s(speeds, point.load) / point.ttft_s)))
 
-    return engine["speeds"] | minimize(initial, residuals, regularization=0.05)
+        # An H200 computes as fast as an H100, so a rate from an H100 counts as one more measurement.
+        if deployment.gpu == "H200" and (rate := PREFILL_RATES.get(replace(deployment, gpu="H100"))):
+            errors.append(robust(prefill_log_error(speeds, rate)))
+        return errors
+
+    return engine["speeds"] | minimize(initial, residuals, regularization=0.1)
 
 
 def to_toml(values):
