@@ -48,6 +48,7 @@ impl LoadRegister {
             non_streaming_tokens: self.load.non_streaming_tokens,
             is_listed: self.listing.is_listed,
             can_read_events: self.listing.can_read_events,
+            // The upgrade test builds a future wire version, which has this extra field.
             #[cfg(feature = "next-wire")]
             added: crate::wire::added(),
         }

@@ -944,6 +944,7 @@ impl Node {
             content: self.logs.content.acks_for(to),
             reads_events: self.events.can_read_any(),
             is_leaving: self.workers.has_left,
+            // The upgrade test builds a future wire version, which has this extra field.
             #[cfg(feature = "next-wire")]
             added: crate::wire::added(),
         };

@@ -81,7 +81,8 @@ pub struct FeedReport {
     /// Milliseconds since `health` last changed.
     pub since_ms: u64,
     /// Milliseconds since the last message on the event stream; `None` before the first.
-    pub proven_ms: Option<u64>,
+    #[serde(rename = "proven_ms")]
+    pub silence_ms: Option<u64>,
     /// Milliseconds from an event's creation to its arrival, including any clock skew between the engine and the
     /// gateway.
     pub lag_ms: Option<u64>,

@@ -171,7 +171,7 @@ impl Feed {
         let age_ms = now.since_ms(self.reported_at);
         let mut report = self.report;
         report.since_ms = report.since_ms.saturating_add(age_ms);
-        report.proven_ms = report.proven_ms.map(|ms| ms.saturating_add(age_ms));
+        report.silence_ms = report.silence_ms.map(|ms| ms.saturating_add(age_ms));
         if age_ms > FEED_REPORT_TTL_MS {
             report.health = FeedHealth::Stale;
         }

@@ -124,7 +124,7 @@ impl FeedSummary {
         let report = &self.report;
         let numbers = [
             report.since_ms,
-            report.proven_ms.unwrap_or(0),
+            report.silence_ms.unwrap_or(0),
             report.lag_ms.unwrap_or(0),
             report.position,
         ];

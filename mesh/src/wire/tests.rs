@@ -198,7 +198,7 @@ fn summary() -> Summary {
     let report = FeedReport {
         health: FeedHealth::Exact,
         since_ms: 7,
-        proven_ms: Some(8),
+        silence_ms: Some(8),
         lag_ms: None,
         position: 9,
     };

@@ -51,7 +51,7 @@ pub struct Decision {
     /// Version of the index.
     pub version: Version,
     /// Age of the index.
-    pub view_age: Duration,
+    pub index_age: Duration,
     /// Time for hashing, lookup and selection, in microseconds.
     pub lookup_us: u64,
 }

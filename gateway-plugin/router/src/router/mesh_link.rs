@@ -76,7 +76,7 @@ impl MeshLink {
 
     /// Returns whether the mesh thread does not run, so that all registers are out of date.
     pub(super) fn is_stalled(&self) -> bool {
-        self.view_age() > VIEW_AGE_MAX
+        self.index_age() > VIEW_AGE_MAX
     }
 
     /// Replaces or removes a register of this gateway.
@@ -87,7 +87,7 @@ impl MeshLink {
     }
 
     /// Returns the time since the last turn of the mesh thread; zero without a sink.
-    pub(super) fn view_age(&self) -> Duration {
+    pub(super) fn index_age(&self) -> Duration {
         self.sink
             .get()
             .map_or(Duration::ZERO, |sink| sink.idle_for())

@@ -516,7 +516,7 @@ impl<'a> Selection<'a> {
             waited: self.attempt.waited,
             waited_for: self.attempt.waited_for,
             version: workers.reading.version(),
-            view_age: router.link.view_age(),
+            index_age: router.link.index_age(),
             // Rounded up, because most decisions take about one microsecond.
             lookup_us: request.prompt.hashing_us + took_us + 1,
         }

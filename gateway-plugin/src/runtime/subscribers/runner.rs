@@ -35,7 +35,7 @@ pub(super) struct RunnerReport {
     /// Time between the creation and the arrival of the last batch, if the clocks agree.
     pub(super) lag_ms: Option<u64>,
     /// Time since the engine's last message.
-    pub(super) proven_ms: u64,
+    pub(super) silence_ms: u64,
     pub(super) counters: Counters,
     /// Why the subscriber is disconnected, if it is.
     pub(super) connection_error: Option<String>,
@@ -142,7 +142,7 @@ impl Runner {
             key: self.subscriber.key(),
             block_tokens: self.subscriber.cache().block_tokens(),
             lag_ms: self.subscriber.lag_ms(now, wall_ms),
-            proven_ms: self.subscriber.silence_ms(now),
+            silence_ms: self.subscriber.silence_ms(now),
             counters: self.subscriber.counters().clone(),
             connection_error: self.connection_error.clone(),
         })

@@ -324,7 +324,7 @@ impl Subscription {
         let feed_report = FeedReport {
             health,
             since_ms: report.state_ms,
-            proven_ms: Some(report.proven_ms),
+            silence_ms: Some(report.silence_ms),
             lag_ms: report.lag_ms,
             position: report.key.as_ref().map_or(0, |key| key.position),
         };

@@ -29,7 +29,7 @@ fn report(name: &str, feed: Option<(Role, FeedHealth)>, age_ms: u64) -> GatewayR
         let report = FeedReport {
             health: state,
             since_ms: 70,
-            proven_ms: Some(1),
+            silence_ms: Some(1),
             lag_ms: Some(3),
             position: 9,
         };

@@ -142,7 +142,7 @@ fn fallback_output_tokens(recorded: &[RecordedRequest], warnings: &mut Vec<Strin
     let unknown = recorded.len() - known.len();
     if unknown > 0 {
         warnings.push(format!(
-            "responses of unknown length are assumed to have {median} tokens: {unknown} of {}",
+            "{unknown} of {} responses have no recorded length; assuming {median} tokens each",
             recorded.len()
         ));
     }

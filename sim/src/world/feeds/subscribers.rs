@@ -157,7 +157,7 @@ impl World {
         let report = FeedReport {
             health: state.health,
             since_ms: now.since_ms(state.since),
-            proven_ms: None,
+            silence_ms: None,
             lag_ms: None,
             position: subscriber.inner.key().map_or(0, |key| key.position),
         };

@@ -66,7 +66,7 @@ fn store(ring: &Decisions, id: &str, to: &str) -> Arc<Attempt> {
             replica_id: 1,
             changes: 7,
         },
-        view_age: Duration::from_millis(3),
+        index_age: Duration::from_millis(3),
         lookup_us: 21,
     };
     let attempt = Arc::new(Attempt::new(

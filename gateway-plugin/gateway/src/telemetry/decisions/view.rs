@@ -267,7 +267,7 @@ pub(super) fn decision_view(attempt: &Attempt) -> DecisionView {
         view: IndexVersion {
             replica_id,
             changes,
-            age_ms: millis(decision.view_age),
+            age_ms: millis(decision.index_age),
         },
         lookup_us: decision.lookup_us,
         response: response(attempt),
