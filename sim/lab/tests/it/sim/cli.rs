@@ -117,7 +117,9 @@ fn completions_contain_the_commands_and_their_flags() {
     for shell in ["bash", "zsh", "fish"] {
         let output = covey_sim(&["--completions", shell]).output().unwrap();
         let script = String::from_utf8(output.stdout).unwrap();
-        assert!(output.status.success() && script.contains("soak") && script.contains("event-log"));
+        assert!(
+            output.status.success() && script.contains("calibrate") && script.contains("event-log")
+        );
     }
 }
 
