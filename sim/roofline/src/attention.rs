@@ -159,7 +159,8 @@ fn layer_group(config: Config<'_>, layer: u32) -> Result<Group, ConfigError> {
     };
 
     match layer_type {
-        "full_attention" => Ok(Group::Full),
+        // Sparse attention reads only some tokens, but caches all of them.
+        "full_attention" | "deepseek_sparse_attention" => Ok(Group::Full),
         "linear_attention" => Ok(Group::Recurrent),
         // Chunked attention never looks back further than one chunk, so a sliding window is an upper bound for it.
         "sliding_attention" | "chunked_attention" => Ok(Group::Sliding {
@@ -174,6 +175,7 @@ fn layer_group(config: Config<'_>, layer: u32) -> Result<Group, ConfigError> {
                 "linear_attention",
                 "sliding_attention",
                 "chunked_attention",
+                "deepseek_sparse_attention",
             ],
         }),
     }

@@ -13,9 +13,9 @@ static CATALOG: LazyLock<BTreeMap<String, Entry>> = LazyLock::new(|| {
         .expect("the built-in models should be valid TOML")
 });
 
-/// Words in repository names that identify a fine-tuned version, which has the same shape as its base model.
-const VARIANT_WORDS: [&str; 9] = [
-    "meta", "instruct", "it", "chat", "base", "thinking", "2507", "0528", "0324",
+/// Words in repository names that identify a variant with the same shape as its base model.
+const VARIANT_WORDS: [&str; 11] = [
+    "meta", "instruct", "it", "chat", "base", "thinking", "dynamic", "2507", "0905", "0528", "0324",
 ];
 
 #[derive(Deserialize)]

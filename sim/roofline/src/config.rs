@@ -64,6 +64,11 @@ impl<'a> Config<'a> {
     pub(crate) fn optional(self, names: &[&'static str]) -> Result<Option<u32>, ConfigError> {
         for name in names {
             let value = self.field(name);
+            if value.is_null()
+                && let Some(default) = self.family_default(name)
+            {
+                return Ok(Some(default));
+            }
             if value.is_null() || matches!(value.as_i64(), Some(0 | -1)) {
                 continue;
             }
@@ -74,6 +79,17 @@ impl<'a> Config<'a> {
             };
         }
         Ok(None)
+    }
+
+    /// Returns the Transformers library's default for a field that the model family's official files leave out.
+    fn family_default(self, name: &str) -> Option<u32> {
+        match (self.model_type().ok()?, name) {
+            ("gemma3", "head_dim") => Some(256),
+            ("gemma3", "num_attention_heads") => Some(8),
+            ("gemma3", "num_key_value_heads") => Some(4),
+            ("gemma3", "vocab_size") => Some(262_208),
+            _ => None,
+        }
     }
 
     /// Like [`Self::optional`], but one of the fields must be set.

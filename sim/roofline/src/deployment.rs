@@ -12,6 +12,8 @@ const WORKSPACE_BYTES: f64 = 4e9;
 /// Engines keep recurrent states in 32 bits, regardless of the KV cache's format.
 const STATE_VALUE_BYTES: f64 = 4.0;
 const GPUS_PER_SERVER: u32 = 8;
+/// Most requests fill a sliding window up to this size.
+const SHORT_WINDOW_TOKENS_MAX: u32 = 1_024;
 
 /// A model, the GPUs that one worker runs it on, and the engine options that affect its speed and memory use.
 #[derive(Clone, Debug, PartialEq)]
@@ -78,6 +80,23 @@ impl Deployment {
             caveats.push(format!(
                 "Tensor parallelism across more than {GPUS_PER_SERVER} GPUs has not been validated. The estimate \
                  ignores the slower links between servers."
+            ));
+        }
+
+        let long_window = self
+            .model
+            .layers
+            .iter()
+            .find_map(|layer| match layer.group {
+                Group::Sliding { window_tokens } if window_tokens > SHORT_WINDOW_TOKENS_MAX => {
+                    Some(window_tokens)
+                }
+                _ => None,
+            });
+        if let Some(tokens) = long_window {
+            caveats.push(format!(
+                "The speeds assume that every request fills the attention window of {tokens} tokens. This overstates \
+                 the cost of shorter requests."
             ));
         }
         caveats

@@ -90,6 +90,11 @@ fn repository_names_select_the_model_and_its_quantization() {
             WeightPrecision::Fp4,
         ),
         ("Qwen/Qwen3-32B-AWQ", "Qwen3-32B", WeightPrecision::Int4),
+        (
+            "RedHatAI/Qwen3-8B-FP8-dynamic",
+            "Qwen3-8B",
+            WeightPrecision::Fp8,
+        ),
         ("deepseek-r1", "DeepSeek-R1", WeightPrecision::Fp8),
     ];
     for (repository, name, weights) in cases {
@@ -205,4 +210,32 @@ fn a_multimodal_config_describes_its_language_model_separately() {
         Model::from_config("test", &nested),
         Ok(Model::from_config("test", &small_config()).unwrap())
     );
+}
+
+#[test]
+fn gemma_3_files_can_omit_default_values() {
+    let config = json!({
+        "model_type": "gemma3",
+        "text_config": {
+            "model_type": "gemma3_text", "hidden_size": 2560, "intermediate_size": 10_240, "num_hidden_layers": 34,
+            "sliding_window": 1024,
+        },
+    });
+    let model = Model::from_config("gemma-3-4b", &config).unwrap();
+    assert_close(model.parameters(), 3.88e9, 0.005);
+}
+
+#[test]
+fn sparse_attention_layers_cache_the_whole_context() {
+    let mut config = small_config();
+    config["layer_types"] = json!(["deepseek_sparse_attention"]);
+    let model = Model::from_config("test", &config).unwrap();
+    assert_eq!(model.layers[0].group, Group::Full);
+}
+
+#[test]
+fn only_a_long_attention_window_gets_a_caveat() {
+    let caveats = |model| deploy(model, "H200", 8).caveats().join(" ");
+    assert!(caveats("Llama-4-Scout").contains("window of 8192 tokens"));
+    assert!(!caveats("gpt-oss-120b").contains("window"));
 }

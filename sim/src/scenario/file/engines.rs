@@ -47,9 +47,9 @@ pub(super) fn resolve(
 ) -> Result<(EngineKeys, EngineProfile), KeyError> {
     let explicit = explicit_table(top_level, group)?;
     if !names_deployment(&explicit) {
-        return Ok((deserialize(explicit.into())?, EngineProfile::default()));
+        return Ok((engine_keys(explicit)?, EngineProfile::default()));
     }
-    let engine = DerivedEngine::new(&deserialize(explicit.clone().into())?, folder)?;
+    let engine = DerivedEngine::new(&engine_keys(explicit.clone())?, folder)?;
 
     let speeds = speed_keys(&engine.speeds);
     let overrides = if names_deployment(group) {
@@ -63,7 +63,7 @@ pub(super) fn resolve(
     merged.extend(speeds);
     merged.extend(cache_keys(&engine.cache));
     merged.extend(overrides.clone());
-    let mut keys: EngineKeys = deserialize(merged.into())?;
+    let mut keys = engine_keys(merged)?;
 
     // A running request needs its recurrent state before and after each step.
     if !explicit.contains_key("slots")
@@ -84,6 +84,16 @@ pub(super) fn names_deployment(table: &EngineTable) -> bool {
     DEPLOYMENT_KEYS.iter().any(|key| table.contains_key(*key))
 }
 
+/// Deserializes a table. Precisions ignore case, because model cards and our own reports write them as "FP8".
+fn engine_keys(mut table: EngineTable) -> Result<EngineKeys, KeyError> {
+    for key in ["weights", "kv_cache"] {
+        if let Some(Value::String(precision)) = table.get_mut(key) {
+            precision.make_ascii_lowercase();
+        }
+    }
+    deserialize(table.into())
+}
+
 /// Merges the keys that the file states, either directly or through a preset's deployment.
 fn explicit_table(top_level: &EngineTable, group: &EngineTable) -> Result<EngineTable, KeyError> {
     let mut table = with_preset_expanded(top_level)?;
@@ -97,7 +107,7 @@ fn explicit_table(top_level: &EngineTable, group: &EngineTable) -> Result<Engine
 
 /// Adds a preset's deployment keys to a table, unless the table sets them itself.
 fn with_preset_expanded(table: &EngineTable) -> Result<EngineTable, KeyError> {
-    let keys: EngineKeys = deserialize(table.clone().into())?;
+    let keys = engine_keys(table.clone())?;
     let Some(name) = keys.preset else {
         return Ok(table.clone());
     };
@@ -150,10 +160,7 @@ impl DerivedEngine {
         let measured = Deployment {
             // The memory utilization only affects the cache size.
             memory_utilization: self.deployment.memory_utilization,
-            ..read_deployment(
-                &deserialize(preset.deployment.clone().into())?,
-                Path::new(""),
-            )?
+            ..read_deployment(&engine_keys(preset.deployment.clone())?, Path::new(""))?
         };
 
         if measured == self.deployment
@@ -259,7 +266,8 @@ fn read_deployment(keys: &EngineKeys, folder: &Path) -> Result<Deployment, KeyEr
 
 /// Finds a built-in model by name, or reads a `config.json` given its own path or its directory's.
 fn read_model(name: &str, folder: &Path) -> Result<Model, KeyError> {
-    let is_explicit_path = name.starts_with(['.', '/']);
+    let is_explicit_path =
+        name.starts_with(['.', '/']) || folder.join(name).join("config.json").is_file();
     if !is_explicit_path && let Some(model) = catalog::find(name) {
         return Ok(model);
     }
@@ -280,19 +288,44 @@ fn read_model(name: &str, folder: &Path) -> Result<Model, KeyError> {
         )));
     }
 
-    let in_file =
-        |problem: &dyn std::fmt::Display| KeyError::here(format!("{}: {problem}", path.display()));
+    let mut config = read_json_object(&path)?;
+
+    // NVIDIA's checkpoints describe their quantization in a separate file.
+    let quantization_path = path.with_file_name("hf_quant_config.json");
+    if !config.contains_key("quantization_config")
+        && quantization_path.is_file()
+        && let Some(quantization) = read_json_object(&quantization_path)?.remove("quantization")
+    {
+        config.insert("quantization_config".to_owned(), quantization);
+    }
+
+    Model::from_config(
+        name.trim_end_matches("/config.json"),
+        &Value::Object(config),
+    )
+    .map_err(|error| file_error(&path, error))
+}
+
+/// Reads one of a model's configuration files.
+fn read_json_object(path: &Path) -> Result<Map<String, Value>, KeyError> {
     if path
         .metadata()
         .is_ok_and(|file| file.len() > CONFIG_BYTES_MAX)
     {
-        return Err(in_file(&"the file is too large to be a config.json"));
+        return Err(file_error(
+            path,
+            "the file is too large to be a config.json",
+        ));
     }
-    let bytes = std::fs::read(&path).map_err(|error| in_file(&error))?;
-    let config = serde_json::from_slice(&bytes)
-        .map_err(|error| in_file(&format!("invalid JSON: {error}")))?;
-    Model::from_config(name.trim_end_matches("/config.json"), &config)
-        .map_err(|error| in_file(&error))
+    let text = std::fs::read_to_string(path).map_err(|error| file_error(path, error))?;
+
+    // Python writes `Infinity`, which is not valid JSON. No field that we use can be infinite.
+    serde_json::from_str(&text.replace("Infinity", "0"))
+        .map_err(|error| file_error(path, format!("invalid JSON: {error}")))
+}
+
+fn file_error(path: &Path, problem: impl std::fmt::Display) -> KeyError {
+    KeyError::here(format!("{}: {problem}", path.display()))
 }
 
 fn speed_keys(speeds: &Speeds) -> EngineTable {

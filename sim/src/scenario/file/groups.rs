@@ -241,6 +241,14 @@ fn uniform_fleet(
     };
 
     let cache_tokens_max = (FLEET_CACHE_TOKENS_MAX / fleet_size as u64).min(1 << 32);
+    if keys.model.is_some() && keys.cache_tokens > cache_tokens_max {
+        let problem = format!(
+            "{fleet_size} caches of {} tokens are too large to simulate; set this key to at most {cache_tokens_max}, \
+             or use fewer workers",
+            keys.cache_tokens
+        );
+        return Err(KeyError::new("cache_tokens", problem));
+    }
     let cache_tokens = in_range("cache_tokens", keys.cache_tokens, 1_024, cache_tokens_max)?;
     Ok(WorkerGroup::new(fleet_size, cache_tokens, engine))
 }

@@ -116,3 +116,40 @@ fn an_unusable_deployment_gets_an_error_with_advice() {
         assert!(error.to_string().contains(expected), "{error}");
     }
 }
+
+#[test]
+fn a_downloaded_checkpoint_takes_precedence_over_the_built_in_model() {
+    let folder = tempfile::tempdir().unwrap();
+    let checkpoint = folder.path().join("models/Qwen3-8B");
+    std::fs::create_dir_all(&checkpoint).unwrap();
+
+    let config = r#"{"model_type": "qwen3", "hidden_size": 4096, "intermediate_size": 12288, "num_hidden_layers": 36,
+                     "num_attention_heads": 32, "vocab_size": 151936, "time_step_limit": [0.0, Infinity]}"#;
+    let quantization = r#"{"quantization": {"quant_algo": "NVFP4"}}"#;
+    std::fs::write(checkpoint.join("config.json"), config).unwrap();
+    std::fs::write(checkpoint.join("hf_quant_config.json"), quantization).unwrap();
+
+    let text = "engine = { model = 'models/Qwen3-8B', gpu = 'B200' }";
+    let scenario =
+        Scenario::parse(text, &folder.path().join("f.toml"), Overrides::default()).unwrap();
+    assert!(scenario.notes.join(" ").contains("FP4 weights"));
+}
+
+#[test]
+fn precisions_ignore_case() {
+    let engine = "model = 'Qwen3-8B', gpu = 'H100', weights = 'NVFP4', kv_cache = 'FP8'";
+    assert!(notes(engine).contains("FP4 weights, FP8 KV cache"));
+}
+
+#[test]
+fn a_derived_cache_that_is_too_large_to_simulate_gets_advice() {
+    let text =
+        "workers = 200\nengine = { model = 'gpt-oss-20b', gpu = 'B200', tensor_parallel = 8 }";
+    let error = Scenario::parse(text, Path::new("f.toml"), Overrides::default()).unwrap_err();
+    assert!(
+        error
+            .to_string()
+            .contains("set this key to at most 40000000"),
+        "{error}"
+    );
+}

@@ -349,3 +349,19 @@ fn content_that_the_logger_removed_is_not_shared() {
         assert_shared(&requests[0], &requests[1], shared);
     }
 }
+
+#[test]
+fn common_spellings_of_time_zones_are_accepted() {
+    let times = [
+        "2026-01-01 00:00:00 UTC",
+        "2026-01-01T05:30:01+0530",
+        "2025-12-31 16:00:02 -0800",
+        "2026-01-01 00:00:03.5 +0000 UTC",
+    ];
+    let (requests, _) = read(&times.map(|time| json!({"timestamp": time, "prompt": "Hello"})));
+
+    assert_eq!(
+        column(&requests, |request| request.at_us / 1_000),
+        [0, 1_000, 2_000, 3_500]
+    );
+}

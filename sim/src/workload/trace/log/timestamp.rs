@@ -55,9 +55,25 @@ fn number_us(number: f64, field: &str) -> Option<u64> {
     Some((number * unit_us).round() as u64)
 }
 
-/// Parses RFC 3339 or ISO 8601. Python's format is accepted too: it has a space instead of the `T`, and often no zone.
+/// Parses RFC 3339 or ISO 8601. The variants of Python, Go and SQL databases are accepted too: they have spaces between
+/// the parts, and end with an offset, `UTC` or no zone.
 fn date_us(text: &str) -> Option<u64> {
-    let text = text.trim().replacen(' ', "T", 1);
+    let mut text = text
+        .trim()
+        .trim_end_matches(" UTC")
+        .replacen(' ', "T", 1)
+        .replace(' ', "");
+
+    // `strftime` writes offsets as +0200, but ISO 8601 requires +02:00 if the time has colons.
+    if text.contains(':')
+        && matches!(
+            text.as_bytes(),
+            [.., b'+' | b'-', _, _, b'0'..=b'9', b'0'..=b'9']
+        )
+    {
+        text.insert(text.len() - 2, ':');
+    }
+
     let date = OffsetDateTime::parse(&text, &Rfc3339)
         .or_else(|_| OffsetDateTime::parse(&text, &Iso8601::DEFAULT))
         .or_else(|_| OffsetDateTime::parse(&format!("{text}Z"), &Iso8601::DEFAULT))
