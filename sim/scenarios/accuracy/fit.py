@@ -189,12 +189,13 @@ def fit_preset(roofline, constants, points):
         speeds = engine["speeds"] | adjusted
         errors = log_errors({deployment: engine | {"speeds": speeds}}, points)
         # Like a prefill rate, TTFT separates the cost of computing a prompt from the cost of reading it while decoding.
+        # There are too few such measurements to identify an outlier, so their loss is not robust.
         for point in filter(has_usable_ttft, points):
-            errors.append(robust(math.log(approximate_ttft_s(speeds, point.load) / point.ttft_s)))
+            errors.append(math.log(approximate_ttft_s(speeds, point.load) / point.ttft_s))
 
         # An H200 computes as fast as an H100, so a rate from an H100 counts as one more measurement.
         if deployment.gpu == "H200" and (rate := PREFILL_RATES.get(replace(deployment, gpu="H100"))):
-            errors.append(robust(prefill_log_error(speeds, rate)))
+            errors.append(prefill_log_error(speeds, rate))
         return errors
 
     return engine["speeds"] | minimize(initial, residuals, regularization=0.1)
