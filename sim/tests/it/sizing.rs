@@ -220,7 +220,7 @@ fn a_limit_near_the_idle_latency_is_reachable_at_only_one_end_of_the_range() {
 #[test]
 fn a_smaller_cache_is_reported_only_if_it_changes_the_answer() {
     // A cache holds ten of these requests, but only nine once it has shrunk.
-    let cache_bound = "workers = 1\nseeds = 1\nwarmup = '60s'
+    let cache_bound = "workers = 1\nseeds = 1\nwarmup = '20s'
         workload = { kind = 'uniform', clients = 10, prompt_tokens = 9_000, output_tokens = 700, shared_tokens = 0 }
         engine.prefill_tokens_per_s = 1_000_000\nslo = { ttft = '300ms', target = '99%' }";
     let sizing = sized_with_sensitivity(&[FLEET, cache_bound], Goal::Workers(&[]));
