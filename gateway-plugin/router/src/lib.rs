@@ -31,6 +31,6 @@ pub use self::random::mix;
 pub use self::router::*;
 pub use self::session::session;
 pub use self::shares::{Limit, Shares};
-pub use self::slo::Slo;
+pub use self::slo::{PartialSlo, Slo};
 pub use self::tuning::Tuning;
 pub use self::worker_spec::{InvalidWorker, Role, WorkerSpec, is_localhost};

@@ -1,5 +1,7 @@
 //! [`Slo`] defines the latency limits that a request must meet to count as goodput. It is used only for reporting, and
-//! does not affect routing.
+//! does not affect routing. The gateway and the simulator both resolve their `[slo]` tables through [`PartialSlo`].
+
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -34,6 +36,41 @@ impl Default for Slo {
             ttft_per_1000_tokens_ms: 500.0,
             tpot_ms: 500.0,
             target: 0.9,
+        }
+    }
+}
+
+/// The values that an `[slo]` table sets explicitly.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct PartialSlo {
+    /// The TTFT limit.
+    pub ttft: Option<Duration>,
+    /// The additional TTFT allowed per 1,000 prompt tokens.
+    pub ttft_per_1000_tokens: Option<Duration>,
+    /// The limit for a response's mean TPOT.
+    pub tpot: Option<Duration>,
+    /// The fraction of requests that must meet both limits, from 0 to 1.
+    pub target: Option<f64>,
+}
+
+impl PartialSlo {
+    /// Fills in the defaults. The default allowance for long prompts belongs to the default TTFT limit, so an explicit
+    /// `ttft` does not get it.
+    #[must_use]
+    pub fn resolve(self) -> Slo {
+        let mut defaults = Slo::default();
+        if self.ttft.is_some() {
+            defaults.ttft_per_1000_tokens_ms = 0.0;
+        }
+
+        let to_ms = |duration: Duration| duration.as_nanos() as f64 / 1e6;
+        Slo {
+            ttft_ms: self.ttft.map_or(defaults.ttft_ms, to_ms),
+            ttft_per_1000_tokens_ms: self
+                .ttft_per_1000_tokens
+                .map_or(defaults.ttft_per_1000_tokens_ms, to_ms),
+            tpot_ms: self.tpot.map_or(defaults.tpot_ms, to_ms),
+            target: self.target.unwrap_or(defaults.target),
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use covey_router::Slo;
+use covey_router::PartialSlo;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 
@@ -15,10 +15,10 @@ use super::quantity::{duration_or_zero, optional_duration};
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct SloSettings {
-    /// Maximum time to first token (TTFT) for an empty prompt.
+    /// Maximum time to first token (TTFT).
     #[serde(deserialize_with = "optional_duration")]
     pub ttft: Option<Duration>,
-    /// Additional TTFT allowed per 1,000 prompt tokens.
+    /// Additional TTFT allowed per 1,000 prompt tokens. Defaults to zero if `ttft` is set.
     #[serde(deserialize_with = "optional_duration_or_zero")]
     pub ttft_per_1000_tokens: Option<Duration>,
     /// Maximum time per output token (TPOT), averaged over a response.
@@ -34,7 +34,8 @@ pub struct SloSettings {
 impl SloSettings {
     /// Stores the default SLO and the per-model SLOs in `config`.
     pub(super) fn apply(&self, config: &mut covey::Config) -> Result<(), ConfigError> {
-        config.slo = self.with_defaults(Slo::default());
+        let top_level = self.inheriting(PartialSlo::default());
+        config.slo = top_level.resolve();
 
         for (model, overrides) in &self.by_model {
             if !overrides.by_model.is_empty() {
@@ -42,27 +43,21 @@ impl SloSettings {
                 return Err(ConfigError::new("slo.by_model", problem));
             }
             let model = key("slo.by_model", model)?;
-            let slo = overrides.with_defaults(config.slo);
+            let slo = overrides.inheriting(top_level).resolve();
             config.slo_by_model.insert(model, slo);
         }
         Ok(())
     }
 
-    /// Builds an SLO from these settings, taking unset values from `defaults`.
-    fn with_defaults(&self, defaults: Slo) -> Slo {
-        Slo {
-            ttft_ms: self.ttft.map_or(defaults.ttft_ms, as_millis),
-            ttft_per_1000_tokens_ms: self
-                .ttft_per_1000_tokens
-                .map_or(defaults.ttft_per_1000_tokens_ms, as_millis),
-            tpot_ms: self.tpot.map_or(defaults.tpot_ms, as_millis),
-            target: self.target.unwrap_or(defaults.target),
+    /// Returns this table's values, taking unset ones from `parent`.
+    fn inheriting(&self, parent: PartialSlo) -> PartialSlo {
+        PartialSlo {
+            ttft: self.ttft.or(parent.ttft),
+            ttft_per_1000_tokens: self.ttft_per_1000_tokens.or(parent.ttft_per_1000_tokens),
+            tpot: self.tpot.or(parent.tpot),
+            target: self.target.or(parent.target),
         }
     }
-}
-
-fn as_millis(duration: Duration) -> f64 {
-    duration.as_secs_f64() * 1e3
 }
 
 fn optional_duration_or_zero<'de, D: Deserializer<'de>>(
@@ -89,7 +84,29 @@ fn percentage<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<f64>,
 
 #[cfg(test)]
 mod tests {
+    use covey_router::Slo;
+
     use super::*;
+
+    #[test]
+    fn an_explicit_ttft_gets_only_an_explicit_allowance_for_long_prompts() {
+        for (table, limit_ms) in [
+            ("", 25_000.0),
+            ("ttft = '1s'", 1_000.0),
+            ("by_model.m.ttft = '1s'", 1_000.0),
+            (
+                "ttft_per_1000_tokens = '100ms'\nby_model.m.ttft = '1s'",
+                4_000.0,
+            ),
+        ] {
+            let settings: SloSettings = toml::from_str(table).expect("valid");
+            let mut config = covey::Config::new(Vec::new());
+            settings.apply(&mut config).expect("valid");
+
+            let slo = config.slo_of(&key("", "m").expect("a name"));
+            assert_eq!(slo.ttft_limit_ms(30_000), limit_ms, "{table}");
+        }
+    }
 
     #[test]
     fn a_model_inherits_the_keys_that_it_does_not_set() {
@@ -102,6 +119,7 @@ mod tests {
             of("small"),
             Slo {
                 ttft_ms: 2e3,
+                ttft_per_1000_tokens_ms: 0.0,
                 ..Slo::default()
             }
         );

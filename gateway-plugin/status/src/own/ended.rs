@@ -148,7 +148,8 @@ impl FinishedRequest<'_> {
 
         // Images, audio and compressed responses have no token count, and therefore no decode limit.
         let decode_limit_ms = match self.output_tokens {
-            Some(tokens) => tokens as f64 * self.slo.tpot_ms,
+            // The TTFT limit covers the first token. A stream with only one token still needs time to end.
+            Some(tokens) => tokens.saturating_sub(1).max(1) as f64 * self.slo.tpot_ms,
             None => f64::INFINITY,
         };
 

@@ -471,20 +471,14 @@ pub(super) struct SloKeys {
 
 impl From<SloKeys> for covey_router::Slo {
     fn from(keys: SloKeys) -> Self {
-        let to_ms = |time: Time| time.us as f64 / 1e3;
-        let mut defaults = Self::default();
-        if keys.ttft.is_some() {
-            defaults.ttft_per_1000_tokens_ms = 0.0;
-        }
-
-        Self {
-            ttft_ms: keys.ttft.map_or(defaults.ttft_ms, to_ms),
-            ttft_per_1000_tokens_ms: keys
-                .ttft_per_1000_tokens
-                .map_or(defaults.ttft_per_1000_tokens_ms, to_ms),
-            tpot_ms: keys.tpot.map_or(defaults.tpot_ms, to_ms),
-            target: keys.target.map_or(defaults.target, |target| target.0),
-        }
+        let to_duration = |time: Time| std::time::Duration::from_micros(time.us);
+        let explicit = covey_router::PartialSlo {
+            ttft: keys.ttft.map(to_duration),
+            ttft_per_1000_tokens: keys.ttft_per_1000_tokens.map(to_duration),
+            tpot: keys.tpot.map(to_duration),
+            target: keys.target.map(|target| target.0),
+        };
+        explicit.resolve()
     }
 }
 
