@@ -75,7 +75,8 @@ nav:
   - Evaluate:
       - benchmarks.md
       - simulator.md
-      - Presets and calibration: calibrate.md
+      - calibrate.md
+      - accuracy.md
       - index-cost.md
       - limitations.md
       - Security: security.md

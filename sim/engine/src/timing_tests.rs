@@ -110,9 +110,17 @@ fn decode_step_us(costs: StepCosts, requests: u64) -> u64 {
     }
 
     driver.run_until(1_000_000);
-    let start = driver.engine.next_deadline().unwrap();
+    let start = driver
+        .engine
+        .next_deadline()
+        .expect("a step should be running");
     driver.run_until(start.us);
-    driver.engine.next_deadline().unwrap().us - start.us
+    driver
+        .engine
+        .next_deadline()
+        .expect("a step should be running")
+        .us
+        - start.us
 }
 
 #[test]

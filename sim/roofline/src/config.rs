@@ -42,9 +42,11 @@ pub(crate) struct Config<'a>(pub(crate) &'a Value);
 impl<'a> Config<'a> {
     /// Returns a field, or null if it is missing. Multimodal models describe their language model in `text_config`.
     pub(crate) fn field(self, name: &str) -> &'a Value {
-        match &self.0["text_config"][name] {
-            Value::Null => &self.0[name],
-            value => value,
+        let nested = &self.0["text_config"][name];
+        if nested.is_null() {
+            &self.0[name]
+        } else {
+            nested
         }
     }
 

@@ -91,7 +91,7 @@ impl Deployment {
                 Group::Sliding { window_tokens } if window_tokens > SHORT_WINDOW_TOKENS_MAX => {
                     Some(window_tokens)
                 }
-                _ => None,
+                Group::Full | Group::Sliding { .. } | Group::Recurrent => None,
             });
         if let Some(tokens) = long_window {
             caveats.push(format!(

@@ -6,11 +6,11 @@ use serde_json::{Value, json};
 use super::*;
 
 fn deploy(model: &str, gpu: &str, tensor_parallel: u32) -> Deployment {
-    let model = catalog::find(model).unwrap();
+    let model = catalog::find(model).expect("the name should be built in");
     Deployment {
-        weights: model.weights.unwrap(),
+        weights: model.weights.expect("the precision should be known"),
         model,
-        gpu: Gpu::find(gpu).unwrap(),
+        gpu: Gpu::find(gpu).expect("the name should be built in"),
         tensor_parallel,
         kv_cache: KvPrecision::Bf16,
         memory_utilization: 0.9,
@@ -48,11 +48,21 @@ fn parameter_counts_match_the_model_cards() {
         ("MiniMax-M2.5", 229.0),
         ("gpt-oss-120b", 116.8),
         ("Mixtral-8x7B", 46.7),
+        ("Mistral-7B", 7.25),
+        ("Qwen2.5-7B", 7.61),
+        ("Qwen2.5-32B", 32.5),
+        ("Qwen2.5-72B", 72.7),
+        ("Qwen3-4B", 4.0),
+        ("Qwen3-14B", 14.8),
+        ("Gemma-3-27B", 27.0),
         ("Gemma-4-26B", 25.2),
     ];
     for (name, expected) in billions {
         assert_close(
-            catalog::find(name).unwrap().parameters() / 1e9,
+            catalog::find(name)
+                .expect("the name should be built in")
+                .parameters()
+                / 1e9,
             expected,
             0.02,
         );
@@ -98,7 +108,7 @@ fn repository_names_select_the_model_and_its_quantization() {
         ("deepseek-r1", "DeepSeek-R1", WeightPrecision::Fp8),
     ];
     for (repository, name, weights) in cases {
-        let model = catalog::find(repository).unwrap();
+        let model = catalog::find(repository).expect("the name should be built in");
         assert_eq!((model.name.as_str(), model.weights), (name, Some(weights)));
     }
 
@@ -114,7 +124,9 @@ fn the_cache_size_matches_what_vllm_reports() {
     // From llm-d's capacity benchmark.
     let deployment = deploy("Qwen3-32B", "H100", 2);
     assert_close(
-        KvCache::derive(&deployment).unwrap().tokens as f64,
+        KvCache::derive(&deployment)
+            .expect("the model should fit")
+            .tokens as f64,
         307_328.0,
         0.02,
     );
@@ -124,7 +136,9 @@ fn the_cache_size_matches_what_vllm_reports() {
         ..deployment
     };
     assert_close(
-        KvCache::derive(&quantized).unwrap().tokens as f64,
+        KvCache::derive(&quantized)
+            .expect("the model should fit")
+            .tokens as f64,
         614_656.0,
         0.02,
     );
@@ -147,7 +161,11 @@ fn a_cache_with_fewer_heads_than_gpus_is_copied() {
 
 #[test]
 fn hybrid_models_get_the_attention_groups_of_vllm() {
-    let groups = |model| KvCache::derive(&deploy(model, "H200", 1)).unwrap().groups;
+    let groups = |model| {
+        KvCache::derive(&deploy(model, "H200", 1))
+            .expect("the model should fit")
+            .groups
+    };
     assert_eq!(
         groups("gpt-oss-120b"),
         [Group::Sliding { window_tokens: 128 }, Group::Full]
@@ -198,7 +216,7 @@ fn an_invalid_config_is_rejected_with_the_field_at_fault() {
     for (field, value, expected) in cases {
         let mut config = small_config();
         config[field] = value;
-        let error = Model::from_config("test", &config).unwrap_err();
+        let error = Model::from_config("test", &config).expect_err("the config should be rejected");
         assert!(error.to_string().contains(expected), "{error}");
     }
 }
@@ -208,7 +226,7 @@ fn a_multimodal_config_describes_its_language_model_separately() {
     let nested = json!({ "model_type": "llava", "hidden_size": 64, "text_config": small_config() });
     assert_eq!(
         Model::from_config("test", &nested),
-        Ok(Model::from_config("test", &small_config()).unwrap())
+        Ok(Model::from_config("test", &small_config()).expect("the config should be valid"))
     );
 }
 
@@ -221,7 +239,7 @@ fn gemma_3_files_can_omit_default_values() {
             "sliding_window": 1024,
         },
     });
-    let model = Model::from_config("gemma-3-4b", &config).unwrap();
+    let model = Model::from_config("gemma-3-4b", &config).expect("the config should be valid");
     assert_close(model.parameters(), 3.88e9, 0.005);
 }
 
@@ -229,7 +247,7 @@ fn gemma_3_files_can_omit_default_values() {
 fn sparse_attention_layers_cache_the_whole_context() {
     let mut config = small_config();
     config["layer_types"] = json!(["deepseek_sparse_attention"]);
-    let model = Model::from_config("test", &config).unwrap();
+    let model = Model::from_config("test", &config).expect("the config should be valid");
     assert_eq!(model.layers[0].group, Group::Full);
 }
 

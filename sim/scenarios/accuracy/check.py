@@ -123,15 +123,18 @@ def throughput_errors(comparisons):
     return median_and_p90(comparison.throughput_ratio for comparison in comparisons)
 
 
-def error_table(name, comparisons, all_engines):
+def error_table(name, comparisons, all_engines, margin_min=0):
     """Formats one table of engine-errors.toml. The range covers all engines, because the user's engine is unknown."""
     median, p90 = throughput_errors(comparisons)
     # If the simulator's throughput is too high by some factor, real steps take longer by that factor.
     fastest, slowest = numpy.quantile([comparison.throughput_ratio for comparison in all_engines], [0.05, 0.95])
+    fastest = min(fastest, 1 - margin_min)
+    slowest = max(slowest, 1 + margin_min)
+
     return (
         f'\n["{name}"]\npoints = {len(comparisons)}\n'
         f"median_percent = {100 * median:.0f}\np90_percent = {100 * p90:.0f}\n"
-        f"step_time_range = {{ fastest = {min(fastest, 1):.2f}, slowest = {max(slowest, 1):.2f} }}\n"
+        f"step_time_range = {{ fastest = {fastest:.2f}, slowest = {slowest:.2f} }}\n"
     )
 
 
@@ -154,11 +157,9 @@ class Checker:
         columns = "".join(f"{error:9.1%}" for error in [*throughput, *tpot])
         self.report(f"  {name:40}{len(comparisons):6}{columns}", all(throughput <= limits))
 
-    def presets(self):
+    def presets(self, margin_min):
         """Checks each preset against the engine that it was fitted to, and returns those comparisons."""
-        print(f"{'':48}{'throughput error':>18}{'TPOT error':>18}")
-        print(f"{'Presets':42}points" + "   median      p90" * 2)
-
+        print("Presets")
         fitted = []
         for name, (deployment, engine) in measured_presets().items():
             points = [point for point in self.points if point.deployment == deployment]
@@ -166,7 +167,7 @@ class Checker:
             same_engine = [comparison for comparison in all_engines if comparison.measured.engine == engine]
 
             self.report_errors(f"{name} ({engine})", same_engine, PRESET_LIMITS)
-            self.errors_toml += error_table(name, same_engine, all_engines)
+            self.errors_toml += error_table(name, same_engine, all_engines, margin_min)
             fitted += same_engine
         return fitted
 
@@ -216,9 +217,15 @@ def main():
     checker = Checker(options.simulator)
     test_models = {point.deployment.model for point in checker.points} - TRAINING_MODELS
 
-    presets = checker.presets()
+    print(f"{'':48}{'throughput error':>18}{'TPOT error':>18}")
+    print(f"{'':42}points" + "   median      p90" * 2)
     checker.roofline("Roofline model, on the models that it was fitted to", TRAINING_MODELS)
     held_out = checker.roofline("Roofline model, on held-out models", test_models)
+
+    # A preset's errors come from the points that it was fitted to, so they understate its error on other workloads. Its
+    # range is therefore never narrower than the typical error on held-out data.
+    held_out_median, _ = throughput_errors(held_out)
+    presets = checker.presets(margin_min=held_out_median)
     errors_toml = checker.errors_toml + error_table("roofline", held_out, held_out)
 
     if options.write:

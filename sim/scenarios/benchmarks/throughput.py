@@ -32,7 +32,7 @@ figure.get_layout_engine().set(h_pad=0.12, w_pad=0.12)
 for name, style in LINES.items():
     axes.plot(clients, [methods[name]["throughput_per_s"] for methods in results], **style)
 
-axes.set_title(f"Coding agents on {points[0]['workers']} workers behind {points[0]['gateways']} gateways (simulated best case)", loc="left")
+axes.set_title(f"Coding agents, Qwen3-32B on {points[0]['workers']} workers with 2 H100 each (simulated best case)", loc="left")
 axes.set(xlabel="agents at a time", ylabel="requests per second", xlim=0, ylim=(0, None))
 axes.locator_params(axis="y", nbins=5, integer=True)
 axes.spines[["top", "right"]].set_visible(False)

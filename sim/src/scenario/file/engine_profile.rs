@@ -24,7 +24,7 @@ pub struct Gpus {
     pub per_worker: usize,
 }
 
-/// Real step times as multiples of simulated ones. The range covers the middle 90 % of published measurements.
+/// Real step times as multiples of simulated ones. The range covers at least 90 % of published measurements.
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
 pub struct StepTimeRange {
     /// The optimistic end of the range, at most 1.

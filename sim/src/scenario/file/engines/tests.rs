@@ -3,7 +3,8 @@ use std::path::Path;
 use crate::scenario::file::{Overrides, Scenario};
 
 fn parse(text: &str) -> Scenario {
-    Scenario::parse(text, Path::new("f.toml"), Overrides::default()).unwrap()
+    Scenario::parse(text, Path::new("f.toml"), Overrides::default())
+        .expect("the scenario should be valid")
 }
 
 fn notes(engine: &str) -> String {
@@ -64,17 +65,19 @@ fn groups_can_run_the_same_model_on_different_gpus() {
 
 #[test]
 fn a_config_file_is_found_relative_to_the_scenario() {
-    let folder = tempfile::tempdir().unwrap();
-    std::fs::create_dir(folder.path().join("tuned")).unwrap();
+    let folder = tempfile::tempdir().expect("the temporary directory should be writable");
+    std::fs::create_dir(folder.path().join("tuned"))
+        .expect("the temporary directory should be writable");
     let config = r#"{"model_type": "llama", "hidden_size": 4096, "intermediate_size": 14336, "num_hidden_layers": 32,
                      "num_attention_heads": 32, "num_key_value_heads": 8, "vocab_size": 128256}"#;
-    std::fs::write(folder.path().join("tuned/config.json"), config).unwrap();
+    std::fs::write(folder.path().join("tuned/config.json"), config)
+        .expect("the temporary directory should be writable");
 
     let built_in = parse("engine = { model = 'llama-3.1-8b', gpu = 'L40S' }");
     for path in ["tuned", "tuned/config.json"] {
         let text = format!("engine = {{ model = '{path}', gpu = 'L40S' }}");
-        let from_file =
-            Scenario::parse(&text, &folder.path().join("f.toml"), Overrides::default()).unwrap();
+        let from_file = Scenario::parse(&text, &folder.path().join("f.toml"), Overrides::default())
+            .expect("the scenario should be valid");
         assert_eq!(from_file.plan, built_in.plan);
     }
 }
@@ -112,26 +115,29 @@ fn an_unusable_deployment_gets_an_error_with_advice() {
     ];
     for (engine, expected) in cases {
         let text = format!("engine = {{ {engine} }}");
-        let error = Scenario::parse(&text, Path::new("f.toml"), Overrides::default()).unwrap_err();
+        let error = Scenario::parse(&text, Path::new("f.toml"), Overrides::default())
+            .expect_err("the input should be rejected");
         assert!(error.to_string().contains(expected), "{error}");
     }
 }
 
 #[test]
 fn a_downloaded_checkpoint_takes_precedence_over_the_built_in_model() {
-    let folder = tempfile::tempdir().unwrap();
+    let folder = tempfile::tempdir().expect("the temporary directory should be writable");
     let checkpoint = folder.path().join("models/Qwen3-8B");
-    std::fs::create_dir_all(&checkpoint).unwrap();
+    std::fs::create_dir_all(&checkpoint).expect("the temporary directory should be writable");
 
     let config = r#"{"model_type": "qwen3", "hidden_size": 4096, "intermediate_size": 12288, "num_hidden_layers": 36,
                      "num_attention_heads": 32, "vocab_size": 151936, "time_step_limit": [0.0, Infinity]}"#;
     let quantization = r#"{"quantization": {"quant_algo": "NVFP4"}}"#;
-    std::fs::write(checkpoint.join("config.json"), config).unwrap();
-    std::fs::write(checkpoint.join("hf_quant_config.json"), quantization).unwrap();
+    std::fs::write(checkpoint.join("config.json"), config)
+        .expect("the temporary directory should be writable");
+    std::fs::write(checkpoint.join("hf_quant_config.json"), quantization)
+        .expect("the temporary directory should be writable");
 
     let text = "engine = { model = 'models/Qwen3-8B', gpu = 'B200' }";
-    let scenario =
-        Scenario::parse(text, &folder.path().join("f.toml"), Overrides::default()).unwrap();
+    let scenario = Scenario::parse(text, &folder.path().join("f.toml"), Overrides::default())
+        .expect("the scenario should be valid");
     assert!(scenario.notes.join(" ").contains("FP4 weights"));
 }
 
@@ -145,7 +151,8 @@ fn precisions_ignore_case() {
 fn a_derived_cache_that_is_too_large_to_simulate_gets_advice() {
     let text =
         "workers = 200\nengine = { model = 'gpt-oss-20b', gpu = 'B200', tensor_parallel = 8 }";
-    let error = Scenario::parse(text, Path::new("f.toml"), Overrides::default()).unwrap_err();
+    let error = Scenario::parse(text, Path::new("f.toml"), Overrides::default())
+        .expect_err("the input should be rejected");
     assert!(
         error
             .to_string()

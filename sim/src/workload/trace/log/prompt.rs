@@ -189,7 +189,9 @@ impl Prompt {
                     }
                 }
             }
-            unknown => self.add_text(&unknown.to_string()),
+            unknown @ (Value::Bool(_) | Value::Number(_) | Value::Object(_)) => {
+                self.add_text(&unknown.to_string())
+            }
         }
     }
 

@@ -31,7 +31,10 @@ pub(super) fn find_us(objects: &[&Value]) -> Result<u64, SkipReason> {
                     Ok(number) => number_us(number, field),
                     Err(_) => date_us(text),
                 },
-                value => value.as_f64().and_then(|number| number_us(number, field)),
+                Value::Number(number) => {
+                    number.as_f64().and_then(|number| number_us(number, field))
+                }
+                Value::Bool(_) | Value::Array(_) | Value::Object(_) => None,
             };
             match at_us {
                 Some(at_us) => return Ok(at_us),
