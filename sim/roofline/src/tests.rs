@@ -73,8 +73,8 @@ fn parameter_counts_match_the_model_cards() {
 fn every_built_in_model_runs_on_one_server() {
     for name in catalog::names() {
         let deployment = Deployment {
-            weights: WeightPrecision::Fp8,
-            ..deploy(name, "B200", 8)
+            weights: WeightPrecision::Fp4,
+            ..deploy(name, "B200", 4)
         };
         assert!(KvCache::derive(&deployment).is_ok(), "{name}");
 

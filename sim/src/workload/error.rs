@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use covey_status::trace::VERSION;
 
 use super::generate::TOKENS_MAX;
-use super::lines::LINE_MIB_MAX;
+
+/// The size limit for a line, which bounds the memory needed to parse it.
+pub(super) const LINE_MIB_MAX: usize = 32;
 
 /// Help text for a file in an unrecognized format.
 const FORMATS: &str = "a trace has one JSON object on each line, plain or compressed with zstd or gzip: \

@@ -7,15 +7,13 @@ use std::path::Path;
 use flate2::bufread::MultiGzDecoder;
 use serde::de::DeserializeOwned;
 
-use super::error::{TraceError, TraceProblem};
+use super::error::{LINE_MIB_MAX, TraceError, TraceProblem};
 
 /// The magic number at the start of a Zstandard file.
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 /// Some Windows tools write this at the start of a UTF-8 file.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
-/// The size limit for a line, which bounds the memory needed to parse it.
-pub(super) const LINE_MIB_MAX: usize = 32;
 const LINE_BYTES_MAX: usize = LINE_MIB_MAX << 20;
 
 /// A streaming reader that parses one line at a time and skips blank lines.

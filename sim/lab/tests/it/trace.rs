@@ -132,7 +132,10 @@ async fn two_recordings_of_one_request_have_no_hash_in_common() {
     let other = Recording::start(&[&gateway.admin], &[]).await;
     let third = covey(&["trace", "--admin", &gateway.admin, "/dev/null"]).output();
     let error = String::from_utf8(third.expect("it runs").stderr).expect("text");
-    assert!(error.contains("2 recordings are running"), "{error}");
+    assert!(
+        error.contains("2 recordings are already running"),
+        "{error}"
+    );
     chat(&gateway, &first_turn()).await;
     one.interrupt();
     other.interrupt();

@@ -5,11 +5,9 @@
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::error::KeyError;
+use super::error::{KeyError, suggest};
 use super::keys::Keys;
 
-/// The minimum Jaro-Winkler similarity for a "did you mean" suggestion.
-const SIMILARITY_MIN: f64 = 0.7;
 /// Top-level keys whose value must be a single table.
 const TABLES: [&str; 4] = ["engine", "network", "slo", "expect"];
 
@@ -118,17 +116,4 @@ fn explain_unknown_key(key: &str, valid: &[&str]) -> String {
     }
 
     format!("unknown key; {}", suggest(key, valid))
-}
-
-/// Suggests the most similar known word, or lists all of them if none is close.
-pub(super) fn suggest(unknown: &str, known: &[&str]) -> String {
-    let similarity = |word: &str| strsim::jaro_winkler(unknown, word);
-    let nearest = known
-        .iter()
-        .max_by(|left, right| similarity(left).total_cmp(&similarity(right)));
-
-    match nearest {
-        Some(word) if similarity(word) >= SIMILARITY_MIN => format!("did you mean `{word}`?"),
-        _ => format!("expected one of: {}", known.join(", ")),
-    }
 }

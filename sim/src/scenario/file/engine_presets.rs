@@ -8,9 +8,8 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use super::decode::suggest;
 use super::engine_profile::StepTimeRange;
-use super::error::KeyError;
+use super::error::{KeyError, suggest};
 
 /// A built-in file with one table per preset.
 type ByName<T> = LazyLock<BTreeMap<String, T>>;

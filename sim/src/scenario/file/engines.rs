@@ -14,10 +14,10 @@ use covey_roofline::{
 };
 use serde_json::{Map, Value, json};
 
-use super::decode::{deserialize, suggest};
+use super::decode::deserialize;
 use super::engine_presets::{MeasuredErrors, Preset};
 use super::engine_profile::{EngineProfile, Gpus};
-use super::error::{KeyError, in_range};
+use super::error::{KeyError, in_range, suggest};
 use super::keys::EngineKeys;
 
 /// The keys that select a deployment, as opposed to those that are derived from it.

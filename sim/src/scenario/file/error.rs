@@ -11,6 +11,8 @@ use toml::de::{DeTable, DeValue};
 
 /// How many characters of an invalid line to quote.
 const EXCERPT_CHARS_MAX: usize = 60;
+/// The minimum Jaro-Winkler similarity for a "did you mean" suggestion.
+const SIMILARITY_MIN: f64 = 0.7;
 /// Advice for a file that looks like a trace.
 const TRACE_ADVICE: &str = "if this is a trace, pass it with `--trace`";
 /// A pseudo key for errors in a trace that was given on the command line.
@@ -210,4 +212,17 @@ fn line_at(text: &str, offset: usize) -> usize {
 
 fn line_suffix(line: Option<usize>) -> String {
     line.map_or_else(String::new, |line| format!(", line {line}"))
+}
+
+/// Suggests the most similar known word, or lists all of them if none is close.
+pub(super) fn suggest(unknown: &str, known: &[&str]) -> String {
+    let similarity = |word: &str| strsim::jaro_winkler(unknown, word);
+    let nearest = known
+        .iter()
+        .max_by(|left, right| similarity(left).total_cmp(&similarity(right)));
+
+    match nearest {
+        Some(word) if similarity(word) >= SIMILARITY_MIN => format!("did you mean `{word}`?"),
+        _ => format!("expected one of: {}", known.join(", ")),
+    }
 }

@@ -9,8 +9,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::decode::suggest;
-use super::error::KeyError;
+use super::error::{KeyError, suggest};
 use super::quantity::{duration, number, rate_per_s, text_of};
 use crate::workload::Traffic;
 use crate::world::Checks;

@@ -8,6 +8,7 @@
 mod advanced;
 mod decode;
 mod description;
+mod distribution;
 mod engine_presets;
 mod engine_profile;
 mod engines;

@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use serde_json::Value;
 
-use super::decode::suggest;
+use super::error::suggest;
 use super::quantity::text_of;
 use crate::scenario::WorkerGroup;
 use crate::world::Process;

@@ -3,10 +3,10 @@
 use bytesize::ByteSize;
 use serde_json::Value;
 
+use super::distribution::Domain;
 use super::error::{KeyError, in_range};
 use super::keys::{ImageKeys, SideCallKeys, SubAgentKeys, WorkloadKeys};
 use super::quantity::text_of;
-use super::workloads::Domain;
 use crate::workload::generate::TOKENS_MAX;
 use crate::workload::{Children, Distribution, Images, Shape, TaskShape};
 

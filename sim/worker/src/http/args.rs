@@ -30,7 +30,7 @@ pub struct WorkerArgs {
     /// The KV cache size to report in /metrics, in tokens. Default: the actual size
     #[arg(long, value_name = "TOKENS", value_parser = clap::value_parser!(u64).range(16..=1 << 32))]
     pub reported_cache_tokens: Option<u64>,
-    /// Leave cached_tokens out of responses, like vLLM without --enable-prompt-tokens-details
+    /// Leave cached_tokens out of responses, as vLLM does by default
     #[arg(long, conflicts_with = "fixed_responses")]
     pub omit_cached_tokens: bool,
     /// Maximum context length, counting prompt and response. Default: the longest request that fits into the cache

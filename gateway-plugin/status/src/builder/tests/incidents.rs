@@ -287,7 +287,10 @@ fn failing_requests_name_the_ejected_worker() {
     rig.set_worker("w0", WorkerState::Up);
     rig.set_worker("w1", WorkerState::Ejected);
     let action = &rig.run(9).incidents[0].action;
-    assert!(action.contains("logs of w1: it has failed"), "{action}");
+    assert!(
+        action.contains("logs of w1: this worker has failed"),
+        "{action}"
+    );
 }
 
 #[test]

@@ -1,3 +1,5 @@
+//! Tests for scenarios that name a preset, or a model and its GPUs.
+
 use std::path::Path;
 
 use crate::scenario::file::{Overrides, Scenario};

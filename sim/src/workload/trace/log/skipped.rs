@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use crate::workload::error::LINE_MIB_MAX;
 use crate::workload::generate::TOKENS_MAX;
-use crate::workload::lines::LINE_MIB_MAX;
 
 /// The maximum number of line numbers to list per reason.
 const LISTED_LINES_MAX: usize = 20;

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use serde_json::{Value, json};
 
 use crate::workload::ClientRequest;
-use crate::workload::lines::LINE_MIB_MAX;
+use crate::workload::error::LINE_MIB_MAX;
 use crate::workload::lines::tests::written;
 use crate::workload::trace::tests::shared_tokens;
 use crate::workload::trace::{ReadOptions, Trace};
