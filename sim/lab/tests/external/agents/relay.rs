@@ -110,8 +110,8 @@ impl Fleet {
     async fn start(sessions: Sessions) -> Self {
         let workers = join_all((0..WORKERS).map(|_| FakeWorker::start(script::respond))).await;
         let (all, mesh) = (workers.iter().collect::<Vec<_>>(), Mesh::new().unwrap());
-        let one = gateway(&all, &[&mesh.member("one")]).await;
-        let two = gateway(&all, &[&mesh.member("two")]).await;
+        let one = gateway(&all, &[&mesh.add_member("one")]).await;
+        let two = gateway(&all, &[&mesh.add_member("two")]).await;
         for gateway in [&one, &two] {
             gateway.ready().await;
             let is_connected = || gateway.router().link().view().gateways() == 2;
@@ -167,7 +167,7 @@ async fn forward(
     let (status, headers, response) = send(gateway, head, body.clone()).await;
     if is_turn && status.is_success() {
         let id = headers["x-request-id"].to_str().expect("an ID");
-        let decision = gateway.running.gateway().decisions().of_request(id).pop();
+        let decision = gateway.running.gateway().decisions().for_request(id).pop();
         let decision = decision.expect("a decision");
         let text = String::from_utf8_lossy(&body);
         fleet.turns.lock()[conversation].push(Turn {

@@ -66,7 +66,7 @@ async fn nginx(gateway: &TestGateway) -> (Child, String) {
         .arg(dir.path().join("nginx.conf"));
     let mut child = Child::start("nginx", command, dir).unwrap();
     child
-        .until_ok(&format!("http://{listen}/healthz"))
+        .wait_for_ok(&format!("http://{listen}/healthz"))
         .await
         .unwrap();
     (child, format!("http://{listen}"))

@@ -124,7 +124,7 @@ fn turns() -> Vec<Turn> {
             let system = random.below(3);
             *blocks = (8 * system..8 * (system + 1)).collect();
         }
-        blocks.extend((0..random.between(4, 20)).map(|_| random.word()));
+        blocks.extend((0..random.between(4, 20)).map(|_| random.next_u64()));
         let turn = Turn {
             at,
             blocks: blocks.clone(),

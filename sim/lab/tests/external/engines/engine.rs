@@ -78,7 +78,7 @@ impl Engine {
         );
         let ready = self
             .child
-            .until_page(wait, &url, |status, _| status == 200)
+            .wait_for_response(wait, &url, |status, _| status == 200)
             .await;
         assert!(
             ready.is_ok(),

@@ -21,7 +21,7 @@ async fn server(nth: usize) -> (Child, String) {
     let mut child =
         Child::start(&format!("w{nth}"), command, tempfile::tempdir().unwrap()).unwrap();
     child
-        .until_ok(&format!("http://{address}/health"))
+        .wait_for_ok(&format!("http://{address}/health"))
         .await
         .unwrap();
     (child, format!("http://{address}"))

@@ -58,7 +58,7 @@ impl Shared {
                 Chat {
                     model,
                     messages,
-                    answer,
+                    expected_response: answer,
                 },
             )
             .await;
@@ -72,7 +72,7 @@ impl Shared {
     /// Returns the page `/mesh` of a gateway; `null` if it does not respond.
     pub(crate) async fn mesh(&self, nth: usize) -> Value {
         let url = self.ports[nth].admin_url("/mesh");
-        let page = self.client.page(&url, TIMEOUT).await;
+        let page = self.client.get_text(&url, TIMEOUT).await;
         page.map_or(Value::Null, |page| serde_json::from_str(&page).unwrap())
     }
 
@@ -129,7 +129,7 @@ impl Fleet {
             Mesh::new().unwrap(),
         );
         let members: Vec<_> = (0..=GATEWAYS)
-            .map(|nth| mesh.member(&format!("g{nth}")))
+            .map(|nth| mesh.add_member(&format!("g{nth}")))
             .collect();
         let seeds = Mesh::seeds(&mesh.addresses()[..GATEWAYS]);
         let (mut settings, mut files, mut gateways) = (Vec::new(), Vec::new(), Vec::new());
