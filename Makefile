@@ -16,6 +16,7 @@ slow-tests reference: FEATURES = full
 # Always build the whole workspace: `-p` would select different features, and rebuild many dependencies.
 WORKSPACE = --workspace --features "$(FEATURES)"
 TEST = cargo test $(WORKSPACE) --no-fail-fast
+SKIP_LOAD_TESTS = $(if $(FEATURES)$(ARGS),,$(addprefix --skip ,$(shell grep '^[a-z]' .ci/load-tests)))
 # Tests with processes mostly wait, so many run at once. They need more than the 256 open files that macOS allows by default.
 export RUST_TEST_THREADS ?= 12
 MORE_FILES := ulimit -Sn "$$(ulimit -Hn)" 2> /dev/null || ulimit -Sn 10240;
@@ -62,7 +63,7 @@ reference: cargo ## Write the reference of settings, commands, metrics and scena
 	@COVEY_WRITE_GOLDEN=1 $(TEST) --tests -- reference::
 
 test: cargo ## Run the tests that need only Rust and a C compiler
-	@$(MORE_FILES) $(TEST) -- --skip slow:: $(ARGS)
+	@$(MORE_FILES) $(TEST) -- --skip slow:: $(SKIP_LOAD_TESTS) $(ARGS)
 
 test-build: cargo
 	@$(TEST) --no-run
