@@ -1,4 +1,4 @@
-//! [`Workload`]: the cache contents that the benchmarks start from, with 850,875 (worker, block) pairs on 240 workers.
+//! The cache contents that the benchmarks start from, with 850,875 (worker, block) pairs on 240 workers.
 //!
 //! Every worker caches a shared prefix of 2,000 tokens. On top of that, 1,000 short prompts are cached on one worker
 //! each, and 488 long prompts of 20,000 tokens are cached on one or two workers.

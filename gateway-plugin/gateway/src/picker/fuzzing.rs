@@ -15,7 +15,7 @@ use crate::http::{headers, routes};
 /// The body memory budget, small enough for short inputs to exhaust it.
 const MEMORY: Limit = Limit {
     amount: 2 << 10,
-    is_shared: false,
+    is_multi_tenant: false,
 };
 
 /// Decodes the messages of one stream, and parses their headers, bodies and metadata.
@@ -37,7 +37,7 @@ pub fn read_messages<'a>(messages: impl Iterator<Item = &'a [u8]>) {
                 let received = Received::new(&head, metadata);
                 black_box((
                     routes::resolve(&received.path, &[]),
-                    RequestIds::new(0).of(&received.headers),
+                    RequestIds::new(0).for_request(&received.headers),
                     headers::priority(&received.headers),
                 ));
                 current = Some(received);

@@ -179,7 +179,7 @@ impl Run {
         }
 
         for node in 0..2 {
-            if self.nodes[node].feed_role(&worker()).ingests() {
+            if self.nodes[node].feed_role(&worker()).is_subscribed() {
                 let op = feed_op(incarnation.clone(), position);
                 self.local(node, Local::FeedOp(Box::new(op)));
             }
@@ -347,7 +347,7 @@ fn feed_op(incarnation: Incarnation, position: u64) -> StoredOp {
             position,
             part: 0,
         },
-        begins: position == 0,
+        resets_state: position == 0,
         is_last: true,
         is_complete: true,
         layout: None,
