@@ -16,7 +16,7 @@ use covey_crdt::table::mix;
 use covey_mesh::host::Host;
 use covey_mesh::input::{Input, Local, MonoTime};
 use covey_mesh::output::Output;
-use covey_router::fleet::{CURVE_SIZES, Curve};
+use covey_router::prediction::{CURVE_SIZES, Curve};
 use covey_router::{Clock, Config, MeshHost, Router};
 
 use crate::gateway::{Gateway, wall};

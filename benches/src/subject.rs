@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use covey_router::fleet::WorkerNo;
+use covey_router::workers::WorkerNo;
 
 use crate::prompt::Prompt;
 

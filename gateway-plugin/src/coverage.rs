@@ -23,8 +23,8 @@ use covey_mesh::input::Local;
 use covey_mesh_net::Secrets;
 use covey_prompt::RequestKey;
 use covey_router::engine::UNTRACKED;
-use covey_router::fleet::ModelCard;
 use covey_router::index::{ReuseSettings, Step};
+use covey_router::workers::ModelCard;
 use covey_router::{Config, InvalidConfig, MeshSettings};
 use parking_lot::RwLock;
 

@@ -12,7 +12,7 @@ use covey_benches::prompt::Prompt;
 use covey_benches::subject::{Baseline, Matches, Reader, Subject};
 use covey_benches::timing::timed;
 use covey_benches::workload::WORKERS;
-use covey_router::fleet::WorkerNo;
+use covey_router::workers::{WorkerNo};
 use kv_index::{ChainBlockMap, ChainIndex, ContentHash, SequenceHash, StoredBlock};
 
 /// Returns the contents of a store event for a block range: the blocks, and the hash of the block before them.

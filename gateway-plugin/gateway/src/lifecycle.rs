@@ -11,7 +11,7 @@ use covey::Covey;
 use covey::internal::NOT_ALLOWED;
 use covey_mesh::status::Phase;
 use covey_router::Router;
-use covey_router::fleet::{Ineligible, Worker};
+use covey_router::workers::{Ineligible, Worker};
 use tokio::sync::watch;
 use tokio::time::timeout;
 

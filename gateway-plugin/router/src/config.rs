@@ -15,10 +15,10 @@ use ipnet::IpNet;
 use serde::Deserialize;
 
 use crate::index::ReuseSettings;
-use crate::policy::{Policy, RoutingMode};
+use crate::scoring::{Policy, RoutingMode};
 use crate::slo::Slo;
 use crate::tuning::Tuning;
-use crate::worker_spec::WorkerSpec;
+use crate::workers::WorkerSpec;
 
 /// The wildcard that matches all models in per-model settings. It is also the name of the pool for workers whose models
 /// are unknown.

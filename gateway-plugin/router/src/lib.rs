@@ -1,36 +1,575 @@
-//! Selects a worker for each request, without doing any I/O. The [`Router`] makes the decisions, [`fleet`] tracks the
+//! Selects a worker for each request, without doing any I/O. The [`Router`] makes the decisions, [`workers`] tracks the
 //! workers, and the [`index`] knows which prompt prefixes they have cached.
 //!
 //! The `covey` library drives this crate with real sockets and a real clock, and the simulator with virtual ones. To
 //! embed Covey in a gateway, depend on `covey`, because this crate's API can change in any version. `covey` re-exports
 //! a few of these types. Their `#[doc(hidden)]` items are internal to this workspace.
 
-mod accounts;
 pub mod bits;
 mod clock;
 mod config;
 pub mod engine;
-mod event_source;
-pub mod fleet;
 pub mod index;
-mod policy;
+mod mesh;
+pub mod prediction;
+pub mod probes;
 mod random;
-mod registers;
-mod router;
-mod session;
-mod shares;
+mod request;
+mod scheduler;
+mod scoring;
+mod signal;
 mod slo;
+mod tenants;
+#[cfg(test)]
+mod tests;
 mod tuning;
-mod worker_spec;
+pub mod workers;
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use covey_crdt::id::{ModelName, ReplicaId};
+use covey_crdt::keyspace::{Keyspace, RESPONSES_MODEL, Unit};
+use covey_mesh::input::{Load, Local};
+use parking_lot::Mutex;
+use strum::{EnumCount as _, VariantArray as _};
+use xxhash_rust::xxh3::xxh3_128;
 
 pub use self::clock::{Clock, micros};
 pub use self::config::{ANY_MODEL, Config, InvalidConfig, MeshSettings, TokenSettings, Transfer};
-pub use self::event_source::{Endpoint, EndpointError, KvEventSource};
-pub use self::policy::{Policy, RoutingMode, UnknownName};
+pub use self::engine::{Endpoint, EndpointError, KvEventSource};
+pub use self::mesh::{
+    DELAY_BOUNDS_MS, MeshEventCounters, MeshEventCounts, MeshHost, MeshLink, Sink, Subscriptions,
+    VIEW_AGE_MAX, View,
+};
+use self::prediction::SelfChecks;
+pub use self::prediction::{
+    ERROR_BUCKETS_TOKENS, MissEvidence, MissesByCause, PredictionStats, Predictions,
+};
+use self::probes::Owners;
+pub use self::probes::{Probes, REGISTERS_SETTLE};
 pub use self::random::mix;
-pub use self::router::*;
-pub use self::session::session;
-pub use self::shares::{Limit, Shares};
+pub use self::request::{Dispatch, End, Failure, Lease, Rejection, session};
+use self::scheduler::{Admission, Reserve};
+use self::scoring::{Attempt, PendingPrompts, Prefixes, selection};
+pub use self::scoring::{
+    Candidate, Decision, ENGINE_START_MAX, Outcome, PendingCounts, Policy, Prediction, Reason,
+    RoutingMode, ScoreTerms, Shadow, UnknownName, Wait, eviction_cost,
+};
 pub use self::slo::{PartialSlo, Slo};
+pub use self::tenants::{Allowance, Limit, LimitReached, Permit, RateLimits, Shares};
 pub use self::tuning::Tuning;
-pub use self::worker_spec::{InvalidWorker, Role, WorkerSpec, is_localhost};
+pub use self::workers::{InvalidWorker, Role, WorkerSpec, is_localhost};
+use covey_prompt::{Api, Object, PromptFormat, Request, RequestKey, Tenant, TokenizeError};
+
+use self::clock::Now;
+use self::config::any_model;
+use self::mesh::Topic;
+use self::request::Demands;
+use self::scheduler::Queue;
+use self::tenants::Accounts;
+use self::workers::{
+    Fleet, FleetSnapshot, Ineligible, ModelCard, Needs, Pool, Worker, WorkerNo, eligibility,
+};
+
+/// Shortest time between two calls of [`Router::tick`].
+pub const TICK: Duration = Duration::from_millis(20);
+/// Longest time between them.
+pub const IDLE_TICK: Duration = Duration::from_millis(500);
+
+/// Block size in the keyspace of stored responses. The hash of an ID, in hexadecimal digits, is one block.
+const RESPONSE_BYTES: u32 = 32;
+/// Maximum size of a body that is encoded without delaying other requests: 8 KiB of new text take about 2 ms.
+const SHORT_BYTES_MAX: usize = 8 << 10;
+/// Maximum size of a body that is read without a tokenizer on a thread that forwards requests. A conversation of this
+/// size takes 0.2 ms. Below it, changing threads would be a large part of the work.
+const UNTOKENIZED_BYTES_MAX: usize = 512 << 10;
+
+/// Selects the workers of requests.
+pub struct Router {
+    config: ArcSwap<Config>,
+    /// Held while the configuration and the pools are replaced, so that both belong together.
+    configuring: Mutex<()>,
+    policy: Policy,
+    clock: Clock,
+    seed: u64,
+    fleet: Arc<Fleet>,
+    link: Arc<MeshLink>,
+    /// The queue of the requests that do not know their pool or worker yet. Nothing is offered to it.
+    unassigned: Arc<Queue>,
+    is_closed: AtomicBool,
+    demands: Arc<Demands>,
+    accounts: Arc<Accounts>,
+    owners: Arc<Owners>,
+    responses: Arc<Keyspace>,
+    prefixes: Arc<Prefixes>,
+    pending: PendingPrompts,
+    self_checks: SelfChecks,
+    /// Earliest time at which a request can cause the next round of probes.
+    next_round_us: AtomicU64,
+    /// Time of the last configuration with workers that had not described themselves.
+    listed_us: AtomicU64,
+    mesh_events: Arc<MeshEventCounters>,
+    predictions: Predictions,
+    untokenized: [AtomicU64; TokenizeError::COUNT],
+}
+
+impl Router {
+    /// Creates a router. Equal seeds, times and calls give equal decisions. Workers without models in their settings
+    /// get requests when they have described themselves: see [`Self::probes`].
+    ///
+    /// # Errors
+    /// [`InvalidConfig`] if the settings contradict each other.
+    pub fn new(config: Config, seed: u64, clock: Clock) -> Result<Arc<Self>, InvalidConfig> {
+        config.check()?;
+        let fleet = Arc::new(Fleet::default());
+        fleet.configure(&config);
+        let link = Arc::new(MeshLink::new(&fleet));
+        let responses = ModelName::new(RESPONSES_MODEL).expect("a valid name");
+        let responses = Keyspace::new(
+            responses,
+            Unit::Bytes,
+            RESPONSE_BYTES,
+            config.mesh.hash_key.id(),
+        );
+        Ok(Arc::new(Self {
+            policy: config.policy,
+            config: ArcSwap::from_pointee(config),
+            configuring: Mutex::default(),
+            listed_us: AtomicU64::new(clock.now_us()),
+            clock,
+            seed,
+            accounts: Arc::new(Accounts::new(&link.registers)),
+            owners: Arc::default(),
+            link,
+            fleet,
+            unassigned: Arc::default(),
+            is_closed: AtomicBool::new(false),
+            demands: Arc::default(),
+            responses: Arc::new(responses.expect("a valid size")),
+            prefixes: Arc::new(Prefixes::new()),
+            pending: PendingPrompts::default(),
+            self_checks: SelfChecks::default(),
+            next_round_us: AtomicU64::new(0),
+            mesh_events: Arc::default(),
+            predictions: Predictions::default(),
+            untokenized: Default::default(),
+        }))
+    }
+
+    /// Replaces the configuration. Workers that stay keep their state, and requests in flight continue.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`] if the settings contradict each other, or one needs a restart. Nothing has changed then.
+    pub fn configure(&self, mut config: Config) -> Result<(), InvalidConfig> {
+        let _configuring = self.configuring.lock();
+        let (old, before) = (self.config(), self.fleet_snapshot());
+        if let Some(setting) = config.keep_fixed(&old) {
+            return Err(InvalidConfig::NeedsRestart(setting));
+        }
+        config.check()?;
+        self.fleet.configure(&config);
+        self.config.store(Arc::new(config));
+        self.remove_unused_registers();
+        self.fleet_snapshot()
+            .workers()
+            .for_each(|worker| worker.probing_changed.raise());
+        self.want_tick();
+        // If no gateway lists a worker for a minute, it is removed from the mesh.
+        let after = self.fleet_snapshot();
+        if after
+            .workers()
+            .any(|worker| worker.description().base().is_none())
+        {
+            self.listed_us.store(self.clock.now_us(), Ordering::Relaxed);
+        }
+        for (roster, other, is_listed) in [(&before, &after, false), (&after, &before, true)] {
+            for worker in roster
+                .workers()
+                .filter(|worker| !other.is_listed(worker.no()))
+            {
+                self.link.submit(Local::Listed {
+                    worker: worker.id().clone(),
+                    is_listed,
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the body of a request. It cannot fail: other APIs (`None`), and prompts that cannot be read, are routed by
+    /// their model and by load. The body can be incomplete.
+    ///
+    /// If [`Self::is_slow_to_read`] returns `true`, call this on a thread that may block.
+    #[must_use]
+    pub fn read(&self, api: Option<Api>, body: &[u8]) -> Request {
+        self.read_parsed(api, body, None)
+    }
+
+    /// Does the same as [`Self::read`]. If the caller has parsed this body, its `object` saves one pass over it.
+    #[must_use]
+    pub fn read_parsed(
+        &self,
+        api: Option<Api>,
+        body: &[u8],
+        object: Option<&Object<'_>>,
+    ) -> Request {
+        let roster = self.fleet_snapshot();
+        let format_of = |name: Option<&str>| match roster.models().find(name) {
+            Some(model) => Cow::Borrowed(&model.format),
+            None => {
+                // The model can appear while the request waits.
+                let (config, name) = (self.config.load(), name.and_then(ModelCard::name_of));
+                Cow::Owned(PromptFormat::text(
+                    name.unwrap_or_else(any_model),
+                    config.mesh.block_bytes,
+                    config.mesh.hash_key,
+                ))
+            }
+        };
+        let now_us = &|| self.clock.now_us();
+        let read = || match api.zip(object) {
+            Some((api, object)) => Request::read_object(api, object, format_of, now_us),
+            None => Request::read(api, body, format_of, now_us),
+        };
+        // A fault in reading a prompt must not fail its request (I11).
+        let request = catch_unwind(AssertUnwindSafe(read))
+            .unwrap_or_else(|_| Request::read(None, body, format_of, now_us));
+        if let Some(why) = request.prompt.untokenized {
+            self.untokenized[why as usize].fetch_add(1, Ordering::Relaxed);
+        }
+        request
+    }
+
+    /// Returns whether reading a body of this size can delay other requests.
+    #[must_use]
+    pub fn is_slow_to_read(&self, api: Option<Api>, body_bytes: usize) -> bool {
+        let is_tokenized = || api.is_some() && !self.config.load().tokens.tokenizers.is_empty();
+        body_bytes > UNTOKENIZED_BYTES_MAX || (body_bytes > SHORT_BYTES_MAX && is_tokenized())
+    }
+
+    /// Starts the course of a request, with waiting and retries.
+    #[must_use]
+    pub fn dispatch(self: &Arc<Self>, request: Request) -> Dispatch {
+        Dispatch::new(self, request)
+    }
+
+    /// Selects a worker now, for drivers that neither wait nor retry.
+    ///
+    /// # Errors
+    /// [`Rejection`] if no worker is eligible.
+    pub fn route(self: &Arc<Self>, request: &Arc<Request>) -> Result<Lease, Rejection> {
+        selection::select(
+            self,
+            request,
+            request.model.as_deref(),
+            &Attempt {
+                number: 1,
+                ..Attempt::default()
+            },
+        )
+    }
+
+    /// Applies the workers' new descriptions, wakes waiting requests, ends pending prompts and runs self-checks. Call
+    /// it when [`Self::poll_tick`] completes, or after [`IDLE_TICK`]. Returns whether the pools have changed.
+    pub fn tick(&self) -> bool {
+        let has_changed = self.fleet.is_outdated() && {
+            let _configuring = self.configuring.lock();
+            self.fleet.refresh(&self.config.load())
+        };
+        let now_us = self.clock.now_us();
+        self.unassigned.expire(now_us);
+        if self.pending.lock().expire(now_us) {
+            self.link.load_changed();
+        }
+        self.self_checks.poll(&self.link, now_us);
+        let (roster, config, now) = (
+            self.fleet_snapshot(),
+            self.config.load(),
+            Now::from_clock(&self.clock),
+        );
+        for pool in roster.models().pools() {
+            self.admission(pool, &roster).tick(&config, now);
+        }
+        // The task of a worker can write once more while the worker is removed, so this is repeated.
+        if self.accounts.sweep(now_us) || has_changed {
+            self.remove_unused_registers();
+        }
+        self.owners.tick(self.link.is_stale(), now_us);
+        self.link.registers.set(Topic::Stalled, None);
+        if self.link.registers.has_changes() {
+            self.link.load_changed();
+        }
+        if self.link.is_joining()
+            || self.unassigned.is_awaited()
+            || self.self_checks.is_waiting()
+            || roster
+                .models()
+                .pools()
+                .any(|it| it.state.queue.is_awaited())
+        {
+            self.want_tick();
+        }
+        has_changed
+    }
+
+    /// Rejects all requests that wait, now or later. Call it when [`Self::tick`] is no longer called.
+    pub fn close(&self) {
+        self.is_closed.store(true, Ordering::Release);
+        self.unassigned.admit_all();
+        for pool in self.fleet_snapshot().models().pools() {
+            pool.state.queue.admit_all();
+        }
+    }
+
+    /// Completes if the next tick should come as soon as [`TICK`] allows, for example because requests wait.
+    pub fn poll_tick(&self, cx: &mut Context<'_>) -> Poll<()> {
+        self.fleet.tick_wanted.poll_take(cx)
+    }
+
+    /// Makes [`Self::poll_tick`] complete.
+    pub fn want_tick(&self) {
+        self.fleet.tick_wanted.raise();
+    }
+
+    /// Withdraws the registers about pools and workers that this gateway no longer has.
+    fn remove_unused_registers(&self) {
+        let roster = self.fleet_snapshot();
+        let pools = roster.models().pools().map(|pool| pool.id);
+        let ids: BTreeSet<u64> = pools
+            .chain(roster.workers().map(|it| it.probing.lock().topic))
+            .collect();
+        self.owners.retain(&ids);
+        self.link.registers.retain(|topic| match topic {
+            Topic::Queue(id) | Topic::Probe(id) | Topic::Description(id) => ids.contains(&id),
+            Topic::Account(_) | Topic::WebSockets(_) | Topic::Stalled => true,
+        });
+    }
+
+    fn reserve<'a>(&'a self, pool: &'a Pool) -> Reserve<'a> {
+        Reserve {
+            pool,
+            accounts: &self.accounts,
+        }
+    }
+
+    /// Returns the inputs for health checks, descriptions and metrics of workers.
+    #[must_use]
+    pub const fn probes(&self) -> Probes<'_> {
+        Probes(self)
+    }
+
+    /// Returns the receiver of the outputs of a new mesh node. The index is empty and stale until that node is clean.
+    /// Earlier hosts have no effect from now on.
+    #[must_use]
+    pub fn mesh_host(
+        &self,
+        replica_id: ReplicaId,
+        subscriptions: Option<Arc<dyn Subscriptions>>,
+    ) -> MeshHost {
+        MeshHost::new(self, replica_id, subscriptions)
+    }
+
+    /// Returns the router's side of the mesh.
+    #[must_use]
+    pub fn link(&self) -> &MeshLink {
+        &self.link
+    }
+
+    /// Returns the current configuration.
+    #[must_use]
+    pub fn config(&self) -> Arc<Config> {
+        self.config.load_full()
+    }
+
+    /// Returns the clock.
+    #[must_use]
+    pub const fn clock(&self) -> &Clock {
+        &self.clock
+    }
+
+    /// Returns the current workers, models and pools.
+    #[must_use]
+    pub fn fleet_snapshot(&self) -> Arc<FleetSnapshot> {
+        self.fleet.snapshot()
+    }
+
+    /// Returns a worker, also if only other gateways list it.
+    #[must_use]
+    pub fn worker(&self, id: &covey_crdt::id::WorkerId) -> Option<Arc<Worker>> {
+        self.fleet.find(id)
+    }
+
+    /// Returns all workers of the pool to which a model belongs, whatever their state; all listed workers for `None`.
+    ///
+    /// # Errors
+    /// [`Rejection`] if the model is unknown, or there are no such workers.
+    pub fn workers_of_pool(&self, model: Option<&str>) -> Result<Vec<Arc<Worker>>, Rejection> {
+        let roster = self.fleet_snapshot();
+        let workers: Vec<_> = match model.map(|name| roster.models().find(Some(name))) {
+            None => roster.workers().cloned().collect(),
+            Some(Some(model)) => roster.resolve(model.pool().workers()).cloned().collect(),
+            Some(None) => return Err(selection::unknown_model(self, &roster, model)),
+        };
+        if workers.is_empty() {
+            Err(Rejection::NoWorker(BTreeMap::new()))
+        } else {
+            Ok(workers)
+        }
+    }
+
+    /// Returns whether a worker could get a request for one of its models now.
+    ///
+    /// # Errors
+    /// The reason why not. A worker that is being readmitted after an ejection is eligible.
+    pub fn eligibility(&self, worker: &Worker) -> Result<(), Ineligible> {
+        let needs = Needs {
+            now_us: self.clock.now_us(),
+            ..Needs::default()
+        };
+        eligibility(worker, self.link.index_snapshot().record(worker), &needs)
+    }
+
+    /// Returns the number of listed workers whose first health check and probe have not been applied yet.
+    #[must_use]
+    pub fn unchecked_workers(&self) -> usize {
+        let unchecked = self
+            .fleet_snapshot()
+            .workers()
+            .filter(|worker| !worker.is_known())
+            .count();
+        unchecked.max(usize::from(self.fleet.is_outdated()))
+    }
+
+    /// Returns the time since the worker has sent anything: a part of a response, or the response to a probe.
+    #[must_use]
+    pub fn last_seen(&self, worker: &Worker) -> Duration {
+        self.clock.since(worker.health().last_seen_us())
+    }
+
+    /// Returns the load that the worker reports beyond that of all connected gateways.
+    #[must_use]
+    pub fn external_load(&self, worker: &Worker) -> Load {
+        worker.load.external(
+            self.link.mesh_load(worker).queued_tokens,
+            &worker.prefill_rate(),
+            self.clock.now_us(),
+        )
+    }
+
+    /// Returns the tokens of a pool's live conversations as a share of its caches. `None`: their sizes are unknown, or
+    /// too few conversations return soon.
+    #[must_use]
+    pub fn working_set_ratio(&self, pool: &Pool) -> Option<f64> {
+        self.admission(pool, &self.fleet.peek())
+            .working_set_share(self.clock.now_us())
+    }
+
+    /// Returns the tokens of the requests in flight as a share of a pool's caches; `None` if their sizes are unknown.
+    #[must_use]
+    pub fn pinned_ratio(&self, pool: &Pool) -> Option<f64> {
+        let (roster, reading, mut pinned, mut size) =
+            (self.fleet_snapshot(), self.link.index_snapshot(), 0.0, 0.0);
+        for worker in roster
+            .resolve(pool.workers())
+            .filter(|it| self.eligibility(it).is_ok())
+        {
+            size += reading.worker(worker.no())?.capacity_tokens? as f64;
+            pinned += self.link.mesh_load(worker).pinned_tokens as f64;
+        }
+        (size > 0.0).then(|| pinned / size)
+    }
+
+    /// Returns the number of requests that wait for a cold start, by model. Models without such requests are missing.
+    #[must_use]
+    pub fn cold_start_demand(&self) -> BTreeMap<ModelName, usize> {
+        self.demands.by_model()
+    }
+
+    /// Returns the counts of the mesh node's events, over all its replica IDs.
+    #[must_use]
+    pub fn mesh_events(&self) -> MeshEventCounts {
+        self.mesh_events.snapshot()
+    }
+
+    /// Returns the comparison of predicted and reported cached tokens.
+    #[must_use]
+    pub fn predictions(&self) -> PredictionStats {
+        self.predictions.snapshot()
+    }
+
+    /// Returns the numbers of this gateway's pending prompts.
+    #[must_use]
+    pub fn pending_prompts(&self) -> PendingCounts {
+        self.pending.lock().counts()
+    }
+
+    /// Returns the number of prompts that were read as text although the block size in tokens is known, by reason.
+    pub fn untokenized(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        let counts = self
+            .untokenized
+            .iter()
+            .map(|count| count.load(Ordering::Relaxed));
+        TokenizeError::VARIANTS
+            .iter()
+            .map(|why| why.name())
+            .zip(counts)
+    }
+
+    fn admission<'a>(&'a self, pool: &'a Pool, roster: &'a FleetSnapshot) -> Admission<'a> {
+        Admission {
+            pool,
+            roster,
+            link: &self.link,
+            reserve: self.reserve(pool),
+        }
+    }
+
+    fn offer_slots(&self, pool: &Pool, worker: WorkerNo) {
+        if pool.waiting() > 0 && pool.state.queue.is_slot_awaited() {
+            let roster = self.fleet.peek();
+            if let Some(worker) = roster.worker(worker) {
+                self.admission(pool, &roster)
+                    .offer_slots(worker, Now::from_clock(&self.clock));
+            }
+        }
+    }
+
+    /// Returns the position of a decision in the round robin of its pool, and a random number for it.
+    fn next_turn(&self, pool: &Pool) -> (u64, u64) {
+        let turn = pool.state.turns.fetch_add(1, Ordering::Relaxed);
+        // If all gateways started at the same worker, those with equal rates would select the same workers at the same
+        // time.
+        let start = mix(self.seed) >> 32;
+        (start + turn, mix(self.seed ^ mix(turn)))
+    }
+
+    /// Returns the key of the record that a client has created a stored response. Other clients cannot find it.
+    fn response_key(&self, tenant: Tenant, id: &str) -> RequestKey {
+        let block = format!("{:032x}", xxh3_128(id.as_bytes()));
+        RequestKey::from_bytes(
+            &self.responses,
+            &self.config.load().mesh.hash_key,
+            &tenant.id.to_le_bytes(),
+            block.as_bytes(),
+        )
+    }
+
+    /// Returns the worker that has a stored response, also if the view is stale.
+    fn holder_of_response(&self, tenant: Tenant, id: &str) -> Option<Arc<Worker>> {
+        let (key, reading) = (self.response_key(tenant, id), self.link.index_snapshot());
+        let holder = reading
+            .lookup(key.keyspace(), key.chain())
+            .steps()
+            .first()?
+            .iter()
+            .next()?;
+        self.fleet.peek().worker(holder).cloned()
+    }
+}

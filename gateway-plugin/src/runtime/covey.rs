@@ -13,7 +13,7 @@ use covey_crdt::id::WorkerId;
 use covey_mesh::status::Phase;
 use covey_mesh_net::{Mesh, Secrets};
 use covey_prompt::{Api, Request, Tenant, Work};
-use covey_router::fleet::Drain;
+use covey_router::workers::Drain;
 use covey_router::{
     Config, Dispatch, IDLE_TICK, Lease, LimitReached, Permit, RateLimits, Rejection, Router, TICK,
     WorkerSpec, session,

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use covey_crdt::id::WorkerId;
 use covey_router::Router;
 use covey_router::engine::{EngineKind, UNTRACKED};
-use covey_router::fleet::{Diagnosis, FeedState, Ineligible, Mismatch, ModelCard, Pool, Worker};
+use covey_router::prediction::{Diagnosis, FeedState, Mismatch};
+use covey_router::workers::{Ineligible, ModelCard, Pool, Worker};
 use serde::{Deserialize, Serialize};
 
 use crate::incident::Text;

@@ -1,6 +1,7 @@
 //! A snapshot's rows for models and tenants. Each base model is served by one *pool* of workers.
 
-use covey_router::fleet::{CURVE_SIZES, Curve, ModelCard, Worker};
+use covey_router::prediction::{CURVE_SIZES, Curve};
+use covey_router::workers::{ModelCard, Worker};
 use covey_router::{Router, Slo};
 use serde::{Deserialize, Serialize};
 

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use covey_crdt::id::WorkerId;
-use covey_router::fleet::{Ineligible, ModelCard, Worker};
+use covey_router::workers::{Ineligible, ModelCard, Worker};
 use covey_router::{Role, Router};
 use serde::{Deserialize, Serialize};
 

@@ -1,7 +1,7 @@
 //! The `/doctor` endpoint, which supplies the diagnostics for `covey doctor`.
 //!
 //! The report covers models without workers, unhealthy workers, and the likely cause of mispredicted cache hits, as
-//! diagnosed by [`covey_router::fleet::Detector`].
+//! diagnosed by [`covey_router::prediction::Detector`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use covey::ANY_MODEL;
-use covey_router::fleet::{ModelCard, Models};
+use covey_router::workers::{ModelCard, Models};
 use covey_status::{Incident, PoolDetails, SelfCheckView, WorkerDetails};
 use serde::{Deserialize, Serialize};
 

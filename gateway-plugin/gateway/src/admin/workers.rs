@@ -15,7 +15,7 @@ use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use covey::WorkerId;
 use covey_router::Router;
-use covey_router::fleet::{Drain, Worker};
+use covey_router::workers::{Drain, Worker};
 use serde::Deserialize;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;

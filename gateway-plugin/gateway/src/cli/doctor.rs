@@ -17,7 +17,7 @@ mod record;
 
 use std::fmt::Write as _;
 
-use covey_router::fleet::{Diagnosis, FeedState};
+use covey_router::prediction::{Diagnosis, FeedState};
 use covey_status::{PoolDetails, SelfCheckView, WorkerDetails};
 use serde::Serialize;
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use covey::{ANY_MODEL, ModelName, RoutingMode};
-use covey_router::fleet::ModelCard;
+use covey_router::workers::ModelCard;
 
 use super::error::ConfigError;
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use axum::http::HeaderValue;
 use covey::{RateLimits, Tenant};
 use covey_crdt::id::ModelName;
-use covey_router::fleet::ModelCard;
+use covey_router::workers::ModelCard;
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use ring::hmac;
 use rustls::ServerConfig;

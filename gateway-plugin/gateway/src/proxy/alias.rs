@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use covey_crdt::id::ModelName;
-use covey_router::fleet::ModelCard;
+use covey_router::workers::ModelCard;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use covey::{Dispatch, Failure, Lease, LimitReached, Rejection, Tenant, Work};
 use covey_router::Decision;
 use covey_router::engine::EngineKind;
-use covey_router::fleet::Worker;
+use covey_router::workers::Worker;
 use hyper::body::Incoming;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{Instrument as _, debug};

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use axum::http::{Response, StatusCode};
-use covey_router::fleet::Model;
+use covey_router::workers::Model;
 use serde_json::{Value, json};
 
 use super::alias;
@@ -76,7 +76,7 @@ fn card(model: &Model, created: u64) -> Value {
         return entry;
     }
 
-    let base = covey_router::fleet::ModelCard::base(&card.base).id();
+    let base = covey_router::workers::ModelCard::base(&card.base).id();
     json!({
         "id": card.id(),
         "object": "model",

@@ -15,7 +15,7 @@ use axum::http::header::{CONTENT_ENCODING, HeaderMap};
 use covey::{End, Failure, Lease, Role};
 use covey_prompt::TokenMeter;
 use covey_router::Router;
-use covey_router::fleet::Worker;
+use covey_router::workers::Worker;
 use tokio::sync::watch;
 use tracing::{Span, warn};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use axum::http::Request;
 use covey_router::Router;
-use covey_router::fleet::Worker;
+use covey_router::workers::Worker;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use super::upstream::Upstream;
@@ -67,7 +67,7 @@ impl SilenceTimeout {
     fn probe(&self) {
         // A busy engine may respond to a metrics scrape sooner than to a health check.
         self.worker
-            .request_probe(covey_router::fleet::Probe::Metrics);
+            .request_probe(covey_router::probes::Probe::Metrics);
 
         let router = Arc::clone(&self.router);
         let upstream = Arc::clone(&self.upstream);
@@ -94,7 +94,7 @@ impl SilenceTimeout {
 mod tests {
     use covey::{Config, WorkerSpec};
     use covey_router::Clock;
-    use covey_router::fleet::Check;
+    use covey_router::workers::Check;
 
     use super::*;
 

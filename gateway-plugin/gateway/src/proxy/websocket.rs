@@ -12,7 +12,7 @@ use axum::http::header::{CONNECTION, UPGRADE};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method};
 use covey_crdt::id::ModelName;
-use covey_router::fleet::ModelCard;
+use covey_router::workers::ModelCard;
 use hyper::upgrade::OnUpgrade;
 use url::form_urlencoded;
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use axum::http::{HeaderMap, Response};
 use covey::{Api, Lease, Request, Work};
-use covey_router::fleet::ModelCard;
+use covey_router::workers::ModelCard;
 use covey_router::{Decision, Router};
 use covey_status::own::{FinishedRequest, LocalResults, RequestOutcome};
 use parking_lot::Mutex;

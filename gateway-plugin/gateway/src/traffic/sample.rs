@@ -7,7 +7,7 @@ use std::sync::Arc;
 use covey::{Lease, Request, Tenant, Work};
 use covey_crdt::hash::BlockHash;
 use covey_mesh::inspection::Hex64;
-use covey_router::fleet::ModelCard;
+use covey_router::workers::ModelCard;
 use covey_status::trace::TracedRequest;
 
 use super::recorders::{Recorders, Tap};

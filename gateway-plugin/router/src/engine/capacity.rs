@@ -2,7 +2,7 @@
 //!
 //! The estimate errs on the high side. If it is too low, the mesh forgets prompts that the engine still has, which
 //! costs cache hits, and the capacity cannot be raised until the engine restarts (I4). If it is too high, cache hit
-//! predictions are merely optimistic, and each gateway [corrects](crate::fleet::Correction) those.
+//! predictions are merely optimistic, and each gateway [corrects](crate::prediction::Correction) those.
 
 /// The assumed size of an offloading tier whose size is not reported, as a multiple of the GPU cache. A host with eight
 /// GPUs has up to 2 or 3 TB of memory, and 300 to 800 GB of GPU memory left for the KV cache.

@@ -3,7 +3,7 @@
 //! A batch holds a limited number of LoRA adapters, by default one in vLLM. Requests for other adapters wait, and later
 //! requests overtake them. Such a queue does not show that the engine is full.
 
-use crate::fleet::Deferred;
+use super::report::Deferred;
 
 /// The metrics of one data-parallel rank that explain why its requests wait.
 #[derive(Clone, Copy, Debug, Default)]

@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::EngineKind;
 use super::capacity::{Offload, usable_tokens};
 use super::deferral::{AdapterDemand, Deferral};
-use crate::fleet::{Hits, Report, Requests};
+use super::report::{Hits, Report, Requests};
 
 /// Boot ID of an engine whose restarts cannot be detected.
 pub const UNTRACKED: &str = "untracked";

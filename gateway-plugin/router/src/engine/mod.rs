@@ -6,10 +6,13 @@
 
 mod capacity;
 mod deferral;
+mod event_source;
 mod llama_cpp;
 mod metrics;
+mod model_card;
 mod model_list;
 mod ollama;
+mod report;
 mod server_info;
 mod sglang;
 mod vllm;
@@ -20,11 +23,14 @@ use covey_prompt::{EngineDialect, Refusals};
 use serde_json::Value;
 
 pub use self::capacity::{Capacity, Offload};
+pub use self::event_source::{Endpoint, EndpointError, KvEventSource};
 pub use self::llama_cpp::LLAMA_CPP;
 use self::metrics::Sample;
 pub use self::metrics::{Metrics, UNTRACKED};
+pub use self::model_card::ModelCard;
 pub use self::model_list::ModelList;
 pub use self::ollama::OLLAMA;
+pub use self::report::{Deferred, Hits, Report, Requests};
 pub use self::server_info::{InfoRoute, Purpose, ServerInfo};
 pub use self::sglang::SGLANG;
 pub use self::vllm::VLLM;

@@ -11,7 +11,7 @@ use url::Url;
 
 use super::EngineKind;
 use super::capacity::Offload;
-use crate::event_source::{Endpoint, KvEventSource};
+use super::event_source::{Endpoint, KvEventSource};
 
 /// Maximum number of data-parallel ranks.
 pub(super) const RANKS_MAX: u16 = 1_024;

@@ -4,10 +4,10 @@ use covey_prompt::EngineDialect;
 use serde_json::Value;
 
 use super::capacity::Offload;
+use super::event_source::KvEventSource;
 use super::metrics::{Metrics, Sample};
 use super::server_info::{InfoRoute, Purpose, RANKS_MAX, ServerInfo, event_source, positive};
 use super::{Advice, EngineKind};
-use crate::event_source::KvEventSource;
 
 /// [SGLang](https://github.com/sgl-project/sglang/tree/v0.5.23).
 pub static SGLANG: EngineKind = EngineKind {

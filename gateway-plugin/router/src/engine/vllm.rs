@@ -7,10 +7,10 @@ use serde_json::Value;
 
 use super::capacity::Offload;
 use super::deferral::AdapterDemand;
+use super::event_source::KvEventSource;
 use super::metrics::{Metrics, Sample};
 use super::server_info::{InfoRoute, Purpose, RANKS_MAX, ServerInfo, event_source};
 use super::{Advice, EngineKind};
-use crate::event_source::KvEventSource;
 
 /// [vLLM](https://github.com/vllm-project/vllm/tree/v0.32.0).
 pub static VLLM: EngineKind = EngineKind {

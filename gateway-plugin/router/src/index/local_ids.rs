@@ -6,7 +6,7 @@
 use covey_crdt::table::Table;
 
 use crate::bits::Bits;
-use crate::fleet::WorkerNo;
+use crate::workers::WorkerNo;
 
 /// A worker's number within one keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

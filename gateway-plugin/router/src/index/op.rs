@@ -14,7 +14,7 @@ use covey_crdt::keyspace::Keyspace;
 use covey_crdt::lane::{LaneId, Layout};
 use covey_mesh::input::{Load, PendingHashes, Register};
 
-use crate::fleet::{Fleet, Worker};
+use crate::workers::{Fleet, Worker};
 
 /// An update to the index. See [`Change`] for the variants with the same name.
 #[derive(Clone, Debug)]

@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 
 use super::local_ids::{LocalId, LocalIds};
 use crate::bits::{Bits, elements, word_and_bit};
-use crate::fleet::WorkerNo;
+use crate::workers::WorkerNo;
 
 /// Identifies an index snapshot. A lookup reads a single snapshot, so its result is consistent (I8).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -11,7 +11,7 @@ use covey_crdt::table::Table;
 use covey_mesh::input::PendingHashes;
 use smallvec::SmallVec;
 
-use crate::fleet::{Worker, WorkerNo};
+use crate::workers::{Worker, WorkerNo};
 
 /// The pending prompts of the other live gateways.
 #[derive(Clone, Debug, Default)]

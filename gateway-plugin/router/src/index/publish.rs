@@ -22,7 +22,7 @@ use super::overlap::{Overlap, Version};
 use super::reuse::{ReuseLookup, ReuseSettings};
 use super::reuse_ages::ReuseAges;
 use super::tables::Tables;
-use crate::fleet::{Fleet, Worker, WorkerNo};
+use crate::workers::{Fleet, Worker, WorkerNo};
 
 /// How long to wait before publishing again while readers still hold the spare copy.
 pub const PUBLISH_RETRY: Duration = Duration::from_millis(2);

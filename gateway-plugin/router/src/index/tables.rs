@@ -32,7 +32,7 @@ use super::reuse_ages::ReuseAges;
 use super::runs::{Run, Runs, SpaceId};
 use super::walk::{keep_deepest, walk};
 use crate::bits::Bits;
-use crate::fleet::{Worker, WorkerNo};
+use crate::workers::{Worker, WorkerNo};
 
 /// One copy of the index. Its vectors are slabs, in which `None` marks a free slot.
 #[derive(Clone, Debug, Default)]

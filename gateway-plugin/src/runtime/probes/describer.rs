@@ -9,7 +9,8 @@
 use std::time::Duration;
 
 use covey_router::engine::{EngineKind, InfoRoute, ModelList, Purpose, ServerInfo};
-use covey_router::fleet::{Check, Description, OptionalProbe, Probe};
+use covey_router::probes::{OptionalProbe, Probe};
+use covey_router::workers::{Check, Description};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 use tracing::info;

@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use covey_router::Router;
 use covey_router::engine::EngineKind;
-use covey_router::fleet::{Check, OptionalProbe, Probe, Worker};
+use covey_router::probes::{OptionalProbe, Probe};
+use covey_router::workers::{Check, Worker};
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, StatusCode};
 use parking_lot::Mutex;

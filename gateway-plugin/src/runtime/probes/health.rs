@@ -1,4 +1,4 @@
-//! Active health checks for one engine. [`covey_router::fleet::Health`] turns the results into an up or down state.
+//! Active health checks for one engine. [`covey_router::workers::Health`] turns the results into an up or down state.
 //!
 //! An engine that was down may come back with a different model, so its models are read again before it is marked as
 //! up. An engine is *owned* if this gateway probes it on behalf of the whole mesh, and its *ranks* are its
@@ -7,7 +7,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use covey_router::fleet::{Check, Probe};
+use covey_router::probes::Probe;
+use covey_router::workers::Check;
 use tokio::time::timeout;
 
 use super::describer::{Describer, FAILURES_MAX};

@@ -26,7 +26,7 @@ mod reporter;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use covey_router::fleet::Worker;
+use covey_router::workers::Worker;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 

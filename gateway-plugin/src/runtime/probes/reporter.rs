@@ -12,8 +12,9 @@ use std::time::{Duration, Instant};
 
 use covey_crdt::id::{BootId, Incarnation, WorkerId};
 use covey_router::REGISTERS_SETTLE;
-use covey_router::engine::{Capacity, Metrics, Offload, ServerInfo, UNTRACKED};
-use covey_router::fleet::{OptionalProbe, Probe, Report, Worker};
+use covey_router::engine::{Capacity, Metrics, Offload, Report, ServerInfo, UNTRACKED};
+use covey_router::probes::{OptionalProbe, Probe};
+use covey_router::workers::Worker;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 use tracing::warn;

@@ -128,7 +128,7 @@ fn is_setting(label: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use covey_crdt::id::Incarnation;
-    use covey_router::fleet::DRAINED;
+    use covey_router::workers::DRAINED;
 
     use super::*;
 

@@ -36,7 +36,7 @@ use crate::supervisor::supervise;
 pub(super) use covey_events::zmtp::ZmtpSocket;
 #[cfg(feature = "fuzzing")]
 pub use covey_events::zmtp::read_zmtp;
-use covey_router::fleet::Worker;
+use covey_router::workers::Worker;
 
 /// Keeps one subscription task running per worker with a KV event endpoint, until this task is aborted.
 pub(super) async fn run(context: Context, changes: watch::Receiver<()>) {

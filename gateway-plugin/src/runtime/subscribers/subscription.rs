@@ -19,7 +19,8 @@ use covey_mesh::feed::{FeedHealth, FeedReport, Role};
 use covey_mesh::input::Local;
 use covey_mesh_net::Mesh;
 use covey_router::Router;
-use covey_router::fleet::{FeedState, Probe};
+use covey_router::prediction::FeedState;
+use covey_router::probes::Probe;
 use tokio::sync::Notify;
 use tracing::{info, warn};
 

@@ -11,7 +11,7 @@ mod subscribers;
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey_router::fleet::Worker;
+use covey_router::workers::Worker;
 use covey_router::{Config, WorkerSpec};
 use tokio::time::{sleep, timeout};
 

@@ -2,7 +2,7 @@
 
 use covey_prompt::Api;
 use covey_router::End;
-use covey_router::fleet::OptionalProbe;
+use covey_router::probes::OptionalProbe;
 use http::HeaderValue;
 use serde_json::json;
 

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use covey_crdt::id::{ModelName, WorkerId};
 use covey_mesh::input::{Batch, sanitize_text};
 use covey_mesh::limits::BATCH_BYTES_MAX;
-use covey_router::fleet::ModelCard;
+use covey_router::workers::ModelCard;
 use covey_router::{ANY_MODEL, Router};
 use smol_str::{SmolStr, ToSmolStr as _};
 

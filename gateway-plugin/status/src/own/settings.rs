@@ -4,7 +4,7 @@
 use std::fmt::Display;
 
 use covey_crdt::id::ModelName;
-use covey_router::fleet::ModelCard;
+use covey_router::workers::ModelCard;
 use covey_router::{ANY_MODEL, Config, RoutingMode};
 use xxhash_rust::xxh3::xxh3_64;
 

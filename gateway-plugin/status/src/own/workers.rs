@@ -8,7 +8,8 @@ use std::sync::Arc;
 use covey_crdt::id::WorkerId;
 use covey_mesh::input::Problem;
 use covey_router::ENGINE_START_MAX;
-use covey_router::fleet::{Ineligible, Mismatch, ModelCard, Pool, Worker};
+use covey_router::prediction::Mismatch;
+use covey_router::workers::{Ineligible, ModelCard, Pool, Worker};
 use covey_router::{ANY_MODEL, Router};
 
 use crate::incident_kind::{IncidentKind, problem};

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use covey_router::fleet::{Ineligible, Worker};
+use covey_router::workers::{Ineligible, Worker};
 use serde_json::{Value, json};
 
 use self::cluster::{Cluster, ip, pod};

@@ -3,7 +3,7 @@
 
 mod unknown_parts;
 
-use covey_router::fleet::FeedState;
+use covey_router::prediction::FeedState;
 use serde_json::{Value, json};
 
 use crate::kit::*;

@@ -5,7 +5,7 @@
 //! restart is visible as a new *boot ID*, the value that identifies the engine process.
 
 use covey_crdt::id::BootId;
-use covey_router::fleet::Worker;
+use covey_router::workers::Worker;
 
 use super::Violation;
 

@@ -15,8 +15,8 @@ use covey_crdt::lane::LaneId;
 use covey_crdt::replica::Expanded;
 use covey_engine::Hit;
 use covey_mesh::input::{Load, PendingHashes};
-use covey_router::fleet::Fleet;
 use covey_router::index::{Index, IndexSnapshot, IndexWriter};
+use covey_router::workers::Fleet;
 
 use super::{EngineStates, IndexedFeed, PeerPending, Violation, i8_reuse};
 use crate::world::caches::Prompt;

@@ -13,8 +13,8 @@ use covey_crdt::lane::Tier;
 use covey_crdt::replica::ExpandedFeed;
 use covey_crdt::stored::Generation;
 use covey_engine::Hit;
-use covey_router::fleet::WorkerNo;
 use covey_router::index::{IndexSnapshot, ReuseSettings};
+use covey_router::workers::WorkerNo;
 
 use super::Violation;
 use super::i7_stored::{self, EngineStates};

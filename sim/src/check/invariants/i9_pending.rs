@@ -13,8 +13,8 @@ use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_mesh::input::PendingHashes;
 use covey_mesh::limits::{PENDING_HASHES_MAX, PENDING_HASHES_PER_WORKER_MAX};
-use covey_router::fleet::Fleet;
 use covey_router::index::IndexSnapshot;
+use covey_router::workers::Fleet;
 
 use super::Violation;
 

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{Incarnation, WorkerId};
 use covey_engine::BlockKey;
-use covey_router::fleet::Worker;
+use covey_router::workers::Worker;
 use covey_router::{Rejection, Router};
 
 use super::super::{Checks, World};

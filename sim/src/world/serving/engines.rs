@@ -12,7 +12,7 @@ use covey_engine::{Engine, Event, ExternalStore, Job, Reject, RequestId, Stats};
 use covey_events::decode;
 use covey_mesh::input::MonoTime;
 use covey_router::Failure;
-use covey_router::fleet::Drain;
+use covey_router::workers::Drain;
 
 use super::super::caches::{self, LaneBlock};
 use super::super::{Checks, GroupGauges, World};

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
 
 use covey_router::Router;
-use covey_router::fleet::{Probe, Worker, WorkerNo};
+use covey_router::probes::Probe;
+use covey_router::workers::{Worker, WorkerNo};
 use parking_lot::Mutex;
 
 use crate::check::invariants::i16_probes::View;

@@ -6,7 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use covey_router::fleet::{Check, Description, Hits, Probe, Report, Requests, Worker};
+use covey_router::engine::{Hits, Report, Requests};
+use covey_router::probes::Probe;
+use covey_router::workers::{Check, Description, Worker};
 use covey_router::{REGISTERS_SETTLE, Router, micros};
 
 use super::super::{Checks, World};

@@ -8,8 +8,9 @@
 use std::time::Duration;
 
 use covey_router::Candidate;
-use covey_router::fleet::{CheckState, ModelCard};
 use covey_router::index::Version;
+use covey_router::prediction::CheckState;
+use covey_router::workers::ModelCard;
 use serde::{Deserialize, Serialize};
 
 use crate::telemetry::attempt::{Attempt, Ending};

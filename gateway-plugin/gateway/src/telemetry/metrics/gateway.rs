@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use covey::Covey;
 use covey_router::Router;
-use covey_router::fleet::Worker;
+use covey_router::workers::Worker;
 
 use super::process;
 use crate::http::budgets::Budgets;

@@ -5,7 +5,7 @@ use std::fmt::Error;
 
 use covey::ANY_MODEL;
 use covey_router::Router;
-use covey_router::fleet::ModelCard;
+use covey_router::workers::ModelCard;
 
 use crate::telemetry::counters::{CountersByModel, ModelRequests, ModelResults, UNKNOWN};
 use crate::telemetry::page::Page;

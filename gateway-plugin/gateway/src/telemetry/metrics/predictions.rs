@@ -7,8 +7,9 @@
 use std::fmt::Error;
 use std::sync::Arc;
 
-use covey_router::fleet::{CURVE_SIZES, FleetSnapshot, Mismatch, ModelCard, Pool};
 use covey_router::index::UnknownRule;
+use covey_router::prediction::{CURVE_SIZES, Mismatch};
+use covey_router::workers::{FleetSnapshot, ModelCard, Pool};
 use covey_router::{ERROR_BUCKETS_TOKENS, Router};
 use strum::VariantArray as _;
 

@@ -1,7 +1,7 @@
 //! Metrics in the formats of vLLM and SGLang.
 
 use super::*;
-use crate::fleet::Deferred;
+use crate::engine::report::Deferred;
 
 const VLLM: &str = "# HELP process_start_time_seconds Start time.\n\
         # TYPE process_start_time_seconds gauge\n\

@@ -17,7 +17,7 @@ use covey_crdt::table::Table;
 use super::marks::{Marks, Positions};
 use super::rule::{Group, Rule};
 use super::spans::{Span, Spans};
-use crate::fleet::WorkerNo;
+use crate::workers::WorkerNo;
 
 /// The lanes of one worker.
 #[derive(Clone, Debug)]

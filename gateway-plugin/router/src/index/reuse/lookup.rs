@@ -16,9 +16,9 @@ use super::rule::Search;
 use super::spans::OnPath;
 use super::{Reuse, ReuseSettings};
 use crate::bits::Bits;
-use crate::fleet::WorkerNo;
 use crate::index::Overlap;
 use crate::random::mix;
+use crate::workers::WorkerNo;
 
 /// The most workers with the same upper bound that a search evaluates. A holder is missed only if this many workers
 /// with an equally good bound turn out to fall short of it.

@@ -11,7 +11,7 @@ use covey_crdt::table::Table;
 use smallvec::SmallVec;
 
 use crate::bits::Bits;
-use crate::fleet::WorkerNo;
+use crate::workers::WorkerNo;
 
 /// The multiples of `alignment` in `first..=last`. The field order determines how marks are sorted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

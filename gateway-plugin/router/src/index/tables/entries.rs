@@ -12,10 +12,10 @@ use covey_mesh::input::Load;
 use smallvec::SmallVec;
 
 use crate::bits::Bits;
-use crate::fleet::{Worker, WorkerNo};
 use crate::index::local_ids::{LocalId, LocalIds};
 use crate::index::reuse_ages::ReuseAges;
 use crate::index::runs::SpaceId;
+use crate::workers::{Worker, WorkerNo};
 
 /// The workers with coverage in a keyspace.
 #[derive(Clone, Debug)]

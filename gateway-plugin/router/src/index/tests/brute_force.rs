@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::bits::Bits;
-use crate::fleet::Worker;
+use crate::workers::Worker;
 
 /// A fleet in which the workers 2 to 5 have large numbers, so that they compete for the local IDs of the workers 0 and
 /// 1.

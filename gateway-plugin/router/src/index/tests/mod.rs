@@ -16,7 +16,7 @@ use covey_crdt::lane::LaneId;
 use covey_mesh::input::Load;
 
 use super::*;
-use crate::fleet::{Fleet, WorkerNo};
+use crate::workers::{Fleet, WorkerNo};
 
 const REPLICA_ID: ReplicaId = ReplicaId(7);
 

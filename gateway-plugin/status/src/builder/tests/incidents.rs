@@ -7,7 +7,7 @@ use std::time::Duration;
 use covey_crdt::id::ModelName;
 use covey_mesh::input::Problem;
 use covey_mesh::input::RoutingStats;
-use covey_router::fleet::Check;
+use covey_router::workers::Check;
 use covey_router::{Clock, Config, Router, WorkerSpec};
 
 use super::*;

@@ -14,7 +14,7 @@ use covey_gateway::config::ConfigSource;
 use covey_gateway::http::Fault;
 use covey_lab::launch::Settings;
 use covey_router::Router;
-use covey_router::fleet::Worker;
+use covey_router::workers::Worker;
 use covey_worker::scripted::FakeWorker;
 use serde_json::Value;
 

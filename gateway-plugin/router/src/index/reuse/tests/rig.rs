@@ -12,8 +12,8 @@ use covey_crdt::lattice::Merged;
 use covey_crdt::replica::Replica;
 use covey_crdt::stored::{Added, Generation, Removed, StoredKey, StoredLane, StoredOp};
 
-use crate::fleet::{Fleet, Worker, WorkerNo};
 use crate::index::{Index, IndexWriter, Reuse, ReuseLookup, ReuseSettings};
+use crate::workers::{Fleet, Worker, WorkerNo};
 
 /// Returns a prompt that has its first `shared` blocks in common with all others.
 pub(super) fn chain(name: u64, shared: u32, blocks: u32) -> Vec<BlockHash> {

@@ -1,0 +1,214 @@
+//! [`View`]: whether the index is complete and current. It is set by the feed and read by request threads.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
+use std::time::Duration;
+
+use covey_mesh::mesh_event::ClockState;
+use covey_mesh::status::Status;
+
+use crate::clock::Clock;
+use crate::workers::Drain;
+
+/// Maximum age of an index that is used.
+pub const VIEW_AGE_MAX: Duration = Duration::from_secs(1);
+
+/// State of the view. A new one is incomplete.
+#[derive(Debug, Default)]
+pub struct View {
+    clean_once: AtomicBool,
+    is_clock_off: AtomicBool,
+    /// Share of unreachable gateways, as the bits of an `f64`.
+    unreachable_share: AtomicU64,
+    /// The latest end of any grace period that was seen, in milliseconds since 1970.
+    grace_until_ms: AtomicU64,
+    /// The time of the mesh's timestamps, minus that of the router's clock.
+    timestamp_offset_ms: AtomicI64,
+    /// Number of other gateways.
+    others: AtomicU32,
+}
+
+impl View {
+    /// Records the start of a node with an empty replica.
+    pub(crate) fn started(&self) {
+        self.clean_once.store(false, Ordering::Release);
+        self.set_clock(ClockState::Good);
+        self.forget_timestamps();
+    }
+
+    /// Records that the replica is clean.
+    pub(crate) fn cleaned(&self) {
+        self.clean_once.store(true, Ordering::Release);
+    }
+
+    /// Sets the state of the gateway's clock.
+    pub(crate) fn set_clock(&self, state: ClockState) {
+        self.is_clock_off
+            .store(state != ClockState::Good, Ordering::Release);
+    }
+
+    /// Records the timestamp of a placement that has arrived by now.
+    pub(crate) fn record_timestamp(&self, unix_ms: u64, now_us: u64) {
+        let offset_ms = unix_ms as i64 - (now_us / 1_000) as i64;
+        self.timestamp_offset_ms
+            .fetch_max(offset_ms, Ordering::Relaxed);
+    }
+
+    /// Forgets them, because the clock may have stepped back.
+    pub(crate) fn forget_timestamps(&self) {
+        self.timestamp_offset_ms.store(i64::MIN, Ordering::Relaxed);
+    }
+
+    /// Returns the timestamp that a placement would get now, also if the date of this gateway is wrong.
+    pub(crate) fn timestamp_ms(&self, now_us: u64) -> Option<u64> {
+        (now_us / 1_000).checked_add_signed(self.timestamp_offset_ms.load(Ordering::Relaxed))
+    }
+
+    /// Records the drain in a new record of a worker.
+    pub(crate) fn record_drain(&self, drain: Option<Drain>) {
+        let until_ms = drain.and_then(|drain| drain.grace_until_ms).unwrap_or(0);
+        self.grace_until_ms.fetch_max(until_ms, Ordering::Relaxed);
+    }
+
+    /// Returns `false` if certainly no worker is in a grace period. That saves decisions a look at the holders.
+    pub(crate) fn may_have_grace(&self, clock: &Clock) -> bool {
+        let until_ms = self.grace_until_ms.load(Ordering::Relaxed);
+        until_ms > 0 && clock.unix_ms() < until_ms
+    }
+
+    /// Sets the number of gateways, this one included.
+    pub fn set_gateways(&self, count: u32) {
+        self.others
+            .store(count.saturating_sub(1), Ordering::Relaxed);
+    }
+
+    /// Returns the number of gateways, this one included.
+    #[must_use]
+    pub fn gateways(&self) -> u32 {
+        self.others.load(Ordering::Relaxed).saturating_add(1)
+    }
+
+    /// Sets the share of other gateways that are unreachable.
+    pub fn set_unreachable_share(&self, share: f64) {
+        self.unreachable_share
+            .store(share.clamp(0.0, 1.0).to_bits(), Ordering::Relaxed);
+    }
+
+    /// Returns the share of other gateways that are unreachable.
+    #[must_use]
+    pub fn unreachable_share(&self) -> f64 {
+        f64::from_bits(self.unreachable_share.load(Ordering::Relaxed))
+    }
+
+    /// Returns whether some gateways are unreachable, so that their requests and placements are missing here.
+    #[must_use]
+    pub fn is_partitioned(&self) -> bool {
+        self.unreachable_share() > 0.0
+    }
+
+    /// Returns whether the replica has been clean since the start of the node.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.clean_once.load(Ordering::Acquire)
+    }
+
+    /// Returns whether the clock of the gateway is wrong.
+    #[must_use]
+    pub fn is_clock_off(&self) -> bool {
+        self.is_clock_off.load(Ordering::Acquire)
+    }
+}
+
+/// Returns the share of the other gateways that are unreachable. Gateways are compared by name, because a restarted one
+/// has another replica ID. Gateways that shut down gracefully do not count. If the gateway should have peers and has
+/// met none, or the mesh has no room for it, the share is 1.
+pub(crate) fn unreachable_share(status: &Status) -> f64 {
+    if status.has_met_no_peer || status.is_mesh_full {
+        return 1.0;
+    }
+    let mut others: BTreeMap<&str, bool> = BTreeMap::new();
+    for peer in status
+        .peers
+        .iter()
+        .filter(|peer| !peer.left && peer.name != status.name)
+    {
+        *others.entry(&peer.name).or_default() |= peer.is_reachable();
+    }
+    let unreachable = others
+        .values()
+        .filter(|is_reachable| !**is_reachable)
+        .count();
+    unreachable as f64 / others.len().max(1) as f64
+}
+
+#[cfg(test)]
+mod tests {
+    use covey_mesh::status::{LAST_SEEN_MS_MAX, PeerStatus};
+
+    use super::*;
+
+    #[test]
+    fn gateways_count_once_by_name_and_those_that_left_do_not_count() {
+        let last_seen_ms = Some(LAST_SEEN_MS_MAX);
+        let peer = |name: &str, linked, left| PeerStatus {
+            name: name.into(),
+            linked,
+            left,
+            last_seen_ms,
+            ..PeerStatus::default()
+        };
+        let share = |peers: Vec<PeerStatus>| {
+            unreachable_share(&Status {
+                name: "me".into(),
+                peers,
+                ..Status::default()
+            })
+        };
+        assert_eq!(share(Vec::new()), 0.0, "no peer yet");
+        assert_eq!(
+            share(vec![peer("a", true, false), peer("me", false, false)]),
+            0.0,
+            "an earlier replica ID of this gateway"
+        );
+        assert_eq!(
+            share(vec![
+                peer("a", false, false),
+                peer("a", true, false),
+                peer("b", false, true)
+            ]),
+            0.0
+        );
+        assert_eq!(
+            share(vec![peer("a", false, false), peer("b", true, false)]),
+            0.5
+        );
+        assert_eq!(
+            share(vec![PeerStatus {
+                member: Some(false),
+                ..peer("a", true, false)
+            }]),
+            1.0
+        );
+        let unreachable = PeerStatus {
+            last_seen_ms: Some(LAST_SEEN_MS_MAX + 1),
+            ..peer("a", true, false)
+        };
+        assert_eq!(
+            share(vec![unreachable, peer("b", true, false)]),
+            0.5,
+            "connected and unreachable"
+        );
+        assert_eq!(
+            unreachable_share(&Status {
+                has_met_no_peer: true,
+                ..Status::default()
+            }),
+            1.0
+        );
+        let refused = Status {
+            is_mesh_full: true,
+            ..Status::default()
+        };
+        assert_eq!(unreachable_share(&refused), 1.0);
+    }
+}

@@ -1,0 +1,665 @@
+//! [`Probes`]: tells a driver when to probe a worker, applies the results, and shares them with the other gateways.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+use std::task::Context;
+use std::time::Duration;
+
+use covey_crdt::id::{BootId, Incarnation, ReplicaId};
+use covey_mesh::input::{Load, Local};
+use covey_mesh::status::{PeerStatus, Status};
+use strum::VariantArray as _;
+use tracing::{info, warn};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::optional_probe::OptionalProbe;
+use super::owners::Owner;
+use super::probing::{Probe, Probing, REQUESTED_PAUSE_US, Situation};
+use super::results::{Measurement, ProbeResults, decode_description, encode_description};
+use crate::Router;
+use crate::clock::{Now, micros};
+use crate::engine::{Hits, Report, Requests};
+use crate::mesh::{Topic, encode, unreachable_share};
+use crate::prediction::FeedState;
+use crate::random::mix;
+use crate::scheduler::Caches;
+use crate::workers::{ALL_CLIENTS, Check, Description, Pool, Role, Transition, Worker};
+
+/// Time after which the load registers of other gateways include the requests that a worker has just reported.
+pub const REGISTERS_SETTLE: Duration = Duration::from_millis(50);
+
+/// Share of unreachable gateways from which the workers know more about the load than the mesh.
+const UNREACHABLE_SHARE_MIN: f64 = 0.5;
+/// Minimum time between two rounds of probes that requests cause, for each worker. Any client can name an unknown model.
+const ROUND_US_PER_WORKER: u64 = 2_000;
+const DESCRIPTIONS_WAIT_US: u64 = 2_000_000;
+
+/// The inputs of a router about its workers.
+#[derive(Clone, Copy)]
+pub struct Probes<'a>(pub(crate) &'a Router);
+
+impl Probes<'_> {
+    /// Returns the time on the router's clock at which to call this again. If it has come, the driver calls
+    /// [`Self::record_start`] and sends the probe. The task is woken if the time changes. One task drives all probes of a
+    /// worker, and it also applies here what other gateways have found.
+    pub fn due_us(self, worker: &Worker, probe: Probe, now_us: u64, cx: &mut Context<'_>) -> u64 {
+        let probing = &mut *worker.probing.lock();
+        if worker.probing_changed.poll_take(cx).is_ready()
+            || probing.takeover_us.is_some_and(|us| us <= now_us)
+        {
+            self.update(worker, probing, now_us);
+        }
+        probing.due_us(probe)
+    }
+
+    /// Records that the driver sends a probe.
+    pub fn record_start(self, worker: &Worker, probe: Probe) {
+        worker
+            .is_report_wanted
+            .fetch_and(probe != Probe::Metrics, Ordering::Relaxed);
+        self.change(worker, |it, now_us| it.record_start(probe, now_us));
+    }
+
+    fn change(self, worker: &Worker, change: impl FnOnce(&mut Probing, u64)) {
+        change(&mut worker.probing.lock(), self.0.clock.now_us());
+        worker.probing_changed.raise();
+    }
+
+    /// Applies the findings of the owners, decides whether this gateway is one, and publishes its own.
+    fn update(self, worker: &Worker, probing: &mut Probing, now_us: u64) {
+        let (router, link, health, config) =
+            (self.0, &self.0.link, worker.health(), self.0.config.load());
+        // The ranks of an engine have one URL, and so the same owners.
+        probing.own.rank = mix(mix(router.seed) ^ xxh3_64(worker.peek_spec().url.as_bytes()));
+        let mut owners = router.owners.watch(probing.topic, &worker.probing_changed);
+        owners.retain(|(peer, _)| !link.is_stalled() && link.registers.is_current(*peer));
+        let all = || {
+            owners
+                .iter()
+                .filter_map(|(peer, it)| Some((*peer, it, it.findings.as_deref()?)))
+        };
+        let is_failing = health.is_failing();
+        let agreeing = || {
+            all()
+                .filter(|(.., it)| it.is_failing() == is_failing)
+                .map(|(_, owner, it)| (owner, it))
+        };
+        let is_up = agreeing().any(|(_, it)| it.is_up == Some(true));
+        let described = agreeing()
+            .map(|(owner, _)| owner)
+            .filter(|it| !it.description.is_empty())
+            .max_by_key(|it| it.description_version);
+        let has_description =
+            described.is_some_and(|owner| self.follow_description(worker, probing, owner));
+        let measured = agreeing().filter(|(_, it)| it.measurement.is_some() && !is_failing);
+        // An owner that cannot read the metrics publishes a substitute.
+        let has_read = |it: &ProbeResults| {
+            it.results
+                .get(&OptionalProbe::Metrics)
+                .is_none_or(Option::is_none)
+        };
+        let newest = measured.max_by_key(|(owner, it)| (has_read(it), owner.measurement_version));
+        let is_confirmed = newest.is_none_or(|(owner, it)| {
+            self.apply_probe_results(worker, probing, it, owner.measurement_version)
+        });
+        if is_up && !health.is_checked() {
+            self.apply(worker, health.record_check(Check::Passed, now_us));
+        }
+        worker.record_requests(link.mesh_load(worker).requests, now_us);
+        let at = Situation {
+            config: &config,
+            health,
+            gateways: link.view().gateways().into(),
+            owned: router.owners.owned() as u64,
+            lacks_load: link.view().unreachable_share() >= UNREACHABLE_SHARE_MIN
+                && config.policy.uses_others_load(),
+            is_described: worker.is_described(),
+            gets_description: has_description || !is_up,
+            is_joining: link.is_joining(),
+            is_report_wanted: worker.is_report_wanted.load(Ordering::Relaxed),
+            now_us,
+        };
+        let was_owner = probing.is_owner;
+        probing.decide(all().map(|(peer, _, it)| (peer, it)), is_confirmed, at);
+        Probe::VARIANTS
+            .iter()
+            .for_each(|probe| probing.schedule(*probe, at));
+        let was_first = worker
+            .is_first_owner
+            .swap(probing.is_first_owner, Ordering::Relaxed);
+        if (was_owner, was_first) != (probing.is_owner, probing.is_first_owner) {
+            router.owners.set_owned(probing.topic, probing.is_owner);
+            (probing.measurement_version, probing.description_version) = (0, 0);
+            worker.probing_changed.raise();
+        }
+        if was_owner || probing.is_owner {
+            self.publish(worker, probing);
+        }
+    }
+
+    fn publish(self, worker: &Worker, probing: &mut Probing) {
+        let (link, is_failing) = (&self.0.link, worker.health().is_failing());
+        let is_owner = probing.is_owner && self.0.fleet.peek().is_listed(worker.no());
+        if is_failing || probing.own.is_up.is_some() {
+            probing.own.is_up = Some(!is_failing);
+        }
+        if std::mem::take(&mut probing.has_new_description) || !is_owner {
+            let description = worker.reported_description().filter(|_| is_owner);
+            link.publish(
+                Topic::Description(probing.topic),
+                description.as_ref().and_then(encode_description),
+            );
+        }
+        link.publish(
+            Topic::Probe(probing.topic),
+            is_owner.then(|| encode(&probing.own)),
+        );
+    }
+
+    /// Applies the description of an owner. Returns `false` if this gateway has to read the models itself.
+    fn follow_description(self, worker: &Worker, probing: &mut Probing, owner: &Owner) -> bool {
+        if !probing.is_owner
+            && probing.has_new_description
+            && probing.description_version == owner.description_version
+        {
+            // It has read something else. The owners may miss that state, and would then never report its end.
+            probing.has_new_description =
+                decode_description(&owner.description) != worker.reported_description();
+            return !probing.has_new_description;
+        }
+        if probing.description_version == owner.description_version
+            || (probing.is_owner && worker.is_described())
+        {
+            return true;
+        }
+        let Some(description) = decode_description(&owner.description) else {
+            return false;
+        };
+        probing.description_version = owner.description_version;
+        self.0.fleet.record_description(worker, description);
+        probing.has_new_description = probing.is_owner;
+        // Its age is unknown, so a request for a missing model still causes a read.
+        worker.record_probe_end(worker.probed_us().unwrap_or(0));
+        true
+    }
+
+    /// Applies the metrics that an owner has read. Returns `false` if the replica has another process of the engine.
+    fn apply_probe_results(
+        self,
+        worker: &Worker,
+        probing: &mut Probing,
+        findings: &ProbeResults,
+        version: u64,
+    ) -> bool {
+        let (link, Some(new)) = (&self.0.link, &findings.measurement) else {
+            return true;
+        };
+        let is_in_replica = link
+            .index_snapshot()
+            .worker(worker.no())
+            .is_some_and(|it| it.incarnation.boot_id.as_str() == new.report.boot_id);
+        let is_own = probing
+            .own
+            .measurement
+            .as_ref()
+            .is_none_or(|own| own.report.boot_id == new.report.boot_id);
+        if !is_own {
+            return false;
+        }
+        let is_new = std::mem::replace(&mut probing.measurement_version, version) != version;
+        if is_new {
+            self.apply_measurement(worker, new, None);
+        }
+        if let Some(requests) = new
+            .report
+            .requests
+            .map(|it| it.all())
+            .filter(|_| is_new || !probing.is_owner)
+        {
+            // The owner may reach gateways that this one does not.
+            let accounted = if link.view().is_partitioned() {
+                link.mesh_load(worker).requests
+            } else {
+                u32::MAX
+            };
+            self.apply_total(
+                worker,
+                requests,
+                findings
+                    .external
+                    .min(requests)
+                    .max(requests.saturating_sub(accounted)),
+            );
+        }
+        let known = worker.probe_failures();
+        for (probe, error) in findings.results.iter().filter(|_| !probing.is_owner) {
+            if known.get(probe).is_none_or(|known| known.error != *error) {
+                self.apply_result(worker, *probe, error.as_deref());
+            }
+        }
+        is_in_replica || link.is_stale()
+    }
+
+    /// Records the result of a health check.
+    pub fn record_check(self, worker: &Worker, check: Check) {
+        self.change(worker, |probing, now_us| {
+            let (health, is_slow) = (worker.health(), matches!(check, Check::TimedOut { .. }));
+            let mut transition = health.record_check(check, now_us);
+            // After the failure of an owner, this check is the second one. A third would take seconds more.
+            if is_slow && probing.confirms_failure(now_us) && health.is_failing() {
+                transition = transition.or(health.record_unreachable());
+            }
+            // Only the metrics can show that a slow engine works.
+            if is_slow
+                || (probing.is_owner
+                    && (transition == Some(Transition::Up) || probing.own.is_up.is_none()))
+            {
+                probing.want(Probe::Metrics, now_us);
+            }
+            (probing.is_slow, probing.own.is_up) = (is_slow, Some(!health.is_failing()));
+            probing.record_end(Probe::Health, now_us);
+            self.apply(worker, transition);
+        });
+    }
+
+    /// Records that the process of the worker is alive, even if it takes no new requests.
+    pub fn record_seen(self, worker: &Worker) {
+        worker.health().record_seen(self.0.clock.now_us());
+    }
+
+    /// Records what the worker says that it serves. A description without models means that it reports none. The pools
+    /// change at the next [`Router::tick`].
+    pub fn record_description(self, worker: &Worker, description: Description) {
+        self.change(worker, |it, _| {
+            it.has_new_description |= self.0.fleet.record_description(worker, description)
+        });
+    }
+
+    /// Records the metrics of the worker. `started_at` is its incarnation *before* they were requested.
+    pub fn record_report(self, worker: &Worker, report: &Report, started_at: &Incarnation) {
+        self.change(worker, |probing, now_us| {
+            let sent = self.0.link.mesh_load(worker).requests;
+            let roster = self.0.fleet.peek();
+            let pool = roster.pool_of(worker).filter(|_| sent > 0);
+            let competing = report
+                .requests
+                .map_or(sent, |requests| competing_requests(worker, requests, sent));
+            // By Little's law, this many requests start within the time that they should wait.
+            let tolerated = pool.map_or(0.0, |pool| {
+                let service_us = pool
+                    .state
+                    .working_set
+                    .estimates()
+                    .service_us
+                    .unwrap_or(pool.state.service_us());
+                f64::from(competing) * pool.tuning.engine_wait_ms * 1e3 / service_us as f64
+            });
+            let is_busy = sent > 0 || report.requests.is_some_and(|it| it.all() > 0);
+            let measurement = Measurement {
+                report: report.clone(),
+                sent,
+                tolerated: tolerated as u32,
+                heavy_limit: pool.and_then(|it| self.0.reserve(it).limit(worker, &roster, now_us)),
+                busy_us: is_busy.then_some(now_us),
+            };
+            worker.health().record_seen(now_us);
+            self.apply_measurement(worker, &measurement, Some(started_at));
+            probing.record_end(Probe::Metrics, now_us);
+            // Slow reads have no total, and must not renew an old one.
+            probing.own.external *= u32::from(std::mem::take(&mut probing.has_total));
+            if probing.is_owner {
+                probing.own.measurement = Some(measurement);
+            } else if !worker.health().is_stalled() {
+                // The owners may have missed this state, and would then never report its end.
+                probing.measurement_version = 0;
+            }
+        });
+    }
+
+    /// `started_at` is `None` if another gateway has read the metrics.
+    fn apply_measurement(
+        self,
+        worker: &Worker,
+        measurement: &Measurement,
+        started_at: Option<&Incarnation>,
+    ) {
+        let (router, health, now_us) = (self.0, worker.health(), self.0.clock.now_us());
+        let Measurement {
+            ref report,
+            sent,
+            tolerated,
+            ..
+        } = *measurement;
+        // Until the mesh handles probes, it has the engine of a saved replica, and that disputes nothing.
+        let in_mesh = started_at.filter(|_| !router.link.is_stale());
+        self.record_hits(worker, report.hits);
+        worker.load.decoding.lock().record(measurement, now_us);
+        worker.load.heavy_limit.store(
+            measurement.heavy_limit.map_or(0, |it| it.ceil() as u32),
+            Ordering::Relaxed,
+        );
+        router.fleet.record_report(worker, report, in_mesh, now_us);
+        // This logs a new cause of wrong predictions.
+        let _ = worker.mismatch();
+        let device_tokens = router
+            .config
+            .load()
+            .worker_capacity_tokens
+            .or(report.capacity_tokens);
+        worker
+            .device_tokens
+            .store(device_tokens.unwrap_or(u64::MAX), Ordering::Relaxed);
+        // vLLM reports an idle WebSocket session as a waiting request. It shows neither work nor a lack of slots.
+        let websockets = router.link.websockets(worker);
+        if let Some(requests) = report.requests {
+            // Sessions that the engine does not report must not hide the requests of the gateways that wait there.
+            let certain = sent.saturating_sub(requests.running).min(requests.waiting);
+            let waiting = requests.waiting.saturating_sub(websockets).max(certain);
+            let waiting = waiting.min(requests.waiting - worker.load.deferred(requests));
+
+            let competing = competing_requests(worker, requests, sent);
+            worker.load.slots.set_deferred(sent - competing);
+
+            worker.load.check_others(
+                requests.all(),
+                router.link.index_snapshot().peer_load(worker.no()).requests,
+            );
+            worker.load.slots.reported(requests.running, waiting);
+            // Requests must be able to wait for a few reports.
+            let config = router.config.load();
+            if config.queue_timeout > config.stall_timeout() {
+                worker
+                    .load
+                    .slots
+                    .widen(requests.running, waiting, competing);
+                let is_awaited = router
+                    .fleet
+                    .peek()
+                    .pool_of(worker)
+                    .is_some_and(|it| it.state.queue.is_slot_awaited());
+                // Requests on their way to the engine, and from it, are neither running nor waiting.
+                let started = competing.saturating_sub(waiting).max(requests.running);
+                worker
+                    .load
+                    .slots
+                    .shorten_queue(started, waiting, tolerated, is_awaited, now_us);
+            }
+        }
+        self.apply(worker, health.record_sleep(report.is_asleep));
+        let reported = report.requests.map_or(0, |requests| requests.all());
+        // The gauges of a stalled engine stand still, too, so the gateways' own requests also count. Those of other
+        // gateways count while they have queued tokens.
+        let has_sent =
+            worker.local_load().requests > 0 || router.link.mesh_load(worker).queued_tokens > 0;
+        // The requests of a decode worker can still be at their prefill workers.
+        let is_loaded = reported > websockets || (has_sent && worker.role() != Role::Decode);
+        let timeout_us = micros(router.config.load().stall_timeout());
+        self.apply(
+            worker,
+            health.record_counters(report, started_at.is_some(), is_loaded, timeout_us, now_us),
+        );
+    }
+
+    fn record_hits(self, worker: &Worker, hits: Hits) {
+        let (link, roster) = (&self.0.link, self.0.fleet.peek());
+        if hits.loaded_tokens > 0
+            && let Some((pool, before)) = roster.pool_of(worker).zip(worker.last_report())
+            && let Some(caches) = Caches::new(
+                pool,
+                &link.index_snapshot(),
+                link.view(),
+                self.0.clock.now_us(),
+            )
+        {
+            caches.record_hits(worker, hits.since(before.hits));
+        }
+    }
+
+    /// Publishes the engine's process and cache size to the mesh. `started_at` is the worker's incarnation *before* the
+    /// probe was sent: a response of an earlier process must not replace a later one (P12).
+    pub fn publish_boot_id(
+        self,
+        worker: &Worker,
+        started_at: Incarnation,
+        boot_id: BootId,
+        capacity_tokens: Option<u64>,
+    ) {
+        self.0.link.submit(Local::Probed {
+            worker: worker.id().clone(),
+            started_at,
+            boot_id,
+            capacity_tokens,
+        });
+    }
+
+    /// Records that a probe of description and metrics has ended, with or without success. `started_us` is its start on
+    /// the router's clock.
+    pub fn record_probe_end(self, worker: &Worker, started_us: u64) {
+        worker.record_probe_end(started_us);
+    }
+
+    /// Records for operators why an optional probe has failed, or that it has succeeded. It does not affect routing.
+    pub fn record_result(self, worker: &Worker, probe: OptionalProbe, error: Option<&str>) {
+        self.apply_result(worker, probe, error);
+        self.change(worker, |it, _| {
+            _ = it.own.results.insert(probe, error.map(str::to_owned))
+        });
+    }
+
+    fn apply_result(self, worker: &Worker, probe: OptionalProbe, error: Option<&str>) {
+        if worker.record_probe_result(probe, error, self.0.clock.now_us()) {
+            warn!(worker = %worker.id(), "{}", probe.describe(error.unwrap_or_default(), worker.description().engine));
+        }
+    }
+
+    /// Records the number of requests that a worker reports, including waiting ones. `accounted_before` is the number
+    /// that all connected gateways had there before the probe. Call this [`REGISTERS_SETTLE`] after the response, so
+    /// that new requests of other gateways are included.
+    pub fn record_total(self, worker: &Worker, requests: u32, accounted_before: u32) {
+        let external =
+            requests.saturating_sub(accounted_before.max(self.0.link.mesh_load(worker).requests));
+        self.apply_total(worker, requests, external);
+        self.change(worker, |it, _| {
+            (it.own.external, it.has_total) = (external, true)
+        });
+    }
+
+    fn apply_total(self, worker: &Worker, requests: u32, external: u32) {
+        let (roster, now_us) = (self.0.fleet.peek(), self.0.clock.now_us());
+        let Some(pool) = roster.pool_of(worker) else {
+            return;
+        };
+        let averages = &pool.state.averages;
+        worker
+            .load
+            .external
+            .report(requests, external, averages.tokens(), now_us);
+        // Idle workers add nothing to the averages, and must not cause a visit of the pool.
+        if requests == 0 || !averages.is_due(now_us) {
+            return;
+        }
+        let (mut own, mut reported, mut external) = (Load::default(), 0_u32, 0_u32);
+        for load in roster.resolve(pool.workers()).map(|worker| &worker.load) {
+            let (at_worker, counts) = (load.own(), load.external.counts(now_us));
+            own = own.plus(Load {
+                queued_tokens: load
+                    .progress
+                    .left(at_worker, &pool.state.prefill_rate, now_us),
+                ..at_worker
+            });
+            (reported, external) = (
+                reported.saturating_add(counts.0),
+                external.saturating_add(counts.1),
+            );
+        }
+        averages.sample(own, reported, external);
+    }
+
+    /// Records the number of gateways, and the share that is unreachable. Call it whenever the status can have changed.
+    pub fn record_peers(self, status: &Status) {
+        let (view, unreachable) = (self.0.link.view(), unreachable_share(status));
+        if unreachable > 0.0 && view.unreachable_share() == 0.0 {
+            // From now on, only the workers report the load of the unreachable gateways.
+            self.0
+                .fleet_snapshot()
+                .workers()
+                .for_each(|worker| worker.request_report());
+        }
+        let has_changed = unreachable != view.unreachable_share();
+        view.set_unreachable_share(unreachable);
+        if self.record_absent(status) || has_changed {
+            self.0.owners.notify_all();
+        }
+        let peers = status.peers.iter();
+        let peers = peers
+            .filter(|peer| peer.is_reachable() && !peer.left)
+            .count();
+        view.set_gateways(u32::try_from(peers).unwrap_or(u32::MAX).saturating_add(1));
+    }
+
+    /// Records the peers whose registers still exist, although they have gone. Returns whether they have changed.
+    fn record_absent(self, status: &Status) -> bool {
+        let id_of = |peer: &PeerStatus| {
+            u128::from_str_radix(&peer.replica_id, 16)
+                .ok()
+                .map(ReplicaId)
+        };
+        let is_silent = |peer: &&PeerStatus| !peer.is_reachable() || peer.left;
+        let silent: BTreeSet<_> = status
+            .peers
+            .iter()
+            .filter(is_silent)
+            .filter_map(id_of)
+            .collect();
+        // A gateway can restart before its silence is noticed. The status then lists only its new ID.
+        let listed = status.peers.iter().filter_map(id_of);
+        let present: BTreeSet<_> = listed.filter(|id| !silent.contains(id)).collect();
+        let gone = self.0.owners.set_present(present);
+        if !gone.is_empty() {
+            self.0
+                .accounts
+                .republish_for(|peer| gone.contains(&peer), Now::from_clock(&self.0.clock));
+            self.0.link.load_changed();
+        }
+        self.0.link.registers.set_silent(silent)
+    }
+
+    /// Records the state of the subscriber of a worker's events. `block_tokens` is the block size in the events.
+    pub fn record_subscriber(self, worker: &Worker, state: FeedState, block_tokens: Option<u32>) {
+        worker.detector().feed(state, block_tokens);
+    }
+
+    /// Stops using all ranks of the worker's engine, because no connection can be established.
+    pub fn record_unreachable(self, worker: &Worker) {
+        for rank in self.0.fleet.snapshot().workers_at_url(&worker.spec().url) {
+            self.apply(rank, rank.health().record_unreachable());
+        }
+    }
+
+    /// Removes the placements of a worker on all gateways, because its engine has cleared its cache.
+    pub fn record_cache_reset(self, worker: &Worker) {
+        self.0.pending.lock().clear(worker.no());
+        self.0.link.load_changed();
+        self.0.link.submit(Local::Reset {
+            worker: worker.id().clone(),
+        });
+    }
+
+    fn round_pause_us(self) -> u64 {
+        // All gateways together cause as many rounds as one.
+        let pause_us = REQUESTED_PAUSE_US * u64::from(self.0.link.view().gateways());
+        pause_us.max(self.0.fleet.peek().len() as u64 * ROUND_US_PER_WORKER)
+    }
+
+    /// Returns how long a request without workers waits for new descriptions. Its adapter may have been loaded a moment
+    /// ago. If rounds are rare, it waits for the regular reads of the owners.
+    pub(crate) fn descriptions_wait_us(self) -> u64 {
+        DESCRIPTIONS_WAIT_US << u32::from(self.round_pause_us() >= DESCRIPTIONS_WAIT_US)
+    }
+
+    /// Returns whether all reachable workers have described themselves since `since_us`. If not, it asks for probes.
+    pub(crate) fn describe_since(self, since_us: u64) -> bool {
+        let (roster, now_us) = (self.0.fleet.peek(), self.0.clock.now_us());
+        let is_outdated = |worker: &&std::sync::Arc<Worker>| {
+            !worker.health().is_down()
+                && worker
+                    .probed_us()
+                    .is_none_or(|probed_us| probed_us < since_us)
+        };
+        if !roster.workers().any(|worker| is_outdated(&worker)) {
+            return true;
+        }
+        let next_us = now_us + self.round_pause_us();
+        let start_round = |due_us| (now_us >= due_us).then_some(next_us);
+        if self
+            .0
+            .next_round_us
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, start_round)
+            .is_ok()
+        {
+            roster
+                .workers()
+                .filter(is_outdated)
+                .for_each(|worker| worker.request_probe(Probe::Models));
+        }
+        false
+    }
+
+    pub(crate) fn eject(self, worker: &Worker, pool: &Pool, scope: u64, why: &str) {
+        if let Some(duration) = self
+            .0
+            .fleet
+            .eject(worker, pool, scope, self.0.clock.now_us())
+        {
+            let whom = if scope == ALL_CLIENTS {
+                ""
+            } else {
+                ", only for the API key that sent them"
+            };
+            warn!(worker = %worker.id(), ?duration, "a worker {why}: it is ejected for some time{whom}");
+        }
+    }
+
+    fn apply(self, worker: &Worker, transition: Option<Transition>) {
+        let Some(transition) = transition else { return };
+        worker.probing_changed.raise();
+        let (id, url) = (worker.id(), &worker.spec().url);
+        match transition {
+            Transition::Up => info!(worker = %id, url, "worker is up"),
+            Transition::Down => {
+                warn!(worker = %id, url, "worker is down: it cannot be reached or fails its health checks, so this gateway does not send requests to it")
+            }
+            Transition::Asleep => {
+                info!(worker = %id, url, "worker sleeps: it gets no requests until it is woken")
+            }
+            Transition::Awake => info!(worker = %id, url, "worker is awake"),
+            Transition::Stalled => {
+                // The stall ends when its clients give up. Only a new request can show whether it works again, and
+                // the ejection makes these requests rare.
+                if let Some(pool) = self.0.fleet.peek().pool_of(worker) {
+                    self.eject(
+                        worker,
+                        pool,
+                        ALL_CLIENTS,
+                        "has requests and computes nothing",
+                    );
+                }
+            }
+            Transition::Resumed => {}
+        }
+    }
+}
+
+/// Returns how many of the requests that the gateways have `sent` use a slot or wait for one. The rest is deferred.
+fn competing_requests(worker: &Worker, requests: Requests, sent: u32) -> u32 {
+    // In a full batch, every waiting request also lacks a slot. A learned slot count can be too low to prove that.
+    let stated_slots = worker.description().slots;
+    if stated_slots.is_some_and(|slots| requests.running >= slots) {
+        return sent;
+    }
+
+    // Deferred requests of other clients must not make room for more requests of the gateways.
+    let external = requests.all().saturating_sub(sent);
+    let own_deferred = worker.load.deferred(requests).saturating_sub(external);
+    sent.saturating_sub(own_deferred)
+}

@@ -1,0 +1,95 @@
+//! [`OptionalProbe`]: the routes of an engine that improve routing, but are no condition for it, and their failures.
+
+use crate::engine::EngineKind;
+
+/// Minimum time between two log lines about one probe of a worker. A busy engine can fail every other read.
+const LOG_INTERVAL_US: u64 = 60_000_000;
+
+/// A probe other than the health check. The names appear in logs, metrics and `covey doctor`.
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    serde::Serialize,
+    serde::Deserialize,
+    strum::IntoStaticStr,
+)]
+#[strum(serialize_all = "snake_case")]
+pub enum OptionalProbe {
+    /// `/v1/models`.
+    Models,
+    /// `/metrics`.
+    Metrics,
+    /// The routes of the engine's kind, such as `/kv_event_sources` or `/server_info`.
+    ServerInfo,
+}
+
+impl OptionalProbe {
+    /// Returns a sentence about a failure, with its effect and remedy.
+    #[must_use]
+    pub fn describe(self, error: &str, engine: &'static EngineKind) -> String {
+        let (route, advice) = match self {
+            Self::Models => (
+                "/v1/models".to_owned(),
+                "without known models, it gets the requests for the setting `models`, or else those that no other \
+                 worker serves; after status 401 or 403, give the gateway the workers' API key"
+                    .to_owned(),
+            ),
+            Self::Metrics => (
+                "/metrics".to_owned(),
+                format!(
+                    "routing continues, but does not see its restarts, its sleep or the load of other clients; \
+                     if this lasts while the worker is up: {}",
+                    engine.advice.metrics
+                ),
+            ),
+            Self::ServerInfo => (
+                Vec::from_iter(engine.info_routes().map(|route| route.path)).join(" or "),
+                "routing continues, but does not discover its KV events or slots; set `events` or `slots` of the worker"
+                    .to_owned(),
+            ),
+        };
+        format!("{route} of the worker cannot be read ({error}): {advice}")
+    }
+}
+
+/// The failures of one probe of a worker.
+#[derive(Clone, Debug, Default)]
+pub struct ProbeFailures {
+    /// Number of all failed reads.
+    pub count: u64,
+    /// Why the last read has failed; `None` if it has succeeded.
+    pub error: Option<String>,
+    next_log_us: u64,
+}
+
+impl ProbeFailures {
+    /// Records the result of a read. Returns whether it is a new failure that should be logged.
+    pub(crate) fn record(&mut self, error: Option<&str>, now_us: u64) -> bool {
+        let is_new = error.is_some() && self.error.is_none() && now_us >= self.next_log_us;
+        if is_new {
+            self.next_log_us = now_us + LOG_INTERVAL_US;
+        }
+        self.count += u64::from(error.is_some());
+        self.error = error.map(str::to_owned);
+        is_new
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_failure_is_counted_and_only_the_start_of_a_series_is_logged() {
+        let (mut failures, error) = (ProbeFailures::default(), Some("status 501"));
+        let logged = [error, None, error].map(|error| failures.record(error, 0));
+        assert_eq!(logged, [true, false, false]);
+        let logged = [error, None, error].map(|error| failures.record(error, LOG_INTERVAL_US));
+        assert_eq!((logged, failures.count), ([false, false, true], 4));
+    }
+}

@@ -1,0 +1,127 @@
+//! [`Feedback`]: compares the usage that a worker reported for a request with the router's estimates, and corrects later ones.
+
+use std::sync::atomic::Ordering;
+
+use covey_prompt::{Request, Usage};
+
+use crate::prediction::{Observation, Predictions};
+use crate::scheduler::LiveReuse;
+use crate::scoring::Decision;
+use crate::workers::{Pool, Worker};
+
+/// What admission expects of the next turn of a live conversation.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ExpectedHit {
+    /// Cached share from which it is a hit. Unlike a number of tokens, it does not depend on their estimated size.
+    pub(crate) prompt_share: f64,
+    /// The working set of the worker as a share of its stated size.
+    pub(crate) fill: f64,
+}
+
+/// The usage of a request that has ended, and the decision that it is compared with.
+pub(crate) struct Feedback<'a> {
+    pub(crate) request: &'a Request,
+    pub(crate) decision: &'a Decision,
+    pub(crate) worker: &'a Worker,
+    pub(crate) pool: &'a Pool,
+    /// Whether the prompt was looked up in events that showed the worker's whole cache.
+    pub(crate) had_exact_events: bool,
+    pub(crate) expected_hit: Option<ExpectedHit>,
+    /// Share of the duration of a stream before its first token.
+    pub(crate) prefill_share: f64,
+    pub(crate) now_us: u64,
+    pub(crate) usage: Usage,
+}
+
+impl Feedback<'_> {
+    /// Compares the reported length of the prompt with the estimated one.
+    pub(crate) fn record_length(&self) {
+        let prompt = &self.request.prompt;
+        // The usage also counts the other prompts of a batch, a stored response, and media.
+        let is_alone = self.request.sequences == 1 && self.request.stored_response.is_none();
+        if prompt.is_text() && prompt.media_bytes == 0 && is_alone {
+            let density = &self.pool.state.density;
+            density.record(prompt.key.prompt_tokens(), self.usage.prompt_tokens);
+        }
+    }
+
+    /// Compares the reported cached tokens with the predicted ones.
+    pub(crate) fn record_cached(&self, predictions: &Predictions) {
+        let (prompt, cached) = (&self.request.prompt, &self.decision.prediction);
+        if !prompt.is_scorable {
+            return;
+        }
+        let block_tokens = prompt
+            .engine_key()
+            .map_or(0, |key| key.keyspace().block_units);
+        let reported_tokens = self
+            .worker
+            .detector()
+            .reported(prompt.kind, self.usage.cached_tokens);
+        let observation = Observation {
+            prompt_tokens: prompt.token_count().unwrap_or_default(),
+            reported_prompt_tokens: self.usage.prompt_tokens,
+            predicted_tokens: self.predicted_tokens(),
+            is_estimate: cached.is_estimate || !self.decision.outcome.is_of_lookup(),
+            reported_tokens,
+            block_tokens,
+            kind: prompt.kind,
+            known_tokens: cached.known_tokens,
+            tenant: self.request.tenant.id,
+        };
+        predictions.record(observation);
+        self.worker.observe(observation, self.now_us);
+        if let Some(reported_tokens) = reported_tokens {
+            self.record_reuse(reported_tokens);
+            if self.had_exact_events {
+                self.check_events(reported_tokens, block_tokens);
+            }
+        }
+    }
+
+    /// Returns the tokens that were predicted to be cached.
+    fn predicted_tokens(&self) -> u64 {
+        let cached = &self.decision.prediction;
+        // If the whole prompt was overestimated, as with large images, a full hit must not look like a miss.
+        let (estimated, real) = (self.decision.prompt_tokens, self.usage.prompt_tokens);
+        if cached.is_estimate && (1..estimated).contains(&real) {
+            cached.claimed_tokens.saturating_mul(real) / estimated
+        } else {
+            cached.claimed_tokens
+        }
+    }
+
+    /// Tells admission whether the cache has kept a live conversation.
+    fn record_reuse(&self, reported_tokens: u64) {
+        let Some(ExpectedHit { prompt_share, fill }) = self.expected_hit else {
+            return;
+        };
+        // An engine with large blocks cannot report the last one.
+        let block_tokens = self.worker.reported_block_tokens().unwrap_or_default();
+        let is_hit = reported_tokens as f64 + f64::from(block_tokens)
+            >= prompt_share * self.usage.prompt_tokens as f64;
+        let reuse = LiveReuse {
+            tenant: self.request.tenant.id,
+            fill,
+            is_hit,
+            prefill_share: self.prefill_share,
+            follows_miss: self.worker.load.has_missed.swap(!is_hit, Ordering::Relaxed),
+            has_engine_queue: self.worker.load.slots.has_queue(),
+        };
+        self.pool
+            .state
+            .working_set
+            .record_reuse(reuse, &self.pool.tuning, self.now_us);
+    }
+
+    /// Reports to the checks of the pool whether the worker had more of the prompt than its events showed.
+    fn check_events(&self, reported_tokens: u64, block_tokens: u32) {
+        let cached = &self.decision.prediction;
+        // The last blocks of the previous response can be in transit, and pending prompts have no events yet.
+        let expected = cached.stored.tokens.max(cached.pending_tokens);
+        let margin = self.decision.prompt_tokens / 4 + u64::from(block_tokens);
+        let is_excess = reported_tokens > expected + margin;
+        let checks = &self.pool.state.checks;
+        checks.reported(self.pool.name(), self.request.prompt.kind, is_excess);
+    }
+}

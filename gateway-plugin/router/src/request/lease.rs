@@ -1,0 +1,753 @@
+//! [`Lease`]: a request at its worker, from the selection to the end of the response.
+//!
+//! Upholds I6 and I14: a placement is recorded at the first generated token or with a complete successful response, and
+//! is extended only by output that was read. Until then, the prompt is pending. Decode workers are never holders.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use covey_crdt::id::{Incarnation, ModelName};
+use covey_mesh::input::Load;
+use covey_prompt::{Completion, Output, Request, RequestKey, TokenCounts, TokenMeter, Usage, Work};
+
+use super::computed_prompt::ComputedPrompt;
+use super::feedback::{ExpectedHit, Feedback};
+use super::retry::Failure;
+use crate::Router;
+use crate::clock::Now;
+use crate::prediction::SelfCheck;
+use crate::scoring::{
+    AFTER_ABORT_US, AFTER_PLACEMENT_US, Decision, PendingId, Table, has_exact_feed,
+};
+use crate::tenants::{Permit, WORK_DECAY_S};
+use crate::workers::{ALL_CLIENTS, Pool, Role, Worker, WorkerSpec};
+
+/// The assumed output rate of one sequence whose tokens the gateway cannot see.
+const UNSEEN_TOKENS_PER_S: u64 = 20;
+
+/// End of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum End {
+    /// The response is complete.
+    Completed,
+    /// The client disconnected. The worker has cached the output until then.
+    Aborted,
+    /// The worker rejected the request, or the connection broke. Nothing is added to the coverage.
+    Failed,
+}
+
+/// Counts a request as load of its worker until it ends. The driver reports the progress of the request to it.
+///
+/// If the client disconnects, drop it: the output that was read becomes coverage.
+#[must_use = "the request counts as load of its worker only as long as the lease exists"]
+pub struct Lease {
+    router: Arc<Router>,
+    request: Arc<Request>,
+    worker: Arc<Worker>,
+    /// That of the worker at the selection, so that a late placement does not count for a restarted engine.
+    incarnation: Incarnation,
+    pool: Arc<Pool>,
+    decision: Arc<Decision>,
+    output: Output,
+    /// What it adds to the load of the worker now. Engines run each of its sequences as a request.
+    load: Load,
+    /// The LoRA adapter under which the load is also counted.
+    adapter: Option<ModelName>,
+    pub(crate) expected_hit: Option<ExpectedHit>,
+    /// The prefill worker whose cache has admitted the request, until the driver asks for it.
+    pub(crate) prefill: Unsent,
+    pub(crate) permit: Option<Arc<Permit>>,
+    /// The estimated work with which its key was charged, in tokens.
+    work: Option<u64>,
+    started_us: u64,
+    /// The part of the worker's slots by which its requests exceeded them at the selection.
+    excess: f64,
+    /// Whether the prompt was looked up in events that showed the worker's whole cache.
+    had_exact_events: bool,
+    status: Option<u16>,
+    /// `None` once the end of the pending prompt is set.
+    pending: Option<PendingId>,
+    is_placed: bool,
+    /// When the driver passed the first part of the response body.
+    first_read_us: Option<u64>,
+    first_token_us: Option<u64>,
+    is_withdrawn: bool,
+    is_websocket: bool,
+    is_unauthorized: bool,
+    /// Workers that have failed the request before. They were at fault if this one serves it.
+    suspects: Vec<Arc<Worker>>,
+    /// How the request ends when the lease is dropped.
+    end: End,
+}
+
+impl Lease {
+    /// Adds the request to the load of the worker, at which other gateways have the load `others`.
+    pub(crate) fn new(
+        router: &Arc<Router>,
+        request: &Arc<Request>,
+        worker: &Arc<Worker>,
+        incarnation: Incarnation,
+        pool: &Arc<Pool>,
+        decision: Decision,
+        others: Load,
+    ) -> Self {
+        let (load, started_us) = (&worker.load, router.clock.now_us());
+        let sequences = sequences(request, decision.role);
+        let before = load.own().plus(others);
+        let requests = before.requests.saturating_add(sequences);
+        let cached = &decision.prediction;
+        let uncached = decision.prompt_tokens - cached.scored_tokens.min(cached.claimed_tokens);
+        let decodes_first =
+            request.api.is_some() && !request.is_stream && decision.role.generates();
+        let added = Load {
+            requests: sequences,
+            queued_tokens: uncached,
+            non_streaming_tokens: if decodes_first { uncached } else { 0 },
+            context_tokens: decision.prompt_tokens.saturating_mul(sequences.into()),
+            pinned_tokens: decision.prompt_tokens - decision.shared_tokens,
+        };
+        let added = if sequences > 0 {
+            added
+        } else {
+            Load::default()
+        };
+        if sequences > 0 {
+            load.progress
+                .added(before, added, &pool.state.prefill_rate, started_us);
+        }
+        load.add(added);
+        worker.record_requests(requests, started_us);
+        Self {
+            had_exact_events: decision.check.is_some()
+                && decision.outcome.is_of_lookup()
+                && decision.prediction.stored.unknown.is_none()
+                && has_exact_feed(worker, pool, &router.link.index_snapshot()),
+            router: Arc::clone(router),
+            request: Arc::clone(request),
+            worker: Arc::clone(worker),
+            incarnation,
+            pool: Arc::clone(pool),
+            decision: Arc::new(decision),
+            output: Output::for_request(request).with_refusals(worker.engine().refusals),
+            load: added,
+            adapter: None,
+            expected_hit: None,
+            permit: None,
+            work: None,
+            prefill: Unsent::default(),
+            started_us,
+            excess: load.slots.excess(requests),
+            status: None,
+            pending: None,
+            is_placed: false,
+            first_read_us: None,
+            first_token_us: None,
+            is_withdrawn: false,
+            is_websocket: false,
+            is_unauthorized: false,
+            suspects: Vec::new(),
+            end: End::Aborted,
+        }
+    }
+
+    /// Records that the request uses a LoRA adapter, so that its engine may defer it.
+    pub(crate) fn count_for_adapter(&mut self, adapter: &ModelName) {
+        if self.load.requests > 0 {
+            self.worker
+                .load
+                .adapters
+                .lock()
+                .add(adapter, self.load.requests);
+            self.adapter = Some(adapter.clone());
+        }
+    }
+
+    /// Tells all gateways about the request: its load, and the part of its prompt that the worker does not have yet.
+    pub(crate) fn announce(&mut self, pending: &mut Table, capacity_tokens: Option<u64>) {
+        if self.is_holder() && self.router.policy.uses_coverage() {
+            let (key, decision) = (&self.request.prompt.key, &self.decision);
+            let length = key.length().with_tokens(decision.prompt_tokens);
+            let is_new = |depth| length.reusable_tokens(depth) > decision.prediction.settled_tokens;
+            // As with a placement, the worker keeps only the start of a prompt that exceeds its cache.
+            let blocks_max = key.keyspace().capacity_blocks(capacity_tokens) as usize;
+            self.pending = pending.add(
+                &self.worker,
+                &self.incarnation,
+                self.request.tenant.id,
+                &key.chain()[..key.chain().len().min(blocks_max)],
+                is_new,
+            );
+        }
+        self.router.fleet.activate(&self.worker);
+        if self.load.requests > 0 {
+            self.charge(
+                self.load.queued_tokens,
+                self.request.expected_output_tokens(),
+            );
+        }
+        self.router.link.load_changed();
+    }
+
+    /// Replaces the work with which the key is charged for this attempt.
+    fn charge(&mut self, uncached_tokens: u64, output_tokens: u64) {
+        let work = match self.decision.role {
+            Role::Both => uncached_tokens.saturating_add(output_tokens),
+            Role::Prefill => uncached_tokens,
+            Role::Decode => output_tokens,
+            Role::Encode => 0,
+        };
+        let (tenant, before) = (self.request.tenant, self.work.replace(work));
+        if tenant.is_single_tenant {
+            return;
+        }
+        let (reserve, now) = (
+            self.router.reserve(&self.pool),
+            Now::from_clock(&self.router.clock),
+        );
+        let added = work as f64 - before.unwrap_or(0) as f64;
+        // Only as much of an estimate is returned as has not decayed.
+        let left = (now.us.saturating_sub(self.started_us) as f64 / -1e6 / WORK_DECAY_S).exp();
+        reserve.charge(tenant, added.max(added * left), now);
+        if before.is_none() {
+            reserve.count(tenant, added, now);
+        }
+    }
+
+    /// Charges the tenant's quota for the output so far, so that a long stream counts before it ends.
+    fn charge_progress(&self) {
+        if let Some(permit) = &self.permit
+            && self.uses_tokens()
+        {
+            let counts = self.output.tokens();
+            permit.record_progress(
+                self.quota_prompt_tokens(counts)
+                    .saturating_add(self.output_tokens(counts)),
+            );
+        }
+    }
+
+    /// Replaces the estimates in the tenant's quota and fair share by the final token counts.
+    fn settle(&mut self, end: End) {
+        let counts = self.output.tokens();
+        let has_failed = (end == End::Failed && !self.has_first_token())
+            || self.output.meter().is_some_and(TokenMeter::has_error);
+        if self.is_withdrawn || !self.uses_tokens() || (has_failed && counts.output() == 0) {
+            return self.charge(0, 0);
+        }
+
+        let output = self.final_output_tokens(counts, end);
+        if let Some(permit) = &self.permit {
+            permit.record_used(self.quota_prompt_tokens(counts).saturating_add(output));
+        }
+
+        let prompt = counts.prompt_tokens(&self.request, self.estimated_prompt_tokens());
+        let reported_cached = self.output.usage().and_then(|usage| usage.cached_tokens);
+        let cached = reported_cached.unwrap_or(self.predicted_tokens());
+        self.charge(prompt.saturating_sub(cached), output);
+    }
+
+    fn uses_tokens(&self) -> bool {
+        matches!(self.request.work, Work::Generation | Work::Computation)
+    }
+
+    /// Quotas do not use the tokens per byte that the pool has learned, because other tenants can influence that number.
+    fn quota_prompt_tokens(&self, counts: TokenCounts) -> u64 {
+        counts.prompt_tokens(&self.request, self.request.expected_prompt_tokens())
+    }
+
+    /// Returns the best estimate of the prompt's tokens.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn estimated_prompt_tokens(&self) -> u64 {
+        if self.request.prompt.is_scorable {
+            self.decision.prompt_tokens
+        } else {
+            self.request.expected_prompt_tokens()
+        }
+    }
+
+    /// Returns the output tokens so far, including hidden reasoning that no usage report covers.
+    fn output_tokens(&self, counts: TokenCounts) -> u64 {
+        if !self.request.hides_reasoning || counts.reported_output > 0 {
+            return counts.output();
+        }
+
+        // Hidden reasoning sends no events, so only the duration of the stream shows it.
+        counts.output().max(self.output_tokens_by_time())
+    }
+
+    /// Estimates the tokens generated since the first event, from the worker's measured time per output token.
+    fn output_tokens_by_time(&self) -> u64 {
+        let Some(first_read_us) = self.first_read_us else {
+            return 0;
+        };
+
+        let seconds = self.router.clock.since(first_read_us).as_secs_f64();
+        let measured_token_s = self.worker.load.decoding.lock().token_s();
+        let tokens_per_s = measured_token_s.map_or(UNSEEN_TOKENS_PER_S as f64, f64::recip);
+        let tokens = seconds * tokens_per_s * f64::from(self.request.sequences);
+
+        (tokens as u64).min(self.request.output_tokens_max().unwrap_or(u64::MAX))
+    }
+
+    /// Returns the output tokens that a request pays for when it has ended.
+    fn final_output_tokens(&self, counts: TokenCounts, end: End) -> u64 {
+        let is_stream =
+            self.request.is_stream || self.output.meter().is_some_and(TokenMeter::has_events);
+        let has_counts = counts != TokenCounts::default();
+        let is_metered = match end {
+            End::Completed => has_counts,
+            End::Aborted => is_stream,
+            End::Failed => is_stream && has_counts,
+        };
+        if is_metered {
+            return self.output_tokens(counts);
+        }
+
+        let expected = self.request.expected_output_tokens().max(counts.output());
+        if self.request.api.is_none() {
+            return expected;
+        }
+
+        // A client must not save tokens by leaving just before a non-streaming response arrives.
+        let elapsed = self.router.clock.since(self.started_us);
+        expected.max(UNSEEN_TOKENS_PER_S * elapsed.as_secs() * u64::from(self.request.sequences))
+    }
+
+    /// Returns the ID, URL and rank of the worker to send the request to.
+    #[must_use]
+    pub fn target(&self) -> Arc<WorkerSpec> {
+        self.worker.spec()
+    }
+
+    /// Returns the tokens of the prompt that the worker is expected to have cached.
+    #[must_use]
+    pub fn predicted_tokens(&self) -> u64 {
+        self.decision.chosen.predicted_tokens
+    }
+
+    /// Returns the state of the worker.
+    #[must_use]
+    #[doc(hidden)]
+    pub const fn worker(&self) -> &Arc<Worker> {
+        &self.worker
+    }
+
+    /// Returns the request.
+    #[must_use]
+    pub fn request(&self) -> &Request {
+        &self.request
+    }
+
+    /// Returns why this worker was selected.
+    #[must_use]
+    #[doc(hidden)]
+    pub const fn decision(&self) -> &Arc<Decision> {
+        &self.decision
+    }
+
+    /// Returns the output that was read so far.
+    #[must_use]
+    #[doc(hidden)]
+    pub const fn output(&self) -> &Output {
+        &self.output
+    }
+
+    /// Returns whether the engine has computed the prompt.
+    #[must_use]
+    pub const fn has_first_token(&self) -> bool {
+        self.first_token_us.is_some()
+    }
+
+    /// Records the status of the response.
+    pub fn responded(&mut self, status: u16) {
+        (self.status, self.prefill) = (Some(status), Unsent::default());
+        self.worker.health().record_seen(self.router.clock.now_us());
+    }
+
+    /// Reads a part of the response body. Set `is_last` if the body certainly ends with it. Content that cannot be read
+    /// has no effect.
+    pub fn read(&mut self, data: &[u8], is_last: bool) {
+        if !data.is_empty() {
+            self.first_read_us
+                .get_or_insert_with(|| self.router.clock.now_us());
+            self.output.read(data, is_last);
+        }
+        if is_last {
+            self.output.end();
+        }
+        if let Some(id) = self.output.take_id().filter(|_| self.request.is_stored) {
+            // Every gateway finds the worker of a stored response by this placement.
+            let key = self.router.response_key(self.request.tenant, &id);
+            let (link, chain) = (&self.router.link, Arc::clone(key.chain()));
+            link.place(
+                self.worker.id(),
+                &self.incarnation,
+                key.keyspace(),
+                chain,
+                0,
+            );
+        }
+        let is_generating =
+            self.output.has_begun() && !self.output.has_error() && !self.is_rejected();
+        if is_generating {
+            self.prompt_computed();
+            self.charge_progress();
+        }
+        // At the end of the response, one placement for the prompt and the output is sufficient.
+        if is_generating && self.output.output_events() > 0 && !is_last && !self.output.is_done() {
+            self.place_prompt();
+        }
+        let (health, now_us) = (self.worker.health(), self.router.clock.now_us());
+        // The HTTP server of a stalled engine still answers the other APIs.
+        if is_generating && self.request.api.is_some() {
+            health.record_progress(now_us)
+        } else {
+            health.record_seen(now_us)
+        }
+    }
+
+    /// Excludes the response body from reading and token counting, for example because it is compressed.
+    pub fn ignore_output(&mut self) {
+        self.output = Output::ignored();
+    }
+
+    /// Stops reading the response body, because there is no memory for it. The output so far becomes coverage.
+    #[doc(hidden)]
+    pub fn give_up_output(&mut self) {
+        self.output.stop_collecting();
+    }
+
+    /// Stops counting the request as load, because its engine has finished it. The response can still be read.
+    #[doc(hidden)]
+    pub fn release(&mut self) {
+        if let Some(adapter) = self.adapter.take() {
+            let mut adapters = self.worker.load.adapters.lock();
+            adapters.remove(&adapter, self.load.requests, self.has_first_token());
+        }
+
+        if self.load.requests > 0 {
+            self.worker.load.remove(std::mem::take(&mut self.load));
+            self.router.link.load_changed();
+            self.router.offer_slots(&self.pool, self.worker.no());
+        }
+    }
+
+    /// Records the first generated token, for drivers that do not have the response body. The prompt becomes coverage.
+    /// Only the first call has an effect.
+    pub fn first_token(&mut self) {
+        self.prompt_computed();
+        self.place_prompt();
+    }
+
+    /// Records the end of the request. The output that was read becomes coverage, because the engine has cached it. A
+    /// worker that fails several requests in a row is ejected for some seconds.
+    pub fn finish(mut self, end: End) {
+        if end == End::Completed {
+            self.read(b"", true);
+        }
+        self.end = end;
+    }
+
+    /// Records that the worker has accepted a WebSocket session, which does not count as load from now on. Drop the
+    /// lease when the session closes, and do not finish it: its duration is not the service time of a request.
+    pub fn upgraded(&mut self) {
+        if !std::mem::replace(&mut self.is_websocket, true) {
+            self.router.link.add_websockets(&self.worker, 1);
+        }
+        self.ignore_output();
+        self.responded(200);
+        self.first_token();
+        // A session can be idle for hours. As load, it would make requests wait for an engine that has free slots.
+        self.release();
+        self.worker.ejection.succeeded(self.router.clock.now_us());
+    }
+
+    /// Records that no connection to the worker can be established. Its engine is not used until a health check
+    /// passes.
+    #[doc(hidden)]
+    pub fn unreachable(mut self) {
+        self.withdraw();
+        self.router.probes().record_unreachable(&self.worker);
+    }
+
+    /// Records that the worker has rejected the gateway's own key with this status.
+    #[doc(hidden)]
+    pub fn unauthorized(mut self, status: u16) {
+        self.responded(status);
+        self.is_unauthorized = true;
+        // A proxy in front of the engine can also answer 403 because of the request's content.
+        let rejects_key = &self.worker.ejection.rejects_key;
+        rejects_key.fetch_or(status == 401, Ordering::Relaxed);
+    }
+
+    /// Records the workers that have failed the request before.
+    pub(crate) fn follows(&mut self, suspects: &[Arc<Worker>]) {
+        self.suspects.extend_from_slice(suspects);
+    }
+
+    /// Removes the prompt from the worker's queued tokens, because it is computed, or another worker computes it.
+    pub(crate) fn unqueue(&mut self) {
+        self.worker.load.remove(Load {
+            queued_tokens: std::mem::take(&mut self.load.queued_tokens),
+            non_streaming_tokens: std::mem::take(&mut self.load.non_streaming_tokens),
+            ..Load::default()
+        });
+        self.router.link.load_changed();
+    }
+
+    fn is_accepted(&self) -> bool {
+        self.status
+            .is_some_and(|status| (200..300).contains(&status))
+    }
+
+    fn is_rejected(&self) -> bool {
+        self.status.is_some() && !self.is_accepted()
+    }
+
+    /// Returns whether the worker computes the prompt. With a decode worker, a prefill worker computes the next one,
+    /// too.
+    fn is_holder(&self) -> bool {
+        self.decision.role != Role::Decode
+    }
+
+    /// Returns the reported usage. That of a decode worker counts received blocks as cached.
+    fn usage(&self) -> Option<Usage> {
+        self.output.usage().filter(|_| self.is_holder())
+    }
+
+    fn prompt_computed(&mut self) {
+        if self.has_first_token() {
+            return;
+        }
+        let (tokens, now_us) = (self.load.queued_tokens, self.router.clock.now_us());
+        self.first_token_us = Some(now_us);
+        if let Some(adapter) = &self.adapter {
+            let mut adapters = self.worker.load.adapters.lock();
+            adapters.mark_started(adapter, self.load.requests);
+        }
+
+        for worker in std::mem::take(&mut self.suspects) {
+            if let Some(scope) = worker.ejection.confirm(self.ejection_scope(), now_us) {
+                let why = "fails requests that other workers serve";
+                (self.router.probes()).eject(&worker, &self.pool, scope, why);
+            }
+        }
+        if self.load.requests > 0 {
+            let (progress, prefill_rate) =
+                (&self.worker.load.progress, &self.pool.state.prefill_rate);
+            if self.load.non_streaming_tokens == 0 {
+                progress.done(tokens, prefill_rate, now_us);
+            } else {
+                progress.ended(tokens, prefill_rate, now_us);
+            }
+            self.worker.feed_lag.computed(tokens, now_us);
+            self.unqueue();
+        }
+    }
+
+    fn place_prompt(&mut self) {
+        if !self.is_placed {
+            self.place(self.usage(), None);
+        }
+    }
+
+    fn place(&mut self, usage: Option<Usage>, output: Option<Completion>) {
+        if self.is_holder() {
+            let computed = ComputedPrompt {
+                is_repeated: std::mem::replace(&mut self.is_placed, true),
+                request: Arc::clone(&self.request),
+                worker: Arc::clone(&self.worker),
+                incarnation: self.incarnation.clone(),
+                reported_tokens: usage.unwrap_or_default().prompt_tokens,
+                context_tokens: self.worker.context_tokens(),
+            };
+            computed.publish(&self.router.link, output);
+            self.end_pending(AFTER_PLACEMENT_US);
+        }
+    }
+
+    /// Records that the worker never gets the request.
+    pub(crate) fn withdraw(&mut self) {
+        self.end_pending(0);
+        self.is_withdrawn = true;
+    }
+
+    fn end_pending(&mut self, after_us: u64) {
+        let Some(id) = self.pending.take() else {
+            return;
+        };
+        let (mut pending, worker) = (self.router.pending.lock(), self.worker.no());
+        match after_us {
+            0 => pending.remove(worker, id),
+            _ => pending.end_at(worker, id, self.router.clock.now_us() + after_us),
+        }
+    }
+
+    /// Returns whether the worker has certainly computed the prompt of a request that has ended.
+    fn is_computed(&self, end: End) -> bool {
+        // A stream can end without an error and without a token, if the engine fails after its first events.
+        let is_empty_stream = self.request.is_stream
+            && self.first_read_us.is_some()
+            && !self.has_first_token()
+            && !self.output.is_partial();
+        match end {
+            End::Completed => !is_empty_stream,
+            End::Aborted => self.is_placed || self.output.output_events() > 0,
+            End::Failed => false,
+        }
+    }
+
+    /// Returns the clients for which the failures of this request can eject a worker.
+    fn ejection_scope(&self) -> u64 {
+        let tenant = self.request.tenant;
+        if tenant.is_single_tenant {
+            ALL_CLIENTS
+        } else {
+            tenant.id
+        }
+    }
+
+    /// Counts the request for or against its worker. This waits for the end, because a stream can fail after its head.
+    fn record_result(&self, end: End, now_us: u64) {
+        let status = self.status.filter(|_| self.is_rejected());
+        let failure = match (status.or(self.output.error_status()), end) {
+            _ if self.is_unauthorized => Some(Failure::Unauthorized),
+            (Some(status), _) => (status >= 500).then_some(Failure::Status(status)),
+            (None, End::Aborted) => return,
+            (None, End::Completed) => None,
+            (None, End::Failed) => Some(Failure::Broken),
+        };
+        // Clients send a request again that breaks every worker. That says nothing new about this one.
+        let is_suspect = failure.is_some_and(Failure::may_have_started) && !self.has_first_token();
+        let tip = self.request.prompt.key.chain().last();
+        if is_suspect && tip.is_some_and(|tip| self.worker.ejection.is_blamed(tip.0)) {
+            return;
+        }
+        if failure.is_none() {
+            self.worker.ejection.succeeded(now_us);
+        } else if let Some(scope) = self.worker.ejection.failed(self.ejection_scope(), now_us) {
+            let why = "failed several requests in a row";
+            self.router
+                .probes()
+                .eject(&self.worker, &self.pool, scope, why);
+        }
+    }
+
+    /// Passes the usage that the worker reported to the estimators and counters.
+    fn record_usage(&self, usage: Usage, end: End) {
+        let (now_us, since) = (self.router.clock.now_us(), |us: u64| {
+            us.saturating_sub(self.started_us) as f64
+        });
+        let first_token_us = self.first_token_us.filter(|_| self.request.is_stream);
+        let feedback = Feedback {
+            request: &self.request,
+            decision: &self.decision,
+            worker: &self.worker,
+            pool: &self.pool,
+            had_exact_events: self.had_exact_events,
+            expected_hit: self.expected_hit,
+            prefill_share: first_token_us.map_or(0.0, |us| since(us) / since(now_us).max(1.0)),
+            now_us,
+            usage,
+        };
+        feedback.record_length();
+        // Some streams contain the cached tokens only at their end.
+        if usage.cached_tokens.is_some() || end == End::Completed {
+            feedback.record_cached(&self.router.predictions);
+        }
+    }
+
+    /// Starts the self-check, if the feed of the worker lacked the last full block of the prompt.
+    fn start_check(&self, usage: Option<Usage>, now_us: u64) {
+        let prompt = &self.request.prompt;
+        let was_stored = self.decision.prediction.stored.is_whole;
+        let is_new = |key: &&RequestKey| key.reusable_tokens(u32::MAX) > 0 && !was_stored;
+        if let Some(key) = prompt
+            .engine_key()
+            .filter(|key| self.is_holder() && is_new(key))
+        {
+            let check = SelfCheck {
+                pool: Arc::clone(&self.pool),
+                worker: Arc::clone(&self.worker),
+                kind: prompt.kind,
+                key: key.clone(),
+                reported_tokens: usage.unwrap_or_default().prompt_tokens,
+                started_us: self.started_us,
+                ended_us: now_us,
+            };
+            self.router.self_checks.start(check, &self.router.link);
+            self.router.want_tick();
+        }
+    }
+}
+
+/// A lease whose worker has not got the request. If it is dropped, its prompt is not announced any longer.
+#[derive(Default)]
+pub(crate) struct Unsent(Option<Box<Lease>>);
+
+impl Unsent {
+    pub(crate) fn new(lease: Option<Lease>) -> Self {
+        Self(lease.map(Box::new))
+    }
+
+    pub(crate) fn take(&mut self) -> Option<Lease> {
+        self.0.take().map(|lease| *lease)
+    }
+}
+
+impl Drop for Unsent {
+    fn drop(&mut self) {
+        if let Some(lease) = &mut self.0 {
+            lease.withdraw();
+        }
+    }
+}
+
+/// Returns the number of sequences that a worker runs for a request. Prefill and encode workers run the prompt once.
+const fn sequences(request: &Request, role: Role) -> u32 {
+    match role {
+        // It takes no slot, and must not make an idle engine look stalled.
+        _ if matches!(request.work, Work::Information) => 0,
+        Role::Both | Role::Decode => request.sequences,
+        Role::Prefill | Role::Encode => 1,
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        let end = if self.is_rejected() || self.output.has_error() {
+            End::Failed
+        } else {
+            self.end
+        };
+        let now_us = self.router.clock.now_us();
+        self.record_result(end, now_us);
+        self.settle(end);
+        let usage = self.usage();
+        usage.inspect(|usage| self.record_usage(*usage, end));
+        if self.is_computed(end) {
+            let output = std::mem::take(&mut self.output).into_completion();
+            // The output of a prefill worker is not part of the conversation.
+            self.place(usage, (self.decision.role == Role::Both).then_some(output));
+            self.start_check(usage, now_us);
+        }
+        let may_return = end == End::Aborted;
+        self.end_pending(if may_return { AFTER_ABORT_US } else { 0 });
+        // After a release, the duration depends on the client.
+        if end == End::Completed && self.load.requests > 0 {
+            let (state, since) = (&self.pool.state, |us: u64| {
+                us.saturating_sub(self.started_us)
+            });
+            state.record_service(since(now_us), self.excess);
+            // The first token of another response arrives only with its end.
+            if let Some(first_token_us) = self.first_token_us.filter(|_| self.request.is_stream) {
+                state.record_stream(since(first_token_us), since(now_us));
+            }
+        }
+        if self.is_websocket {
+            self.router.link.add_websockets(&self.worker, -1);
+        }
+        self.release();
+    }
+}

@@ -1,0 +1,131 @@
+//! [`Reserve`]: the workers of a pool that stay fast for light keys while a heavy one floods it.
+//!
+//! The queue can start a light key's request first. But an engine at its peak interleaves so many prompts that all its
+//! streams are slow, and smaller batches everywhere would cost more than I15 allows. So only a few workers get smaller
+//! batches. New conversations of heavy keys fill them up to that size, and otherwise use the other workers.
+
+use covey_prompt::Tenant;
+
+use crate::clock::Now;
+use crate::tenants::{Accounts, Charge};
+use crate::workers::{FleetSnapshot, Pool, Worker, WorkerNo};
+
+/// Accounts of a whole pool: its tokens, those of light keys, and the tokens multiplied by the recent work of their key.
+/// No key has such an ID by chance.
+const ALL: u64 = u64::MAX;
+const LIGHT: u64 = u64::MAX - 1;
+const BY_WORK: u64 = u64::MAX - 2;
+/// A key is light below this part of the work that the key of a typical token has. Of equal keys, none is.
+const LIGHT_RATIO: f64 = 0.85;
+/// Share by which the limit of a reserved worker can grow in a second. New prompts first lower the output rate, which
+/// would otherwise raise the limit further.
+const GROWTH_PER_S: f64 = 0.04;
+/// Time in which it falls to a new value, in seconds. Without that, it would follow the lowest of the noisy rates.
+const SETTLING_S: f64 = 3.0;
+/// Share of the work from which light keys get a reserve. It ends some minutes after their last request.
+const LIGHT_SHARE_MIN: f64 = 0.000_1;
+/// Share of a reserved worker's peak that light keys should need, at most.
+const UTILIZATION: f64 = 0.6;
+/// Running requests from which a slow worker counts as overloaded, and not as a slow engine.
+const RUNNING_MIN: f64 = 8.0;
+/// Time per output token at which the other workers count as slow, as a multiple of the goal.
+const SLOW_FACTOR: f64 = 1.25;
+/// Other workers whose speed is averaged.
+const SAMPLES: usize = 8;
+
+/// The reserve of one pool.
+#[derive(Clone, Copy)]
+pub(crate) struct Reserve<'a> {
+    pub(crate) pool: &'a Pool,
+    pub(crate) accounts: &'a Accounts,
+}
+
+impl<'a> Reserve<'a> {
+    /// Charges a key with tokens of work, or returns some.
+    pub(crate) fn charge(self, tenant: Tenant, tokens: f64, now: Now) {
+        self.add(tenant.id, tokens / tenant.weight, now);
+    }
+
+    /// Adds the estimated tokens of a request to the accounts of the pool.
+    pub(crate) fn count(self, tenant: Tenant, tokens: f64, now: Now) {
+        if self.is_light(tenant, now.us) {
+            self.add(LIGHT, tokens, now);
+        }
+        self.add(ALL, tokens, now);
+        self.add(BY_WORK, tokens * self.work(tenant.id, now.us), now);
+    }
+
+    pub(crate) fn is_light(self, tenant: Tenant, now_us: u64) -> bool {
+        !tenant.is_single_tenant
+            && self.work(tenant.id, now_us) * self.work(ALL, now_us)
+                < LIGHT_RATIO * self.work(BY_WORK, now_us)
+    }
+
+    /// Returns the recent work of a key in the pool.
+    pub(crate) fn work(self, id: u64, now_us: u64) -> f64 {
+        self.accounts
+            .inspect(self.pool.account(id), now_us, |account| {
+                account.level().work
+            })
+    }
+
+    fn add(self, id: u64, work: f64, now: Now) {
+        let mut charge = Charge::default();
+        charge.used.work = work;
+        self.accounts.add(self.pool.account(id), charge, now);
+    }
+
+    /// Returns the workers that are reserved if the pool is slow. All gateways select the same ones.
+    pub(crate) fn workers(self, now_us: u64) -> &'a [WorkerNo] {
+        let (all, light) = (
+            &self.pool.ring,
+            self.work(LIGHT, now_us) / self.work(ALL, now_us).max(1.0),
+        );
+        // If light keys do most of the work, nobody floods.
+        let is_needed = (LIGHT_SHARE_MIN..0.5).contains(&light);
+        let count = (all.len() as f64 * light / UTILIZATION).ceil() as usize;
+        &all[..if is_needed {
+            count.min(all.len() / 2)
+        } else {
+            0
+        }]
+    }
+
+    /// Returns the number of requests up to which heavy keys can fill a worker; `None` if it is not reserved.
+    pub(crate) fn limit(self, worker: &Worker, roster: &FleetSnapshot, now_us: u64) -> Option<f64> {
+        let reserved = Some(self.workers(now_us)).filter(|it| it.contains(&worker.no()))?;
+        let (tuning, all) = (&self.pool.tuning, &self.pool.ring);
+        let others = roster
+            .resolve(&all[reserved.len()..])
+            .filter(|it| !it.health().is_down());
+        let (mut count, mut running, mut tokens_per_s) = (0.0, 0.0, 0.0);
+        for other in others.take(SAMPLES).map(|it| *it.load.decoding.lock()) {
+            (count, running, tokens_per_s) = (
+                count + 1.0,
+                running + other.running,
+                tokens_per_s + other.tokens_per_s,
+            );
+        }
+        let (own, goal_s) = (*worker.load.decoding.lock(), tuning.reserve_token_ms / 1e3);
+        let is_slow =
+            running >= RUNNING_MIN * count && running > SLOW_FACTOR * goal_s * tokens_per_s;
+        // By Little's law, the batch is the rate times the time per token. Some engines never reach the goal, so the
+        // rate must not fall further than the pool can afford.
+        let kept =
+            (1.0 - tuning.reserve_cost * all.len() as f64 / reserved.len() as f64).max(UTILIZATION);
+        let batch = (goal_s * own.tokens_per_s).max(own.token_s()? * kept * tokens_per_s / count);
+        let seconds = now_us.saturating_sub(own.at_us) as f64 / 1e6;
+        let approach = |before: f64| {
+            // Light keys add their requests to the limit, so it has to stay below the batch.
+            let error = batch - before.max(own.running);
+            (before + error * seconds / (seconds + SETTLING_S))
+                .max(batch / 2.0)
+                .min(before * (1.0 + GROWTH_PER_S * seconds))
+        };
+        (is_slow && tuning.reserve_cost > 0.0).then(|| {
+            own.heavy_limit
+                .map_or(batch.min(own.running), approach)
+                .max(1.0)
+        })
+    }
+}

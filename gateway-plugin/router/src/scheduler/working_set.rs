@@ -1,0 +1,394 @@
+//! [`WorkingSet`]: for how long a conversation of a pool counts as live, and how much its caches really hold.
+//!
+//! Keeping a conversation through a pause occupies memory, and saves a prefill if it returns. The *horizon* is the
+//! pause with the highest net gain, as in the [five-minute rule](https://doi.org/10.1145/38714.38755). Single requests
+//! and chats with long pauses gain nothing, so their caches are not protected.
+//!
+//! A cache can hold less than its stated size, for example because the groups of a hybrid model share it. Live
+//! conversations then miss it, and each such miss lowers the *usable* share. Hits raise it slowly, also above 1.
+//!
+//! With host memory, such conversations still hit, but are loaded again in each turn. Only the engine's counters show
+//! that, and they correct the usable share of the device in the same way.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use crate::engine::Hits;
+use crate::tuning::Tuning;
+
+/// Buckets of pauses. Each ends √2 times later than the previous one, and the last one after 6 minutes.
+const BUCKETS: usize = 22;
+const FIRST_BUCKET_US: f64 = 250_000.0;
+/// Requests after which the sums are halved.
+const HALF_LIFE_REQUESTS: u64 = 256;
+/// Largest share of the sums that one request adds, if it has more than these tokens.
+const REQUEST_SHARE_MAX: f32 = 0.02;
+const REQUEST_TOKENS_UNLIMITED: f32 = 32_000.0;
+/// Requests before the first result.
+const REQUESTS_MIN: u64 = 16;
+/// If conversations still miss at this usable share, the size of the caches is not the cause.
+const USABLE_MIN: f64 = 0.08;
+/// Smallest usable share of a device. Below it, small batches would cost more than loads from host memory.
+const DEVICE_USABLE_MIN: f64 = 0.5;
+/// Time for which misses are then ignored, in microseconds.
+const IGNORED_US: u64 = 600_000_000;
+/// Time for which the hit of one key casts doubt on the misses of another, in microseconds.
+const HIT_US: u64 = 60_000_000;
+/// Share of the duration of a request from which its miss matters.
+const PREFILL_SHARE_MIN: f64 = 0.05;
+/// Largest usable share.
+const USABLE_MAX: f64 = 4.0;
+/// Working set, as a share of the usable size, from which a hit says something about that size.
+const NEARLY_FULL: f64 = 0.75;
+/// Factor by which a hit raises the usable share while there are no misses.
+const PROBE_GROWTH: f64 = 1.0005;
+
+/// The next turn of a live conversation at its worker.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LiveReuse {
+    pub(crate) tenant: u64,
+    /// The working set of the worker as a share of its stated size.
+    pub(crate) fill: f64,
+    pub(crate) is_hit: bool,
+    /// Share of its duration before the first token; 0 if that is unknown.
+    pub(crate) prefill_share: f64,
+    /// Whether the previous one at this worker has missed.
+    pub(crate) follows_miss: bool,
+    /// Whether requests wait in the engine, so that sending it fewer does no harm.
+    pub(crate) has_engine_queue: bool,
+}
+
+/// What admission needs to measure the room in a cache.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct Protection {
+    /// Time after its last use for which a block is live.
+    pub(crate) horizon_us: u64,
+    /// Share of the stated size that a cache really holds.
+    pub(crate) usable: f64,
+    /// The same for its device, if it also has host memory.
+    pub(crate) device_usable: f64,
+}
+
+/// The measurements. While requests wait, gateways continue those with the most updates, so that all of them see the
+/// same room. Otherwise, the most careful gateway would never admit a request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Estimates {
+    updates: u64,
+    requests: u64,
+    /// Tokens of recent prompts, without shared prefixes.
+    tokens: f32,
+    /// The part of them that an earlier request had, by the pause since then. It includes evicted conversations, so a
+    /// pool can leave a collapse.
+    returned: [f32; BUCKETS],
+    /// The usable share minus 1.
+    surplus: f64,
+    device_surplus: f64,
+    hits_until_probe: u32,
+    /// Mean duration of a request. The owner of a worker needs it also if it has no requests itself.
+    pub(crate) service_us: Option<u64>,
+}
+
+/// The estimator of one pool.
+#[derive(Debug, Default)]
+pub(crate) struct WorkingSet {
+    state: Mutex<State>,
+    /// The result, so that decisions need no lock. The horizon is 0 if the caches are not protected.
+    horizon_us: AtomicU64,
+    usable: AtomicU64,
+    device_usable: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    estimates: Estimates,
+    /// The updates that the result includes.
+    concluded: u64,
+    ignores_misses_until_us: u64,
+    /// The last two keys that had a hit, with its time.
+    last_hits: [Option<(u64, u64)>; 2],
+    /// The key of the last miss that has counted.
+    last_miss: Option<u64>,
+}
+
+impl WorkingSet {
+    /// Returns `None` if holding requests would gain nothing.
+    pub(crate) fn protection(&self) -> Option<Protection> {
+        let horizon_us = self.horizon_us.load(Ordering::Acquire);
+        let usable = f64::from_bits(self.usable.load(Ordering::Relaxed));
+        let device_usable = f64::from_bits(self.device_usable.load(Ordering::Relaxed));
+        (horizon_us > 0).then_some(Protection {
+            horizon_us,
+            usable,
+            device_usable,
+        })
+    }
+
+    /// Counts a request that gets a worker. `returned_tokens` of its `tokens` were last used `pause_us` before its
+    /// arrival. Waiting requests do not count: a surge of new conversations must not hide that they return.
+    pub(crate) fn record_request(&self, tokens: u64, returned_tokens: u64, pause_us: u64) {
+        let it = &mut self.state.lock().estimates;
+        (it.updates, it.requests) = (it.updates.wrapping_add(1), it.requests.wrapping_add(1));
+        // A few huge prompts must not outweigh all others (I14).
+        let weight = ((it.tokens * REQUEST_SHARE_MAX).max(REQUEST_TOKENS_UNLIMITED)
+            / tokens as f32)
+            .min(1.0);
+        it.tokens += weight * tokens as f32;
+        let squared = (pause_us as f64 / FIRST_BUCKET_US).powi(2) as u64;
+        let bucket = squared.checked_ilog2().map_or(0, |log| log as usize + 1);
+        if let Some(sum) = it.returned.get_mut(bucket) {
+            *sum += weight * returned_tokens as f32;
+        }
+        if it.requests.is_multiple_of(HALF_LIFE_REQUESTS) {
+            it.returned
+                .iter_mut()
+                .chain([&mut it.tokens])
+                .for_each(|sum| *sum /= 2.0);
+        }
+    }
+
+    /// Records whether a live conversation was still cached.
+    pub(crate) fn record_reuse(&self, reuse: LiveReuse, tuning: &Tuning, now_us: u64) {
+        let (state, tenant) = (&mut *self.state.lock(), reuse.tenant);
+        let usable = state.estimates.usable();
+        if reuse.is_hit {
+            let other = state
+                .last_hits
+                .into_iter()
+                .flatten()
+                .find(|(key, _)| *key != tenant);
+            state.last_hits = [Some((tenant, now_us)), other];
+            return state.estimates.record_hit(reuse.fill, tuning);
+        }
+        state.estimates.hits_until_probe = tuning.hits_before_probe;
+        // If decoding takes nearly all the time, smaller batches would cost more than the misses.
+        let is_costly = reuse.prefill_share >= PREFILL_SHARE_MIN || usable > 1.0;
+        // Some engines always report 0. And a key can cause its own misses, which must not delay others (I14).
+        let mut hits = state.last_hits.iter().flatten();
+        let others_hit = hits.any(|(key, at_us)| *key != tenant && now_us < at_us + HIT_US);
+        let is_credible = ((state.last_hits[0].is_some() && is_costly) || reuse.has_engine_queue)
+            && !(others_hit && state.last_miss == Some(tenant));
+        // Misses in an overfull cache are expected. So are single ones, for example after a template has changed: a
+        // cache that is too small loses many conversations in a row.
+        let is_expected =
+            (reuse.fill > usable * tuning.overfull || !reuse.follows_miss) && usable <= 1.0;
+        if is_credible && !is_expected && now_us >= state.ignores_misses_until_us {
+            state.last_miss = Some(tenant);
+            state
+                .estimates
+                .set_usable(usable * (1.0 - tuning.miss_step));
+        }
+        if state.estimates.usable() < USABLE_MIN {
+            state.estimates.set_usable(1.0);
+            state.ignores_misses_until_us = now_us + IGNORED_US;
+        }
+    }
+
+    /// Records the new hits of one worker. All devices of the pool hold `pool_tokens`.
+    pub(crate) fn record_hits(&self, hits: Hits, pool_tokens: f64, tuning: &Tuning) {
+        let it = &mut self.state.lock().estimates;
+        let balance = tuning.loads_per_hit * hits.device_tokens as f64 - hits.loaded_tokens as f64;
+        let step = tuning.load_step * (balance / pool_tokens).clamp(-1.0, 1.0);
+        it.device_surplus = (it.device_surplus + step).clamp(DEVICE_USABLE_MIN - 1.0, 0.0);
+        it.updates = it.updates.wrapping_add(1);
+    }
+
+    pub(crate) fn set_service_us(&self, us: u64) {
+        let it = &mut self.state.lock().estimates;
+        (it.service_us, it.updates) = (Some(us), it.updates.wrapping_add(1));
+    }
+
+    pub(crate) fn estimates(&self) -> Estimates {
+        self.state.lock().estimates
+    }
+
+    /// Continues the measurements of another gateway, if they are further.
+    pub(crate) fn adopt(&self, other: &Estimates) {
+        let own = &mut self.state.lock().estimates;
+        let is_valid = (USABLE_MIN..=USABLE_MAX).contains(&other.usable())
+            && (DEVICE_USABLE_MIN - 1.0..=0.0).contains(&other.device_surplus)
+            && (other.tokens + other.returned.iter().sum::<f32>()).is_finite();
+        if other.updates > own.updates && is_valid {
+            *own = *other;
+        }
+    }
+
+    /// Updates the result. `refill_us` returns the time in which a worker computes the stated size of its cache.
+    pub(crate) fn conclude(
+        &self,
+        tuning: &Tuning,
+        is_holding: bool,
+        refill_us: impl FnOnce() -> Option<f64>,
+    ) {
+        let mut state = self.state.lock();
+        let estimates = state.estimates;
+        if std::mem::replace(&mut state.concluded, estimates.updates) == estimates.updates {
+            return;
+        }
+        drop(state);
+        let usable = estimates.usable();
+        let refill_us = refill_us().filter(|_| estimates.requests >= REQUESTS_MIN);
+        let at = |price: f64| {
+            refill_us.map_or(0, |us| {
+                estimates.horizon_us(us * usable / price, tuning.gain_min)
+            })
+        };
+        let horizon_us = match at(tuning.cache_price) {
+            0 if is_holding => at(tuning.held_cache_price),
+            us => us,
+        };
+        self.usable.store(usable.to_bits(), Ordering::Relaxed);
+        self.device_usable.store(
+            (1.0 + estimates.device_surplus).to_bits(),
+            Ordering::Relaxed,
+        );
+        self.horizon_us.store(horizon_us, Ordering::Release);
+    }
+}
+
+impl Estimates {
+    fn record_hit(&mut self, fill: f64, tuning: &Tuning) {
+        self.hits_until_probe = self.hits_until_probe.saturating_sub(1);
+        let usable = self.usable();
+        // A cache can be larger than stated. Trying that ends with a burst of misses, so it is rarely repeated.
+        let probes = self.hits_until_probe == 0 && fill > NEARLY_FULL * usable;
+        let recovered = (usable * (1.0 + tuning.miss_step * tuning.misses_per_hit)).min(1.0);
+        self.set_usable(if probes {
+            usable * PROBE_GROWTH
+        } else {
+            recovered.max(usable)
+        });
+    }
+
+    fn usable(&self) -> f64 {
+        1.0 + self.surplus
+    }
+
+    fn set_usable(&mut self, usable: f64) {
+        (self.surplus, self.updates) = (usable.min(USABLE_MAX) - 1.0, self.updates.wrapping_add(1));
+    }
+
+    /// Returns the horizon with the highest gain; 0 if none gains enough. Keeping a token for `break_even_us` costs as
+    /// much as computing it.
+    fn horizon_us(&self, break_even_us: f64, gain_min: f64) -> u64 {
+        let (mut best_gain, mut best_us) = (gain_min, 0.0);
+        let (mut gain, mut pausing, mut from_us, mut until_us) = (0.0, 1.0, 0.0, FIRST_BUCKET_US);
+        for tokens in self.returned {
+            let returned = f64::from(tokens / self.tokens.max(1.0));
+            // Conversations that have ended occupy the cache, too: LRU cannot tell them from the others.
+            let occupied_us = (pausing - returned / 2.0) * (until_us - from_us);
+            gain += returned - occupied_us / break_even_us;
+            if gain > best_gain {
+                (best_gain, best_us) = (gain, until_us);
+            }
+            pausing -= returned;
+            (from_us, until_us) = (until_us, until_us * std::f64::consts::SQRT_2);
+        }
+        best_us as u64
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the estimator after conversations of ten turns with equal pauses.
+    fn after_pauses(pause_us: u64) -> WorkingSet {
+        let set = WorkingSet::default();
+        (0..100).for_each(|nth| {
+            set.record_request(1_000, if nth % 10 == 0 { 0 } else { 950 }, pause_us)
+        });
+        set
+    }
+
+    /// A worker computes its cache in 12 s.
+    fn protection(set: &WorkingSet) -> Option<Protection> {
+        set.conclude(&Tuning::DEFAULT, false, || Some(12e6));
+        set.protection()
+    }
+
+    /// Returns the usable share after reports, each with its key and whether it is a hit.
+    fn usable_after(fill: f64, reports: impl IntoIterator<Item = (u64, bool)>) -> f64 {
+        let (set, mut follows_miss) = (WorkingSet::default(), false);
+        for (tenant, is_hit) in reports {
+            set.record_reuse(
+                LiveReuse {
+                    tenant,
+                    fill,
+                    is_hit,
+                    follows_miss,
+                    prefill_share: 0.2,
+                    has_engine_queue: false,
+                },
+                &Tuning::DEFAULT,
+                1,
+            );
+            follows_miss = !is_hit;
+        }
+        set.estimates().usable()
+    }
+
+    #[test]
+    fn the_horizon_covers_the_pauses_that_are_cheaper_than_a_prefill() {
+        let horizon_ms = |pause_us| Some(protection(&after_pauses(pause_us))?.horizon_us / 1_000);
+        assert_eq!(
+            [300_000, 3_000_000, 30_000_000].map(horizon_ms),
+            [Some(353), Some(4_000), None]
+        );
+        let of_unknown_size = after_pauses(300_000);
+        of_unknown_size.conclude(&Tuning::DEFAULT, false, || None);
+        assert_eq!(of_unknown_size.protection(), None);
+    }
+
+    #[test]
+    fn a_new_gateway_continues_the_estimates_of_a_peer() {
+        let (old, new) = (after_pauses(300_000), WorkingSet::default());
+        old.adopt(&new.estimates());
+        new.adopt(&old.estimates());
+        new.adopt(&Estimates {
+            updates: u64::MAX,
+            surplus: f64::NAN,
+            ..Estimates::default()
+        });
+        assert!(protection(&new).is_some() && protection(&new) == protection(&old));
+    }
+
+    #[test]
+    fn only_misses_that_a_small_cache_explains_lower_the_usable_share() {
+        let thrashing = || (0..500).map(|nth| (1, nth == 0));
+        assert!((0.3..0.45).contains(&usable_after(0.5, thrashing())));
+        assert_eq!(
+            usable_after(0.01, thrashing()),
+            1.0,
+            "the cache is nearly empty"
+        );
+        assert_eq!(
+            usable_after(0.5, (0..500).map(|_| (1, false))),
+            1.0,
+            "the engine reports no hits"
+        );
+        assert_eq!(
+            usable_after(0.5, (0..500).map(|nth| (1, nth % 5 > 0))),
+            1.0,
+            "single misses"
+        );
+        let attack = (0..500).map(|nth| {
+            if nth % 100 == 0 {
+                (1, true)
+            } else {
+                (2, false)
+            }
+        });
+        assert!(
+            usable_after(0.5, attack) > 0.95,
+            "one key misses on purpose"
+        );
+    }
+
+    #[test]
+    fn only_hits_in_a_full_cache_raise_it_above_the_stated_size() {
+        let hits = || (0..3_000).map(|_| (1, true));
+        assert!(usable_after(1.5, hits()) > 1.9 && usable_after(0.5, hits()) == 1.0);
+    }
+}

@@ -1,0 +1,285 @@
+//! [`Candidates`]: the workers of one model as a decision sees them, with their eligibility, load and trust.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use covey_crdt::keyspace::Keyspace;
+use covey_mesh::input::Load;
+use covey_prompt::{Request, Work};
+
+use super::decision::{Candidate, Wait};
+use super::eviction::eviction_cost;
+use super::score::{Scored, Workers};
+use super::sources::Trust;
+use crate::index::IndexSnapshot;
+use crate::prediction::CheckState;
+use crate::request::Rejection;
+use crate::scheduler::Gate;
+use crate::tuning::Tuning;
+use crate::workers::{
+    FleetSnapshot, Ineligible, Model, Needs, Pool, Role, Worker, WorkerNo, eligibility,
+};
+
+/// Time after which the measured speed of an idle worker is ignored.
+const SLOWNESS_AGE_US_MAX: u64 = 30_000_000;
+
+/// What earlier attempts of a request demand of the next worker.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Attempt<'a> {
+    pub(crate) number: u32,
+    pub(crate) role: Role,
+    pub(crate) only: Option<WorkerNo>,
+    pub(crate) tried: &'a [WorkerNo],
+    /// Shortest context that has not rejected the request.
+    pub(crate) context_tokens_min: u64,
+    pub(crate) waited: Duration,
+    pub(crate) waited_for: Option<Wait>,
+    pub(crate) gate: Gate,
+}
+
+/// The inputs of a decision that differ between two equal requests.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Moment {
+    pub(crate) now_us: u64,
+    pub(crate) random: u64,
+}
+
+/// The workers of one model as a decision sees them.
+#[derive(Clone, Copy)]
+pub(crate) struct Candidates<'a> {
+    pub(crate) roster: &'a FleetSnapshot,
+    pub(crate) reading: &'a IndexSnapshot,
+    pub(crate) model: &'a Model,
+    pub(crate) needs: Needs<'a>,
+    /// Whether the load of other gateways counts.
+    pub(crate) counts_others: bool,
+    /// Keyspace in which the request will be placed; `None` if coverage is ignored, so that evictions have no cost.
+    pub(crate) keyspace: Option<&'a Arc<Keyspace>>,
+    /// Result of the self-check for the request; `None` if the engine's tokens are unknown.
+    pub(crate) check: Option<CheckState>,
+}
+
+impl<'a> Candidates<'a> {
+    /// Returns the candidates of an attempt, with the strictest needs that the model's workers could meet.
+    pub(crate) fn new(
+        roster: &'a FleetSnapshot,
+        reading: &'a IndexSnapshot,
+        model: &'a Model,
+        request: &'a Request,
+        attempt: &Attempt<'a>,
+        moment: Moment,
+    ) -> Self {
+        // The length can be an estimate, so a request that seems to fit nowhere goes to the longest context.
+        let wanted = request.context_tokens(model.pool().state.density.peak());
+        let wanted = wanted.min(model.context_tokens().unwrap_or(u64::MAX));
+        let needs = Needs {
+            serving: Some(&model.serving),
+            role: Some(attempt.role),
+            context_tokens: if attempt.only.is_some() {
+                0
+            } else {
+                wanted.max(attempt.context_tokens_min)
+            },
+            only: attempt.only,
+            in_grace: None,
+            subset: request.subset.as_ref(),
+            tried: attempt.tried,
+            is_administrative: request.work == Work::Administration,
+            tenant: request.tenant.id,
+            ignores_health: false,
+            now_us: moment.now_us,
+            random: moment.random,
+        };
+        let (prompt, checks) = (&request.prompt, &model.pool().state.checks);
+        Self {
+            check: prompt.engine_key().map(|_| checks.state(prompt.kind)),
+            roster,
+            reading,
+            model,
+            needs,
+            counts_others: true,
+            keyspace: None,
+        }
+    }
+
+    fn check(&self, worker: &Worker) -> Result<(), Ineligible> {
+        eligibility(worker, self.reading.record(worker), &self.needs)
+    }
+
+    fn checks(&self) -> impl Iterator<Item = Result<(), Ineligible>> {
+        self.roster
+            .resolve(self.model.workers())
+            .map(|worker| self.check(worker))
+    }
+
+    /// Returns whether any worker is eligible.
+    pub(crate) fn any(&self) -> bool {
+        self.checks().any(|check| check.is_ok())
+    }
+
+    /// Relaxes the needs until a worker is eligible: first its health, then an estimated length down to
+    /// `context_tokens_min`. After status 400, health is not relaxed: the request may be invalid, and
+    /// that response is better than a request that hangs.
+    pub(crate) fn relaxed(
+        mut self,
+        context_tokens_min: u64,
+        may_ignore_health: bool,
+    ) -> Result<Self, Rejection> {
+        loop {
+            self.needs.ignores_health = false;
+            if self.any() {
+                return Ok(self);
+            }
+            // A healthy worker that has failed this request shows that the health checks work.
+            // It is no alternative for a request that only one worker can answer.
+            let has_healthy = self.needs.only.is_none()
+                && self
+                    .checks()
+                    .any(|check| check == Err(Ineligible::Excluded));
+            self.needs.ignores_health = may_ignore_health && !has_healthy;
+            if self.needs.ignores_health && self.any() {
+                return Ok(self);
+            }
+            let workers = self.roster.resolve(self.model.workers());
+            let too_short =
+                workers.filter(|worker| self.check(worker) == Err(Ineligible::ContextTooShort));
+            match too_short.map(|worker| worker.context_tokens()).max() {
+                Some(longest) if longest >= context_tokens_min => {
+                    self.needs.context_tokens = longest
+                }
+                Some(_) | None => return Err(self.rejection()),
+            }
+        }
+    }
+
+    pub(crate) fn rejection(mut self) -> Rejection {
+        self.needs.ignores_health = false;
+        let mut reasons = BTreeMap::new();
+        self.checks()
+            .filter_map(Result::err)
+            .for_each(|reason| *reasons.entry(reason).or_default() += 1);
+        Rejection::NoWorker(reasons)
+    }
+
+    pub(crate) fn worker(&self, no: WorkerNo) -> &'a Arc<Worker> {
+        self.roster
+            .worker(no)
+            .expect("only eligible workers are scored")
+    }
+
+    pub(crate) fn candidate(&self, scored: &Scored) -> Candidate {
+        Candidate {
+            worker: self.worker(scored.worker).id().clone(),
+            predicted_tokens: scored.cached.tokens,
+            queued_tokens: scored.queued,
+            terms: scored.terms,
+            score: scored.score,
+        }
+    }
+}
+
+impl Workers for Candidates<'_> {
+    fn all(&self) -> &[WorkerNo] {
+        self.model.workers()
+    }
+
+    fn is_eligible(&self, worker: WorkerNo) -> bool {
+        self.roster
+            .worker(worker)
+            .is_some_and(|worker| self.check(worker).is_ok())
+    }
+
+    fn trust(&self, no: WorkerNo) -> Trust {
+        let worker = self.worker(no);
+        Trust {
+            events_overrule: self.check == Some(CheckState::Passed)
+                && has_exact_feed(worker, self.model.pool(), self.reading),
+            correction: worker.corrections.get(self.needs.tenant),
+        }
+    }
+
+    fn own_load(&self, worker: WorkerNo) -> Load {
+        self.worker(worker).local_load()
+    }
+
+    fn others_load(&self, worker: WorkerNo) -> Load {
+        if self.counts_others {
+            self.reading.peer_load(worker)
+        } else {
+            Load::default()
+        }
+    }
+
+    fn external_load(&self, worker: WorkerNo, accounted: u64) -> Load {
+        self.worker(worker).load.external(
+            accounted,
+            &self.model.pool().state.prefill_rate,
+            self.needs.now_us,
+        )
+    }
+
+    fn uncomputed(&self, worker: WorkerNo, load: Load) -> u64 {
+        self.worker(worker).load.progress.left(
+            load,
+            &self.model.pool().state.prefill_rate,
+            self.needs.now_us,
+        )
+    }
+
+    fn waiting_tokens(&self, worker: WorkerNo, requests: u32) -> u64 {
+        let (load, pool) = (&self.worker(worker).load, &self.model.pool().state);
+        let waiting_us = load.slots.excess(requests) * pool.service_us() as f64;
+        // With the worker's own speed, an equal wait would cost more at a worker that seems faster.
+        pool.prefill_rate.tokens_in(waiting_us as u64)
+    }
+
+    fn evicted(&self, worker: WorkerNo, after_tokens: u64, tokens: u64) -> f64 {
+        let tokens = after_tokens..after_tokens.saturating_add(tokens);
+        self.keyspace.map_or(0.0, |keyspace| {
+            eviction_cost(self.reading, worker, keyspace, tokens)
+        })
+    }
+
+    fn slowness(&self, no: WorkerNo) -> f64 {
+        let (progress, now_us) = (&self.worker(no).load.progress, self.needs.now_us);
+        // Otherwise, a slow worker that gets no requests could not show that it is fast again.
+        let is_outdated = now_us > progress.moved_us() + SLOWNESS_AGE_US_MAX
+            && self.own_load(no).queued_tokens == 0
+            && self.others_load(no).queued_tokens == 0;
+        if is_outdated {
+            1.0
+        } else {
+            let max = self.tuning().slowness_max;
+            progress
+                .slowness(&self.model.pool().state.prefill_rate)
+                .min(max)
+                .max(max.recip())
+        }
+    }
+
+    fn decoding_share(&self) -> f64 {
+        self.model.pool().state.decoding_share()
+    }
+
+    fn context_cost(&self) -> f64 {
+        self.model.pool().state.context_cost()
+    }
+
+    fn tuning(&self) -> &Tuning {
+        &self.model.pool().tuning
+    }
+
+    fn ring(&self) -> &[(u64, WorkerNo)] {
+        &self.model.ring
+    }
+}
+
+/// Returns whether the feed of a worker shows its whole cache now, in the blocks by which its pool is looked up.
+pub(crate) fn has_exact_feed(worker: &Worker, pool: &Pool, reading: &IndexSnapshot) -> bool {
+    reading.feed(worker.no()).is_some_and(|feed| {
+        let is_comparable =
+            feed.keyspace.is_none() || feed.keyspace.as_ref() == pool.token_keyspace();
+        feed.is_complete && is_comparable && worker.has_current_events()
+    })
+}

@@ -1,0 +1,319 @@
+//! [`Health`]: whether a worker is up, asleep or stalled, from health checks, metrics and responses.
+//!
+//! Health is local: if this gateway cannot reach a worker, only this gateway stops using it. Failed requests are
+//! counted in [`super::ejection`]. The effect on requests is decided in [`super::eligibility`].
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+
+use crate::engine::Report;
+
+/// Health checks that must fail in a row before a worker is down.
+const FAILURES_MAX: u32 = 2;
+/// Time between two checks from which they do not count as being in a row, in microseconds.
+const SERIES_US: u64 = 10_000_000;
+
+/// Result of a health check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Check {
+    /// The engine responded, and reported no failure.
+    Passed,
+    /// The connection failed, or the engine reported a failure.
+    Failed,
+    /// The engine did not respond in time.
+    TimedOut {
+        /// Start of the check, on the router's clock.
+        started_us: u64,
+    },
+}
+
+/// A change of health.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Transition {
+    Up,
+    Down,
+    Asleep,
+    Awake,
+    Stalled,
+    Resumed,
+}
+
+/// Health of one worker. Requests read only the atomic fields.
+#[derive(Debug, Default)]
+pub struct Health {
+    is_down: AtomicBool,
+    is_asleep: AtomicBool,
+    is_stalled: AtomicBool,
+    /// Time at which the worker last sent anything.
+    last_seen_us: AtomicU64,
+    /// Time at which it was last seen to compute.
+    progress_us: AtomicU64,
+    history: Mutex<History>,
+}
+
+#[derive(Debug, Default)]
+struct History {
+    is_checked: bool,
+    was_up: bool,
+    /// Failed checks in a row, and the start of the first of them that timed out.
+    failures: u32,
+    slow_since_us: Option<u64>,
+    /// Time and progress value of the last report.
+    reported: Option<(u64, u64)>,
+    /// Time under load since the last progress.
+    stalled_us: u64,
+}
+
+impl Health {
+    /// Returns whether the worker is up; `None` until checks have decided it.
+    #[must_use]
+    pub fn is_up(&self) -> Option<bool> {
+        if self.is_down() {
+            Some(false)
+        } else {
+            self.history.lock().was_up.then_some(true)
+        }
+    }
+
+    /// Returns whether a health check has ever passed. Until then, a worker that is down can still be starting.
+    #[must_use]
+    pub fn was_up(&self) -> bool {
+        self.history.lock().was_up
+    }
+
+    /// Returns whether a health check has ended.
+    #[must_use]
+    pub fn is_checked(&self) -> bool {
+        self.history.lock().is_checked
+    }
+
+    /// Returns whether health checks or connections fail.
+    #[must_use]
+    pub fn is_down(&self) -> bool {
+        self.is_down.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether it is down, or its last check has failed and it has not computed since.
+    pub(crate) fn is_failing(&self) -> bool {
+        let history = self.history.lock();
+        self.is_down() || (history.failures > 0 && !self.has_progress_since(history.slow_since_us))
+    }
+
+    fn has_progress_since(&self, us: Option<u64>) -> bool {
+        us.is_some_and(|us| self.progress_us.load(Ordering::Relaxed) > us)
+    }
+
+    /// Returns whether the engine sleeps.
+    #[must_use]
+    pub fn is_asleep(&self) -> bool {
+        self.is_asleep.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the engine has requests and computes nothing.
+    #[must_use]
+    pub fn is_stalled(&self) -> bool {
+        self.is_stalled.load(Ordering::Relaxed)
+    }
+
+    /// Returns the time on the router's clock at which the worker has last sent anything.
+    pub fn last_seen_us(&self) -> u64 {
+        self.last_seen_us.load(Ordering::Relaxed)
+    }
+
+    /// Records that the worker has sent something.
+    pub(crate) fn record_seen(&self, now_us: u64) {
+        self.last_seen_us.store(now_us, Ordering::Relaxed);
+    }
+
+    /// Records that the worker has computed something.
+    pub(crate) fn record_progress(&self, now_us: u64) {
+        self.record_seen(now_us);
+        self.progress_us.store(now_us, Ordering::Relaxed);
+    }
+
+    pub(crate) fn record_check(&self, check: Check, now_us: u64) -> Option<Transition> {
+        let mut history = self.history.lock();
+        history.is_checked = true;
+        let is_alive = match check {
+            Check::Passed => {
+                self.record_seen(now_us);
+                true
+            }
+            Check::Failed => {
+                history.slow_since_us = None;
+                false
+            }
+            // SGLang's `/health` generates a token, so it is slow exactly when the engine is busy.
+            Check::TimedOut { started_us } => {
+                // Progress after a check of long ago says nothing about this one.
+                if self.has_progress_since(
+                    history
+                        .slow_since_us
+                        .filter(|us| us + SERIES_US < started_us),
+                ) && !self.is_down()
+                {
+                    (history.failures, history.slow_since_us) = (0, None);
+                }
+                self.has_progress_since(Some(*history.slow_since_us.get_or_insert(started_us)))
+            }
+        };
+        if is_alive {
+            (history.failures, history.slow_since_us) = (0, None);
+            let is_first = !std::mem::replace(&mut history.was_up, true);
+            return (self.is_down.swap(false, Ordering::Relaxed) || is_first)
+                .then_some(Transition::Up);
+        }
+        history.failures = history.failures.saturating_add(1);
+        if history.failures < FAILURES_MAX {
+            None
+        } else {
+            self.record_unreachable()
+        }
+    }
+
+    /// Records that no connection can be established, without waiting for the next health check.
+    pub(crate) fn record_unreachable(&self) -> Option<Transition> {
+        (!self.is_down.swap(true, Ordering::Relaxed)).then_some(Transition::Down)
+    }
+
+    pub(crate) fn record_sleep(&self, is_asleep: bool) -> Option<Transition> {
+        let transition = if is_asleep {
+            Transition::Asleep
+        } else {
+            Transition::Awake
+        };
+        (self.is_asleep.swap(is_asleep, Ordering::Relaxed) != is_asleep).then_some(transition)
+    }
+
+    /// Compares the engine's counters with those of its last report. It is stalled while it has requests, if it has
+    /// made no progress during `timeout_us` under load.
+    pub(crate) fn record_counters(
+        &self,
+        report: &Report,
+        is_own: bool,
+        is_loaded: bool,
+        timeout_us: u64,
+        now_us: u64,
+    ) -> Option<Transition> {
+        let mut history = self.history.lock();
+        let current = report.progress.map(|progress| (now_us, progress));
+        match (
+            std::mem::replace(&mut history.reported, current),
+            report.progress,
+        ) {
+            (Some((_, before)), Some(progress)) if before != progress => {
+                // The report of another gateway does not show that this one can reach the worker.
+                if is_own {
+                    self.record_progress(now_us);
+                }
+                history.stalled_us = 0;
+            }
+            (Some((at_us, _)), Some(_))
+                if !report.is_asleep && self.progress_us.load(Ordering::Relaxed) <= at_us =>
+            {
+                // Pauses without load do not reset the sum: clients of a stalled engine give up and retry. One
+                // interval counts for a third at most, because the load may have arrived at its end.
+                if is_loaded {
+                    history.stalled_us += now_us.saturating_sub(at_us).min(timeout_us / 3);
+                }
+            }
+            // Tokens have arrived, or the engine has no counters that could prove a stall.
+            _ => history.stalled_us = 0,
+        }
+        let is_stalled = is_loaded && history.stalled_us >= timeout_us;
+        let transition = if is_stalled {
+            Transition::Stalled
+        } else {
+            Transition::Resumed
+        };
+        (self.is_stalled.swap(is_stalled, Ordering::Relaxed) != is_stalled).then_some(transition)
+    }
+
+    /// Forgets everything, because another engine has the worker's ID now.
+    pub(super) fn reset(&self) {
+        *self.history.lock() = History::default();
+        for flag in [&self.is_down, &self.is_asleep, &self.is_stalled] {
+            flag.store(false, Ordering::Relaxed);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: u64 = 1_000_000;
+
+    #[test]
+    fn two_failed_checks_mark_a_worker_down_and_a_passed_one_up() {
+        let health = Health::default();
+        let check = |check| health.record_check(check, 1);
+        assert_eq!(check(Check::Passed), Some(Transition::Up));
+        assert_eq!(check(Check::Failed), None);
+        assert_eq!(check(Check::Passed), None, "failures must be in a row");
+        assert_eq!(check(Check::Failed), None);
+        assert_eq!(check(Check::Failed), Some(Transition::Down));
+        assert_eq!(check(Check::Failed), None);
+        assert_eq!(check(Check::Passed), Some(Transition::Up));
+    }
+
+    #[test]
+    fn a_failed_connection_marks_a_worker_down_immediately() {
+        let health = Health::default();
+        health.record_check(Check::Passed, 1);
+        assert_eq!(health.record_unreachable(), Some(Transition::Down));
+        assert_eq!(health.record_unreachable(), None);
+        assert_eq!(health.record_check(Check::Passed, 2), Some(Transition::Up));
+    }
+
+    #[test]
+    fn slow_checks_count_only_without_progress() {
+        let health = Health::default();
+        health.record_check(Check::Passed, 1);
+        let slow = |s: u64| {
+            health.record_check(
+                Check::TimedOut {
+                    started_us: s * SECOND,
+                },
+                (s + 2) * SECOND,
+            )
+        };
+        for round in 0..5 {
+            assert_eq!(slow(6 * round + 1), None);
+            // Between two checks.
+            health.record_progress((6 * round + 3) * SECOND + 1);
+            assert_eq!(slow(6 * round + 4), None);
+        }
+        assert_eq!((slow(40), slow(43)), (None, Some(Transition::Down)));
+    }
+
+    #[test]
+    fn counters_that_stand_still_are_a_stall_only_under_load() {
+        let health = Health::default();
+        let report = |progress, is_loaded, s: u64| {
+            let report = Report {
+                progress,
+                ..Report::default()
+            };
+            health.record_counters(&report, true, is_loaded, 10 * SECOND, s * SECOND)
+        };
+        assert!(
+            (0..100).all(|s| report(None, true, s).is_none()),
+            "no counters"
+        );
+        assert!(
+            (100..200).all(|s| report(Some(7), false, s).is_none()),
+            "idle"
+        );
+        assert!(
+            (200..300).all(|s| report(Some(s), true, s).is_none()),
+            "busy"
+        );
+        // The client gives up for one second in six.
+        let stalled =
+            (300..400).find(|s| report(Some(299), s % 6 != 0, *s) == Some(Transition::Stalled));
+        assert_eq!(stalled, Some(311));
+        assert_eq!(report(Some(300), true, 312), Some(Transition::Resumed));
+    }
+}

@@ -1,0 +1,294 @@
+//! [`Pool`]: the workers that serve one base model, with their block size, tokenizer, queue and speed.
+//!
+//! A pool is immutable, and is built again when a worker changes. Its [`PoolState`] is kept. The names that lead to a
+//! pool are in [`super::models`].
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use covey_crdt::id::ModelName;
+use covey_crdt::keyspace::{Keyspace, Unit};
+use covey_crdt::limits::BYTES_PER_TOKEN;
+use covey_prompt::{RequestKind, Tokenizer};
+use parking_lot::Mutex;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::external_load::Averages;
+use super::progress::PrefillRate;
+use super::spec::Role;
+use super::worker::{Worker, WorkerNo};
+use crate::config::{Config, any_model};
+use crate::engine::{EngineKind, OTHER};
+use crate::index::ReuseSettings;
+use crate::mesh::Topic;
+use crate::prediction::{CacheCurve, CheckResult, CheckResults, Curve, TokenDensity};
+use crate::random::mix;
+use crate::request::RetryBudget;
+use crate::scheduler::{Queue, WorkingSet};
+use crate::tuning::Tuning;
+
+/// Time for which a request occupies a slot of an engine, before one has ended.
+const SERVICE_FIRST_US: u64 = 2_000_000;
+/// Weight of the newest request in the EWMA of that time.
+const SERVICE_WEIGHT: f64 = 0.05;
+
+/// Tokens of context that a GPU reads in about one step of decoding.
+const STEP_CONTEXT_TOKENS: f64 = 400_000.0;
+/// [`PoolState::context_cost`] before a request has ended: that of some hundred output tokens.
+const CONTEXT_COST_FIRST: f64 = 0.1;
+
+/// The workers that serve one base model.
+#[derive(Debug)]
+pub struct Pool {
+    name: ModelName,
+    workers: Vec<WorkerNo>,
+    /// Those of them that compute whole requests, in an order that is equal on all gateways.
+    pub(crate) ring: Vec<WorkerNo>,
+    engine: &'static EngineKind,
+    tokenizer: Option<Arc<Tokenizer>>,
+    token_keyspace: Option<Arc<Keyspace>>,
+    reuse_settings: ReuseSettings,
+    pub(crate) tuning: Tuning,
+    /// Role of the workers whose caches decide whether a prompt is computed again.
+    pub(crate) cache_role: Role,
+    /// A hash of its name, and the name of the registers of its queue.
+    pub(crate) id: u64,
+    pub(crate) register: String,
+    pub(crate) state: Arc<PoolState>,
+}
+
+impl Pool {
+    /// Creates a pool of `workers`, which are in ascending order.
+    pub(super) fn new(
+        name: &ModelName,
+        workers: &[&Worker],
+        state: Arc<PoolState>,
+        config: &Config,
+    ) -> Self {
+        // Events contain the size of the blocks that the engine hashes. Its metrics can show another one.
+        let block_tokens = most_common(
+            workers
+                .iter()
+                .filter_map(|worker| worker.event_block_tokens()),
+        )
+        .or(config.tokens.block_tokens)
+        .or_else(|| {
+            most_common(
+                workers
+                    .iter()
+                    .filter_map(|worker| worker.reported_block_tokens()),
+            )
+        });
+        let keyspace =
+            |size| Keyspace::new(name.clone(), Unit::Tokens, size, config.mesh.hash_key.id());
+        let position = |worker: &&Worker| {
+            let engine = worker.description().engine;
+            EngineKind::KNOWN.iter().position(|kind| *kind == engine)
+        };
+        let engine = most_common(workers.iter().filter_map(position));
+        let has = |role| workers.iter().any(|worker| worker.role() == role);
+        let id = xxh3_64(name.as_str().as_bytes());
+        let mut ring: Vec<_> = workers
+            .iter()
+            .filter(|it| it.role() == Role::Both)
+            .collect();
+        ring.sort_unstable_by_key(|it| it.id_hash());
+        let tokenizers = &config.tokens.tokenizers;
+        Self {
+            name: name.clone(),
+            workers: workers.iter().map(|worker| worker.no()).collect(),
+            engine: engine.map_or(&OTHER, |at| EngineKind::KNOWN[at]),
+            tokenizer: tokenizers
+                .get(name)
+                .or_else(|| tokenizers.get(&any_model()))
+                .cloned(),
+            token_keyspace: block_tokens.and_then(keyspace).map(Arc::new),
+            reuse_settings: config.reuse_settings(name),
+            tuning: config.tuning,
+            cache_role: if has(Role::Prefill) && !has(Role::Both) {
+                Role::Prefill
+            } else {
+                Role::Both
+            },
+            id,
+            ring: ring.iter().map(|it| it.no()).collect(),
+            register: Topic::Queue(id).name(),
+            state,
+        }
+    }
+
+    /// Returns the name of its base model.
+    #[must_use]
+    pub const fn name(&self) -> &ModelName {
+        &self.name
+    }
+
+    /// Returns the account of the work of a key in this pool.
+    pub(crate) fn account(&self, tenant: u64) -> u64 {
+        mix(tenant ^ self.id)
+    }
+
+    /// Returns its workers in ascending order.
+    #[must_use]
+    pub fn workers(&self) -> &[WorkerNo] {
+        &self.workers
+    }
+
+    /// Returns the engine of most of its workers. A request is converted to tokens once, as this engine does it.
+    #[must_use]
+    pub const fn engine(&self) -> &'static EngineKind {
+        self.engine
+    }
+
+    /// Returns its tokenizer.
+    #[must_use]
+    pub const fn tokenizer(&self) -> Option<&Arc<Tokenizer>> {
+        self.tokenizer.as_ref()
+    }
+
+    /// Returns the keyspace of its token IDs; `None` while the block size is unknown. If its workers have different
+    /// block sizes, it has the most common one, and the others are found by their placements.
+    #[must_use]
+    pub const fn token_keyspace(&self) -> Option<&Arc<Keyspace>> {
+        self.token_keyspace.as_ref()
+    }
+
+    /// Returns what the events of its workers do not contain.
+    #[must_use]
+    pub const fn reuse_settings(&self) -> &ReuseSettings {
+        &self.reuse_settings
+    }
+
+    /// Returns the results of the self-check of KV events, for each kind of request that was checked.
+    pub fn checks(&self) -> impl Iterator<Item = (RequestKind, CheckResult)> {
+        self.state.checks.all()
+    }
+
+    /// Returns the mean size of a token in its texts, as learned from the reported usage; 4 before the first report.
+    #[must_use]
+    pub fn bytes_per_token(&self) -> f64 {
+        BYTES_PER_TOKEN as f64 / self.state.density.mean()
+    }
+
+    /// Returns the prompt tokens that one of its workers computes per second; `None` until a long prompt has shown it.
+    #[must_use]
+    pub fn prefill_tokens_per_s(&self) -> Option<f64> {
+        self.state.prefill_rate.tokens_per_s()
+    }
+
+    /// Returns its cache curve at a time of the router's clock; `None` if its capacity is unknown, or there were too
+    /// few recent requests.
+    #[must_use]
+    pub fn curve(&self, now_us: u64) -> Option<Curve> {
+        self.state.curve.lock().curve(now_us)
+    }
+
+    /// Returns the number of requests that wait at this gateway for a slot, for room in a cache, or for a cold start.
+    #[must_use]
+    pub fn waiting(&self) -> usize {
+        self.state.queue.len()
+    }
+
+    /// Returns how many of them have waited for a slot or for room since before a time of the router's clock.
+    #[must_use]
+    pub fn waiting_since(&self, us: u64) -> usize {
+        self.state.queue.joined_before(us)
+    }
+
+    /// Returns how many of them need room in a cache.
+    #[must_use]
+    pub fn waiting_for_headroom(&self) -> usize {
+        self.state.queue.waiting_for_room()
+    }
+}
+
+/// The queue and the measurements of a pool. If two threads update a mean at the same time, one update may be lost.
+#[derive(Debug, Default)]
+pub(crate) struct PoolState {
+    pub(crate) queue: Arc<Queue>,
+    /// Held from the lookup of a request until it is load, so that simultaneous requests see each other.
+    pub(crate) selecting: Mutex<()>,
+    /// Whether its last request had one of several keys.
+    pub(crate) is_multi_tenant: AtomicBool,
+    pub(crate) working_set: WorkingSet,
+    pub(crate) retries: RetryBudget,
+    pub(crate) prefill_rate: Arc<PrefillRate>,
+    pub(crate) averages: Averages,
+    pub(crate) density: TokenDensity,
+    pub(crate) checks: CheckResults,
+    pub(crate) curve: Mutex<CacheCurve>,
+    /// Number of decisions, for round robin. With one counter for all pools, alternating models would skip workers.
+    pub(crate) turns: AtomicU64,
+    /// Mean time for which a request occupies a slot of an engine; 0 if none has ended yet.
+    service_us: AtomicU64,
+    /// Mean time of a stream before its first token, and mean duration of a stream.
+    first_token_us: AtomicU64,
+    stream_us: AtomicU64,
+}
+
+impl PoolState {
+    /// Returns the mean time for which a request occupies a slot, in microseconds.
+    pub(crate) fn service_us(&self) -> u64 {
+        match self.service_us.load(Ordering::Relaxed) {
+            0 => SERVICE_FIRST_US,
+            us => us,
+        }
+    }
+
+    /// Returns the share of the requests in flight that are decoding; 1 before the first stream. By Little's law, it is
+    /// the share of their time that follows the first token.
+    pub(crate) fn decoding_share(&self) -> f64 {
+        let mean = |us: &AtomicU64| us.load(Ordering::Relaxed) as f64;
+        (1.0 - mean(&self.first_token_us) / mean(&self.stream_us).max(1.0)).max(0.0)
+    }
+
+    /// Returns the time for reading one token of context in all steps of a mean response, in computed prompt tokens.
+    pub(crate) fn context_cost(&self) -> f64 {
+        match self.service_us.load(Ordering::Relaxed) {
+            0 => CONTEXT_COST_FIRST,
+            us => {
+                us as f64 * self.decoding_share() * self.prefill_rate.tokens_per_us()
+                    / STEP_CONTEXT_TOKENS
+            }
+        }
+    }
+
+    /// Records the times from the selection of a stream's worker to its first token and to its end.
+    pub(crate) fn record_stream(&self, first_token_us: u64, end_us: u64) {
+        for (mean, us) in [
+            (&self.first_token_us, first_token_us),
+            (&self.stream_us, end_us),
+        ] {
+            // The mean is that of about the last 64 streams.
+            let before = mean.load(Ordering::Relaxed);
+            mean.store(before - before / 64 + us / 64, Ordering::Relaxed);
+        }
+    }
+
+    /// Records the duration of a request. `excess` is the part of its worker's slots by which the requests exceeded
+    /// them when it was sent.
+    pub(crate) fn record_service(&self, us: u64, excess: f64) {
+        // The request also waited for the others.
+        let new = us as f64 / (1.0 + excess);
+        let old = self.service_us() as f64;
+        self.service_us.store(
+            (old + (new - old) * SERVICE_WEIGHT) as u64,
+            Ordering::Relaxed,
+        );
+        if self.is_multi_tenant.load(Ordering::Relaxed) {
+            self.working_set.set_service_us(self.service_us());
+        }
+    }
+}
+
+/// Returns the most common value; the smallest one if there are several.
+fn most_common<T: Ord>(values: impl Iterator<Item = T>) -> Option<T> {
+    let mut counts: BTreeMap<T, usize> = BTreeMap::new();
+    values.for_each(|value| *counts.entry(value).or_default() += 1);
+    counts
+        .into_iter()
+        .rev()
+        .max_by_key(|(_, count)| *count)
+        .map(|(value, _)| value)
+}
