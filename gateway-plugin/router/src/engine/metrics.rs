@@ -43,6 +43,8 @@ pub(super) struct RankMetrics {
     pub(super) deferral: Deferral,
     hits: Hits,
     generated_tokens: u64,
+    prompt_tokens: u64,
+    kv_usage_ppm: Option<u32>,
     /// The tensor-parallel and pipeline-parallel rank of the process that `requests` is taken from.
     process: Option<(u16, u16)>,
     pub(super) is_awake: Option<bool>,
@@ -208,6 +210,19 @@ impl Metrics {
         }
     }
 
+    /// Adds a counter of prompt tokens to the sample's rank.
+    pub(super) fn add_prompt_tokens(&mut self, sample: &Sample<'_>) {
+        let values = self.rank_mut(sample);
+        values.prompt_tokens = values.prompt_tokens.saturating_add(sample.value as u64);
+    }
+
+    /// Records a KV usage gauge, which is a fraction. If a rank has several such gauges, the highest one counts.
+    pub(super) fn add_kv_usage(&mut self, sample: &Sample<'_>) {
+        let usage_ppm = (sample.value.min(1.0) * 1e6).ceil() as u32;
+        let values = self.rank_mut(sample);
+        values.kv_usage_ppm = values.kv_usage_ppm.max(Some(usage_ppm));
+    }
+
     /// Adds a sample to its rank's activity checksum, and returns that rank's metrics.
     pub(super) fn add_activity(&mut self, sample: &Sample<'_>) -> &mut RankMetrics {
         let hash = xxh3_64_with_seed(sample.name.as_bytes(), sample.value.to_bits());
@@ -250,11 +265,15 @@ impl Metrics {
 
         let mut hits = Hits::default();
         let mut generated_tokens = 0_u64;
+        let mut prompt_tokens = 0_u64;
+        let mut kv_usage_ppm = None;
         let mut activity = 0_u64;
         let mut counts_tokens = false;
         for values in self.ranks(rank) {
             hits = hits.plus(values.hits);
             generated_tokens = generated_tokens.saturating_add(values.generated_tokens);
+            prompt_tokens = prompt_tokens.saturating_add(values.prompt_tokens);
+            kv_usage_ppm = values.kv_usage_ppm.max(kv_usage_ppm);
             activity = activity.wrapping_add(values.activity);
             counts_tokens |= values.counts_tokens;
         }
@@ -266,6 +285,8 @@ impl Metrics {
             requests,
             hits,
             generated_tokens,
+            prompt_tokens,
+            kv_usage_ppm,
             is_asleep: any_awake == Some(false),
             // Without a per-token counter, an unchanged checksum would not prove a stall.
             progress: counts_tokens.then_some(activity),

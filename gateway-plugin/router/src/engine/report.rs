@@ -21,6 +21,11 @@ pub struct Report {
     pub hits: Hits,
     /// Output tokens since its start; 0 if it does not count them while it generates.
     pub generated_tokens: u64,
+    /// Prompt tokens since the engine started, including cached ones; 0 if it does not count them.
+    pub prompt_tokens: u64,
+    /// The fraction of the KV cache that running requests occupy, in parts per million. Blocks that are merely cached
+    /// count as free.
+    pub kv_usage_ppm: Option<u32>,
 }
 
 /// Cached prompt tokens by the memory that had them.

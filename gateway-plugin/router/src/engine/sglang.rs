@@ -117,6 +117,9 @@ fn read_sample(metrics: &mut Metrics, sample: &Sample<'_>) {
         "sglang:num_running_reqs" => metrics.add_requests(sample, |requests| &mut requests.running),
         "sglang:num_queue_reqs" => metrics.add_requests(sample, |requests| &mut requests.waiting),
 
+        "sglang:token_usage" => metrics.add_kv_usage(sample),
+        "sglang:prompt_tokens_total" => metrics.add_prompt_tokens(sample),
+
         "sglang:lora_pool_slots_used" => {
             let deferral = &mut metrics.rank_mut(sample).deferral;
             deferral.adapters_running = deferral.adapters_running.max(sample.value as u32);

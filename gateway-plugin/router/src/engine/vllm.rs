@@ -131,10 +131,15 @@ fn read_sample(metrics: &mut Metrics, sample: &Sample<'_>) {
         // These series show progress, for stall detection. vLLM counts a prompt only at its first output token, so only
         // the cache usage changes during a long chunked prefill. Request counts are excluded, because they change in a
         // stalled engine too.
-        "vllm:prompt_tokens_total"
-        | "vllm:iteration_tokens_total_count"
-        | "vllm:kv_cache_usage_perc"
-        | "vllm:gpu_cache_usage_perc" => {
+        "vllm:prompt_tokens_total" => {
+            metrics.add_prompt_tokens(sample);
+            metrics.add_activity(sample);
+        }
+        "vllm:kv_cache_usage_perc" | "vllm:gpu_cache_usage_perc" => {
+            metrics.add_kv_usage(sample);
+            metrics.add_activity(sample);
+        }
+        "vllm:iteration_tokens_total_count" => {
             metrics.add_activity(sample);
         }
         _ => {}
