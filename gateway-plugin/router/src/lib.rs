@@ -10,6 +10,7 @@ mod clock;
 mod config;
 pub mod engine;
 pub mod index;
+mod load;
 mod mesh;
 pub mod prediction;
 pub mod probes;
@@ -56,8 +57,8 @@ use self::probes::Owners;
 pub use self::probes::{Probes, REGISTERS_SETTLE};
 pub use self::random::mix;
 pub use self::request::{Dispatch, End, Failure, Lease, Rejection, session};
-use self::scheduler::{Admission, Reserve};
-use self::scoring::{Attempt, PendingPrompts, Prefixes, selection};
+use self::scheduler::{Limits, Reserve, Schedulers};
+use self::scoring::{Attempt, PendingPrompts, Prefixes, unknown_model};
 pub use self::scoring::{
     Candidate, Decision, ENGINE_START_MAX, Outcome, PendingCounts, Policy, Prediction, Reason,
     RoutingMode, ScoreTerms, Shadow, UnknownName, Wait, eviction_cost,
@@ -68,14 +69,12 @@ pub use self::tuning::Tuning;
 pub use self::workers::{InvalidWorker, Role, WorkerSpec, is_localhost};
 use covey_prompt::{Api, Object, PromptFormat, Request, RequestKey, Tenant, TokenizeError};
 
-use self::clock::Now;
 use self::config::any_model;
 use self::mesh::Topic;
-use self::request::Demands;
-use self::scheduler::Queue;
+use self::request::{Demands, WaitingRoom};
 use self::tenants::Accounts;
 use self::workers::{
-    Fleet, FleetSnapshot, Ineligible, ModelCard, Needs, Pool, Worker, WorkerNo, eligibility,
+    Fleet, FleetSnapshot, Ineligible, ModelCard, Needs, Pool, Worker, eligibility,
 };
 
 /// Shortest time between two calls of [`Router::tick`].
@@ -101,8 +100,8 @@ pub struct Router {
     seed: u64,
     fleet: Arc<Fleet>,
     link: Arc<MeshLink>,
-    /// The queue of the requests that do not know their pool or worker yet. Nothing is offered to it.
-    unassigned: Arc<Queue>,
+    schedulers: Schedulers,
+    waiting_room: Arc<WaitingRoom>,
     is_closed: AtomicBool,
     demands: Arc<Demands>,
     accounts: Arc<Accounts>,
@@ -149,7 +148,8 @@ impl Router {
             owners: Arc::default(),
             link,
             fleet,
-            unassigned: Arc::default(),
+            schedulers: Schedulers::new(seed),
+            waiting_room: Arc::default(),
             is_closed: AtomicBool::new(false),
             demands: Arc::default(),
             responses: Arc::new(responses.expect("a valid size")),
@@ -260,19 +260,21 @@ impl Router {
         Dispatch::new(self, request)
     }
 
-    /// Selects a worker now, for drivers that neither wait nor retry.
+    /// Selects a worker now, for drivers that neither wait nor retry. The request counts as load, but no limit applies to it.
     ///
     /// # Errors
     /// [`Rejection`] if no worker is eligible.
     pub fn route(self: &Arc<Self>, request: &Arc<Request>) -> Result<Lease, Rejection> {
-        selection::select(
+        let attempt = Attempt {
+            number: 1,
+            ..Attempt::default()
+        };
+        Lease::immediate(
             self,
             request,
             request.model.as_deref(),
-            &Attempt {
-                number: 1,
-                ..Attempt::default()
-            },
+            &attempt,
+            Limits::Ignored,
         )
     }
 
@@ -284,19 +286,12 @@ impl Router {
             self.fleet.refresh(&self.config.load())
         };
         let now_us = self.clock.now_us();
-        self.unassigned.expire(now_us);
+        let has_sleepers = self.waiting_room.wake_until(now_us);
         if self.pending.lock().expire(now_us) {
             self.link.load_changed();
         }
         self.self_checks.poll(&self.link, now_us);
-        let (roster, config, now) = (
-            self.fleet_snapshot(),
-            self.config.load(),
-            Now::from_clock(&self.clock),
-        );
-        for pool in roster.models().pools() {
-            self.admission(pool, &roster).tick(&config, now);
-        }
+        let has_backlog = self.schedulers.tick(self);
         // The task of a worker can write once more while the worker is removed, so this is repeated.
         if self.accounts.sweep(now_us) || has_changed {
             self.remove_unused_registers();
@@ -306,14 +301,7 @@ impl Router {
         if self.link.registers.has_changes() {
             self.link.load_changed();
         }
-        if self.link.is_joining()
-            || self.unassigned.is_awaited()
-            || self.self_checks.is_waiting()
-            || roster
-                .models()
-                .pools()
-                .any(|it| it.state.queue.is_awaited())
-        {
+        if self.link.is_joining() || has_sleepers || has_backlog || self.self_checks.is_waiting() {
             self.want_tick();
         }
         has_changed
@@ -322,10 +310,32 @@ impl Router {
     /// Rejects all requests that wait, now or later. Call it when [`Self::tick`] is no longer called.
     pub fn close(&self) {
         self.is_closed.store(true, Ordering::Release);
-        self.unassigned.admit_all();
-        for pool in self.fleet_snapshot().models().pools() {
-            pool.state.queue.admit_all();
-        }
+        self.waiting_room.wake_until(u64::MAX);
+        self.schedulers.close(self);
+    }
+
+    fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Acquire)
+    }
+
+    /// Makes the schedulers check their invariants after every event, and panic on a violation. This is too slow for
+    /// anything but tests and simulations.
+    pub fn enable_invariant_checks(&self) {
+        self.schedulers.set_invariant_checks(true);
+    }
+
+    /// Makes room in a full gateway for a tenant that has `held` requests in flight. If another tenant has more than
+    /// that queued, its newest request is rejected. Returns whether this happened.
+    #[must_use]
+    pub fn push_out_for(&self, held: u64) -> bool {
+        self.schedulers.push_out(self, held as usize)
+    }
+
+    /// Returns how many requests have been waiting for a pool's capacity since before `time_us` on the router's clock.
+    #[must_use]
+    pub fn waiting_since(&self, pool: &Pool, time_us: u64) -> usize {
+        let scheduler = self.schedulers.find(pool);
+        scheduler.map_or(0, |scheduler| scheduler.lock().waiting_since(time_us))
     }
 
     /// Completes if the next tick should come as soon as [`TICK`] allows, for example because requests wait.
@@ -415,7 +425,7 @@ impl Router {
         let workers: Vec<_> = match model.map(|name| roster.models().find(Some(name))) {
             None => roster.workers().cloned().collect(),
             Some(Some(model)) => roster.resolve(model.pool().workers()).cloned().collect(),
-            Some(None) => return Err(selection::unknown_model(self, &roster, model)),
+            Some(None) => return Err(unknown_model(self, &roster, model)),
         };
         if workers.is_empty() {
             Err(Rejection::NoWorker(BTreeMap::new()))
@@ -467,8 +477,10 @@ impl Router {
     /// too few conversations return soon.
     #[must_use]
     pub fn working_set_ratio(&self, pool: &Pool) -> Option<f64> {
-        self.admission(pool, &self.fleet.peek())
-            .working_set_share(self.clock.now_us())
+        let scheduler = self.schedulers.find(pool)?;
+        scheduler.handle(self, |scheduler, context| {
+            scheduler.working_set_ratio(context)
+        })
     }
 
     /// Returns the tokens of the requests in flight as a share of a pool's caches; `None` if their sizes are unknown.
@@ -522,32 +534,14 @@ impl Router {
             .zip(counts)
     }
 
-    fn admission<'a>(&'a self, pool: &'a Pool, roster: &'a FleetSnapshot) -> Admission<'a> {
-        Admission {
-            pool,
-            roster,
-            link: &self.link,
-            reserve: self.reserve(pool),
+    /// Returns the number of requests that can wait for one pool.
+    fn queue_limit(&self, fleet: &FleetSnapshot, tenant: Tenant) -> Limit {
+        // An overloaded pool must leave room for the other pools' requests.
+        let parts = fleet.models().pools().len().clamp(1, 2);
+        Limit {
+            amount: self.config.load().waiting_max.div_ceil(parts) as u64,
+            is_multi_tenant: !tenant.is_single_tenant,
         }
-    }
-
-    fn offer_slots(&self, pool: &Pool, worker: WorkerNo) {
-        if pool.waiting() > 0 && pool.state.queue.is_slot_awaited() {
-            let roster = self.fleet.peek();
-            if let Some(worker) = roster.worker(worker) {
-                self.admission(pool, &roster)
-                    .offer_slots(worker, Now::from_clock(&self.clock));
-            }
-        }
-    }
-
-    /// Returns the position of a decision in the round robin of its pool, and a random number for it.
-    fn next_turn(&self, pool: &Pool) -> (u64, u64) {
-        let turn = pool.state.turns.fetch_add(1, Ordering::Relaxed);
-        // If all gateways started at the same worker, those with equal rates would select the same workers at the same
-        // time.
-        let start = mix(self.seed) >> 32;
-        (start + turn, mix(self.seed ^ mix(turn)))
     }
 
     /// Returns the key of the record that a client has created a stored response. Other clients cannot find it.

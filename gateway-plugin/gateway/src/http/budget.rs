@@ -60,6 +60,26 @@ impl Budget {
         let mut allocation = self.empty_allocation(tenant_id);
         allocation.resize(1).then_some(allocation)
     }
+
+    /// Returns the amount that a tenant holds.
+    pub(crate) fn held_by(&self, tenant_id: u64) -> u64 {
+        self.0.lock().usage.held_by(tenant_id)
+    }
+
+    /// Allocates one unit regardless of the limit, in exchange for one that another tenant is about to return.
+    pub(crate) fn take_over(&self, tenant_id: u64) -> Option<Allocation> {
+        let unlimited = Limit {
+            amount: u64::MAX,
+            is_multi_tenant: false,
+        };
+        let is_taken = self.0.lock().usage.take(tenant_id, 1, unlimited);
+
+        is_taken.then(|| Allocation {
+            budget: self.clone(),
+            tenant_id,
+            amount: 1,
+        })
+    }
 }
 
 impl Allocation {

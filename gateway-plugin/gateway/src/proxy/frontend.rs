@@ -27,9 +27,18 @@ pub(crate) struct Frontend {
 }
 
 impl Frontend {
-    /// Counts a request as in flight. Returns `None` if its tenant has used up its fair share of `limits.requests`.
+    /// Counts a request as in flight. Returns `None` if its tenant has used up its fair share of `limits.requests`,
+    /// and no heavier tenant has a queued request to give up.
     pub(super) fn enter(&self, tenant: Tenant, key: Option<KeyGuard>) -> Option<Arc<InFlight>> {
-        let allocation = self.budgets.requests.take_one(tenant.id)?;
+        let budget = &self.budgets.requests;
+        let allocation = match budget.take_one(tenant.id) {
+            Some(allocation) => allocation,
+            None if self.router.push_out_for(budget.held_by(tenant.id)) => {
+                budget.take_over(tenant.id)?
+            }
+            None => return None,
+        };
+
         let gauge = self.telemetry.counters.in_flight.clone();
         Some(Arc::new(InFlight::new(tenant, key, allocation, gauge)))
     }

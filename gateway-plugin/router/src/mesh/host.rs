@@ -249,7 +249,7 @@ impl MeshHost {
             let load = worker
                 .local_load()
                 .plus(self.index.load().peer_load(worker.no()));
-            worker.record_requests(load.requests, self.clock.now_us());
+            worker.record_load(load, self.clock.now_us());
         }
         if std::mem::take(&mut self.has_new_queue) {
             self.fleet.tick_wanted.raise();

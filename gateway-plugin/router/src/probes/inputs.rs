@@ -18,11 +18,11 @@ use super::probing::{Probe, Probing, REQUESTED_PAUSE_US, Situation};
 use super::results::{Measurement, ProbeResults, decode_description, encode_description};
 use crate::Router;
 use crate::clock::{Now, micros};
-use crate::engine::{Hits, Report, Requests};
+use crate::engine::Report;
 use crate::mesh::{Topic, encode, unreachable_share};
 use crate::prediction::FeedState;
 use crate::random::mix;
-use crate::scheduler::Caches;
+use crate::scheduler;
 use crate::workers::{ALL_CLIENTS, Check, Description, Pool, Role, Transition, Worker};
 
 /// Time after which the load registers of other gateways include the requests that a worker has just reported.
@@ -105,7 +105,7 @@ impl Probes<'_> {
         if is_up && !health.is_checked() {
             self.apply(worker, health.record_check(Check::Passed, now_us));
         }
-        worker.record_requests(link.mesh_load(worker).requests, now_us);
+        worker.record_load(link.mesh_load(worker), now_us);
         let at = Situation {
             config: &config,
             health,
@@ -278,30 +278,8 @@ impl Probes<'_> {
     /// Records the metrics of the worker. `started_at` is its incarnation *before* they were requested.
     pub fn record_report(self, worker: &Worker, report: &Report, started_at: &Incarnation) {
         self.change(worker, |probing, now_us| {
-            let sent = self.0.link.mesh_load(worker).requests;
-            let roster = self.0.fleet.peek();
-            let pool = roster.pool_of(worker).filter(|_| sent > 0);
-            let competing = report
-                .requests
-                .map_or(sent, |requests| competing_requests(worker, requests, sent));
-            // By Little's law, this many requests start within the time that they should wait.
-            let tolerated = pool.map_or(0.0, |pool| {
-                let service_us = pool
-                    .state
-                    .working_set
-                    .estimates()
-                    .service_us
-                    .unwrap_or(pool.state.service_us());
-                f64::from(competing) * pool.tuning.engine_wait_ms * 1e3 / service_us as f64
-            });
-            let is_busy = sent > 0 || report.requests.is_some_and(|it| it.all() > 0);
-            let measurement = Measurement {
-                report: report.clone(),
-                sent,
-                tolerated: tolerated as u32,
-                heavy_limit: pool.and_then(|it| self.0.reserve(it).limit(worker, &roster, now_us)),
-                busy_us: is_busy.then_some(now_us),
-            };
+            let scrape_us = probing.elapsed_us(Probe::Metrics, now_us);
+            let measurement = scheduler::metrics::measure(self.0, worker, report, scrape_us);
             worker.health().record_seen(now_us);
             self.apply_measurement(worker, &measurement, Some(started_at));
             probing.record_end(Probe::Metrics, now_us);
@@ -324,67 +302,15 @@ impl Probes<'_> {
         started_at: Option<&Incarnation>,
     ) {
         let (router, health, now_us) = (self.0, worker.health(), self.0.clock.now_us());
-        let Measurement {
-            ref report,
-            sent,
-            tolerated,
-            ..
-        } = *measurement;
+        let report = &measurement.report;
         // Until the mesh handles probes, it has the engine of a saved replica, and that disputes nothing.
         let in_mesh = started_at.filter(|_| !router.link.is_stale());
-        self.record_hits(worker, report.hits);
-        worker.load.decoding.lock().record(measurement, now_us);
-        worker.load.heavy_limit.store(
-            measurement.heavy_limit.map_or(0, |it| it.ceil() as u32),
-            Ordering::Relaxed,
-        );
+        scheduler::metrics::apply(router, worker, measurement);
         router.fleet.record_report(worker, report, in_mesh, now_us);
         // This logs a new cause of wrong predictions.
         let _ = worker.mismatch();
-        let device_tokens = router
-            .config
-            .load()
-            .worker_capacity_tokens
-            .or(report.capacity_tokens);
-        worker
-            .device_tokens
-            .store(device_tokens.unwrap_or(u64::MAX), Ordering::Relaxed);
         // vLLM reports an idle WebSocket session as a waiting request. It shows neither work nor a lack of slots.
         let websockets = router.link.websockets(worker);
-        if let Some(requests) = report.requests {
-            // Sessions that the engine does not report must not hide the requests of the gateways that wait there.
-            let certain = sent.saturating_sub(requests.running).min(requests.waiting);
-            let waiting = requests.waiting.saturating_sub(websockets).max(certain);
-            let waiting = waiting.min(requests.waiting - worker.load.deferred(requests));
-
-            let competing = competing_requests(worker, requests, sent);
-            worker.load.slots.set_deferred(sent - competing);
-
-            worker.load.check_others(
-                requests.all(),
-                router.link.index_snapshot().peer_load(worker.no()).requests,
-            );
-            worker.load.slots.reported(requests.running, waiting);
-            // Requests must be able to wait for a few reports.
-            let config = router.config.load();
-            if config.queue_timeout > config.stall_timeout() {
-                worker
-                    .load
-                    .slots
-                    .widen(requests.running, waiting, competing);
-                let is_awaited = router
-                    .fleet
-                    .peek()
-                    .pool_of(worker)
-                    .is_some_and(|it| it.state.queue.is_slot_awaited());
-                // Requests on their way to the engine, and from it, are neither running nor waiting.
-                let started = competing.saturating_sub(waiting).max(requests.running);
-                worker
-                    .load
-                    .slots
-                    .shorten_queue(started, waiting, tolerated, is_awaited, now_us);
-            }
-        }
         self.apply(worker, health.record_sleep(report.is_asleep));
         let reported = report.requests.map_or(0, |requests| requests.all());
         // The gauges of a stalled engine stand still, too, so the gateways' own requests also count. Those of other
@@ -398,21 +324,6 @@ impl Probes<'_> {
             worker,
             health.record_counters(report, started_at.is_some(), is_loaded, timeout_us, now_us),
         );
-    }
-
-    fn record_hits(self, worker: &Worker, hits: Hits) {
-        let (link, roster) = (&self.0.link, self.0.fleet.peek());
-        if hits.loaded_tokens > 0
-            && let Some((pool, before)) = roster.pool_of(worker).zip(worker.last_report())
-            && let Some(caches) = Caches::new(
-                pool,
-                &link.index_snapshot(),
-                link.view(),
-                self.0.clock.now_us(),
-            )
-        {
-            caches.record_hits(worker, hits.since(before.hits));
-        }
     }
 
     /// Publishes the engine's process and cache size to the mesh. `started_at` is the worker's incarnation *before* the
@@ -648,18 +559,4 @@ impl Probes<'_> {
             Transition::Resumed => {}
         }
     }
-}
-
-/// Returns how many of the requests that the gateways have `sent` use a slot or wait for one. The rest is deferred.
-fn competing_requests(worker: &Worker, requests: Requests, sent: u32) -> u32 {
-    // In a full batch, every waiting request also lacks a slot. A learned slot count can be too low to prove that.
-    let stated_slots = worker.description().slots;
-    if stated_slots.is_some_and(|slots| requests.running >= slots) {
-        return sent;
-    }
-
-    // Deferred requests of other clients must not make room for more requests of the gateways.
-    let external = requests.all().saturating_sub(sent);
-    let own_deferred = worker.load.deferred(requests).saturating_sub(external);
-    sent.saturating_sub(own_deferred)
 }

@@ -232,6 +232,11 @@ impl Probing {
         };
     }
 
+    /// Returns how long the current probe has been running, at most.
+    pub(crate) fn elapsed_us(&self, probe: Probe, now_us: u64) -> u64 {
+        now_us.saturating_sub(self.timers[probe as usize].last_us.unwrap_or(now_us))
+    }
+
     /// Lets the pause start now, so that a slow engine does not get one probe after the other.
     pub(crate) const fn record_end(&mut self, probe: Probe, now_us: u64) {
         self.timers[probe as usize].last_us = Some(now_us);

@@ -42,6 +42,8 @@ pub(crate) struct Measurement {
     pub(crate) tolerated: u32,
     /// Number of requests up to which heavy keys can fill it, if it is reserved for light ones.
     pub(crate) heavy_limit: Option<f64>,
+    /// How long the scrape took. It may have missed the requests that started in this time.
+    pub(crate) scrape_us: u64,
     /// Time on the reader's clock, if the worker has requests. Equal reports can then show a stall.
     pub(crate) busy_us: Option<u64>,
 }

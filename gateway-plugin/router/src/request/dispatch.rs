@@ -1,13 +1,13 @@
-//! [`Dispatch`]: the course of one request, from its arrival to its last attempt.
+//! [`Dispatch`] follows one request from its arrival to its last attempt.
 //!
 //! ```text
-//! wait for a worker, a slot and room ─▶ select ─▶ Lease ─▶ failure? ─▶ select again
-//!            (admission)              (selection)           (retry)
+//! find the pool ──▶ submit to its scheduler ──▶ (queue) ──▶ Lease ──▶ success
+//!                              ▲                              │
+//!                              └──────────── retry ◀──────────┘
 //! ```
 
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -15,17 +15,18 @@ use covey_crdt::change::Coverage;
 use covey_prompt::{Request, Tenant, Work};
 
 use super::demands::Demand;
-use super::lease::{End, Lease, Unsent};
+use super::lease::{End, Lease};
 use super::prefill::PrefillPlan;
 use super::rejection::Rejection;
 use super::retry::{Failure, Retries};
+use super::waiting_room::Seat;
 use crate::Router;
-use crate::clock::{Now, micros};
-use crate::random::mix;
-use crate::scheduler::{Gate, Queue, QueueEntry, QueueHandle, admission};
-use crate::scoring::{
-    Attempt, Candidates, Moment, Unselected, Wait, in_grace, select, select_or_hold,
+use crate::clock::micros;
+use crate::scheduler::{
+    Arrival, Limits, OUTAGE_GRACE_US, Place, QueueHandle, QueueStatus, SharedScheduler, Submission,
+    Verdict,
 };
+use crate::scoring::{Attempt, Candidates, Moment, Wait, in_grace, unknown_model};
 use crate::tenants::Permit;
 use crate::workers::{FleetSnapshot, Model, ModelCard, Pool, Role, Worker, WorkerNo};
 
@@ -42,12 +43,15 @@ pub struct Dispatch {
     router: Arc<Router>,
     request: Arc<Request>,
     arrived_us: u64,
-    place: Option<QueueHandle>,
-    /// Time from the arrival to the end of the last wait.
+    stage: Stage,
+    place: Place,
+    /// Until this time, a request that was queued and then lost its connection waits for its workers to return.
+    outage_deadline_us: Option<u64>,
+    /// The total time that the request has waited in this gateway.
     waited: Duration,
     waited_for: Option<Wait>,
     demand: Option<Demand>,
-    /// The pool that has admitted the request.
+    /// The pool to which the request was last submitted.
     pool: Option<Arc<Pool>>,
     /// The worker that has the request's stored response.
     holder: Option<Arc<Worker>>,
@@ -59,13 +63,27 @@ pub struct Dispatch {
     permit: Option<Arc<Permit>>,
 }
 
+/// Where a request is on its way to the next attempt.
+enum Stage {
+    /// The request is not waiting.
+    Ready,
+    /// The request's pool is not known yet.
+    FindingPool(Seat),
+    Queued {
+        handle: QueueHandle,
+        scheduler: SharedScheduler,
+    },
+}
+
 impl Dispatch {
     pub(crate) fn new(router: &Arc<Router>, request: Request) -> Self {
         Self {
             arrived_us: router.clock.now_us(),
             router: Arc::clone(router),
             request: Arc::new(request),
-            place: None,
+            stage: Stage::Ready,
+            place: Place::default(),
+            outage_deadline_us: None,
             waited: Duration::ZERO,
             waited_for: None,
             demand: None,
@@ -113,55 +131,52 @@ impl Dispatch {
     /// # Errors
     /// [`Rejection`], as for [`Self::lease`].
     pub fn poll_lease(&mut self, cx: &mut Context<'_>) -> Poll<Result<Lease, Rejection>> {
-        loop {
-            if self.place.is_some() && self.router.is_closed.load(Ordering::Acquire) {
-                self.place = None;
-                return Poll::Ready(Err(Rejection::NoWorker(Default::default())));
+        let result = loop {
+            if let Some(result) = ready!(self.advance(cx)).transpose() {
+                break result;
             }
-            let admitted = match &self.place {
-                Some(place) => ready!(place.poll(cx)),
-                None => None,
-            };
-            let had_worker = self.waited_for != Some(Wait::Worker);
-            if let Some(place) = &self.place {
-                self.waited = self.router.clock.since(self.arrived_us);
-                if had_worker && place.deadline_us <= self.router.clock.now_us() {
-                    self.place = None;
-                    return Poll::Ready(Err(Rejection::QueueTimeout));
-                }
-            }
-            // Its place in the queue is kept until the request counts as load.
-            let ended = self.place.take();
-            if self.lacks_worker()? {
-                self.await_worker(ended)?;
-                continue;
-            }
-            let gate = match admitted {
-                Some(worker) if had_worker => Gate::Admitted(worker),
-                // After a cold start, it has a slot, but its size has not been compared with the room.
-                Some(_) | None => self.enter_pool(admitted.is_some()),
-            };
-            let selected = self.select(gate);
-            drop(ended);
-            // The request may have gone to another worker, or to none.
-            if let Some((pool, worker)) = self.pool.as_ref().zip(admitted) {
-                self.router.offer_slots(pool, worker);
-            }
-            match selected {
-                Ok(lease) => return Poll::Ready(Ok(lease)),
-                Err(Unselected::Rejected(rejection)) => return Poll::Ready(Err(rejection)),
-                Err(Unselected::Held { tokens, is_warm }) => self.join_queue(tokens, is_warm)?,
-            }
-        }
+        };
+
+        self.stage = Stage::Ready;
+        self.demand = None;
+        Poll::Ready(result)
     }
 
-    /// Returns how long the request would wait if it joined the queue of its pool now; `None` if that is not known yet.
+    /// Takes one step towards the next attempt. Returns `Ok(None)` if another step has to follow.
+    fn advance(&mut self, cx: &Context<'_>) -> Poll<Result<Option<Lease>, Rejection>> {
+        match &mut self.stage {
+            Stage::Ready => {}
+            Stage::FindingPool(_) if self.router.is_closed() => {
+                return Poll::Ready(Err(Rejection::NoWorker(Default::default())));
+            }
+            Stage::FindingPool(seat) => {
+                ready!(seat.poll(cx.waker()));
+                self.record_wait_for_worker();
+            }
+            Stage::Queued { handle, scheduler } => {
+                return match handle.poll(cx.waker()) {
+                    QueueStatus::Waiting { has_worker } => {
+                        self.update_demand(has_worker);
+                        Poll::Pending
+                    }
+                    QueueStatus::Decided(verdict, place) => {
+                        let scheduler = scheduler.clone();
+                        self.place = place;
+                        Poll::Ready(self.on_verdict(verdict, scheduler))
+                    }
+                };
+            }
+        }
+        Poll::Ready(self.submit())
+    }
+
+    /// Predicts how long the request would wait if it joined its pool's queue now. Returns `None` if that is unknown.
     #[must_use]
     pub fn expected_wait(&self) -> Option<Duration> {
-        let (pool, now_us) = (self.pool.as_ref()?, self.router.clock.now_us());
-        self.router
-            .admission(pool, &self.router.fleet.peek())
-            .expected_wait(&self.request, now_us)
+        let scheduler = self.router.schedulers.find(self.pool.as_ref()?)?;
+        scheduler.handle(&self.router, |scheduler, context| {
+            scheduler.expected_wait(context, &self.request)
+        })
     }
 
     /// Ends an attempt that has failed before the client has received any of its output. Returns whether the request
@@ -194,22 +209,26 @@ impl Dispatch {
         let Some(worker) = self.current.clone().filter(|_| may_repeat) else {
             return false;
         };
-        let roster = self.router.fleet.snapshot();
-        let Some(model) = roster.models().find(self.model_name().as_deref()) else {
+        let fleet = self.router.fleet.snapshot();
+        let Some(model) = fleet.models().find(self.model_name().as_deref()) else {
             return false;
         };
+        let outlasts_outage =
+            matches!(failure, Failure::Unreachable | Failure::Broken) && self.begin_outage();
         match failure {
-            Failure::Unreachable => self.retries.exclude_engine(&worker, &roster),
+            // The request has not started, so it can use this worker again once the worker is back.
+            Failure::Unreachable if outlasts_outage && worker.health().is_down() => {}
+            Failure::Unreachable => self.retries.exclude_engine(&worker, &fleet),
             Failure::Transfer {
                 is_prefill_at_fault,
                 ..
             } => {
-                self.exclude_transfer(&worker, is_prefill_at_fault, &roster, model);
+                self.exclude_transfer(&worker, is_prefill_at_fault, &fleet, model);
             }
             _ if failure.may_have_started() => {
                 self.retries.suspect(&worker);
                 // The ranks of an engine die and shut down together.
-                self.retries.exclude_engine(&worker, &roster);
+                self.retries.exclude_engine(&worker, &fleet);
             }
             Failure::Status(_) | Failure::Unauthorized | Failure::Broken => {
                 if failure == Failure::Unauthorized {
@@ -217,9 +236,9 @@ impl Dispatch {
                 }
                 // An engine that shuts down, or rejects the key, does so at all its ranks.
                 if matches!(failure, Failure::Status(503) | Failure::Unauthorized)
-                    && self.has_other_engine(&worker, &roster, model)
+                    && self.has_other_engine(&worker, &fleet, model)
                 {
-                    self.retries.exclude_engine(&worker, &roster);
+                    self.retries.exclude_engine(&worker, &fleet);
                 }
                 let (router, request) = (&self.router, &self.request);
                 let withdraw = || withdraw_retry(router, model.pool(), request);
@@ -227,6 +246,17 @@ impl Dispatch {
             }
         }
         true
+    }
+
+    /// Starts the grace period of a request that has lost its connection after waiting in the queue. Returns whether the
+    /// request is within such a period.
+    fn begin_outage(&mut self) -> bool {
+        let now_us = self.router.clock.now_us();
+        self.place.since.is_some()
+            && now_us
+                < *self
+                    .outage_deadline_us
+                    .get_or_insert(now_us + OUTAGE_GRACE_US)
     }
 
     /// Returns whether the client should not send the failed request again. Either it has broken two workers, and each
@@ -289,11 +319,10 @@ impl Dispatch {
             return Ok(None);
         }
         let is_required = self.requires_prefill(decode);
-        let lease = match decode
-            .prefill
-            .take()
-            .map_or_else(|| self.select_for(&self.prefill_attempt()), Ok)
-        {
+        let lease = match decode.prefill.take().map_or_else(
+            || self.start_now(&self.prefill_attempt(), Limits::Enforced),
+            Ok,
+        ) {
             Ok(lease) if is_required || !lease.worker().health().is_down() => lease,
             Err(rejection) if is_required => return Err(rejection),
             Ok(mut unused) => {
@@ -318,10 +347,10 @@ impl Dispatch {
     /// Returns whether the request's model has workers that encode media.
     #[must_use]
     pub fn has_encoders(&self) -> bool {
-        let roster = self.router.fleet.peek();
-        let model = roster.models().find(self.model_name().as_deref());
+        let fleet = self.router.fleet.peek();
+        let model = fleet.models().find(self.model_name().as_deref());
         model.is_some_and(|model| {
-            roster
+            fleet
                 .resolve(model.workers())
                 .any(|worker| worker.role() == Role::Encode)
         })
@@ -330,24 +359,23 @@ impl Dispatch {
     /// Selects the worker that encodes the request's media.
     #[must_use]
     pub fn encode(&self) -> Option<Lease> {
-        self.select_for(&Attempt {
+        let attempt = Attempt {
             role: Role::Encode,
             tried: &[],
             ..self.current_attempt()
-        })
-        .ok()
+        };
+        self.start_now(&attempt, Limits::Enforced).ok()
     }
 
     /// Returns a lease for the worker to which the driver has sent the request instead of the selected one, as Envoy
     /// does when it retries. `None` if that worker is not eligible.
     #[doc(hidden)]
     pub fn redirected(&mut self, worker: &Worker) -> Option<Lease> {
-        let lease = self
-            .select_for(&Attempt {
-                only: Some(worker.no()),
-                ..self.retries.next()
-            })
-            .ok()?;
+        let attempt = Attempt {
+            only: Some(worker.no()),
+            ..self.retries.next()
+        };
+        let lease = self.start_now(&attempt, Limits::Ignored).ok()?;
         self.retries.count_attempt();
         Some(lease)
     }
@@ -390,236 +418,222 @@ impl Dispatch {
         }
     }
 
-    /// Passes the gate at a prefill worker, if these have the caches.
-    fn pass_prefill_gate(&self, gate: Gate) -> Result<Option<Lease>, Unselected> {
-        let is_split = self
-            .pool
-            .as_ref()
-            .is_some_and(|it| it.cache_role == Role::Prefill);
-        if !is_split
-            || gate == Gate::Open
-            || self.holder.is_some()
-            || !self
-                .prefill
-                .is_wanted(&self.request, &self.router.config.load())
-        {
-            return Ok(None);
-        }
-        let attempt = Attempt {
-            number: 1,
-            gate,
-            ..self.prefill_attempt()
-        };
-        match select_or_hold(
-            &self.router,
-            &self.request,
-            self.model_name().as_deref(),
-            &attempt,
-        ) {
-            Err(Unselected::Rejected(_)) => Ok(None),
-            selected => selected.map(Some),
-        }
-    }
-
-    fn select_for(&self, attempt: &Attempt<'_>) -> Result<Lease, Rejection> {
-        select(
+    fn start_now(&self, attempt: &Attempt<'_>, limits: Limits) -> Result<Lease, Rejection> {
+        Lease::immediate(
             &self.router,
             &self.request,
             self.model_name().as_deref(),
             attempt,
+            limits,
         )
     }
 
-    fn select(&mut self, gate: Gate) -> Result<Lease, Unselected> {
-        self.demand = None;
-        let prefill = self.pass_prefill_gate(gate)?;
-        let gate = if prefill.is_some() { Gate::Open } else { gate };
-        let prefill = Unsent::new(prefill);
-        let attempt = Attempt {
+    /// Submits the request to its pool's scheduler, or lets it wait until its pool is known.
+    fn submit(&mut self) -> Result<Option<Lease>, Rejection> {
+        let now_us = self.router.clock.now_us();
+        // Check this before loading the snapshot, so that the snapshot contains what the workers have reported.
+        let was_current = self.router.fleet.is_current();
+        let fleet = self.router.fleet.peek();
+
+        let awaits_holder = self.awaits_holder(now_us)?;
+        let model = fleet
+            .models()
+            .find(self.model_name().as_deref())
+            .map(Arc::as_ref);
+        let awaits_model_lists = self.awaits_model_lists(&fleet, model, was_current, now_us);
+        let is_cold_start = self.awaits_cold_start(&fleet, model, now_us);
+
+        // A known pool queues its cold starts, so that its first slots go to the most urgent requests.
+        let awaits_pool = if is_cold_start {
+            model.is_none()
+        } else {
+            awaits_model_lists
+        };
+        if awaits_holder || awaits_pool {
+            self.sleep(&fleet, now_us)?;
+            return Ok(None);
+        }
+
+        let Some(model) = model else {
+            // A stored response's worker may still be starting, and clients do not retry after a 404.
+            return Err(match self.available_holder() {
+                Some(_) => Rejection::NoWorker(Default::default()),
+                None => unknown_model(&self.router, &fleet, self.model_name().as_deref()),
+            });
+        };
+        let pool = model.pool();
+        if self.pool.replace(Arc::clone(pool)).is_none() {
+            pool.state.retries.deposit(now_us);
+        }
+
+        let submission = self.submission(is_cold_start, now_us);
+        let scheduler = self.router.schedulers.get(pool);
+        match scheduler.handle(&self.router, |scheduler, context| {
+            scheduler.on_arrival(context, submission)
+        }) {
+            Arrival::Decided(verdict) => self.on_verdict(verdict, scheduler),
+            Arrival::Queued(id) => {
+                let handle = QueueHandle::new(&self.router, &scheduler, id);
+                self.stage = Stage::Queued { handle, scheduler };
+                Ok(None)
+            }
+        }
+    }
+
+    fn submission(&self, is_cold_start: bool, now_us: u64) -> Submission {
+        let config = self.router.config.load();
+        let next = self.retries.next();
+        let wants_prefill = self.holder.is_none() && self.prefill.is_wanted(&self.request, &config);
+
+        let mut place = self.place;
+        let mut worker_deadline_us = self.outage_deadline_us.unwrap_or(0);
+        if is_cold_start {
+            let cold_start_deadline_us = self
+                .arrived_us
+                .saturating_add(micros(config.cold_start_timeout));
+            worker_deadline_us = worker_deadline_us.max(cold_start_deadline_us);
+            place.deadline_us = None;
+        } else if self.first_attempt_us.is_some()
+            && let Some(remaining) = self.first_token_timeout()
+        {
+            // The first-token timeout keeps running while a retry is queued.
+            let deadline_us = now_us.saturating_add(micros(remaining.min(config.queue_timeout)));
+            place.deadline_us = Some(deadline_us.min(place.deadline_us.unwrap_or(u64::MAX)));
+        }
+
+        Submission {
+            request: Arc::clone(&self.request),
+            implied_model: self
+                .holder
+                .as_ref()
+                .and_then(|_| self.model_name())
+                .map(String::from),
+            number: next.number,
+            only: self.available_holder(),
+            tried: next.tried.to_vec(),
+            tried_prefill: wants_prefill.then(|| self.prefill.failed().to_vec()),
+            context_tokens_min: next.context_tokens_min,
             waited: self.waited,
             waited_for: self.waited_for,
-            only: self.available_holder(),
-            gate,
-            ..self.retries.next()
-        };
-        let mut lease = match select_or_hold(
-            &self.router,
-            &self.request,
-            self.model_name().as_deref(),
-            &attempt,
-        ) {
-            // The holder is starting. Clients do not retry after 404.
-            Err(Unselected::Rejected(Rejection::UnknownModel { .. })) if attempt.only.is_some() => {
-                return Err(Rejection::NoWorker(Default::default()).into());
+            place,
+            worker_deadline_us,
+        }
+    }
+
+    fn on_verdict(
+        &mut self,
+        verdict: Verdict,
+        scheduler: SharedScheduler,
+    ) -> Result<Option<Lease>, Rejection> {
+        self.stage = Stage::Ready;
+        let grant = match verdict {
+            Verdict::Granted(grant) => grant,
+            Verdict::Rejected(rejection) => return Err(rejection),
+            Verdict::Returned => {
+                // The grace period is over, so the request now fares like a new arrival.
+                self.outage_deadline_us = Some(0);
+                self.record_wait_for_worker();
+                return Ok(None);
             }
-            selected => selected?,
         };
-        lease.prefill = prefill;
-        lease.permit.clone_from(&self.permit);
-        lease.follows(self.retries.suspects());
-        self.retries.count_attempt();
-        self.current = Some(Arc::clone(lease.worker()));
+
+        self.waited = grant.decision.waited;
+        self.waited_for = grant.decision.waited_for;
+        self.current = Some(Arc::clone(&grant.worker));
         self.first_attempt_us
             .get_or_insert_with(|| self.router.clock.now_us());
-        Ok(lease)
+        self.retries.count_attempt();
+
+        let mut lease = Lease::new(&self.router, &self.request, scheduler, grant);
+        lease.permit.clone_from(&self.permit);
+        lease.follows(self.retries.suspects());
+        Ok(Some(lease))
+    }
+
+    fn record_wait_for_worker(&mut self) {
+        self.waited = self.router.clock.since(self.arrived_us);
+        self.waited_for = Some(Wait::Worker);
+    }
+
+    /// Counts a queued request as demand for a cold start while it has no worker.
+    fn update_demand(&mut self, has_worker: bool) {
+        if has_worker || self.router.config.load().cold_start_timeout.is_zero() {
+            self.demand = None;
+            return;
+        }
+
+        let fleet = self.router.fleet.peek();
+        if self.demand.is_none()
+            && let Some(model) = fleet.models().find(self.model_name().as_deref())
+        {
+            self.demand =
+                self.router
+                    .demands
+                    .add(model.card().name.clone(), true, self.request.tenant);
+        }
     }
 
     /// Returns the worker that has the stored response, if it can answer now or later. Otherwise, any worker reports
     /// that the response does not exist, which is final.
     fn available_holder(&self) -> Option<WorkerNo> {
-        let (holder, roster) = (self.holder.as_ref()?, self.router.fleet.peek());
-        let model = roster.models().find(self.model_name().as_deref());
+        let (holder, fleet) = (self.holder.as_ref()?, self.router.fleet.peek());
+        let model = fleet.models().find(self.model_name().as_deref());
         let may_serve = holder.description().base().is_none()
             || model.is_some_and(|model| model.workers().contains(&holder.no()));
-        (may_serve && roster.is_listed(holder.no())).then_some(holder.no())
+        (may_serve && fleet.is_listed(holder.no())).then_some(holder.no())
     }
 
-    /// Returns whether no worker can be selected yet, but may be later.
-    fn lacks_worker(&mut self) -> Result<bool, Rejection> {
-        let (router, now_us) = (Arc::clone(&self.router), self.router.clock.now_us());
-        // Before the roster is loaded, so that it contains what the workers have reported.
-        let is_current = router.fleet.is_current();
-        let roster = router.fleet.peek();
-        let is_searching = self.awaits_holder(now_us)?;
-        let model = roster.models().find(self.model_name().as_deref());
-        let has_workers = model.is_some_and(|model| !model.workers().is_empty());
-        let is_starting = model.is_some_and(|model| self.has_only_unknown_left(&roster, model));
-        let awaits_descriptions = (!has_workers || is_starting)
-            && now_us < self.arrived_us + router.probes().descriptions_wait_us()
-            && !(router.probes().describe_since(self.arrived_us)
-                && is_current
-                && router.fleet.is_current());
-        let awaits_cold_start = self.awaits_cold_start(&roster, model.map(Arc::as_ref), now_us);
-        Ok(is_searching || awaits_descriptions || awaits_cold_start)
-    }
-
-    /// Lets the request wait until it looks for a worker again. It keeps its `place`, also in a full queue.
-    fn await_worker(&mut self, mut place: Option<QueueHandle>) -> Result<(), Rejection> {
-        let (roster, now_us) = (self.router.fleet_snapshot(), self.router.clock.now_us());
-        let deadline_us =
-            now_us + (now_us.saturating_sub(self.arrived_us) / 8).clamp(PAUSE_US_MIN, PAUSE_US_MAX);
-        // In the queue of a cold pool, the first slots go to the most urgent requests.
-        let pool = roster
-            .models()
-            .find(self.model_name().as_deref())
-            .map(|model| model.pool());
-        let cold = pool.filter(|pool| self.router.admission(pool, &roster).is_cold(now_us));
-        let queue = Arc::clone(cold.map_or(&self.router.unassigned, |pool| &pool.state.queue));
-        self.waited_for = Some(Wait::Worker);
-        // If its workers have left while it waited, it has not passed the gate yet.
-        self.pool.take_if(|_| self.retries.attempts() == 0);
-        self.place = place.take_if(|place| place.extend(&queue, deadline_us));
-        if self.place.is_none() {
-            self.join(
-                &queue,
-                QueueEntry {
-                    awaits_worker: true,
-                    ..self.applicant(deadline_us)
-                },
-            )?;
-        }
-        Ok(())
-    }
-
-    /// Returns what the selection has to check. A request passes the queue of its pool only once.
-    fn enter_pool(&mut self, has_slot: bool) -> Gate {
-        let (roster, now_us) = (self.router.fleet.peek(), self.router.clock.now_us());
-        let model = roster.models().find(self.model_name().as_deref());
-        let Some(model) = model.filter(|_| self.pool.is_none()) else {
-            return Gate::Open;
-        };
-        let pool = model.pool();
-        self.pool = Some(Arc::clone(pool));
-        pool.state.retries.deposit(now_us);
-        if self.request.work != Work::Generation || self.continues_in_grace() {
-            return Gate::Open;
-        }
-        self.router.admission(pool, &roster).arrive(
-            model,
-            &self.request,
-            has_slot,
-            &self.router.clock,
-        )
-    }
-
-    /// Lets the request wait for a slot, and for room for `tokens`.
-    fn join_queue(&mut self, tokens: u64, is_warm: bool) -> Result<(), Rejection> {
-        let (config, now_us) = (self.router.config.load(), self.router.clock.now_us());
-        let pool = self
-            .pool
-            .clone()
-            .expect("only the gate of a pool holds requests");
-        let mut applicant = QueueEntry {
-            tokens,
-            work: self
-                .router
-                .reserve(&pool)
-                .work(self.request.tenant.id, now_us),
-            ..self.applicant(now_us.saturating_add(micros(config.queue_timeout)))
-        };
-        if is_warm {
-            // Behind the new conversations, it would lose its cache.
-            applicant.head_start_us = admission::starvation_limit_us(&config);
-        } else if !pool.state.queue.has_place_of(applicant.fingerprint)
-            && self.expected_wait() > Some(config.queue_timeout)
-        {
-            return Err(Rejection::QueueTimeout);
-        }
-        self.waited_for = Some(if tokens > 0 {
-            Wait::Headroom
-        } else {
-            Wait::Slot
+    /// Returns whether the request should wait for fresh model lists, and asks for them if so. Its adapter may have been
+    /// loaded a moment ago. `was_current` says whether `fleet` contains all lists that had been read.
+    fn awaits_model_lists(
+        &self,
+        fleet: &FleetSnapshot,
+        model: Option<&Model>,
+        was_current: bool,
+        now_us: u64,
+    ) -> bool {
+        let probes = self.router.probes();
+        let has_workers = model.is_some_and(|model| {
+            !model.workers().is_empty() && !self.has_only_unknown_left(fleet, model)
         });
-        self.join(&pool.state.queue, applicant)
-    }
-
-    /// Describes the request as one that needs only a slot.
-    fn applicant(&self, deadline_us: u64) -> QueueEntry {
-        let (request, key) = (&self.request, &self.request.prompt.key);
-        let tip = key.chain().last().map_or(0, |hash| hash.0);
-        QueueEntry {
-            tenant: request.tenant,
-            priority: request.priority,
-            tokens: 0,
-            work: 0.0,
-            scope: self
-                .router
-                .fleet
-                .peek()
-                .models()
-                .find(self.model_name().as_deref())
-                .map_or(0, |it| it.scope),
-            awaits_worker: false,
-            head_start_us: micros(self.waited),
-            deadline_us,
-            fingerprint: mix(mix(request.tenant.id ^ tip) ^ key.length().units()),
-            seed: self.router.seed,
+        if has_workers || now_us >= self.arrived_us + probes.descriptions_wait_us() {
+            return false;
         }
+
+        let has_fresh_lists =
+            probes.describe_since(self.arrived_us) && was_current && self.router.fleet.is_current();
+        !has_fresh_lists
     }
 
-    fn join(&mut self, queue: &Arc<Queue>, applicant: QueueEntry) -> Result<(), Rejection> {
-        let router = &self.router;
-        let places = admission::places(
-            &router.fleet.peek(),
-            &router.config.load(),
-            applicant.tenant,
-        );
-        self.place = Some(
-            queue
-                .join(applicant, places, Now::from_clock(&router.clock))
-                .ok_or(Rejection::QueueFull)?,
-        );
-        router.want_tick();
+    /// Lets the request sleep before it looks for its pool again. It keeps its seat, even in a full waiting room.
+    fn sleep(&mut self, fleet: &FleetSnapshot, now_us: u64) -> Result<(), Rejection> {
+        let tenant = self.request.tenant;
+        let mut seat = match std::mem::replace(&mut self.stage, Stage::Ready) {
+            Stage::FindingPool(seat) => seat,
+            Stage::Ready | Stage::Queued { .. } => {
+                let limit = self.router.queue_limit(fleet, tenant);
+                self.router
+                    .waiting_room
+                    .enter(tenant.id, limit)
+                    .ok_or(Rejection::QueueFull)?
+            }
+        };
+
+        let pause_us =
+            (now_us.saturating_sub(self.arrived_us) / 8).clamp(PAUSE_US_MIN, PAUSE_US_MAX);
+        seat.sleep_until(now_us + pause_us);
+        self.stage = Stage::FindingPool(seat);
+        self.router.want_tick();
         Ok(())
     }
 
     /// Returns whether the known workers of the model were unreachable, while others may serve it
     /// that have not described themselves yet.
-    fn has_only_unknown_left(&self, roster: &FleetSnapshot, model: &Model) -> bool {
+    fn has_only_unknown_left(&self, fleet: &FleetSnapshot, model: &Model) -> bool {
         self.retries.attempts() > 0
             && !self.retries.was_rejected()
-            && !self.has_healthy(roster, model, &self.retries.next())
-            && roster
+            && !self.has_healthy(fleet, model, &self.retries.next())
+            && fleet
                 .workers()
                 .any(|worker| worker.description().base().is_none())
     }
@@ -646,7 +660,7 @@ impl Dispatch {
     /// Returns whether the request waits for a healthy worker of its model, and counts it as demand if so.
     fn awaits_cold_start(
         &mut self,
-        roster: &FleetSnapshot,
+        fleet: &FleetSnapshot,
         model: Option<&Model>,
         now_us: u64,
     ) -> bool {
@@ -657,12 +671,12 @@ impl Dispatch {
             return false;
         }
         let name = match model {
-            Some(model) if self.has_healthy(roster, model, &Attempt::default()) => return false,
+            Some(model) if self.has_healthy(fleet, model, &Attempt::default()) => return false,
             Some(_) if self.continues_in_grace() => return false,
             Some(model) => Some(model.card().name.clone()),
             // If all workers have described themselves, the name is wrong, and waiting does not help.
-            None if roster.workers().next().is_some()
-                && roster
+            None if fleet.workers().next().is_some()
+                && fleet
                     .workers()
                     .all(|worker| worker.description().base().is_some()) =>
             {
@@ -691,11 +705,11 @@ impl Dispatch {
     }
 
     /// Returns whether the worker is one of several ranks, and another engine could take the request.
-    fn has_other_engine(&self, worker: &Worker, roster: &FleetSnapshot, model: &Model) -> bool {
+    fn has_other_engine(&self, worker: &Worker, fleet: &FleetSnapshot, model: &Model) -> bool {
         let (spec, next) = (worker.spec(), self.retries.next());
-        let ranks = roster.workers_at_url(&spec.url).map(|rank| rank.no());
+        let ranks = fleet.workers_at_url(&spec.url).map(|rank| rank.no());
         let tried = &Vec::from_iter(ranks.chain(next.tried.iter().copied()));
-        spec.ranks > 1 && self.has_healthy(roster, model, &Attempt { tried, ..next })
+        spec.ranks > 1 && self.has_healthy(fleet, model, &Attempt { tried, ..next })
     }
 
     /// Returns whether the request's conversation can continue at a drained worker. It need not wait for the others.
@@ -703,27 +717,22 @@ impl Dispatch {
         if !self.router.link.view().may_have_grace(&self.router.clock) {
             return false;
         }
-        let (key, reading) = (&self.request.prompt.key, self.router.link.index_snapshot());
-        let placed = reading.lookup_in(Coverage::Placed, key.keyspace(), key.chain());
-        let holder = in_grace(
-            &self.router,
-            &self.request,
-            placed.steps().first(),
-            &reading,
-        );
-        let roster = self.router.fleet.peek();
-        let holder = holder.and_then(|no| roster.worker(no));
+        let (key, index) = (&self.request.prompt.key, self.router.link.index_snapshot());
+        let placed = index.lookup_in(Coverage::Placed, key.keyspace(), key.chain());
+        let holder = in_grace(&self.router, &self.request, placed.steps().first(), &index);
+        let fleet = self.router.fleet.peek();
+        let holder = holder.and_then(|no| fleet.worker(no));
         self.retries.attempts() == 0 && holder.is_some_and(|it| !it.health().is_down())
     }
 
-    fn has_healthy(&self, roster: &FleetSnapshot, model: &Model, attempt: &Attempt<'_>) -> bool {
-        let (reading, now_us) = (
+    fn has_healthy(&self, fleet: &FleetSnapshot, model: &Model, attempt: &Attempt<'_>) -> bool {
+        let (index, now_us) = (
             self.router.link.index_snapshot(),
             self.router.clock.now_us(),
         );
         Candidates::new(
-            roster,
-            &reading,
+            fleet,
+            &index,
             model,
             &self.request,
             attempt,
@@ -741,7 +750,7 @@ impl Dispatch {
         &mut self,
         decode: &Worker,
         is_prefill_at_fault: bool,
-        roster: &FleetSnapshot,
+        fleet: &FleetSnapshot,
         model: &Model,
     ) {
         self.prefill.record_failed_transfer();
@@ -750,7 +759,7 @@ impl Dispatch {
         }
         let has_other = |role, tried: &[_]| {
             self.has_healthy(
-                roster,
+                fleet,
                 model,
                 &Attempt {
                     role,
@@ -777,8 +786,8 @@ impl Dispatch {
 
 /// Counts a retry, if the budget of the pool allows it.
 fn withdraw_retry(router: &Router, pool: &Pool, request: &Request) -> bool {
-    let (roster, now_us) = (router.fleet.peek(), router.clock.now_us());
-    let workers = roster.resolve(pool.workers());
+    let (fleet, now_us) = (router.fleet.peek(), router.clock.now_us());
+    let workers = fleet.resolve(pool.workers());
     let in_flight = workers.map(|it| u64::from(it.local_load().requests)).sum();
     (pool.state.retries).withdraw(request.tenant.id, in_flight, now_us)
 }

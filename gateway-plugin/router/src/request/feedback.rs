@@ -1,22 +1,11 @@
 //! [`Feedback`]: compares the usage that a worker reported for a request with the router's estimates, and corrects later ones.
 
-use std::sync::atomic::Ordering;
-
 use covey_prompt::{Request, Usage};
 
 use crate::prediction::{Observation, Predictions};
-use crate::scheduler::LiveReuse;
+use crate::scheduler::{ExpectedHit, LiveReuse, SharedScheduler};
 use crate::scoring::Decision;
 use crate::workers::{Pool, Worker};
-
-/// What admission expects of the next turn of a live conversation.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ExpectedHit {
-    /// Cached share from which it is a hit. Unlike a number of tokens, it does not depend on their estimated size.
-    pub(crate) prompt_share: f64,
-    /// The working set of the worker as a share of its stated size.
-    pub(crate) fill: f64,
-}
 
 /// The usage of a request that has ended, and the decision that it is compared with.
 pub(crate) struct Feedback<'a> {
@@ -24,6 +13,7 @@ pub(crate) struct Feedback<'a> {
     pub(crate) decision: &'a Decision,
     pub(crate) worker: &'a Worker,
     pub(crate) pool: &'a Pool,
+    pub(crate) scheduler: &'a SharedScheduler,
     /// Whether the prompt was looked up in events that showed the worker's whole cache.
     pub(crate) had_exact_events: bool,
     pub(crate) expected_hit: Option<ExpectedHit>,
@@ -105,13 +95,10 @@ impl Feedback<'_> {
             fill,
             is_hit,
             prefill_share: self.prefill_share,
-            follows_miss: self.worker.load.has_missed.swap(!is_hit, Ordering::Relaxed),
-            has_engine_queue: self.worker.load.slots.has_queue(),
+            worker: self.worker.no(),
+            has_engine_queue: self.worker.load.capacity.lock().limit.has_queue(),
         };
-        self.pool
-            .state
-            .working_set
-            .record_reuse(reuse, &self.pool.tuning, self.now_us);
+        self.scheduler.lock().on_reuse(reuse, self.now_us);
     }
 
     /// Reports to the checks of the pool whether the worker had more of the prompt than its events showed.

@@ -6,18 +6,22 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use covey_crdt::id::{Incarnation, ModelName};
-use covey_mesh::input::Load;
+use covey_crdt::id::Incarnation;
 use covey_prompt::{Completion, Output, Request, RequestKey, TokenCounts, TokenMeter, Usage, Work};
 
 use super::computed_prompt::ComputedPrompt;
-use super::feedback::{ExpectedHit, Feedback};
+use super::feedback::Feedback;
+use super::rejection::Rejection;
 use super::retry::Failure;
 use crate::Router;
 use crate::clock::Now;
 use crate::prediction::SelfCheck;
+use crate::probes::Probe;
+use crate::scheduler::{
+    ExpectedHit, Grant, Limits, Reservation, SharedScheduler, Verdict, WorkerFault,
+};
 use crate::scoring::{
-    AFTER_ABORT_US, AFTER_PLACEMENT_US, Decision, PendingId, Table, has_exact_feed,
+    AFTER_ABORT_US, AFTER_PLACEMENT_US, Attempt, Decision, PendingId, unknown_model,
 };
 use crate::tenants::{Permit, WORK_DECAY_S};
 use crate::workers::{ALL_CLIENTS, Pool, Role, Worker, WorkerSpec};
@@ -49,19 +53,16 @@ pub struct Lease {
     pool: Arc<Pool>,
     decision: Arc<Decision>,
     output: Output,
-    /// What it adds to the load of the worker now. Engines run each of its sequences as a request.
-    load: Load,
-    /// The LoRA adapter under which the load is also counted.
-    adapter: Option<ModelName>,
-    pub(crate) expected_hit: Option<ExpectedHit>,
+    scheduler: SharedScheduler,
+    /// `None` once the request no longer counts as load, or if it never did.
+    reservation: Option<Reservation>,
+    expected_hit: Option<ExpectedHit>,
     /// The prefill worker whose cache has admitted the request, until the driver asks for it.
     pub(crate) prefill: Unsent,
     pub(crate) permit: Option<Arc<Permit>>,
     /// The estimated work with which its key was charged, in tokens.
     work: Option<u64>,
     started_us: u64,
-    /// The part of the worker's slots by which its requests exceeded them at the selection.
-    excess: f64,
     /// Whether the prompt was looked up in events that showed the worker's whole cache.
     had_exact_events: bool,
     status: Option<u16>,
@@ -81,64 +82,34 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// Adds the request to the load of the worker, at which other gateways have the load `others`.
+    /// Starts an attempt that the scheduler has granted, and charges its estimated work to the tenant's fair share.
     pub(crate) fn new(
         router: &Arc<Router>,
         request: &Arc<Request>,
-        worker: &Arc<Worker>,
-        incarnation: Incarnation,
-        pool: &Arc<Pool>,
-        decision: Decision,
-        others: Load,
+        scheduler: SharedScheduler,
+        grant: Grant,
     ) -> Self {
-        let (load, started_us) = (&worker.load, router.clock.now_us());
-        let sequences = sequences(request, decision.role);
-        let before = load.own().plus(others);
-        let requests = before.requests.saturating_add(sequences);
-        let cached = &decision.prediction;
-        let uncached = decision.prompt_tokens - cached.scored_tokens.min(cached.claimed_tokens);
-        let decodes_first =
-            request.api.is_some() && !request.is_stream && decision.role.generates();
-        let added = Load {
-            requests: sequences,
-            queued_tokens: uncached,
-            non_streaming_tokens: if decodes_first { uncached } else { 0 },
-            context_tokens: decision.prompt_tokens.saturating_mul(sequences.into()),
-            pinned_tokens: decision.prompt_tokens - decision.shared_tokens,
-        };
-        let added = if sequences > 0 {
-            added
-        } else {
-            Load::default()
-        };
-        if sequences > 0 {
-            load.progress
-                .added(before, added, &pool.state.prefill_rate, started_us);
-        }
-        load.add(added);
-        worker.record_requests(requests, started_us);
-        Self {
-            had_exact_events: decision.check.is_some()
-                && decision.outcome.is_of_lookup()
-                && decision.prediction.stored.unknown.is_none()
-                && has_exact_feed(worker, pool, &router.link.index_snapshot()),
+        let prefill = grant
+            .prefill
+            .map(|prefill| Self::new(router, request, scheduler.clone(), *prefill));
+        let mut lease = Self {
             router: Arc::clone(router),
             request: Arc::clone(request),
-            worker: Arc::clone(worker),
-            incarnation,
-            pool: Arc::clone(pool),
-            decision: Arc::new(decision),
-            output: Output::for_request(request).with_refusals(worker.engine().refusals),
-            load: added,
-            adapter: None,
-            expected_hit: None,
+            output: Output::for_request(request).with_refusals(grant.worker.engine().refusals),
+            scheduler,
+            worker: grant.worker,
+            incarnation: grant.incarnation,
+            pool: grant.pool,
+            decision: grant.decision,
+            reservation: grant.reservation,
+            pending: grant.pending,
+            expected_hit: grant.expected_hit,
+            had_exact_events: grant.had_exact_events,
+            prefill: Unsent::new(prefill),
+            started_us: router.clock.now_us(),
             permit: None,
             work: None,
-            prefill: Unsent::default(),
-            started_us,
-            excess: load.slots.excess(requests),
             status: None,
-            pending: None,
             is_placed: false,
             first_read_us: None,
             first_token_us: None,
@@ -147,45 +118,42 @@ impl Lease {
             is_unauthorized: false,
             suspects: Vec::new(),
             end: End::Aborted,
-        }
-    }
+        };
 
-    /// Records that the request uses a LoRA adapter, so that its engine may defer it.
-    pub(crate) fn count_for_adapter(&mut self, adapter: &ModelName) {
-        if self.load.requests > 0 {
-            self.worker
-                .load
-                .adapters
-                .lock()
-                .add(adapter, self.load.requests);
-            self.adapter = Some(adapter.clone());
-        }
-    }
-
-    /// Tells all gateways about the request: its load, and the part of its prompt that the worker does not have yet.
-    pub(crate) fn announce(&mut self, pending: &mut Table, capacity_tokens: Option<u64>) {
-        if self.is_holder() && self.router.policy.uses_coverage() {
-            let (key, decision) = (&self.request.prompt.key, &self.decision);
-            let length = key.length().with_tokens(decision.prompt_tokens);
-            let is_new = |depth| length.reusable_tokens(depth) > decision.prediction.settled_tokens;
-            // As with a placement, the worker keeps only the start of a prompt that exceeds its cache.
-            let blocks_max = key.keyspace().capacity_blocks(capacity_tokens) as usize;
-            self.pending = pending.add(
-                &self.worker,
-                &self.incarnation,
-                self.request.tenant.id,
-                &key.chain()[..key.chain().len().min(blocks_max)],
-                is_new,
+        if let Some(reservation) = &lease.reservation {
+            lease.charge(
+                reservation.uncached_tokens,
+                request.expected_output_tokens(),
             );
         }
-        self.router.fleet.activate(&self.worker);
-        if self.load.requests > 0 {
-            self.charge(
-                self.load.queued_tokens,
-                self.request.expected_output_tokens(),
-            );
+        lease
+    }
+
+    /// Starts an attempt without queueing it.
+    pub(crate) fn immediate(
+        router: &Arc<Router>,
+        request: &Arc<Request>,
+        model: Option<&str>,
+        attempt: &Attempt<'_>,
+        limits: Limits,
+    ) -> Result<Self, Rejection> {
+        loop {
+            let fleet = router.fleet.peek();
+            let Some(found) = fleet.models().find(model) else {
+                return Err(unknown_model(router, &fleet, model));
+            };
+
+            let scheduler = router.schedulers.get(found.pool());
+            let verdict = scheduler.handle(router, |scheduler, context| {
+                scheduler.on_immediate_arrival(context, request, model, attempt, limits)
+            });
+            match verdict {
+                Verdict::Granted(grant) => return Ok(Self::new(router, request, scheduler, grant)),
+                Verdict::Rejected(rejection) => return Err(rejection),
+                // The pools have just changed.
+                Verdict::Returned => {}
+            }
         }
-        self.router.link.load_changed();
     }
 
     /// Replaces the work with which the key is charged for this attempt.
@@ -421,15 +389,35 @@ impl Lease {
     /// Stops counting the request as load, because its engine has finished it. The response can still be read.
     #[doc(hidden)]
     pub fn release(&mut self) {
-        if let Some(adapter) = self.adapter.take() {
-            let mut adapters = self.worker.load.adapters.lock();
-            adapters.remove(&adapter, self.load.requests, self.has_first_token());
-        }
+        let Some(reservation) = self.reservation.take() else {
+            return;
+        };
 
-        if self.load.requests > 0 {
-            self.worker.load.remove(std::mem::take(&mut self.load));
-            self.router.link.load_changed();
-            self.router.offer_slots(&self.pool, self.worker.no());
+        if let Some(fault) = self.worker_fault() {
+            self.scheduler.handle(&self.router, |scheduler, context| {
+                scheduler.on_failure(context, &self.request, self.worker.no(), fault)
+            });
+
+            // The queue now waits for a sign of life from this worker.
+            if fault == WorkerFault::Disconnect && self.pool.waiting() > 0 {
+                self.worker.request_probe(Probe::Health);
+            }
+        }
+        self.scheduler.complete(&self.router, reservation);
+    }
+
+    /// Returns how the attempt has failed, unless the client was at fault.
+    fn worker_fault(&self) -> Option<WorkerFault> {
+        let status = if self.is_rejected() {
+            self.status
+        } else {
+            self.output.error_status()
+        };
+
+        match status {
+            Some(429 | 500..) => Some(WorkerFault::Error),
+            Some(_) => self.is_unauthorized.then_some(WorkerFault::Error),
+            None => (self.end == End::Failed).then_some(WorkerFault::Disconnect),
         }
     }
 
@@ -488,12 +476,10 @@ impl Lease {
 
     /// Removes the prompt from the worker's queued tokens, because it is computed, or another worker computes it.
     pub(crate) fn unqueue(&mut self) {
-        self.worker.load.remove(Load {
-            queued_tokens: std::mem::take(&mut self.load.queued_tokens),
-            non_streaming_tokens: std::mem::take(&mut self.load.non_streaming_tokens),
-            ..Load::default()
-        });
-        self.router.link.load_changed();
+        if let Some(reservation) = &self.reservation {
+            reservation.end_prefill();
+            self.router.link.load_changed();
+        }
     }
 
     fn is_accepted(&self) -> bool {
@@ -520,12 +506,8 @@ impl Lease {
         if self.has_first_token() {
             return;
         }
-        let (tokens, now_us) = (self.load.queued_tokens, self.router.clock.now_us());
+        let now_us = self.router.clock.now_us();
         self.first_token_us = Some(now_us);
-        if let Some(adapter) = &self.adapter {
-            let mut adapters = self.worker.load.adapters.lock();
-            adapters.mark_started(adapter, self.load.requests);
-        }
 
         for worker in std::mem::take(&mut self.suspects) {
             if let Some(scope) = worker.ejection.confirm(self.ejection_scope(), now_us) {
@@ -533,17 +515,24 @@ impl Lease {
                 (self.router.probes()).eject(&worker, &self.pool, scope, why);
             }
         }
-        if self.load.requests > 0 {
-            let (progress, prefill_rate) =
-                (&self.worker.load.progress, &self.pool.state.prefill_rate);
-            if self.load.non_streaming_tokens == 0 {
-                progress.done(tokens, prefill_rate, now_us);
-            } else {
-                progress.ended(tokens, prefill_rate, now_us);
-            }
-            self.worker.feed_lag.computed(tokens, now_us);
-            self.unqueue();
+
+        let Some(reservation) = &self.reservation else {
+            return;
+        };
+        self.scheduler
+            .lock()
+            .on_first_token(reservation, self.request.tenant, now_us);
+        let load = reservation.end_prefill();
+        self.router.link.load_changed();
+
+        let progress = &self.worker.load.progress;
+        let prefill_rate = &self.pool.state.prefill_rate;
+        if load.non_streaming_tokens == 0 {
+            progress.done(load.queued_tokens, prefill_rate, now_us);
+        } else {
+            progress.ended(load.queued_tokens, prefill_rate, now_us);
         }
+        self.worker.feed_lag.computed(load.queued_tokens, now_us);
     }
 
     fn place_prompt(&mut self) {
@@ -645,6 +634,7 @@ impl Lease {
             decision: &self.decision,
             worker: &self.worker,
             pool: &self.pool,
+            scheduler: &self.scheduler,
             had_exact_events: self.had_exact_events,
             expected_hit: self.expected_hit,
             prefill_share: first_token_us.map_or(0.0, |us| since(us) / since(now_us).max(1.0)),
@@ -704,16 +694,6 @@ impl Drop for Unsent {
     }
 }
 
-/// Returns the number of sequences that a worker runs for a request. Prefill and encode workers run the prompt once.
-const fn sequences(request: &Request, role: Role) -> u32 {
-    match role {
-        // It takes no slot, and must not make an idle engine look stalled.
-        _ if matches!(request.work, Work::Information) => 0,
-        Role::Both | Role::Decode => request.sequences,
-        Role::Prefill | Role::Encode => 1,
-    }
-}
-
 impl Drop for Lease {
     fn drop(&mut self) {
         let end = if self.is_rejected() || self.output.has_error() {
@@ -735,11 +715,13 @@ impl Drop for Lease {
         let may_return = end == End::Aborted;
         self.end_pending(if may_return { AFTER_ABORT_US } else { 0 });
         // After a release, the duration depends on the client.
-        if end == End::Completed && self.load.requests > 0 {
+        if end == End::Completed
+            && let Some(reservation) = &self.reservation
+        {
             let (state, since) = (&self.pool.state, |us: u64| {
                 us.saturating_sub(self.started_us)
             });
-            state.record_service(since(now_us), self.excess);
+            state.record_service(since(now_us), reservation.excess);
             // The first token of another response arrives only with its end.
             if let Some(first_token_us) = self.first_token_us.filter(|_| self.request.is_stream) {
                 state.record_stream(since(first_token_us), since(now_us));

@@ -10,12 +10,13 @@ mod rejection;
 mod retry;
 mod retry_budget;
 mod session;
+mod waiting_room;
 
 pub(crate) use self::demands::Demands;
 pub use self::dispatch::Dispatch;
-pub(crate) use self::feedback::ExpectedHit;
 pub use self::lease::{End, Lease};
 pub use self::rejection::Rejection;
 pub use self::retry::Failure;
 pub(crate) use self::retry_budget::RetryBudget;
 pub use self::session::session;
+pub(crate) use self::waiting_room::WaitingRoom;

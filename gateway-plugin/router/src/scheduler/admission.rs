@@ -1,471 +1,614 @@
-//! Admission: when a request waits in its pool's queue, and what the workers offer to the requests there.
+//! [`Admission`] is the one step in which an attempt starts: it scores the eligible workers, picks the best one that
+//! passes the [rules](super::rules), and reserves capacity there (I18).
 //!
-//! A request waits for a *slot* while requests already wait in every engine. In the queue of an engine, it would be
-//! bound to that engine, and urgent requests could not overtake it.
-//!
-//! It waits for *room* if it would evict live conversations (I15). Otherwise, LRU would evict each conversation just
-//! before its next turn, and the misses would keep the queues long after the overload has ended. A *warm* request
-//! continues a conversation that its worker has, and needs no room.
+//! If the worker with a request's prefix is full while another one is free, the request may wait for a short time. This
+//! is [delay scheduling](https://doi.org/10.1145/1755913.1755940). It waits at most as long as the cache miss would cost.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
 
-use covey_prompt::{Request, Tenant};
+use covey_crdt::mutant;
+use covey_prompt::{Request, Work};
 
-use super::caches::{Cache, Caches};
-use super::queue::{Aging, Headroom, Offer};
-use super::reserve::Reserve;
-use crate::clock::{Clock, Now, micros};
-use crate::config::Config;
-use crate::index::IndexSnapshot;
-use crate::mesh::{MeshLink, Topic};
-use crate::tenants::Limit;
-use crate::workers::{FleetSnapshot, Model, Needs, Pool, Role, Worker, WorkerNo, eligibility};
+use super::backoff::Backoffs;
+use super::context::Context;
+use super::grant::Grant;
+use super::kv_budget::{ExpectedHit, KvBudget};
+use super::queue::{Queue, Target};
+use super::rules::{Position, Rules};
+use super::submission::Submission;
+use super::working_set::WorkingSet;
+use crate::clock::micros;
+use crate::load::SlotClass;
+use crate::random::mix;
+use crate::request::Rejection;
+use crate::scoring::{
+    Attempt, Comparison, Moment, Policy, Ranking, Reason, Scored, Selection, Wait, Workers as _,
+};
+use crate::workers::{Ineligible, Model, Role, WorkerNo};
 
-/// A request is warm if its worker has this share of its own tokens. The result of a tool can be long.
-const WARM_SHARE: f64 = 0.25;
-/// Workers from which the mean size of a pool's caches is estimated.
-const SIZE_SAMPLES: usize = 16;
+/// The longest wait for a preferred worker while another one is free, in microseconds.
+const AFFINITY_WAIT_US_MAX: u64 = 5_000_000;
+/// The most workers that are searched for a free slot if all compared ones are full, and the most that are scored.
+const SEARCHED_MAX: usize = 2_048;
+const SCORED_MAX: usize = 8;
 
-/// What a selection has to check.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Gate {
-    /// Nothing: the request does not wait, or is being repeated.
-    #[default]
-    Open,
-    /// The request has just arrived.
-    Arrival { has_slot: bool, standing: Standing },
-    /// The queue has admitted it, because this worker has room.
-    Admitted(WorkerNo),
+/// The scheduler's state that admission reads and updates.
+#[derive(Debug, Default)]
+pub(super) struct AdmissionState {
+    pub(super) working_set: WorkingSet,
+    pub(super) backoffs: Backoffs,
+    /// Until this time, the caches may look emptier than they are, because this gateway has missed updates.
+    pub(super) catching_up_until_us: u64,
+    /// The number of decisions so far, which drives round robin and the random samples.
+    decisions: u64,
 }
 
-/// The position of a new request among those that wait.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Standing {
-    Behind,
-    /// None waits, or it would be before all of them.
-    First,
-    /// Its key also has little work, so it can use the reserve.
-    Light,
-}
-
-impl Gate {
-    pub(crate) const fn standing(self) -> Standing {
-        match self {
-            Self::Arrival { standing, .. } => standing,
-            Self::Open | Self::Admitted(_) => Standing::Behind,
-        }
-    }
-
-    pub(crate) const fn admitted(self) -> Option<WorkerNo> {
-        match self {
-            Self::Admitted(worker) => Some(worker),
-            Self::Open | Self::Arrival { .. } => None,
-        }
-    }
-}
-
-/// Where the other requests of the queue are.
+/// The limits for an attempt that cannot wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Waiters {
-    None,
-    Ahead,
-    Behind,
+pub(crate) enum Limits {
+    /// The attempt is rejected if every worker is at its concurrency limit.
+    Enforced,
+    /// The attempt starts anyway, and only counts as load.
+    Ignored,
 }
 
-/// The size of a request at one worker, in tokens.
+/// Why an attempt does not start.
+pub(super) enum NotStarted {
+    Held(Hold),
+    Rejected(Rejection),
+}
+
+/// What a request has to wait for.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Footprint {
-    /// Its prompt without the prefix that many conversations share.
-    pub(crate) own: u64,
-    /// The part of its prompt that the worker lacks.
-    pub(crate) uncached: u64,
-    /// Whether it is known to start a conversation, whatever is cached.
-    pub(crate) is_first_turn: bool,
+pub(super) struct Hold {
+    pub(super) wait: Wait,
+    /// The headroom that the request needs, in tokens.
+    pub(super) tokens: u32,
+    pub(super) target: Target,
+    /// How long to wait for [`Target::worker`], if that worker is only preferred.
+    pub(super) affinity_us: Option<u64>,
+    /// A draining worker on which the request's conversation may continue.
+    pub(super) in_grace: Option<WorkerNo>,
+    /// Whether the request's conversation would lose its cache during a long wait.
+    pub(super) is_warm: bool,
+    /// Whether the conversation has to give its headroom to another tenant.
+    pub(super) is_preempted: bool,
 }
 
-impl Footprint {
-    pub(crate) fn is_warm(self) -> bool {
-        !self.is_first_turn && (self.uncached as f64) < (1.0 - WARM_SHARE) * self.own as f64
-    }
-
-    /// Returns whether a cache can take the request.
-    pub(crate) fn fits(self, cache: Cache, pool: &Pool, waiters: Waiters) -> bool {
-        if self.is_warm() {
-            // Conversations grow. If the running ones fill the cache, this one would be evicted in the engine's queue.
-            // Outside an overload, a short wait there is better than losing its place in the cache.
-            let own = if waiters == Waiters::None {
-                0
-            } else {
-                self.own
-            };
-            cache.pinned == 0.0
-                || cache.pinned + own as f64 <= pool.tuning.pinned_share * cache.size
-        } else {
-            // A queue refills each cache to its limit. Without one, a peak can use the room that is kept for growth.
-            let peak_room = if waiters == Waiters::None {
-                cache.peak_room
-            } else {
-                0.0
-            };
-            waiters != Waiters::Ahead && self.uncached as f64 <= cache.room + peak_room
-        }
-    }
+/// One request's try to start.
+pub(super) struct Admission<'a> {
+    pub(super) context: &'a Context<'a>,
+    pub(super) queue: &'a Queue,
+    pub(super) state: &'a mut AdmissionState,
+    pub(super) request: &'a Request,
+    pub(super) model: &'a Model,
+    pub(super) position: Position,
+    /// How long the request has already waited for a preferred worker.
+    pub(super) affinity_waited_us: u64,
 }
 
-/// The queue of a pool with the workers that it waits for.
+/// Which checks a choice of worker is subject to.
 #[derive(Clone, Copy)]
-pub(crate) struct Admission<'a> {
-    pub(crate) pool: &'a Pool,
-    pub(crate) roster: &'a FleetSnapshot,
-    pub(crate) link: &'a MeshLink,
-    pub(crate) reserve: Reserve<'a>,
+struct Checks {
+    limits: Limits,
+    /// Whether this is the worker whose cache keeps the conversation.
+    uses_kv_budget: bool,
+    /// Whether to wait if no worker is healthy, instead of trying unhealthy ones.
+    waits_for_health: bool,
+}
+
+/// A worker that has passed the rules, but at which nothing is reserved yet.
+struct Choice {
+    grant: Grant,
+    class: Option<SlotClass>,
+    /// What the request waits for if it cannot start after all.
+    fallback: Hold,
+    reuse: Option<ReuseSample>,
+}
+
+/// What a request shows about how soon conversations return.
+struct ReuseSample {
+    tokens: u64,
+    returned_tokens: u64,
+    pause_us: u64,
 }
 
 impl Admission<'_> {
-    /// Returns the gate of a new request. `has_slot` tells that the queue has already given it one.
-    pub(crate) fn arrive(
-        self,
-        model: &Model,
-        request: &Request,
-        has_slot: bool,
-        clock: &Clock,
-    ) -> Gate {
-        let (state, tenant, now_us) = (&self.pool.state, request.tenant, clock.now_us());
-        state
-            .is_multi_tenant
-            .store(!tenant.is_single_tenant, Ordering::Relaxed);
-        let leads = !state.queue.is_awaited()
-            || (!tenant.is_single_tenant
-                && state.queue.would_lead(
-                    tenant,
-                    request.priority,
-                    self.reserve.work(tenant.id, now_us),
-                    Now::from_clock(clock),
-                ));
-
-        let standing = match leads {
-            false => Standing::Behind,
-            true if self.reserve.is_light(tenant, now_us) => Standing::Light,
-            true => Standing::First,
-        };
-        Gate::Arrival {
-            has_slot: has_slot || self.has_slot(model, standing, now_us),
-            standing,
-        }
-    }
-
-    /// Returns whether a warm conversation with these tokens has to give its room to another key.
-    pub(crate) fn preempts(
-        self,
-        tenant: Tenant,
-        tokens: u64,
-        horizon_us: u64,
-        clock: &Clock,
-    ) -> bool {
-        let queue = &self.pool.state.queue;
-        !tenant.is_single_tenant && queue.is_awaited() && {
-            // Its room becomes free only after the horizon.
-            let still_us = horizon_us
-                .max((self.turn_us_per_token(self.pool.workers().len()) * tokens as f64) as u64);
-            queue.preempts(
-                tenant,
-                self.reserve.work(tenant.id, clock.now_us()),
-                still_us,
-                Now::from_clock(clock),
-            )
-        }
-    }
-
-    fn turn_us_per_token(self, workers: usize) -> f64 {
-        (self.pool.tuning.turn_share
-            * self.pool.state.prefill_rate.tokens_per_us()
-            * workers as f64)
-            .recip()
-    }
-
-    fn has_slot(self, model: &Model, standing: Standing, now_us: u64) -> bool {
-        let reading = self.link.index_snapshot();
-        let mut eligible = self
-            .roster
-            .resolve(model.workers())
-            .filter(|it| is_eligible(it, Role::Both, &reading, now_us))
-            .peekable();
-        let is_rival =
-            |scope, is_slot_only| is_slot_only && self.roster.models().covers(scope, model);
-        let is_next = standing > Standing::Behind || !self.pool.state.queue.has_rival(is_rival);
-        eligible.peek().is_none()
-            || (is_next
-                && eligible.any(|worker| {
-                    self.free_slots(worker, &reading, standing.max(Standing::First), now_us) > 0
-                }))
-    }
-
-    /// Returns whether no worker of the pool can get a request.
-    pub(crate) fn is_cold(self, now_us: u64) -> bool {
-        self.eligible(Role::Both, &self.link.index_snapshot(), now_us)
-            .next()
-            .is_none()
-    }
-
-    /// Exchanges the head of the queue with the other gateways, and admits the requests that the workers can take.
-    pub(crate) fn tick(self, config: &Config, now: Now) {
-        let (state, reading, none) = (
-            &self.pool.state,
-            self.link.index_snapshot(),
-            BTreeMap::new(),
-        );
-        let registers = reading
-            .registers(&self.pool.register)
-            .filter(|_| !self.link.is_stale());
-        state.queue.expire(now.us);
-        state
-            .queue
-            .read_peers(registers.unwrap_or(&none), &state.working_set, now);
-        state
-            .working_set
-            .conclude(&self.pool.tuning, state.queue.is_room_awaited(), || {
-                Some(
-                    1e6 * self.mean_cache_tokens(&reading)?
-                        / state.prefill_rate.least_tokens_per_s(),
-                )
-            });
-        if self.pool.waiting() > 0 {
-            self.offer(&reading, config, now);
-        }
-        // Peers get the new virtual times before the next offer uses them.
-        if self.pool.waiting() > 0 && state.is_multi_tenant.load(Ordering::Relaxed) {
-            state
-                .queue
-                .update_virtual_times(|tenant| self.reserve.work(tenant, now.us), now);
-        }
-        if state.queue.publish(&state.working_set, now) {
-            self.link
-                .publish(Topic::Queue(self.pool.id), state.queue.register());
-        }
-    }
-
-    /// Offers the free slots of one worker without waiting for the next tick.
-    pub(crate) fn offer_slots(self, worker: &Worker, now: Now) {
-        let reading = self.link.index_snapshot();
-        let room = self.room(worker, &reading, 0, now.us);
-        if room.slots > 0
-            && self.roster.is_listed(worker.no())
-            && is_eligible(worker, Role::Both, &reading, now.us)
-        {
-            self.pool.state.queue.admit(
-                Offer {
-                    rooms: vec![room],
-                    is_in_scope: &|scope, worker| self.roster.models().is_in_scope(scope, worker),
-                    turns: None,
-                },
-                now,
-            );
-        }
-    }
-
-    /// Returns how long a request would wait if it joined the queue now; `None` if that is not known yet.
-    pub(crate) fn expected_wait(self, request: &Request, now_us: u64) -> Option<Duration> {
-        let in_flight = || {
-            self.roster
-                .resolve(self.pool.workers())
-                .map(|it| u64::from(it.local_load().requests))
-                .sum()
-        };
-        let us = self.pool.state.queue.expected_wait_us(
-            request.tenant,
-            request.priority,
-            in_flight,
-            now_us,
-        );
-        us.map(Duration::from_micros)
-    }
-
-    /// Returns the working set as a share of the caches; `None` if they are not protected.
-    pub(crate) fn working_set_share(self, now_us: u64) -> Option<f64> {
-        let reading = self.link.index_snapshot();
-        let caches = Caches::new(self.pool, &reading, self.link.view(), now_us)?;
-        let all = self
-            .eligible(self.pool.cache_role, &reading, now_us)
-            .filter_map(|worker| caches.at(worker));
-        let (live, size) = all.fold((0.0, 0.0), |(live, size), it| {
-            (live + it.working_set, size + it.size)
-        });
-        (size > 0.0).then(|| live / size)
-    }
-
-    fn offer(self, reading: &IndexSnapshot, config: &Config, now: Now) {
-        let (queue, now_us) = (&self.pool.state.queue, now.us);
-        let is_on = || {
-            self.roster
-                .models()
-                .iter()
-                .any(|model| model.has_admission && model.pool().name() == self.pool.name())
-        };
-        let caches = Caches::new(self.pool, reading, self.link.view(), now_us)
-            .filter(|_| !self.link.is_stale() && is_on());
-        let room_at = |worker: &Arc<Worker>| {
-            let tokens = caches
-                .and_then(|it| it.at(worker))
-                .map_or(i64::MAX, |cache| cache.room as i64);
-            // A request stops counting as load a moment before its placement appears. That must not look like room.
-            let before = worker.load.last_room_tokens.swap(tokens, Ordering::Relaxed);
-            self.room(worker, reading, tokens.min(before), now_us)
-        };
-        let mut rooms: Vec<_> = self
-            .eligible(Role::Both, reading, now_us)
-            .map(room_at)
-            .collect();
-        if self.pool.cache_role == Role::Prefill && !rooms.is_empty() {
-            rooms = with_slots_of(
-                self.eligible(Role::Prefill, reading, now_us)
-                    .map(room_at)
-                    .collect(),
-                rooms,
-            );
-        }
-        let is_in_scope = &|scope, worker| self.roster.models().is_in_scope(scope, worker);
-        queue.release(|scope| rooms.iter().any(|room| is_in_scope(scope, room.worker)));
-        let turns = Aging {
-            after_us: starvation_limit_us(config),
-            us_per_token: self.turn_us_per_token(rooms.len()),
-        };
-        queue.admit(
-            Offer {
-                rooms,
-                is_in_scope,
-                turns: Some(turns),
-            },
-            now,
-        );
-    }
-
-    fn room(self, worker: &Worker, reading: &IndexSnapshot, tokens: i64, now_us: u64) -> Headroom {
-        Headroom {
-            tokens,
-            id_hash: worker.id_hash(),
-            worker: worker.no(),
-            slots: self.free_slots(worker, reading, Standing::Behind, now_us),
-        }
-    }
-
-    fn free_slots(
-        self,
-        worker: &Worker,
-        reading: &IndexSnapshot,
-        standing: Standing,
-        now_us: u64,
-    ) -> u32 {
-        let (slots, own, view) = (
-            &worker.load.slots,
-            worker.local_load().requests,
-            self.link.view(),
-        );
-        let is_shared = self.pool.state.is_multi_tenant.load(Ordering::Relaxed);
-        let free_with = |sent| {
-            let requests = slots.competing(sent);
-            let free = slots.free(requests, now_us);
-            if is_shared {
-                let unreserved = if standing == Standing::Light {
-                    u32::MAX
-                } else {
-                    worker.load.unreserved(requests)
-                };
-                free.min(unreserved).min(slots.free_under_limit(
-                    requests,
-                    standing > Standing::Behind,
-                    now_us,
-                ))
+    /// Starts a submission's attempt, together with its prefill if the pool is disaggregated.
+    pub(super) fn try_start(
+        mut self,
+        submission: &Submission,
+        attempt: &Attempt<'_>,
+    ) -> Result<Grant, NotStarted> {
+        let runs_model = matches!(self.request.work, Work::Generation | Work::Computation);
+        let is_exempt =
+            !runs_model || (attempt.number > 1 && mutant::is_active("retry-skips-admission"));
+        let mut checks = Checks {
+            limits: if is_exempt {
+                Limits::Ignored
             } else {
-                free
-            }
+                Limits::Enforced
+            },
+            // A request that continues a stored response does not contain its conversation.
+            uses_kv_budget: self.request.work == Work::Generation && attempt.only.is_none(),
+            waits_for_health: false,
         };
-        let free = free_with(own.saturating_add(reading.peer_load(worker.no()).requests));
-        if free > 0
-            || !(view.is_partitioned() || worker.load.doubts_others() || self.link.is_stale())
-        {
-            return free;
-        }
-        // The requests of other gateways may have ended long ago, so this one can always use its share (I11).
-        free_with(0).div_ceil(view.gateways()).saturating_sub(own)
-    }
 
-    fn eligible<'a>(
-        &'a self,
-        role: Role,
-        reading: &'a IndexSnapshot,
-        now_us: u64,
-    ) -> impl Iterator<Item = &'a Arc<Worker>> {
-        self.roster
-            .resolve(self.pool.workers())
-            .filter(move |worker| is_eligible(worker, role, reading, now_us))
-    }
-
-    /// Returns `None` unless all caches can be measured. Otherwise, the others would get every request without room.
-    fn mean_cache_tokens(self, reading: &IndexSnapshot) -> Option<f64> {
-        let (workers, mut sum, mut count) = (self.pool.workers(), 0.0, 0.0);
-        let is_holder = |it: &&Arc<Worker>| {
-            it.role() == self.pool.cache_role
-                || (self.pool.cache_role == Role::Both && it.role().generates())
-        };
-        for worker in self
-            .roster
-            .resolve(workers)
-            .filter(is_holder)
-            .take(SIZE_SAMPLES)
+        let mut prefill = None;
+        if self.context.pool.cache_role == Role::Prefill
+            && let Some(tried) = &submission.tried_prefill
         {
-            if worker.role() == Role::Decode {
-                return None;
-            }
-            if let Some(record) = reading.worker(worker.no()) {
-                (sum, count) = (sum + record.capacity_tokens? as f64, count + 1.0);
+            match self.choose(
+                &Attempt {
+                    role: Role::Prefill,
+                    tried,
+                    ..*attempt
+                },
+                checks,
+            ) {
+                Ok(choice) => prefill = Some(choice),
+                Err(NotStarted::Held(hold)) => return Err(NotStarted::Held(hold)),
+                // The decode worker may be able to compute the prompt itself.
+                Err(NotStarted::Rejected(_)) => {}
             }
         }
-        (count > 0.0).then(|| sum / count)
+
+        checks.uses_kv_budget &= prefill.is_none();
+        checks.waits_for_health = self.context.now_us < submission.worker_deadline_us;
+        let mut choice = match (self.choose(attempt, checks), &prefill) {
+            (Err(NotStarted::Held(hold)), Some(prefill)) if hold.wait == Wait::Slot => {
+                return Err(NotStarted::Held(prefill.fallback));
+            }
+            (result, _) => result?,
+        };
+
+        // If the second reservation fails, dropping the first one releases it.
+        self.reserve(&mut choice)?;
+        if let Some(mut prefill) = prefill {
+            self.reserve(&mut prefill)?;
+            choice.grant.prefill = Some(Box::new(self.commit(prefill)));
+        }
+        Ok(self.commit(choice))
+    }
+
+    /// Starts an attempt that cannot wait.
+    pub(super) fn start_now(
+        mut self,
+        attempt: &Attempt<'_>,
+        limits: Limits,
+    ) -> Result<Grant, NotStarted> {
+        let checks = Checks {
+            limits,
+            uses_kv_budget: false,
+            waits_for_health: false,
+        };
+
+        let mut choice = self.choose(attempt, checks)?;
+        self.reserve(&mut choice)?;
+        Ok(self.commit(choice))
+    }
+
+    fn reserve(&self, choice: &mut Choice) -> Result<(), NotStarted> {
+        let card = self.model.card();
+        let adapter = card.is_adapter.then_some(&card.name);
+
+        if choice
+            .grant
+            .reserve(self.context, self.request, adapter, choice.class)
+        {
+            Ok(())
+        } else {
+            Err(NotStarted::Held(choice.fallback))
+        }
+    }
+
+    /// Records and announces an attempt whose capacity is reserved.
+    fn commit(&mut self, choice: Choice) -> Grant {
+        if let Some(reuse) = choice.reuse {
+            self.state.working_set.record_request(
+                reuse.tokens,
+                reuse.returned_tokens,
+                reuse.pause_us,
+            );
+        }
+
+        let mut grant = choice.grant;
+        self.state.backoffs.on_start(
+            self.request.tenant.id,
+            grant.worker.no(),
+            self.context.now_us,
+        );
+        grant.announce(self.context, self.request);
+        grant
+    }
+
+    /// Scores the eligible workers and applies the rules.
+    fn choose(&mut self, attempt: &Attempt<'_>, checks: Checks) -> Result<Choice, NotStarted> {
+        let context = self.context;
+        let seed = context.router.seed;
+        let number = self.state.decisions;
+        self.state.decisions += 1;
+
+        let moment = Moment {
+            now_us: context.now_us,
+            random: mix(seed ^ mix(number)),
+        };
+        let offered = match self.position {
+            Position::Offered { worker, .. } => Some(worker),
+            Position::First | Position::Behind => {
+                context
+                    .reserve()
+                    .suggest(self.request.tenant, context.fleet, moment)
+            }
+        };
+        let comparison = Comparison {
+            router: context.router,
+            fleet: context.fleet,
+            index: context.index,
+            is_stale: context.is_stale,
+            model: self.model,
+            request: self.request,
+            attempt,
+            offered,
+            moment,
+            // Each gateway starts its round robin elsewhere, or gateways with equal rates would move in lockstep.
+            turn: (mix(seed) >> 32) + number,
+        };
+
+        match comparison.run(|selection, ranking| self.apply_rules(selection, ranking, checks)) {
+            Ok(result) => result,
+            Err(Rejection::NoWorker(reasons))
+                if checks.waits_for_health && may_recover(&reasons) =>
+            {
+                Err(NotStarted::Held(Hold::new(Wait::Worker, self.model)))
+            }
+            Err(rejection) => Err(NotStarted::Rejected(rejection)),
+        }
+    }
+
+    fn apply_rules(
+        &self,
+        selection: &Selection<'_>,
+        mut ranking: Ranking,
+        checks: Checks,
+    ) -> Result<Choice, NotStarted> {
+        let context = self.context;
+        let needs = &selection.workers.needs;
+        let is_limited = checks.limits == Limits::Enforced;
+
+        // An agent must learn at once that its prompt is too long, and a draining worker takes no new conversations.
+        let fits_context =
+            selection.query.sources.tokens() <= self.model.context_tokens().unwrap_or(u64::MAX);
+        let uses_cache = is_limited
+            && checks.uses_kv_budget
+            && fits_context
+            && needs.in_grace.is_none()
+            && !needs.ignores_health;
+        let budget = if uses_cache {
+            KvBudget::new(context, &self.state.working_set)
+        } else {
+            None
+        };
+
+        let rules = Rules {
+            context,
+            selection,
+            // Queued requests wait for healthy workers, so a request that tries unhealthy ones overtakes nobody.
+            position: if needs.ignores_health {
+                Position::First
+            } else {
+                self.position
+            },
+            queue: self.queue,
+            backoffs: &self.state.backoffs,
+            kv_budget: budget.filter(|budget| self.is_subject_to(budget, selection)),
+            is_light_tenant: is_limited
+                && context
+                    .reserve()
+                    .is_light(self.request.tenant, context.now_us),
+        };
+
+        if needs.ignores_health && checks.waits_for_health {
+            return Err(NotStarted::Held(hold_for(
+                Wait::Worker,
+                &rules,
+                &ranking.chosen,
+            )));
+        }
+        if is_limited && let Err(hold) = self.pick(&rules, &mut ranking) {
+            // A worker that is merely ejected will be back. Waiting for a dead one would only delay the error.
+            let health = selection.workers.worker(ranking.chosen.worker).health();
+            if needs.ignores_health && (health.is_down() || health.is_stalled()) {
+                return Err(NotStarted::Rejected(selection.workers.rejection()));
+            }
+            return Err(NotStarted::Held(hold));
+        }
+
+        let chosen = &ranking.chosen;
+        let footprint = rules.footprint(chosen);
+        let mut grant = Grant::new(
+            context,
+            selection.workers.worker(chosen.worker),
+            selection.decision(&ranking),
+        );
+
+        let mut reuse = None;
+        if uses_cache && selection.has_lookup() && selection.attempt.number == 1 {
+            grant.expected_hit = budget.and_then(|budget| expected_hit(selection, chosen, &budget));
+            reuse = Some(ReuseSample {
+                tokens: footprint.own,
+                returned_tokens: selection
+                    .known_tokens()
+                    .saturating_sub(selection.query.shared_tokens),
+                pause_us: selection
+                    .history
+                    .pause_us
+                    .saturating_sub(micros(selection.attempt.waited)),
+            });
+        }
+
+        Ok(Choice {
+            grant,
+            class: is_limited.then(|| rules.slot_class(footprint)),
+            fallback: hold_for(Wait::Slot, &rules, chosen),
+            reuse,
+        })
+    }
+
+    /// Returns whether the KV budget may hold the request.
+    fn is_subject_to(&self, budget: &KvBudget<'_>, selection: &Selection<'_>) -> bool {
+        if !self.model.has_admission {
+            return false;
+        }
+        if budget.is_mesh_wide() {
+            return selection.has_lookup();
+        }
+
+        // Without the mesh, a running conversation can look new, and a mesh fault must not delay it (I11). So hold only
+        // a request that would have waited anyway: a new conversation behind others.
+        let is_history_current = self.context.now_us < self.state.catching_up_until_us;
+        let is_new = self.request.prompt.is_first_turn
+            || (is_history_current && selection.known_tokens() <= selection.query.shared_tokens);
+        is_new && self.position != Position::First && self.queue.own().needing_headroom() > 0
+    }
+
+    /// Makes the best worker that passes the rules the ranking's choice, or returns what the request has to wait for.
+    fn pick(&self, rules: &Rules<'_>, ranking: &mut Ranking) -> Result<(), Hold> {
+        if !self.request.tenant.is_single_tenant && !rules.footprint(&ranking.chosen).is_warm {
+            ranking.prefer(|candidate| suits_reserve(rules, candidate), Reason::Reserve);
+        }
+
+        let mut verdict = rules.check(&ranking.chosen);
+        if verdict == Err(Wait::Headroom) {
+            if !ranking.prefer(
+                |candidate| rules.check(candidate) != Err(Wait::Headroom),
+                Reason::Headroom,
+            ) {
+                return Err(hold_for(Wait::Headroom, rules, &ranking.chosen));
+            }
+            verdict = rules.check(&ranking.chosen);
+        }
+
+        if self.is_preempted(rules, &ranking.chosen) {
+            return Err(Hold {
+                is_preempted: true,
+                ..hold_for(Wait::Headroom, rules, &ranking.chosen)
+            });
+        }
+        if verdict.is_ok() {
+            return Ok(());
+        }
+
+        // The best worker is full.
+        let best = ranking.chosen;
+        let mut hold = hold_for(Wait::Slot, rules, &best);
+        let affinity_us = if divert(rules, ranking) {
+            match self.affinity_wait_us(rules, &best, &ranking.chosen) {
+                0 => return Ok(()),
+                wait_us => wait_us,
+            }
+        } else if hold.is_warm && matches!(self.position, Position::Offered { .. }) {
+            // The free workers have no headroom for this conversation, so there is no point in offering them again.
+            AFFINITY_WAIT_US_MAX
+        } else {
+            return Err(hold);
+        };
+
+        hold.target.worker = Some(rules.selection.workers.worker(best.worker).id_hash());
+        hold.affinity_us = Some(affinity_us);
+        Err(hold)
+    }
+
+    /// Returns how much longer the request should wait for the `full` worker instead of starting on the `free` one.
+    fn affinity_wait_us(&self, rules: &Rules<'_>, full: &Scored, free: &Scored) -> u64 {
+        let pool = self.context.pool;
+        let query = &rules.selection.query;
+        let saved_tokens = full.cached.tokens.saturating_sub(free.cached.tokens);
+
+        let worthwhile_us = if self.context.router.policy == Policy::Sticky
+            && query.session.is_some()
+        {
+            u64::MAX
+        } else if saved_tokens as f64 > pool.tuning.useful_share * query.sources.tokens() as f64 {
+            // Scores are in prefill tokens.
+            (free.score.saturating_sub(full.score) as f64 / pool.state.prefill_rate.tokens_per_us())
+                as u64
+        } else {
+            return 0;
+        };
+
+        let limit_us = AFFINITY_WAIT_US_MAX.min(self.context.starvation_limit_us());
+        worthwhile_us
+            .min(limit_us)
+            .saturating_sub(self.affinity_waited_us)
+    }
+
+    /// Returns whether a running conversation has to give its headroom to a tenant with less usage. That happens only
+    /// when the queue stands still, as it does if conversations never end.
+    fn is_preempted(&self, rules: &Rules<'_>, chosen: &Scored) -> bool {
+        let context = self.context;
+        let tenant = self.request.tenant;
+        let Some(budget) = rules.kv_budget else {
+            return false;
+        };
+        let footprint = rules.footprint(chosen);
+        if tenant.is_single_tenant || self.position != Position::Behind || !footprint.is_warm {
+            return false;
+        }
+
+        // The headroom of the previous preemption becomes free only after the horizon.
+        let interval_us = context
+            .eviction_interval_us(footprint.own)
+            .max(budget.protection.horizon_us);
+        self.queue.standstill_us(context.now_us) >= interval_us
+            && self
+                .queue
+                .is_led_by_lighter_tenant(tenant, context.usage(tenant.id), context.now())
     }
 }
 
-/// Returns the rooms of prefill workers with the slots of the decode workers, because a request needs both.
-fn with_slots_of(mut prefill: Vec<Headroom>, decode: Vec<Headroom>) -> Vec<Headroom> {
-    if prefill.is_empty() {
-        return decode;
-    }
-    let slots = decode
-        .iter()
-        .map(|it| it.slots)
-        .fold(0, u32::saturating_add);
-    let count = prefill.len() as u32;
-    // The largest rooms get the remainder.
-    prefill.sort_unstable();
-    for (nth, room) in (0..).zip(prefill.iter_mut().rev()) {
-        room.slots = slots / count + u32::from(nth < slots % count);
-    }
-    prefill
-}
-
-/// Returns the time for which warm requests can keep a cold one waiting, in microseconds.
-pub(crate) fn starvation_limit_us(config: &Config) -> u64 {
-    micros(config.queue_timeout / 4)
-}
-
-/// Returns the number of requests that can wait for one pool.
-pub(crate) fn places(roster: &FleetSnapshot, config: &Config, tenant: Tenant) -> Limit {
-    // An overloaded pool must leave room for the requests of the others.
-    let parts = roster.models().pools().len().clamp(1, 2);
-    Limit {
-        amount: config.waiting_max.div_ceil(parts) as u64,
-        is_multi_tenant: !tenant.is_single_tenant,
+impl Hold {
+    fn new(wait: Wait, model: &Model) -> Self {
+        Self {
+            wait,
+            tokens: 0,
+            target: Target {
+                scope: model.scope,
+                ..Target::default()
+            },
+            affinity_us: None,
+            in_grace: None,
+            is_warm: false,
+            is_preempted: false,
+        }
     }
 }
 
-fn is_eligible(worker: &Worker, role: Role, reading: &IndexSnapshot, now_us: u64) -> bool {
-    let needs = Needs {
-        role: Some(role),
-        now_us,
-        random: now_us,
-        ..Needs::default()
+/// Describes the wait of a request whose `best` worker lacks something.
+fn hold_for(lacking: Wait, rules: &Rules<'_>, best: &Scored) -> Hold {
+    let Context { pool, index, .. } = rules.context;
+    let workers = rules.selection.workers;
+    let worker = workers.worker(best.worker);
+
+    let mut hold = Hold::new(lacking, workers.model);
+    hold.in_grace = workers.needs.in_grace;
+    hold.target.context_tokens = pool.context_class(workers.needs.context_tokens);
+    if workers.needs.only.is_some() {
+        hold.target.worker = Some(worker.id_hash());
+    }
+    if rules.kv_budget.is_none() || worker.role() != pool.cache_role {
+        return hold;
+    }
+
+    // A new conversation needs headroom when its turn comes, even if there is some now.
+    let footprint = rules.footprint(best);
+    hold.is_warm = footprint.is_warm && lacking == Wait::Slot;
+    if !hold.is_warm {
+        // Any prompt must fit into an empty cache.
+        let cache_tokens = index
+            .worker(best.worker)
+            .and_then(|record| record.capacity_tokens);
+        let tokens = footprint.own.min(cache_tokens.unwrap_or(u64::MAX));
+        hold.tokens = tokens.clamp(1, u32::MAX.into()) as u32;
+        hold.wait = Wait::Headroom;
+    }
+    hold
+}
+
+/// Switches the ranking's choice to a worker that passes the rules. Returns `false` if it finds none.
+fn divert(rules: &Rules<'_>, ranking: &mut Ranking) -> bool {
+    if rules.is_behind_at_every_worker() {
+        return false;
+    }
+    if ranking.prefer(
+        |candidate| rules.check(candidate).is_ok(),
+        Reason::LessLoaded,
+    ) {
+        return true;
+    }
+
+    // The scorer compares only a sample of the workers, so look further.
+    let selection = rules.selection;
+    let workers = selection.workers;
+    let searched = match (rules.position, &selection.query.offered) {
+        (Position::Offered { .. }, Some(offered)) => std::slice::from_ref(offered),
+        _ => workers.all(),
     };
-    eligibility(worker, reading.record(worker), &needs).is_ok()
+    let (before, after) = searched.split_at(workers.needs.random as usize % searched.len());
+
+    let class = rules.slot_class(rules.footprint(&ranking.chosen));
+    let found = after
+        .iter()
+        .chain(before)
+        .take(SEARCHED_MAX)
+        .filter(|worker| {
+            workers.is_eligible(**worker)
+                && rules.context.free_slots(workers.worker(**worker), class) > 0
+        })
+        .take(SCORED_MAX)
+        .map(|worker| selection.score(*worker))
+        .find(|candidate| rules.check(candidate).is_ok());
+    let Some(found) = found else {
+        return false;
+    };
+
+    ranking
+        .runners_up
+        .push(std::mem::replace(&mut ranking.chosen, found));
+    ranking.reason = Reason::LessLoaded;
+    true
+}
+
+/// Steers a light tenant's new conversation to the [reserve](super::reserve), and a heavy tenant's away from a full one.
+fn suits_reserve(rules: &Rules<'_>, candidate: &Scored) -> bool {
+    let peers = rules.context.index.peer_load(candidate.worker);
+    let capacity = rules
+        .selection
+        .workers
+        .worker(candidate.worker)
+        .load
+        .capacity
+        .lock();
+    let requests = capacity.reservations.total().plus(peers).requests;
+
+    match capacity.heavy_limit {
+        // Light tenants may exceed the limit by half while the heavy tenants' requests drain.
+        Some(limit) if rules.is_light_tenant => requests / 3 * 2 < limit,
+        Some(limit) => requests < limit,
+        None => !rules.is_light_tenant,
+    }
+}
+
+/// Returns the cache hit that the chosen worker should report, if the request continues a live conversation there.
+fn expected_hit(
+    selection: &Selection<'_>,
+    chosen: &Scored,
+    budget: &KvBudget<'_>,
+) -> Option<ExpectedHit> {
+    let sources = &selection.query.sources;
+    let shared = selection.query.shared_tokens;
+    let known = selection.known_tokens();
+    // Use the placement, because KV events would hide a conversation that was evicted too early.
+    let placed = chosen.cached.placed_tokens;
+
+    let is_holder = placed > shared && placed == sources.placed.deepest_tokens();
+    let is_live = known > shared && selection.history.pause_us <= budget.protection.horizon_us;
+    if !is_holder || !is_live || !budget.is_mesh_wide() {
+        return None;
+    }
+
+    // If the placement was cut short, only the missing end shows whether the cache is larger than stated.
+    let threshold = placed.midpoint(if placed < known { known } else { shared });
+    let cache = budget.cache(selection.workers.worker(chosen.worker))?;
+    Some(ExpectedHit {
+        prompt_share: threshold as f64 / sources.tokens() as f64,
+        fill: cache.working_set / cache.size * budget.protection.usable,
+    })
+}
+
+/// Returns `false` if waiting is pointless, because the workers are healthy but have all failed the request.
+fn may_recover(reasons: &BTreeMap<Ineligible, usize>) -> bool {
+    let unhealthy = [Ineligible::Down, Ineligible::Stalled, Ineligible::Ejected];
+    !reasons.contains_key(&Ineligible::Excluded)
+        || unhealthy.iter().any(|reason| reasons.contains_key(reason))
 }

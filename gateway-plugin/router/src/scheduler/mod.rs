@@ -1,15 +1,841 @@
-//! Decides when a request may start.
+//! The [`Scheduler`] decides when and where a pool's requests start. No other code does.
+//!
+//! Like the mesh's `Node`, it is a state machine with plain fields: it handles one event at a time, and does no I/O.
+//! Each pool has one, behind [one lock](shared). Parsing, hashing and per-token progress stay outside that lock.
+//!
+//! ```text
+//! arrival or retry ──▶ admission: score, check the rules, reserve ──▶ Grant ──▶ Lease ──▶ completion
+//!                         │ ▲                                                                │
+//!                    hold ▼ │ offer                                                          │
+//!                      weighted fair queue ◀── peers' queue heads, ticks, free slots ◀───────┘
+//! ```
+//!
+//! | Question | Module |
+//! |---|---|
+//! | May this request start on this worker? **Add new rules here.** | [`rules`] |
+//! | Which worker does it get, or what does it wait for? | [`admission`], with [`crate::scoring`] |
+//! | Whose turn is it, across all gateways? | [`queue`] |
+//! | How many requests may a worker run? | [`crate::load`], fed by [`metrics`] |
+//! | How many tokens may a KV cache take? | [`kv_budget`], [`working_set`] |
+//! | How are light tenants and the queue protected? | [`reserve`], [`backoff`] |
+//!
+//! Upholds I18: every attempt holds a reservation, and a request that cannot start keeps its place.
 
-pub(crate) mod admission;
-mod caches;
+mod admission;
+mod backoff;
+mod context;
+mod entry;
+mod grant;
+mod kv_budget;
+pub(crate) mod metrics;
+mod offers;
 mod queue;
 mod reserve;
-mod slots;
+mod rules;
+mod shared;
+mod submission;
 mod working_set;
 
-pub(crate) use self::admission::{Admission, Footprint, Gate, Standing, Waiters};
-pub(crate) use self::caches::Caches;
-pub(crate) use self::queue::{Queue, QueueEntry, QueueHandle};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::task::Waker;
+use std::time::Duration;
+
+use covey_crdt::mutant;
+use covey_crdt::table::Table;
+use covey_prompt::{Request, Tenant};
+
+pub(crate) use self::admission::Limits;
+use self::admission::{Admission, AdmissionState, Hold, NotStarted};
+pub(crate) use self::backoff::WorkerFault;
+use self::context::Context;
+use self::entry::Entry;
+pub(crate) use self::entry::OUTAGE_GRACE_US;
+pub(crate) use self::grant::{Grant, Reservation};
+pub(crate) use self::kv_budget::ExpectedHit;
+use self::kv_budget::{KvBudget, refill_time_us};
+use self::offers::Offers;
+use self::queue::{HEAD_LEN, NewTicket, Opening, Publication, Queue, Round, Ticket, WorkerSet};
 pub(crate) use self::reserve::Reserve;
-pub(crate) use self::slots::Slots;
-pub(crate) use self::working_set::{LiveReuse, WorkingSet};
+use self::rules::Position;
+pub(crate) use self::shared::{QueueHandle, Schedulers, SharedScheduler};
+pub(crate) use self::submission::{Place, Submission};
+pub(crate) use self::working_set::LiveReuse;
+use crate::engine::Hits;
+use crate::load::SlotClass;
+use crate::mesh::Topic;
+use crate::request::Rejection;
+use crate::scoring::{Attempt, Wait};
+use crate::workers::{Pool, Role, Worker, WorkerNo};
+
+/// The most entries that one tick reviews, and the most workers that it examines for them.
+const REVIEWS_MAX: usize = 1_024;
+const REVIEW_STEPS_MAX: usize = 32_768;
+/// A longer gap between the ticks of a busy scheduler means that the process was paused, in microseconds.
+const TICK_GAP_US_MAX: u64 = 1_000_000;
+/// How long no headroom is handed out after a pause, in microseconds. I11 allows 2 s.
+const CATCH_UP_US: u64 = 1_000_000;
+
+/// How a submission ends.
+pub(crate) enum Verdict {
+    Granted(Grant),
+    Rejected(Rejection),
+    /// The pool has no worker for the request any more. It must be submitted again, possibly to another pool.
+    Returned,
+}
+
+/// The scheduler's answer to an arrival.
+pub(crate) enum Arrival {
+    Decided(Verdict),
+    /// The request was queued under this ticket ID.
+    Queued(u64),
+}
+
+/// The state of a request that was queued.
+pub(crate) enum QueueStatus {
+    Waiting { has_worker: bool },
+    Decided(Verdict, Place),
+}
+
+/// The scheduler of one pool.
+pub(crate) struct Scheduler {
+    /// The latest version of the pool. It is kept after the pool's removal, so that its queue can outlast an outage.
+    pool: Arc<Pool>,
+    admission: AdmissionState,
+    /// Whether the last request came from one of several tenants.
+    is_multi_tenant: bool,
+
+    queue: Queue,
+    /// This gateway's queued requests, by ticket ID.
+    entries: Table<u64, Box<Entry>>,
+    /// The time of each entry's next review, with its ticket ID.
+    timers: BTreeSet<(u64, u64)>,
+    /// The verdicts that their requests have not collected yet.
+    decided: Table<u64, (Verdict, Place)>,
+    /// The tasks to wake once the lock is released.
+    wakers: Vec<Waker>,
+
+    /// Each worker's headroom at the previous tick.
+    previous_headroom: Table<WorkerNo, i64>,
+    last_tick_us: u64,
+    was_stale: bool,
+}
+
+// The events.
+impl Scheduler {
+    fn new(pool: Arc<Pool>, seed: u64) -> Self {
+        Self {
+            pool,
+            admission: AdmissionState::default(),
+            is_multi_tenant: false,
+            queue: Queue::new(seed),
+            entries: Table::default(),
+            timers: BTreeSet::new(),
+            decided: Table::default(),
+            wakers: Vec::new(),
+            previous_headroom: Table::default(),
+            last_tick_us: 0,
+            was_stale: false,
+        }
+    }
+
+    /// Starts, queues or rejects a new request or a retry.
+    pub(crate) fn on_arrival(&mut self, context: &Context<'_>, submission: Submission) -> Arrival {
+        let Some(model) = context.model(submission.model()) else {
+            return Arrival::Decided(Verdict::Returned);
+        };
+        let request = &submission.request;
+        self.is_multi_tenant = !request.tenant.is_single_tenant;
+        self.detect_missed_updates(context);
+
+        let admission = Admission {
+            context,
+            position: self.position_of(context, request),
+            queue: &self.queue,
+            state: &mut self.admission,
+            request,
+            model,
+            affinity_waited_us: 0,
+        };
+        let verdict = match admission.try_start(&submission, &submission.attempt()) {
+            Ok(grant) => Verdict::Granted(grant),
+            Err(NotStarted::Rejected(rejection)) => Verdict::Rejected(rejection),
+            Err(NotStarted::Held(hold)) => match self.enqueue(context, submission, hold) {
+                Ok(id) => return Arrival::Queued(id),
+                Err(rejection) => Verdict::Rejected(rejection),
+            },
+        };
+        Arrival::Decided(verdict)
+    }
+
+    /// Starts or rejects an attempt that cannot wait.
+    pub(crate) fn on_immediate_arrival(
+        &mut self,
+        context: &Context<'_>,
+        request: &Request,
+        model: Option<&str>,
+        attempt: &Attempt<'_>,
+        limits: Limits,
+    ) -> Verdict {
+        let Some(model) = context.model(model) else {
+            return Verdict::Returned;
+        };
+
+        let admission = Admission {
+            context,
+            queue: &self.queue,
+            state: &mut self.admission,
+            request,
+            model,
+            position: Position::First,
+            affinity_waited_us: u64::MAX,
+        };
+        match admission.start_now(attempt, limits) {
+            Ok(grant) => Verdict::Granted(grant),
+            Err(NotStarted::Rejected(rejection)) => Verdict::Rejected(rejection),
+            Err(NotStarted::Held(_)) => Verdict::Rejected(Rejection::QueueFull),
+        }
+    }
+
+    /// Hands a queued request its verdict, or registers the task to wake when its status changes.
+    fn on_poll(&mut self, id: u64, waker: &Waker) -> QueueStatus {
+        if let Some((verdict, place)) = self.decided.remove(&id) {
+            return QueueStatus::Decided(verdict, place);
+        }
+
+        let entry = self.entry_mut(id);
+        entry.waker.clone_from(waker);
+        QueueStatus::Waiting {
+            has_worker: entry.has_worker,
+        }
+    }
+
+    /// Forgets a request whose client has left before it collected its verdict.
+    fn on_cancel(&mut self, context: &Context<'_>, id: u64) {
+        match self.decided.remove(&id) {
+            Some((Verdict::Granted(grant), _)) => {
+                let worker = Arc::clone(&grant.worker);
+                grant.revoke(context);
+                self.on_free_slot(context, &worker);
+            }
+            Some((Verdict::Rejected(_) | Verdict::Returned, _)) => {}
+            None => {
+                let since = self.queue.ticket(id).since;
+                let entry = self.dequeue(id);
+                self.queue
+                    .abandon(entry.submission.fingerprint(), since, context.now_us);
+            }
+        }
+    }
+
+    /// Records that an attempt has produced its first token.
+    pub(crate) fn on_first_token(
+        &mut self,
+        reservation: &Reservation,
+        tenant: Tenant,
+        now_us: u64,
+    ) {
+        let worker = reservation.worker();
+        worker
+            .load
+            .capacity
+            .lock()
+            .reservations
+            .on_first_token(reservation.id, now_us);
+        self.admission.backoffs.on_success(tenant.id, worker.no());
+    }
+
+    /// Records a failed attempt. Call this before releasing its reservation.
+    pub(crate) fn on_failure(
+        &mut self,
+        context: &Context<'_>,
+        request: &Request,
+        worker: WorkerNo,
+        fault: WorkerFault,
+    ) {
+        let backoffs = &mut self.admission.backoffs;
+        if fault == WorkerFault::Disconnect {
+            return backoffs.on_disconnect(worker, context.now_us);
+        }
+
+        let model = context.model(request.model.as_deref());
+        let healthy = context
+            .healthy_workers(Role::Both)
+            .map(|worker| worker.no())
+            .filter(|worker| model.is_some_and(|model| model.serving.contains(worker.0)));
+        backoffs.on_error(request.tenant.id, worker, healthy, context.now_us);
+    }
+
+    /// Records that an attempt has ended. Returns whether a queued request could use its slot right away.
+    fn on_completion(&mut self) -> bool {
+        if self.is_multi_tenant {
+            self.admission
+                .working_set
+                .set_service_us(self.pool.state.service_us());
+        }
+        self.queue.own().needing_only_a_slot() > 0
+    }
+
+    /// Hands out a worker's free slots without waiting for the next tick.
+    fn on_free_slot(&mut self, context: &Context<'_>, worker: &Worker) {
+        let opening = self.opening(context, worker);
+        let mut offers = self.offers(context, Role::Both);
+        let assigned = Round::new(offers.queue, [opening], &mut offers).run_for_slots();
+
+        let results = offers.results;
+        self.queue.record_round(&assigned, context.now_us);
+        self.apply_offers(context, results);
+    }
+
+    /// Records whether the next turn of a live conversation found it in the cache.
+    pub(crate) fn on_reuse(&mut self, reuse: LiveReuse, now_us: u64) {
+        self.admission
+            .working_set
+            .record_reuse(reuse, &self.pool.tuning, now_us);
+    }
+
+    /// Learns from the cache hits since the previous scrape of a worker with host memory.
+    fn on_cache_hits(&mut self, context: &Context<'_>, worker: &Worker, hits: Hits) {
+        let working_set = &mut self.admission.working_set;
+        if let Some(budget) = KvBudget::new(context, working_set).filter(KvBudget::is_mesh_wide) {
+            budget.learn_device_size(worker, hits, working_set);
+        }
+    }
+
+    /// Reads the peers' state, runs the timers, hands out all free capacity, and publishes the head of the queue.
+    fn on_tick(&mut self, context: &Context<'_>) {
+        self.detect_missed_updates(context);
+        self.last_tick_us = context.now_us;
+        self.admission.backoffs.expire(context.now_us);
+        self.read_peers(context);
+
+        if !context.is_stale {
+            let is_holding = self.queue.all().needing_headroom() > 0;
+            self.admission
+                .working_set
+                .conclude(&context.pool.tuning, is_holding, || refill_time_us(context));
+        }
+
+        if !self.entries.is_empty() {
+            let responsive = responsive_workers(context);
+            let reviewed = self.review_entries(context, &responsive);
+            self.offer_all_capacity(context, &responsive, &reviewed);
+
+            // Update the order only after the round, so that the peers learn of it before the next one.
+            if self.is_multi_tenant {
+                self.queue
+                    .update_virtual_times(|tenant| context.usage(tenant), context.now());
+            }
+        }
+        self.publish_head(context);
+    }
+
+    /// Rejects the newest request of the tenant with the longest queue, for a tenant that holds `held` places. Returns
+    /// `false` if that would not make them more equal. This is [longest queue
+    /// drop](https://doi.org/10.1109/INFCOM.1998.659666).
+    fn on_overflow(&mut self, held: usize) -> bool {
+        let Some((longest, victim)) = self.queue.longest_tenant_queue() else {
+            return false;
+        };
+        if longest <= held + 1 || mutant::is_active("full-queue-rejects-newcomer") {
+            return false;
+        }
+
+        self.decide(victim.id, Verdict::Rejected(Rejection::QueueFull));
+        true
+    }
+
+    /// Rejects all queued requests, because there will be no more ticks.
+    fn on_close(&mut self) {
+        while let Some(&(_, id)) = self.timers.first() {
+            self.decide(id, Verdict::Rejected(Rejection::NoWorker(BTreeMap::new())));
+        }
+    }
+}
+
+// The queries.
+impl Scheduler {
+    /// Predicts how long a request would wait if it joined the queue now. Returns `None` if that is not known yet.
+    pub(crate) fn expected_wait(
+        &self,
+        context: &Context<'_>,
+        request: &Request,
+    ) -> Option<Duration> {
+        let in_flight = || {
+            context
+                .workers()
+                .map(|worker| worker.reservations() as u64)
+                .sum()
+        };
+        let wait_us = self.queue.expected_wait_us(
+            request.tenant,
+            request.priority,
+            in_flight,
+            context.now_us,
+        )?;
+        Some(Duration::from_micros(wait_us))
+    }
+
+    /// Returns how many requests have been waiting for capacity since before `time_us`.
+    pub(crate) fn waiting_since(&self, time_us: u64) -> usize {
+        self.entries
+            .values()
+            .filter(|entry| entry.has_worker && entry.joined_us < time_us)
+            .count()
+    }
+
+    /// Returns the working set as a fraction of the caches, or `None` if they are not protected.
+    pub(crate) fn working_set_ratio(&self, context: &Context<'_>) -> Option<f64> {
+        let budget = KvBudget::new(context, &self.admission.working_set);
+        budget.filter(KvBudget::is_mesh_wide)?.utilization()
+    }
+
+    /// Panics if the state is inconsistent. This visits every entry and reservation, so only tests call it.
+    fn assert_invariants(&self, context: &Context<'_>) {
+        self.queue.assert_invariants();
+        assert_eq!(
+            self.entries.len(),
+            self.queue.own().len(),
+            "every entry should have one ticket"
+        );
+        assert_eq!(
+            self.entries.len(),
+            self.timers.len(),
+            "every entry should have one timer"
+        );
+
+        for (review_us, id) in &self.timers {
+            let entry = &self.entries[id];
+            let ticket = self.queue.ticket(*id);
+            assert_eq!(entry.review_us, *review_us);
+            assert_eq!(
+                (ticket.tokens, ticket.target),
+                (entry.hold.tokens, entry.hold.target)
+            );
+            assert_eq!(
+                entry.submission.place.since,
+                Some(ticket.since),
+                "a request should keep its place (I18)"
+            );
+            assert!(
+                !self.decided.contains_key(id),
+                "a decided request should have left the queue"
+            );
+        }
+
+        for worker in context.workers() {
+            worker.load.capacity.lock().reservations.assert_invariants();
+        }
+    }
+}
+
+// The steps that events are made of.
+impl Scheduler {
+    fn position_of(&self, context: &Context<'_>, request: &Request) -> Position {
+        let tenant = request.tenant;
+        let is_first = self.queue.all().len() == 0
+            || (!tenant.is_single_tenant
+                && self.queue.would_lead(
+                    tenant,
+                    request.priority,
+                    context.usage(tenant.id),
+                    context.now(),
+                ));
+
+        if is_first {
+            Position::First
+        } else {
+            Position::Behind
+        }
+    }
+
+    /// Notices that the process was paused or the mesh view has gone stale. The placements then look old, which must not
+    /// be mistaken for headroom.
+    fn detect_missed_updates(&mut self, context: &Context<'_>) {
+        let was_paused = context.now_us > self.last_tick_us + TICK_GAP_US_MAX;
+        let went_stale = context.is_stale && !self.was_stale;
+        self.was_stale = context.is_stale;
+
+        if (was_paused || went_stale) && self.queue.own().needing_headroom() > 0 {
+            self.admission.catching_up_until_us = context.now_us + CATCH_UP_US;
+        }
+    }
+
+    /// Queues a request, and returns its ticket ID.
+    fn enqueue(
+        &mut self,
+        context: &Context<'_>,
+        mut submission: Submission,
+        hold: Hold,
+    ) -> Result<u64, Rejection> {
+        // Behind the new conversations, a running one would lose its cache. A retry has had its turn already.
+        let has_precedence = hold.is_warm || submission.number > 1;
+        self.make_place(
+            context,
+            &submission,
+            has_precedence || hold.wait == Wait::Worker,
+        )?;
+        if hold.is_preempted {
+            self.queue.record_move(context.now_us);
+        }
+
+        let request = &submission.request;
+        let new = NewTicket {
+            tenant: request.tenant,
+            usage: context.usage(request.tenant.id),
+            priority: request.priority,
+            tokens: hold.tokens,
+            target: hold.target,
+            since: submission.place.since,
+            head_start_us: if has_precedence {
+                context.starvation_limit_us()
+            } else {
+                crate::micros(submission.waited)
+            },
+            fingerprint: submission.fingerprint(),
+        };
+        let ticket = self.queue.push(new, context.now());
+        submission.place.since = Some(ticket.since);
+
+        let mut entry = Box::new(Entry::new(submission, hold, context.now_us));
+        if hold.wait != Wait::Worker {
+            entry.confirm_worker(context);
+        }
+        self.timers.insert((entry.review_us, ticket.id));
+        self.entries.insert(ticket.id, entry);
+
+        context.router.want_tick();
+        Ok(ticket.id)
+    }
+
+    /// Checks that a request may join the queue, and pushes another one out if necessary. Unless `ignores_backlog`, a
+    /// request that is expected to time out is rejected right away.
+    fn make_place(
+        &mut self,
+        context: &Context<'_>,
+        submission: &Submission,
+        ignores_backlog: bool,
+    ) -> Result<(), Rejection> {
+        if context.router.is_closed() {
+            return Err(Rejection::NoWorker(BTreeMap::new()));
+        }
+        // A request that returns to the queue still owns its place.
+        if submission.place.since.is_some() {
+            return Ok(());
+        }
+
+        let request = &submission.request;
+        let joins_at_back = !ignores_backlog && !self.queue.has_abandoned(submission.fingerprint());
+        if joins_at_back
+            && self.expected_wait(context, request)
+                > Some(Duration::from_micros(context.queue_timeout_us()))
+        {
+            return Err(Rejection::QueueTimeout);
+        }
+
+        let tenant = request.tenant;
+        let has_place = self
+            .queue
+            .has_place_for(tenant.id, context.queue_limit(tenant));
+        if has_place || self.on_overflow(self.queue.tenant_len(tenant.id)) {
+            Ok(())
+        } else {
+            Err(Rejection::QueueFull)
+        }
+    }
+
+    fn entry_mut(&mut self, id: u64) -> &mut Entry {
+        self.entries
+            .get_mut(&id)
+            .expect("the request should be queued")
+    }
+
+    fn dequeue(&mut self, id: u64) -> Box<Entry> {
+        let entry = self
+            .entries
+            .remove(&id)
+            .expect("the request should be queued");
+        self.timers.remove(&(entry.review_us, id));
+        self.queue.remove(id);
+        entry
+    }
+
+    /// Ends a request's wait.
+    fn decide(&mut self, id: u64, verdict: Verdict) {
+        let entry = self.dequeue(id);
+        self.decided.insert(id, (verdict, entry.submission.place));
+        self.wakers.push(entry.waker);
+    }
+
+    /// Changes what a queued request waits for.
+    fn set_hold(&mut self, id: u64, hold: Hold, now_us: u64) {
+        let ticket = Ticket {
+            tokens: hold.tokens,
+            target: hold.target,
+            ..self.queue.ticket(id)
+        };
+        self.queue.replace(ticket, now_us);
+
+        let entry = self.entry_mut(id);
+        entry.set_hold(hold, now_us);
+        let review_us = entry.review_us.min(entry.next_review_us(now_us));
+        self.set_timer(id, review_us);
+    }
+
+    fn set_timer(&mut self, id: u64, review_us: u64) {
+        let previous_us = std::mem::replace(&mut self.entry_mut(id).review_us, review_us);
+        self.timers.remove(&(previous_us, id));
+        self.timers.insert((review_us, id));
+    }
+
+    fn read_peers(&mut self, context: &Context<'_>) {
+        // A stale snapshot may list requests that started long ago. Ignore them, so that they cannot block ours.
+        let registers = if context.is_stale {
+            None
+        } else {
+            context.index.registers(&context.pool.register)
+        };
+
+        self.queue.read_peers(
+            registers.unwrap_or(&BTreeMap::new()),
+            &mut self.admission.working_set,
+            context.now(),
+        );
+    }
+
+    /// Reviews the entries whose timers are due. Returns the tickets of those that keep waiting.
+    fn review_entries(&mut self, context: &Context<'_>, responsive: &[WorkerNo]) -> Vec<Ticket> {
+        let now_us = context.now_us;
+        let mut reviewed = Vec::new();
+        let mut steps = 0;
+
+        for _ in 0..REVIEWS_MAX {
+            let id = match self.timers.first() {
+                Some(&(review_us, id)) if review_us <= now_us && steps < REVIEW_STEPS_MAX => id,
+                Some(_) | None => break,
+            };
+
+            let entry = self
+                .entries
+                .get_mut(&id)
+                .expect("a timer should belong to an entry");
+            let has_timed_out = entry
+                .submission
+                .place
+                .deadline_us
+                .is_some_and(|deadline_us| deadline_us <= now_us);
+            let had_worker = entry.has_worker;
+            steps += entry.look_for_worker(context, responsive);
+
+            if !entry.has_worker && is_stranded(entry, context) {
+                self.decide(id, Verdict::Returned);
+                continue;
+            }
+            if has_timed_out {
+                self.decide(id, Verdict::Rejected(Rejection::QueueTimeout));
+                continue;
+            }
+
+            if entry.has_worker != had_worker {
+                self.wakers.push(entry.waker.clone());
+            }
+            if entry
+                .affinity_until_us
+                .is_some_and(|until_us| until_us <= now_us)
+            {
+                let mut hold = entry.hold;
+                hold.affinity_us = None;
+                hold.target.worker = None;
+                self.set_hold(id, hold, now_us);
+            }
+
+            self.set_timer(id, self.entries[&id].next_review_us(now_us));
+            reviewed.push(self.queue.ticket(id));
+        }
+        reviewed
+    }
+
+    /// Runs a round over the free slots and the headroom of all workers.
+    fn offer_all_capacity(
+        &mut self,
+        context: &Context<'_>,
+        responsive: &[WorkerNo],
+        reviewed: &[Ticket],
+    ) {
+        let budget = if context.fleet.models().has_admission(context.pool) {
+            KvBudget::new(context, &self.admission.working_set)
+        } else {
+            None
+        };
+        let is_disaggregated = context.pool.cache_role == Role::Prefill
+            && context.healthy_workers(Role::Prefill).next().is_some();
+        let cache_role = if is_disaggregated {
+            Role::Prefill
+        } else {
+            Role::Both
+        };
+
+        let mut openings = Vec::with_capacity(responsive.len());
+        let mut can_generate = false;
+        for worker in context.fleet.resolve(responsive) {
+            let generates = worker.role().generates();
+            let provides_headroom = if is_disaggregated {
+                worker.role() == Role::Prefill
+            } else {
+                generates
+            };
+
+            let mut opening = self.opening(context, worker);
+            if provides_headroom {
+                opening.headroom = self.stable_headroom(context, worker, budget);
+            }
+            if generates || provides_headroom {
+                openings.push(opening);
+            }
+            can_generate |= generates && opening.slots > 0;
+        }
+
+        // A prefill worker is of no use without a slot at a decode worker.
+        if !can_generate {
+            openings.clear();
+        }
+
+        let mut offers = self.offers(context, cache_role);
+        let assigned = Round::new(offers.queue, openings, &mut offers).run(reviewed);
+
+        let results = offers.results;
+        self.queue.record_round(&assigned, context.now_us);
+        self.queue.skip_idle_peers(&assigned, context.now_us);
+        self.apply_offers(context, results);
+    }
+
+    /// Returns a worker's free slots for queued requests, without any headroom.
+    fn opening(&self, context: &Context<'_>, worker: &Worker) -> Opening {
+        let class = if self.is_multi_tenant {
+            SlotClass::MultiTenant {
+                skips_queue: false,
+                may_use_reserve: false,
+            }
+        } else {
+            SlotClass::SingleTenant
+        };
+
+        Opening {
+            headroom: i64::MIN,
+            id_hash: worker.id_hash(),
+            worker: worker.no(),
+            slots: context.free_slots(worker, class),
+        }
+    }
+
+    /// Returns the headroom that a worker has had for two ticks. A request stops counting as load a moment before its
+    /// placement appears, and that gap must not be handed out.
+    fn stable_headroom(
+        &mut self,
+        context: &Context<'_>,
+        worker: &Worker,
+        budget: Option<KvBudget<'_>>,
+    ) -> i64 {
+        let headroom = match budget.and_then(|budget| budget.cache(worker)) {
+            Some(_) if context.now_us < self.admission.catching_up_until_us => 0,
+            Some(cache) => cache.headroom as i64,
+            None => i64::MAX,
+        };
+
+        let previous = self.previous_headroom.insert(worker.no(), headroom);
+        headroom.min(previous.unwrap_or(0))
+    }
+
+    fn offers<'a>(&'a mut self, context: &'a Context<'a>, cache_role: Role) -> Offers<'a> {
+        Offers {
+            context,
+            queue: &self.queue,
+            entries: &self.entries,
+            state: &mut self.admission,
+            cache_role,
+            results: Vec::new(),
+        }
+    }
+
+    fn apply_offers(
+        &mut self,
+        context: &Context<'_>,
+        results: Vec<(u64, Result<Grant, NotStarted>)>,
+    ) {
+        for (id, result) in results {
+            match result {
+                Ok(grant) => self.decide(id, Verdict::Granted(grant)),
+                Err(NotStarted::Rejected(rejection)) => {
+                    self.decide(id, Verdict::Rejected(rejection))
+                }
+                Err(NotStarted::Held(hold)) => self.set_hold(id, hold, context.now_us),
+            }
+        }
+    }
+
+    /// Tells the peers about this gateway's first requests, and about the workers that it can use for them (I19).
+    fn publish_head(&mut self, context: &Context<'_>) {
+        let front = self.queue.own().in_order().take(HEAD_LEN);
+        let tickets: Vec<Ticket> = front
+            .filter(|ticket| self.entries[&ticket.id].has_worker)
+            .copied()
+            .collect();
+        let workers = self.usable_workers(context, &tickets);
+
+        let estimates = self.admission.working_set.estimates();
+        let topic = Topic::Queue(context.pool.id);
+        match self
+            .queue
+            .publish(tickets, workers, estimates, context.now())
+        {
+            Publication::Unchanged => {}
+            Publication::Replace(register) => context.router.link.publish(topic, Some(register)),
+            Publication::Withdraw => context.router.link.publish(topic, None),
+        }
+    }
+
+    /// Returns the workers that at least one of this gateway's `tickets` could start on.
+    fn usable_workers(&self, context: &Context<'_>, tickets: &[Ticket]) -> WorkerSet {
+        if tickets.is_empty() {
+            return WorkerSet::default();
+        }
+
+        WorkerSet::new(context.workers().map(|worker| {
+            let is_usable = tickets.iter().any(|ticket| {
+                let is_eligible = self.entries[&ticket.id].worker_filter(context);
+                is_eligible(worker)
+                    && self
+                        .admission
+                        .backoffs
+                        .allows(ticket.tenant, worker, context.now_us)
+            });
+            (worker.id_hash(), is_usable)
+        }))
+    }
+}
+
+/// Returns the workers that might be eligible for some queued request.
+fn responsive_workers(context: &Context<'_>) -> Vec<WorkerNo> {
+    let responsive = context.workers().filter(|worker| {
+        let health = worker.health();
+        !health.is_down() && !health.is_stalled() && !health.is_asleep()
+    });
+    responsive.map(|worker| worker.no()).collect()
+}
+
+/// Returns whether an entry without a worker should stop waiting in this pool.
+fn is_stranded(entry: &Entry, context: &Context<'_>) -> bool {
+    let submission = &entry.submission;
+    let is_cold_start = submission.place.deadline_us.is_none();
+    if context.now_us >= submission.worker_deadline_us
+        || (!is_cold_start && mutant::is_active("outage-empties-queue"))
+    {
+        return true;
+    }
+
+    match context.fleet.models().find(submission.model()) {
+        Some(model) => model.pool().id != context.pool.id,
+        // A model also disappears when discovery removes its last worker, which is an outage like any other.
+        None => is_cold_start,
+    }
+}

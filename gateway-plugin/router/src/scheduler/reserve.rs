@@ -7,6 +7,7 @@
 use covey_prompt::Tenant;
 
 use crate::clock::Now;
+use crate::scoring::Moment;
 use crate::tenants::{Accounts, Charge};
 use crate::workers::{FleetSnapshot, Pool, Worker, WorkerNo};
 
@@ -91,11 +92,33 @@ impl<'a> Reserve<'a> {
         }]
     }
 
+    /// Returns a random worker on the tenant's side of the reserve, if the pool has one. Sampling could miss that side.
+    pub(super) fn suggest(
+        self,
+        tenant: Tenant,
+        fleet: &FleetSnapshot,
+        moment: Moment,
+    ) -> Option<WorkerNo> {
+        if tenant.is_single_tenant {
+            return None;
+        }
+        let first = fleet.worker(*self.pool.ring.first()?)?;
+        first.load.capacity.lock().heavy_limit?;
+
+        let (reserved, others) = self.pool.ring.split_at(self.workers(moment.now_us).len());
+        let side = if self.is_light(tenant, moment.now_us) {
+            reserved
+        } else {
+            others
+        };
+        Some(side[(moment.random as usize).checked_rem(side.len())?])
+    }
+
     /// Returns the number of requests up to which heavy keys can fill a worker; `None` if it is not reserved.
-    pub(crate) fn limit(self, worker: &Worker, roster: &FleetSnapshot, now_us: u64) -> Option<f64> {
+    pub(crate) fn limit(self, worker: &Worker, fleet: &FleetSnapshot, now_us: u64) -> Option<f64> {
         let reserved = Some(self.workers(now_us)).filter(|it| it.contains(&worker.no()))?;
         let (tuning, all) = (&self.pool.tuning, &self.pool.ring);
-        let others = roster
+        let others = fleet
             .resolve(&all[reserved.len()..])
             .filter(|it| !it.health().is_down());
         let (mut count, mut running, mut tokens_per_s) = (0.0, 0.0, 0.0);

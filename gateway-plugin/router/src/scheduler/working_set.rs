@@ -10,13 +10,12 @@
 //! With host memory, such conversations still hit, but are loaded again in each turn. Only the engine's counters show
 //! that, and they correct the usable share of the device in the same way.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-
-use parking_lot::Mutex;
+use covey_crdt::table::Table;
 use serde::{Deserialize, Serialize};
 
 use crate::engine::Hits;
 use crate::tuning::Tuning;
+use crate::workers::WorkerNo;
 
 /// Buckets of pauses. Each ends √2 times later than the previous one, and the last one after 6 minutes.
 const BUCKETS: usize = 22;
@@ -54,8 +53,7 @@ pub(crate) struct LiveReuse {
     pub(crate) is_hit: bool,
     /// Share of its duration before the first token; 0 if that is unknown.
     pub(crate) prefill_share: f64,
-    /// Whether the previous one at this worker has missed.
-    pub(crate) follows_miss: bool,
+    pub(crate) worker: WorkerNo,
     /// Whether requests wait in the engine, so that sending it fewer does no harm.
     pub(crate) has_engine_queue: bool,
 }
@@ -93,15 +91,10 @@ pub(crate) struct Estimates {
 /// The estimator of one pool.
 #[derive(Debug, Default)]
 pub(crate) struct WorkingSet {
-    state: Mutex<State>,
-    /// The result, so that decisions need no lock. The horizon is 0 if the caches are not protected.
-    horizon_us: AtomicU64,
-    usable: AtomicU64,
-    device_usable: AtomicU64,
-}
-
-#[derive(Debug, Default)]
-struct State {
+    /// The conclusion from the estimates, or `None` if the caches are not protected.
+    protection: Option<Protection>,
+    /// Whether the last live conversation at each worker missed the cache.
+    has_missed: Table<WorkerNo, bool>,
     estimates: Estimates,
     /// The updates that the result includes.
     concluded: u64,
@@ -115,20 +108,13 @@ struct State {
 impl WorkingSet {
     /// Returns `None` if holding requests would gain nothing.
     pub(crate) fn protection(&self) -> Option<Protection> {
-        let horizon_us = self.horizon_us.load(Ordering::Acquire);
-        let usable = f64::from_bits(self.usable.load(Ordering::Relaxed));
-        let device_usable = f64::from_bits(self.device_usable.load(Ordering::Relaxed));
-        (horizon_us > 0).then_some(Protection {
-            horizon_us,
-            usable,
-            device_usable,
-        })
+        self.protection
     }
 
     /// Counts a request that gets a worker. `returned_tokens` of its `tokens` were last used `pause_us` before its
     /// arrival. Waiting requests do not count: a surge of new conversations must not hide that they return.
-    pub(crate) fn record_request(&self, tokens: u64, returned_tokens: u64, pause_us: u64) {
-        let it = &mut self.state.lock().estimates;
+    pub(crate) fn record_request(&mut self, tokens: u64, returned_tokens: u64, pause_us: u64) {
+        let it = &mut self.estimates;
         (it.updates, it.requests) = (it.updates.wrapping_add(1), it.requests.wrapping_add(1));
         // A few huge prompts must not outweigh all others (I14).
         let weight = ((it.tokens * REQUEST_SHARE_MAX).max(REQUEST_TOKENS_UNLIMITED)
@@ -149,63 +135,61 @@ impl WorkingSet {
     }
 
     /// Records whether a live conversation was still cached.
-    pub(crate) fn record_reuse(&self, reuse: LiveReuse, tuning: &Tuning, now_us: u64) {
-        let (state, tenant) = (&mut *self.state.lock(), reuse.tenant);
-        let usable = state.estimates.usable();
+    pub(crate) fn record_reuse(&mut self, reuse: LiveReuse, tuning: &Tuning, now_us: u64) {
+        let tenant = reuse.tenant;
+        let follows_miss = self.has_missed.insert(reuse.worker, !reuse.is_hit) == Some(true);
+        let usable = self.estimates.usable();
         if reuse.is_hit {
-            let other = state
+            let other = self
                 .last_hits
                 .into_iter()
                 .flatten()
                 .find(|(key, _)| *key != tenant);
-            state.last_hits = [Some((tenant, now_us)), other];
-            return state.estimates.record_hit(reuse.fill, tuning);
+            self.last_hits = [Some((tenant, now_us)), other];
+            return self.estimates.record_hit(reuse.fill, tuning);
         }
-        state.estimates.hits_until_probe = tuning.hits_before_probe;
+        self.estimates.hits_until_probe = tuning.hits_before_probe;
         // If decoding takes nearly all the time, smaller batches would cost more than the misses.
         let is_costly = reuse.prefill_share >= PREFILL_SHARE_MIN || usable > 1.0;
         // Some engines always report 0. And a key can cause its own misses, which must not delay others (I14).
-        let mut hits = state.last_hits.iter().flatten();
+        let mut hits = self.last_hits.iter().flatten();
         let others_hit = hits.any(|(key, at_us)| *key != tenant && now_us < at_us + HIT_US);
-        let is_credible = ((state.last_hits[0].is_some() && is_costly) || reuse.has_engine_queue)
-            && !(others_hit && state.last_miss == Some(tenant));
+        let is_credible = ((self.last_hits[0].is_some() && is_costly) || reuse.has_engine_queue)
+            && !(others_hit && self.last_miss == Some(tenant));
         // Misses in an overfull cache are expected. So are single ones, for example after a template has changed: a
         // cache that is too small loses many conversations in a row.
-        let is_expected =
-            (reuse.fill > usable * tuning.overfull || !reuse.follows_miss) && usable <= 1.0;
-        if is_credible && !is_expected && now_us >= state.ignores_misses_until_us {
-            state.last_miss = Some(tenant);
-            state
-                .estimates
-                .set_usable(usable * (1.0 - tuning.miss_step));
+        let is_expected = (reuse.fill > usable * tuning.overfull || !follows_miss) && usable <= 1.0;
+        if is_credible && !is_expected && now_us >= self.ignores_misses_until_us {
+            self.last_miss = Some(tenant);
+            self.estimates.set_usable(usable * (1.0 - tuning.miss_step));
         }
-        if state.estimates.usable() < USABLE_MIN {
-            state.estimates.set_usable(1.0);
-            state.ignores_misses_until_us = now_us + IGNORED_US;
+        if self.estimates.usable() < USABLE_MIN {
+            self.estimates.set_usable(1.0);
+            self.ignores_misses_until_us = now_us + IGNORED_US;
         }
     }
 
     /// Records the new hits of one worker. All devices of the pool hold `pool_tokens`.
-    pub(crate) fn record_hits(&self, hits: Hits, pool_tokens: f64, tuning: &Tuning) {
-        let it = &mut self.state.lock().estimates;
+    pub(crate) fn record_hits(&mut self, hits: Hits, pool_tokens: f64, tuning: &Tuning) {
+        let it = &mut self.estimates;
         let balance = tuning.loads_per_hit * hits.device_tokens as f64 - hits.loaded_tokens as f64;
         let step = tuning.load_step * (balance / pool_tokens).clamp(-1.0, 1.0);
         it.device_surplus = (it.device_surplus + step).clamp(DEVICE_USABLE_MIN - 1.0, 0.0);
         it.updates = it.updates.wrapping_add(1);
     }
 
-    pub(crate) fn set_service_us(&self, us: u64) {
-        let it = &mut self.state.lock().estimates;
+    pub(crate) fn set_service_us(&mut self, us: u64) {
+        let it = &mut self.estimates;
         (it.service_us, it.updates) = (Some(us), it.updates.wrapping_add(1));
     }
 
     pub(crate) fn estimates(&self) -> Estimates {
-        self.state.lock().estimates
+        self.estimates
     }
 
     /// Continues the measurements of another gateway, if they are further.
-    pub(crate) fn adopt(&self, other: &Estimates) {
-        let own = &mut self.state.lock().estimates;
+    pub(crate) fn adopt(&mut self, other: &Estimates) {
+        let own = &mut self.estimates;
         let is_valid = (USABLE_MIN..=USABLE_MAX).contains(&other.usable())
             && (DEVICE_USABLE_MIN - 1.0..=0.0).contains(&other.device_surplus)
             && (other.tokens + other.returned.iter().sum::<f32>()).is_finite();
@@ -216,17 +200,15 @@ impl WorkingSet {
 
     /// Updates the result. `refill_us` returns the time in which a worker computes the stated size of its cache.
     pub(crate) fn conclude(
-        &self,
+        &mut self,
         tuning: &Tuning,
         is_holding: bool,
         refill_us: impl FnOnce() -> Option<f64>,
     ) {
-        let mut state = self.state.lock();
-        let estimates = state.estimates;
-        if std::mem::replace(&mut state.concluded, estimates.updates) == estimates.updates {
+        let estimates = self.estimates;
+        if std::mem::replace(&mut self.concluded, estimates.updates) == estimates.updates {
             return;
         }
-        drop(state);
         let usable = estimates.usable();
         let refill_us = refill_us().filter(|_| estimates.requests >= REQUESTS_MIN);
         let at = |price: f64| {
@@ -238,12 +220,11 @@ impl WorkingSet {
             0 if is_holding => at(tuning.held_cache_price),
             us => us,
         };
-        self.usable.store(usable.to_bits(), Ordering::Relaxed);
-        self.device_usable.store(
-            (1.0 + estimates.device_surplus).to_bits(),
-            Ordering::Relaxed,
-        );
-        self.horizon_us.store(horizon_us, Ordering::Release);
+        self.protection = (horizon_us > 0).then_some(Protection {
+            horizon_us,
+            usable,
+            device_usable: 1.0 + estimates.device_surplus,
+        });
     }
 }
 
@@ -295,7 +276,7 @@ mod tests {
 
     /// Returns the estimator after conversations of ten turns with equal pauses.
     fn after_pauses(pause_us: u64) -> WorkingSet {
-        let set = WorkingSet::default();
+        let mut set = WorkingSet::default();
         (0..100).for_each(|nth| {
             set.record_request(1_000, if nth % 10 == 0 { 0 } else { 950 }, pause_us)
         });
@@ -303,47 +284,47 @@ mod tests {
     }
 
     /// A worker computes its cache in 12 s.
-    fn protection(set: &WorkingSet) -> Option<Protection> {
+    fn protection(set: &mut WorkingSet) -> Option<Protection> {
         set.conclude(&Tuning::DEFAULT, false, || Some(12e6));
         set.protection()
     }
 
     /// Returns the usable share after reports, each with its key and whether it is a hit.
     fn usable_after(fill: f64, reports: impl IntoIterator<Item = (u64, bool)>) -> f64 {
-        let (set, mut follows_miss) = (WorkingSet::default(), false);
+        let mut set = WorkingSet::default();
         for (tenant, is_hit) in reports {
             set.record_reuse(
                 LiveReuse {
                     tenant,
                     fill,
                     is_hit,
-                    follows_miss,
+                    worker: WorkerNo(0),
                     prefill_share: 0.2,
                     has_engine_queue: false,
                 },
                 &Tuning::DEFAULT,
                 1,
             );
-            follows_miss = !is_hit;
         }
         set.estimates().usable()
     }
 
     #[test]
     fn the_horizon_covers_the_pauses_that_are_cheaper_than_a_prefill() {
-        let horizon_ms = |pause_us| Some(protection(&after_pauses(pause_us))?.horizon_us / 1_000);
+        let horizon_ms =
+            |pause_us| Some(protection(&mut after_pauses(pause_us))?.horizon_us / 1_000);
         assert_eq!(
             [300_000, 3_000_000, 30_000_000].map(horizon_ms),
             [Some(353), Some(4_000), None]
         );
-        let of_unknown_size = after_pauses(300_000);
+        let mut of_unknown_size = after_pauses(300_000);
         of_unknown_size.conclude(&Tuning::DEFAULT, false, || None);
         assert_eq!(of_unknown_size.protection(), None);
     }
 
     #[test]
     fn a_new_gateway_continues_the_estimates_of_a_peer() {
-        let (old, new) = (after_pauses(300_000), WorkingSet::default());
+        let (mut old, mut new) = (after_pauses(300_000), WorkingSet::default());
         old.adopt(&new.estimates());
         new.adopt(&old.estimates());
         new.adopt(&Estimates {
@@ -351,7 +332,7 @@ mod tests {
             surplus: f64::NAN,
             ..Estimates::default()
         });
-        assert!(protection(&new).is_some() && protection(&new) == protection(&old));
+        assert!(protection(&mut new).is_some() && protection(&mut new) == protection(&mut old));
     }
 
     #[test]

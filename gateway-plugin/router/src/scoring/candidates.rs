@@ -15,7 +15,6 @@ use super::sources::Trust;
 use crate::index::IndexSnapshot;
 use crate::prediction::CheckState;
 use crate::request::Rejection;
-use crate::scheduler::Gate;
 use crate::tuning::Tuning;
 use crate::workers::{
     FleetSnapshot, Ineligible, Model, Needs, Pool, Role, Worker, WorkerNo, eligibility,
@@ -35,7 +34,6 @@ pub(crate) struct Attempt<'a> {
     pub(crate) context_tokens_min: u64,
     pub(crate) waited: Duration,
     pub(crate) waited_for: Option<Wait>,
-    pub(crate) gate: Gate,
 }
 
 /// The inputs of a decision that differ between two equal requests.
@@ -48,8 +46,8 @@ pub(crate) struct Moment {
 /// The workers of one model as a decision sees them.
 #[derive(Clone, Copy)]
 pub(crate) struct Candidates<'a> {
-    pub(crate) roster: &'a FleetSnapshot,
-    pub(crate) reading: &'a IndexSnapshot,
+    pub(crate) fleet: &'a FleetSnapshot,
+    pub(crate) index: &'a IndexSnapshot,
     pub(crate) model: &'a Model,
     pub(crate) needs: Needs<'a>,
     /// Whether the load of other gateways counts.
@@ -63,17 +61,37 @@ pub(crate) struct Candidates<'a> {
 impl<'a> Candidates<'a> {
     /// Returns the candidates of an attempt, with the strictest needs that the model's workers could meet.
     pub(crate) fn new(
-        roster: &'a FleetSnapshot,
-        reading: &'a IndexSnapshot,
+        fleet: &'a FleetSnapshot,
+        index: &'a IndexSnapshot,
         model: &'a Model,
         request: &'a Request,
         attempt: &Attempt<'a>,
         moment: Moment,
     ) -> Self {
+        let (prompt, checks) = (&request.prompt, &model.pool().state.checks);
+        Self {
+            check: prompt.engine_key().map(|_| checks.state(prompt.kind)),
+            fleet,
+            index,
+            model,
+            needs: Self::needs(model, request, attempt, moment),
+            counts_others: true,
+            keyspace: None,
+        }
+    }
+
+    /// Returns what an attempt requires of its worker.
+    pub(crate) fn needs(
+        model: &'a Model,
+        request: &'a Request,
+        attempt: &Attempt<'a>,
+        moment: Moment,
+    ) -> Needs<'a> {
         // The length can be an estimate, so a request that seems to fit nowhere goes to the longest context.
         let wanted = request.context_tokens(model.pool().state.density.peak());
         let wanted = wanted.min(model.context_tokens().unwrap_or(u64::MAX));
-        let needs = Needs {
+
+        Needs {
             serving: Some(&model.serving),
             role: Some(attempt.role),
             context_tokens: if attempt.only.is_some() {
@@ -90,25 +108,15 @@ impl<'a> Candidates<'a> {
             ignores_health: false,
             now_us: moment.now_us,
             random: moment.random,
-        };
-        let (prompt, checks) = (&request.prompt, &model.pool().state.checks);
-        Self {
-            check: prompt.engine_key().map(|_| checks.state(prompt.kind)),
-            roster,
-            reading,
-            model,
-            needs,
-            counts_others: true,
-            keyspace: None,
         }
     }
 
     fn check(&self, worker: &Worker) -> Result<(), Ineligible> {
-        eligibility(worker, self.reading.record(worker), &self.needs)
+        eligibility(worker, self.index.record(worker), &self.needs)
     }
 
     fn checks(&self) -> impl Iterator<Item = Result<(), Ineligible>> {
-        self.roster
+        self.fleet
             .resolve(self.model.workers())
             .map(|worker| self.check(worker))
     }
@@ -141,7 +149,7 @@ impl<'a> Candidates<'a> {
             if self.needs.ignores_health && self.any() {
                 return Ok(self);
             }
-            let workers = self.roster.resolve(self.model.workers());
+            let workers = self.fleet.resolve(self.model.workers());
             let too_short =
                 workers.filter(|worker| self.check(worker) == Err(Ineligible::ContextTooShort));
             match too_short.map(|worker| worker.context_tokens()).max() {
@@ -163,7 +171,7 @@ impl<'a> Candidates<'a> {
     }
 
     pub(crate) fn worker(&self, no: WorkerNo) -> &'a Arc<Worker> {
-        self.roster
+        self.fleet
             .worker(no)
             .expect("only eligible workers are scored")
     }
@@ -185,7 +193,7 @@ impl Workers for Candidates<'_> {
     }
 
     fn is_eligible(&self, worker: WorkerNo) -> bool {
-        self.roster
+        self.fleet
             .worker(worker)
             .is_some_and(|worker| self.check(worker).is_ok())
     }
@@ -194,7 +202,7 @@ impl Workers for Candidates<'_> {
         let worker = self.worker(no);
         Trust {
             events_overrule: self.check == Some(CheckState::Passed)
-                && has_exact_feed(worker, self.model.pool(), self.reading),
+                && has_exact_feed(worker, self.model.pool(), self.index),
             correction: worker.corrections.get(self.needs.tenant),
         }
     }
@@ -205,7 +213,7 @@ impl Workers for Candidates<'_> {
 
     fn others_load(&self, worker: WorkerNo) -> Load {
         if self.counts_others {
-            self.reading.peer_load(worker)
+            self.index.peer_load(worker)
         } else {
             Load::default()
         }
@@ -229,7 +237,7 @@ impl Workers for Candidates<'_> {
 
     fn waiting_tokens(&self, worker: WorkerNo, requests: u32) -> u64 {
         let (load, pool) = (&self.worker(worker).load, &self.model.pool().state);
-        let waiting_us = load.slots.excess(requests) * pool.service_us() as f64;
+        let waiting_us = load.capacity.lock().excess(requests) * pool.service_us() as f64;
         // With the worker's own speed, an equal wait would cost more at a worker that seems faster.
         pool.prefill_rate.tokens_in(waiting_us as u64)
     }
@@ -237,7 +245,7 @@ impl Workers for Candidates<'_> {
     fn evicted(&self, worker: WorkerNo, after_tokens: u64, tokens: u64) -> f64 {
         let tokens = after_tokens..after_tokens.saturating_add(tokens);
         self.keyspace.map_or(0.0, |keyspace| {
-            eviction_cost(self.reading, worker, keyspace, tokens)
+            eviction_cost(self.index, worker, keyspace, tokens)
         })
     }
 
@@ -276,8 +284,8 @@ impl Workers for Candidates<'_> {
 }
 
 /// Returns whether the feed of a worker shows its whole cache now, in the blocks by which its pool is looked up.
-pub(crate) fn has_exact_feed(worker: &Worker, pool: &Pool, reading: &IndexSnapshot) -> bool {
-    reading.feed(worker.no()).is_some_and(|feed| {
+pub(crate) fn has_exact_feed(worker: &Worker, pool: &Pool, index: &IndexSnapshot) -> bool {
+    index.feed(worker.no()).is_some_and(|feed| {
         let is_comparable =
             feed.keyspace.is_none() || feed.keyspace.as_ref() == pool.token_keyspace();
         feed.is_complete && is_comparable && worker.has_current_events()

@@ -147,14 +147,7 @@ pub(crate) fn rank(
     fleet: &impl Workers,
     random: u64,
 ) -> Option<Ranking> {
-    let mut scorer = Scorer::new(query, fleet);
-    scorer.fallback = query
-        .fallback
-        .filter(|_| policy == Policy::CacheAware)
-        .and_then(|fallback| scorer.expected_at(fallback));
-    scorer.deepest_tokens = scorer
-        .deepest_tokens
-        .max(scorer.fallback.map_or(0, |(_, tokens)| tokens));
+    let scorer = scorer_for(policy, query, fleet);
     let mut rng = Rng(random);
     match (policy, query.session) {
         (Policy::CacheAware, _) | (Policy::Sticky, None) => scorer.deepest_or_lighter(&mut rng),
@@ -167,6 +160,28 @@ pub(crate) fn rank(
             scorer.alone(scorer.highest(session, usize::MAX)?, Reason::Session)
         }
     }
+}
+
+/// Scores one eligible worker in the same way as [`rank`].
+pub(crate) fn score_worker(
+    policy: Policy,
+    query: &Query<'_>,
+    fleet: &impl Workers,
+    worker: WorkerNo,
+) -> Scored {
+    scorer_for(policy, query, fleet).scored(worker)
+}
+
+fn scorer_for<'a, F: Workers>(policy: Policy, query: &'a Query<'a>, fleet: &'a F) -> Scorer<'a, F> {
+    let mut scorer = Scorer::new(query, fleet);
+    if policy == Policy::CacheAware
+        && let Some(fallback) = query.fallback
+        && let Some((worker, tokens)) = scorer.expected_at(fallback)
+    {
+        scorer.fallback = Some((worker, tokens));
+        scorer.deepest_tokens = scorer.deepest_tokens.max(tokens);
+    }
+    scorer
 }
 
 /// Returns the worker of a part of the ring whose hash together with `key` is the highest, with this hash.

@@ -56,6 +56,12 @@ impl Shares {
         true
     }
 
+    /// Returns the amount that a tenant holds.
+    #[must_use]
+    pub fn held_by(&self, tenant: u64) -> u64 {
+        self.by_tenant.get(&tenant).copied().unwrap_or_default()
+    }
+
     /// Releases an amount that the tenant acquired with [`Self::take`].
     ///
     /// # Panics

@@ -616,7 +616,8 @@ fn a_new_adapter_and_a_request_cause_no_work_for_other_pools() {
             .expect("a pool")
     });
     assert!(Arc::ptr_eq(&first, &second) && Arc::ptr_eq(&first, &third));
-    let _other_selection = first.state.selecting.lock();
+    let scheduler = ROUTER.schedulers.get(first);
+    let _other_selection = scheduler.lock();
     let _lease = now(&mut router.dispatch(request(&router, "m", 10)));
     assert_eq!(router.fleet.active().len(), 1);
 }

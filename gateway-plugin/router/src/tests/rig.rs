@@ -120,7 +120,7 @@ impl Rig {
         key: &RequestKey,
         attempt: &Attempt<'_>,
     ) -> Result<Lease, Rejection> {
-        selection::select(&self.router, &hashed(key), None, attempt)
+        Lease::immediate(&self.router, &hashed(key), None, attempt, Limits::Ignored)
     }
 
     pub(super) fn outcome(&self, text: &[u8]) -> Outcome {

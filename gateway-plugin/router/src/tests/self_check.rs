@@ -227,7 +227,14 @@ impl Fleet {
             only,
             ..Attempt::default()
         };
-        selection::select(&self.rig.router, &Arc::new(request), None, &attempt).expect("eligible")
+        Lease::immediate(
+            &self.rig.router,
+            &Arc::new(request),
+            None,
+            &attempt,
+            Limits::Ignored,
+        )
+        .expect("eligible")
     }
 }
 
@@ -358,7 +365,8 @@ fn a_feed_that_has_stopped_does_not_overrule_placements() {
             ..Attempt::default()
         },
     );
-    let at_a = selection::select(&fleet.rig.router, &request, None, &attempt).expect("eligible");
+    let at_a = Lease::immediate(&fleet.rig.router, &request, None, &attempt, Limits::Ignored)
+        .expect("eligible");
     assert!(!at_a.decision().prediction.events_overrule);
     at_a.finish(End::Failed);
     assert!(fleet.converse(4, 2).iter().all(|served| served.cached > 0));

@@ -18,18 +18,13 @@
 //! Requests load an immutable [`FleetSnapshot`] without a lock. Changes copy it under a lock. A worker's number is reused only
 //! if nothing refers to the worker, so that the numbers stay small (I9).
 
-mod adapter_load;
-mod decoding;
 mod description;
 mod drain;
 mod ejection;
 mod eligibility;
-mod external_load;
 mod health;
-mod load;
 mod models;
 mod pool;
-mod progress;
 mod snapshot;
 mod spec;
 mod worker;
@@ -277,13 +272,7 @@ impl Fleet {
         self.is_outdated.store(false, Ordering::SeqCst);
         let changed = std::mem::take(&mut *self.changed.lock());
         build(&mut roster, &changed);
-        let (new, old) = (Arc::new(roster), self.snapshot());
-        self.roster.store(Arc::clone(&new));
-        let removed = old
-            .models()
-            .pools()
-            .filter(|pool| new.models().pool(pool.name()).is_none());
-        removed.for_each(|pool| pool.state.queue.admit_all());
+        self.roster.store(Arc::new(roster));
     }
 
     /// Copies the roster, and frees the numbers of the workers that nothing else refers to.

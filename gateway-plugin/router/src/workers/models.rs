@@ -129,6 +129,7 @@ pub struct Models {
     /// The models that only some workers of their pool have.
     by_scope: Table<u32, Arc<Model>>,
     pools: BTreeMap<ModelName, Arc<Pool>>,
+    pools_by_id: Table<u64, Arc<Pool>>,
     default: Option<Arc<Model>>,
     /// Whether a worker or a name belongs to several pools.
     has_overlap: bool,
@@ -250,6 +251,10 @@ impl Models {
             by_scope: partial.map(|it| (it.scope, Arc::clone(it))).collect(),
             by_name,
             sorted,
+            pools_by_id: pools
+                .values()
+                .map(|pool| (pool.id, Arc::clone(pool)))
+                .collect(),
             pools,
             has_overlap: false,
         }
@@ -297,6 +302,22 @@ impl Models {
     /// Returns all pools, sorted by name.
     pub fn pools(&self) -> impl ExactSizeIterator<Item = &Arc<Pool>> {
         self.pools.values()
+    }
+
+    pub(crate) fn pool_by_id(&self, id: u64) -> Option<&Arc<Pool>> {
+        self.pools_by_id.get(&id)
+    }
+
+    /// Returns whether a worker or a name belongs to several pools.
+    pub(crate) const fn has_overlap(&self) -> bool {
+        self.has_overlap
+    }
+
+    /// Returns whether admission control is enabled for any of a pool's models.
+    pub(crate) fn has_admission(&self, pool: &Pool) -> bool {
+        self.sorted
+            .iter()
+            .any(|model| model.has_admission && model.pool.id == pool.id)
     }
 
     /// Returns the pool of a base model.

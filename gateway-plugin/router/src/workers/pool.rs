@@ -3,9 +3,9 @@
 //! A pool is immutable, and is built again when a worker changes. Its [`PoolState`] is kept. The names that lead to a
 //! pool are in [`super::models`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use covey_crdt::id::ModelName;
 use covey_crdt::keyspace::{Keyspace, Unit};
@@ -14,18 +14,16 @@ use covey_prompt::{RequestKind, Tokenizer};
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::external_load::Averages;
-use super::progress::PrefillRate;
 use super::spec::Role;
 use super::worker::{Worker, WorkerNo};
 use crate::config::{Config, any_model};
 use crate::engine::{EngineKind, OTHER};
 use crate::index::ReuseSettings;
+use crate::load::{Averages, PrefillRate};
 use crate::mesh::Topic;
 use crate::prediction::{CacheCurve, CheckResult, CheckResults, Curve, TokenDensity};
 use crate::random::mix;
 use crate::request::RetryBudget;
-use crate::scheduler::{Queue, WorkingSet};
 use crate::tuning::Tuning;
 
 /// Time for which a request occupies a slot of an engine, before one has ended.
@@ -52,6 +50,10 @@ pub struct Pool {
     pub(crate) tuning: Tuning,
     /// Role of the workers whose caches decide whether a prompt is computed again.
     pub(crate) cache_role: Role,
+    /// The number of workers with that role.
+    pub(crate) cache_count: usize,
+    /// The workers' distinct context lengths, in tokens.
+    context_lengths: BTreeSet<u64>,
     /// A hash of its name, and the name of the registers of its queue.
     pub(crate) id: u64,
     pub(crate) register: String,
@@ -88,6 +90,11 @@ impl Pool {
         };
         let engine = most_common(workers.iter().filter_map(position));
         let has = |role| workers.iter().any(|worker| worker.role() == role);
+        let cache_role = if has(Role::Prefill) && !has(Role::Both) {
+            Role::Prefill
+        } else {
+            Role::Both
+        };
         let id = xxh3_64(name.as_str().as_bytes());
         let mut ring: Vec<_> = workers
             .iter()
@@ -106,11 +113,15 @@ impl Pool {
             token_keyspace: block_tokens.and_then(keyspace).map(Arc::new),
             reuse_settings: config.reuse_settings(name),
             tuning: config.tuning,
-            cache_role: if has(Role::Prefill) && !has(Role::Both) {
-                Role::Prefill
-            } else {
-                Role::Both
-            },
+            cache_role,
+            cache_count: workers
+                .iter()
+                .filter(|worker| worker.role() == cache_role)
+                .count(),
+            context_lengths: workers
+                .iter()
+                .map(|worker| worker.context_tokens())
+                .collect(),
             id,
             ring: ring.iter().map(|it| it.no()).collect(),
             register: Topic::Queue(id).name(),
@@ -127,6 +138,13 @@ impl Pool {
     /// Returns the account of the work of a key in this pool.
     pub(crate) fn account(&self, tenant: u64) -> u64 {
         mix(tenant ^ self.id)
+    }
+
+    /// Rounds a required context length down to the shortest one that rules out the same workers. Requests that can use
+    /// the same workers thus get the same value, which is 0 if they can use all.
+    pub(crate) fn context_class(&self, tokens: u64) -> u64 {
+        let longest_too_short = self.context_lengths.range(..tokens).next_back();
+        longest_too_short.map_or(0, |length| length + 1)
     }
 
     /// Returns its workers in ascending order.
@@ -187,39 +205,28 @@ impl Pool {
     /// Returns the number of requests that wait at this gateway for a slot, for room in a cache, or for a cold start.
     #[must_use]
     pub fn waiting(&self) -> usize {
-        self.state.queue.len()
-    }
-
-    /// Returns how many of them have waited for a slot or for room since before a time of the router's clock.
-    #[must_use]
-    pub fn waiting_since(&self, us: u64) -> usize {
-        self.state.queue.joined_before(us)
+        self.state.waiting.load(Ordering::Relaxed)
     }
 
     /// Returns how many of them need room in a cache.
     #[must_use]
     pub fn waiting_for_headroom(&self) -> usize {
-        self.state.queue.waiting_for_room()
+        self.state.waiting_for_headroom.load(Ordering::Relaxed)
     }
 }
 
-/// The queue and the measurements of a pool. If two threads update a mean at the same time, one update may be lost.
+/// The measurements of a pool. If two threads update a mean at the same time, one update may be lost.
 #[derive(Debug, Default)]
 pub(crate) struct PoolState {
-    pub(crate) queue: Arc<Queue>,
-    /// Held from the lookup of a request until it is load, so that simultaneous requests see each other.
-    pub(crate) selecting: Mutex<()>,
-    /// Whether its last request had one of several keys.
-    pub(crate) is_multi_tenant: AtomicBool,
-    pub(crate) working_set: WorkingSet,
+    /// The scheduler's queue lengths, so that metrics can be read without its lock.
+    waiting: AtomicUsize,
+    waiting_for_headroom: AtomicUsize,
     pub(crate) retries: RetryBudget,
     pub(crate) prefill_rate: Arc<PrefillRate>,
     pub(crate) averages: Averages,
     pub(crate) density: TokenDensity,
     pub(crate) checks: CheckResults,
     pub(crate) curve: Mutex<CacheCurve>,
-    /// Number of decisions, for round robin. With one counter for all pools, alternating models would skip workers.
-    pub(crate) turns: AtomicU64,
     /// Mean time for which a request occupies a slot of an engine; 0 if none has ended yet.
     service_us: AtomicU64,
     /// Mean time of a stream before its first token, and mean duration of a stream.
@@ -228,6 +235,12 @@ pub(crate) struct PoolState {
 }
 
 impl PoolState {
+    pub(crate) fn set_queue_lengths(&self, waiting: usize, waiting_for_headroom: usize) {
+        self.waiting.store(waiting, Ordering::Relaxed);
+        self.waiting_for_headroom
+            .store(waiting_for_headroom, Ordering::Relaxed);
+    }
+
     /// Returns the mean time for which a request occupies a slot, in microseconds.
     pub(crate) fn service_us(&self) -> u64 {
         match self.service_us.load(Ordering::Relaxed) {
@@ -276,9 +289,6 @@ impl PoolState {
             (old + (new - old) * SERVICE_WEIGHT) as u64,
             Ordering::Relaxed,
         );
-        if self.is_multi_tenant.load(Ordering::Relaxed) {
-            self.working_set.set_service_us(self.service_us());
-        }
     }
 }
 

@@ -17,11 +17,10 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::description::Description;
 use super::ejection::Ejection;
 use super::health::Health;
-use super::load::WorkerLoad;
-use super::progress::PrefillRate;
 use super::spec::{Role, WorkerSpec};
 use crate::config::Config;
 use crate::engine::Report;
+use crate::load::{PrefillRate, WorkerLoad};
 use crate::prediction::{Corrections, Detector, FeedLag, Mismatch, Observation};
 use crate::probes::{OptionalProbe, Probe, ProbeFailures, Probing};
 use crate::signal::Signal;
@@ -203,12 +202,19 @@ impl Worker {
         }
     }
 
-    /// Asks for a report if only that can show whether the requests of all gateways have to wait.
-    pub(crate) fn record_requests(&self, requests: u32, now_us: u64) {
-        if self.load.slots.is_unsure(requests)
-            || self.load.slots.has_fair_limit(now_us)
-            || self.may_only_seem_full(requests)
-        {
+    /// Asks for an early scrape if it could show that requests need not wait. `load` is the sum over all gateways.
+    pub(crate) fn record_load(&self, load: Load, now_us: u64) {
+        if !self.is_first_owner() {
+            return;
+        }
+
+        let cache_tokens = self.device_tokens.load(Ordering::Relaxed);
+        let needs_scrape = self
+            .load
+            .capacity
+            .lock()
+            .needs_scrape(load, cache_tokens, now_us);
+        if needs_scrape || self.may_only_seem_full(load.requests) {
             self.request_report();
         }
     }
@@ -248,7 +254,13 @@ impl Worker {
     /// Returns the number of requests that it runs at once, if that is stated or a queue has shown it.
     #[must_use]
     pub fn slots(&self) -> Option<u32> {
-        self.load.slots.proven()
+        self.load.capacity.lock().limit.slots()
+    }
+
+    /// Returns the number of this gateway's attempts that hold a reservation at the worker.
+    #[must_use]
+    pub fn reservations(&self) -> usize {
+        self.load.capacity.lock().reservations.len()
     }
 
     /// Returns its last metrics.
@@ -394,7 +406,7 @@ impl Worker {
         if new != **self.description.load() {
             self.context_tokens
                 .store(new.context_tokens.unwrap_or(u64::MAX), Ordering::Relaxed);
-            self.load.slots.set_stated(new.slots);
+            self.load.capacity.lock().limit.set_stated(new.slots);
             self.description.store(Arc::new(new));
         }
         self.description()

@@ -211,7 +211,7 @@ fn queue_rows(router: &Router) -> Vec<Row> {
         let queue = QueueView {
             queued_at_gateways,
             waiting_for_kv_cache,
-            overdue: pool.waiting_since(now_us.saturating_sub(ttft_limit_us)) as u32,
+            overdue: router.waiting_since(pool, now_us.saturating_sub(ttft_limit_us)) as u32,
             // Every gateway already knows the engines' queue lengths, so sending them would count them twice.
             queued_at_engines: 0,
         };

@@ -1,63 +1,109 @@
-//! [`Head`]: the register in which a gateway publishes its part of a pool's queue.
+//! [`Head`] is the register in which a gateway publishes the front of its queue for one pool.
 
 use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-use super::lines::Ticket;
+use super::fair_queue::Ticket;
 use crate::scheduler::working_set::Estimates;
 
-/// Length of each list.
-pub(super) const HEAD_LEN: usize = 16;
-/// Difference between two clocks, including the delay of the link, from which times are converted, in microseconds.
-/// Below it, all gateways compare the same numbers, and so find the same order.
+/// The number of tickets that a gateway publishes.
+pub(crate) const HEAD_LEN: usize = 16;
+/// The most workers that a register lists.
+pub(super) const WORKERS_MAX: usize = 1_024;
+/// Up to this many usable workers are always listed, which also rules out workers that the gateway does not know.
+const SHORT_LIST: usize = 64;
+/// Times are converted only if two clocks differ by more than this many microseconds. Below that, all gateways compare
+/// the same numbers, and so agree exactly on the order.
 const SKEW_US_MAX: u64 = 1_000_000;
 
-/// The value of the register, in MessagePack.
+/// The register's value. Times are Unix microseconds on the writer's clock.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Head {
-    /// Time of the last change.
+    /// The time of the last change.
     pub(super) written: i64,
-    /// The first requests of the gateway.
     pub(super) tickets: Vec<Ticket>,
-    /// Their tenants' virtual times. All gateways order by these, because their accounts differ a little.
+    /// The workers that the writer can use for these tickets. Peers leave it no capacity on any others (I19).
+    pub(super) workers: WorkerSet,
+    /// The tenants' virtual times. All gateways order by these, because their usage accounts can differ briefly.
     pub(super) virtual_times: Vec<(u64, i64)>,
-    /// The fingerprints of the last requests whose clients have given up, each with its [`Ticket::since`], or with
-    /// `None` if a retry has inherited that place there.
+    /// The fingerprints of requests whose clients recently gave up. Each has its [`Ticket::since`], or `None` once a
+    /// retry has inherited that place.
     pub(super) abandoned: VecDeque<(u64, Option<i64>)>,
-    /// Counts the requests that have got room there in their order.
+    /// Incremented whenever the first request that needs headroom gets it, so that peers can see the queue move.
     pub(super) moves: u64,
     pub(super) estimates: Estimates,
 }
 
 impl Head {
-    /// Decodes a register that has just arrived. A gateway that writes another format counts as having no queue.
+    /// Decodes a register that has just arrived, and converts its times to the local clock. An unknown format counts as
+    /// an empty queue.
     pub(super) fn decode(bytes: &[u8], now: i64) -> Self {
         let mut head: Self = rmp_serde::from_slice(bytes).unwrap_or_default();
+        head.tickets.truncate(HEAD_LEN);
+        head.abandoned.truncate(HEAD_LEN);
+
         let skew = now.saturating_sub(head.written);
         if skew.unsigned_abs() > SKEW_US_MAX {
-            let abandoned = head.abandoned.iter_mut().filter_map(|(_, at)| at.as_mut());
-            let listed = head
-                .virtual_times
+            let arrivals = head.tickets.iter_mut().map(|ticket| &mut ticket.since);
+            let virtual_times = head.virtual_times.iter_mut().map(|(_, time)| time);
+            let places = head
+                .abandoned
                 .iter_mut()
-                .map(|(_, at)| at)
-                .chain(abandoned);
-            for at in head
-                .tickets
-                .iter_mut()
-                .map(|it| &mut it.since)
-                .chain(listed)
-            {
-                *at = at.saturating_add(skew);
+                .filter_map(|(_, since)| since.as_mut());
+
+            for time in arrivals.chain(virtual_times).chain(places) {
+                *time = time.saturating_add(skew);
             }
         }
         head
     }
+
+    /// Announces that a place was abandoned, or with `None`, that it was inherited.
+    pub(super) fn set_abandoned(&mut self, fingerprint: u64, since: Option<i64>) {
+        self.abandoned.retain(|(known, _)| *known != fingerprint);
+        self.abandoned.truncate(HEAD_LEN - 1);
+        self.abandoned.push_front((fingerprint, since));
+    }
 }
 
-/// Adds an entry to a list. It replaces the one with the same key, or else the oldest one.
-pub(super) fn remember<T>(list: &mut VecDeque<(u64, T)>, key: u64, at: T) {
-    list.retain(|(known, _)| *known != key);
-    list.truncate(HEAD_LEN - 1);
-    list.push_front((key, at));
+/// A set of workers, as a sorted list of their truncated ID hashes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum WorkerSet {
+    Only(Vec<u32>),
+    AllExcept(Vec<u32>),
+}
+
+impl WorkerSet {
+    /// Builds a compact set from each worker's ID hash and whether that worker is a member.
+    pub(crate) fn new(workers: impl Iterator<Item = (u64, bool)>) -> Self {
+        let mut members = Vec::new();
+        let mut others = Vec::new();
+        for (id_hash, is_member) in workers {
+            let list = if is_member { &mut members } else { &mut others };
+            list.push(id_hash as u32);
+        }
+
+        if members.len() <= others.len().clamp(SHORT_LIST, WORKERS_MAX) {
+            members.sort_unstable();
+            Self::Only(members)
+        } else {
+            others.truncate(WORKERS_MAX);
+            others.sort_unstable();
+            Self::AllExcept(others)
+        }
+    }
+
+    pub(super) fn contains(&self, id_hash: u64) -> bool {
+        match self {
+            Self::Only(members) => members.binary_search(&(id_hash as u32)).is_ok(),
+            Self::AllExcept(others) => others.binary_search(&(id_hash as u32)).is_err(),
+        }
+    }
+}
+
+impl Default for WorkerSet {
+    fn default() -> Self {
+        Self::Only(Vec::new())
+    }
 }

@@ -1,14 +1,11 @@
-//! The order of one queue, and of the queues of several gateways.
+//! Tests the order of one queue, and of several gateways' queues together.
 
 use super::*;
+use crate::workers::WorkerNo;
 
 const A: Tenant = tenant(1, -9);
 const B: Tenant = tenant(2, -9);
 const LOW: Tenant = tenant(3, 0);
-const TURNS: Aging = Aging {
-    after_us: 100_000_000,
-    us_per_token: 1_000.0,
-};
 
 const fn tenant(id: u64, priority_min: i32) -> Tenant {
     let mut tenant = Tenant::new(id);
@@ -16,135 +13,194 @@ const fn tenant(id: u64, priority_min: i32) -> Tenant {
     tenant
 }
 
-const fn request(tenant: Tenant, priority: i32, tokens: u64) -> QueueEntry {
-    QueueEntry {
+fn request(tenant: Tenant, priority: i32, tokens: u32) -> NewTicket {
+    NewTicket {
         tenant,
         priority,
         tokens,
-        scope: 0,
-        work: 0.0,
-        awaits_worker: false,
+        target: Target::default(),
+        usage: 0.0,
+        since: None,
         head_start_us: 0,
-        deadline_us: u64::MAX,
         fingerprint: 0,
-        seed: 0,
     }
 }
 
-fn has_left(place: &QueueHandle) -> bool {
-    place
-        .poll(&mut Context::from_waker(Waker::noop()))
-        .is_ready()
+/// Requests that accept every offer. Scope 0 stands for all workers, and any other scope for the worker of that number.
+struct Accepting<'a> {
+    gateway: &'a Gateway,
+    now: Now,
+    started: Vec<u64>,
 }
 
-/// The queues of three gateways for one pool.
+impl Requests for Accepting<'_> {
+    fn group_filter(&self, group: Group) -> impl Fn(WorkerNo) -> bool {
+        move |worker| [0, worker.0].contains(&group.target.scope)
+    }
+
+    fn request_filter(&self, _: &Ticket) -> impl Fn(WorkerNo) -> bool {
+        |worker| self.gateway.unreachable != Some(worker.0)
+    }
+
+    fn is_starving(&self, ticket: &Ticket) -> bool {
+        let queue = &self.gateway.queue;
+        queue.age_us(ticket, self.now) >= 100_000_000
+            && queue.standstill_us(self.now.us) >= 1_000 * u64::from(ticket.tokens)
+    }
+
+    fn offer(&mut self, ticket: &Ticket, worker: WorkerNo) -> Option<WorkerNo> {
+        self.started.push(ticket.id);
+        Some(worker)
+    }
+}
+
 #[derive(Default)]
+struct Gateway {
+    queue: Queue,
+    register: Option<Arc<[u8]>>,
+    clock_ahead_ms: u64,
+    is_paused: bool,
+    unreachable: Option<u32>,
+}
+
+impl Gateway {
+    fn now(&self, ms: u64) -> Now {
+        Now {
+            us: ms * 1_000,
+            unix_ms: ms + self.clock_ahead_ms,
+        }
+    }
+
+    fn publish(&mut self, now: Now) {
+        let tickets = self.queue.own.in_order().take(HEAD_LEN).copied().collect();
+        let workers =
+            WorkerSet::new((0..3).map(|worker| (worker.into(), self.unreachable != Some(worker))));
+
+        match self
+            .queue
+            .publish(tickets, workers, Estimates::default(), now)
+        {
+            Publication::Unchanged => {}
+            Publication::Replace(register) => self.register = Some(register),
+            Publication::Withdraw => self.register = None,
+        }
+    }
+
+    fn run_round(&mut self, slots: u32, headroom: &[i64], now: Now) -> Vec<Ticket> {
+        let openings = (0..).zip(headroom).map(|(worker, &headroom)| Opening {
+            headroom,
+            id_hash: worker.into(),
+            worker: WorkerNo(worker),
+            slots,
+        });
+        let mut requests = Accepting {
+            gateway: self,
+            now,
+            started: Vec::new(),
+        };
+        let assigned = Round::new(&self.queue, openings, &mut requests).run(&[]);
+        let started = requests.started;
+
+        self.queue.record_round(&assigned, now.us);
+        self.queue.skip_idle_peers(&assigned, now.us);
+        self.queue.assert_invariants();
+        started
+            .into_iter()
+            .map(|id| self.queue.remove(id))
+            .collect()
+    }
+}
+
+/// Three gateways' queues for one pool. Requests are identified by their order of arrival.
 struct Mesh {
-    queues: [Arc<Queue>; 3],
-    /// Errors of their dates.
-    ahead_ms: [u64; 3],
-    paused: Option<usize>,
+    gateways: [Gateway; 3],
     ms: u64,
-    /// The key of each request.
-    clients: Vec<u64>,
-    /// All requests so far; `None` if one has left.
-    places: Vec<Option<QueueHandle>>,
+    arrived: Vec<Ticket>,
+    served: Vec<Ticket>,
 }
 
 impl Mesh {
-    fn now(&self, gateway: usize) -> Now {
-        Now {
-            us: self.ms * 1_000,
-            unix_ms: self.ms + self.ahead_ms[gateway],
+    fn new() -> Self {
+        let gateways = [0, 1, 2].map(|seed| Gateway {
+            queue: Queue::new(seed),
+            ..Gateway::default()
+        });
+        Self {
+            gateways,
+            ms: 0,
+            arrived: Vec::new(),
+            served: Vec::new(),
         }
     }
 
-    fn join(&mut self, gateway: usize, applicant: QueueEntry) -> bool {
+    fn join(&mut self, gateway: usize, new: NewTicket) {
         self.ms += 1;
-        let places = Limit {
-            amount: 100,
-            is_multi_tenant: true,
-        };
-        let place = self.queues[gateway].join(
-            QueueEntry {
-                seed: gateway as u64,
-                ..applicant
-            },
-            places,
-            self.now(gateway),
-        );
-        self.clients
-            .extend(place.is_some().then_some(applicant.tenant.id));
-        place.map(|place| self.places.push(Some(place))).is_some()
+        let gateway = &mut self.gateways[gateway];
+        self.arrived
+            .push(gateway.queue.push(new, gateway.now(self.ms)));
     }
 
-    /// Lets all gateways see the same rooms at the same time, each with these slots. Returns the requests that leave.
-    fn offer(&mut self, slots: u32, rooms: &[i64]) -> Vec<usize> {
+    /// Lets all gateways see the same free capacity at the same time. Returns the requests that start.
+    fn offer(&mut self, slots: u32, headroom: &[i64]) -> Vec<usize> {
         self.ms += 20;
-        let (set, all) = (WorkingSet::default(), || self.queues.iter().enumerate());
-        let served = |tenant| {
-            self.places
-                .iter()
-                .zip(&self.clients)
-                .filter(|it| it.0.is_none() && *it.1 == tenant)
-                .count()
-        };
-        all().for_each(|(nth, queue)| {
-            queue.update_virtual_times(
-                |tenant| (100 * served(tenant) as u64 * (100 + tenant)) as f64,
-                self.now(nth),
-            )
-        });
-        all().for_each(|(nth, queue)| _ = queue.publish(&set, self.now(nth)));
-        for (nth, queue) in all().filter(|(nth, _)| self.paused != Some(*nth)) {
-            let peers = all().filter(|(other, _)| *other != nth);
-            let registers =
-                peers.filter_map(|(other, it)| Some((ReplicaId(other as u128), it.register()?)));
-            queue.expire(self.now(nth).us);
-            queue.read_peers(&registers.collect(), &set, self.now(nth));
-            let rooms = (0..).zip(rooms).map(|(no, &tokens)| Headroom {
-                tokens,
-                id_hash: no.into(),
-                worker: WorkerNo(no),
-                slots,
-            });
-            queue.admit(
-                Offer {
-                    rooms: rooms.collect(),
-                    turns: Some(TURNS),
-                    is_in_scope: &|scope, worker| scope == 0 || scope == worker.0,
-                },
-                self.now(nth),
+
+        let mut registers = BTreeMap::new();
+        for (id, gateway) in (0..).zip(&mut self.gateways) {
+            let usage = |tenant| {
+                let served = self.served.iter().filter(|ticket| ticket.tenant == tenant);
+                (100 * served.count() as u64 * (100 + tenant)) as f64
+            };
+            gateway
+                .queue
+                .update_virtual_times(usage, gateway.now(self.ms));
+            gateway.publish(gateway.now(self.ms));
+            registers.extend(
+                gateway
+                    .register
+                    .clone()
+                    .map(|register| (ReplicaId(id), register)),
             );
         }
-        let left = self
-            .places
-            .iter_mut()
-            .enumerate()
-            .filter_map(|(nth, place)| place.take_if(|it| has_left(it)).map(|_| nth));
-        left.collect()
+
+        let mut started = Vec::new();
+        for (id, gateway) in (0..)
+            .zip(&mut self.gateways)
+            .filter(|(_, gateway)| !gateway.is_paused)
+        {
+            let mut peers = registers.clone();
+            peers.remove(&ReplicaId(id));
+
+            let now = gateway.now(self.ms);
+            gateway
+                .queue
+                .read_peers(&peers, &mut WorkingSet::default(), now);
+            started.extend(gateway.run_round(slots, headroom, now));
+        }
+
+        self.served.extend(&started);
+        (0..self.arrived.len())
+            .filter(|index| started.contains(&self.arrived[*index]))
+            .collect()
     }
 
-    /// Returns the requests in the order in which they get one slot after the other.
+    /// Returns the requests in the order in which they get one slot after another.
     fn drain(&mut self) -> Vec<usize> {
-        let next = || {
-            let mut admitted = self.offer(1, &[0]);
-            assert!(admitted.len() <= 1, "{admitted:?} got the same slot");
-            admitted.pop()
-        };
-        std::iter::from_fn(next).collect()
+        std::iter::from_fn(|| {
+            let mut started = self.offer(1, &[0]);
+            assert!(started.len() <= 1, "{started:?} got the same slot");
+            started.pop()
+        })
+        .collect()
     }
 }
 
 /// Returns the order of admission, and checks that it does not depend on where the requests arrive (I16).
 fn admitted(requests: &[(Tenant, i32)]) -> Vec<usize> {
     let orders = [(1, 0), (2, 0), (3, 0), (3, 3_600_000)].map(|(gateways, ahead_ms)| {
-        let mut mesh = Mesh {
-            ahead_ms: [0, ahead_ms, 0],
-            ..Mesh::default()
-        };
-        for (nth, (tenant, priority)) in requests.iter().enumerate() {
-            mesh.join(nth % gateways, request(*tenant, *priority, 0));
+        let mut mesh = Mesh::new();
+        mesh.gateways[1].clock_ahead_ms = ahead_ms;
+        for (index, (tenant, priority)) in requests.iter().enumerate() {
+            mesh.join(index % gateways, request(*tenant, *priority, 0));
         }
         mesh.drain()
     });
@@ -153,7 +209,7 @@ fn admitted(requests: &[(Tenant, i32)]) -> Vec<usize> {
 }
 
 #[test]
-fn urgent_requests_go_first_and_clients_take_turns() {
+fn urgent_requests_go_first_and_tenants_take_turns() {
     assert_eq!(admitted(&[(A, 0), (A, 5), (A, -1), (A, 0)]), [2, 0, 3, 1]);
     assert_eq!(
         admitted(&[(A, 0), (A, 0), (A, 0), (B, 0), (B, 0)]),
@@ -162,40 +218,44 @@ fn urgent_requests_go_first_and_clients_take_turns() {
 }
 
 #[test]
-fn a_claim_overtakes_only_clients_that_could_not_make_it() {
+fn a_priority_overtakes_only_tenants_that_could_not_claim_it() {
     assert_eq!(admitted(&[(A, -9), (A, -9), (B, 0), (B, 0)]), [0, 2, 1, 3]);
     assert_eq!(admitted(&[(LOW, -9), (A, -1), (A, -1)]), [1, 2, 0]);
     assert_eq!(admitted(&[(A, 1), (LOW, 0), (LOW, 0)]), [1, 2, 0]);
 }
 
 #[test]
-fn a_key_at_one_gateway_gets_as_many_turns_as_a_key_at_all() {
-    let mut mesh = Mesh::default();
-    (0..90).for_each(|nth| _ = mesh.join(nth % 3, request(A, 0, 0)));
-    (0..30).for_each(|_| _ = mesh.join(0, request(B, 0, 0)));
+fn a_tenant_at_one_gateway_gets_as_many_turns_as_a_tenant_at_all() {
+    let mut mesh = Mesh::new();
+    (0..90).for_each(|index| mesh.join(index % 3, request(A, 0, 0)));
+    (0..30).for_each(|_| mesh.join(0, request(B, 0, 0)));
     assert_eq!(
-        mesh.drain()[..40].iter().filter(|nth| **nth >= 90).count(),
+        mesh.drain()[..40]
+            .iter()
+            .filter(|index| **index >= 90)
+            .count(),
         20
     );
 }
 
 #[test]
-fn gateways_do_not_fill_the_same_room() {
-    let mut mesh = Mesh::default();
-    (0..9).for_each(|nth| _ = mesh.join(nth % 3, request(A, 0, 100)));
+fn gateways_do_not_fill_the_same_headroom() {
+    let mut mesh = Mesh::new();
+    (0..9).for_each(|index| mesh.join(index % 3, request(A, 0, 100)));
     assert_eq!(mesh.offer(99, &[250, 50, 100]), [0, 1, 2]);
 }
 
 #[test]
-fn a_large_prompt_reserves_one_worker_and_gets_its_turn() {
-    let mut mesh = Mesh::default();
+fn a_large_prompt_earmarks_one_worker_and_does_not_starve() {
+    let mut mesh = Mesh::new();
     for tokens in [9_000, 100, 100, 0] {
         mesh.join(0, request(A, 0, tokens));
     }
     assert_eq!(mesh.offer(9, &[5_000, 150]), [1, 3]);
+
     mesh.ms += 100_000;
     assert_eq!(mesh.offer(9, &[0, 0]), [0]);
-    assert!(mesh.offer(9, &[0, 0]).is_empty(), "turns are rare");
+    assert!(mesh.offer(9, &[0, 0]).is_empty(), "aging is rate limited");
     mesh.ms += 100;
     assert_eq!(mesh.offer(9, &[0, 0]), [2]);
 }
@@ -203,15 +263,23 @@ fn a_large_prompt_reserves_one_worker_and_gets_its_turn() {
 /// I11.
 #[test]
 fn a_paused_gateway_delays_the_others_for_less_than_two_seconds() {
-    let mut mesh = Mesh {
-        paused: Some(0),
-        ..Mesh::default()
-    };
-    (0..21).for_each(|nth| _ = mesh.join(nth / 20, request(A, 0, 100)));
-    while mesh.offer(9, &[100]).is_empty() {
+    let mut mesh = Mesh::new();
+    mesh.gateways[0].is_paused = true;
+    (0..21).for_each(|index| mesh.join(index / 20, request(A, 0, 100)));
+
+    while mesh.offer(9, &[100]) != [20] {
         assert!(mesh.ms < 2_000);
     }
-    assert!(mesh.ms > 1_000 && mesh.places[20].is_none());
+    assert!(mesh.ms > 1_000);
+}
+
+/// I19.
+#[test]
+fn a_backlog_does_not_claim_a_worker_that_its_gateway_cannot_reach() {
+    let mut mesh = Mesh::new();
+    mesh.gateways[0].unreachable = Some(1);
+    (0..21).for_each(|index| mesh.join(index / 20, request(A, 0, 100)));
+    assert_eq!(mesh.offer(9, &[0, 500]), [20]);
 }
 
 #[test]
@@ -221,80 +289,73 @@ fn one_retry_within_30_seconds_inherits_the_place_at_any_gateway() {
         (1, 29_000, [2, 1, 3]),
         (1, 31_000, [1, 2, 3]),
     ] {
-        let (mut mesh, retried) = (
-            Mesh::default(),
-            QueueEntry {
-                fingerprint: 7,
-                ..request(A, 0, 0)
-            },
-        );
+        let mut mesh = Mesh::new();
+        let retried = NewTicket {
+            fingerprint: 7,
+            ..request(A, 0, 0)
+        };
         mesh.join(0, retried);
         mesh.join(2, request(A, 0, 0));
-        mesh.places[0] = None;
+
+        let abandoned = mesh.gateways[0].queue.remove(mesh.arrived[0].id);
+        mesh.gateways[0].queue.abandon(7, abandoned.since, 0);
         for ms in [0, 0, after_ms] {
             mesh.ms += ms;
             mesh.offer(0, &[0]);
         }
+
         mesh.join(gateway, retried);
         mesh.offer(0, &[0]);
         mesh.join(2, retried);
         assert_eq!(mesh.drain(), order);
-    }
-}
 
-#[test]
-fn a_client_gets_its_share_of_the_places_until_its_deadlines() {
-    let mut mesh = Mesh::default();
-    mesh.join(
-        0,
-        QueueEntry {
-            deadline_us: 10,
-            ..request(A, 0, 0)
-        },
-    );
-    assert_eq!(
-        (0..99).filter(|_| mesh.join(0, request(A, 0, 0))).count(),
-        49
-    );
-    assert_eq!(mesh.offer(0, &[0]), [0]);
-    assert!(mesh.join(0, request(A, 0, 0)) && mesh.join(0, request(B, 0, 0)));
-    mesh.places.clear();
-    for _ in 0..5 {
-        mesh.ms += 31_000;
         mesh.offer(0, &[0]);
+        assert!(
+            mesh.gateways
+                .iter()
+                .all(|gateway| gateway.register.is_none())
+        );
     }
-    assert!(
-        mesh.queues
-            .iter()
-            .all(|it| !it.is_awaited() && it.register().is_none())
-    );
 }
 
 #[test]
-fn the_expected_wait_follows_the_admissions_and_the_turns() {
-    let mut mesh = Mesh::default();
-    (0..25).for_each(|_| _ = mesh.join(0, request(A, -1, 0)));
-    let queue = Arc::clone(&mesh.queues[0]);
+fn one_of_several_tenants_gets_half_of_the_places() {
+    let limit = Limit {
+        amount: 100,
+        is_multi_tenant: true,
+    };
+    let mut mesh = Mesh::new();
+    while mesh.gateways[0].queue.has_place_for(A.id, limit) {
+        mesh.join(0, request(A, 0, 0));
+    }
+
+    let queue = &mesh.gateways[0].queue;
+    assert_eq!(queue.longest_tenant_queue(), Some((50, mesh.arrived[49])));
+    assert!(queue.has_place_for(B.id, limit));
+}
+
+#[test]
+fn the_expected_wait_follows_the_drain_rate_and_the_fair_order() {
+    fn wait_us(mesh: &Mesh, (tenant, priority): (Tenant, i32), in_flight: u64) -> Option<u64> {
+        mesh.gateways[0]
+            .queue
+            .expected_wait_us(tenant, priority, || in_flight, mesh.ms * 1_000)
+    }
+
+    let mut mesh = Mesh::new();
+    (0..25).for_each(|_| mesh.join(0, request(A, -1, 0)));
     for _ in 0..5 {
-        assert_eq!(queue.expected_wait_us(A, -1, || 2, 0), None);
+        assert_eq!(wait_us(&mesh, (A, -1), 2), None);
         mesh.offer(1, &[0]);
     }
-    assert_eq!(queue.expected_wait_us(A, -1, || 8, 0), None);
-    let waits =
-        [(A, -1), (A, -2), (B, 0), (LOW, 0)].map(|it| queue.expected_wait_us(it.0, it.1, || 2, 0));
-    assert_eq!(waits, [400_000, 0, 0, 400_000].map(Some));
-    mesh.places.clear();
-    assert_eq!(queue.expected_wait_us(A, -1, || 2, 61_000_000), None);
-}
+    assert_eq!(wait_us(&mesh, (A, -1), 8), None);
 
-#[test]
-fn an_admitted_request_keeps_its_slot_until_it_gives_up_its_place() {
-    let mut mesh = Mesh::default();
-    (0..2).for_each(|_| _ = mesh.join(0, request(A, 0, 0)));
-    let first = mesh.places[0].take();
-    assert!(mesh.offer(1, &[0]).is_empty() && mesh.offer(1, &[0]).is_empty());
-    drop(first);
-    assert_eq!(mesh.offer(1, &[0]), [1]);
+    let waits = [(A, -1), (A, -2), (B, 0), (LOW, 0)].map(|request| wait_us(&mesh, request, 2));
+    assert_eq!(waits, [400_000, 0, 0, 400_000].map(Some));
+
+    mesh.drain();
+    mesh.ms += 61_000;
+    assert_eq!(wait_us(&mesh, (A, -1), 2), None);
 }
 
 #[test]
@@ -306,80 +367,60 @@ fn the_largest_head_fits_a_register() {
         tenant: u64::MAX,
         priority_min: i32::MIN,
         tokens: u32::MAX,
-        scope: u32::MAX,
+        target: Target {
+            worker: Some(u64::MAX),
+            scope: u32::MAX,
+            context_tokens: u64::MAX,
+        },
     };
     let head = Head {
         tickets: vec![ticket; HEAD_LEN],
+        workers: WorkerSet::new((0..100_000).map(|worker| (!worker, worker % 2 == 0))),
         virtual_times: [(u64::MAX, i64::MIN); HEAD_LEN].into(),
         abandoned: [(u64::MAX, Some(i64::MIN)); HEAD_LEN].into(),
         ..Head::default()
     };
+
     // The counters and the prefix of the name add less than 64 bytes.
     let bytes = encode(&head).len() + covey_crdt::limits::NAME_BYTES_MAX + 64;
     assert!(bytes <= covey_mesh::limits::REGISTER_BYTES_MAX, "{bytes}");
 }
 
 #[test]
-fn a_warm_request_gets_a_slot_behind_any_number_of_requests_without_room() {
-    let (queue, now) = (Arc::new(Queue::default()), Now { us: 0, unix_ms: 0 });
-    let join = |tokens| {
-        queue
-            .join(
-                request(A, 0, tokens),
-                Limit {
-                    amount: 999,
-                    is_multi_tenant: false,
-                },
-                now,
-            )
-            .expect("a place")
-    };
-    let (cold, warm) = ([100; 500].map(join), join(0));
-    // The room of a worker without a slot is of no use.
-    let rooms = [(0, 0, 9), (1, i64::MAX, 0)].map(|(no, tokens, slots)| Headroom {
-        tokens,
-        id_hash: 0,
-        worker: WorkerNo(no),
-        slots,
-    });
-    queue.admit(
-        Offer {
-            rooms: rooms.into(),
-            turns: Some(TURNS),
-            is_in_scope: &|scope, worker| scope == 0 || scope == worker.0,
-        },
-        now,
-    );
-    assert!(has_left(&warm) && !cold.iter().any(has_left));
+fn a_warm_request_gets_a_slot_behind_any_number_of_requests_without_headroom() {
+    let mut mesh = Mesh::new();
+    (0..500).for_each(|_| mesh.join(0, request(A, 0, 100)));
+    mesh.join(0, request(A, 0, 0));
+    assert_eq!(mesh.offer(9, &[0]), [500]);
 }
 
 /// Found by the swarm: a clone of the gateway repeated its register.
 #[test]
 fn a_request_stays_in_the_queue_if_a_peer_with_the_same_ticket_leaves() {
-    let mut mesh = Mesh::default();
+    let mut mesh = Mesh::new();
     mesh.join(0, request(A, 0, 0));
     mesh.offer(0, &[0]);
-    let copy = [(
+
+    let gateway = &mut mesh.gateways[0];
+    let clone = [(
         ReplicaId(9),
-        mesh.queues[0].register().expect("a request waits"),
+        gateway.register.clone().expect("a request waits"),
     )];
-    mesh.queues[0].read_peers(&copy.into(), &WorkingSet::default(), mesh.now(0));
+    gateway.queue.read_peers(
+        &clone.into(),
+        &mut WorkingSet::default(),
+        gateway.now(mesh.ms),
+    );
     assert_eq!(mesh.drain(), [0]);
 }
 
 #[test]
-fn an_adapter_gets_only_the_room_of_its_workers_and_blocks_no_others() {
-    let mut mesh = Mesh::default();
-    for (nth, scope) in [1, 1, 1, 0].into_iter().enumerate() {
-        mesh.join(
-            nth % 3,
-            QueueEntry {
-                scope,
-                ..request(A, 0, 100)
-            },
-        );
+fn an_adapter_gets_only_the_headroom_of_its_workers_and_blocks_no_others() {
+    let mut mesh = Mesh::new();
+    for (index, scope) in [1, 1, 1, 0].into_iter().enumerate() {
+        let mut new = request(A, 0, 100);
+        new.target.scope = scope;
+        mesh.join(index % 3, new);
     }
     assert_eq!(mesh.offer(9, &[5_000, 150]), [0, 3]);
-    mesh.queues[1].release(|scope| scope == 0);
-    assert_eq!(mesh.offer(0, &[0]), [1]);
 }

@@ -1,6 +1,6 @@
 //! [`Decoding`]: the output rate and the batch size of an engine, from its reports.
 
-use crate::probes::Measurement;
+use crate::engine::Report;
 
 /// Time constant of the means, in seconds.
 const MEMORY_S: f64 = 4.0;
@@ -18,9 +18,8 @@ pub(crate) struct Decoding {
 }
 
 impl Decoding {
-    pub(crate) fn record(&mut self, measurement: &Measurement, now_us: u64) {
-        let report = &measurement.report;
-        self.heavy_limit = measurement.heavy_limit;
+    pub(crate) fn record(&mut self, report: &Report, heavy_limit: Option<f64>, now_us: u64) {
+        self.heavy_limit = heavy_limit;
         let (running, seconds) = (
             report.requests.map_or(0, |it| it.running),
             now_us.saturating_sub(self.at_us) as f64 / 1e6,

@@ -1,0 +1,279 @@
+//! [`Capacity`] combines a worker's concurrency limits with this gateway's reservations.
+//!
+//! Upholds I18: both are behind one lock, so checking for a free slot and taking it is a single step, even if the
+//! schedulers of several pools share the worker.
+
+use covey_crdt::id::ModelName;
+use covey_crdt::mutant;
+use covey_mesh::input::Load;
+
+use super::concurrency_limit::{ConcurrencyLimit, DelayLimit, Gauges, most_of};
+use super::kv_usage::{KvUsageHistory, Sample};
+use super::reservations::{Evidence, ReservationId, Reservations};
+use crate::engine::{Report, Requests};
+
+/// The consecutive scrapes that must contradict the peers' load. A single one may have overtaken their requests.
+const CONTRADICTIONS_MIN: u32 = 2;
+
+/// Selects the limits that apply to a request.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum SlotClass {
+    /// Only a stated limit. Prefill and encode workers queue for compute, so their batch size reveals no slots.
+    StatedOnly,
+    /// Only the concurrency limit.
+    SingleTenant,
+    /// Also the limits that protect tenants from each other.
+    MultiTenant {
+        /// A request that need not queue may slightly exceed the delay limit, so that light tenants never wait.
+        skips_queue: bool,
+        /// Whether the request may use the capacity that is set aside for light tenants.
+        may_use_reserve: bool,
+    },
+}
+
+/// The inputs for counting a worker's free slots.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SlotQuery {
+    pub(crate) class: SlotClass,
+    /// The requests that the other gateways announce.
+    pub(crate) peer_requests: u32,
+    /// Whether `peer_requests` may be out of date, because of a partition or a stalled mesh thread.
+    pub(crate) is_peer_load_stale: bool,
+    pub(crate) gateways: u32,
+    pub(crate) now_us: u64,
+}
+
+/// A worker's metrics, with what is needed to interpret them.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Scrape<'a> {
+    pub(crate) report: &'a Report,
+    /// The scrape may have overtaken anything that happened after this time.
+    pub(crate) as_of_us: u64,
+    /// The KV usage gauge, converted to tokens.
+    pub(crate) used_tokens: Option<u64>,
+    /// The requests that all gateways had in flight at the worker.
+    pub(crate) sent: u32,
+    /// The number of requests that may wait in the engine without exceeding the target delay.
+    pub(crate) target_queue: u32,
+    pub(crate) websockets: u32,
+    pub(crate) peers: Load,
+    pub(crate) gateways: u32,
+    /// Whether requests are waiting for a slot at any gateway.
+    pub(crate) has_backlog: bool,
+    /// Whether requests may wait for several scrapes. If not, tentative limits would only cause rejections.
+    pub(crate) can_wait: bool,
+}
+
+/// The limits and reservations of one worker.
+#[derive(Debug, Default)]
+pub(crate) struct Capacity {
+    pub(crate) reservations: Reservations,
+    pub(crate) limit: ConcurrencyLimit,
+    delay_limit: DelayLimit,
+    /// The limit for heavy tenants, while this worker is set aside for light ones.
+    pub(crate) heavy_limit: Option<u32>,
+    pub(crate) kv_history: KvUsageHistory,
+    /// The gateways' requests that the engine deferred in the last scrape. They count against no limit.
+    deferred: u32,
+    /// The consecutive scrapes that lacked most of the requests that the peers announce.
+    contradictions: u32,
+    last_scrape: Option<LastScrape>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct LastScrape {
+    requests: u32,
+    used_tokens: Option<u64>,
+    progress: Option<u64>,
+}
+
+impl Capacity {
+    /// Returns how many more requests this gateway may start.
+    pub(crate) fn free_slots(&mut self, query: SlotQuery) -> u32 {
+        let limit = self.limit_for(query.class, query.now_us);
+        let own = self.reservations.total().requests;
+        let peers = if mutant::is_active("limit-ignores-peers") {
+            0
+        } else {
+            query.peer_requests
+        };
+
+        let competing = own.saturating_add(peers).saturating_sub(self.deferred);
+        if competing < limit || limit == u32::MAX {
+            return (limit - competing).max(1);
+        }
+        self.limit.on_full(query.now_us);
+
+        // The peers' requests may have ended long ago, and must not keep this gateway from its share (I11).
+        if query.is_peer_load_stale || self.doubts_peers() {
+            return limit.div_ceil(query.gateways).saturating_sub(own);
+        }
+        0
+    }
+
+    fn limit_for(&self, class: SlotClass, now_us: u64) -> u32 {
+        match class {
+            SlotClass::StatedOnly if !self.limit.is_stated() => u32::MAX,
+            SlotClass::StatedOnly | SlotClass::SingleTenant => self.limit.get(),
+            SlotClass::MultiTenant {
+                skips_queue,
+                may_use_reserve,
+            } => {
+                let mut limit = self.delay_limit.get(now_us).unwrap_or(u32::MAX);
+                if skips_queue {
+                    limit = limit.saturating_add((limit / 8).max(2));
+                }
+                if !may_use_reserve && let Some(heavy_limit) = self.heavy_limit {
+                    limit = limit.min(heavy_limit);
+                }
+                limit.min(self.limit.get())
+            }
+        }
+    }
+
+    /// Adds a reservation. To respect the limits, check [`Self::free_slots`] without releasing the lock in between.
+    pub(crate) fn reserve(
+        &mut self,
+        estimate: Load,
+        adapter: Option<ModelName>,
+        now_us: u64,
+    ) -> ReservationId {
+        // An unconfirmed claim of many sequences must not fill the worker on its own.
+        let sequences_max = self.limit.get() / 2;
+        self.reservations
+            .add(estimate, sequences_max, adapter, now_us)
+    }
+
+    /// Returns the length that the engine's queue would have with this many requests, as a multiple of its slots.
+    pub(crate) fn excess(&self, requests: u32) -> f64 {
+        let Some(slots @ 1..) = self.limit.estimated_slots() else {
+            return 0.0;
+        };
+
+        let waiting = requests.saturating_sub(self.deferred).saturating_sub(slots);
+        f64::from(waiting) / f64::from(slots)
+    }
+
+    /// Returns whether the engine contradicts the peers' load, for example because a peer's connections hang.
+    pub(crate) const fn doubts_peers(&self) -> bool {
+        self.contradictions >= CONTRADICTIONS_MIN
+    }
+
+    /// Returns whether an early scrape could show that requests need not wait. `load` is the sum over all gateways.
+    pub(crate) fn needs_scrape(&self, load: Load, cache_tokens: u64, now_us: u64) -> bool {
+        let Some(last) = self.last_scrape else {
+            return false;
+        };
+
+        let is_testing_limit =
+            !self.limit.is_stated() && Some(load.requests) >= self.limit.estimated_slots();
+        let has_unconfirmed_requests =
+            load.requests >= self.limit.get() / 2 && last.requests < most_of(load.requests);
+        let has_unconfirmed_tokens = last
+            .used_tokens
+            .is_some_and(|used| load.pinned_tokens.saturating_sub(used) > cache_tokens / 4);
+
+        is_testing_limit
+            || has_unconfirmed_requests
+            || has_unconfirmed_tokens
+            || self.delay_limit.get(now_us).is_some()
+    }
+
+    /// Returns how many of the requests that the gateways have `sent` use a slot or wait for one. The rest are deferred.
+    pub(crate) fn competing(&self, reported: Requests, sent: u32) -> u32 {
+        // In a full batch, every waiting request also lacks a slot. A learned slot count can be too low to prove that.
+        if self.limit.is_stated() && Some(reported.running) >= self.limit.slots() {
+            return sent;
+        }
+
+        // Other clients' deferred requests must not make room for more requests from the gateways.
+        let external = reported.all().saturating_sub(sent);
+        let own_deferred = self
+            .reservations
+            .deferred(reported)
+            .saturating_sub(external);
+        sent.saturating_sub(own_deferred)
+    }
+
+    /// Adapts the limits to a scrape, and corrects the reservations.
+    pub(crate) fn on_scrape(&mut self, scrape: &Scrape<'_>, now_us: u64) {
+        let previous = self.last_scrape.take();
+        let Some(requests) = scrape.report.requests else {
+            self.limit.skip_slow_start();
+            return;
+        };
+
+        let progress = scrape.report.progress;
+        let is_fresh =
+            progress.is_none() || previous.is_none_or(|previous| previous.progress != progress);
+        self.last_scrape = Some(LastScrape {
+            requests: requests.all(),
+            used_tokens: scrape.used_tokens,
+            progress,
+        });
+
+        let gauges = Gauges {
+            running: requests.running,
+            waiting: self.waiting_for_slots(requests, scrape),
+            sent: self.competing(requests, scrape.sent),
+            is_fresh,
+        };
+        self.deferred = scrape.sent - gauges.sent;
+        self.limit.on_scrape(gauges, now_us);
+        if scrape.can_wait {
+            self.delay_limit
+                .on_scrape(gauges, scrape.target_queue, scrape.has_backlog, now_us);
+        } else {
+            self.limit.skip_slow_start();
+        }
+
+        if requests.all() < scrape.peers.requests.div_ceil(2) {
+            self.contradictions = self.contradictions.saturating_add(1);
+        } else {
+            self.contradictions = 0;
+        }
+
+        if is_fresh && !mutant::is_active("metrics-ignored") {
+            self.correct_estimates(requests, scrape, now_us);
+        }
+    }
+
+    /// Returns the engine's queue length without deferred requests and idle WebSocket sessions, which vLLM includes.
+    fn waiting_for_slots(&self, requests: Requests, scrape: &Scrape<'_>) -> u32 {
+        // Sessions that an engine does not report must not hide the gateways' waiting requests.
+        let certain = scrape
+            .sent
+            .saturating_sub(requests.running)
+            .min(requests.waiting);
+        let without_sessions = requests
+            .waiting
+            .saturating_sub(scrape.websockets)
+            .max(certain);
+
+        without_sessions.min(requests.waiting - self.reservations.deferred(requests))
+    }
+
+    fn correct_estimates(&mut self, requests: Requests, scrape: &Scrape<'_>, now_us: u64) {
+        self.reservations.reconcile(&Evidence {
+            requests,
+            used_tokens: scrape.used_tokens,
+            as_of_us: scrape.as_of_us,
+            peers: scrape.peers,
+            gateways: scrape.gateways,
+        });
+
+        let report = scrape.report;
+        let counts_prompts = report.prompt_tokens > 0 || report.generated_tokens == 0;
+        if counts_prompts
+            && report.progress.is_some()
+            && let Some(used_tokens) = scrape.used_tokens
+        {
+            self.kv_history.record(Sample {
+                as_of_us: scrape.as_of_us,
+                received_us: now_us,
+                used_tokens,
+                processed_tokens: report.prompt_tokens.saturating_add(report.generated_tokens),
+            });
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! Tracks how busy one worker is, and how many more requests it can take.
+//!
+//! This state belongs to the worker rather than to a pool's [scheduler](crate::scheduler), because a worker can serve
+//! several pools and must still have a single concurrency limit. The other gateways' load is in [`crate::index`].
+
+mod adapter_load;
+mod capacity;
+mod concurrency_limit;
+mod decoding;
+mod external_load;
+mod kv_usage;
+mod progress;
+mod reservations;
+
+use std::sync::Arc;
+
+use covey_mesh::input::{Load, PendingHashes};
+use parking_lot::Mutex;
+
+pub(crate) use self::capacity::{Capacity, Scrape, SlotClass, SlotQuery};
+use self::decoding::Decoding;
+pub(crate) use self::external_load::Averages;
+use self::external_load::ExternalLoad;
+pub(crate) use self::progress::PrefillRate;
+use self::progress::Progress;
+pub(crate) use self::reservations::ReservationId;
+
+/// This gateway's requests at one worker, and its estimates of the worker's speed.
+#[derive(Debug, Default)]
+pub(crate) struct WorkerLoad {
+    /// No other lock may be taken while this one is held.
+    pub(crate) capacity: Mutex<Capacity>,
+    pending: Mutex<PendingHashes>,
+    /// The number of open WebSocket sessions. They hold no reservation.
+    pub(crate) websockets: Mutex<u32>,
+    pub(crate) progress: Progress,
+    pub(crate) decoding: Mutex<Decoding>,
+    pub(crate) external: ExternalLoad,
+}
+
+impl WorkerLoad {
+    /// Returns the sum of this gateway's reservations.
+    pub(crate) fn own(&self) -> Load {
+        self.capacity.lock().reservations.total()
+    }
+
+    /// Returns the load that the worker reports but no connected gateway has sent. `accounted` is the number of tokens
+    /// that the gateways have queued there.
+    pub(crate) fn external(&self, accounted: u64, pool: &PrefillRate, now_us: u64) -> Load {
+        self.external
+            .remaining(accounted, now_us, |us| self.progress.tokens_in(us, pool))
+    }
+
+    /// Replaces the pending prompts that this gateway announces for the worker. The mesh sends them with the load.
+    pub(crate) fn set_pending(&self, hashes: PendingHashes) {
+        *self.pending.lock() = hashes;
+    }
+
+    /// Returns this gateway's pending prompts, if it has any.
+    pub(crate) fn pending(&self) -> Option<PendingHashes> {
+        let hashes = self.pending.lock();
+        (!hashes.is_empty()).then(|| Arc::clone(&hashes))
+    }
+}

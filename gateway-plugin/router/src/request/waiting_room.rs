@@ -1,0 +1,98 @@
+//! [`WaitingRoom`] holds the requests that cannot be submitted to a scheduler yet, because their pool is unknown.
+//!
+//! Such a request waits for the workers to list their models, or for the record of its stored response. It has no
+//! claim to any capacity, and just sleeps until it looks again.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::task::{Poll, Waker};
+
+use parking_lot::Mutex;
+
+use crate::tenants::{Limit, Shares};
+
+/// A bounded set of timers.
+#[derive(Debug, Default)]
+pub(crate) struct WaitingRoom(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    shares: Shares,
+    /// The sleeping requests, by wake-up time and seat ID.
+    sleepers: BTreeMap<(u64, u64), Waker>,
+    next_id: u64,
+}
+
+/// A request's place in the waiting room, until it is dropped.
+#[derive(Debug)]
+pub(super) struct Seat {
+    room: Arc<WaitingRoom>,
+    tenant: u64,
+    id: u64,
+    until_us: u64,
+}
+
+impl WaitingRoom {
+    /// Returns a seat, unless the tenant has used up its share of them.
+    pub(super) fn enter(self: &Arc<Self>, tenant: u64, limit: Limit) -> Option<Seat> {
+        let mut state = self.0.lock();
+        if !state.shares.take(tenant, 1, limit) {
+            return None;
+        }
+
+        state.next_id += 1;
+        Some(Seat {
+            room: Arc::clone(self),
+            tenant,
+            id: state.next_id,
+            until_us: 0,
+        })
+    }
+
+    /// Wakes the requests that sleep until `now_us` or earlier. Returns whether any seats are taken.
+    pub(crate) fn wake_until(&self, now_us: u64) -> bool {
+        let mut state = self.0.lock();
+        let due: Vec<_> = state
+            .sleepers
+            .extract_if(..=(now_us, u64::MAX), |_, _| true)
+            .collect();
+        let is_occupied = state.shares.total() > 0;
+        drop(state);
+
+        for (_, waker) in due {
+            waker.wake();
+        }
+        is_occupied
+    }
+}
+
+impl Seat {
+    /// Starts the next sleep. The previous one must have ended.
+    pub(super) fn sleep_until(&mut self, until_us: u64) {
+        self.until_us = until_us;
+        self.room
+            .0
+            .lock()
+            .sleepers
+            .insert((until_us, self.id), Waker::noop().clone());
+    }
+
+    /// Completes when the sleep has ended.
+    pub(super) fn poll(&self, waker: &Waker) -> Poll<()> {
+        let mut state = self.room.0.lock();
+        let Some(sleeper) = state.sleepers.get_mut(&(self.until_us, self.id)) else {
+            return Poll::Ready(());
+        };
+
+        sleeper.clone_from(waker);
+        Poll::Pending
+    }
+}
+
+impl Drop for Seat {
+    fn drop(&mut self) {
+        let mut state = self.room.0.lock();
+        state.sleepers.remove(&(self.until_us, self.id));
+        state.shares.release(self.tenant, 1);
+    }
+}

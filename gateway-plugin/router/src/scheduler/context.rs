@@ -1,0 +1,124 @@
+//! [`Context`] is the scheduler's view of the outside world during one event.
+
+use std::sync::Arc;
+
+use covey_prompt::Tenant;
+
+use super::queue::Group;
+use super::reserve::Reserve;
+use crate::Router;
+use crate::clock::{Now, micros};
+use crate::index::IndexSnapshot;
+use crate::load::{SlotClass, SlotQuery};
+use crate::tenants::Limit;
+use crate::workers::{FleetSnapshot, Model, Needs, Pool, Role, Worker, eligibility};
+
+/// The time and the snapshots that all decisions of one event share.
+#[derive(Clone, Copy)]
+pub(crate) struct Context<'a> {
+    pub(super) router: &'a Router,
+    pub(super) pool: &'a Arc<Pool>,
+    pub(super) fleet: &'a FleetSnapshot,
+    pub(super) index: &'a IndexSnapshot,
+    /// Whether `index` is out of date, because the mesh thread is stalled or still joining.
+    pub(super) is_stale: bool,
+    pub(super) now_us: u64,
+}
+
+impl<'a> Context<'a> {
+    pub(super) fn now(&self) -> Now {
+        Now::from_clock(&self.router.clock)
+    }
+
+    /// Returns a model, unless it has disappeared or moved to another pool.
+    pub(super) fn model(&self, name: Option<&str>) -> Option<&'a Model> {
+        let model = self.fleet.models().find(name)?;
+        (model.pool().id == self.pool.id).then_some(model)
+    }
+
+    /// Returns all of the pool's workers.
+    pub(super) fn workers(&self) -> impl Iterator<Item = &'a Arc<Worker>> + use<'a> {
+        self.fleet.resolve(self.pool.workers())
+    }
+
+    /// Returns the healthy workers with a role. [`Role::Both`] includes decode workers.
+    pub(super) fn healthy_workers(&self, role: Role) -> impl Iterator<Item = &'a Arc<Worker>> {
+        let needs = Needs {
+            role: Some(role),
+            now_us: self.now_us,
+            random: self.now_us,
+            ..Needs::default()
+        };
+        self.workers()
+            .filter(move |worker| eligibility(worker, self.index.record(worker), &needs).is_ok())
+    }
+
+    /// Returns whether a group of tickets waits for a worker, whatever that worker's health. `cache_role` is the role of
+    /// the workers that provide headroom.
+    pub(super) fn is_awaited_by(&self, group: Group, worker: &Worker, cache_role: Role) -> bool {
+        let target = group.target;
+        if let Some(id_hash) = target.worker {
+            return worker.id_hash() == id_hash;
+        }
+
+        let has_role = if group.needs_headroom && cache_role == Role::Prefill {
+            worker.role() == Role::Prefill
+        } else {
+            worker.role().generates()
+        };
+        has_role
+            && worker.context_tokens() >= target.context_tokens
+            && self.fleet.models().is_in_scope(target.scope, worker.no())
+    }
+
+    /// Returns the inputs for counting a worker's free slots.
+    pub(super) fn slot_query(&self, worker: &Worker, class: SlotClass) -> SlotQuery {
+        let view = self.router.link.view();
+        SlotQuery {
+            class: if worker.role().generates() {
+                class
+            } else {
+                SlotClass::StatedOnly
+            },
+            peer_requests: self.index.peer_load(worker.no()).requests,
+            is_peer_load_stale: self.is_stale || view.is_partitioned(),
+            gateways: view.gateways(),
+            now_us: self.now_us,
+        }
+    }
+
+    pub(super) fn free_slots(&self, worker: &Worker, class: SlotClass) -> u32 {
+        let query = self.slot_query(worker, class);
+        worker.load.capacity.lock().free_slots(query)
+    }
+
+    pub(super) fn reserve(&self) -> Reserve<'a> {
+        self.router.reserve(self.pool)
+    }
+
+    /// Returns a tenant's recent usage of the pool, in weighted tokens.
+    pub(super) fn usage(&self, tenant: u64) -> f64 {
+        self.reserve().work(tenant, self.now_us)
+    }
+
+    pub(super) fn queue_limit(&self, tenant: Tenant) -> Limit {
+        self.router.queue_limit(self.fleet, tenant)
+    }
+
+    pub(super) fn queue_timeout_us(&self) -> u64 {
+        micros(self.router.config.load().queue_timeout)
+    }
+
+    /// Returns how long running conversations may keep a new one waiting before aging lets it in.
+    pub(super) fn starvation_limit_us(&self) -> u64 {
+        self.queue_timeout_us() / 4
+    }
+
+    /// Returns how long the queue must stand still before a prompt may evict live conversations. This limits such
+    /// evictions to a small share of the pool's prefill time.
+    pub(super) fn eviction_interval_us(&self, tokens: u64) -> u64 {
+        let pool_tokens_per_us =
+            self.pool.state.prefill_rate.tokens_per_us() * self.pool.cache_count as f64;
+        (tokens as f64 / (self.pool.tuning.turn_share * pool_tokens_per_us)) as u64
+    }
+}

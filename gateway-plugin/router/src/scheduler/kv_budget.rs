@@ -1,0 +1,289 @@
+//! [`KvBudget`] computes how much of each KV cache the live conversations occupy, and how much headroom is left.
+//!
+//! A block is *live* if a running request needs it, or if it was used within the pool's [reuse
+//! horizon](super::working_set). Reservations show the former. Placements show the latter, and count a shared prefix
+//! once. The engine's metrics bound both (I17).
+//!
+//! Upholds I15: without a budget, LRU would evict each conversation just before its next turn, and the resulting cache
+//! misses would keep the queues long after the overload has ended.
+
+use std::sync::atomic::Ordering;
+
+use covey_crdt::change::AgeProfile;
+use covey_crdt::keyspace::Unit;
+use covey_crdt::limits::BYTES_PER_TOKEN;
+use covey_mesh::input::Load;
+
+use super::context::Context;
+use super::working_set::{Protection, WorkingSet};
+use crate::engine::Hits;
+use crate::workers::{Role, Worker};
+
+/// If unreachable gateways send more than this share of the requests, the placements say too little about the caches.
+const EXTERNAL_SHARE_MAX: f64 = 0.2;
+/// The smallest share of the caches that one side of a partition uses.
+const PARTITION_SHARE_MIN: f64 = 0.25;
+/// The number of workers from which a pool's mean cache size is estimated.
+const SIZE_SAMPLES: usize = 16;
+
+/// The KV budget of a pool at one moment.
+#[derive(Clone, Copy)]
+pub(super) struct KvBudget<'a> {
+    context: &'a Context<'a>,
+    pub(super) protection: Protection,
+    basis: Basis,
+}
+
+/// What the budget is computed from.
+#[derive(Clone, Copy)]
+enum Basis {
+    /// The placements and reservations of all gateways. `now_ms` is the time on the placements' clock.
+    Mesh { now_ms: u64 },
+    /// Only this gateway's reservations, against this share of each cache, because the mesh cannot be relied on.
+    OwnShare(f64),
+}
+
+/// The state of one cache, in tokens.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Cache {
+    /// What the cache really holds.
+    pub(super) size: f64,
+    pub(super) working_set: f64,
+    /// The part of the working set that running requests occupy.
+    pub(super) pinned: f64,
+    /// The longest new conversation that fits.
+    pub(super) headroom: f64,
+    /// Additional headroom for a burst, which is available only while no request is queued.
+    pub(super) burst_headroom: f64,
+}
+
+/// The cache hit that the next turn of a live conversation should get. A miss shows that the budget is too large.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ExpectedHit {
+    /// The cached fraction of the prompt that counts as a hit. A token count would depend on the estimated prompt size.
+    pub(crate) prompt_share: f64,
+    /// The worker's working set as a fraction of its stated cache size.
+    pub(crate) fill: f64,
+}
+
+impl<'a> KvBudget<'a> {
+    /// Returns `None` if protecting the pool's caches would gain nothing.
+    pub(super) fn new(context: &'a Context<'a>, working_set: &WorkingSet) -> Option<Self> {
+        let protection = working_set.protection()?;
+        let view = context.router.link.view();
+        let gateways = f64::from(view.gateways());
+        let external_share = context.pool.state.averages.external_share();
+
+        let basis = if context.is_stale {
+            Basis::OwnShare(1.0 / gateways)
+        } else if view.is_partitioned() && external_share > EXTERNAL_SHARE_MAX {
+            Basis::OwnShare((1.0 - external_share).max(PARTITION_SHARE_MIN) / gateways)
+        } else {
+            Basis::Mesh {
+                now_ms: view.timestamp_ms(context.now_us)?,
+            }
+        };
+        Some(Self {
+            context,
+            protection,
+            basis,
+        })
+    }
+
+    /// Returns whether the budget covers the conversations of all gateways.
+    pub(super) const fn is_mesh_wide(&self) -> bool {
+        matches!(self.basis, Basis::Mesh { .. })
+    }
+
+    /// Returns the state of a worker's cache, or `None` if its size is unknown or the worker gets no placements.
+    pub(super) fn cache(&self, worker: &Worker) -> Option<Cache> {
+        let Context { pool, index, .. } = self.context;
+        if worker.role() != pool.cache_role {
+            return None;
+        }
+
+        let device = worker.device_tokens.load(Ordering::Relaxed);
+        let stated = match index.worker(worker.no()) {
+            Some(record) => record.capacity_tokens?,
+            // The index is empty after a restart of the mesh thread.
+            None if !self.is_mesh_wide() && device < u64::MAX => device,
+            None => return None,
+        };
+
+        let (pinned, working_set) = self.pinned_and_live_tokens(worker);
+        let size = stated as f64 * self.protection.usable;
+        let mut headroom = pool.tuning.admitted_share * size - working_set;
+        let mut burst_headroom = pool.tuning.peak_share * size;
+
+        // Host memory keeps conversations between turns. Running ones need the GPU, or are reloaded for every turn.
+        if device < stated {
+            headroom = headroom.min(self.device_budget(device as f64) - pinned);
+            burst_headroom = pool.tuning.peak_share * device as f64;
+        }
+        if let Basis::OwnShare(share) = self.basis {
+            headroom = (headroom + pinned) * share - pinned;
+        }
+        // If there is nothing to evict, even a prompt that fills the cache fits.
+        if working_set == 0.0 {
+            headroom = size.max(stated as f64);
+        }
+
+        Some(Cache {
+            size,
+            working_set,
+            pinned,
+            headroom,
+            burst_headroom,
+        })
+    }
+
+    /// Returns the tokens that running requests may occupy on the GPU of a worker with host memory.
+    fn device_budget(&self, device_tokens: f64) -> f64 {
+        self.context.pool.tuning.device_share * self.protection.device_usable * device_tokens
+    }
+
+    fn pinned_and_live_tokens(&self, worker: &Worker) -> (f64, f64) {
+        let capacity = worker.load.capacity.lock();
+        let mut load = capacity.reservations.total();
+        let Basis::Mesh { now_ms } = self.basis else {
+            return (load.pinned_tokens as f64, load.pinned_tokens as f64);
+        };
+        if !capacity.doubts_peers() {
+            load = load.plus(self.context.index.peer_load(worker.no()));
+        }
+
+        let now_us = self.context.now_us;
+        let horizon_us = self.protection.horizon_us;
+        let mut recent = self.placed_tokens(worker, now_ms, horizon_us);
+
+        // The metrics overrule the placements up to the last scrape.
+        let history = &capacity.kv_history;
+        if let Some(measured) = history.used_since_max(now_us.saturating_sub(horizon_us))
+            && (measured as f64) < recent
+            && let Some(latest) = history.latest()
+        {
+            let unmeasured =
+                self.placed_tokens(worker, now_ms, now_us.saturating_sub(latest.as_of_us));
+            recent = recent.min(measured as f64 + unmeasured);
+        }
+
+        let pinned = load.pinned_tokens as f64;
+        (pinned, (recent + self.unplaced_tokens(load)).max(pinned))
+    }
+
+    /// Returns the tokens that were placed at a worker during the last `period_us`.
+    fn placed_tokens(&self, worker: &Worker, now_ms: u64, period_us: u64) -> f64 {
+        let since_ms = now_ms.saturating_sub(period_us / 1_000);
+        let profiles = self.context.index.profiles(worker.no());
+
+        let mut tokens = 0.0;
+        for (keyspace, profile) in profiles.filter(|(keyspace, _)| keyspace.is_kv_cache()) {
+            let tokens_per_unit = match keyspace.unit {
+                Unit::Tokens => 1.0,
+                Unit::Bytes => self.context.pool.state.density.mean() / BYTES_PER_TOKEN as f64,
+            };
+            tokens += blocks_used_since(profile, since_ms)
+                * f64::from(keyspace.block_units)
+                * tokens_per_unit;
+        }
+        tokens
+    }
+
+    /// Returns the tokens of running requests that have no placement within the horizon.
+    fn unplaced_tokens(&self, load: Load) -> f64 {
+        let before_first_token = load.queued_tokens.min(load.pinned_tokens);
+        let decoding = load.pinned_tokens - before_first_token;
+
+        // A prompt is placed at its first token. With exponential service times, this share is older than the horizon.
+        let service_us = self.context.pool.state.service_us() as f64;
+        let older_share = (-(self.protection.horizon_us as f64) / service_us).exp();
+        before_first_token as f64 + decoding as f64 * older_share
+    }
+
+    /// Learns how much a GPU holds from the new cache hits of a worker with host memory.
+    pub(super) fn learn_device_size(
+        &self,
+        worker: &Worker,
+        mut hits: Hits,
+        working_set: &mut WorkingSet,
+    ) {
+        let pool = self.context.pool;
+        let device = worker.device_tokens.load(Ordering::Relaxed) as f64;
+        let Some(cache) = self.cache(worker) else {
+            return;
+        };
+        if !(1.0..cache.size).contains(&device) {
+            return;
+        }
+
+        // With long pauses, reloads are what host memory is for. At a low load, they say nothing about the budget.
+        if cache.working_set > pool.tuning.overfull * device
+            || cache.pinned < self.device_budget(device) / 2.0
+        {
+            hits.device_tokens = hits.device_tokens.saturating_add(hits.loaded_tokens);
+            hits.loaded_tokens = 0;
+        }
+        working_set.record_hits(hits, device * pool.workers().len() as f64, &pool.tuning);
+    }
+
+    /// Returns the working set as a fraction of the pool's caches.
+    pub(super) fn utilization(&self) -> Option<f64> {
+        let workers = self.context.healthy_workers(self.context.pool.cache_role);
+
+        let mut live = 0.0;
+        let mut size = 0.0;
+        for cache in workers.filter_map(|worker| self.cache(worker)) {
+            live += cache.working_set;
+            size += cache.size;
+        }
+        (size > 0.0).then(|| live / size)
+    }
+}
+
+/// Returns the time that a worker needs to prefill a whole cache, in microseconds. Returns `None` if some caches cannot
+/// be measured, because those workers would then get every request that fits nowhere else.
+pub(super) fn refill_time_us(context: &Context<'_>) -> Option<f64> {
+    let cache_role = context.pool.cache_role;
+    let holders = context.workers().filter(|worker| {
+        worker.role() == cache_role || (cache_role == Role::Both && worker.role().generates())
+    });
+
+    let mut tokens = 0.0;
+    let mut count = 0.0;
+    for worker in holders.take(SIZE_SAMPLES) {
+        if worker.role() == Role::Decode {
+            return None;
+        }
+        if let Some(record) = context.index.worker(worker.no()) {
+            tokens += record.capacity_tokens? as f64;
+            count += 1.0;
+        }
+    }
+
+    let tokens_per_s = context.pool.state.prefill_rate.least_tokens_per_s();
+    (count > 0.0).then(|| 1e6 * (tokens / count) / tokens_per_s)
+}
+
+/// Returns the number of blocks that were used after `since_ms`. The profile divides the blocks into equal slices by
+/// age and records the time at the middle of each, so this interpolates between two slices.
+fn blocks_used_since(profile: &AgeProfile, since_ms: u64) -> f64 {
+    let older_slices = profile
+        .used_ms
+        .partition_point(|used_ms| *used_ms <= since_ms);
+    if older_slices == 0 {
+        return f64::from(profile.blocks);
+    }
+
+    let before_ms = profile.used_ms[older_slices - 1];
+    let (after_ms, distance) = match profile.used_ms.get(older_slices) {
+        Some(used_ms) => (*used_ms, 1.0),
+        None => (profile.newest_ms, 0.5),
+    };
+    if after_ms <= since_ms {
+        return 0.0;
+    }
+
+    let fraction = (since_ms - before_ms) as f64 / (after_ms - before_ms) as f64;
+    let position = older_slices as f64 - 0.5 + distance * fraction;
+    f64::from(profile.blocks) * (1.0 - position / AgeProfile::SLICES as f64)
+}

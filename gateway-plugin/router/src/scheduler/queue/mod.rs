@@ -1,0 +1,555 @@
+//! [`Queue`] merges this gateway's waiting requests with the queue heads of its peers into one order.
+//!
+//! The queue knows requests only as [`Ticket`]s. It keeps them in a [`fair_queue`], exchanges its [`head`] with the other
+//! gateways, and is served in [`round`]s.
+//!
+//! Upholds I11: a peer that leaves its capacity unused is skipped. Upholds I16: the order is that of a single gateway.
+
+mod drain_rate;
+mod fair_queue;
+mod head;
+mod round;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use covey_crdt::id::ReplicaId;
+use covey_crdt::table::Table;
+use covey_prompt::Tenant;
+
+use self::drain_rate::DrainRate;
+pub(super) use self::fair_queue::{FairQueue, Group, Target, Ticket};
+use self::head::Head;
+pub(super) use self::head::{HEAD_LEN, WorkerSet};
+pub(super) use self::round::{Assigned, Opening, Requests, Round};
+use super::working_set::{Estimates, WorkingSet};
+use crate::clock::Now;
+use crate::mesh::encode;
+use crate::random::mix;
+use crate::tenants::{Limit, WORK_DECAY_S};
+
+/// How long a peer may leave its capacity unused, and how long it is then skipped, in microseconds.
+const UNUSED_US_MAX: u64 = 1_500_000;
+const SKIPPED_US: u64 = 10_000_000;
+/// How long a client's retry can inherit an abandoned place, in microseconds, and how many such places are kept.
+const ABANDONED_US_MAX: u64 = 30_000_000;
+const ABANDONED_MAX: usize = 4_096;
+/// The ratio between two tenants' usage at which the heavier one can be preempted.
+const UNFAIR_RATIO: f64 = 1.1;
+/// The most virtual times that one tick updates.
+const UPDATES_MAX: usize = 256;
+
+/// A request that joins the queue.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct NewTicket {
+    pub(super) tenant: Tenant,
+    /// The tenant's recent usage of the pool, in weighted tokens.
+    pub(super) usage: f64,
+    pub(super) priority: i32,
+    pub(super) tokens: u32,
+    pub(super) target: Target,
+    /// The [`Ticket::since`] from the request's previous stay in the queue.
+    pub(super) since: Option<i64>,
+    /// How long the request counts as having waited already.
+    pub(super) head_start_us: u64,
+    /// A hash of the tenant and the prompt, by which a client's retry is recognized.
+    pub(super) fingerprint: u64,
+}
+
+/// The queue of one pool.
+#[derive(Debug, Default)]
+pub(super) struct Queue {
+    /// This gateway's tickets.
+    own: FairQueue,
+    own_by_id: Table<u64, Ticket>,
+    /// The number of tickets and the ID of each tenant in `own`.
+    tenants_by_len: BTreeSet<(usize, u64)>,
+    /// This gateway's tickets together with those that its peers publish.
+    all: FairQueue,
+    peers: BTreeMap<ReplicaId, Peer>,
+    peer_by_ticket: Table<u64, ReplicaId>,
+
+    /// The places that clients' retries can inherit, by fingerprint.
+    abandoned: Table<u64, AbandonedPlace>,
+    /// When the first request that needs headroom last got it, or when there was no such request.
+    moved_us: u64,
+    drain_rate: DrainRate,
+
+    head: Head,
+    published: Head,
+    clock: QueueClock,
+    /// Makes this gateway's ticket IDs unique in the mesh.
+    seed: u64,
+}
+
+#[derive(Debug)]
+struct AbandonedPlace {
+    since: i64,
+    expires_us: u64,
+}
+
+#[derive(Debug, Default)]
+struct Peer {
+    register: Arc<[u8]>,
+    head: Head,
+    /// The peer's tickets that are in the merged queue.
+    merged: Vec<Ticket>,
+    /// The ID of a ticket that has had capacity left for it, and since when.
+    unused: Option<(u64, u64)>,
+    skipped_until_us: u64,
+}
+
+/// A change to this gateway's register.
+pub(super) enum Publication {
+    Unchanged,
+    Replace(Arc<[u8]>),
+    Withdraw,
+}
+
+impl Queue {
+    pub(super) fn new(seed: u64) -> Self {
+        Self {
+            seed,
+            ..Self::default()
+        }
+    }
+
+    /// Returns this gateway's tickets.
+    pub(super) const fn own(&self) -> &FairQueue {
+        &self.own
+    }
+
+    /// Returns the known tickets of all gateways.
+    pub(super) const fn all(&self) -> &FairQueue {
+        &self.all
+    }
+
+    /// Returns one of this gateway's tickets, which must exist.
+    pub(super) fn ticket(&self, id: u64) -> Ticket {
+        self.own_by_id[&id]
+    }
+
+    fn is_own(&self, ticket: &Ticket) -> bool {
+        self.own_by_id.get(&ticket.id) == Some(ticket)
+    }
+
+    /// Returns the workers that a peer can use for its ticket.
+    fn peer_workers(&self, ticket: &Ticket) -> Option<&WorkerSet> {
+        let peer = self.peers.get(self.peer_by_ticket.get(&ticket.id)?)?;
+        Some(&peer.head.workers)
+    }
+
+    /// Returns whether a tenant may add a ticket. As in [`Shares`](crate::Shares), one of several tenants must leave as
+    /// many places free as it holds.
+    pub(super) fn has_place_for(&self, tenant: u64, limit: Limit) -> bool {
+        let free = (limit.amount as usize).saturating_sub(self.own.len());
+        let must_stay_free = if limit.is_multi_tenant {
+            self.tenant_len(tenant)
+        } else {
+            0
+        };
+        free > must_stay_free
+    }
+
+    pub(super) fn tenant_len(&self, tenant: u64) -> usize {
+        self.own.tenant_len(tenant)
+    }
+
+    /// Returns the largest number of tickets that one tenant has, and that tenant's last ticket.
+    pub(super) fn longest_tenant_queue(&self) -> Option<(usize, Ticket)> {
+        let &(len, tenant) = self.tenants_by_len.last()?;
+        Some((len, *self.own.last(tenant)?))
+    }
+
+    /// Returns whether a request with this fingerprint would inherit an abandoned place.
+    pub(super) fn has_abandoned(&self, fingerprint: u64) -> bool {
+        self.abandoned.contains_key(&fingerprint)
+    }
+
+    pub(super) fn push(&mut self, new: NewTicket, now: Now) -> Ticket {
+        let arrival = self.clock.read(now);
+        let mut since = arrival.saturating_sub_unsigned(new.head_start_us);
+        if let Some(previous) = new.since {
+            since = previous;
+        } else if let Some(place) = self.abandoned.remove(&new.fingerprint) {
+            since = since.min(place.since);
+            self.head.set_abandoned(new.fingerprint, None);
+        }
+
+        let ticket = Ticket {
+            priority: new.priority.max(new.tenant.priority_min),
+            since,
+            id: mix(mix(self.seed) ^ arrival as u64),
+            tenant: new.tenant.id,
+            priority_min: new.tenant.priority_min,
+            tokens: new.tokens,
+            target: new.target,
+        };
+        let len_before = self.tenant_len(ticket.tenant);
+        self.replace(ticket, now.us);
+        self.on_tenant_resized(ticket.tenant, len_before);
+
+        self.advance(ticket.tenant, virtual_time(new.usage, arrival));
+        ticket
+    }
+
+    /// Stores a ticket instead of the one with the same ID, to change what it waits for without losing its place.
+    pub(super) fn replace(&mut self, ticket: Ticket, now_us: u64) {
+        if self.all.needing_headroom() == 0 {
+            self.moved_us = now_us;
+        }
+
+        // Insert before removing, because a tenant without tickets loses its virtual time.
+        self.own.insert(ticket);
+        self.all.insert(ticket);
+        if let Some(old) = self.own_by_id.insert(ticket.id, ticket) {
+            self.own.remove(&old);
+            self.all.remove(&old);
+        }
+    }
+
+    pub(super) fn remove(&mut self, id: u64) -> Ticket {
+        let ticket = self
+            .own_by_id
+            .remove(&id)
+            .expect("the ticket should be queued");
+        let len_before = self.tenant_len(ticket.tenant);
+        self.own.remove(&ticket);
+        self.all.remove(&ticket);
+        self.on_tenant_resized(ticket.tenant, len_before);
+
+        if self.own.len() == 0 {
+            self.drain_rate.on_empty();
+        }
+        ticket
+    }
+
+    fn on_tenant_resized(&mut self, tenant: u64, len_before: usize) {
+        self.tenants_by_len.remove(&(len_before, tenant));
+
+        let len = self.tenant_len(tenant);
+        if len > 0 {
+            self.tenants_by_len.insert((len, tenant));
+        }
+    }
+
+    /// Keeps the place of a request whose client gave up, so that the client's retry can inherit it at any gateway.
+    pub(super) fn abandon(&mut self, fingerprint: u64, since: i64, now_us: u64) {
+        self.keep_place(fingerprint, since, now_us);
+        self.head.set_abandoned(fingerprint, Some(since));
+    }
+
+    fn keep_place(&mut self, fingerprint: u64, since: i64, now_us: u64) {
+        if self.abandoned.len() < ABANDONED_MAX {
+            let expires_us = now_us + ABANDONED_US_MAX;
+            self.abandoned
+                .insert(fingerprint, AbandonedPlace { since, expires_us });
+        }
+    }
+
+    /// Returns whether a new request from a tenant with this recent usage would be first in the queue.
+    pub(super) fn would_lead(&self, tenant: Tenant, priority: i32, usage: f64, now: Now) -> bool {
+        if self.all.virtual_time(tenant.id).is_some() {
+            return false;
+        }
+        let Some(first) = self.all.in_order().next() else {
+            return true;
+        };
+
+        // Priorities do not matter between the tenants of one class.
+        let priority = if first.priority_min == tenant.priority_min {
+            first.priority
+        } else {
+            priority.max(tenant.priority_min)
+        };
+        let virtual_time = virtual_time(usage, self.clock.peek(now));
+        (priority, Some(virtual_time)) < (first.priority, self.all.virtual_time(first.tenant))
+    }
+
+    /// Returns whether the first request needs headroom and comes from a tenant with clearly less usage than this one.
+    pub(super) fn is_led_by_lighter_tenant(&self, tenant: Tenant, usage: f64, now: Now) -> bool {
+        let Some(first) = self.all.in_order().next() else {
+            return false;
+        };
+
+        let threshold = virtual_time(usage / UNFAIR_RATIO, self.clock.peek(now));
+        first.tokens > 0
+            && first.tenant != tenant.id
+            && first.priority_min <= tenant.priority_min
+            && self.all.virtual_time(first.tenant) < Some(threshold)
+    }
+
+    /// Returns how long the first request that needs headroom has been first, in microseconds.
+    pub(super) const fn standstill_us(&self, now_us: u64) -> u64 {
+        now_us.saturating_sub(self.moved_us)
+    }
+
+    /// Ends the standstill at all gateways.
+    pub(super) const fn record_move(&mut self, now_us: u64) {
+        self.moved_us = now_us;
+        self.head.moves += 1;
+    }
+
+    /// Returns how long a ticket counts as having waited, in microseconds.
+    pub(super) fn age_us(&self, ticket: &Ticket, now: Now) -> u64 {
+        self.clock.peek(now).saturating_sub(ticket.since).max(0) as u64
+    }
+
+    /// Predicts how long a new request would wait. `in_flight` returns the number of this gateway's running requests.
+    pub(super) fn expected_wait_us(
+        &self,
+        tenant: Tenant,
+        priority: i32,
+        in_flight: impl FnOnce() -> u64,
+        now_us: u64,
+    ) -> Option<u64> {
+        let interval_us = self.drain_rate.interval_us(in_flight, now_us)?;
+        let position = self.own.position(
+            tenant.id,
+            tenant.priority_min,
+            priority.max(tenant.priority_min),
+        );
+        Some(interval_us.saturating_mul(position as u64))
+    }
+
+    /// Updates the virtual times of the tenants at the front. The others are updated when they get there.
+    pub(super) fn update_virtual_times(&mut self, usage_of: impl Fn(u64) -> f64, now: Now) {
+        let time = self.clock.read(now);
+
+        let mut updated = BTreeSet::new();
+        while updated.len() < UPDATES_MAX {
+            let outdated = self
+                .own
+                .in_order()
+                .take(HEAD_LEN)
+                .find(|ticket| !updated.contains(&ticket.tenant));
+            let Some(&Ticket { tenant, .. }) = outdated else {
+                return;
+            };
+
+            updated.insert(tenant);
+            self.advance(tenant, virtual_time(usage_of(tenant), time));
+        }
+    }
+
+    fn advance(&mut self, tenant: u64, virtual_time: i64) {
+        self.all.advance(tenant, virtual_time);
+        if let Some(agreed) = self.all.virtual_time(tenant) {
+            self.own.advance(tenant, agreed);
+        }
+    }
+
+    /// Records the progress of a round. Call this before removing the started tickets.
+    pub(super) fn record_round(&mut self, assigned: &Assigned, now_us: u64) {
+        for _ in 0..assigned.starts {
+            self.drain_rate.on_admission(now_us);
+        }
+        if assigned.has_moved {
+            self.record_move(now_us);
+        }
+    }
+
+    /// Skips the peers that keep leaving their capacity unused, because they are paused or dead. `assigned` must come
+    /// from a round over all workers.
+    pub(super) fn skip_idle_peers(&mut self, assigned: &Assigned, now_us: u64) {
+        for peer in self.peers.values_mut() {
+            match peer.unused {
+                Some((id, since_us)) if assigned.tickets.contains(&id) => {
+                    if now_us >= since_us + UNUSED_US_MAX {
+                        peer.skipped_until_us = now_us + SKIPPED_US;
+                    }
+                }
+                Some(_) | None => {
+                    let first = peer
+                        .merged
+                        .iter()
+                        .find(|ticket| assigned.tickets.contains(&ticket.id));
+                    peer.unused = first.map(|ticket| (ticket.id, now_us));
+                }
+            }
+        }
+    }
+
+    /// Replaces the peers' tickets with those in their current registers.
+    pub(super) fn read_peers(
+        &mut self,
+        registers: &BTreeMap<ReplicaId, Arc<[u8]>>,
+        working_set: &mut WorkingSet,
+        now: Now,
+    ) {
+        self.abandoned.retain(|_, place| now.us < place.expires_us);
+        let mut peers = std::mem::take(&mut self.peers);
+
+        for (replica_id, mut gone) in
+            peers.extract_if(.., |replica_id, _| !registers.contains_key(replica_id))
+        {
+            gone.head = Head::default();
+            self.merge_tickets(replica_id, &mut gone, now.us);
+        }
+
+        for (replica_id, register) in registers {
+            let peer = peers.entry(*replica_id).or_default();
+            let has_changed = !Arc::ptr_eq(&peer.register, register);
+            if has_changed {
+                self.read_head(peer, register, now);
+                working_set.adopt(&peer.head.estimates);
+            }
+            if has_changed || peer.skipped_until_us > 0 {
+                self.merge_tickets(*replica_id, peer, now.us);
+            }
+        }
+        self.peers = peers;
+    }
+
+    fn read_head(&mut self, peer: &mut Peer, register: &Arc<[u8]>, now: Now) {
+        let head = Head::decode(register, self.clock.read(now));
+        if head.moves > peer.head.moves {
+            self.moved_us = now.us;
+        }
+
+        for &(fingerprint, since) in &head.abandoned {
+            let mut previous = peer.head.abandoned.iter();
+            if previous.any(|(known, known_since)| {
+                *known == fingerprint && known_since.is_some() == since.is_some()
+            }) {
+                continue;
+            }
+
+            match since {
+                Some(since) => self.keep_place(fingerprint, since, now.us),
+                None => _ = self.abandoned.remove(&fingerprint),
+            }
+        }
+
+        peer.register = Arc::clone(register);
+        peer.head = head;
+    }
+
+    /// Makes the merged queue contain a peer's current tickets, or none of them while the peer is skipped.
+    fn merge_tickets(&mut self, replica_id: ReplicaId, peer: &mut Peer, now_us: u64) {
+        let tickets = if now_us < peer.skipped_until_us {
+            &[][..]
+        } else {
+            &peer.head.tickets
+        };
+
+        if tickets != peer.merged {
+            // Insert before removing, because a tenant without tickets loses its virtual time.
+            for ticket in tickets {
+                self.all.insert(*ticket);
+            }
+            for old in &peer.merged {
+                self.all.remove(old);
+                self.peer_by_ticket.remove(&old.id);
+            }
+
+            self.peer_by_ticket
+                .extend(tickets.iter().map(|ticket| (ticket.id, replica_id)));
+            peer.merged = tickets.to_vec();
+        }
+
+        for &(tenant, virtual_time) in &peer.head.virtual_times {
+            self.advance(tenant, virtual_time);
+        }
+    }
+
+    /// Updates this gateway's register with its first `tickets` and the `workers` that it can use for them.
+    pub(super) fn publish(
+        &mut self,
+        tickets: Vec<Ticket>,
+        workers: WorkerSet,
+        estimates: Estimates,
+        now: Now,
+    ) -> Publication {
+        if self.all.len() == 0 && self.abandoned.is_empty() {
+            self.head = Head::default();
+            let previous = std::mem::take(&mut self.published);
+            return if previous == self.head {
+                Publication::Unchanged
+            } else {
+                Publication::Withdraw
+            };
+        }
+
+        let tenants: BTreeSet<u64> = tickets.iter().map(|ticket| ticket.tenant).collect();
+        self.head.virtual_times = tenants
+            .into_iter()
+            .filter_map(|tenant| Some((tenant, self.all.virtual_time(tenant)?)))
+            .collect();
+        self.head.tickets = tickets;
+        self.head.workers = workers;
+
+        // Repeating a peer's estimates would multiply the gossip by the number of gateways.
+        if self
+            .peers
+            .values()
+            .all(|peer| peer.head.estimates != estimates)
+        {
+            self.head.estimates = estimates;
+        }
+
+        if self.head == self.published {
+            return Publication::Unchanged;
+        }
+        self.head.written = self.clock.read(now);
+        self.published.clone_from(&self.head);
+        Publication::Replace(encode(&self.head))
+    }
+
+    /// Panics if the queue's indexes disagree.
+    pub(super) fn assert_invariants(&self) {
+        self.own.assert_invariants();
+        self.all.assert_invariants();
+
+        let own_len = self.own.len();
+        assert_eq!(self.own_by_id.len(), own_len);
+        assert_eq!(
+            self.tenants_by_len
+                .iter()
+                .map(|(len, _)| len)
+                .sum::<usize>(),
+            own_len
+        );
+
+        let peer_tickets: usize = self.peers.values().map(|peer| peer.merged.len()).sum();
+        assert!(
+            (own_len..=own_len + peer_tickets).contains(&self.all.len()),
+            "the merged queue should hold only current tickets (I19)"
+        );
+    }
+}
+
+/// A strictly increasing clock in Unix microseconds. It keeps running if the system's date steps back.
+#[derive(Clone, Copy, Debug, Default)]
+struct QueueClock {
+    last: i64,
+    /// This clock's value at the origin of the monotonic clock.
+    epoch: i64,
+}
+
+impl QueueClock {
+    fn read(&mut self, now: Now) -> i64 {
+        self.epoch = self.epoch.max(now.unix_ms as i64 * 1_000 - now.us as i64);
+        self.last = (self.last + 1).max(self.epoch + now.us as i64);
+        self.last
+    }
+
+    /// Returns the time without advancing the clock.
+    fn peek(mut self, now: Now) -> i64 {
+        self.read(now)
+    }
+}
+
+/// Returns a tenant's virtual time: the time at which its recent usage will have decayed to one token. Unlike the
+/// usage, it stays constant while the tenant is not served.
+fn virtual_time(usage: f64, now: i64) -> i64 {
+    if usage <= 1.0 {
+        return i64::MIN;
+    }
+
+    // Round to milliseconds, so that floating-point noise does not change the register.
+    let decay_us = (usage.ln() * WORK_DECAY_S * 1e6) as i64;
+    now.saturating_add(decay_us) / 1_000 * 1_000
+}

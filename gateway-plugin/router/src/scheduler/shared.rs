@@ -1,0 +1,230 @@
+//! Shares the schedulers between threads. Each [`Scheduler`] is behind one lock, and handles one event at a time.
+//!
+//! While that lock is held, a scheduler takes only short leaf locks, such as those of a worker's capacity and of the
+//! usage accounts. It never takes another scheduler's lock, and it wakes tasks only after releasing its own.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Waker;
+
+use parking_lot::{Mutex, MutexGuard, RwLock};
+
+use super::context::Context;
+use super::grant::Reservation;
+use super::{QueueStatus, Scheduler};
+use crate::Router;
+use crate::random::mix;
+use crate::workers::{Pool, Worker};
+
+/// The schedulers of a router, by pool ID.
+pub(crate) struct Schedulers {
+    by_pool: RwLock<BTreeMap<u64, SharedScheduler>>,
+    checks_invariants: AtomicBool,
+    seed: u64,
+}
+
+impl Schedulers {
+    pub(crate) fn new(seed: u64) -> Self {
+        Self {
+            by_pool: RwLock::default(),
+            checks_invariants: AtomicBool::new(cfg!(test)),
+            seed,
+        }
+    }
+
+    pub(crate) fn set_invariant_checks(&self, is_enabled: bool) {
+        self.checks_invariants.store(is_enabled, Ordering::Relaxed);
+    }
+
+    /// Returns a pool's scheduler, if it has one already.
+    pub(crate) fn find(&self, pool: &Pool) -> Option<SharedScheduler> {
+        self.by_pool.read().get(&pool.id).cloned()
+    }
+
+    /// Returns a pool's scheduler, creating it if necessary.
+    pub(crate) fn get(&self, pool: &Arc<Pool>) -> SharedScheduler {
+        if let Some(scheduler) = self.find(pool) {
+            return scheduler;
+        }
+
+        let new = SharedScheduler(Arc::new(Mutex::new(Scheduler::new(
+            Arc::clone(pool),
+            self.seed,
+        ))));
+        self.by_pool.write().entry(pool.id).or_insert(new).clone()
+    }
+
+    fn all(&self) -> Vec<SharedScheduler> {
+        self.by_pool.read().values().cloned().collect()
+    }
+
+    /// Ticks every scheduler. Returns whether requests are waiting at any gateway.
+    pub(crate) fn tick(&self, router: &Router) -> bool {
+        let fleet = router.fleet_snapshot();
+        let current: Vec<_> = fleet.models().pools().map(|pool| self.get(pool)).collect();
+
+        // A removed pool's scheduler lives on while requests refer to it.
+        if self.by_pool.read().len() > current.len() {
+            self.by_pool
+                .write()
+                .retain(|_, scheduler| Arc::strong_count(&scheduler.0) > 1);
+        }
+
+        let mut has_backlog = false;
+        for scheduler in self.all() {
+            has_backlog |= scheduler.handle(router, |scheduler, context| {
+                scheduler.on_tick(context);
+                scheduler.queue.all().len() > 0
+            });
+        }
+        has_backlog
+    }
+
+    /// Rejects one request from the longest tenant queue in any pool, for a tenant that has `held` requests in flight.
+    pub(crate) fn push_out(&self, router: &Router, held: usize) -> bool {
+        let fullest = self
+            .all()
+            .into_iter()
+            .max_by_key(|scheduler| scheduler.lock().queue.longest_tenant_queue());
+        fullest.is_some_and(|scheduler| {
+            scheduler.handle(router, |scheduler, _| scheduler.on_overflow(held))
+        })
+    }
+
+    pub(crate) fn close(&self, router: &Router) {
+        for scheduler in self.all() {
+            scheduler.handle(router, |scheduler, _| scheduler.on_close());
+        }
+    }
+}
+
+/// A reference to one pool's scheduler.
+#[derive(Clone)]
+pub(crate) struct SharedScheduler(Arc<Mutex<Scheduler>>);
+
+impl SharedScheduler {
+    /// Runs an event under the lock, and then wakes the requests that it has affected.
+    pub(crate) fn handle<T>(
+        &self,
+        router: &Router,
+        event: impl FnOnce(&mut Scheduler, &Context<'_>) -> T,
+    ) -> T {
+        let mut scheduler = self.lock();
+
+        // Load the index before the fleet, so that the worker numbers in the index have not been reused.
+        let index = router.link.index_snapshot();
+        let fleet = router.fleet.peek();
+        let pool = fleet
+            .models()
+            .pool_by_id(scheduler.pool.id)
+            .unwrap_or(&scheduler.pool)
+            .clone();
+        let context = Context {
+            router,
+            pool: &pool,
+            fleet: &fleet,
+            index: &index,
+            is_stale: router.link.is_stale(),
+            now_us: router.clock.now_us(),
+        };
+
+        let result = event(&mut scheduler, &context);
+        if router.schedulers.checks_invariants.load(Ordering::Relaxed) {
+            scheduler.assert_invariants(&context);
+        }
+
+        let own = scheduler.queue.own();
+        pool.state
+            .set_queue_lengths(own.len(), own.needing_headroom());
+        scheduler.pool = pool;
+
+        let wakers = std::mem::take(&mut scheduler.wakers);
+        drop(scheduler);
+        for waker in wakers {
+            waker.wake();
+        }
+        result
+    }
+
+    /// Locks the scheduler for a query, or for an event that needs no context and does not affect the queue.
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Scheduler> {
+        self.0.lock()
+    }
+
+    /// Releases the reservation of an attempt that has ended, and passes its slot on to a queued request.
+    pub(crate) fn complete(&self, router: &Router, reservation: Reservation) {
+        let worker = Arc::clone(reservation.worker());
+        let random = mix(reservation.id.0);
+        drop(reservation);
+        router.link.load_changed();
+
+        let is_awaited = self.lock().on_completion();
+        if router.fleet.peek().models().has_overlap() {
+            offer_to_all_pools(router, &worker, random);
+        } else if is_awaited {
+            self.handle(router, |scheduler, context| {
+                scheduler.on_free_slot(context, &worker)
+            });
+        }
+    }
+}
+
+/// Offers a worker's slots to all of its pools. A random one goes first, so that no pool can starve another.
+fn offer_to_all_pools(router: &Router, worker: &Worker, random: u64) {
+    let fleet = router.fleet_snapshot();
+    let description = worker.description();
+    let mut pools: Vec<_> = description
+        .models
+        .iter()
+        .filter_map(|card| fleet.models().pool(&card.base))
+        .collect();
+    pools.sort_by_key(|pool| mix(pool.id ^ random));
+    pools.dedup_by_key(|pool| pool.id);
+
+    for pool in pools.into_iter().filter(|pool| pool.waiting() > 0) {
+        let scheduler = router.schedulers.get(pool);
+        scheduler.handle(router, |scheduler, context| {
+            scheduler.on_free_slot(context, worker)
+        });
+    }
+}
+
+/// A request's reference to its queue entry. Dropping it cancels the request.
+pub(crate) struct QueueHandle {
+    router: Arc<Router>,
+    scheduler: SharedScheduler,
+    /// The ticket ID, until the verdict has been collected.
+    id: Option<u64>,
+}
+
+impl QueueHandle {
+    pub(crate) fn new(router: &Arc<Router>, scheduler: &SharedScheduler, id: u64) -> Self {
+        Self {
+            router: Arc::clone(router),
+            scheduler: scheduler.clone(),
+            id: Some(id),
+        }
+    }
+
+    /// Returns the request's status, and wakes `waker` when it changes. Do not call this again after the verdict.
+    pub(crate) fn poll(&mut self, waker: &Waker) -> QueueStatus {
+        let id = self.id.expect("a verdict should be collected once");
+
+        let status = self.scheduler.lock().on_poll(id, waker);
+        if matches!(status, QueueStatus::Decided(..)) {
+            self.id = None;
+        }
+        status
+    }
+}
+
+impl Drop for QueueHandle {
+    fn drop(&mut self) {
+        if let Some(id) = self.id {
+            self.scheduler.handle(&self.router, |scheduler, context| {
+                scheduler.on_cancel(context, id)
+            });
+        }
+    }
+}

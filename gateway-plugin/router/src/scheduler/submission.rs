@@ -1,0 +1,72 @@
+//! [`Submission`] asks a scheduler for a request's next attempt.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use covey_prompt::Request;
+
+use crate::random::mix;
+use crate::scoring::{Attempt, Wait};
+use crate::workers::{Role, WorkerNo};
+
+/// A request, with what its earlier attempts demand of the next one.
+pub(crate) struct Submission {
+    pub(crate) request: Arc<Request>,
+    /// The model to use if the request names none.
+    pub(crate) implied_model: Option<String>,
+    /// The number of the attempt, starting at 1.
+    pub(crate) number: u32,
+    /// The only worker that can answer, such as the one with the request's stored response.
+    pub(crate) only: Option<WorkerNo>,
+    /// The workers that have failed the request.
+    pub(crate) tried: Vec<WorkerNo>,
+    /// The prefill workers that have failed it, or `None` if it needs no separate prefill.
+    pub(crate) tried_prefill: Option<Vec<WorkerNo>>,
+    /// The shortest context that has not rejected the request, in tokens.
+    pub(crate) context_tokens_min: u64,
+
+    /// How long the request has waited before, and for what.
+    pub(crate) waited: Duration,
+    pub(crate) waited_for: Option<Wait>,
+    pub(crate) place: Place,
+    /// Until this time, the request waits if it has no healthy worker.
+    pub(crate) worker_deadline_us: u64,
+}
+
+/// A request's place in the queue, which it keeps across attempts (I18).
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Place {
+    /// The time by which the request is ordered, or `None` if it has never been queued.
+    pub(crate) since: Option<i64>,
+    /// When `queue_timeout` ends. It starts once the request has workers to wait for.
+    pub(crate) deadline_us: Option<u64>,
+}
+
+impl Submission {
+    pub(super) fn model(&self) -> Option<&str> {
+        self.request
+            .model
+            .as_deref()
+            .or(self.implied_model.as_deref())
+    }
+
+    /// Returns the requirements for the worker that generates the response.
+    pub(super) fn attempt(&self) -> Attempt<'_> {
+        Attempt {
+            number: self.number,
+            role: Role::Both,
+            only: self.only,
+            tried: &self.tried,
+            context_tokens_min: self.context_tokens_min,
+            waited: self.waited,
+            waited_for: self.waited_for,
+        }
+    }
+
+    /// Returns a hash of the tenant and the prompt, by which a client's retry is recognized.
+    pub(super) fn fingerprint(&self) -> u64 {
+        let key = &self.request.prompt.key;
+        let tip = key.chain().last().map_or(0, |hash| hash.0);
+        mix(mix(self.request.tenant.id ^ tip) ^ key.length().units())
+    }
+}
