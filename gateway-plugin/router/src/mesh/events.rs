@@ -149,14 +149,14 @@ impl MeshEventCounters {
             MeshEvent::VectorCut { replica_ids } => {
                 self.add(Kind::VectorCut, u64::from(*replica_ids))
             }
-            MeshEvent::Dropped { reason: why } => {
-                self.add_with_reason(Kind::Dropped, *why as usize, 1)
+            MeshEvent::Dropped { reason } => {
+                self.add_with_reason(Kind::Dropped, *reason as usize, 1)
             }
-            MeshEvent::RepairStarted { reason: why, .. } => {
-                self.add_with_reason(Kind::RepairStarted, *why as usize, 1)
+            MeshEvent::RepairStarted { reason, .. } => {
+                self.add_with_reason(Kind::RepairStarted, *reason as usize, 1)
             }
-            MeshEvent::RepairAborted { reason: why, .. } => {
-                self.add_with_reason(Kind::RepairAborted, *why as usize, 1)
+            MeshEvent::RepairAborted { reason, .. } => {
+                self.add_with_reason(Kind::RepairAborted, *reason as usize, 1)
             }
             MeshEvent::Clock { state, .. } => self.add_with_reason(Kind::Clock, *state as usize, 1),
             MeshEvent::OtherCluster { .. } => self.add(Kind::OtherCluster, 1),
@@ -229,7 +229,8 @@ mod tests {
 
     /// One mesh event of each kind. A reason that `Kind::reasons` omits would panic on the mesh thread.
     fn every_event() -> Vec<MeshEvent> {
-        let (peer, donor) = (ReplicaId(1), ReplicaId(2));
+        let peer = ReplicaId(1);
+        let donor = ReplicaId(2);
         let name = GatewayName::new("g").expect("a name");
         let worker = WorkerId::new("w", 0).expect("a name");
         let aborts = [
@@ -333,9 +334,10 @@ mod tests {
     #[test]
     fn every_event_is_counted_under_a_listed_kind() {
         let mesh_events = MeshEventCounters::default();
-        every_event()
-            .iter()
-            .for_each(|event| mesh_events.count(event));
+        for event in every_event() {
+            mesh_events.count(&event);
+        }
+
         let snapshot = mesh_events.snapshot();
         let untouched: Vec<_> = snapshot
             .counts
@@ -346,20 +348,10 @@ mod tests {
             untouched.is_empty(),
             "no mesh event counts as {untouched:?}"
         );
-        assert_eq!(
-            (
-                snapshot.get("repair_reply_bytes", ""),
-                snapshot.get("sent_bytes", "push")
-            ),
-            (40, 10)
-        );
-        assert_eq!(
-            (
-                snapshot.get("duplicate_ops", ""),
-                snapshot.get("clock", "ahead")
-            ),
-            (2, 1)
-        );
+        assert_eq!(snapshot.get("repair_reply_bytes", ""), 40);
+        assert_eq!(snapshot.get("sent_bytes", "push"), 10);
+        assert_eq!(snapshot.get("duplicate_ops", ""), 2);
+        assert_eq!(snapshot.get("clock", "ahead"), 1);
     }
 
     #[test]

@@ -1,14 +1,14 @@
-//! [`MeshHost`]: the mesh's side of the router. It applies the outputs of the node to the index, the view and the
-//! workers.
+//! [`MeshHost`] runs on the mesh thread. It applies the node's outputs to the index, the view and the workers, and
+//! supplies the node with this gateway's load and registers.
 //!
-//! There is one host for each mesh thread. That of a later thread replaces it. A new replica ID on the same thread
-//! keeps it.
+//! A restarted mesh thread gets a new host, which supersedes the old one. A node that only takes a new replica ID keeps
+//! its host.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey_crdt::change::Change;
+use covey_crdt::change::{Change, FeedView, Touched, WorkerView};
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::table::Table;
 use covey_mesh::host::Host;
@@ -29,7 +29,10 @@ use crate::scoring::{AFTER_PLACEMENT_US, Prefixes};
 use crate::tenants::Accounts;
 use crate::workers::{Drain, Fleet, Role, Worker};
 
-/// The host of one mesh node. It holds parts of the router and not the router, whose sink holds the mesh.
+/// The host of one mesh node.
+///
+/// It shares individual parts of the router. Holding the whole router would create a reference cycle, because the
+/// router's sink owns the mesh.
 pub struct MeshHost {
     writer: IndexWriter,
     index: Arc<Index>,
@@ -42,19 +45,22 @@ pub struct MeshHost {
     events: Arc<MeshEventCounters>,
     subscriptions: Option<Arc<dyn Subscriptions>>,
     clock: Clock,
-    /// Setting for the block size in tokens, with which that of events is compared.
+    /// The configured block size, which is compared with the block size in KV events.
     block_tokens: Option<u32>,
-    /// Whether the replica became clean after the last version of the index.
-    is_clean_unshown: bool,
-    /// The workers whose record or load has changed since then, and whether a queue has.
+    /// Whether the replica has become clean, but the published index does not reflect that yet.
+    is_clean_unpublished: bool,
+    /// The workers whose record has changed since the index was last published.
     new_records: Vec<Arc<Worker>>,
+    /// The workers whose load has changed since the index was last published, if this gateway is their first owner.
     new_loads: Vec<Arc<Worker>>,
+    /// Whether a peer's queue head has changed since the index was last published.
     has_new_queue: bool,
-    /// The loads of other gateways that have queued tokens, by worker.
+    /// For each worker, the last load of every peer that has tokens queued there.
     queued: Table<WorkerId, BTreeMap<ReplicaId, Load>>,
 }
 
 impl MeshHost {
+    /// Creates the host for a node that starts with an empty replica and no peers.
     pub(crate) fn new(
         router: &Router,
         replica_id: ReplicaId,
@@ -78,7 +84,7 @@ impl MeshHost {
             subscriptions,
             clock: router.clock.clone(),
             block_tokens: router.config.load().tokens.block_tokens,
-            is_clean_unshown: false,
+            is_clean_unpublished: false,
             new_records: Vec::new(),
             new_loads: Vec::new(),
             has_new_queue: false,
@@ -89,70 +95,82 @@ impl MeshHost {
         }
     }
 
-    /// Applies a change of the replica.
+    /// Applies a change in the replica to the index, and to the other state that is derived from the replica.
     fn changed(&mut self, change: Change) {
         if let Change::Touched(touched) = &change {
-            if touched.keyspace.is_kv_cache() {
-                self.prefixes.record(touched, self.clock.now_us());
-                if let Some(worker) = self.fleet.find(&touched.worker) {
-                    self.prefixes.holders.record(
-                        touched,
-                        &worker,
-                        &self.index.load(),
-                        self.clock.now_us(),
-                    );
-                }
-            }
-            return curves::record(
-                touched,
-                &self.fleet.peek(),
-                &self.index,
-                self.clock.now_us(),
-            );
+            // This change only feeds statistics. The index learns about the blocks from separate changes.
+            self.record_placement(touched);
+            return;
         }
+
         if let Change::Ages { profile, .. } = &change {
             self.view
                 .record_timestamp(profile.newest_ms, self.clock.now_us());
+        } else if let Change::Feed { worker, feed } = &change {
+            self.feed_changed(worker, feed.as_deref());
+        } else if let Change::Worker(record) = &change {
+            self.worker_changed(record);
         }
-        if let Change::Feed { worker, .. } = &change
-            && let Some(worker) = self.fleet.find(worker)
-        {
+
+        self.writer.changed(change);
+    }
+
+    /// Adds a placement from any gateway to the prefix history and to its pool's cache curve.
+    fn record_placement(&self, touched: &Touched) {
+        let now_us = self.clock.now_us();
+        if touched.keyspace.is_kv_cache() {
+            self.prefixes.record(touched, now_us);
+            if let Some(worker) = self.fleet.find(&touched.worker) {
+                self.prefixes
+                    .holders
+                    .record(touched, &worker, &self.index.load(), now_us);
+            }
+        }
+
+        curves::record(touched, &self.fleet.peek(), &self.index, now_us);
+    }
+
+    /// Handles a change in a worker's replicated feed of KV events.
+    fn feed_changed(&self, id: &WorkerId, feed: Option<&FeedView>) {
+        if let Some(worker) = self.fleet.find(id) {
             worker.feed_lag.advanced(self.clock.now_us());
         }
-        if let Change::Worker(record) = &change {
-            self.view.record_drain(Drain::from_record(record));
+
+        if let Some(subscriptions) = &self.subscriptions {
+            self.fleet.record_feed(id, feed, self.block_tokens);
+            subscriptions.feed(id, feed);
         }
-        if let Change::Worker(record) = &change
-            && let Some(worker) = self.fleet.find(&record.worker)
-        {
-            // Other gateways announce the prompts of the old process for up to that time, plus their delay.
+    }
+
+    /// Handles a change in a worker's replicated record, such as a restart or a drain.
+    fn worker_changed(&mut self, record: &WorkerView) {
+        self.view.record_drain(Drain::from_record(record));
+
+        if let Some(worker) = self.fleet.find(&record.worker) {
+            // After a restart, peers keep announcing the old process's pending prompts for `AFTER_PLACEMENT_US`. The
+            // factor allows for propagation delay.
             let until_us = self.clock.now_us() + 3 * AFTER_PLACEMENT_US;
             worker.record_incarnation(&record.incarnation, until_us);
             self.new_records.push(worker);
         }
-        match (&change, &self.subscriptions) {
-            (Change::Feed { worker, feed }, Some(subscriptions)) => {
-                self.fleet
-                    .record_feed(worker, feed.as_deref(), self.block_tokens);
-                subscriptions.feed(worker, feed.as_deref());
-            }
-            (Change::Worker(record), Some(subscriptions)) => subscriptions.record(record),
-            _ => {}
+
+        if let Some(subscriptions) = &self.subscriptions {
+            subscriptions.record(record);
         }
-        self.writer.changed(change);
     }
 
-    /// Sets the load of a gateway at a worker; `None` if the gateway is not live.
+    /// Sets a peer's load at a worker. `None` means that the peer is no longer live.
     pub(crate) fn load(&mut self, replica_id: ReplicaId, worker: &WorkerId, load: Option<Load>) {
         self.record_queue(replica_id, worker, load);
         self.writer
             .load(replica_id, worker, load.unwrap_or_default());
     }
 
-    /// Records the progress of a worker when the queue of another gateway changes.
+    /// Infers a worker's prefill progress from the change in the tokens that a peer has queued there.
     fn record_queue(&mut self, replica_id: ReplicaId, id: &WorkerId, load: Option<Load>) {
-        // If the gateway is not live, its requests were not computed.
-        let (is_live, load) = (load.is_some(), load.unwrap_or_default());
+        let is_live = load.is_some();
+        let load = load.unwrap_or_default();
+
         let by_gateway = self.queued.entry(id.clone()).or_default();
         let others_before = by_gateway
             .values()
@@ -166,31 +184,20 @@ impl MeshHost {
         if by_gateway.is_empty() {
             self.queued.remove(id);
         }
+
         let Some(worker) = self.fleet.find(id) else {
             return;
         };
         if worker.is_first_owner() {
             self.new_loads.push(Arc::clone(&worker));
         }
-        let (progress, now_us) = (&worker.load.progress, self.clock.now_us());
-        let (prefill_rate, computed) = (
-            worker.prefill_rate(),
-            old.streaming_tokens()
-                .saturating_sub(load.streaming_tokens()),
-        );
-        let removed = computed
-            + old
-                .non_streaming_tokens
-                .saturating_sub(load.non_streaming_tokens);
-        if is_live && removed > 0 {
-            // At a first token, the request goes on. Otherwise, it was aborted, or it has also decoded.
-            if computed > 0 && (load.requests >= old.requests || worker.role() == Role::Prefill) {
-                progress.done(computed, &prefill_rate, now_us);
-            } else {
-                progress.ended(removed, &prefill_rate, now_us);
-            }
-            worker.feed_lag.computed(removed, now_us);
+
+        // The load of a lost peer disappears without the worker having computed anything.
+        let now_us = self.clock.now_us();
+        if is_live {
+            record_dequeued_tokens(&worker, old, load, now_us);
         }
+
         let non_streaming_tokens = load
             .non_streaming_tokens
             .saturating_sub(old.non_streaming_tokens);
@@ -204,20 +211,26 @@ impl MeshHost {
                 non_streaming_tokens,
                 ..Load::default()
             };
-            progress.added(
+            worker.load.progress.added(
                 others_before.plus(worker.local_load()),
                 added,
-                &prefill_rate,
+                &worker.prefill_rate(),
                 now_us,
             );
         }
     }
 
-    /// Passes a register of another gateway to the part that reads its topic.
+    /// Passes a peer's register to the component that reads its topic. An empty value withdraws the register.
     fn register(&mut self, peer: ReplicaId, register: Register) {
-        let (topic, value) = (Topic::parse(&register.name), &register.value);
-        match topic.filter(|_| self.writer.if_current(|| ())) {
-            // It is in the index, so that an offer sees a queue and the load of the same moment.
+        // A superseded host must not overwrite the state of its successor.
+        let is_current = self.writer.if_current(|| ());
+        if !is_current {
+            return;
+        }
+
+        let value = &register.value;
+        match Topic::parse(&register.name) {
+            // Queue heads go into the index, so that the scheduler sees a peer's queue and load from the same moment.
             Some(Topic::Queue(_)) => {
                 self.writer.register(peer, register);
                 self.has_new_queue = true;
@@ -242,28 +255,31 @@ impl MeshHost {
 
     /// Wakes the tasks that have to look at the new version of the index.
     fn notify(&mut self) {
-        self.new_records
-            .drain(..)
-            .for_each(|worker| worker.probing_changed.raise());
+        for worker in self.new_records.drain(..) {
+            worker.probing_changed.raise();
+        }
+
         for worker in self.new_loads.drain(..) {
             let load = worker
                 .local_load()
                 .plus(self.index.load().peer_load(worker.no()));
             worker.record_requests(load.requests, self.clock.now_us());
         }
+
         if std::mem::take(&mut self.has_new_queue) {
             self.fleet.tick_wanted.raise();
         }
     }
 
-    /// Counts an event of the node.
+    /// Counts a mesh event, and tracks those that affect the view.
     pub(crate) fn record_event(&mut self, event: &MeshEvent) {
         self.events.count(event);
+
         if let MeshEvent::Clock { state, .. } = event {
             self.writer.if_current(|| self.view.set_clock(*state));
         }
         if matches!(event, MeshEvent::Clean) {
-            self.is_clean_unshown = true;
+            self.is_clean_unpublished = true;
         }
     }
 
@@ -273,6 +289,33 @@ impl MeshHost {
             subscriptions.command(command);
         }
     }
+}
+
+/// Records the tokens that left a worker's prefill queue when a peer's load changed from `old` to `new`.
+fn record_dequeued_tokens(worker: &Worker, old: Load, new: Load, now_us: u64) {
+    let streaming_tokens = old
+        .streaming_tokens()
+        .saturating_sub(new.streaming_tokens());
+    let non_streaming_tokens = old
+        .non_streaming_tokens
+        .saturating_sub(new.non_streaming_tokens);
+    let tokens = streaming_tokens + non_streaming_tokens;
+    if tokens == 0 {
+        return;
+    }
+
+    // Only a first token marks the end of a prefill, and the request then keeps running, except on a prefill worker. A
+    // request that has ended was either aborted or has also spent time decoding.
+    let is_first_token =
+        streaming_tokens > 0 && (new.requests >= old.requests || worker.role() == Role::Prefill);
+    let progress = &worker.load.progress;
+    if is_first_token {
+        progress.done(streaming_tokens, &worker.prefill_rate(), now_us);
+    } else {
+        progress.ended(tokens, &worker.prefill_rate(), now_us);
+    }
+
+    worker.feed_lag.computed(tokens, now_us);
 }
 
 impl Host for MeshHost {
@@ -309,39 +352,44 @@ impl Host for MeshHost {
         }
     }
 
-    /// Publishes a new version of the index. If readers delay it, this returns the time after which it must be called
-    /// again.
+    /// Publishes a new version of the index. If readers prevent that, returns how long to wait before trying again.
     fn publish(&mut self) -> Option<Duration> {
-        let retry = self.writer.publish();
-        if self.is_clean_unshown && retry.is_none() {
-            self.is_clean_unshown = false;
+        if let Some(retry_after) = self.writer.publish() {
+            return Some(retry_after);
+        }
+
+        if std::mem::take(&mut self.is_clean_unpublished) {
             self.writer.if_current(|| self.view.cleaned());
         }
-        if retry.is_none() {
-            self.notify();
-        }
-        retry
+        self.notify();
+        None
     }
 
     /// Returns the pending prompts of this gateway at all workers that have any.
     fn sample_pending(&self) -> Vec<(WorkerId, PendingHashes)> {
-        let sets = self.fleet.active().into_iter().filter_map(|worker| {
-            let hashes = worker.load.pending()?;
-            Some((worker.id().clone(), hashes))
-        });
-        sets.collect()
+        self.fleet
+            .active()
+            .into_iter()
+            .filter_map(|worker| {
+                let hashes = worker.load.pending()?;
+                Some((worker.id().clone(), hashes))
+            })
+            .collect()
     }
 
+    /// Returns this gateway's registers that have changed since the last call.
     fn sample_registers(&self) -> Vec<Register> {
         if self.owners.is_stalled(self.clock.now_us()) {
             self.registers.set(Topic::Stalled, Some([1].into()));
         }
+
         let mut changed = Vec::new();
         self.writer
             .if_current(|| changed = self.registers.take_changes());
         changed
     }
 
+    /// Appends this gateway's load at each active worker to `out`.
     fn sample_load(&self, out: &mut Vec<(WorkerId, Load)>) {
         out.extend(
             self.fleet

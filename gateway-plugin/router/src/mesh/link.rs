@@ -1,7 +1,7 @@
-//! [`MeshLink`]: the router's side of the mesh. It reads the index and submits ops, and never waits for the mesh (I11).
+//! [`MeshLink`] lets request threads read the index and submit ops, without ever waiting for the mesh thread (I11).
 //!
-//! The mesh's side is [`super::MeshHost`]. The router stores no coverage besides the replica and its index. Without
-//! peers, the gateway is the only replica.
+//! Its counterpart on the mesh thread is [`MeshHost`](super::MeshHost). All coverage lives in the replica and its
+//! index, so a gateway without peers is simply a mesh with one replica.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -16,7 +16,7 @@ use covey_mesh::input::{Load, Local};
 use super::registers::{Registers, Topic, encode};
 use super::sink::Sink;
 use super::view::{VIEW_AGE_MAX, View};
-use crate::index::{Index, IndexSnapshot, Step};
+use crate::index::{Index, IndexSnapshot};
 use crate::workers::{Drain, Fleet, Worker};
 
 /// The router's side of the mesh.
@@ -70,11 +70,12 @@ impl MeshLink {
         self.is_joining() || !self.view.is_complete() || self.is_stalled()
     }
 
+    /// Returns whether the replica is still bootstrapping from its peers.
     pub(crate) fn is_joining(&self) -> bool {
         self.sink.get().is_some_and(|sink| sink.is_joining())
     }
 
-    /// Returns whether the mesh thread does not run, so that all registers are out of date.
+    /// Returns whether the mesh thread has stopped running, in which case all peers' registers are out of date.
     pub(crate) fn is_stalled(&self) -> bool {
         self.index_age() > VIEW_AGE_MAX
     }
@@ -86,15 +87,15 @@ impl MeshLink {
         }
     }
 
-    /// Returns the time since the last turn of the mesh thread; zero without a sink.
+    /// Returns the time since the mesh thread last ran, or zero if no sink is connected.
     pub(crate) fn index_age(&self) -> Duration {
         self.sink
             .get()
             .map_or(Duration::ZERO, |sink| sink.idle_for())
     }
 
-    /// Returns the workers that have a prefix of a chain, with their numbers of blocks, deepest first; `None` if the
-    /// view is stale.
+    /// Returns the workers that have a prefix of `chain` cached, each with the prefix length in blocks, longest first.
+    /// Returns `None` if the view is stale.
     #[must_use]
     pub fn holders(
         &self,
@@ -104,21 +105,15 @@ impl MeshLink {
         if self.is_stale() {
             return None;
         }
-        let reading = self.index_snapshot();
-        let of_step = |step: &Step| {
-            let ids = step
-                .iter()
-                .filter_map(|worker| Some((reading.id(worker)?.clone(), step.depth)));
-            ids.collect::<Vec<_>>()
-        };
-        Some(
-            reading
-                .lookup(keyspace, chain)
-                .steps()
-                .iter()
-                .flat_map(of_step)
-                .collect(),
-        )
+
+        let index = self.index_snapshot();
+        let mut holders = Vec::new();
+        for step in index.lookup(keyspace, chain).steps() {
+            for id in step.iter().filter_map(|worker| index.id(worker)) {
+                holders.push((id.clone(), step.depth));
+            }
+        }
+        Some(holders)
     }
 
     /// Returns the records of all workers, including removed ones.
@@ -134,42 +129,44 @@ impl MeshLink {
         incarnation.unwrap_or_else(Incarnation::unknown)
     }
 
-    /// Returns the worker's drain in the replica.
+    /// Returns the worker's replicated drain state, or `None` if it is not being drained.
     #[must_use]
     pub fn drain(&self, worker: &WorkerId) -> Option<Drain> {
         self.with_record(worker, Drain::from_record)?
     }
 
-    /// Starts, replaces or ends the worker's drain on all gateways. Returns the same as [`Self::submit`].
+    /// Starts, replaces or ends the worker's drain on all gateways. Returns `false` if the op was dropped.
     pub fn set_drain(&self, worker: &WorkerId, drain: Option<Drain>) -> bool {
         let labels = self.with_record(worker, |record| record.labels.clone());
         let mut labels = labels.unwrap_or_default();
         labels.retain(|label| Drain::from_label(label).is_none());
         labels.extend(drain.map(Drain::label));
+
         let worker = worker.clone();
         self.submit(Local::Labelled { worker, labels })
     }
 
-    /// Returns the record of a worker, also if it is removed.
+    /// Returns a worker's replicated record, even if the worker has been removed.
     #[must_use]
     pub fn record(&self, worker: &WorkerId) -> Option<WorkerView> {
         self.with_record(worker, WorkerView::clone)
     }
 
+    /// Calls `read` with a worker's record or tombstone, which avoids cloning the whole record.
     fn with_record<T>(&self, worker: &WorkerId, read: impl FnOnce(&WorkerView) -> T) -> Option<T> {
-        let reading = self.index_snapshot();
+        let index = self.index_snapshot();
         let record = match self.fleet.find(worker) {
-            Some(worker) => reading.record(&worker),
-            None => reading.tombstone(worker),
+            Some(worker) => index.record(&worker),
+            None => index.tombstone(worker),
         };
         record.map(read)
     }
 
-    /// Returns the state of the worker's feed in the replica; `None` without events of the current incarnation.
+    /// Returns the state of the worker's replicated feed, or `None` if its current incarnation has no KV events.
     #[must_use]
     pub fn feed(&self, worker: &WorkerId) -> Option<FeedView> {
-        let reading = self.index_snapshot();
-        reading.feed(self.fleet.find(worker)?.no()).cloned()
+        let index = self.index_snapshot();
+        index.feed(self.fleet.find(worker)?.no()).cloned()
     }
 
     /// Returns the load that all connected gateways have at the worker.
@@ -180,8 +177,8 @@ impl MeshLink {
             .plus(self.index_snapshot().peer_load(worker.no()))
     }
 
-    /// Returns what a stop of the worker would interrupt: the requests and WebSocket sessions of all connected
-    /// gateways.
+    /// Returns how many requests and WebSocket sessions of all connected gateways would be interrupted if the worker
+    /// stopped now.
     #[must_use]
     pub fn in_flight(&self, worker: &Worker) -> u32 {
         let requests = self.mesh_load(worker).requests;
@@ -190,16 +187,21 @@ impl MeshLink {
 
     /// Returns the WebSocket sessions of all connected gateways at the worker.
     pub(crate) fn websockets(&self, worker: &Worker) -> u32 {
-        let (reading, own) = (self.index_snapshot(), *worker.load.websockets.lock());
-        let others = reading.registers(&Topic::WebSockets(worker.id_hash()).name());
-        (others.into_iter().flat_map(|it| it.values()))
+        let index = self.index_snapshot();
+        let own = *worker.load.websockets.lock();
+        let Some(by_peer) = index.registers(&Topic::WebSockets(worker.id_hash()).name()) else {
+            return own;
+        };
+
+        by_peer
+            .values()
             .filter_map(|value| rmp_serde::from_slice(value).ok())
             .fold(own, u32::saturating_add)
     }
 
     /// Changes the number of this gateway's WebSocket sessions at the worker, and publishes it.
     pub(crate) fn add_websockets(&self, worker: &Worker, change: i32) {
-        // The lock is held while publishing, so that the register ends with the last count.
+        // Publishing under the lock keeps concurrent changes from leaving an outdated count in the register.
         let count = &mut *worker.load.websockets.lock();
         *count = count.saturating_add_signed(change);
         let value = (*count > 0).then(|| encode(count));
@@ -216,8 +218,8 @@ impl MeshLink {
         }
     }
 
-    /// Submits an op to the mesh, such as a command of an operator. Returns `false` if the queue of the mesh thread is
-    /// full; nothing has changed then.
+    /// Submits an op to the mesh, such as an operator's command. Returns `false` if the op was dropped, because the
+    /// mesh thread's queue is full or no sink is connected.
     pub fn submit(&self, op: Local) -> bool {
         let is_taken = self.sink.get().is_some_and(|sink| sink.submit(op));
         if !is_taken {
@@ -238,7 +240,8 @@ impl MeshLink {
         self.dropped.load(Ordering::Relaxed)
     }
 
-    /// Publishes that a worker has a chain, of which a request has looked up the first `prompt_blocks` blocks.
+    /// Publishes that a worker has cached `chain`. The first `prompt_blocks` blocks count towards the hit rate
+    /// statistics, which leaves out the generated output.
     pub(crate) fn place(
         &self,
         worker: &WorkerId,
@@ -250,25 +253,27 @@ impl MeshLink {
         if chain.is_empty() {
             return;
         }
-        let (worker, incarnation, keyspace) =
-            (worker.clone(), incarnation.clone(), Arc::clone(keyspace));
-        if self.submit(Local::Place {
-            worker,
-            keyspace,
-            incarnation,
+
+        let placement = Local::Place {
+            worker: worker.clone(),
+            keyspace: Arc::clone(keyspace),
+            incarnation: incarnation.clone(),
             chain,
             prompt_blocks,
-        }) {
+        };
+        if self.submit(placement) {
             self.placements.fetch_add(1, Ordering::Relaxed);
         }
     }
 
+    /// Tells the mesh thread that this gateway's load, pending prompts or registers have changed.
     pub(crate) fn load_changed(&self) {
         if let Some(sink) = self.sink.get() {
             sink.load_changed();
         }
     }
 
+    /// Runs slow work off the request thread if possible. See [`Sink::offload`].
     pub(crate) fn offload(&self, work: Box<dyn FnOnce() + Send>) {
         if let Some(sink) = self.sink.get() {
             sink.offload(work);

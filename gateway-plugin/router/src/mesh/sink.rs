@@ -1,10 +1,11 @@
-//! [`Sink`]: the receiver of a router's ops. It is the mesh thread, or a list in tests and in the simulator.
+//! [`Sink`] receives a router's ops. A gateway passes them to its mesh thread, while tests and the simulator collect
+//! them in a list.
 
 use std::time::Duration;
 
 use covey_mesh::input::Local;
 
-/// Receives ops from request threads. The methods must not block. A function is a sink.
+/// Receives ops from request threads. The methods must not block. Closures implement this trait too.
 pub trait Sink: Send + Sync {
     /// Submits an op. Returns `false` if it was dropped, because the queue is full.
     fn submit(&self, op: Local) -> bool;
@@ -17,13 +18,12 @@ pub trait Sink: Send + Sync {
         false
     }
 
-    /// Returns the time since the last turn of the mesh thread. The view is stale after
-    /// [`VIEW_AGE_MAX`](super::VIEW_AGE_MAX).
+    /// Returns the time since the mesh thread last ran. The view is stale after [`VIEW_AGE_MAX`](super::VIEW_AGE_MAX).
     fn idle_for(&self) -> Duration {
         Duration::ZERO
     }
 
-    /// Runs work that creates an op and takes milliseconds, if possible on another thread. It can be dropped.
+    /// Runs work that takes milliseconds to create an op, on another thread if possible. A busy sink may drop the work.
     fn offload(&self, work: Box<dyn FnOnce() + Send>) {
         work();
     }

@@ -1,4 +1,4 @@
-//! Interface to the component that reads engine events: commands of the node, and the replicated state that it needs.
+//! [`Subscriptions`] passes the node's commands and replicated state to the component that reads KV events.
 //!
 //! The methods are called on the mesh thread and must not block.
 
@@ -6,16 +6,20 @@ use covey_crdt::change::{FeedView, WorkerView};
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_mesh::output::FeedCommand;
 
-/// The component that reads engine events for a plugin.
+/// The component that subscribes to the engines' KV events for this gateway.
 pub trait Subscriptions: Send + Sync {
-    /// A new node has started with an empty replica. Commands of earlier nodes are no longer valid.
+    /// Called when a new node starts with an empty replica. Commands from earlier nodes are no longer valid.
     fn started(&self, replica_id: ReplicaId);
-    /// The node took a new replica ID. Its commands stay valid.
+
+    /// Called when the node takes a new replica ID. Its earlier commands stay valid.
     fn replica_id_changed(&self, replica_id: ReplicaId);
-    /// Executes a command of the node.
+
+    /// Executes a command from the node.
     fn command(&self, command: FeedCommand);
-    /// The replicated feed of a worker changed. `None`: there is none in the current incarnation.
+
+    /// Called when a worker's replicated feed changes. `feed` is `None` if the current incarnation has none.
     fn feed(&self, worker: &WorkerId, feed: Option<&FeedView>);
-    /// The record of a worker changed.
+
+    /// Called when a worker's replicated record changes.
     fn record(&self, view: &WorkerView);
 }

@@ -1,4 +1,4 @@
-//! [`View`]: whether the index is complete and current. It is set by the feed and read by request threads.
+//! [`View`] tells request threads whether the index is complete, and how much of the mesh this gateway can reach.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
@@ -10,21 +10,22 @@ use covey_mesh::status::Status;
 use crate::clock::Clock;
 use crate::workers::Drain;
 
-/// Maximum age of an index that is used.
+/// The index is stale if the mesh thread has not run for this long.
 pub const VIEW_AGE_MAX: Duration = Duration::from_secs(1);
 
-/// State of the view. A new one is incomplete.
+/// The quality of this gateway's view of the mesh. A new view is incomplete.
 #[derive(Debug, Default)]
 pub struct View {
+    /// Whether the replica has been in sync with its peers at least once since the node started.
     clean_once: AtomicBool,
     is_clock_off: AtomicBool,
-    /// Share of unreachable gateways, as the bits of an `f64`.
+    /// The fraction of peers that are unreachable, stored as `f64` bits.
     unreachable_share: AtomicU64,
-    /// The latest end of any grace period that was seen, in milliseconds since 1970.
+    /// The Unix time at which the last known grace period of a draining worker ends.
     grace_until_ms: AtomicU64,
-    /// The time of the mesh's timestamps, minus that of the router's clock.
+    /// What must be added to the router's monotonic clock to get the time of the mesh's timestamps.
     timestamp_offset_ms: AtomicI64,
-    /// Number of other gateways.
+    /// The number of other gateways.
     others: AtomicU32,
 }
 
@@ -36,7 +37,7 @@ impl View {
         self.forget_timestamps();
     }
 
-    /// Records that the replica is clean.
+    /// Records that the replica is in sync with its peers, which makes the view complete.
     pub(crate) fn cleaned(&self) {
         self.clean_once.store(true, Ordering::Release);
     }
@@ -47,30 +48,32 @@ impl View {
             .store(state != ClockState::Good, Ordering::Release);
     }
 
-    /// Records the timestamp of a placement that has arrived by now.
+    /// Learns the mesh's time from a placement's timestamp. The largest offset is kept, because it comes from the
+    /// placement that arrived with the least delay.
     pub(crate) fn record_timestamp(&self, unix_ms: u64, now_us: u64) {
         let offset_ms = unix_ms as i64 - (now_us / 1_000) as i64;
         self.timestamp_offset_ms
             .fetch_max(offset_ms, Ordering::Relaxed);
     }
 
-    /// Forgets them, because the clock may have stepped back.
+    /// Forgets the mesh's time, because the wall clock may have stepped back.
     pub(crate) fn forget_timestamps(&self) {
         self.timestamp_offset_ms.store(i64::MIN, Ordering::Relaxed);
     }
 
-    /// Returns the timestamp that a placement would get now, also if the date of this gateway is wrong.
+    /// Returns the timestamp that a placement would get now, even if this gateway's wall clock is wrong. Returns `None`
+    /// if the node has seen no placement since it started or changed its replica ID.
     pub(crate) fn timestamp_ms(&self, now_us: u64) -> Option<u64> {
         (now_us / 1_000).checked_add_signed(self.timestamp_offset_ms.load(Ordering::Relaxed))
     }
 
-    /// Records the drain in a new record of a worker.
+    /// Notes when a draining worker's grace period ends, for [`Self::may_have_grace`].
     pub(crate) fn record_drain(&self, drain: Option<Drain>) {
         let until_ms = drain.and_then(|drain| drain.grace_until_ms).unwrap_or(0);
         self.grace_until_ms.fetch_max(until_ms, Ordering::Relaxed);
     }
 
-    /// Returns `false` if certainly no worker is in a grace period. That saves decisions a look at the holders.
+    /// Returns whether any draining worker may be in its grace period. If not, routing can skip the search for one.
     pub(crate) fn may_have_grace(&self, clock: &Clock) -> bool {
         let until_ms = self.grace_until_ms.load(Ordering::Relaxed);
         until_ms > 0 && clock.unix_ms() < until_ms
@@ -88,13 +91,13 @@ impl View {
         self.others.load(Ordering::Relaxed).saturating_add(1)
     }
 
-    /// Sets the share of other gateways that are unreachable.
+    /// Sets the fraction of peers that are unreachable, from 0 to 1.
     pub fn set_unreachable_share(&self, share: f64) {
         self.unreachable_share
             .store(share.clamp(0.0, 1.0).to_bits(), Ordering::Relaxed);
     }
 
-    /// Returns the share of other gateways that are unreachable.
+    /// Returns the fraction of peers that are unreachable, from 0 to 1.
     #[must_use]
     pub fn unreachable_share(&self) -> f64 {
         f64::from_bits(self.unreachable_share.load(Ordering::Relaxed))
@@ -106,39 +109,40 @@ impl View {
         self.unreachable_share() > 0.0
     }
 
-    /// Returns whether the replica has been clean since the start of the node.
+    /// Returns whether the replica has been in sync with its peers at least once since the node started.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.clean_once.load(Ordering::Acquire)
     }
 
-    /// Returns whether the clock of the gateway is wrong.
+    /// Returns whether this gateway's wall clock disagrees with the rest of the mesh.
     #[must_use]
     pub fn is_clock_off(&self) -> bool {
         self.is_clock_off.load(Ordering::Acquire)
     }
 }
 
-/// Returns the share of the other gateways that are unreachable. Gateways are compared by name, because a restarted one
-/// has another replica ID. Gateways that shut down gracefully do not count. If the gateway should have peers and has
-/// met none, or the mesh has no room for it, the share is 1.
+/// Returns the fraction of peers that are unreachable.
+///
+/// Peers are identified by name, because a restart changes the replica ID. Peers that shut down gracefully do not
+/// count. The result is 1 if this gateway expects peers but has met none, or if a full mesh has refused it.
 pub(crate) fn unreachable_share(status: &Status) -> f64 {
     if status.has_met_no_peer || status.is_mesh_full {
         return 1.0;
     }
-    let mut others: BTreeMap<&str, bool> = BTreeMap::new();
-    for peer in status
-        .peers
-        .iter()
-        .filter(|peer| !peer.left && peer.name != status.name)
-    {
-        *others.entry(&peer.name).or_default() |= peer.is_reachable();
+
+    let mut reachable_by_name: BTreeMap<&str, bool> = BTreeMap::new();
+    for peer in &status.peers {
+        if !peer.left && peer.name != status.name {
+            *reachable_by_name.entry(&peer.name).or_default() |= peer.is_reachable();
+        }
     }
-    let unreachable = others
+
+    let unreachable = reachable_by_name
         .values()
         .filter(|is_reachable| !**is_reachable)
         .count();
-    unreachable as f64 / others.len().max(1) as f64
+    unreachable as f64 / reachable_by_name.len().max(1) as f64
 }
 
 #[cfg(test)]

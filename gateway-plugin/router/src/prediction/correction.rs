@@ -1,49 +1,50 @@
-//! [`Correction`]: lowers the estimates for a worker to the share that its reports have confirmed.
+//! [`Correction`] scales the estimated cache hits at a worker down to what its usage reports have confirmed.
 //!
-//! Without KV events, estimates are too high for many reasons: the groups of a hybrid model share one cache, engines
-//! keep windows and recurrent states only at some positions, blocks are large, or the weights were replaced. The
-//! reports show their sum, so one factor corrects all of them.
+//! Without KV events, estimates can be too high for many reasons: the attention groups of a hybrid model share one
+//! cache, engines keep sliding windows and recurrent states only at some positions, blocks are large, or the weights
+//! were replaced. Usage reports show the combined effect, so a single factor corrects for all of them.
 //!
-//! It is local to this gateway. Upholds I14: a client can cause misses, so reports never remove replicated coverage,
-//! and each client is corrected by the reports of its own group of clients.
+//! Upholds I14: a tenant can cause misses on purpose, so corrections are local to this gateway and never remove
+//! replicated coverage. Tenants are hashed into groups, and each group is corrected only by its own reports.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
 use super::detector::{Detector, Observation};
 use crate::random::mix;
 
-/// Number of reports from which the factor is computed. With more, it follows too slowly when a cache becomes full.
+/// The number of recent reports behind a correction. With more, it would react too slowly when a cache fills up.
 const REPORTS: usize = 8;
-/// Number of reports before the first correction.
+/// The number of reports needed for the first correction.
 const REPORTS_MIN: usize = 3;
-/// Smallest estimate that counts, in tokens, if the blocks of the engine are not larger. Rounding can explain the loss
-/// of a smaller one.
+/// Estimates up to this many tokens, or up to one engine block, are ignored, because rounding can explain their loss.
 const ESTIMATE_TOKENS_MIN: u64 = 64;
-/// Largest error that is not corrected. The size of a token differs that much between texts.
+/// Errors up to this percentage are not corrected, because the bytes per token vary that much between texts.
 const TOLERANCE_PERCENT: u8 = 3;
-/// Number of groups into which clients are hashed, differently for each worker, as in stochastic fair queuing. It
-/// bounds the memory, and the reports that a gateway with many clients needs.
+/// The number of tenant groups. Each worker hashes tenants differently, as in stochastic fair queueing. Grouping bounds
+/// both the memory and the number of reports needed when there are many tenants.
 const GROUPS: usize = 16;
-/// Part of the estimates of a whole window from which a worker counts as having lost its cache.
+/// A worker has lost its cache if this percentage of the estimated tokens is missing from the last [`REPORTS`] reports.
 const LOST_PERCENT_MIN: u8 = 90;
 
-/// The factor for the estimates of one client at one worker.
+/// The correction for one tenant's estimated cache hits at one worker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Correction {
-    /// Part of the estimated tokens that the worker has not confirmed.
+    /// The percentage of estimated tokens that the worker did not confirm.
     pub lowered_percent: u8,
-    /// Whether its recent reports show that it has lost its cache. Only then does the correction affect routing.
+    /// Whether recent reports show that the worker has lost its cache. Only then does the correction affect routing.
     pub is_lost: bool,
 }
 
 impl Correction {
-    /// Returns the part of `tokens` that the worker is expected to report.
+    /// Returns how many of the estimated `tokens` the worker is expected to report as cached.
     pub(crate) fn expected(self, tokens: u64) -> u64 {
         tokens - tokens.saturating_mul(self.lowered_percent.into()) / 100
     }
 
-    /// Returns the part of `tokens` that counts in the score. The factor is a mean of hits and misses, but a request
-    /// that leaves its holder misses for certain. So a holder keeps its score while it has hits.
+    /// Returns how many of the estimated `tokens` count as cached in the score.
+    ///
+    /// The correction averages hits and misses, but a request that is sent elsewhere is certain to miss. A worker
+    /// therefore keeps full credit for as long as it has some hits.
     pub(crate) fn scored(self, tokens: u64) -> u64 {
         if self.is_lost {
             self.expected(tokens)
@@ -53,18 +54,19 @@ impl Correction {
     }
 }
 
-/// The corrections of one worker for each group, so that decisions need no lock.
+/// One worker's correction for each tenant group. The fields are atomic, so that routing decisions need no lock.
 #[derive(Debug)]
 pub(crate) struct Corrections {
     seed: u64,
     lowered_percents: [AtomicU8; GROUPS],
     are_lost: [AtomicBool; GROUPS],
-    /// SGLang without `--enable-cache-report` reports 0 in the responses API although its cache works.
+    /// A worker that never reported a hit does not count as having lost its cache. Without `--enable-cache-report`,
+    /// SGLang always reports 0 in the Responses API although its cache works.
     has_reported_a_hit: AtomicBool,
 }
 
 impl Corrections {
-    /// Creates them without reports. `seed` must differ between workers.
+    /// Creates neutral corrections. `seed` assigns tenants to groups, and must differ between workers.
     pub(crate) fn new(seed: u64) -> Self {
         Self {
             seed,
@@ -82,54 +84,72 @@ impl Corrections {
         }
     }
 
-    /// Returns the part of the recent estimates of all clients that was not reported. `block_tokens` is the engine's
-    /// block size, or 0.
+    /// Returns the percentage of recently estimated tokens that the worker did not confirm, across all tenants.
+    /// `block_tokens` is the engine's block size, or 0 if unknown.
     pub(crate) fn lowered_percent(&self, window: &Detector, block_tokens: u32) -> u8 {
-        lowered_percent((0..GROUPS).flat_map(|group| self.reports(group, window, block_tokens))).0
+        let comparisons =
+            (0..GROUPS).flat_map(|group| self.comparisons(group, window, block_tokens));
+        Totals::sum(comparisons).unconfirmed_percent()
     }
 
-    /// Updates the correction of a client after its report was added to the window.
-    pub(crate) fn update(&self, seen: &Observation, window: &mut Detector, block_tokens: u32) {
-        // The requests of other clients must not displace the reports of a group.
-        let mut counts = [0; GROUPS];
-        window.prune(|old| {
-            estimated_and_reported(old, block_tokens).is_some() && {
-                let count = &mut counts[self.group(old.tenant)];
-                *count += 1;
-                *count <= REPORTS
-            }
-        });
-        self.has_reported_a_hit.fetch_or(
-            seen.reported_tokens > Some(seen.known_tokens),
-            Ordering::Relaxed,
-        );
-        if estimated_and_reported(seen, block_tokens).is_none() {
+    /// Updates a tenant's correction after `observation` was added to the window.
+    pub(crate) fn update(
+        &self,
+        observation: &Observation,
+        window: &mut Detector,
+        block_tokens: u32,
+    ) {
+        self.prune(window, block_tokens);
+
+        let is_hit = observation
+            .reported_tokens
+            .is_some_and(|tokens| tokens > observation.known_tokens);
+        self.has_reported_a_hit.fetch_or(is_hit, Ordering::Relaxed);
+
+        if Comparison::new(observation, block_tokens).is_none() {
             return;
         }
-        let group = self.group(seen.tenant);
-        let (percent, count) = lowered_percent(self.reports(group, window, block_tokens));
+
+        let group = self.group(observation.tenant);
+        let totals = Totals::sum(self.comparisons(group, window, block_tokens));
+        let percent = totals.unconfirmed_percent();
         let is_lost = percent >= LOST_PERCENT_MIN
-            && count == REPORTS
+            && totals.reports == REPORTS
             && self.has_reported_a_hit.load(Ordering::Relaxed);
+
         self.lowered_percents[group].store(percent, Ordering::Relaxed);
         self.are_lost[group].store(is_lost, Ordering::Relaxed);
     }
 
-    fn reports(
+    /// Shrinks a full window but keeps each group's latest reports, so that busy tenants cannot displace them.
+    fn prune(&self, window: &mut Detector, block_tokens: u32) {
+        let mut counts = [0; GROUPS];
+        window.prune(|observation| {
+            if Comparison::new(observation, block_tokens).is_none() {
+                return false;
+            }
+
+            let count = &mut counts[self.group(observation.tenant)];
+            *count += 1;
+            *count <= REPORTS
+        });
+    }
+
+    /// Returns the latest [`REPORTS`] comparisons of a tenant group, newest first.
+    fn comparisons(
         &self,
         group: usize,
         window: &Detector,
         block_tokens: u32,
-    ) -> impl Iterator<Item = [u64; 2]> {
-        let of_group = window
+    ) -> impl Iterator<Item = Comparison> {
+        window
             .newest()
-            .filter(move |seen| self.group(seen.tenant) == group);
-        of_group
-            .filter_map(move |seen| estimated_and_reported(seen, block_tokens))
+            .filter(move |observation| self.group(observation.tenant) == group)
+            .filter_map(move |observation| Comparison::new(observation, block_tokens))
             .take(REPORTS)
     }
 
-    /// Forgets the reports, because the engine has restarted.
+    /// Resets all corrections after the engine has restarted.
     pub(crate) fn forget(&self) {
         for (percent, is_lost) in self.lowered_percents.iter().zip(&self.are_lost) {
             percent.store(0, Ordering::Relaxed);
@@ -142,24 +162,55 @@ impl Corrections {
     }
 }
 
-/// Returns these tokens of a request, if it shows anything about estimates. What events have shown is no estimate.
-fn estimated_and_reported(seen: &Observation, block_tokens: u32) -> Option<[u64; 2]> {
-    let both = [seen.predicted_tokens, seen.reported_tokens?]
-        .map(|it| it.saturating_sub(seen.known_tokens));
-    (both[0] > ESTIMATE_TOKENS_MIN.max(block_tokens.into())).then_some(both)
+/// The estimated and the reported cache hit of one request. Both exclude the tokens that KV events had proven.
+struct Comparison {
+    estimated_tokens: u64,
+    reported_tokens: u64,
 }
 
-/// Returns the part of the estimated tokens that was not reported, and the number of reports. Long prompts weigh more,
-/// as they do in the load.
-fn lowered_percent(reports: impl Iterator<Item = [u64; 2]>) -> (u8, usize) {
-    let (mut count, mut estimated, mut reported) = (0, 0.0, 0.0);
-    for [estimated_tokens, reported_tokens] in reports {
-        count += 1;
-        estimated += estimated_tokens as f64;
-        reported += reported_tokens as f64;
+impl Comparison {
+    /// Returns `None` if the worker did not report cached tokens, or if the estimate is too small to judge.
+    fn new(observation: &Observation, block_tokens: u32) -> Option<Self> {
+        let known_tokens = observation.known_tokens;
+        let estimated_tokens = observation.predicted_tokens.saturating_sub(known_tokens);
+        let reported_tokens = observation.reported_tokens?.saturating_sub(known_tokens);
+
+        let is_significant = estimated_tokens > ESTIMATE_TOKENS_MIN.max(block_tokens.into());
+        is_significant.then_some(Self {
+            estimated_tokens,
+            reported_tokens,
+        })
     }
-    // The conversion turns a negative result into 0.
-    let percent = (100.0 * (1.0 - reported / estimated)).round() as u8;
-    let is_certain = count >= REPORTS_MIN && percent > TOLERANCE_PERCENT;
-    (if is_certain { percent } else { 0 }, count)
+}
+
+/// The sum of several [`Comparison`]s. Long prompts weigh more, as they do in the load.
+#[derive(Default)]
+struct Totals {
+    reports: usize,
+    estimated_tokens: f64,
+    reported_tokens: f64,
+}
+
+impl Totals {
+    fn sum(comparisons: impl Iterator<Item = Comparison>) -> Self {
+        let mut totals = Self::default();
+        for comparison in comparisons {
+            totals.reports += 1;
+            totals.estimated_tokens += comparison.estimated_tokens as f64;
+            totals.reported_tokens += comparison.reported_tokens as f64;
+        }
+        totals
+    }
+
+    /// Returns the percentage of estimated tokens that were not reported, or 0 if the difference may be noise.
+    fn unconfirmed_percent(&self) -> u8 {
+        // The cast turns a negative percentage into 0.
+        let percent = (100.0 * (1.0 - self.reported_tokens / self.estimated_tokens)).round() as u8;
+
+        if self.reports >= REPORTS_MIN && percent > TOLERANCE_PERCENT {
+            percent
+        } else {
+            0
+        }
+    }
 }

@@ -1,8 +1,9 @@
-//! [`CacheCurve`]: the hit ratio that the recent traffic of a pool would have with one pooled LRU cache of several sizes.
+//! [`CacheCurve`] estimates the hit rate that a pool's recent traffic would have in one shared LRU cache of various
+//! sizes. This is the complement of a miss ratio curve.
 //!
-//! The input is the placements of all gateways. The actual hits are counted exactly. The sample ([`stack`]) estimates
-//! only the misses that a pooled cache would avoid or add. A block that all requests share is a hit in both, so it does
-//! not distort the result.
+//! The input is the placements of all gateways. Actual hits are counted exactly, and a sample of the blocks ([`stack`])
+//! estimates only the misses that a shared cache would avoid or add. A block that all requests use is a hit either way,
+//! so the result does not depend on whether that block happens to be sampled.
 
 mod stack;
 
@@ -12,41 +13,43 @@ use covey_crdt::limits::BYTES_PER_TOKEN;
 
 use self::stack::{Reuse, Stack};
 
-/// Sizes of the pooled caches, as multiples of the capacity of the pool.
+/// The simulated cache sizes, as multiples of the pool's capacity.
 pub const CURVE_SIZES: [f64; 5] = [0.25, 0.5, 1.0, 2.0, 4.0];
+/// The largest of [`CURVE_SIZES`].
 const SIZE_MAX: u64 = 4;
-/// Number of samples in a cache of size 1, when the sample starts. With half as many, the error at size ¼ often exceeds
-/// 2 points for long conversations, whose curve is steep there.
+/// The sampling rate is chosen so that this many samples fill the pool's capacity. With half as many, the error at size
+/// ¼ often exceeds 2 percentage points for long conversations, whose curve is steep there.
 const SAMPLES: u64 = 8_192;
-/// The sample starts again if the capacity has changed so much that this number is outside the range.
+/// Sampling restarts if the capacity changes so much that the number of samples that fill it leaves this range.
 const SAMPLES_ALLOWED: std::ops::RangeInclusive<u64> = SAMPLES / 2..=SAMPLES * 3 / 2;
-/// Width of a bucket of distances, in samples.
+/// The bucket width of the reuse distance histogram, in samples.
 const BUCKET_SAMPLES: u64 = 16;
 const BUCKETS: usize = (SIZE_MAX * *SAMPLES_ALLOWED.end() / BUCKET_SAMPLES) as usize;
-// A compaction must make room.
+// Compacting a full stack must free some entries.
 const _: () = assert!(SIZE_MAX * *SAMPLES_ALLOWED.end() < stack::SAMPLES_MAX as u64);
-/// Time after which a request counts half, in microseconds.
+/// The age at which a request has half its weight.
 const HALF_LIFE_US: f64 = 20.0 * 60e6;
-/// Time between two updates of the capacity and of the weights.
+/// The interval at which the capacity is read and the counts are decayed.
 const REFRESH_US: u64 = 1_000_000;
-/// Age of the sample, and recent prompts in samples, from which there is a result. The latter is 1/8 of the capacity.
+/// How long sampling must run before there is a curve.
 const AGE_US_MIN: u64 = 60_000_000;
+/// The recent traffic that a curve needs, in samples. This is an eighth of the capacity.
 const PROMPT_SAMPLES_MIN: f64 = SAMPLES as f64 / 8.0;
 
-/// The cache curve of a pool.
+/// A pool's cache hit rate as a function of cache size.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Curve {
-    /// Capacity of all its workers that compute prompts.
+    /// The total KV cache capacity of the workers that run prefills.
     pub capacity_tokens: u64,
-    /// Hit ratio of one pooled cache for each of [`CURVE_SIZES`], 0 to 1.
+    /// The hit rate of one shared cache for each of [`CURVE_SIZES`], from 0 to 1.
     pub hit_ratios: [f64; CURVE_SIZES.len()],
-    /// Hit ratio of the same prompts at the workers that they were sent to, by the placements.
+    /// The hit rate of the same prompts at the workers that served them, according to placements.
     pub actual: f64,
-    /// Memory that the estimate uses.
+    /// The memory that the estimator uses.
     pub memory_bytes: usize,
 }
 
-/// The estimator of one pool.
+/// Estimates the [`Curve`] of one pool.
 #[derive(Debug, Default)]
 pub(crate) struct CacheCurve {
     /// `None` while the capacity is unknown.
@@ -54,6 +57,7 @@ pub(crate) struct CacheCurve {
     refreshed_us: Option<u64>,
 }
 
+/// The samples and counts that were collected at one sampling rate.
 #[derive(Debug)]
 struct Estimate {
     stack: Stack,
@@ -62,17 +66,18 @@ struct Estimate {
     started_us: u64,
 }
 
-/// Bytes of prompts, weighted by their age.
+/// Exponentially decaying totals, in prompt bytes.
 #[derive(Debug, Default)]
 struct Counts {
-    /// All prompts, and the part that their workers had.
+    /// All prompts.
     prompts: f64,
+    /// The part of `prompts` that the selected workers had cached.
     held: f64,
-    /// Estimate of `held` from the sample.
+    /// The estimate of `held` from the sampled blocks alone.
     sampled_held: f64,
-    /// Reused samples by their distance.
+    /// A histogram of the reused samples by reuse distance.
     reused: Vec<f64>,
-    /// Samples that a worker had from the time before the sample. They are hits from size 1 on.
+    /// Samples that a worker had cached before sampling began. They are hits at the pool's capacity and above.
     inherited: f64,
 }
 
@@ -88,18 +93,23 @@ impl CacheCurve {
         if since_us.is_none_or(|us| us >= REFRESH_US) {
             self.refresh(now_us, capacity_tokens());
         }
+
         if let Some(estimate) = &mut self.estimate {
             estimate.record(touched);
         }
     }
 
-    /// Returns the curve; `None` if the capacity is unknown, or there were too few recent requests.
+    /// Returns the curve, or `None` if the capacity is unknown or there is too little recent traffic.
     pub(crate) fn curve(&self, now_us: u64) -> Option<Curve> {
         let estimate = self.estimate.as_ref()?;
-        let (counts, stack) = (&estimate.counts, &estimate.stack);
+        let Estimate { counts, stack, .. } = estimate;
+
         let samples = counts.prompts * self.decay(now_us) / stack.gap_bytes() as f64;
-        let is_known = now_us >= estimate.started_us + AGE_US_MIN && samples >= PROMPT_SAMPLES_MIN;
-        is_known.then(|| Curve {
+        if now_us < estimate.started_us + AGE_US_MIN || samples < PROMPT_SAMPLES_MIN {
+            return None;
+        }
+
+        Some(Curve {
             capacity_tokens: estimate.capacity_bytes / BYTES_PER_TOKEN,
             hit_ratios: CURVE_SIZES.map(|size| estimate.hit_ratio(size)),
             actual: counts.held / counts.prompts,
@@ -107,35 +117,28 @@ impl CacheCurve {
         })
     }
 
-    /// Returns the factor by which the counts have aged since the last refresh.
+    /// Returns the factor by which the counts have decayed since the last refresh.
     fn decay(&self, now_us: u64) -> f64 {
         let since_us = now_us.saturating_sub(self.refreshed_us.unwrap_or(now_us));
         (-(since_us as f64) / HALF_LIFE_US).exp2()
     }
 
+    /// Decays the counts and adopts the current capacity. An unknown capacity discards the estimate.
     fn refresh(&mut self, now_us: u64, capacity_tokens: Option<u64>) {
-        let (decay, old) = (self.decay(now_us), self.estimate.take());
+        let decay = self.decay(now_us);
+        let previous = self.estimate.take();
         self.refreshed_us = Some(now_us);
         let Some(tokens) = capacity_tokens else {
             return;
         };
-        // The bounds keep the gap between 1 and the largest `u32`.
+
+        // The bounds keep the sampling gap between 1 and `u32::MAX`.
         let capacity_bytes = tokens.clamp(1, 1 << 40) * BYTES_PER_TOKEN;
-        let gap_bytes = capacity_bytes.div_ceil(SAMPLES);
-        let fits = |old: &Estimate| {
-            let samples = capacity_bytes.div_ceil(old.stack.gap_bytes());
-            SAMPLES_ALLOWED.contains(&samples) || old.stack.gap_bytes() == gap_bytes
-        };
-        let mut estimate = old.filter(fits).unwrap_or_else(|| Estimate {
-            stack: Stack::new(gap_bytes as u32),
-            counts: Counts {
-                reused: vec![0.0; BUCKETS],
-                ..Counts::default()
-            },
-            capacity_bytes,
-            started_us: now_us,
-        });
-        // Distances are absolute, so the counts stay valid for another capacity.
+        let mut estimate = previous
+            .filter(|estimate| estimate.suits(capacity_bytes))
+            .unwrap_or_else(|| Estimate::new(capacity_bytes, now_us));
+
+        // Reuse distances are in bytes, so the counts stay valid when the capacity changes.
         estimate.capacity_bytes = capacity_bytes;
         estimate.counts.scale(decay);
         self.estimate = Some(estimate);
@@ -143,41 +146,73 @@ impl CacheCurve {
 }
 
 impl Estimate {
+    fn new(capacity_bytes: u64, now_us: u64) -> Self {
+        Self {
+            stack: Stack::new(capacity_bytes.div_ceil(SAMPLES) as u32),
+            counts: Counts {
+                reused: vec![0.0; BUCKETS],
+                ..Counts::default()
+            },
+            capacity_bytes,
+            started_us: now_us,
+        }
+    }
+
+    /// Returns whether the sampling rate is still suitable for a pool of this capacity.
+    fn suits(&self, capacity_bytes: u64) -> bool {
+        let gap_bytes = self.stack.gap_bytes();
+        let samples = capacity_bytes.div_ceil(gap_bytes);
+        SAMPLES_ALLOWED.contains(&samples) || gap_bytes == capacity_bytes.div_ceil(SAMPLES)
+    }
+
+    /// Adds a placement to the exact totals, and its sampled blocks to the reuse distance histogram.
     fn record(&mut self, touched: &Touched) {
-        // The same sizes as in the capacity of a worker's placements.
+        // Blocks have the same size here as when placements are counted against a worker's capacity.
         let block_bytes = match touched.keyspace.unit {
             Unit::Tokens => touched.keyspace.block_units * BYTES_PER_TOKEN as u32,
             Unit::Bytes => touched.keyspace.block_units,
         };
-        let bytes = |blocks: u32| f64::from(blocks) * f64::from(block_bytes);
+        let held_blocks = touched.held_blocks.min(touched.prompt_blocks);
         let counts = &mut self.counts;
-        counts.prompts += bytes(touched.prompt_blocks);
-        counts.held += bytes(touched.held_blocks.min(touched.prompt_blocks));
+        counts.prompts += f64::from(touched.prompt_blocks) * f64::from(block_bytes);
+        counts.held += f64::from(held_blocks) * f64::from(block_bytes);
+
         let bucket_bytes = BUCKET_SAMPLES * self.stack.gap_bytes();
         let bytes_max = SIZE_MAX * self.capacity_bytes;
-        // Later, a block that the stack lacks is too old for all sizes.
-        let is_young = self.stack.bytes() < self.capacity_bytes;
-        let count = |reuse: Reuse| {
-            counts.sampled_held += reuse.held_bytes as f64;
-            let Some(distance) = reuse.distance_bytes else {
-                counts.inherited += f64::from(is_young) * reuse.held_bytes as f64;
-                return;
-            };
-            if let Some(bucket) = counts.reused.get_mut((distance / bucket_bytes) as usize) {
-                *bucket += reuse.prompt_bytes as f64;
-            }
-        };
-        self.stack.touch(touched, block_bytes, bytes_max, count);
+        // After the warm-up, a block that is missing from the stack counts as too old for every cache size.
+        let is_warming_up = self.stack.bytes() < self.capacity_bytes;
+
+        self.stack
+            .touch(touched, block_bytes, bytes_max, |reuse: Reuse| {
+                counts.sampled_held += reuse.held_bytes as f64;
+
+                if let Some(distance) = reuse.distance_bytes {
+                    if let Some(bucket) = counts.reused.get_mut((distance / bucket_bytes) as usize)
+                    {
+                        *bucket += reuse.prompt_bytes as f64;
+                    }
+                } else if is_warming_up {
+                    counts.inherited += reuse.held_bytes as f64;
+                }
+            });
     }
 
+    /// Returns the hit rate of a shared cache with `size` times the pool's capacity.
     fn hit_ratio(&self, size: f64) -> f64 {
         let counts = &self.counts;
         let bucket_bytes = BUCKET_SAMPLES * self.stack.gap_bytes();
         let buckets = size * self.capacity_bytes as f64 / bucket_bytes as f64;
-        let within = |(nth, bytes): (usize, &f64)| bytes * (buckets - nth as f64).clamp(0.0, 1.0);
-        let reused: f64 = counts.reused.iter().enumerate().map(within).sum();
-        // The distance of inherited blocks is unknown, so they count as evenly spread over the capacity.
+
+        // A reuse is a hit if its distance is within the cache size. The bucket at the boundary counts in proportion.
+        let reused: f64 = counts
+            .reused
+            .iter()
+            .enumerate()
+            .map(|(bucket, bytes)| bytes * (buckets - bucket as f64).clamp(0.0, 1.0))
+            .sum();
+        // The reuse distances of inherited blocks are unknown, so assume that they are spread evenly over the capacity.
         let pooled = reused + counts.inherited * size.min(1.0);
+
         ((counts.held + pooled - counts.sampled_held) / counts.prompts).clamp(0.0, 1.0)
     }
 }

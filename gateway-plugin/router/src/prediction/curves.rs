@@ -6,28 +6,38 @@ use crate::index::{Index, IndexSnapshot};
 use crate::workers::{FleetSnapshot, Pool, Role};
 
 /// Counts a placement. Placements of models that this gateway does not serve are ignored.
-pub(crate) fn record(touched: &Touched, roster: &FleetSnapshot, index: &Index, now_us: u64) {
+pub(crate) fn record(touched: &Touched, fleet: &FleetSnapshot, index: &Index, now_us: u64) {
     let keyspace = &touched.keyspace;
-    let model = roster.models().find(Some(keyspace.model.as_str()));
-    if let Some(model) = model.filter(|_| keyspace.is_kv_cache()) {
+    if keyspace.is_kv_cache()
+        && let Some(model) = fleet.models().find(Some(keyspace.model.as_str()))
+    {
         let pool = model.pool();
-        let capacity = || capacity_tokens(pool, roster, &index.load());
-        pool.state.curve.lock().record(touched, now_us, capacity);
+        pool.state.curve.lock().record(touched, now_us, || {
+            capacity_tokens(pool, fleet, &index.load())
+        });
     }
 }
 
-/// Returns the capacity of the workers that get placements; `None` if none of them reports one. The others count with
-/// the mean.
-fn capacity_tokens(pool: &Pool, roster: &FleetSnapshot, reading: &IndexSnapshot) -> Option<u64> {
-    let records = roster
+/// Returns the total KV cache capacity of the workers that run prefills, or `None` if none of them reports one. Workers
+/// of unknown capacity are assumed to be average.
+fn capacity_tokens(pool: &Pool, fleet: &FleetSnapshot, index: &IndexSnapshot) -> Option<u64> {
+    let records = fleet
         .resolve(pool.workers())
         .filter(|worker| matches!(worker.role(), Role::Both | Role::Prefill))
-        .filter_map(|worker| reading.worker(worker.no()));
-    let (mut workers, mut known, mut tokens) = (0, 0, 0_u64);
+        .filter_map(|worker| index.worker(worker.no()));
+
+    let mut workers = 0;
+    let mut known_workers = 0;
+    let mut known_tokens = 0_u64;
     for record in records {
         workers += 1;
-        known += u64::from(record.capacity_tokens.is_some());
-        tokens = tokens.saturating_add(record.capacity_tokens.unwrap_or_default());
+        if let Some(tokens) = record.capacity_tokens {
+            known_workers += 1;
+            known_tokens = known_tokens.saturating_add(tokens);
+        }
     }
-    tokens.saturating_mul(workers).checked_div(known)
+
+    known_tokens
+        .saturating_mul(workers)
+        .checked_div(known_workers)
 }

@@ -1,21 +1,23 @@
-//! [`TokenDensity`]: the tokens that the texts of a pool have for each four bytes, learned from the reported usage.
+//! [`TokenDensity`] learns from usage reports how many tokens a pool's prompts have per four bytes of text.
 //!
-//! English has about 1, code and Chinese have more. The value is local: it never enters hashes or the capacity cut.
+//! The density is about 1 for English, and higher for code and Chinese. It is local to this gateway, and never affects
+//! block hashes or the capacity cut.
 
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Estimated length from which a prompt shows the density of its text. In shorter ones, the template dominates.
+/// Prompts with fewer estimated tokens are ignored, because the chat template dominates their length.
 const TOKENS_MIN: u64 = 256;
-/// Plausible densities: 8 bytes for each token, down to one byte and a template. With other reports, the engine has
-/// ignored or added a part of the prompt, which any client can cause.
+/// The plausible densities, from eight bytes per token to one byte per token plus a template. Outside this range, the
+/// engine has dropped or added part of the prompt, which any tenant can provoke.
 const PLAUSIBLE: RangeInclusive<f64> = 0.5..=4.5;
-/// Weight of the newest prompt in the mean.
+/// The weight of the newest prompt in the mean, which is an exponentially weighted moving average (EWMA).
 const MEAN_WEIGHT: f64 = 0.1;
-/// Weight of a prompt below the peak. One above it applies at once, because an underestimate fails requests.
+/// The weight with which a prompt lowers the peak. The peak rises at once, because an underestimate fails requests.
 const PEAK_WEIGHT: f64 = 0.02;
 
-/// Bits of `f64` values, which are 0 before the first report. If two threads update one, an update may be lost.
+/// The mean and peak density, stored as `f64` bits. Both are 0 before the first report. Concurrent updates may
+/// overwrite each other, which only loses a sample.
 #[derive(Debug, Default)]
 pub(crate) struct TokenDensity {
     mean: AtomicU64,
@@ -23,22 +25,23 @@ pub(crate) struct TokenDensity {
 }
 
 impl TokenDensity {
-    /// Returns the mean of recent prompts, for predictions and load.
+    /// Returns the mean density of recent prompts, for estimating cache hits and load.
     pub(crate) fn mean(&self) -> f64 {
         learned(&self.mean).unwrap_or(1.0)
     }
 
-    /// Returns the density of recent dense prompts, for context lengths.
+    /// Returns the density of the densest recent prompts, for deciding whether a prompt fits a context window.
     pub(crate) fn peak(&self) -> f64 {
         learned(&self.peak).unwrap_or(1.0)
     }
 
-    /// Records the length of a text at four bytes for each token, and the one that its worker reported.
+    /// Records a prompt's length as estimated at four bytes per token, and as reported by its worker.
     pub(crate) fn record(&self, estimated_tokens: u64, reported_tokens: u64) {
         let new = reported_tokens as f64 / estimated_tokens as f64;
         if estimated_tokens < TOKENS_MIN || !PLAUSIBLE.contains(&new) {
             return;
         }
+
         let mean = learned(&self.mean).map_or(new, |old| old + (new - old) * MEAN_WEIGHT);
         let peak = new.max(self.peak() + (new - self.peak()) * PEAK_WEIGHT);
         self.mean.store(mean.to_bits(), Ordering::Relaxed);
@@ -46,6 +49,8 @@ impl TokenDensity {
     }
 }
 
+/// Reads a stored density, or returns `None` before the first report.
 fn learned(bits: &AtomicU64) -> Option<f64> {
-    Some(f64::from_bits(bits.load(Ordering::Relaxed))).filter(|value| *value > 0.0)
+    let density = f64::from_bits(bits.load(Ordering::Relaxed));
+    (density > 0.0).then_some(density)
 }

@@ -1,9 +1,13 @@
-//! [`Detector`]: the one window of a worker's predicted and reported cached tokens. The [corrections](super::correction)
-//! are computed from it after each response, and the cause of differences on request.
+//! [`Detector`] keeps a sliding window of one worker's predicted and reported cache hits, and diagnoses why they
+//! differ. The [corrections](super::correction) are computed from the same window.
 //!
-//! The first cause that fits is named: different lengths of prompts (tokenization), reports that are not multiples of
-//! the block size, differences of requests with salts or adapters only, and blocks that the worker does not reuse.
-//! Estimates from text can only show the last cause.
+//! A diagnosis names the first cause whose symptom is present:
+//!
+//! 1. Tokenization: the worker reports different prompt lengths.
+//! 2. Block size: the reported hits do not match the block size that predictions use.
+//! 3. Salt or adapter: only requests with a cache salt or an adapter are mispredicted.
+//! 4. Events: the worker has fewer hits than its KV events promise.
+//! 5. Not cached: the worker does not reuse the prompts that it was sent. Estimates from text can show only this cause.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
@@ -12,27 +16,28 @@ use covey_prompt::RequestKind;
 use serde::{Deserialize, Serialize};
 use strum::EnumCount as _;
 
-/// Number of kept requests, enough to correct each group of clients, and of those that a diagnosis compares.
+/// The number of observations at which the window is pruned. This is enough to correct every tenant group.
 const WINDOW: usize = 256;
+/// The number of recent observations that a diagnosis looks at.
 const DIAGNOSED: usize = 64;
-/// Minimum number of requests that show a cause.
+/// The number of requests that must show a symptom before its cause is named.
 const EVIDENCE_MIN: usize = 4;
-/// Minimum number of different reports for deriving the block size from their greatest common divisor.
+/// The number of distinct reported values needed to infer the block size from their greatest common divisor.
 const DISTINCT_MIN: usize = 6;
-/// Error of an estimate that results from the sizes of blocks and from the template, in tokens.
+/// The error that block rounding and the chat template can cause in an estimate.
 const ESTIMATE_ERROR_TOKENS: u64 = 128;
 
-/// Cause of a difference between prediction and report.
+/// The reason why predicted and reported cache hits differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Mismatch {
-    /// The worker has other token ids: another tokenizer, template or template option.
+    /// The worker computes different token IDs, because its tokenizer, chat template or template options differ.
     Tokenization,
-    /// The worker has another block size.
+    /// The worker uses a different block size.
     BlockSize,
     /// Only requests with a cache salt or an adapter differ.
     SaltOrAdapter,
-    /// The events of the worker do not show its cache.
+    /// The worker's KV events do not reflect its cache.
     Events,
     /// The worker reuses blocks that its events do not contain.
     Unreported,
@@ -110,7 +115,7 @@ impl fmt::Display for Mismatch {
     }
 }
 
-/// Knowledge from a worker's events.
+/// How much of a worker's cache is known from its KV events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FeedState {
@@ -123,42 +128,43 @@ pub enum FeedState {
     Complete,
 }
 
-/// A request with reported token counts.
+/// The predicted and the reported token counts of one finished request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Observation {
-    /// Length of the prompt in the engine's tokens, as computed by this gateway; 0 if they are unknown.
+    /// The prompt length according to this gateway's tokenizer, or 0 if the prompt was not tokenized.
     pub prompt_tokens: u64,
-    /// Length of the prompt that the worker reports; 0 if it reports none.
+    /// The prompt length according to the worker, or 0 if it reported none.
     pub reported_prompt_tokens: u64,
-    /// Predicted cached tokens, before the correction by earlier reports.
+    /// The predicted cached tokens, before any [`Correction`](super::Correction).
     pub predicted_tokens: u64,
     /// Whether the prediction is an estimate from text.
     pub is_estimate: bool,
-    /// Reported cached tokens; `None` if the worker reports none.
+    /// The cached tokens that the worker reported, if any.
     pub reported_tokens: Option<u64>,
-    /// Number of tokens in a block; 0 if the engine's tokens are unknown.
+    /// The block size that the prediction used, or 0 if the prompt was not tokenized.
     pub block_tokens: u32,
-    /// The part of the prediction that events have shown.
+    /// The part of the prediction that KV events have proven.
     pub known_tokens: u64,
-    /// ID of the client.
+    /// The tenant's ID.
     pub tenant: u64,
-    /// Class of the request.
+    /// The kind of request.
     pub kind: RequestKind,
 }
 
 impl Observation {
-    /// Returns the difference between predicted and reported tokens; `None` without a report.
+    /// Returns the predicted minus the reported cached tokens, or `None` without a report.
     #[must_use]
     pub fn error(&self) -> Option<i64> {
-        let signed = |tokens: u64| i64::try_from(tokens).unwrap_or(i64::MAX);
-        Some(signed(self.predicted_tokens) - signed(self.reported_tokens?))
+        let predicted = i64::try_from(self.predicted_tokens).unwrap_or(i64::MAX);
+        let reported = i64::try_from(self.reported_tokens?).unwrap_or(i64::MAX);
+        Some(predicted - reported)
     }
 
-    fn counts_differ(&self) -> bool {
-        self.has_counts() && self.reported_prompt_tokens != self.prompt_tokens
+    fn prompt_lengths_differ(&self) -> bool {
+        self.has_both_prompt_lengths() && self.reported_prompt_tokens != self.prompt_tokens
     }
 
-    const fn has_counts(&self) -> bool {
+    const fn has_both_prompt_lengths(&self) -> bool {
         self.prompt_tokens > 0 && self.reported_prompt_tokens > 0
     }
 
@@ -169,128 +175,142 @@ impl Observation {
             .is_some_and(|error| error.unsigned_abs() <= error_max)
     }
 
-    /// Returns whether the difference exceeds a block. Placements can miss the last block of a response.
-    fn is_off(&self) -> bool {
+    /// Returns whether the error exceeds one block. Smaller errors are normal, because a placement can lack the last
+    /// block of a response.
+    fn is_mispredicted(&self) -> bool {
         self.error()
             .is_some_and(|error| error.unsigned_abs() > u64::from(self.block_tokens))
     }
 }
 
-/// Result for a worker.
+/// How accurate the recent predictions for one worker were, and the likely cause of their errors.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Diagnosis {
-    /// Number of compared requests.
+    /// The number of requests that were compared.
     #[serde(rename = "compared_requests")]
     pub requests: u64,
-    /// Number of requests with a report of cached tokens.
+    /// The number of requests for which the worker reported cached tokens.
     pub reported: u64,
-    /// Number of correct predictions.
+    /// The number of exact predictions.
     pub exact: u64,
-    /// Number of predictions that differ by at most a quarter and two blocks of text.
+    /// The number of predictions that were off by at most 25 % plus 128 tokens.
     pub close: u64,
-    /// Predicted cached tokens of all requests with a report.
+    /// The total predicted cached tokens of the requests with a report.
     pub predicted_tokens: u64,
-    /// Reported cached tokens of the same requests.
+    /// The total reported cached tokens.
     pub reported_tokens: u64,
-    /// Number of prompts with different lengths.
+    /// The number of prompts for which the gateway and the worker counted different lengths.
     pub prompt_counts_differ: u64,
-    /// Cause of differences, if there are any.
+    /// The likely cause, if predictions are systematically wrong.
     pub mismatch: Option<Mismatch>,
-    /// Observations that show the cause.
+    /// A description of the observations that point to the cause.
     pub evidence: String,
 }
 
-/// The last requests of a worker.
+/// The recent [`Observation`]s of one worker.
 #[derive(Clone, Debug, Default)]
 pub struct Detector {
+    /// Ordered from newest to oldest.
     window: VecDeque<Observation>,
     feed: FeedState,
-    /// Block size in the worker's events.
+    /// The block size in the worker's KV events.
     learned_block_tokens: Option<u32>,
     /// Whether the worker has ever reported cached tokens, by kind of request.
-    reports: [bool; RequestKind::COUNT],
-    /// The last cause that was named, and whether anything has changed since.
-    named: Option<Mismatch>,
+    has_reported: [bool; RequestKind::COUNT],
+    /// The cached result of [`Self::mismatch`].
+    last_mismatch: Option<Mismatch>,
+    /// Whether `last_mismatch` has to be recomputed.
     is_changed: bool,
 }
 
 impl Detector {
-    /// Returns the cached tokens that a response means. Engines omit the field if the number is 0, and some APIs
-    /// contain it only if the operator has enabled it.
+    /// Interprets the cached token count of a response.
+    ///
+    /// A missing count is ambiguous: engines omit a 0, and some report the count only if the operator enables that. It
+    /// is taken as 0 once the worker has reported a count for this kind of request, and as unknown until then.
     pub fn reported(&mut self, kind: RequestKind, cached_tokens: Option<u64>) -> Option<u64> {
-        let reports = &mut self.reports[kind as usize];
-        *reports |= cached_tokens.is_some();
-        cached_tokens.or(reports.then_some(0))
+        let has_reported = &mut self.has_reported[kind as usize];
+        *has_reported |= cached_tokens.is_some();
+        has_reported.then_some(cached_tokens.unwrap_or(0))
     }
 
-    /// Adds a request.
-    pub(crate) fn observe(&mut self, mut seen: Observation) {
-        seen.reported_tokens = self.reported(seen.kind, seen.reported_tokens);
-        self.window.push_front(seen);
+    /// Adds an observation to the window.
+    pub(crate) fn observe(&mut self, mut observation: Observation) {
+        observation.reported_tokens = self.reported(observation.kind, observation.reported_tokens);
+        self.window.push_front(observation);
         self.is_changed = true;
     }
 
-    /// Makes room in a full window. It keeps the recent requests, and those that `is_needed`, newest first, selects.
+    /// Shrinks a full window to the latest [`DIAGNOSED`] observations and those that `is_needed` accepts. `is_needed`
+    /// is called for every observation, newest first, so it can count them.
     pub(crate) fn prune(&mut self, mut is_needed: impl FnMut(&Observation) -> bool) {
-        if self.window.len() >= WINDOW {
-            let mut ages = 0..;
-            self.window
-                .retain(|seen| is_needed(seen) | (ages.next() < Some(DIAGNOSED)));
+        if self.window.len() < WINDOW {
+            return;
         }
+
+        let mut visited = 0;
+        self.window.retain(|observation| {
+            visited += 1;
+            is_needed(observation) || visited <= DIAGNOSED
+        });
     }
 
-    /// Returns all kept requests, the newest first.
+    /// Returns all observations, newest first.
     pub(crate) fn newest(&self) -> impl Iterator<Item = &Observation> {
         self.window.iter()
     }
 
+    /// Returns the observations that a diagnosis looks at, newest first.
     fn recent(&self) -> impl Iterator<Item = &Observation> {
         self.newest().take(DIAGNOSED)
     }
 
-    /// Sets the knowledge from the worker's events, and their block size.
+    /// Records the state of the worker's feed, and its block size if known.
     pub(crate) fn feed(&mut self, state: FeedState, block_tokens: Option<u32>) {
-        (self.feed, self.is_changed) = (state, true);
+        self.feed = state;
+        self.is_changed = true;
         self.learned_block_tokens = block_tokens.or(self.learned_block_tokens);
     }
 
-    /// Returns the knowledge from the worker's events.
+    /// Returns how much of the worker's cache is known from its KV events.
     #[must_use]
     pub const fn feed_state(&self) -> FeedState {
         self.feed
     }
 
-    /// Removes all requests, because the worker has restarted.
+    /// Discards all observations after the worker has restarted.
     pub fn forget(&mut self) {
         self.window.clear();
-        self.named = None;
+        self.last_mismatch = None;
     }
 
-    /// Returns the cause of differences, and whether the previous call returned another one.
+    /// Returns the likely cause of mispredictions, and whether it has changed since the previous call.
     pub(crate) fn mismatch(&mut self) -> (Option<Mismatch>, bool) {
-        let before = self.named;
+        let previous = self.last_mismatch;
         if std::mem::take(&mut self.is_changed) {
-            self.named = self.cause().map(|(mismatch, _)| mismatch);
+            self.last_mismatch = self.cause().map(|(mismatch, _)| mismatch);
         }
-        (self.named, self.named != before)
+        (self.last_mismatch, self.last_mismatch != previous)
     }
 
-    /// Returns the result for the last requests.
+    /// Summarizes the recent observations.
     #[must_use]
     pub fn diagnose(&self) -> Diagnosis {
-        let reporting = || self.recent().filter(|seen| seen.reported_tokens.is_some());
-        let reported = |seen: &Observation| seen.reported_tokens.unwrap_or_default();
-        let mut diagnosis = Diagnosis {
-            requests: self.recent().count() as u64,
-            reported: reporting().count() as u64,
-            exact: reporting().filter(|seen| seen.error() == Some(0)).count() as u64,
-            close: reporting().filter(|seen| seen.is_close()).count() as u64,
-            predicted_tokens: reporting().map(|seen| seen.predicted_tokens).sum(),
-            reported_tokens: reporting().map(reported).sum(),
-            prompt_counts_differ: self.recent().filter(|seen| seen.counts_differ()).count() as u64,
-            ..Diagnosis::default()
-        };
+        let mut diagnosis = Diagnosis::default();
+        for observation in self.recent() {
+            diagnosis.requests += 1;
+            diagnosis.prompt_counts_differ += u64::from(observation.prompt_lengths_differ());
+
+            if let Some(reported_tokens) = observation.reported_tokens {
+                diagnosis.reported += 1;
+                diagnosis.exact += u64::from(observation.error() == Some(0));
+                diagnosis.close += u64::from(observation.is_close());
+                diagnosis.predicted_tokens += observation.predicted_tokens;
+                diagnosis.reported_tokens += reported_tokens;
+            }
+        }
+
         if let Some((mismatch, evidence)) = self.cause() {
             diagnosis.mismatch = Some(mismatch);
             diagnosis.evidence = evidence;
@@ -298,6 +318,7 @@ impl Detector {
         diagnosis
     }
 
+    /// Returns the first cause whose symptom is present, with a description of the evidence.
     fn cause(&self) -> Option<(Mismatch, String)> {
         self.tokenization()
             .or_else(|| self.block_size())
@@ -307,125 +328,178 @@ impl Detector {
             .or_else(|| self.unknown())
     }
 
-    /// Returns the requests whose predictions should be exact.
+    /// Returns the recent observations whose predictions should be exact, because they were not estimated from text.
     fn exact(&self) -> impl Iterator<Item = &Observation> {
-        self.recent().filter(|seen| !seen.is_estimate)
+        self.recent().filter(|observation| !observation.is_estimate)
     }
 
+    /// Detects that the gateway and the worker count different prompt lengths.
     fn tokenization(&self) -> Option<(Mismatch, String)> {
-        let counted = self.recent().filter(|seen| seen.has_counts()).count();
-        let mut differ = self.recent().filter(|seen| seen.counts_differ());
-        let latest = differ.next()?;
-        let count = 1 + differ.count();
-        // One in twenty is sufficient, because a template can fail for requests with tools only.
-        (count + 1 >= EVIDENCE_MIN && count * 20 >= counted).then(|| {
-            let (ours, theirs) = (latest.prompt_tokens, latest.reported_prompt_tokens);
-            let of = format!(
-                "{count} of {counted} prompts have another length, the latest {theirs} instead of {ours} tokens"
-            );
-            (Mismatch::Tokenization, of)
-        })
+        let compared = self
+            .recent()
+            .filter(|observation| observation.has_both_prompt_lengths())
+            .count();
+        let mut differing = self
+            .recent()
+            .filter(|observation| observation.prompt_lengths_differ());
+        let latest = differing.next()?;
+        let count = 1 + differing.count();
+
+        // One prompt in twenty is enough, because a template may be wrong only for requests with tools.
+        if count + 1 < EVIDENCE_MIN || count * 20 < compared {
+            return None;
+        }
+
+        let ours = latest.prompt_tokens;
+        let theirs = latest.reported_prompt_tokens;
+        let evidence = format!(
+            "{count} of {compared} prompts have another length, the latest {theirs} instead of {ours} tokens"
+        );
+        Some((Mismatch::Tokenization, evidence))
     }
 
+    /// Detects that the worker's block size differs from the one that the latest prediction used.
     fn block_size(&self) -> Option<(Mismatch, String)> {
-        let used = Some(self.window.front()?.block_tokens).filter(|used| *used > 0)?;
-        if let Some(learned) = self.learned_block_tokens.filter(|learned| *learned != used) {
-            let of =
-                format!("blocks have {learned} tokens in its events and {used} in predictions");
-            return Some((Mismatch::BlockSize, of));
+        let used = self.window.front()?.block_tokens;
+        if used == 0 {
+            return None;
         }
-        let same = || self.recent().filter(|seen| seen.block_tokens == used);
-        let reports: Vec<u64> = same()
-            .filter_map(|seen| seen.reported_tokens)
+
+        let evidence = match self.learned_block_tokens {
+            Some(learned) if learned != used => {
+                format!("blocks have {learned} tokens in its events and {used} in predictions")
+            }
+            Some(_) | None => self.reports_contradict_block_size(used)?,
+        };
+        Some((Mismatch::BlockSize, evidence))
+    }
+
+    /// Returns the evidence if the reported hits, which are whole blocks, do not fit a block size of `used` tokens.
+    fn reports_contradict_block_size(&self, used: u32) -> Option<String> {
+        let hits: Vec<u64> = self
+            .recent()
+            .filter(|observation| observation.block_tokens == used)
+            .filter_map(|observation| observation.reported_tokens)
             .filter(|tokens| *tokens > 0)
             .collect();
-        let odd = reports
+        let divisor = hits.iter().copied().fold(0, gcd);
+
+        let unaligned = hits
             .iter()
             .filter(|tokens| !tokens.is_multiple_of(u64::from(used)))
             .count();
-        let divisor = reports.iter().copied().fold(0, gcd);
-        if odd >= EVIDENCE_MIN && odd * 4 >= reports.len() {
-            let of = format!(
-                "{odd} of {} reports are not multiples of {used} tokens, but all are multiples of {divisor}",
-                reports.len()
-            );
-            return Some((Mismatch::BlockSize, of));
+        if unaligned >= EVIDENCE_MIN && unaligned * 4 >= hits.len() {
+            return Some(format!(
+                "{unaligned} of {} reports are not multiples of {used} tokens, but all are multiples of {divisor}",
+                hits.len()
+            ));
         }
-        let distinct = reports.iter().collect::<BTreeSet<_>>().len();
-        let wrong = same()
-            .filter(|seen| !seen.is_estimate && seen.error().is_some_and(|error| error != 0))
-            .count();
-        let larger = divisor > u64::from(used) && distinct >= DISTINCT_MIN && wrong >= EVIDENCE_MIN;
-        larger.then(|| {
-            (
-                Mismatch::BlockSize,
-                format!("all reports are multiples of {divisor} tokens, and predictions of {used}"),
-            )
-        })
-    }
 
-    fn salt_or_adapter(&self) -> Option<(Mismatch, String)> {
-        let (scoped, scoped_off) = self.count(|seen| seen.kind == RequestKind::Salted);
-        let (plain, plain_off) = self.count(|seen| seen.kind != RequestKind::Salted);
-        let is_scope = scoped_off >= EVIDENCE_MIN && scoped_off * 2 >= scoped;
-        (is_scope && plain >= EVIDENCE_MIN && plain_off * 10 <= plain).then(|| {
-            let of = format!(
-                "{scoped_off} of {scoped} predictions differ with a salt or an adapter, and {plain_off} of {plain} without"
-            );
-            (Mismatch::SaltOrAdapter, of)
-        })
-    }
-
-    fn events(&self) -> Option<(Mismatch, String)> {
-        let errors = self.exact().filter_map(Observation::error);
-        let (count, over) = errors.fold((0, 0), |(count, over), error| {
-            (count + 1, over + usize::from(error > 0))
-        });
-        (self.feed == FeedState::Complete && over >= EVIDENCE_MIN && over * 4 >= count).then(|| {
-            (
-                Mismatch::Events,
-                format!(
-                    "{over} of {count} requests had fewer cached tokens than its events contain"
-                ),
-            )
-        })
-    }
-
-    fn not_cached(&self) -> Option<(Mismatch, String)> {
-        let reports = self.recent().filter_map(|seen| {
-            let is_large = seen.predicted_tokens > ESTIMATE_ERROR_TOKENS;
-            Some((seen.predicted_tokens, seen.reported_tokens?)).filter(|_| is_large)
-        });
-        let is_miss = |(predicted, reported): &(u64, u64)| *reported < predicted / 2;
-        let count = reports.take_while(is_miss).count();
-        (count >= EVIDENCE_MIN).then(|| {
-            let of =
-                format!("the last {count} predicted hits had less than half of the cached tokens");
-            (Mismatch::NotCached, of)
-        })
-    }
-
-    fn unknown(&self) -> Option<(Mismatch, String)> {
-        let (count, off) = self.count(|_| true);
-        (count >= 2 * EVIDENCE_MIN && off * 2 >= count).then(|| {
-            (
-                Mismatch::Unknown,
-                format!("{off} of {count} predictions differ by more than a block"),
-            )
-        })
-    }
-
-    /// Returns the number of requests of a kind with a report, and of those that differ by more than a block.
-    fn count(&self, is_of: impl Fn(&Observation) -> bool) -> (usize, usize) {
-        let of = self
+        // If the real block size is a multiple of ours, all hits are aligned, but they share a larger divisor.
+        let distinct = hits.iter().collect::<BTreeSet<_>>().len();
+        let inexact = self
             .exact()
-            .filter(|seen| seen.reported_tokens.is_some() && is_of(seen));
-        of.fold((0, 0), |(count, off), seen| {
-            (count + 1, off + usize::from(seen.is_off()))
-        })
+            .filter(|observation| observation.block_tokens == used)
+            .filter_map(Observation::error)
+            .filter(|error| *error != 0)
+            .count();
+        if divisor <= u64::from(used) || distinct < DISTINCT_MIN || inexact < EVIDENCE_MIN {
+            return None;
+        }
+
+        Some(format!(
+            "all reports are multiples of {divisor} tokens, and predictions of {used}"
+        ))
+    }
+
+    /// Detects that at least half the requests with a salt or an adapter are mispredicted, but hardly any others.
+    fn salt_or_adapter(&self) -> Option<(Mismatch, String)> {
+        let salted = self.tally(|observation| observation.kind == RequestKind::Salted);
+        let plain = self.tally(|observation| observation.kind != RequestKind::Salted);
+
+        let are_salted_wrong = salted.wrong >= EVIDENCE_MIN && salted.wrong * 2 >= salted.total;
+        let are_plain_right = plain.total >= EVIDENCE_MIN && plain.wrong * 10 <= plain.total;
+        if !are_salted_wrong || !are_plain_right {
+            return None;
+        }
+
+        let evidence = format!(
+            "{} of {} predictions differ with a salt or an adapter, and {} of {} without",
+            salted.wrong, salted.total, plain.wrong, plain.total
+        );
+        Some((Mismatch::SaltOrAdapter, evidence))
+    }
+
+    /// Detects that at least a quarter of the predictions are too high although the feed is complete.
+    fn events(&self) -> Option<(Mismatch, String)> {
+        let mut total = 0;
+        let mut too_high = 0;
+        for error in self.exact().filter_map(Observation::error) {
+            total += 1;
+            too_high += usize::from(error > 0);
+        }
+
+        if self.feed != FeedState::Complete || too_high < EVIDENCE_MIN || too_high * 4 < total {
+            return None;
+        }
+
+        let evidence = format!(
+            "{too_high} of {total} requests had fewer cached tokens than its events contain"
+        );
+        Some((Mismatch::Events, evidence))
+    }
+
+    /// Detects that the latest predicted hits all turned out to be misses.
+    fn not_cached(&self) -> Option<(Mismatch, String)> {
+        let misses = self
+            .recent()
+            .filter(|observation| observation.predicted_tokens > ESTIMATE_ERROR_TOKENS)
+            .filter_map(|observation| {
+                Some((observation.predicted_tokens, observation.reported_tokens?))
+            })
+            .take_while(|(predicted, reported)| *reported < predicted / 2)
+            .count();
+        if misses < EVIDENCE_MIN {
+            return None;
+        }
+
+        let evidence =
+            format!("the last {misses} predicted hits had less than half of the cached tokens");
+        Some((Mismatch::NotCached, evidence))
+    }
+
+    /// Detects that at least half of all requests are mispredicted, for whatever reason.
+    fn unknown(&self) -> Option<(Mismatch, String)> {
+        let Tally { total, wrong } = self.tally(|_| true);
+        if total < 2 * EVIDENCE_MIN || wrong * 2 < total {
+            return None;
+        }
+
+        let evidence = format!("{wrong} of {total} predictions differ by more than a block");
+        Some((Mismatch::Unknown, evidence))
+    }
+
+    /// Counts the recent predictions that should be exact, have a report, and satisfy `is_included`.
+    fn tally(&self, is_included: impl Fn(&Observation) -> bool) -> Tally {
+        let mut tally = Tally::default();
+        for observation in self.exact() {
+            if observation.reported_tokens.is_some() && is_included(observation) {
+                tally.total += 1;
+                tally.wrong += usize::from(observation.is_mispredicted());
+            }
+        }
+        tally
     }
 }
 
+/// A number of predictions, and how many of them were off by more than a block.
+#[derive(Default)]
+struct Tally {
+    total: usize,
+    wrong: usize,
+}
+
+/// Returns the greatest common divisor, by Euclid's algorithm.
 const fn gcd(mut a: u64, mut b: u64) -> u64 {
     while b > 0 {
         (a, b) = (b, a % b);

@@ -1,16 +1,17 @@
-//! [`FeedLag`]: whether the feed of a worker keeps up with its engine.
+//! [`FeedLag`] detects that a worker's feed of KV events has fallen behind its engine.
 //!
-//! The replica does not show that a subscriber is cut off or slow: the feed just stops. But an engine that computes a
-//! prompt stores blocks, and the load registers show that on every gateway.
+//! When a subscriber is slow or disconnected, the feed simply stops, which looks the same as an idle worker. However,
+//! every gateway can tell from the load registers that the engine has finished a prefill. A prefill stores blocks, so
+//! the feed must advance at about the same time.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Number of computed tokens that certainly fill a block of most engines.
+/// A prefill of this many tokens fills at least one block on most engines.
 const COMPUTED_TOKENS_MIN: u64 = 256;
-/// Time by which the events of a prompt can precede its first token, or its non-streaming response.
+/// How long a prompt's KV events can precede its first token, or its non-streaming response.
 const EVENTS_LEAD_US: u64 = 2_000_000;
 
-/// Times on the router's clock.
+/// When the feed last advanced and when the engine last finished a prefill, on the router's clock.
 #[derive(Debug, Default)]
 pub(crate) struct FeedLag {
     advanced_us: AtomicU64,
@@ -30,11 +31,12 @@ impl FeedLag {
         }
     }
 
+    /// Returns whether the feed has changed at or after the time `us`.
     pub(crate) fn has_advanced_since(&self, us: u64) -> bool {
         self.advanced_us.load(Ordering::Relaxed) >= us
     }
 
-    /// Returns whether the feed has advanced with the last computed prompt.
+    /// Returns whether the feed has kept up with the latest prefill.
     pub(crate) fn is_current(&self) -> bool {
         let computed_us = self.computed_us.load(Ordering::Relaxed);
         self.has_advanced_since(computed_us.saturating_sub(EVENTS_LEAD_US))

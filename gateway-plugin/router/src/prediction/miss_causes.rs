@@ -1,8 +1,8 @@
-//! Why the tokens of a prompt are computed. Nothing here affects a decision.
+//! Attributes cache misses to their causes, for metrics and `covey explain`. The result never affects routing.
 //!
-//! Coverage shows what workers have now. [`LastHolders`] remembers a sample of the blocks that they had, from the
-//! placements of all gateways. Its entries overwrite each other, so content counts as new again after some 20,000 other
-//! conversations.
+//! Coverage only shows what workers have cached now. To tell an eviction from new content, [`LastHolders`] remembers a
+//! sample of the blocks that they once had, from the placements of all gateways. Colliding entries overwrite each
+//! other, so content counts as new again after about 20,000 other conversations.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -13,61 +13,65 @@ use covey_crdt::hash::BlockHash;
 use crate::index::IndexSnapshot;
 use crate::workers::{Worker, WorkerNo};
 
+/// The size of the [`LastHolders`] table.
 const ENTRIES: usize = 1 << 18;
 /// A chain has `2^GRID_BITS` samples for each doubling of its length.
 const GRID_BITS: u32 = 2;
-/// Difference between two lengths that results from estimating tokens and from whole blocks: a share, and tokens.
+/// The relative error of a prefix length that comes from estimating tokens.
 const ERROR_SHARE: f64 = 0.04;
+/// The absolute error of a prefix length that comes from rounding to whole blocks.
 const ERROR_TOKENS: f64 = 64.0;
 
-/// Where the start of a prompt was computed before, at the time of a decision.
+/// What was known about earlier uses of a prompt's prefix when the request was routed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MissEvidence {
-    /// The most tokens that another eligible worker has.
+    /// The longest prefix that another eligible worker has cached.
     pub elsewhere_tokens: u64,
-    /// The most tokens that any worker has, or had.
+    /// The longest prefix that any worker has or once had.
     pub known_tokens: u64,
-    /// Whether the last worker that had them has stopped, restarted or left since.
+    /// Whether the last worker with the known prefix has since stopped, restarted or left.
     pub is_lost: bool,
-    /// Time since their last use, if no worker has them.
+    /// The time since the known prefix was last used, if no worker has it any more.
     pub unused_for: Duration,
-    /// Whether it is known to start a conversation.
+    /// Whether the request is known to start a conversation.
     pub is_first_turn: bool,
 }
 
-/// The computed tokens of a prompt by their cause.
+/// The uncached tokens of a prompt, by the cause of the miss.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MissesByCause {
-    /// No earlier request had them.
+    /// Tokens that no earlier request contained.
     pub new: u64,
-    /// A cache has dropped them.
+    /// Tokens that were evicted from a cache.
     pub evicted: u64,
-    /// Another worker had them.
+    /// Tokens that another worker had cached.
     pub elsewhere: u64,
-    /// Their worker has stopped, restarted or left.
+    /// Tokens whose worker has stopped, restarted or left.
     pub lost: u64,
 }
 
 impl MissesByCause {
-    /// Explains the numbers that a worker has reported for a prompt, whose length the decision had estimated.
+    /// Splits a prompt's uncached tokens by cause.
+    ///
+    /// `prompt_tokens` and `cached_tokens` come from the worker's usage report. `estimated_tokens` is the prompt length
+    /// that the router assumed, which is needed to convert `evidence` to the worker's tokens.
     #[must_use]
     pub fn attribute(
-        origin: MissEvidence,
+        evidence: MissEvidence,
         estimated_tokens: u64,
         prompt_tokens: u64,
         cached_tokens: u64,
     ) -> Self {
         let scale = prompt_tokens as f64 / estimated_tokens.max(1) as f64;
-        let beyond = |before: u64, estimate: u64| match estimate as f64 * scale {
-            tokens if tokens > before as f64 * (1.0 + ERROR_SHARE) + ERROR_TOKENS => {
-                prompt_tokens.min(tokens as u64)
-            }
-            _ => before,
-        };
+        let elsewhere_tokens = evidence.elsewhere_tokens as f64 * scale;
+        let known_tokens = evidence.known_tokens as f64 * scale;
+
+        // These are nested prefixes: cached at this worker, cached at any worker, and ever seen.
         let cached = cached_tokens.min(prompt_tokens);
-        let held = beyond(cached, origin.elsewhere_tokens);
-        let known = beyond(held, origin.known_tokens);
-        let lost = if origin.is_lost { known - held } else { 0 };
+        let held = extend_prefix(cached, elsewhere_tokens).min(prompt_tokens);
+        let known = extend_prefix(held, known_tokens).min(prompt_tokens);
+
+        let lost = if evidence.is_lost { known - held } else { 0 };
         Self {
             new: prompt_tokens - known,
             evicted: known - held - lost,
@@ -77,7 +81,16 @@ impl MissesByCause {
     }
 }
 
-/// The last worker of each sampled block. Only the mesh thread writes it.
+/// Returns `estimated_tokens` if that exceeds `tokens` by more than the estimation error, and otherwise `tokens`.
+fn extend_prefix(tokens: u64, estimated_tokens: f64) -> u64 {
+    if estimated_tokens > tokens as f64 * (1.0 + ERROR_SHARE) + ERROR_TOKENS {
+        estimated_tokens as u64
+    } else {
+        tokens
+    }
+}
+
+/// A direct-mapped table of the worker that last had each sampled block. Only the mesh thread writes to it.
 #[derive(Debug)]
 pub(crate) struct LastHolders(Box<[AtomicU64]>);
 
@@ -86,17 +99,19 @@ impl LastHolders {
         Self((0..ENTRIES).map(|_| AtomicU64::new(0)).collect())
     }
 
-    /// Records the samples that a placement adds to its worker, and renews the one before them.
+    /// Records the sampled blocks that a placement adds to its worker, and refreshes the deepest one that the worker
+    /// already had.
     pub(crate) fn record(
         &self,
         touched: &Touched,
         worker: &Worker,
-        reading: &IndexSnapshot,
+        index: &IndexSnapshot,
         now_us: u64,
     ) {
-        let value = process(worker, reading) << 32
+        let value = process_tag(worker, index) << 32
             | u64::from(worker.no().0 as u16) << 16
             | u64::from(seconds(now_us));
+
         for depth in grid(touched.blocks(), GRID_BITS) {
             if let Some(hash) = touched.hash(depth) {
                 self.slot(hash)
@@ -108,7 +123,7 @@ impl LastHolders {
         }
     }
 
-    /// Returns the deepest known sample of a chain beyond `held_blocks`, with its depth.
+    /// Returns the depth and last holder of the chain's deepest remembered block beyond the first `held_blocks`.
     pub(crate) fn deepest(
         &self,
         chain: &[BlockHash],
@@ -128,7 +143,8 @@ impl LastHolders {
     }
 }
 
-/// From the top: 24 bits of the block's hash, 8 bits of the worker's process, its number, and 16 bits of time.
+/// One entry of [`LastHolders`]. From the most significant bit, it packs 24 bits of the block hash, 8 bits that
+/// identify the engine process, the 16-bit worker number, and a 16-bit time in seconds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LastHolder(u64);
 
@@ -137,25 +153,35 @@ impl LastHolder {
         WorkerNo(((self.0 >> 16) as u16).into())
     }
 
-    /// Returns whether the worker with its number is still the same process.
-    pub(crate) fn is(self, worker: &Worker, reading: &IndexSnapshot) -> bool {
-        self.0 >> 32 & 0xff == process(worker, reading)
+    /// Returns whether `worker` is still the process that had the block. Engines restart, and worker numbers are
+    /// reused.
+    pub(crate) fn is(self, worker: &Worker, index: &IndexSnapshot) -> bool {
+        (self.0 >> 32) & 0xff == process_tag(worker, index)
     }
 
+    /// Returns the time since the block was last used. The result wraps around after about 18 hours.
     pub(crate) fn age(self, now_us: u64) -> Duration {
         Duration::from_secs(seconds(now_us).wrapping_sub(self.0 as u16).into())
     }
 }
 
-/// Returns `2^bits` depths for each doubling up to `blocks`, deepest first. Only their highest bits are set.
+/// Returns the depths of a geometric grid up to `blocks`, deepest first, with `2^bits` depths per doubling.
+///
+/// For example, `grid(21, 1)` yields 16, 12, 8, 6, 4, 3, 2 and 1. Chains of any length share the same grid, so a lookup
+/// finds a common prefix with a logarithmic number of probes.
 pub(crate) fn grid(blocks: u32, bits: u32) -> impl Iterator<Item = u32> {
-    let floor = move |depth: u32| {
-        let unset = depth.checked_ilog2()?.saturating_sub(bits);
-        Some(depth >> unset << unset)
-    };
-    std::iter::successors(floor(blocks), move |depth| floor(depth - 1))
+    std::iter::successors(round_down_to_grid(blocks, bits), move |depth| {
+        round_down_to_grid(depth - 1, bits)
+    })
 }
 
+/// Keeps only the `bits + 1` most significant bits of `depth`. Returns `None` for depth 0.
+fn round_down_to_grid(depth: u32, bits: u32) -> Option<u32> {
+    let cleared_bits = depth.checked_ilog2()?.saturating_sub(bits);
+    Some(depth >> cleared_bits << cleared_bits)
+}
+
+/// Keeps the top 24 bits of a hash or an entry, which tell apart the blocks that share a slot.
 const fn tag(bits: u64) -> u64 {
     bits >> 40 << 40
 }
@@ -164,9 +190,10 @@ const fn seconds(us: u64) -> u16 {
     (us / 1_000_000) as u16
 }
 
-fn process(worker: &Worker, reading: &IndexSnapshot) -> u64 {
-    let incarnation = reading
+/// Returns an 8-bit fingerprint of a worker's ID and incarnation.
+fn process_tag(worker: &Worker, index: &IndexSnapshot) -> u64 {
+    let incarnation = index
         .worker(worker.no())
-        .map_or(0, |it| it.incarnation.counter);
+        .map_or(0, |record| record.incarnation.counter);
     worker.id_hash().wrapping_add(incarnation) & 0xff
 }

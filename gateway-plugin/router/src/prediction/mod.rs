@@ -1,4 +1,21 @@
 //! Checks the predicted cache hits against what the engines report, and explains cache misses.
+//!
+//! The router predicts a cache hit before it sends a request, and learns the truth from the usage report in the
+//! response. Everything that it learns in this way stays local to this gateway.
+//!
+//! These modules improve later predictions:
+//!
+//! - `self_checks` tests whether the gateway's tokens match the KV events, and `check_results` keeps the verdicts.
+//!   Events overrule placements only after a passed check (I13).
+//! - `feed_lag` notices that a worker's KV events have stopped arriving.
+//! - `correction` lowers estimates that a worker's reports keep contradicting.
+//! - `density` learns the number of tokens per byte of text.
+//!
+//! These modules inform operators:
+//!
+//! - `predictions` counts prediction errors, and `detector` diagnoses their cause.
+//! - `miss_causes` tells new content from evicted, misrouted and lost content.
+//! - `curve` estimates the hit rate at other cache sizes, from the placements that `curves` passes to it.
 
 mod check_results;
 mod correction;

@@ -1,6 +1,7 @@
-//! [`Predictions`]: the counters of predicted and reported cached tokens, for the metrics.
+//! [`Predictions`] counts how well predicted cache hits match the reported ones, for metrics.
 //!
-//! The counters contain only predictions that should be exact. The cause is found by [`crate::prediction::Detector`].
+//! Estimates from text are left out, because they are not expected to be exact. [`Detector`](super::Detector) diagnoses
+//! the cause of errors.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -9,23 +10,28 @@ use strum::EnumCount as _;
 use super::detector::Observation;
 use crate::index::UnknownRule;
 
-/// Upper bounds of the error histogram in tokens.
+/// The upper bounds of the error histogram's buckets.
 pub const ERROR_BUCKETS_TOKENS: [u64; 7] = [0, 16, 64, 256, 1_024, 4_096, 16_384];
 
-/// Results of all comparisons.
+// Indexes into the `requests` and `tokens` counters.
+const CORRECT: usize = 0;
+const TOO_HIGH: usize = 1;
+const TOO_LOW: usize = 2;
+
+/// A snapshot of the [`Predictions`] counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PredictionStats {
-    /// Numbers of requests with an exact, a too high and a too low prediction.
+    /// The number of requests whose prediction was exact, too high and too low, in this order.
     pub requests: [u64; 3],
-    /// Numbers of tokens that were predicted and reported, only predicted, and only reported.
+    /// The number of tokens that were both predicted and reported, only predicted, and only reported.
     pub tokens: [u64; 3],
-    /// Number of requests in each bucket of [`ERROR_BUCKETS_TOKENS`]. The last number counts errors above all bounds.
+    /// A histogram of requests by absolute error: the buckets of [`ERROR_BUCKETS_TOKENS`] and an overflow bucket.
     pub errors: [u64; 8],
-    /// Number of decisions for a worker whose KV events cannot be used, for each [`UnknownRule`].
+    /// The number of requests routed to a worker whose KV events cannot be used, by [`UnknownRule`].
     pub unknown_rules: [u64; UnknownRule::COUNT],
 }
 
-/// Counters of the comparisons.
+/// The prediction accuracy counters of one router. [`PredictionStats`] describes the fields.
 #[derive(Debug, Default)]
 pub struct Predictions {
     requests: [AtomicU64; 3],
@@ -51,10 +57,17 @@ impl Predictions {
 
     fn count(&self, predicted: u64, reported: u64) {
         let error = predicted.abs_diff(reported);
-        let at = 1 + usize::from(predicted < reported);
-        self.requests[if error == 0 { 0 } else { at }].fetch_add(1, Ordering::Relaxed);
-        self.tokens[0].fetch_add(predicted.min(reported), Ordering::Relaxed);
-        self.tokens[at].fetch_add(error, Ordering::Relaxed);
+        let direction = if predicted < reported {
+            TOO_LOW
+        } else {
+            TOO_HIGH
+        };
+        let verdict = if error == 0 { CORRECT } else { direction };
+
+        self.requests[verdict].fetch_add(1, Ordering::Relaxed);
+        self.tokens[CORRECT].fetch_add(predicted.min(reported), Ordering::Relaxed);
+        self.tokens[direction].fetch_add(error, Ordering::Relaxed);
+
         let bucket = ERROR_BUCKETS_TOKENS.partition_point(|bound| *bound < error);
         self.errors[bucket].fetch_add(1, Ordering::Relaxed);
     }
@@ -62,14 +75,19 @@ impl Predictions {
     /// Returns the counters.
     #[must_use]
     pub fn snapshot(&self) -> PredictionStats {
-        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         PredictionStats {
-            requests: self.requests.each_ref().map(read),
-            tokens: self.tokens.each_ref().map(read),
-            errors: self.errors.each_ref().map(read),
-            unknown_rules: self.unknown_rules.each_ref().map(read),
+            requests: load_all(&self.requests),
+            tokens: load_all(&self.tokens),
+            errors: load_all(&self.errors),
+            unknown_rules: load_all(&self.unknown_rules),
         }
     }
+}
+
+fn load_all<const N: usize>(counters: &[AtomicU64; N]) -> [u64; N] {
+    counters
+        .each_ref()
+        .map(|counter| counter.load(Ordering::Relaxed))
 }
 
 #[cfg(test)]
@@ -82,11 +100,10 @@ mod tests {
         for (predicted, reported) in [(64, 64), (160, 64), (0, 16), (100_000, 0)] {
             predictions.count(predicted, reported);
         }
+
         let outcomes = predictions.snapshot();
-        assert_eq!(
-            (outcomes.requests, outcomes.tokens),
-            ([1, 2, 1], [128, 100_096, 16])
-        );
+        assert_eq!(outcomes.requests, [1, 2, 1]);
+        assert_eq!(outcomes.tokens, [128, 100_096, 16]);
         assert_eq!(outcomes.errors, [1, 1, 0, 1, 0, 0, 0, 1]);
     }
 }

@@ -1,7 +1,8 @@
-//! [`SelfChecks`]: looks for the last full block of finished prompts in the feeds of their workers.
+//! [`SelfChecks`] verifies that the gateway computes the same blocks as the engines.
 //!
-//! If the block was absent before the request and is present after it, the whole path is right: template, tokenizer,
-//! salt, block size and feed. The results are kept in [`CheckResults`](crate::workers::CheckResults).
+//! After a response, a check looks for the prompt's last full block in the worker's feed of KV events. If the block was
+//! absent before the request and is present now, then the chat template, tokenizer, salt, block size and feed are all
+//! correct. The results are kept in [`CheckResults`](super::CheckResults).
 
 use std::sync::Arc;
 
@@ -12,27 +13,28 @@ use super::detector::Mismatch;
 use crate::mesh::MeshLink;
 use crate::workers::{Pool, Worker};
 
-/// Time after a response within which its events must have arrived. Engines publish them with each step.
+/// How long a check waits for KV events after the response. Engines publish events with every step.
 const EVENTS_WAIT_US: u64 = 2_000_000;
-/// Maximum number of waiting checks of one pool and kind, and of all. Further requests are not checked.
+/// The most checks that can wait for one pool and kind of request. Further requests are not checked.
 const OPEN_PER_KIND_MAX: usize = 16;
+/// The most checks that can wait in total.
 const OPEN_MAX: usize = 256;
 
-/// A finished request whose last full block was not in the feed of its worker.
+/// A finished request whose last full block was not in its worker's feed when it started.
 #[derive(Debug)]
 pub(crate) struct SelfCheck {
     pub(crate) pool: Arc<Pool>,
     pub(crate) worker: Arc<Worker>,
     pub(crate) kind: RequestKind,
-    /// Hashes of the tokens that the gateway has computed.
+    /// The block hashes of the prompt as the gateway tokenized it.
     pub(crate) key: RequestKey,
-    /// Length of the prompt by the worker; 0 if it has reported none.
+    /// The prompt length according to the worker, or 0 if it reported none.
     pub(crate) reported_tokens: u64,
     pub(crate) started_us: u64,
     pub(crate) ended_us: u64,
 }
 
-/// The checks that wait for events.
+/// The checks that are waiting for KV events.
 #[derive(Debug, Default)]
 pub(crate) struct SelfChecks(Mutex<Vec<SelfCheck>>);
 
@@ -42,15 +44,24 @@ impl SelfChecks {
         if check.conclude(link, check.ended_us) {
             return;
         }
+
         let mut open = self.0.lock();
-        let is_alike = |other: &&SelfCheck| {
-            other.kind == check.kind && Arc::ptr_eq(&other.pool.state, &check.pool.state)
-        };
-        if open.len() < OPEN_MAX && open.iter().filter(is_alike).count() < OPEN_PER_KIND_MAX {
+        if open.len() >= OPEN_MAX {
+            return;
+        }
+
+        let similar_checks = open
+            .iter()
+            .filter(|other| {
+                other.kind == check.kind && Arc::ptr_eq(&other.pool.state, &check.pool.state)
+            })
+            .count();
+        if similar_checks < OPEN_PER_KIND_MAX {
             open.push(check);
         }
     }
 
+    /// Returns whether any check still needs [`Self::poll`].
     pub(crate) fn is_waiting(&self) -> bool {
         !self.0.lock().is_empty()
     }
@@ -64,21 +75,25 @@ impl SelfChecks {
 impl SelfCheck {
     /// Records the result, if there is one by now. Returns whether the check has ended.
     fn conclude(&self, link: &MeshLink, now_us: u64) -> bool {
-        let reading = link.index_snapshot();
-        let Some(feed) = reading.feed(self.worker.no()).filter(|_| !link.is_stale()) else {
+        let index = link.index_snapshot();
+        // Without a current feed, the check can prove nothing and is abandoned.
+        let Some(feed) = index.feed(self.worker.no()) else {
             return true;
         };
-        let (results, key, settings) = (
-            &self.pool.state.checks,
-            &self.key,
-            self.pool.reuse_settings(),
-        );
-        // With one more token, the last block of the prompt can be reused, too.
+        if link.is_stale() {
+            return true;
+        }
+
+        let results = &self.pool.state.checks;
+        let key = &self.key;
+        let settings = self.pool.reuse_settings();
+        // Engines always recompute a prompt's last token. Adding a token makes the last block count as reusable.
         let tokens = key.length().units() + 1;
-        let stored = reading
+        let stored = index
             .reuse(key.keyspace(), key.chain(), tokens, settings)
             .for_worker(self.worker.no());
-        // Windows and checkpoints are not checked: the engine keeps only some of them.
+
+        // Sliding windows and checkpoints are not checked, because the engine keeps only some of them.
         if stored.is_whole || stored.unknown.is_some() {
             // A hybrid engine stores nothing of a prompt that is shorter than its largest block.
             if stored.prefix_tokens > 0 {
@@ -86,6 +101,7 @@ impl SelfCheck {
             }
             return true;
         }
+
         let is_due = now_us >= self.ended_us + EVENTS_WAIT_US;
         // An incomplete feed can lack the first blocks of a correct chain.
         if is_due && feed.is_complete {
@@ -97,25 +113,31 @@ impl SelfCheck {
 
     /// Returns the likely cause of a failure, and the observation that shows it.
     fn cause(&self) -> (Mismatch, String) {
-        let (id, tokens) = (self.worker.id(), self.key.length().units());
-        let (block_tokens, reported) = (self.key.keyspace().block_units, self.reported_tokens);
-        let other_size = self.worker.event_block_tokens();
-        if let Some(size) = other_size.filter(|size| *size != block_tokens) {
-            let seen =
+        let id = self.worker.id();
+        let tokens = self.key.length().units();
+        let block_tokens = self.key.keyspace().block_units;
+        let reported = self.reported_tokens;
+
+        if let Some(size) = self.worker.event_block_tokens()
+            && size != block_tokens
+        {
+            let evidence =
                 format!("blocks of worker {id} have {size} tokens instead of {block_tokens}");
-            (Mismatch::BlockSize, seen)
+            (Mismatch::BlockSize, evidence)
         } else if reported > 0 && reported != tokens {
-            let seen = format!("worker {id} counted {reported} prompt tokens instead of {tokens}");
-            (Mismatch::Tokenization, seen)
+            let evidence =
+                format!("worker {id} counted {reported} prompt tokens instead of {tokens}");
+            (Mismatch::Tokenization, evidence)
         } else if !self.worker.feed_lag.has_advanced_since(self.started_us) {
-            let seen = format!("worker {id} computed a new prompt, and no KV event arrived");
-            (Mismatch::Events, seen)
+            let evidence = format!("worker {id} computed a new prompt, and no KV event arrived");
+            (Mismatch::Events, evidence)
         } else {
-            let seen = format!("worker {id} stored other blocks for a prompt of the same length");
+            let evidence =
+                format!("worker {id} stored other blocks for a prompt of the same length");
             if self.kind == RequestKind::Salted {
-                (Mismatch::SaltOrAdapter, seen)
+                (Mismatch::SaltOrAdapter, evidence)
             } else {
-                (Mismatch::Tokenization, seen)
+                (Mismatch::Tokenization, evidence)
             }
         }
     }

@@ -1,4 +1,4 @@
-//! [`Demands`]: the numbers of requests that wait for a cold start, by which an autoscaler starts workers.
+//! [`Demands`] counts the requests that are waiting for a cold start, so that an autoscaler can scale up from zero.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,31 +9,33 @@ use parking_lot::Mutex;
 
 use crate::tenants::{Limit, Shares};
 
-/// Number of unknown models for which requests can wait. Clients choose these names, and they become metric labels.
+/// The most unknown models that requests can wait for. Tenants choose these names, and they become metric labels.
 const UNKNOWN_MODELS_MAX: u64 = 64;
 
-/// The demand at one router.
+/// The requests at this gateway that are waiting for a model's first worker.
 #[derive(Debug, Default)]
 pub(crate) struct Demands(Mutex<Entries>);
 
 #[derive(Debug, Default)]
 struct Entries {
-    /// Requests that wait for a cold start. Entries are never 0.
+    /// The number of waiting requests per model. No entry is 0.
     demand: BTreeMap<ModelName, usize>,
-    /// The unknown models among them, each with the client that has asked for it first.
+    /// The unknown models in `demand`, each with the tenant that asked for it first.
     unknown: BTreeMap<ModelName, u64>,
+    /// Divides [`UNKNOWN_MODELS_MAX`] among the tenants.
     unknown_shares: Shares,
 }
 
 /// Counts a request as demand for a model without workers, until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Demand {
-    list: Arc<Demands>,
+    demands: Arc<Demands>,
     model: ModelName,
 }
 
 impl Demands {
-    /// Counts a request for a model, unless the model is unknown and its client waits for too many others.
+    /// Counts a request as waiting for `model`. Returns `None` if that would exceed the tenant's share of unknown
+    /// models.
     pub(crate) fn add(
         self: &Arc<Self>,
         model: ModelName,
@@ -42,22 +44,19 @@ impl Demands {
     ) -> Option<Demand> {
         let entries = &mut *self.0.lock();
         if !is_known && !entries.demand.contains_key(&model) {
-            let (amount, is_shared) = (UNKNOWN_MODELS_MAX, !tenant.is_single_tenant);
-            if !entries.unknown_shares.take(
-                tenant.id,
-                1,
-                Limit {
-                    amount,
-                    is_multi_tenant: is_shared,
-                },
-            ) {
+            let limit = Limit {
+                amount: UNKNOWN_MODELS_MAX,
+                is_multi_tenant: !tenant.is_single_tenant,
+            };
+            if !entries.unknown_shares.take(tenant.id, 1, limit) {
                 return None;
             }
             entries.unknown.insert(model.clone(), tenant.id);
         }
+
         *entries.demand.entry(model.clone()).or_default() += 1;
         Some(Demand {
-            list: Arc::clone(self),
+            demands: Arc::clone(self),
             model,
         })
     }
@@ -70,15 +69,18 @@ impl Demands {
 
 impl Drop for Demand {
     fn drop(&mut self) {
-        let entries = &mut *self.list.0.lock();
-        match entries.demand.get_mut(&self.model) {
-            Some(count) if *count > 1 => *count -= 1,
-            Some(_) | None => {
-                entries.demand.remove(&self.model);
-                if let Some(tenant) = entries.unknown.remove(&self.model) {
-                    entries.unknown_shares.release(tenant, 1);
-                }
-            }
+        let entries = &mut *self.demands.0.lock();
+        if let Some(count) = entries.demand.get_mut(&self.model)
+            && *count > 1
+        {
+            *count -= 1;
+            return;
+        }
+
+        // This was the last request for the model.
+        entries.demand.remove(&self.model);
+        if let Some(tenant) = entries.unknown.remove(&self.model) {
+            entries.unknown_shares.release(tenant, 1);
         }
     }
 }

@@ -1,19 +1,21 @@
-//! [`PrefillPlan`]: decides whether a prefill worker computes the prompt of a request for its decode worker.
+//! [`PrefillPlan`] decides whether a request uses a separate prefill worker (prefill/decode disaggregation).
 //!
-//! A decode worker of vLLM can compute the prompt itself, so a failed prefill worker costs only time ([disaggregated
-//! prefilling](https://docs.vllm.ai/en/latest/features/disagg_prefill/)). One of SGLang cannot, and needs another
-//! prefill worker ([PD disaggregation](https://docs.sglang.io/advanced_features/pd_disaggregation.html)). The
-//! handshakes are the drivers' part.
+//! With [vLLM], a decode worker can prefill the prompt itself, so a failed prefill worker only costs time. With
+//! [SGLang] it cannot, so the request needs another prefill worker. The router's caller performs the KV transfer
+//! handshake.
+//!
+//! [vLLM]: https://docs.vllm.ai/en/latest/features/disagg_prefill/
+//! [SGLang]: https://docs.sglang.io/advanced_features/pd_disaggregation.html
 
 use covey_prompt::Request;
 
 use crate::config::{Config, Transfer};
 use crate::workers::WorkerNo;
 
-/// Prefill workers of vLLM that are tried for one request. After that, the decode worker computes the prompt.
+/// The most vLLM prefill workers that a request tries before its decode worker prefills the prompt itself.
 const VLLM_ATTEMPTS_MAX: usize = 2;
 
-/// The prefill workers of one request.
+/// The prefill workers that one request has tried.
 #[derive(Debug, Default)]
 pub(crate) struct PrefillPlan {
     current: Option<WorkerNo>,
@@ -32,13 +34,12 @@ impl PrefillPlan {
         if Self::is_required(request, config) {
             return true;
         }
-        // The length of a prompt that cannot be read is unknown. A short one is computed faster than transferred.
-        let is_short = request.prompt.is_scorable
-            && request
-                .prompt
-                .token_count()
-                .unwrap_or(request.prompt.tokens())
-                < config.prefill_tokens_min;
+
+        // A short prompt is faster to compute than to transfer. A prompt that cannot be parsed may be of any length.
+        let prompt = &request.prompt;
+        let tokens = prompt.token_count().unwrap_or(prompt.tokens());
+        let is_short = prompt.is_scorable && tokens < config.prefill_tokens_min;
+
         request.api.is_some()
             && !is_short
             && !self.has_failed_transfer
@@ -50,20 +51,22 @@ impl PrefillPlan {
         &self.failed
     }
 
-    /// Returns those that have failed it, and the current one.
+    /// Returns the failed prefill workers and the current one.
     pub(crate) fn used(&self) -> Vec<WorkerNo> {
         self.failed.iter().copied().chain(self.current).collect()
     }
 
+    /// Records the prefill worker of the current attempt.
     pub(crate) const fn start(&mut self, worker: WorkerNo) {
         self.current = Some(worker);
     }
 
-    /// Excludes the current prefill worker.
+    /// Marks the current prefill worker as failed, so that it is not selected again.
     pub(crate) fn exclude_current(&mut self) {
         self.failed.extend(self.current.take());
     }
 
+    /// Records that the KV transfer failed. Later attempts use a prefill worker only if the engine requires one.
     pub(crate) const fn record_failed_transfer(&mut self) {
         self.has_failed_transfer = true;
     }

@@ -1,4 +1,4 @@
-//! [`Decision`]: a selected worker with its reasons.
+//! [`Decision`] records which worker was selected for a request and why, for logs, metrics and `covey explain`.
 
 use std::time::Duration;
 
@@ -15,43 +15,43 @@ use crate::workers::Role;
 pub struct Decision {
     /// The selected worker.
     pub chosen: Candidate,
-    /// The part of the request that it computes.
+    /// The part of the request that the worker computes.
     pub role: Role,
     /// The model or adapter whose workers were compared.
     pub model: ModelName,
     /// The other compared workers.
     pub runners_up: Vec<Candidate>,
-    /// The policy.
+    /// The routing policy that was applied.
     pub policy: Policy,
-    /// Why the worker has won.
+    /// Why the worker was selected.
     pub reason: Reason,
-    /// Result of the lookup.
+    /// The result of the cache lookup.
     pub outcome: Outcome,
-    /// Length of the prompt in tokens. For text, it is an estimate.
+    /// The prompt length, which is an estimate if the prompt was not tokenized.
     pub prompt_tokens: u64,
-    /// How the cached tokens of the selected worker were predicted.
+    /// How the cache hit at the selected worker was predicted.
     pub prediction: Prediction,
-    /// Where its prompt was computed before; `None` without a lookup.
+    /// What is known about earlier uses of the prompt's prefix, or `None` without a lookup.
     pub miss_evidence: Option<MissEvidence>,
-    /// Class of the request.
+    /// The kind of request.
     pub kind: RequestKind,
-    /// Result of the self-check for this class; `None` if the engine's tokens of this request are unknown.
+    /// The self-check state for this kind of request, or `None` if the prompt was not tokenized.
     pub check: Option<CheckState>,
-    /// The selection of the mesh, in the routing mode `shadow`.
+    /// In the routing mode `shadow`, the worker that cache-aware routing would have selected.
     pub shadow: Option<Shadow>,
-    /// Number of the attempt, from 1.
+    /// The attempt number, starting at 1.
     pub attempt: u32,
-    /// Time for which the request has waited in the gateway.
+    /// How long the request waited in the gateway.
     pub waited: Duration,
-    /// What it has waited for last.
+    /// What the request was last waiting for.
     pub waited_for: Option<Wait>,
     /// The part of the prompt that many conversations share, in tokens.
     pub shared_tokens: u64,
-    /// Version of the index.
+    /// The version of the index snapshot that was used.
     pub version: Version,
-    /// Age of the index.
+    /// The time since the mesh thread last ran.
     pub index_age: Duration,
-    /// Time for hashing, lookup and selection, in microseconds.
+    /// The time spent on hashing, lookup and selection.
     pub lookup_us: u64,
 }
 
@@ -59,9 +59,9 @@ pub struct Decision {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum Wait {
-    /// A worker that can serve it, as in a cold start.
+    /// Any worker that can serve the request, as in a cold start.
     Worker,
-    /// A slot of an engine.
+    /// A worker that is below its concurrency limit.
     Slot,
     /// KV cache headroom.
     Headroom,
@@ -70,15 +70,15 @@ pub enum Wait {
 /// A compared worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
-    /// Its ID.
+    /// The worker's ID.
     pub worker: WorkerId,
-    /// Predicted cached tokens of the prompt; 0 if coverage was ignored.
+    /// The predicted cache hit, or 0 if coverage was ignored.
     pub predicted_tokens: u64,
-    /// Queued tokens that it has not computed yet, without a weight.
+    /// The unweighted tokens that the worker has to prefill before this request.
     pub queued_tokens: u64,
     /// The terms of the score.
     pub terms: ScoreTerms,
-    /// Sum of the terms. Lower is better.
+    /// The sum of the terms. Lower is better.
     pub score: u64,
 }
 
@@ -87,12 +87,12 @@ pub struct Candidate {
 pub struct ScoreTerms {
     /// Tokens of other requests that the worker computes first.
     pub queued: u64,
-    /// Tokens of the prompt that it has to compute.
+    /// Prompt tokens that the worker has to prefill.
     pub uncached: u64,
     /// Cached tokens that the request evicts, each weighted by how recently it was used.
     pub evicted: u64,
-    /// Delay of the worker's running requests: a part of the prefill for each one that decodes, the time
-    /// for reading their contexts, and 128 tokens for each request.
+    /// The delay to the worker's running requests: a fraction of the prefill for each decoding request, the time to
+    /// read the contexts, and a fixed cost per request.
     pub delay: u64,
     /// Tokens that an average worker could compute while the request waits for a slot.
     pub busy: u64,
@@ -114,44 +114,44 @@ impl ScoreTerms {
     }
 }
 
-/// The cached tokens of a prompt at one worker: by each source, and combined.
+/// The predicted cache hit of a prompt at one worker, according to each source of coverage and combined.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Prediction {
-    /// By placements.
+    /// The hit according to placements.
     pub placed_tokens: u64,
-    /// By pending prompts.
+    /// The hit according to pending prompts.
     pub pending_tokens: u64,
-    /// By KV events.
+    /// The hit according to KV events.
     pub stored: Reuse,
-    /// Whether placements were ignored, because the events are proven.
+    /// Whether placements were ignored, because the KV events have passed the self-check.
     pub events_overrule: bool,
     /// Whether the result is an estimate from text.
     pub is_estimate: bool,
-    /// By placements and events together.
+    /// The hit according to placements and KV events together: what the worker has already computed.
     pub settled_tokens: u64,
-    /// By all three sources.
+    /// The hit according to all three sources.
     pub claimed_tokens: u64,
-    /// The part of `claimed_tokens` that reports do not correct, because it comes from events.
+    /// The part of `claimed_tokens` that is backed by KV events, and therefore not corrected by usage reports.
     pub known_tokens: u64,
-    /// The result: `claimed_tokens`, lowered if the worker has reported fewer than earlier estimates.
+    /// The final prediction: `claimed_tokens`, lowered if the worker's reports fell short of earlier estimates.
     pub tokens: u64,
-    /// The number in the score: the result without the cost of loading it from other tiers. It exceeds the result if
-    /// the reason for ignoring coverage can be an error.
+    /// The hit that counts in the score. It is below `tokens` if blocks must be loaded from a slower tier, and above
+    /// `tokens` if the evidence against a placement may be wrong.
     pub scored_tokens: u64,
 }
 
-/// The worker that the mesh would select, in a decision that ignores the mesh.
+/// What cache-aware routing would have done with a request that was routed in shadow mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shadow {
-    /// The worker.
+    /// The worker that would have been selected.
     pub worker: WorkerId,
-    /// Its predicted cached tokens.
+    /// The predicted cache hit at that worker.
     pub predicted_tokens: u64,
-    /// Predicted cached tokens of the worker that was selected instead.
+    /// The predicted cache hit at the worker that was actually selected.
     pub selected_tokens: u64,
 }
 
-/// Why a worker has won. The names appear in logs and in the header `x-covey-reason`.
+/// Why a worker was selected. The names appear in logs and in the header `x-covey-reason`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum Reason {
@@ -163,26 +163,26 @@ pub enum Reason {
     Load,
     /// It was the worker's turn.
     RoundRobin,
-    /// The session decided. With `cache-aware`, only between equally good workers.
+    /// Session affinity decided. With the `cache-aware` policy, it only breaks ties.
     Session,
     /// A gateway is unreachable, and it would select this worker for the prompt, too.
     Fallback,
-    /// The workers with better scores had no room in their caches.
+    /// The workers with better scores had no KV cache headroom.
     Headroom,
-    /// Some workers are reserved for API keys with little work.
+    /// Some workers are reserved for low-usage tenants.
     Reserve,
 }
 
 impl Reason {
-    /// Returns the name.
+    /// Returns the reason's name in snake case.
     #[must_use]
     pub fn name(self) -> &'static str {
         self.into()
     }
 }
 
-/// Result of a lookup. It describes the selected worker: a cache hit needs a worker that has a block *and* was
-/// selected. The names are metric labels and values of the header `x-covey-outcome`.
+/// The result of a cache lookup. Only blocks at the *selected* worker make a hit. The names appear as metric labels and
+/// in the header `x-covey-outcome`.
 #[derive(
     Clone,
     Copy,
@@ -205,11 +205,11 @@ pub enum Outcome {
     Miss,
     /// No worker has a block of the prompt.
     None,
-    /// The prompt cannot be read, or only workers that are not eligible have blocks of it.
+    /// The prompt cannot be parsed, or only ineligible workers have blocks of it.
     Unscorable,
-    /// The prompt has no whole block.
+    /// The prompt is shorter than one block.
     TooShort,
-    /// The index is stale: the mesh thread does not run, or the replica has not been complete since its start.
+    /// The index is stale, because the mesh thread is stalled or the replica has not been in sync yet.
     Stale,
     /// The clock of this gateway is wrong. Coverage was used as last received.
     Clock,
@@ -220,7 +220,7 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// Returns whether the decision has used the coverage.
+    /// Returns whether the decision was based on a coverage lookup.
     pub(crate) const fn is_of_lookup(self) -> bool {
         matches!(
             self,
@@ -228,7 +228,7 @@ impl Outcome {
         )
     }
 
-    /// Returns the name.
+    /// Returns the outcome's name in snake case.
     #[must_use]
     pub fn name(self) -> &'static str {
         self.into()

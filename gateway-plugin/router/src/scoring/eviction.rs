@@ -10,40 +10,46 @@ use covey_crdt::limits::BYTES_PER_TOKEN;
 use crate::index::IndexSnapshot;
 use crate::workers::WorkerNo;
 
-/// Returns the cost in tokens of the evictions that new tokens cause at a worker; 0 if its capacity is unknown.
-/// `tokens` counts new tokens from now on, so those before its start arrive first.
+/// Returns the expected number of tokens that a worker must recompute later because new tokens evict them. Returns 0 if
+/// its capacity is unknown.
+///
+/// `tokens` is a range within everything that enters the cache from now on. For example, `100..150` stands for 50
+/// tokens that are queued behind 100 others.
 #[must_use]
 pub fn eviction_cost(
-    reading: &IndexSnapshot,
+    index: &IndexSnapshot,
     worker: WorkerNo,
     keyspace: &Arc<Keyspace>,
     tokens: Range<u64>,
 ) -> f64 {
-    let Some((profile, reuse_ages)) = reading.ages(worker, keyspace) else {
+    let Some((profile, reuse_ages)) = index.ages(worker, keyspace) else {
         return 0.0;
     };
     let block_tokens = match keyspace.unit {
         Unit::Tokens => f64::from(keyspace.block_units),
         Unit::Bytes => f64::from(keyspace.block_units) / BYTES_PER_TOKEN as f64,
     };
-    let free = f64::from(profile.free_blocks) * block_tokens;
-    // Positions count from the least recent token.
-    let (mut at, end) = (
-        (tokens.start as f64 - free).max(0.0),
-        tokens.end as f64 - free,
-    );
+
+    // New tokens fill the free space first. Positions are in LRU order, with 0 for the least recently used token.
+    let free_tokens = f64::from(profile.free_blocks) * block_tokens;
+    let mut position = (tokens.start as f64 - free_tokens).max(0.0);
+    let end = tokens.end as f64 - free_tokens;
+
+    // The age profile divides the cache into equal slices, each with the time of its last use.
     let slice_tokens = f64::from(profile.blocks) * block_tokens / AgeProfile::SLICES as f64;
     let mut cost = 0.0;
     for (slice, used_ms) in (1..).zip(profile.used_ms) {
-        if at >= end {
+        if position >= end {
             return cost;
         }
-        let until = end.min(f64::from(slice) * slice_tokens);
-        if until > at {
-            cost += (until - at) * reuse_ages.probability(used_ms);
-            at = until;
+
+        let slice_end = end.min(f64::from(slice) * slice_tokens);
+        if slice_end > position {
+            cost += (slice_end - position) * reuse_ages.probability(used_ms);
+            position = slice_end;
         }
     }
-    // Beyond the capacity, new blocks evict each other, at the age 0.
-    cost + (end - at)
+
+    // Once the whole cache is replaced, new tokens evict other new tokens, which count in full.
+    cost + (end - position)
 }

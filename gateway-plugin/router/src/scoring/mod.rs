@@ -1,4 +1,14 @@
 //! Compares the workers that could serve a request.
+//!
+//! A worker's score is the work, in tokens, that sending the request there would cause, so the lowest score wins.
+//! Whether the request may start at all is up to the scheduler. `selection` ties these steps together:
+//!
+//! 1. `candidates` presents the model's workers with their eligibility and load.
+//! 2. `sources` predicts the cache hit at each worker from placements, KV events and the prompts in flight (`pending`).
+//! 3. `prefixes` tells a widely shared prefix, such as a system prompt, from the history of one conversation.
+//! 4. `score` ranks a few workers according to the [`Policy`]. `eviction` prices the cached tokens that they would
+//!    lose.
+//! 5. A [`Decision`] records the winner and the reasons.
 
 mod candidates;
 mod decision;

@@ -1,10 +1,11 @@
-//! [`PendingPrompts`]: the prompts that this gateway has sent to workers, until their placements have arrived.
+//! [`PendingPrompts`] tracks the prompts that this gateway has sent to workers but not yet published as placements.
+//! Concurrent requests with the same prefix can then go to the same worker, which prefills it only once.
 //!
-//! A prompt is announced by the chained hashes of its last block and of the deepest points of a geometric grid of
-//! depths. A chained hash identifies all blocks before it, so no chain is sent, and a lookup probes only the grid. The
-//! hashes travel with the load registers. They take no capacity and are not part of the replica.
+//! A prompt is announced by a few hashes: that of its last block, and those at the deepest points of a geometric grid
+//! of depths. A chained hash identifies the whole prefix, so the chain itself is not sent, and a lookup probes only the
+//! grid. The hashes travel with the load registers. They use no cache capacity and are not part of the replica.
 //!
-//! Upholds I14: the table is bounded for each key and worker, and a rejected prompt leaves it at once.
+//! Upholds I14: the table is bounded per tenant and per worker, and a rejected prompt is removed at once.
 
 use std::collections::BTreeSet;
 use std::iter::successors;
@@ -20,13 +21,14 @@ use smallvec::SmallVec;
 use crate::index::{IndexSnapshot, Overlap};
 use crate::workers::{Worker, WorkerNo};
 
-/// Time for which a prompt stays after its placement, which other gateways receive within milliseconds. KV events can
-/// take longer.
+/// How long a prompt stays pending after its placement. Peers receive the placement within milliseconds, but KV events
+/// can take longer.
 pub(crate) const AFTER_PLACEMENT_US: u64 = 1_000_000;
-/// Time for which a prompt stays after its client has left. The client may retry, and the engine may have computed it.
+/// How long a prompt stays pending after its request is cancelled. The engine may have cached it, and a retry is
+/// likely.
 pub(crate) const AFTER_ABORT_US: u64 = 30_000_000;
 
-/// Number of announced hashes of a prompt.
+/// The most hashes that are announced per prompt.
 const POINTS: usize = 4;
 /// The grid has `2^GRID_BITS` points for each doubling of the depth, so it finds at least 4/5 of a prompt.
 const GRID_BITS: u32 = 2;
@@ -45,20 +47,20 @@ struct PendingPrompt {
     id: PendingId,
     tenant: u64,
     hashes: SmallVec<[BlockHash; POINTS]>,
-    /// `None` while the request is in flight and has no placement.
+    /// When the prompt expires. `None` while the request is in flight and has no placement.
     until_us: Option<u64>,
 }
 
-/// The prompts of one worker, oldest first.
+/// The pending prompts at one worker, oldest first.
 #[derive(Debug)]
-struct AtWorker {
+struct WorkerPrompts {
     worker: Arc<Worker>,
-    /// Counter of the incarnation to which they were sent.
+    /// The worker's incarnation counter when the prompts were sent. An engine restart invalidates them.
     incarnation: u64,
     entries: Vec<PendingPrompt>,
 }
 
-/// Numbers of pending prompts, for metrics.
+/// Counts of pending prompts, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PendingCounts {
     /// Prompts that this gateway announces now.
@@ -70,10 +72,12 @@ pub struct PendingCounts {
 /// The contents of [`PendingPrompts`].
 #[derive(Debug, Default)]
 pub(crate) struct Table {
-    by_worker: Map<WorkerNo, AtWorker>,
+    by_worker: Map<WorkerNo, WorkerPrompts>,
     /// A worker is listed once for each of its prompts with the hash.
     by_hash: Map<BlockHash, SmallVec<[WorkerNo; 2]>>,
+    /// The number of prompts per tenant. No entry is 0.
     by_tenant: Map<u64, usize>,
+    /// The prompts that have an expiry time, ordered by that time in microseconds.
     deadlines: BTreeSet<(u64, WorkerNo, PendingId)>,
     next_id: u64,
     counts: PendingCounts,
@@ -84,32 +88,37 @@ impl Table {
         self.counts
     }
 
-    /// Returns the workers at which this or another gateway has a pending prefix of `chain`.
+    /// Returns the workers at which this gateway or a peer has a pending prefix of `chain`. Peers' prompts are ignored
+    /// at workers for which `has_restarted` returns `true`.
     pub(crate) fn lookup(
         &self,
         chain: &[BlockHash],
-        others: &IndexSnapshot,
+        index: &IndexSnapshot,
         has_restarted: impl Fn(WorkerNo) -> bool,
     ) -> Overlap {
         let mut overlap = Overlap::default();
-        if self.by_hash.is_empty() && !others.has_pending() {
+        if self.by_hash.is_empty() && !index.has_pending() {
             return overlap;
         }
+
         for (depth, hash) in points(chain) {
-            let own = self.by_hash.get(&hash).into_iter().flatten().copied();
-            let own = own.filter(|worker| self.is_current(*worker, others));
-            own.chain(
-                others
-                    .pending_at(hash)
-                    .filter(|worker| !has_restarted(*worker)),
-            )
-            .for_each(|worker| overlap.push(depth, worker));
+            for &worker in self.by_hash.get(&hash).into_iter().flatten() {
+                if self.is_current(worker, index) {
+                    overlap.push(depth, worker);
+                }
+            }
+            for worker in index.pending_at(hash) {
+                if !has_restarted(worker) {
+                    overlap.push(depth, worker);
+                }
+            }
         }
         overlap
     }
 
-    /// Announces a prompt at the depths that `is_new` accepts, because the worker is not known to have them. Returns
-    /// `None` if there are none, or if the client has used its share.
+    /// Announces a prompt. `is_new` says whether a depth is beyond what the worker is already known to have.
+    ///
+    /// Returns `None` if there is nothing new to announce, or if the tenant has used up its share of the table.
     pub(crate) fn add(
         &mut self,
         worker: &Arc<Worker>,
@@ -118,88 +127,94 @@ impl Table {
         chain: &[BlockHash],
         is_new: impl Fn(u32) -> bool,
     ) -> Option<PendingId> {
-        if self
-            .by_worker
-            .get(&worker.no())
-            .is_some_and(|at| at.incarnation != incarnation.counter)
+        if let Some(prompts) = self.by_worker.get(&worker.no())
+            && prompts.incarnation != incarnation.counter
         {
             self.clear(worker.no());
         }
-        let new = points(chain).take(POINTS).filter(|(at, _)| is_new(*at));
-        let hashes: SmallVec<_> = new.map(|(_, hash)| hash).collect();
-        if hashes.is_empty() || !self.make_room(worker.no(), tenant) {
+
+        let hashes: SmallVec<_> = points(chain)
+            .take(POINTS)
+            .filter(|(depth, _)| is_new(*depth))
+            .map(|(_, hash)| hash)
+            .collect();
+        if hashes.is_empty() || !self.make_space(worker.no(), tenant) {
             return None;
         }
+
         for hash in &hashes {
             self.by_hash.entry(*hash).or_default().push(worker.no());
         }
         *self.by_tenant.entry(tenant).or_default() += 1;
         self.counts.current += 1;
+
         self.next_id += 1;
         let id = PendingId(self.next_id);
-        let at = self
+        let prompts = self
             .by_worker
             .entry(worker.no())
-            .or_insert_with(|| AtWorker {
+            .or_insert_with(|| WorkerPrompts {
                 worker: Arc::clone(worker),
                 incarnation: incarnation.counter,
                 entries: Vec::new(),
             });
-        at.entries.push(PendingPrompt {
+        prompts.entries.push(PendingPrompt {
             id,
             tenant,
             hashes,
             until_us: None,
         });
-        at.announce();
+        prompts.announce();
         Some(id)
     }
 
-    /// Sets the time at which a prompt ends. Call it at most once for each.
+    /// Schedules a prompt to expire at `until_us`. Must be called at most once per prompt.
     pub(crate) fn end_at(&mut self, worker: WorkerNo, id: PendingId, until_us: u64) {
-        let at = self.by_worker.get_mut(&worker);
-        if let Some(entry) = at.and_then(|at| at.entries.iter_mut().find(|entry| entry.id == id)) {
+        if let Some(prompts) = self.by_worker.get_mut(&worker)
+            && let Some(entry) = prompts.entries.iter_mut().find(|entry| entry.id == id)
+        {
             entry.until_us = Some(until_us);
             self.deadlines.insert((until_us, worker, id));
         }
     }
 
-    /// Removes the prompts whose time has ended. Returns whether there were any.
+    /// Removes the expired prompts, and returns whether there were any.
     pub(crate) fn expire(&mut self, now_us: u64) -> bool {
         let before = self.counts.current;
-        while let Some(&(_, worker, id)) = self.deadlines.first().filter(|due| due.0 <= now_us) {
+        while let Some(&(until_us, worker, id)) = self.deadlines.first()
+            && until_us <= now_us
+        {
             self.remove(worker, id);
         }
         self.counts.current < before
     }
 
-    /// Removes the prompts of a worker, because its cache is empty.
+    /// Removes all prompts at a worker whose cache has been emptied.
     pub(crate) fn clear(&mut self, worker: WorkerNo) {
-        while let Some(entry) = self.by_worker.get(&worker).and_then(|at| at.entries.last()) {
+        while let Some(prompts) = self.by_worker.get(&worker)
+            && let Some(entry) = prompts.entries.last()
+        {
             self.remove(worker, entry.id);
         }
     }
 
     /// Removes a prompt, if it still exists.
     pub(crate) fn remove(&mut self, worker: WorkerNo, id: PendingId) {
-        let Some(at) = self.by_worker.get_mut(&worker) else {
+        let Some(prompts) = self.by_worker.get_mut(&worker) else {
             return;
         };
-        let Some(nth) = at.entries.iter().position(|entry| entry.id == id) else {
+        let Some(position) = prompts.entries.iter().position(|entry| entry.id == id) else {
             return;
         };
-        let entry = at.entries.remove(nth);
-        at.announce();
-        if at.entries.is_empty() {
+
+        let entry = prompts.entries.remove(position);
+        prompts.announce();
+        if prompts.entries.is_empty() {
             self.by_worker.remove(&worker);
         }
+
         for hash in &entry.hashes {
-            let workers = self.by_hash.get_mut(hash).expect("added with the entry");
-            let nth = workers.iter().position(|other| *other == worker);
-            workers.swap_remove(nth.expect("added with the entry"));
-            if workers.is_empty() {
-                self.by_hash.remove(hash);
-            }
+            self.remove_hash(*hash, worker);
         }
         match self.count_of(entry.tenant) {
             1 => self.by_tenant.remove(&entry.tenant),
@@ -211,44 +226,71 @@ impl Table {
         self.counts.current -= 1;
     }
 
-    /// Removes a prompt if a bound is reached. Returns whether the client can add one at the worker.
-    fn make_room(&mut self, worker: WorkerNo, tenant: u64) -> bool {
+    /// Removes one occurrence of `worker` from the workers that are listed for `hash`.
+    fn remove_hash(&mut self, hash: BlockHash, worker: WorkerNo) {
+        let workers = self
+            .by_hash
+            .get_mut(&hash)
+            .expect("a pending prompt's hashes should be indexed");
+        let position = workers
+            .iter()
+            .position(|other| *other == worker)
+            .expect("a pending prompt's worker should be listed for its hashes");
+
+        workers.swap_remove(position);
+        if workers.is_empty() {
+            self.by_hash.remove(&hash);
+        }
+    }
+
+    /// Evicts one of the worker's prompts if a bound is reached. Returns whether the tenant can now add a prompt there.
+    fn make_space(&mut self, worker: WorkerNo, tenant: u64) -> bool {
         let entries = self
             .by_worker
             .get(&worker)
-            .map_or(&[][..], |at| &at.entries);
-        // Each client leaves as many places free as it takes, so no client can exclude another one.
+            .map_or(&[][..], |prompts| &prompts.entries);
+
+        // A tenant must leave as many entries free as it uses, so that it cannot lock out other tenants.
         let has_share = self.count_of(tenant) < PROMPTS_MAX - self.counts.current;
         if has_share && entries.len() < PROMPTS_PER_WORKER_MAX {
             return true;
         }
-        // The client with the most prompts loses its oldest one, first among those whose requests need none any more.
+
+        // The tenant with the most prompts loses its oldest one, preferably one that is already due to expire. A tenant
+        // that has used up its share can only replace its own prompts.
         let victim = entries
             .iter()
             .filter(|entry| has_share || entry.tenant == tenant)
             .rev()
             .max_by_key(|entry| (self.count_of(entry.tenant), entry.until_us.is_some()))
             .map(|entry| entry.id);
+
+        // Either the victim or the new prompt is dropped.
         self.counts.dropped += 1;
-        victim.inspect(|id| self.remove(worker, *id)).is_some()
+        let Some(victim) = victim else {
+            return false;
+        };
+        self.remove(worker, victim);
+        true
     }
 
-    /// Returns whether the engine has not restarted since it got its prompts.
-    fn is_current(&self, worker: WorkerNo, reading: &IndexSnapshot) -> bool {
-        let now = reading
+    /// Returns whether the worker's pending prompts were sent to its current incarnation.
+    fn is_current(&self, worker: WorkerNo, index: &IndexSnapshot) -> bool {
+        let incarnation = index
             .worker(worker)
             .map_or(0, |record| record.incarnation.counter);
         self.by_worker
             .get(&worker)
-            .is_some_and(|at| at.incarnation == now)
+            .is_some_and(|prompts| prompts.incarnation == incarnation)
     }
 
+    /// Returns the number of pending prompts that a tenant has.
     fn count_of(&self, tenant: u64) -> usize {
         self.by_tenant.get(&tenant).copied().unwrap_or_default()
     }
 }
 
-impl AtWorker {
+impl WorkerPrompts {
     /// Sets the hashes that the mesh sends with the worker's load register.
     fn announce(&self) {
         let hashes = self.entries.iter().flat_map(|entry| &entry.hashes);
@@ -256,17 +298,19 @@ impl AtWorker {
     }
 }
 
-/// Returns the last block of a chain and its blocks on the grid, deepest first, with their depths. The last block
-/// finds equal prompts exactly, and the grid finds longer and shorter ones.
+/// Returns the depth and hash of a chain's last block and of its blocks on the grid, deepest first. The last block
+/// matches identical prompts exactly, and the grid matches longer and shorter ones.
 fn points(chain: &[BlockHash]) -> impl Iterator<Item = (u32, BlockHash)> {
-    let below = |depth: &u32| {
-        let next = depth - 1;
-        // Only the highest bits of a depth on the grid are set.
-        let unset = next.checked_ilog2()?.saturating_sub(GRID_BITS);
-        Some(next >> unset << unset)
-    };
     let last = u32::try_from(chain.len()).ok().filter(|len| *len > 0);
-    successors(last, below).map(|depth| (depth, chain[depth as usize - 1]))
+    successors(last, |depth| grid_depth_below(*depth))
+        .map(|depth| (depth, chain[depth as usize - 1]))
+}
+
+/// Returns the next smaller depth on the grid, where only the `GRID_BITS + 1` most significant bits can be set.
+fn grid_depth_below(depth: u32) -> Option<u32> {
+    let below = depth - 1;
+    let cleared_bits = below.checked_ilog2()?.saturating_sub(GRID_BITS);
+    Some(below >> cleared_bits << cleared_bits)
 }
 
 #[cfg(test)]
@@ -280,6 +324,7 @@ mod tests {
         assert_eq!(depths(0).count(), 0);
         let expected = [21, 20, 16, 14, 12, 10, 8, 7, 6, 5, 4, 3, 2, 1];
         assert_eq!(depths(21).collect::<Vec<_>>(), expected);
+
         let probed: Vec<_> = depths(3_000).collect();
         assert!(probed.len() < 48, "{probed:?}");
         for len in 1..3_000 {

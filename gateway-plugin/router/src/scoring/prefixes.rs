@@ -1,12 +1,12 @@
-//! [`Prefixes`]: which part of a prompt many conversations share, and when the rest was last used.
+//! [`Prefixes`] finds the part of a prompt that many conversations share, and when the rest was last used.
 //!
-//! It needs no session IDs. The mesh thread records the placements of all gateways in two tables of a fixed size:
+//! No session IDs are needed. The mesh thread records the placements of all gateways in two fixed-size tables:
 //!
-//! - *Branches* count how often a prompt has left the cached blocks of its worker at a block. Each turn of a
-//!   conversation does that at another block. New conversations all do it at the end of their system prompt.
-//! - *Ends* have the last use of a few blocks near the end of each chain. Unlike coverage, they outlast an eviction.
+//! - *Branches* counts how often a prompt's cache hit ended at each block. Every turn of a conversation branches at a
+//!   different block, whereas all new conversations branch at the end of their system prompt.
+//! - *Ends* holds the last use of a few blocks near the end of each chain. Unlike coverage, it survives evictions.
 //!
-//! Entries overwrite each other. A conversation whose entries are lost counts as a new one.
+//! Colliding entries overwrite each other. A conversation whose entries are lost counts as a new one.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -15,40 +15,44 @@ use covey_crdt::hash::BlockHash;
 
 use crate::prediction::{LastHolders, grid};
 
+/// The size of the table of branches.
 const BRANCHES: usize = 1 << 13;
+/// The size of the table of ends.
 const ENDS: usize = 1 << 16;
-/// Unit of the times in entries.
+/// The time resolution of an entry, about 66 ms.
 const TICK_US: u64 = 1 << 16;
-/// Counts of branches are halved after `2^HALF_LIFE_BITS` ticks: 17 s.
+/// Branch counts are halved every `2^HALF_LIFE_BITS` ticks, which is about 17 s.
 const HALF_LIFE_BITS: u32 = 8;
-/// Uses from which a prefix is shared. A conversation can send a turn again.
+/// A prefix with this many recent uses is shared. Fewer uses may come from one conversation that resends a turn.
 const SHARED_USES_MIN: u32 = 3;
-/// Prompts that add no block and together count as one use. Very short turns of one conversation look like that.
+/// This many prompts that add no block count as one use, because they may be very short turns of one conversation.
 const REPEATS_PER_USE: u32 = 4;
 /// Ends are on a grid with `2^GRID_BITS` depths for each doubling, so that a lookup need not try each block.
 const GRID_BITS: u32 = 4;
-/// Recorded ends of a chain. The next turn can lack the last ones, such as reasoning.
+/// The number of grid points recorded per chain. The next turn may omit the last blocks, such as reasoning output.
 const ENDS_PER_CHAIN: usize = 3;
-/// Most ends that a lookup tries. They find a conversation that has grown to four times its length.
+/// The most grid points that a lookup tries, which is enough for a conversation that has quadrupled in length.
 const PROBES_MAX: usize = 2 << GRID_BITS;
 
-/// The past of a prompt.
+/// What earlier requests reveal about a prompt.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct History {
-    /// Length of the prefix that many conversations share, and the number of recent ones.
+    /// The length of the prefix that many conversations share.
     pub(crate) shared_blocks: u32,
+    /// The number of conversations that have recently used the shared prefix.
     pub(crate) shared_uses: u32,
-    /// Length of the prefix that an earlier request had, and the time since its last use.
+    /// The length of the prefix that an earlier request contained, or 0 if none is remembered.
     pub(crate) known_blocks: u32,
+    /// The time since the known prefix was last used.
     pub(crate) pause_us: u64,
 }
 
-/// The tables. Only the mesh thread writes them.
+/// The recent history of all prompts in the mesh. Only the mesh thread writes to it.
 #[derive(Debug)]
 pub(crate) struct Prefixes {
-    /// The value is the count.
+    /// Each value is a decaying count, to which one use adds [`REPEATS_PER_USE`].
     branches: Entries<BRANCHES>,
-    /// The value is the length of the chain's shared prefix.
+    /// Each value is the length of the chain's shared prefix, in blocks.
     ends: Entries<ENDS>,
     pub(crate) holders: LastHolders,
 }
@@ -62,7 +66,7 @@ impl Prefixes {
         }
     }
 
-    /// Records a placement.
+    /// Records where a placement branched from its worker's cache, and where it ends.
     pub(crate) fn record(&self, touched: &Touched, now_us: u64) {
         let held = touched.held_blocks.min(touched.prompt_blocks);
         if let Some(branch) = touched.hash(held) {
@@ -73,6 +77,7 @@ impl Prefixes {
             };
             self.count_branch(branch, weight, now_us);
         }
+
         let shared_blocks = self
             .history(|depth| touched.hash(depth), touched.blocks(), held, now_us)
             .shared_blocks;
@@ -84,48 +89,70 @@ impl Prefixes {
         }
     }
 
-    /// Returns the past of a prompt, of which the deepest holder has `held_blocks`.
+    /// Returns the history of a prompt. `held_blocks` is the longest prefix that any worker has cached.
     pub(crate) fn lookup(&self, chain: &[BlockHash], held_blocks: u32, now_us: u64) -> History {
-        let hash = |depth: u32| chain.get(depth.checked_sub(1)? as usize).copied();
-        self.history(hash, chain.len() as u32, held_blocks, now_us)
+        self.history(
+            |depth| chain.get(depth.checked_sub(1)? as usize).copied(),
+            chain.len() as u32,
+            held_blocks,
+            now_us,
+        )
     }
 
+    /// Returns the history of a chain of `blocks` blocks. `hash_at` returns the block at a depth, counted from 1.
     fn history(
         &self,
-        hash: impl Fn(u32) -> Option<BlockHash>,
+        hash_at: impl Fn(u32) -> Option<BlockHash>,
         blocks: u32,
         held_blocks: u32,
         now_us: u64,
     ) -> History {
-        let uses = |depth| Some(self.branches.find(hash(depth)?)?.count(now_us) / REPEATS_PER_USE);
-        let end = grid(blocks, GRID_BITS)
+        let mut history = History::default();
+
+        // A conversation inherits the shared prefix that was recorded with its previous turn.
+        let previous_end = grid(blocks, GRID_BITS)
             .take(PROBES_MAX)
-            .find_map(|depth| Some((depth, self.ends.find(hash(depth)?)?)));
-        let shared_blocks = if uses(held_blocks) >= Some(SHARED_USES_MIN) {
-            held_blocks
-        } else {
-            end.map_or(0, |(_, entry)| entry.value().min(blocks))
-        };
-        History {
-            shared_blocks,
-            shared_uses: uses(shared_blocks).unwrap_or(0),
-            known_blocks: end.map_or(0, |(depth, _)| depth),
-            pause_us: end.map_or(0, |(_, entry)| entry.age_ticks(now_us) * TICK_US),
+            .find_map(|depth| Some((depth, self.ends.find(hash_at(depth)?)?)));
+        if let Some((depth, entry)) = previous_end {
+            history.known_blocks = depth;
+            history.pause_us = entry.age_ticks(now_us) * TICK_US;
+            history.shared_blocks = entry.value().min(blocks);
         }
+
+        // If many prompts branch where this cache hit ends, the whole hit is a shared prefix.
+        if self.recent_uses(hash_at(held_blocks), now_us) >= SHARED_USES_MIN {
+            history.shared_blocks = held_blocks;
+        }
+
+        history.shared_uses = self.recent_uses(hash_at(history.shared_blocks), now_us);
+        history
     }
 
+    /// Returns how many prompts have recently branched at `block`.
+    fn recent_uses(&self, block: Option<BlockHash>, now_us: u64) -> u32 {
+        block
+            .and_then(|hash| self.branches.find(hash))
+            .map_or(0, |entry| entry.decayed_count(now_us) / REPEATS_PER_USE)
+    }
+
+    /// Adds `weight` to the count of prompts that branch at `hash`.
     fn count_branch(&self, hash: BlockHash, weight: u32, now_us: u64) {
-        let old = self.branches.at(hash);
-        let new = match old.count(now_us) {
-            count if old.is_of(hash) => Entry::new(hash, now_us, count + weight),
-            ..=REPEATS_PER_USE => Entry::new(hash, now_us, weight),
-            // The entry belongs to another prefix until that one is less popular.
-            count => Entry::new(BlockHash(old.0), now_us, count - weight),
+        let old = self.branches.occupant(hash);
+        let count = old.decayed_count(now_us);
+
+        let new = if old.matches(hash) {
+            Entry::new(hash, now_us, count + weight)
+        } else if count <= REPEATS_PER_USE {
+            Entry::new(hash, now_us, weight)
+        } else {
+            // As in a majority vote, a popular prefix keeps its slot until collisions have worn down its count.
+            Entry::new(BlockHash(old.0), now_us, count - weight)
         };
         self.branches.set(hash, new);
     }
 }
 
+/// A lock-free, direct-mapped hash table with `N` slots.
 #[derive(Debug)]
 struct Entries<const N: usize>(Box<[AtomicU64]>);
 
@@ -134,12 +161,14 @@ impl<const N: usize> Entries<N> {
         Self((0..N).map(|_| AtomicU64::new(0)).collect())
     }
 
-    fn at(&self, hash: BlockHash) -> Entry {
+    /// Returns the entry in the slot for `hash`, which may belong to another block.
+    fn occupant(&self, hash: BlockHash) -> Entry {
         Entry(self.0[hash.0 as usize % N].load(Ordering::Relaxed))
     }
 
     fn find(&self, hash: BlockHash) -> Option<Entry> {
-        Some(self.at(hash)).filter(|entry| entry.is_of(hash))
+        let entry = self.occupant(hash);
+        entry.matches(hash).then_some(entry)
     }
 
     fn set(&self, hash: BlockHash, entry: Entry) {
@@ -147,22 +176,21 @@ impl<const N: usize> Entries<N> {
     }
 }
 
-/// From the top: 24 bits of the hash, 24 bits of time, and 16 bits of value.
+/// From the most significant bit, an entry packs 24 bits of the block hash, a 24-bit time in ticks, and a 16-bit value.
 #[derive(Clone, Copy)]
 struct Entry(u64);
 
 impl Entry {
-    const TICKS: u64 = (1 << 24) - 1;
+    const TICK_MASK: u64 = (1 << 24) - 1;
 
     fn new(hash: BlockHash, now_us: u64, value: u32) -> Self {
-        Self(
-            hash.0 >> 40 << 40
-                | ((now_us / TICK_US) & Self::TICKS) << 16
-                | u64::from(value.min(0xffff)),
-        )
+        let tag = hash.0 >> 40;
+        let tick = (now_us / TICK_US) & Self::TICK_MASK;
+        let value = u64::from(value.min(0xffff));
+        Self(tag << 40 | tick << 16 | value)
     }
 
-    const fn is_of(self, hash: BlockHash) -> bool {
+    const fn matches(self, hash: BlockHash) -> bool {
         self.0 >> 40 == hash.0 >> 40
     }
 
@@ -170,15 +198,18 @@ impl Entry {
         self.0 as u16 as u32
     }
 
-    /// The entry can be a tick newer than the time that a reader has taken.
+    /// Returns the time since the entry was written.
     const fn age_ticks(self, now_us: u64) -> u64 {
-        ((now_us / TICK_US + 1).wrapping_sub(self.0 >> 16) & Self::TICKS).saturating_sub(1)
+        // The entry can be one tick newer than a reader's `now_us`. Measuring from the next tick avoids a wraparound.
+        let next_tick = now_us / TICK_US + 1;
+        let age_at_next_tick = next_tick.wrapping_sub(self.0 >> 16) & Self::TICK_MASK;
+        age_at_next_tick.saturating_sub(1)
     }
 
-    /// Returns the value, halved for each period that has begun since it was written.
-    const fn count(self, now_us: u64) -> u32 {
-        let within_period = (self.0 >> 16) % (1 << HALF_LIFE_BITS);
-        self.value()
-            .unbounded_shr(((within_period + self.age_ticks(now_us)) >> HALF_LIFE_BITS) as u32)
+    /// Returns the value, halved for each half-life period that has begun since the entry was written.
+    const fn decayed_count(self, now_us: u64) -> u32 {
+        let ticks_into_period = (self.0 >> 16) % (1 << HALF_LIFE_BITS);
+        let halvings = (ticks_into_period + self.age_ticks(now_us)) >> HALF_LIFE_BITS;
+        self.value().unbounded_shr(halvings as u32)
     }
 }

@@ -1,15 +1,19 @@
-//! Selects a worker: compares the two deepest useful holders of each source with sampled other workers, by the work
-//! that each choice causes.
+//! Ranks workers by the work, in tokens, that a request would cause on each of them. With the default [`Tuning`]:
 //!
 //! ```text
 //! score = queued + 2 × uncached + 4 × evicted + delay + busy
 //! ```
 //!
-//! [`ScoreTerms`] explains the terms. Not all workers are compared, because load is some milliseconds old and many gateways
-//! would select the same worker. The session's worker is compared, too, and wins ties. While some gateways are
-//! unreachable, so is the prompt's fallback worker.
+//! [`ScoreTerms`] explains the terms. As in "the power of two choices", only a few workers are compared. Load
+//! information is some milliseconds old, so gateways that compared all workers would herd on the same one. The compared
+//! workers are:
 //!
-//! The selection is pure: equal arguments give equal choices.
+//! - for each source of coverage, the two *holders* that have the longest useful prefix of the prompt cached;
+//! - a random sample of other workers;
+//! - the session's worker, which wins ties, and the worker that the scheduler offers;
+//! - during a partition, the prompt's fallback worker.
+//!
+//! Ranking is a pure function: equal arguments give equal results.
 
 use covey_mesh::input::Load;
 
@@ -21,126 +25,149 @@ use crate::random::mix;
 use crate::tuning::Tuning;
 use crate::workers::WorkerNo;
 
-/// Bounds of the number of compared workers that are sampled.
+/// The fewest workers that are sampled in addition to the holders.
 const SAMPLES_MIN: usize = 2;
+/// The most workers that are sampled for a long prompt.
 const SAMPLES_MAX: usize = 32;
-/// Samples for a short prompt, and workers for each of them. If a large part of a pool is compared, gateways select the
-/// same worker, and never a slow one.
+/// The most workers that are sampled for a short prompt, unless all of them have long queues.
 const SHORT_SAMPLES_MAX: usize = 4;
+/// A short prompt samples one in this many workers. If gateways compared much of a pool, they would all select the same
+/// worker, and never a slow one.
 const WORKERS_PER_SAMPLE: usize = 4;
-/// Number of other compared workers that a decision keeps.
+/// The most runners-up that a ranking keeps.
 const RUNNERS_UP_MAX: usize = 5;
-/// Workers among which a key selects one in a large pool.
+/// The number of workers that rendezvous hashing compares, which bounds its cost in large pools.
 const RING_WORKERS: usize = 64;
 
-/// Properties of a request that affect the choice.
+/// The properties of a request that affect the ranking.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Query<'a> {
-    /// Length and holders of the prompt. There are no holders if coverage is ignored.
+    /// The prompt's length and holders. There are no holders if coverage is ignored.
     pub(crate) sources: Sources<'a>,
-    /// Length of the prefix that many conversations share, and the number of recent ones.
+    /// The length of the prefix that many conversations share, such as a system prompt.
     pub(crate) shared_tokens: u64,
+    /// The number of conversations that have recently used the shared prefix.
     pub(crate) shared_uses: u32,
-    /// The eligible worker that the queue or the reserve offers to the request. Samples would rarely find it.
+    /// An eligible worker that the scheduler offers. It is always compared, because sampling would rarely find it.
     pub(crate) offered: Option<WorkerNo>,
-    /// Hash of the session.
+    /// The hash of the session ID.
     pub(crate) session: Option<u64>,
-    /// Worker that unreachable gateways would select; `None` if no gateway is unreachable.
+    /// Identifies the worker that unreachable gateways would select. `None` unless the mesh is partitioned.
     pub(crate) fallback: Option<Fallback>,
-    /// Position of the request in the round robin of this gateway.
+    /// The request's position in this gateway's round robin.
     pub(crate) turn: u64,
 }
 
-/// The worker that every gateway selects for a prompt without coverage, by rendezvous hashing.
+/// Identifies the fallback worker, on which gateways agree by rendezvous hashing when they cannot share coverage.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Fallback {
-    /// Hash that all turns of a conversation share.
+    /// The affinity key: a hash that all turns of a conversation share.
     pub(crate) key: u64,
-    /// Share of the requests that arrive at unreachable gateways, 0 to 1.
+    /// The fraction of requests that arrive at unreachable gateways, from 0 to 1.
     pub(crate) external_share: f64,
 }
 
 /// The workers and their load at one moment.
 pub(crate) trait Workers {
-    /// Returns all workers of this gateway in ascending order.
+    /// Returns all workers, eligible or not, in ascending order.
     fn all(&self) -> &[WorkerNo];
+
     /// Returns whether the worker can be selected: healthy, not removed, not excluded.
     fn is_eligible(&self, worker: WorkerNo) -> bool;
-    /// Returns how far the sources of coverage are believed at the worker.
+
+    /// Returns how far each source of coverage can be trusted for the worker.
     fn trust(&self, worker: WorkerNo) -> Trust;
+
     /// Returns the load of this gateway at the worker.
     fn own_load(&self, worker: WorkerNo) -> Load;
+
     /// Returns the load of the other connected gateways at the worker.
     fn others_load(&self, worker: WorkerNo) -> Load;
-    /// Returns the load that the worker reports beyond `accounted` queued tokens of all gateways.
+
+    /// Returns the load that the worker reports but no gateway sent. The gateways have `accounted` tokens queued there.
     fn external_load(&self, worker: WorkerNo, accounted: u64) -> Load;
+
     /// Returns how many of the queued tokens the worker has not computed yet.
     fn uncomputed(&self, worker: WorkerNo, load: Load) -> u64;
-    /// Returns the number of tokens that an average worker could compute while one of `requests` requests waits for a
-    /// slot.
+
+    /// Returns the wait for a free slot if the worker had `requests` requests, expressed as the tokens that an average
+    /// worker could prefill in that time.
     fn waiting_tokens(&self, worker: WorkerNo, requests: u32) -> u64;
-    /// Returns the sum of `exp(−age / τ)` over the cached tokens that `tokens` new ones evict, if `after_tokens` other
-    /// new ones arrive first.
+
+    /// Returns the cached tokens that `tokens` new ones would evict, each weighted by its probability of reuse. The
+    /// `after_tokens` that are already queued enter the cache first.
     fn evicted(&self, worker: WorkerNo, after_tokens: u64, tokens: u64) -> f64;
-    /// Returns the share of the requests in flight that have their first token, 0 to 1.
+
+    /// Returns the fraction of requests in flight that are decoding, from 0 to 1.
     fn decoding_share(&self) -> f64;
-    /// Returns the time for reading one token of context in all steps of a response, in computed prompt tokens.
+
+    /// Returns the time that one token of context adds over all decode steps of a response, in prefilled tokens.
     fn context_cost(&self) -> f64;
+
+    /// Returns the weights of the score.
     fn tuning(&self) -> &Tuning;
-    /// Returns the worker's time for a token divided by the fleet's; 1 if it is similar or unknown.
+
+    /// Returns the worker's prefill time per token relative to its pool's, or 1 if it is similar or unknown.
     fn slowness(&self, worker: WorkerNo) -> f64;
-    /// Returns all workers with the hashes of their IDs, in ascending order of these. They are the same on every
-    /// gateway.
+
+    /// Returns the hash ring: all workers, sorted by the hash of their ID. The hashes are the same on every gateway.
     fn ring(&self) -> &[(u64, WorkerNo)];
 }
 
-/// A compared worker.
+/// A worker with its score for one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Scored {
-    /// The worker.
     pub(crate) worker: WorkerNo,
-    /// Tokens of the prompt in its cache.
+    /// The predicted cache hit.
     pub(crate) cached: Prediction,
-    /// Queued tokens that are not computed yet, without a weight.
+    /// The unweighted tokens that the worker has to prefill before this request.
     pub(crate) queued: u64,
-    /// The terms of the score.
     pub(crate) terms: ScoreTerms,
-    /// Sum of the terms. Lower is better.
+    /// The sum of the terms. Lower is better.
     pub(crate) score: u64,
 }
 
-/// A choice and the other compared workers.
+/// The selected worker and the alternatives that it was compared with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Ranking {
-    /// The worker.
     pub(crate) chosen: Scored,
-    /// Reason for the choice.
     pub(crate) reason: Reason,
-    /// The best of the other compared workers.
+    /// Up to [`RUNNERS_UP_MAX`] other compared workers, in no particular order.
     pub(crate) runners_up: Vec<Scored>,
 }
 
 impl Ranking {
-    /// Selects the best compared worker that `suits`, for this reason. Returns `false` if there is none.
+    const fn uncontested(chosen: Scored, reason: Reason) -> Self {
+        Self {
+            chosen,
+            reason,
+            runners_up: Vec::new(),
+        }
+    }
+
+    /// Keeps the chosen worker if `suits` accepts it, and otherwise switches to the best accepted runner-up and records
+    /// `reason`. Returns `false` if no compared worker is accepted.
     pub(crate) fn prefer(&mut self, suits: impl Fn(&Scored) -> bool, reason: Reason) -> bool {
         if suits(&self.chosen) {
             return true;
         }
+
         let Some(best) = self
             .runners_up
             .iter_mut()
-            .filter(|it| suits(it))
-            .min_by_key(|it| it.score)
+            .filter(|scored| suits(scored))
+            .min_by_key(|scored| scored.score)
         else {
             return false;
         };
+
         std::mem::swap(best, &mut self.chosen);
         self.reason = reason;
         true
     }
 }
 
-/// Selects a worker. Returns `None` if none can be used. `random` is the only source of randomness.
+/// Selects a worker, or returns `None` if none is eligible. `random` is the only source of randomness.
 pub(crate) fn rank(
     policy: Policy,
     query: &Query<'_>,
@@ -148,150 +175,166 @@ pub(crate) fn rank(
     random: u64,
 ) -> Option<Ranking> {
     let mut scorer = Scorer::new(query, fleet);
-    scorer.fallback = query
-        .fallback
-        .filter(|_| policy == Policy::CacheAware)
-        .and_then(|fallback| scorer.expected_at(fallback));
-    scorer.deepest_tokens = scorer
-        .deepest_tokens
-        .max(scorer.fallback.map_or(0, |(_, tokens)| tokens));
+    if policy == Policy::CacheAware
+        && let Some(fallback) = query.fallback
+    {
+        scorer.assume_fallback_hit(fallback);
+    }
+
     let mut rng = Rng(random);
     match (policy, query.session) {
-        (Policy::CacheAware, _) | (Policy::Sticky, None) => scorer.deepest_or_lighter(&mut rng),
+        (Policy::CacheAware, _) | (Policy::Sticky, None) => scorer.cache_aware(&mut rng),
         (Policy::LeastLoad, _) => scorer.least_loaded(&mut rng),
-        (Policy::RoundRobin, _) => scorer.alone(
-            scorer.eligible_where(query.turn, |_| true)?,
-            Reason::RoundRobin,
-        ),
+        (Policy::RoundRobin, _) => {
+            let worker = scorer.next_eligible(query.turn, &[])?;
+            Some(Ranking::uncontested(
+                scorer.score(worker),
+                Reason::RoundRobin,
+            ))
+        }
         (Policy::Sticky, Some(session)) => {
-            scorer.alone(scorer.highest(session, usize::MAX)?, Reason::Session)
+            let worker = scorer.rendezvous(session, usize::MAX)?;
+            Some(Ranking::uncontested(scorer.score(worker), Reason::Session))
         }
     }
 }
 
-/// Returns the worker of a part of the ring whose hash together with `key` is the highest, with this hash.
-fn highest_of(key: u64, ring: &[(u64, WorkerNo)]) -> Option<(u64, WorkerNo)> {
-    let ranked = ring.iter().map(|(hash, worker)| (mix(key ^ hash), *worker));
-    ranked.max_by_key(|(hash, _)| *hash)
+/// The cache hit that the fallback worker is assumed to have from the requests of unreachable gateways.
+#[derive(Clone, Copy)]
+struct AssumedHit {
+    worker: WorkerNo,
+    tokens: u64,
 }
 
+/// Scores workers for one request, and holds the inputs that are the same for all of them.
 struct Scorer<'a, F> {
     query: &'a Query<'a>,
     fleet: &'a F,
-    /// The prompt's fallback worker, and the number of tokens that it is expected to have.
-    fallback: Option<(WorkerNo, u64)>,
+    fallback: Option<AssumedHit>,
+    /// See [`Workers::decoding_share`].
     decoding_share: f64,
+    /// [`Workers::context_cost`] times its weight.
     context_cost: f64,
     tuning: &'a Tuning,
-    /// The part of a copy of the shared prefix for which later requests pay.
-    repaid_share: f64,
-    /// The most tokens that a worker has by its placements, or is expected to have.
+    /// See [`amortized_share`].
+    amortized_share: f64,
+    /// The longest prefix that any worker has according to placements, or is assumed to have.
     deepest_tokens: u64,
 }
 
 impl<'a, F: Workers> Scorer<'a, F> {
     fn new(query: &'a Query<'a>, fleet: &'a F) -> Self {
         let tuning = fleet.tuning();
-        let mut repaid_share = 0.0;
-        if query.shared_uses > 0 {
-            // A new holder gets an equal part of the requests. So a rare prefix is not copied to every worker.
-            let holders = query.sources.placed.holders_of(query.shared_tokens);
-            let later =
-                tuning.repaying_factor * f64::from(query.shared_uses) / f64::from(holders + 1);
-            let own_share = later.max(1.0).recip();
-            // Otherwise, a new worker would get no request as long as a holder is idle.
-            let is_free = own_share * (query.shared_tokens as f64) < tuning.request_tokens;
-            repaid_share = if is_free { 1.0 } else { 1.0 - own_share };
-        }
+        let decoding_share = if tuning.estimates_decoding {
+            fleet.decoding_share()
+        } else {
+            1.0
+        };
+
         Self {
             query,
             fleet,
             fallback: None,
-            decoding_share: if tuning.estimates_decoding {
-                fleet.decoding_share()
-            } else {
-                1.0
-            },
+            decoding_share,
             context_cost: tuning.context_weight * fleet.context_cost(),
             tuning,
-            repaid_share,
+            amortized_share: amortized_share(query, tuning),
             deepest_tokens: query.sources.placed.deepest_tokens(),
         }
     }
 
+    /// Returns whether a cache hit covers enough of the prompt to make its worker worth comparing.
     fn is_useful(&self, saved_tokens: u64) -> bool {
         saved_tokens > 0
             && saved_tokens as f64 >= self.tuning.useful_share * self.query.sources.tokens() as f64
     }
 
-    fn deepest_or_lighter(&self, rng: &mut Rng) -> Option<Ranking> {
+    /// Compares the holders with sampled workers, and with the fallback, session and offered workers.
+    fn cache_aware(&self, rng: &mut Rng) -> Option<Ranking> {
         let mut compared: Vec<Scored> = Vec::with_capacity(HOLDERS + SHORT_SAMPLES_MAX + 2);
         for source in self.query.sources.all() {
             self.add_holders(source, &mut compared, rng);
         }
         let holders = compared.len();
+
         self.add_samples(&mut compared, rng);
-        let of_session = self
+
+        let fallback_worker = self.fallback.map(|hit| hit.worker);
+        let session_worker = self
             .query
             .session
-            .and_then(|key| self.highest(key, RING_WORKERS));
-        for worker in self
-            .fallback
-            .map(|(worker, _)| worker)
+            .and_then(|session| self.rendezvous(session, RING_WORKERS));
+        for worker in fallback_worker
             .into_iter()
-            .chain(of_session)
+            .chain(session_worker)
             .chain(self.query.offered)
         {
-            if compared.iter().all(|other| other.worker != worker) {
-                compared.push(self.scored(worker));
+            if !is_compared(&compared, worker) {
+                compared.push(self.score(worker));
             }
         }
-        self.best(compared, holders, of_session)
+
+        self.pick_best(compared, holders, session_worker)
     }
 
-    /// Adds random workers to the holders: the more, the higher the cost at the best holder is.
-    fn add_samples(&self, compared: &mut Vec<Scored>, rng: &mut Rng) {
-        // A long queue does not raise the number beyond that of the prompt. Otherwise, all gateways would find the same
-        // idle worker.
-        let scores = compared.iter().map(|holder| holder.score);
-        let at_stake = scores.fold(self.query.sources.tokens(), u64::min);
+    /// Returns how many workers to sample. The more the request costs at the best holder, the more a search can gain.
+    fn sample_count(&self, holders: &[Scored]) -> usize {
+        // The prompt length caps the stake. Otherwise, long queues would make all gateways find the same idle worker.
+        let tokens_at_stake = holders
+            .iter()
+            .map(|holder| holder.score)
+            .fold(self.query.sources.tokens(), u64::min);
+        let tokens_per_sample = self.tuning.tokens_per_sample;
+
         let workers = self.fleet.all().len();
-        let has_good_holder = !compared.is_empty() && at_stake < self.tuning.tokens_per_sample;
-        let least = if has_good_holder {
+        let has_good_holder = !holders.is_empty() && tokens_at_stake < tokens_per_sample;
+        let samples_min = if has_good_holder {
             SAMPLES_MIN
         } else {
             (workers / WORKERS_PER_SAMPLE).clamp(SAMPLES_MIN, SHORT_SAMPLES_MAX)
         };
-        let samples =
-            usize::try_from(at_stake / self.tuning.tokens_per_sample.max(1)).unwrap_or(SAMPLES_MAX);
-        let samples = samples.clamp(least, SAMPLES_MAX).min(workers);
+
+        usize::try_from(tokens_at_stake / tokens_per_sample.max(1))
+            .unwrap_or(SAMPLES_MAX)
+            .clamp(samples_min, SAMPLES_MAX)
+            .min(workers)
+    }
+
+    /// Adds randomly sampled workers to the holders in `compared`.
+    fn add_samples(&self, compared: &mut Vec<Scored>, rng: &mut Rng) {
+        let workers = self.fleet.all().len();
+        let samples = self.sample_count(compared);
+        let samples_max = samples.max(self.tuning.short_samples_max).min(workers);
         compared.reserve(samples + 2);
-        let first = rng.below(workers);
-        for nth in 0..samples.max(self.tuning.short_samples_max).min(workers) {
-            // A short prompt looks further rather than wait behind a long one.
-            let is_short_wait = |best: &Scored| {
-                best.terms.queued.saturating_add(best.terms.busy)
-                    < nth as u64 * self.tuning.tokens_per_sample
-            };
-            if nth >= samples
-                && compared
-                    .iter()
-                    .min_by_key(|it| it.score)
-                    .is_some_and(is_short_wait)
-            {
+
+        let offset = rng.below(workers);
+        for taken in 0..samples_max {
+            // A short prompt takes extra samples rather than wait behind a long one.
+            if taken >= samples && self.is_wait_acceptable(compared, taken) {
                 return;
             }
-            // Each sample is from another part of the pool, so that they are rarely equal.
-            let start = first + (nth * workers + rng.below(workers)) / samples;
-            let is_new = |worker: &WorkerNo| compared.iter().all(|other| other.worker != *worker);
-            let Some(worker) = self.eligible_where(start as u64, is_new) else {
+
+            // Stratified sampling: each sample comes from a different part of the pool, so they rarely collide.
+            let start = offset + (taken * workers + rng.below(workers)) / samples;
+            let Some(worker) = self.next_eligible(start as u64, compared) else {
                 return;
             };
-            compared.push(self.scored(worker));
+            compared.push(self.score(worker));
         }
     }
 
-    /// Adds the deepest useful holders of one source. Those that an earlier source has added count, too.
+    /// Returns whether the wait at the best worker so far is too short to justify another sample.
+    fn is_wait_acceptable(&self, compared: &[Scored], samples_taken: usize) -> bool {
+        let Some(best) = compared.iter().min_by_key(|scored| scored.score) else {
+            return false;
+        };
+
+        let wait_tokens = best.terms.queued.saturating_add(best.terms.busy);
+        wait_tokens < samples_taken as u64 * self.tuning.tokens_per_sample
+    }
+
+    /// Adds the workers with the longest useful prefix according to `source`, until [`HOLDERS`] of them are compared.
+    /// Holders that an earlier source added count towards that number.
     fn add_holders(&self, source: Source<'_>, compared: &mut Vec<Scored>, rng: &mut Rng) {
         let mut count = 0;
         for step in source.steps {
@@ -299,63 +342,56 @@ impl<'a, F: Workers> Scorer<'a, F> {
             if count >= HOLDERS || !self.is_useful(saved) {
                 break;
             }
-            count += compared
-                .iter()
-                .filter(|it| step.contains(it.worker))
-                .count();
-            // All holders of a prefix are equal, so any two of them are compared by load.
+
+            // The workers of one step have the same prefix, so random ones are picked and their load decides.
+            count += count_compared(compared, step);
             while count < HOLDERS {
-                let Some(worker) = self.eligible_of(step, rng.next(), compared) else {
+                let Some(worker) = self.random_holder(step, rng.next(), compared) else {
                     break;
                 };
-                compared.push(self.scored(worker));
+                compared.push(self.score(worker));
                 count += 1;
             }
         }
     }
 
-    /// Returns the worker with the lowest score. The session's worker wins ties, then holders.
-    fn best(
+    /// Selects the worker with the lowest score. The first `holders` entries of `compared` are the holders.
+    fn pick_best(
         &self,
         mut compared: Vec<Scored>,
         holders: usize,
-        of_session: Option<WorkerNo>,
+        session_worker: Option<WorkerNo>,
     ) -> Option<Ranking> {
-        let order = |at: &usize| {
-            // The holders of a shared prefix must not get every request because of it.
-            let yields = self.repaid_share == 1.0 && *at < holders;
-            (
-                compared[*at].score,
-                Some(compared[*at].worker) != of_session,
-                yields,
-            )
-        };
-        let at = (0..compared.len()).min_by_key(order)?;
-        let is_tied = compared
+        // The session's worker wins ties, followed by the holders. But if a shared prefix is free to copy, its holders
+        // lose ties, so that they do not attract every request.
+        let is_copy_free = self.amortized_share == 1.0;
+        let (position, best) = compared
             .iter()
-            .filter(|it| it.score == compared[at].score)
-            .count()
-            > 1;
-        let reason = match holders {
-            _ if is_tied && Some(compared[at].worker) == of_session => Reason::Session,
-            _ if at >= holders && self.is_chosen_as_fallback(&compared[at]) => Reason::Fallback,
-            0 => Reason::Load,
-            _ if at < holders => Reason::CacheHit,
-            _ => Reason::LessLoaded,
+            .enumerate()
+            .min_by_key(|(position, scored)| {
+                let is_session_worker = Some(scored.worker) == session_worker;
+                let loses_ties = is_copy_free && *position < holders;
+                (scored.score, !is_session_worker, loses_ties)
+            })?;
+
+        let best_scores = compared
+            .iter()
+            .filter(|scored| scored.score == best.score)
+            .count();
+        let reason = if best_scores > 1 && Some(best.worker) == session_worker {
+            Reason::Session
+        } else if position < holders {
+            Reason::CacheHit
+        } else if self.assumed_tokens(best.worker) > best.cached.scored_tokens {
+            Reason::Fallback
+        } else if holders == 0 {
+            Reason::Load
+        } else {
+            Reason::LessLoaded
         };
-        let chosen = compared.swap_remove(at);
-        if compared.len() > RUNNERS_UP_MAX {
-            // Holders stay in the decision, because operators ask why they were not selected.
-            let order = |it: &Scored| {
-                (
-                    Some(it.worker) != self.query.offered,
-                    !self.is_useful(it.cached.tokens),
-                    it.score,
-                )
-            };
-            compared.select_nth_unstable_by_key(RUNNERS_UP_MAX, order);
-            compared.truncate(RUNNERS_UP_MAX);
-        }
+
+        let chosen = compared.swap_remove(position);
+        self.trim_runners_up(&mut compared);
         Some(Ranking {
             chosen,
             reason,
@@ -363,121 +399,132 @@ impl<'a, F: Workers> Scorer<'a, F> {
         })
     }
 
+    /// Keeps [`RUNNERS_UP_MAX`] workers. The offered worker has priority, because the scheduler may still need it.
+    /// Holders come next, because operators ask why they were not selected.
+    fn trim_runners_up(&self, runners_up: &mut Vec<Scored>) {
+        if runners_up.len() <= RUNNERS_UP_MAX {
+            return;
+        }
+
+        runners_up.select_nth_unstable_by_key(RUNNERS_UP_MAX, |scored| {
+            let is_offered = Some(scored.worker) == self.query.offered;
+            let is_holder = self.is_useful(scored.cached.tokens);
+            (!is_offered, !is_holder, scored.score)
+        });
+        runners_up.truncate(RUNNERS_UP_MAX);
+    }
+
+    /// Compares all eligible workers. The scan starts at a random worker, which spreads out ties.
     fn least_loaded(&self, rng: &mut Rng) -> Option<Ranking> {
         let workers = self.fleet.all();
         let start = rng.below(workers.len());
-        let from_start = workers[start..].iter().chain(&workers[..start]);
-        let eligible = from_start.filter(|worker| self.fleet.is_eligible(**worker));
-        let chosen = eligible
-            .map(|worker| self.scored(*worker))
+
+        let chosen = workers[start..]
+            .iter()
+            .chain(&workers[..start])
+            .filter(|worker| self.fleet.is_eligible(**worker))
+            .map(|worker| self.score(*worker))
             .min_by_key(|scored| scored.score)?;
-        Some(Ranking {
-            chosen,
-            reason: Reason::Load,
-            runners_up: Vec::new(),
-        })
+        Some(Ranking::uncontested(chosen, Reason::Load))
     }
 
-    /// Returns the eligible worker whose ID has the highest hash together with `key` (rendezvous hashing). The result
-    /// changes only if this worker cannot be used. Only the `workers` that follow the key on the ring are compared, so
-    /// that the cost does not grow with the pool.
-    fn highest(&self, key: u64, workers: usize) -> Option<WorkerNo> {
+    /// Maps `key` to an eligible worker by rendezvous hashing, so the result is stable while that worker is eligible.
+    ///
+    /// To bound the cost, only the `window` workers that follow the key on the ring are compared. If none of them is
+    /// eligible, the next eligible worker on the ring is returned.
+    fn rendezvous(&self, key: u64, window: usize) -> Option<WorkerNo> {
         let ring = self.fleet.ring();
         let (before, after) = ring.split_at(ring.partition_point(|(hash, _)| *hash < mix(key)));
-        // The highest worker is nearly always eligible. Checking only it saves reading the state of several others.
-        let after_len = after.len().min(workers);
-        let wrapped = &before[..before.len().min(workers - after_len)];
-        let (_, first) = highest_of(key, &after[..after_len]).max(highest_of(key, wrapped))?;
-        if self.fleet.is_eligible(first) {
-            return Some(first);
+
+        // Fast path: the overall winner is nearly always eligible, so the other workers' state need not be read.
+        let ahead = &after[..after.len().min(window)];
+        let wrapped = &before[..before.len().min(window - ahead.len())];
+        let (_, winner) = highest_weight(key, ahead).max(highest_weight(key, wrapped))?;
+        if self.fleet.is_eligible(winner) {
+            return Some(winner);
         }
+
         let mut best = None;
-        for (nth, (hash, worker)) in after.iter().chain(before).enumerate() {
-            if nth >= workers && best.is_some() {
+        for (visited, (hash, worker)) in after.iter().chain(before).enumerate() {
+            if visited >= window && best.is_some() {
                 break;
             }
-            let ranked = Some((mix(key ^ hash), *worker));
-            if ranked > best && self.fleet.is_eligible(*worker) {
-                best = ranked;
+
+            let weighted = (mix(key ^ hash), *worker);
+            if best.is_none_or(|best| weighted > best) && self.fleet.is_eligible(*worker) {
+                best = Some(weighted);
             }
         }
         best.map(|(_, worker)| worker)
     }
 
-    fn alone(&self, worker: WorkerNo, reason: Reason) -> Option<Ranking> {
-        Some(Ranking {
-            chosen: self.scored(worker),
-            reason,
-            runners_up: Vec::new(),
-        })
-    }
-
-    /// Returns the fallback worker and the number of tokens that it is expected to have; `None` if the number is too
-    /// low to matter.
-    fn expected_at(&self, fallback: Fallback) -> Option<(WorkerNo, u64)> {
+    /// Credits the fallback worker with part of the prompt, because unreachable gateways may have sent it earlier
+    /// turns. Does nothing if that part is too small to be useful.
+    fn assume_fallback_hit(&mut self, fallback: Fallback) {
         let share = (fallback.external_share * self.tuning.fallback_factor).clamp(0.0, 1.0);
         if share < self.tuning.useful_share {
-            return None;
+            return;
         }
-        let all = self.query.sources.length().reusable_tokens(u32::MAX);
-        self.highest(fallback.key, RING_WORKERS)
-            .map(|worker| (worker, (all as f64 * share) as u64))
+        let Some(worker) = self.rendezvous(fallback.key, RING_WORKERS) else {
+            return;
+        };
+
+        let reusable_tokens = self.query.sources.length().reusable_tokens(u32::MAX);
+        let tokens = (reusable_tokens as f64 * share) as u64;
+        self.fallback = Some(AssumedHit { worker, tokens });
+        self.deepest_tokens = self.deepest_tokens.max(tokens);
     }
 
-    /// Returns whether the worker was selected because it is the fallback worker, and not because of its coverage.
-    fn is_chosen_as_fallback(&self, chosen: &Scored) -> bool {
-        let cached = chosen.cached.scored_tokens;
-        self.fallback
-            .is_some_and(|(worker, expected)| worker == chosen.worker && expected > cached)
+    /// Returns the assumed cache hit if `worker` is the fallback worker, and otherwise 0.
+    fn assumed_tokens(&self, worker: WorkerNo) -> u64 {
+        match self.fallback {
+            Some(hit) if hit.worker == worker => hit.tokens,
+            Some(_) | None => 0,
+        }
     }
 
-    fn scored(&self, worker: WorkerNo) -> Scored {
+    /// Computes the cost of sending the request to `worker`.
+    fn score(&self, worker: WorkerNo) -> Scored {
+        let tuning = self.tuning;
+        let prompt_tokens = self.query.sources.tokens();
         let cached = self.query.sources.at(worker, self.fleet.trust(worker));
-        let fallback = self.fallback.filter(|(fallback, _)| *fallback == worker);
-        let present = cached
-            .scored_tokens
-            .max(fallback.map_or(0, |(_, tokens)| tokens));
-        let (prompt_tokens, tuning) = (self.query.sources.tokens(), self.tuning);
-        let repaid = self.query.shared_tokens.saturating_sub(present) as f64 * self.repaid_share;
-        let uncached = prompt_tokens.saturating_sub(present + repaid as u64);
-        let Load {
-            requests,
-            queued_tokens: queued,
-            context_tokens,
-            ..
-        } = self.load(worker);
-        // An idle worker that seems fast must not get every request, or the others could not show their speed.
-        let slowness = self
-            .fleet
-            .slowness(worker)
-            .max(if requests == 0 { 1.0 } else { 0.0 });
+        let uncached = self.charged_tokens(worker, &cached);
+        let load = self.load(worker);
+        let queued = load.queued_tokens;
+
+        // An idle worker gets no bonus for speed. It would win every request, and the others could not be measured.
+        let slowness_min = if load.requests == 0 { 1.0 } else { 0.0 };
+        let slowness = self.fleet.slowness(worker).max(slowness_min);
+
         // A pending prefix is computed once for all requests that share it, so waiting for it adds no work.
-        let shared = cached.scored_tokens.min(cached.claimed_tokens);
-        let shared = shared.saturating_sub(cached.settled_tokens);
-        let queued_cost = queued.saturating_sub(shared) as f64 * slowness;
+        let pending_prefix = cached
+            .scored_tokens
+            .min(cached.claimed_tokens)
+            .saturating_sub(cached.settled_tokens);
+        let queued_cost = queued.saturating_sub(pending_prefix) as f64 * slowness;
         let uncached_cost = uncached as f64 * (slowness + tuning.uncached_weight - 1.0);
-        // Each step of a prefill is also a step of all streams of its worker. The queue counts because these streams
-        // are late already. LMetric multiplies the same tokens by the number of requests.
-        let streams = tuning.stream_weight * f64::from(requests) * self.decoding_share;
-        // Tokens in host memory take time, but they are no second copy, and evict nothing from that tier.
+
+        // Tokens in host memory take time to load, but they are not a new copy and evict nothing from that tier.
         let added = uncached.min(prompt_tokens.saturating_sub(cached.known_tokens));
+        let evicted = self.fleet.evicted(worker, queued, added);
+
+        // Recomputing tokens that another worker has cached wastes capacity, so they weigh extra in the delay.
         let moved = self.deepest_tokens.saturating_sub(prompt_tokens - added);
-        // Each step reads all contexts: this request waits for those of the others, and each of them for its own.
-        let contexts = context_tokens as f64 + f64::from(requests) * prompt_tokens as f64;
-        let delay = streams
-            * (queued_cost + uncached as f64 * slowness + tuning.moved_weight * moved as f64)
-            + self.context_cost * contexts
-            + f64::from(requests) * tuning.request_tokens;
-        let waiting = self
+        let prefill_cost =
+            queued_cost + uncached as f64 * slowness + tuning.moved_weight * moved as f64;
+
+        // The prefill queue drains while the request waits for a slot, so only the rest of that wait counts.
+        let slot_wait = self
             .fleet
-            .waiting_tokens(worker, requests.saturating_add(1));
+            .waiting_tokens(worker, load.requests.saturating_add(1))
+            .saturating_sub(queued);
+
         let terms = ScoreTerms {
             queued: queued_cost as u64,
             uncached: uncached_cost as u64,
-            evicted: (tuning.evicted_weight * self.fleet.evicted(worker, queued, added)) as u64,
-            delay: delay as u64,
-            // The worker computes the queue while requests wait for a slot.
-            busy: (tuning.busy_weight * waiting.saturating_sub(queued) as f64) as u64,
+            evicted: (tuning.evicted_weight * evicted) as u64,
+            delay: self.delay_cost(load, prefill_cost) as u64,
+            busy: (tuning.busy_weight * slot_wait as f64) as u64,
         };
         Scored {
             worker,
@@ -488,16 +535,48 @@ impl<'a, F: Workers> Scorer<'a, F> {
         }
     }
 
-    /// Returns the whole load of a worker, without the queued tokens that it has computed by now.
+    /// Returns the uncached tokens that this request pays for, which excludes the amortized part of a shared
+    /// prefix.
+    fn charged_tokens(&self, worker: WorkerNo, cached: &Prediction) -> u64 {
+        let cached_tokens = cached.scored_tokens.max(self.assumed_tokens(worker));
+        let copied_tokens = self.query.shared_tokens.saturating_sub(cached_tokens);
+        let amortized_tokens = (copied_tokens as f64 * self.amortized_share) as u64;
+
+        self.query
+            .sources
+            .tokens()
+            .saturating_sub(cached_tokens + amortized_tokens)
+    }
+
+    /// Returns the delay, in tokens, that this request and the worker's running requests cause each other.
+    fn delay_cost(&self, load: Load, prefill_cost: f64) -> f64 {
+        let requests = f64::from(load.requests);
+
+        // Prefills slow down every stream on the worker. Queued prefills count too, because they have already made
+        // those streams late. The LMetric policy likewise multiplies prefill tokens by the number of requests.
+        let streams = self.tuning.stream_weight * requests * self.decoding_share;
+
+        // A decode step reads all contexts, so this request waits for the others' contexts, and each of them for ours.
+        let context_tokens =
+            load.context_tokens as f64 + requests * self.query.sources.tokens() as f64;
+
+        streams * prefill_cost
+            + self.context_cost * context_tokens
+            + requests * self.tuning.request_tokens
+    }
+
+    /// Returns a worker's total load, minus the queued tokens that it has probably prefilled by now.
     fn load(&self, worker: WorkerNo) -> Load {
         let mut load = self
             .fleet
             .own_load(worker)
             .plus(self.fleet.others_load(worker));
         let external = self.fleet.external_load(worker, load.queued_tokens);
+
         if load.queued_tokens > 0 && self.tuning.estimates_progress {
             load.queued_tokens = self.fleet.uncomputed(worker, load);
         }
+
         if self.tuning.counts_external_load {
             load.plus(external)
         } else {
@@ -505,35 +584,83 @@ impl<'a, F: Workers> Scorer<'a, F> {
         }
     }
 
-    /// Returns a random eligible worker of the step that was not compared yet.
-    fn eligible_of(&self, step: &Step, start: u64, taken: &[Scored]) -> Option<WorkerNo> {
-        let free = |worker: &WorkerNo| {
-            self.fleet.is_eligible(*worker) && taken.iter().all(|other| other.worker != *worker)
-        };
-        let len = step.len();
-        if taken.iter().filter(|it| step.contains(it.worker)).count() >= len as usize {
+    /// Returns a random eligible worker from `step` that has not been compared yet.
+    fn random_holder(&self, step: &Step, random: u64, compared: &[Scored]) -> Option<WorkerNo> {
+        let holders = step.len();
+        if count_compared(compared, step) >= holders as usize {
             return None;
         }
-        let start = (start % u64::from(len)) as u32;
-        // The first choice is nearly always free, and `nth` finds it without visiting the workers before it.
-        step.nth(start).filter(free).or_else(|| {
-            let later = step.iter().skip(start as usize + 1);
-            later.chain(step.iter().take(start as usize)).find(free)
-        })
+
+        // Fast path: the first pick nearly always works, and `nth` finds it without visiting the workers before it.
+        let start = (random % u64::from(holders)) as u32;
+        if let Some(worker) = step.nth(start)
+            && self.can_add(worker, compared)
+        {
+            return Some(worker);
+        }
+
+        let later = step.iter().skip(start as usize + 1);
+        let earlier = step.iter().take(start as usize);
+        later
+            .chain(earlier)
+            .find(|worker| self.can_add(*worker, compared))
     }
 
-    /// Returns the first eligible worker for which `also` holds, from a position on, with wraparound.
-    fn eligible_where(&self, start: u64, also: impl Fn(&WorkerNo) -> bool) -> Option<WorkerNo> {
+    /// Returns the first eligible worker that has not been compared yet, searching from `start` and wrapping around.
+    fn next_eligible(&self, start: u64, compared: &[Scored]) -> Option<WorkerNo> {
         let workers = self.fleet.all();
         let start = (start % (workers.len().max(1) as u64)) as usize;
-        let mut from_start = workers[start..].iter().chain(&workers[..start]);
-        from_start
-            .find(|worker| self.fleet.is_eligible(**worker) && also(worker))
+
+        workers[start..]
+            .iter()
+            .chain(&workers[..start])
+            .find(|worker| self.can_add(**worker, compared))
             .copied()
+    }
+
+    fn can_add(&self, worker: WorkerNo, compared: &[Scored]) -> bool {
+        self.fleet.is_eligible(worker) && !is_compared(compared, worker)
     }
 }
 
-/// Random number generator (SplitMix64).
+/// Returns the fraction of a shared prefix's prefill cost that this request does not pay, from 0 to 1. The cost of
+/// copying the prefix to another worker is amortized over the requests that are expected to reuse it there.
+fn amortized_share(query: &Query<'_>, tuning: &Tuning) -> f64 {
+    if query.shared_uses == 0 {
+        return 0.0;
+    }
+
+    // A new holder splits future requests with the existing ones, so a rare prefix is not copied to every worker.
+    let holders = query.sources.placed.holders_of(query.shared_tokens);
+    let expected_uses =
+        tuning.repaying_factor * f64::from(query.shared_uses) / f64::from(holders + 1);
+    let own_share = expected_uses.max(1.0).recip();
+
+    // A tiny cost is waived. Otherwise, a new worker would get no requests for as long as any holder is idle.
+    let is_negligible = own_share * (query.shared_tokens as f64) < tuning.request_tokens;
+    if is_negligible { 1.0 } else { 1.0 - own_share }
+}
+
+/// Returns the highest rendezvous weight for `key` in a part of the ring, and the worker that has it.
+fn highest_weight(key: u64, ring: &[(u64, WorkerNo)]) -> Option<(u64, WorkerNo)> {
+    ring.iter()
+        .map(|(hash, worker)| (mix(key ^ hash), *worker))
+        .max_by_key(|(weight, _)| *weight)
+}
+
+fn is_compared(compared: &[Scored], worker: WorkerNo) -> bool {
+    compared.iter().any(|scored| scored.worker == worker)
+}
+
+/// Returns how many of the workers in `step` have been compared.
+fn count_compared(compared: &[Scored], step: &Step) -> usize {
+    compared
+        .iter()
+        .filter(|scored| step.contains(scored.worker))
+        .count()
+}
+
+/// The SplitMix64 random number generator.
 struct Rng(u64);
 
 impl Rng {
@@ -542,6 +669,7 @@ impl Rng {
         mix(self.0)
     }
 
+    /// Returns a number in `0..bound`, or 0 if that range is empty.
     fn below(&mut self, bound: usize) -> usize {
         (self.next() % bound.max(1) as u64) as usize
     }

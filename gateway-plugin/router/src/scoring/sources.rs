@@ -1,7 +1,11 @@
-//! [`Sources`]: what placements, pending prompts and KV events say about one prompt, and how they are combined.
+//! [`Sources`] predicts a prompt's cache hit at each worker by combining three sources of coverage:
 //!
-//! Upholds I13: events overrule placements only after the self-check, and only at workers whose feed is exact and
-//! current. Everywhere else, the best of the three counts, so wrong tokens cost nothing.
+//! - *Placed*: prompts that the worker has accepted. It may have evicted them since.
+//! - *Pending*: prompts that are in flight to the worker, and will be cached soon.
+//! - *Stored*: blocks that the worker's KV events report. Looking them up requires the engine's exact tokens.
+//!
+//! Upholds I13: events overrule placements only after the self-check has passed, and only at workers whose feed is
+//! exact and current. Everywhere else, the longest of the three prefixes counts, so wrong tokenization costs nothing.
 
 use covey_crdt::change::Coverage;
 use covey_prompt::{Prompt, PromptLength};
@@ -12,16 +16,17 @@ use crate::index::{IndexSnapshot, Overlap, Reuse, ReuseLookup, ReuseSettings, St
 use crate::prediction::Correction;
 use crate::workers::{Pool, WorkerNo};
 
-/// Number of compared workers that have the most of the prompt. It results from simulations (`docs/policy.md`).
+/// How many of the workers with the longest cached prefix are compared. Chosen by simulation (see `docs/policy.md`).
 pub(crate) const HOLDERS: usize = 2;
-/// Error of an estimate from text, as a part of it and in tokens. Within it, the exact number of events is used.
+/// The relative error of a token count that is estimated from text.
 const ESTIMATE_ERROR_SHARE: f64 = 0.125;
+/// The absolute error that is added to [`ESTIMATE_ERROR_SHARE`].
 const ESTIMATE_ERROR_TOKENS: u64 = 128;
 
-/// Most workers that have the blocks of a single conversation.
+/// A prefix that more workers have cached is assumed to be shared by several conversations.
 const CONVERSATION_HOLDERS_MAX: u32 = 3;
 
-/// The results of the lookups of one prompt.
+/// The results of looking up one prompt in each source. [`Sources`] borrows from them.
 #[derive(Debug)]
 pub(crate) struct Lookups<'a> {
     placed: Overlap,
@@ -31,11 +36,13 @@ pub(crate) struct Lookups<'a> {
 }
 
 impl<'a> Lookups<'a> {
-    /// Looks a prompt up in the index, and in the pending prompts of this gateway. Those of other gateways have no
-    /// incarnation, so they do not count at workers that have just restarted.
+    /// Looks up a prompt in the index and in this gateway's pending prompts.
+    ///
+    /// Peers announce pending prompts without an incarnation, so theirs are ignored at workers that have just
+    /// restarted.
     pub(crate) fn new(
         prompt: &Prompt,
-        reading: &'a IndexSnapshot,
+        index: &'a IndexSnapshot,
         settings: &ReuseSettings,
         own: &PendingPrompts,
         has_restarted: impl Fn(WorkerNo) -> bool,
@@ -43,16 +50,17 @@ impl<'a> Lookups<'a> {
         let key = &prompt.key;
         let stored = prompt
             .engine_key()
-            .map(|key| reading.reuse(key.keyspace(), key.chain(), key.length().units(), settings));
-        let pending = own.lock().lookup(key.chain(), reading, has_restarted);
+            .map(|key| index.reuse(key.keyspace(), key.chain(), key.length().units(), settings));
+        let pending = own.lock().lookup(key.chain(), index, has_restarted);
+
         Self {
-            placed: reading.lookup_in(Coverage::Placed, key.keyspace(), key.chain()),
+            placed: index.lookup_in(Coverage::Placed, key.keyspace(), key.chain()),
             pending,
             stored,
         }
     }
 
-    /// Finds the best holders among the eligible workers that have several groups or tiers.
+    /// Finds the best holders among the eligible workers whose caches have several attention groups or memory tiers.
     pub(crate) fn find_holders(&mut self, is_eligible: impl Fn(WorkerNo) -> bool, random: u64) {
         if let Some(stored) = &mut self.stored {
             stored.find_holders(HOLDERS, is_eligible, random);
@@ -64,48 +72,51 @@ impl<'a> Lookups<'a> {
         self.placed.steps().first()
     }
 
-    /// Returns whether workers that are removed or have no record also have blocks.
+    /// Returns whether the lookups left out holders that have been removed or have no record.
     pub(crate) fn is_partly_hidden(&self) -> bool {
         let stored = self.stored.as_ref().map(ReuseLookup::holders);
         self.placed.is_partly_hidden() || stored.is_some_and(Overlap::is_partly_hidden)
     }
 }
 
-/// The holders of a prompt by one source, deepest first.
+/// The workers that have a prefix of the prompt according to one source.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Source<'a> {
+    /// The workers grouped by prefix length, longest first.
     pub(crate) steps: &'a [Step],
-    /// Converts the blocks of the steps to tokens.
+    /// Converts the steps' depths from blocks to tokens.
     pub(crate) length: PromptLength,
 }
 
 impl Source<'_> {
+    /// Returns the length of the prefix that `worker` has.
     fn tokens_at(&self, worker: WorkerNo) -> u64 {
         let step = self.steps.iter().find(|step| step.contains(worker));
         step.map_or(0, |step| self.length.reusable_tokens(step.depth))
     }
 
-    /// Returns the blocks of the prompt that so many workers have that they are a shared prefix, and not one
-    /// conversation.
+    /// Returns the length of the longest prefix that is on too many workers to belong to a single conversation.
     pub(crate) fn shared_blocks(&self) -> usize {
         let mut holders = 0;
-        let shared = self.steps.iter().find(|step| {
+        for step in self.steps {
             holders += step.len();
-            holders > CONVERSATION_HOLDERS_MAX
-        });
-        shared.map_or(0, |step| step.depth as usize)
+            if holders > CONVERSATION_HOLDERS_MAX {
+                return step.depth as usize;
+            }
+        }
+        0
     }
 
-    /// Returns the number of workers that have at least these tokens.
+    /// Returns the number of workers whose prefix is at least `tokens` long.
     pub(crate) fn holders_of(&self, tokens: u64) -> u32 {
-        let steps = self
-            .steps
+        self.steps
             .iter()
-            .take_while(|step| self.length.reusable_tokens(step.depth) >= tokens);
-        steps.map(Step::len).sum()
+            .take_while(|step| self.length.reusable_tokens(step.depth) >= tokens)
+            .map(Step::len)
+            .sum()
     }
 
-    /// Returns the tokens of the deepest holders.
+    /// Returns the length of the longest prefix that any worker has.
     pub(crate) fn deepest_tokens(&self) -> u64 {
         self.steps
             .first()
@@ -113,23 +124,26 @@ impl Source<'_> {
     }
 }
 
-/// How far the sources are believed at one worker.
+/// How far the sources can be trusted for one worker.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Trust {
     /// Whether the kind of request has passed the self-check, and the worker's feed is exact and current.
     pub(crate) events_overrule: bool,
+    /// Lowers the part of a prediction that KV events do not prove.
     pub(crate) correction: Correction,
 }
 
-/// The holders of a prompt by all sources.
+/// The workers that have a prefix of the prompt, according to each of the three sources.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sources<'a> {
     pub(crate) placed: Source<'a>,
     pub(crate) pending: Source<'a>,
     pub(crate) stored: Source<'a>,
+    /// The lookup behind `stored`, which applies the engine's reuse rules to each worker.
     reuse: Option<&'a ReuseLookup<'a>>,
-    /// Those of the length, which each compared worker needs.
+    /// The prompt length. It is computed once, because every compared worker needs it.
     tokens: u64,
+    /// The fraction of a contradicted cache hit that still counts in the score.
     doubted_share: f64,
 }
 
@@ -147,7 +161,7 @@ impl<'a> Sources<'a> {
         }
     }
 
-    /// Returns the sources of a prompt. `is_checked` states that its kind has passed the self-check.
+    /// Returns the sources of a prompt. `is_checked` says whether its kind of request has passed the self-check.
     pub(crate) fn new(
         prompt: &Prompt,
         lookups: Option<&'a Lookups<'a>>,
@@ -155,14 +169,15 @@ impl<'a> Sources<'a> {
         is_checked: bool,
     ) -> Self {
         let length = prompt.key.length();
-        // A wrong template can also give a wrong number of tokens.
-        let length = match prompt.token_count().filter(|_| is_checked) {
-            Some(tokens) => length.with_tokens(tokens),
-            None if prompt.is_text() => {
-                length.with_density(pool.state.density.mean(), prompt.media_bytes)
-            }
-            None => length,
+        // The tokenizer's count is used only after the self-check, because a wrong template gives a wrong count.
+        let length = if is_checked && let Some(tokens) = prompt.token_count() {
+            length.with_tokens(tokens)
+        } else if prompt.is_text() {
+            length.with_density(pool.state.density.mean(), prompt.media_bytes)
+        } else {
+            length
         };
+
         let mut sources = Self {
             doubted_share: pool.tuning.doubted_share,
             ..Self::empty(length)
@@ -184,57 +199,63 @@ impl<'a> Sources<'a> {
         self.placed.length
     }
 
-    /// Returns the tokens of the prompt.
+    /// Returns the prompt length in tokens.
     pub(crate) const fn tokens(&self) -> u64 {
         self.tokens
     }
 
+    /// Returns the sources in the order in which their holders are compared.
     pub(crate) const fn all(&self) -> [Source<'a>; 3] {
         [self.placed, self.stored, self.pending]
     }
 
-    /// Combines the sources for one worker.
+    /// Predicts the cache hit at one worker. [`Prediction`] defines the intermediate values.
     pub(crate) fn at(&self, worker: WorkerNo, trust: Trust) -> Prediction {
-        let [placed, pending] = [self.placed, self.pending].map(|source| source.tokens_at(worker));
+        let placed = self.placed.tokens_at(worker);
+        let pending = self.pending.tokens_at(worker);
         let reuse = self
             .reuse
-            .map_or_else(Reuse::default, |it| it.for_worker(worker));
+            .map_or_else(Reuse::default, |lookup| lookup.for_worker(worker));
         let stored = reuse.tokens;
+
         let events_overrule = trust.events_overrule && reuse.unknown.is_none();
-        let is_text = self.length().is_text();
-        let (settled, error) = match (events_overrule, is_text) {
-            (true, true) => (stored, estimate_error(pending)),
-            (true, false) => (stored, 0),
-            (false, _) => (placed.max(stored), 0),
+        let settled = if events_overrule {
+            stored
+        } else {
+            placed.max(stored)
         };
-        let is_pending = pending > settled + error;
-        let claimed = if is_pending { pending } else { settled };
-        // Events of another length can exceed the estimate of the whole prompt.
-        let claimed = claimed.min(self.tokens - 1);
-        // If another worker has more by its events, the tokens are right that far, and this one has evicted them.
-        let is_evicted = stored < self.stored.deepest_tokens();
-        let doubted = claimed.max(if is_evicted { 0 } else { placed });
-        // A window or a recurrent state is kept where prompts branch. So the worker that has the rest of the prefix
-        // misses once more, while any other worker would miss twice.
-        let branched = if reuse.limited_by.is_some() && !is_evicted {
-            reuse.prefix_tokens.min(placed)
+
+        // An estimate from text replaces the exact count from events only if it is clearly larger.
+        let is_text = self.length().is_text();
+        let margin = if events_overrule && is_text {
+            estimate_error(pending)
         } else {
             0
         };
-        // Reports correct only what events do not show.
+        let is_pending = pending > settled + margin;
+        let claimed = if is_pending { pending } else { settled };
+        // Events count real tokens, so they can exceed the estimated length of the whole prompt.
+        let claimed = claimed.min(self.tokens - 1);
+
+        // Usage reports correct only the part that events do not prove.
         let known = if events_overrule {
             claimed
         } else {
             stored.min(claimed)
         };
         let estimated = claimed - known;
-        // Loading from other tiers is work, too. Unproven events must not lower what placements promise (I13).
-        let saved = match (is_pending, events_overrule) {
-            (true, _) => claimed,
-            (false, true) => reuse.saved_tokens,
-            (false, false) => reuse.saved_tokens.max(placed),
-        };
         let believed = known + trust.correction.scored(estimated);
+
+        // Loading from a slower tier saves less work. Unproven events must not lower what placements promise (I13).
+        let saved = if is_pending {
+            claimed
+        } else if events_overrule {
+            reuse.saved_tokens
+        } else {
+            reuse.saved_tokens.max(placed)
+        };
+        let scored_tokens_min = self.scored_tokens_min(placed, claimed, &reuse);
+
         Prediction {
             placed_tokens: placed,
             pending_tokens: pending,
@@ -245,15 +266,31 @@ impl<'a> Sources<'a> {
             claimed_tokens: claimed,
             known_tokens: known,
             tokens: known + trust.correction.expected(estimated),
-            scored_tokens: believed
-                .min(saved)
-                .max(branched)
-                .max(share(doubted, self.doubted_share)),
+            scored_tokens: believed.min(saved).max(scored_tokens_min),
         }
+    }
+
+    /// Returns the credit that a worker keeps in the score even if events or usage reports contradict its placements.
+    fn scored_tokens_min(&self, placed: u64, claimed: u64, reuse: &Reuse) -> u64 {
+        // If another worker's events match more of the prompt, the tokenization is right, and this worker has really
+        // evicted the blocks. Otherwise, the contradiction may be the gateway's error.
+        let is_evicted = reuse.tokens < self.stored.deepest_tokens();
+        if is_evicted {
+            return share(claimed, self.doubted_share);
+        }
+
+        let doubted = share(claimed.max(placed), self.doubted_share);
+        if reuse.limited_by.is_none() {
+            return doubted;
+        }
+
+        // Engines keep a sliding window or recurrent state where prompts branch. A worker that lacks only that state
+        // misses once more, whereas any other worker would miss twice.
+        doubted.max(reuse.prefix_tokens.min(placed))
     }
 }
 
-/// Returns the error of a number of tokens that is estimated from text.
+/// Returns the error margin of a token count that is estimated from text.
 fn estimate_error(tokens: u64) -> u64 {
     share(tokens, ESTIMATE_ERROR_SHARE) + ESTIMATE_ERROR_TOKENS
 }
