@@ -348,7 +348,11 @@ impl Router {
         self.owners.retain(&ids);
         self.link.registers.retain(|topic| match topic {
             Topic::Queue(id) | Topic::Probe(id) | Topic::Description(id) => ids.contains(&id),
-            Topic::Account(_) | Topic::WebSockets(_) | Topic::Stalled => true,
+            Topic::Account(_)
+            | Topic::RelayedUsage(_)
+            | Topic::UsageRequest
+            | Topic::WebSockets(_)
+            | Topic::Stalled => true,
         });
     }
 

@@ -21,7 +21,7 @@ use super::registers::{Registers, Topic};
 use super::subscriptions::Subscriptions;
 use super::view::View;
 use crate::Router;
-use crate::clock::{Clock, Now};
+use crate::clock::Clock;
 use crate::index::{Index, IndexWriter};
 use crate::prediction::curves;
 use crate::probes::Owners;
@@ -72,7 +72,7 @@ impl MeshHost {
             subscriptions.started(replica_id);
         }
         router.link.registers.restart();
-        router.accounts.forget_peers();
+        router.accounts.start_mesh(replica_id);
         router.owners.forget_peers();
         Self {
             writer,
@@ -237,11 +237,16 @@ impl MeshHost {
             }
             Some(Topic::Account(id)) => {
                 self.accounts
-                    .receive(id, peer, value, Now::from_clock(&self.clock));
+                    .receive_usage(id, peer, value, self.clock.now_us());
                 if value.is_empty() {
                     self.fleet.tick_wanted.raise();
                 }
             }
+            Some(Topic::RelayedUsage(id)) => {
+                self.accounts
+                    .receive_relays(id, peer, value, self.clock.now_us());
+            }
+            Some(Topic::UsageRequest) => self.accounts.receive_request(value),
             Some(Topic::Probe(id)) => self.owners.receive_probe_results(id, peer, value),
             Some(Topic::Description(id)) => self.owners.receive_description(id, peer, value),
             Some(Topic::WebSockets(_)) => self.writer.register(peer, register),
@@ -379,6 +384,7 @@ impl Host for MeshHost {
 
     /// Returns this gateway's registers that have changed since the last call.
     fn sample_registers(&self) -> Vec<Register> {
+        self.accounts.publish(self.clock.now_us());
         if self.owners.is_stalled(self.clock.now_us()) {
             self.registers.set(Topic::Stalled, Some([1].into()));
         }

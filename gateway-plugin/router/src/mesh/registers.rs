@@ -23,6 +23,10 @@ pub(crate) enum Topic {
     Queue(u64),
     /// A tenant's usage report.
     Account(u64),
+    /// A tenant's usage at gateways that have left, or that some peers cannot reach.
+    RelayedUsage(u64),
+    /// Asks all peers to repeat their usage reports. Present for a few seconds after a peer becomes reachable.
+    UsageRequest,
     /// A worker's health and metrics, from one of the gateways that probe it.
     Probe(u64),
     /// The models that a worker serves.
@@ -40,6 +44,8 @@ impl Topic {
         match self {
             Self::Queue(id) => format!("queue/{id:x}"),
             Self::Account(id) => format!("key/{id:x}"),
+            Self::RelayedUsage(id) => format!("relayed-usage/{id:x}"),
+            Self::UsageRequest => "usage-request/0".to_owned(),
             Self::Probe(id) => format!("probe/{id:x}"),
             Self::Description(id) => format!("models/{id:x}"),
             Self::WebSockets(id) => format!("websockets/{id:x}"),
@@ -55,6 +61,8 @@ impl Topic {
         match kind {
             "queue" => Some(Self::Queue(id)),
             "key" => Some(Self::Account(id)),
+            "relayed-usage" => Some(Self::RelayedUsage(id)),
+            "usage-request" => Some(Self::UsageRequest),
             "probe" => Some(Self::Probe(id)),
             "models" => Some(Self::Description(id)),
             "websockets" => Some(Self::WebSockets(id)),

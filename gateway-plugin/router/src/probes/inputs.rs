@@ -17,7 +17,7 @@ use super::owners::Owner;
 use super::probing::{Probe, Probing, REQUESTED_PAUSE_US, Situation};
 use super::results::{Measurement, ProbeResults, decode_description, encode_description};
 use crate::Router;
-use crate::clock::{Now, micros};
+use crate::clock::micros;
 use crate::engine::{Hits, Report, Requests};
 use crate::mesh::{Topic, encode, unreachable_share};
 use crate::prediction::FeedState;
@@ -534,11 +534,11 @@ impl Probes<'_> {
         // A gateway can restart before its silence is noticed. The status then lists only its new ID.
         let listed = status.peers.iter().filter_map(id_of);
         let present: BTreeSet<_> = listed.filter(|id| !silent.contains(id)).collect();
-        let gone = self.0.owners.set_present(present);
-        if !gone.is_empty() {
-            self.0
-                .accounts
-                .republish_for(|peer| gone.contains(&peer), Now::from_clock(&self.0.clock));
+        if self
+            .0
+            .accounts
+            .set_reachable(present, self.0.clock.now_us())
+        {
             self.0.link.load_changed();
         }
         self.0.link.registers.set_silent(silent)

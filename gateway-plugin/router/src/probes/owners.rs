@@ -36,8 +36,6 @@ struct State {
     owned: BTreeSet<u64>,
     was_stale: bool,
     ticked_us: u64,
-    /// The reachable gateways.
-    present: BTreeSet<ReplicaId>,
 }
 
 impl Owners {
@@ -117,14 +115,6 @@ impl Owners {
     pub(crate) fn forget_peers(&self) {
         self.0.lock().peers.clear();
         self.notify_all();
-    }
-
-    /// Replaces the reachable gateways. Returns those that have gone.
-    pub(crate) fn set_present(&self, present: BTreeSet<ReplicaId>) -> BTreeSet<ReplicaId> {
-        let mut state = self.0.lock();
-        let gone = &state.present - &present;
-        state.present = present;
-        gone
     }
 
     /// Records that the tasks of this gateway run.

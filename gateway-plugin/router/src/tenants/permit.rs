@@ -1,4 +1,4 @@
-//! [`Permit`]: a request that is within its tenant's rate limits. The token buckets are in [`crate::tenants::accounts`].
+//! [`Permit`]: a request that is within its tenant's rate limits. The token buckets are in [`crate::tenants::ledger`].
 //!
 //! A request's tokens are charged in three steps:
 //!
@@ -13,7 +13,8 @@ use std::time::Duration;
 use covey_prompt::{Request, Tenant, Work};
 use parking_lot::Mutex;
 
-use super::accounts::{Account, Charge, Rates, TenantUsage, WINDOW_S};
+use super::account::Account;
+use super::usage::{Charge, Rates, TenantUsage, WINDOW_S};
 use crate::Router;
 use crate::clock::Now;
 
@@ -84,7 +85,7 @@ impl RateLimits {
         router
             .accounts
             .inspect(tenant.id, router.clock.now_us(), |account| {
-                let rates = self.rates().effective_for(account);
+                let rates = self.rates().updated_to(account.rates());
                 let level = account.level();
                 [
                     rates
@@ -137,7 +138,7 @@ impl RateLimits {
     }
 
     fn check_arrival(&self, router: &Router, account: &Account) -> Result<(), LimitReached> {
-        let rate = self.rates().effective_for(account).requests;
+        let rate = self.rates().updated_to(account.rates()).requests;
         check_bucket(rate, "requests per minute", account.level().requests + 1.0)?;
 
         let Some(limit) = self.requests_max else {
@@ -204,7 +205,7 @@ impl Permit {
         })
     }
 
-    /// Charges the request's estimated tokens. [`Dispatch::with_permit`](super::Dispatch::with_permit) corrects them.
+    /// Charges the request's estimated tokens. [`Dispatch::with_permit`](crate::Dispatch::with_permit) corrects them.
     ///
     /// # Errors
     /// [`LimitReached`] if the tokens do not fit. A request that exceeds the whole limit fits if the bucket is full.
@@ -224,7 +225,7 @@ impl Permit {
             .router
             .accounts
             .try_add(self.tenant, charge, now, |account| {
-                let rate = charge.rates.effective_for(account).tokens;
+                let rate = charge.rates.updated_to(account.rates()).tokens;
                 check_bucket(
                     rate,
                     "tokens per minute",
@@ -289,7 +290,7 @@ impl Permit {
         self.router
             .accounts
             .inspect(self.tenant, now_us, |account| {
-                self.limits.rates().effective_for(account).tokens
+                self.limits.rates().updated_to(account.rates()).tokens
             })
     }
 

@@ -61,6 +61,19 @@ impl Gateways {
         self.all
             .iter()
             .for_each(|it| it.router.link().view().set_gateways(self.all.len() as u32));
+
+        // The gateways notice the new link, and repeat their usage reports.
+        for gateway in &self.all {
+            let peers = self
+                .all
+                .iter()
+                .map(|peer| peer.id)
+                .filter(|id| *id != gateway.id);
+            let router = &gateway.router;
+            router
+                .accounts
+                .set_reachable(peers.collect(), router.clock.now_us());
+        }
     }
 
     pub(super) fn stop(&mut self, nth: usize) {

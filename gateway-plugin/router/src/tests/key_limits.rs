@@ -137,8 +137,9 @@ fn a_debt_is_repaid_at_the_raised_limit_from_the_moment_of_the_change() {
     for gateway in &mesh.all[..2] {
         limits([0, 0, 6_000]).apply(&gateway.router, Tenant::new(7));
     }
-    mesh.wait_ms(100_000);
+    mesh.wait_ms(99_990);
     mesh.start();
+    mesh.wait_ms(10);
 
     for used in used_tokens(&mesh) {
         assert!(used.abs_diff(20_000) <= 2, "{used}");

@@ -1,0 +1,193 @@
+//! [`Network`] connects the accounts of several gateways over links that are slow, and can fail in either direction.
+//!
+//! As in the mesh, a short outage only delays registers. After a longer one, the reader first considers the writer
+//! unreachable, and then withdraws its registers. When the link returns, it delivers all registers, however old they are.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use covey_crdt::id::ReplicaId;
+
+use crate::clock::Now;
+use crate::mesh::{Registers, Topic};
+use crate::random::mix;
+use crate::tenants::Accounts;
+use crate::tenants::usage::TenantUsage;
+
+pub(super) const STEP_MS: u64 = 50;
+const UNREACHABLE_MS: u64 = 2_500;
+const WITHDRAWN_MS: u64 = 6_000;
+
+type Values = BTreeMap<Topic, Arc<[u8]>>;
+
+pub(super) struct Gateway {
+    pub(super) accounts: Accounts,
+    /// The gateway's clocks, which are up to an hour off.
+    pub(super) now: Now,
+    pub(super) published: Values,
+    id: ReplicaId,
+    registers: Arc<Registers>,
+    /// The incoming links, by writer.
+    links: BTreeMap<ReplicaId, Link>,
+}
+
+#[derive(Default)]
+struct Link {
+    in_transit: VecDeque<Values>,
+    delivered: Values,
+    silent_ms: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Network {
+    pub(super) gateways: Vec<Gateway>,
+    /// The links that are down, as indexes of writer and reader.
+    pub(super) cuts: BTreeSet<[usize; 2]>,
+    /// The number of register changes so far.
+    pub(super) writes: usize,
+    random: u64,
+}
+
+impl Network {
+    pub(super) fn new(gateways: usize, seed: u64) -> Self {
+        let mut network = Self {
+            random: mix(seed),
+            ..Self::default()
+        };
+        network.gateways = (0..gateways).map(|_| network.new_gateway()).collect();
+        network.wait_ms(1_000);
+        network
+    }
+
+    pub(super) fn random_below(&mut self, bound: u64) -> u64 {
+        self.random = self.random.wrapping_add(1);
+        mix(self.random) % bound
+    }
+
+    pub(super) fn random_gateway(&mut self) -> usize {
+        self.random_below(self.gateways.len() as u64) as usize
+    }
+
+    fn new_gateway(&mut self) -> Gateway {
+        let id = ReplicaId(self.random_below(u64::MAX).into());
+        let registers = Arc::default();
+        let accounts = Accounts::new(&registers);
+        accounts.start_mesh(id);
+
+        let now = Now {
+            us: self.random_below(3_600_000_000),
+            unix_ms: self.random_below(3_600_000),
+        };
+        Gateway {
+            accounts,
+            now,
+            published: Values::new(),
+            id,
+            registers,
+            links: BTreeMap::new(),
+        }
+    }
+
+    /// Replaces a gateway with a new process.
+    pub(super) fn restart(&mut self, index: usize) {
+        self.gateways[index] = self.new_gateway();
+    }
+
+    /// Restarts only a gateway's mesh node, under a new replica ID.
+    pub(super) fn rejoin(&mut self, index: usize) {
+        let id = ReplicaId(self.random_below(u64::MAX).into());
+        let gateway = &mut self.gateways[index];
+        gateway.id = id;
+        gateway.links.clear();
+        gateway.accounts.start_mesh(id);
+    }
+
+    /// Returns an account's level at each gateway.
+    pub(super) fn levels(&self, id: u64) -> Vec<TenantUsage> {
+        self.gateways
+            .iter()
+            .map(|gateway| {
+                gateway
+                    .accounts
+                    .inspect(id, gateway.now.us, |account| account.level())
+            })
+            .collect()
+    }
+
+    pub(super) fn wait_ms(&mut self, ms: u64) {
+        for _ in 0..ms / STEP_MS {
+            for writer in 0..self.gateways.len() {
+                self.send(writer);
+            }
+            for gateway in &mut self.gateways {
+                gateway.receive();
+                gateway.now.us += STEP_MS * 1_000;
+                gateway.now.unix_ms += STEP_MS;
+            }
+        }
+    }
+
+    fn send(&mut self, writer: usize) {
+        let gateway = &mut self.gateways[writer];
+        gateway.accounts.sweep(gateway.now.us);
+        for register in gateway.registers.take_changes() {
+            let topic = Topic::parse(&register.name).expect("a known topic");
+            gateway.published.insert(topic, register.value);
+            self.writes += 1;
+        }
+        gateway.published.retain(|_, value| !value.is_empty());
+
+        let id = gateway.id;
+        let values = gateway.published.clone();
+        for (reader, gateway) in self.gateways.iter_mut().enumerate() {
+            if reader != writer && !self.cuts.contains(&[writer, reader]) {
+                let link = gateway.links.entry(id).or_default();
+                link.in_transit.push_back(values.clone());
+                link.silent_ms = 0;
+            }
+        }
+    }
+}
+
+impl Gateway {
+    fn receive(&mut self) {
+        for (peer, link) in &mut self.links {
+            link.silent_ms += STEP_MS;
+            let latency_steps = ((peer.0 ^ self.id.0) % 3) as usize;
+            let values = if link.silent_ms >= WITHDRAWN_MS {
+                Values::new()
+            } else if link.in_transit.len() > latency_steps {
+                link.in_transit.pop_front().expect("the link is not empty")
+            } else {
+                continue;
+            };
+
+            let topics: BTreeSet<_> = values.keys().chain(link.delivered.keys()).collect();
+            for topic in topics {
+                if values.get(topic) == link.delivered.get(topic) {
+                    continue;
+                }
+
+                let value = values.get(topic).cloned().unwrap_or_default();
+                if let Topic::Account(id) = topic {
+                    self.accounts.receive_usage(*id, *peer, &value, self.now.us);
+                } else if let Topic::RelayedUsage(id) = topic {
+                    self.accounts
+                        .receive_relays(*id, *peer, &value, self.now.us);
+                } else {
+                    self.accounts.receive_request(&value);
+                }
+            }
+            link.delivered = values;
+        }
+
+        self.links.retain(|_, link| link.silent_ms < WITHDRAWN_MS);
+        let reachable = self
+            .links
+            .iter()
+            .filter(|(_, link)| link.silent_ms < UNREACHABLE_MS)
+            .map(|(peer, _)| *peer);
+        self.accounts
+            .set_reachable(reachable.collect(), self.now.us);
+    }
+}
