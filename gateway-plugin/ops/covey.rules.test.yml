@@ -373,6 +373,13 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 1m, exp_samples: []}
       - {expr: *firing, eval_time: 2m, exp_samples: [{labels: '{alertname="CoveyWorkerUnauthorized", severity="warning"}', value: 1}]}
+  - name: probes_blocked
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="probes_blocked", severity="warning"}', values: '1x2'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 1m, exp_samples: []}
+      - {expr: *firing, eval_time: 2m, exp_samples: [{labels: '{alertname="CoveyProbesBlocked", severity="warning"}', value: 1}]}
   - name: worker_disputed
     interval: 1m
     input_series:

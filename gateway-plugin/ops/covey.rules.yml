@@ -339,6 +339,17 @@ groups:
           runbook: "gateway-plugin/docs/runbook.md#worker_unauthorized"
           where: *where
           since: *since
+      - alert: CoveyProbesBlocked
+        expr: covey:incidents:max{kind="probes_blocked"}
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: some gateways cannot probe workers that others can"
+          description: "The other gateways have taken over the probes. A gateway whose health checks are blocked avoids the worker."
+          action: "Check the proxies and access rules between the affected gateways and the workers."
+          runbook: "gateway-plugin/docs/runbook.md#probes_blocked"
+          where: *where
+          since: *since
       - alert: CoveyWorkerDisputed
         expr: covey:incidents:max{kind="worker_disputed"}
         for: 5m

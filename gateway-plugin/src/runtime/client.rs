@@ -3,14 +3,19 @@
 
 use std::error::Error;
 use std::io;
+use std::pin::pin;
 use std::sync::LazyLock;
 use std::time::Duration;
 
 use rustix::io::Errno;
+use tokio::time::timeout;
 
 /// The idle timeout for pooled connections. It is below the engines' 5 s timeout, so that we never reuse a connection
 /// that the engine is about to close.
 pub const IDLE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The granularity of [`lenient_timeout`].
+pub(super) const TIMEOUT_STEP: Duration = Duration::from_millis(100);
 
 /// Reason for rejecting an https URL on a host without a CA bundle.
 const NO_CA_BUNDLE: &str = "https needs CA certificates, and this host has none; install the package ca-certificates, or set \
@@ -82,6 +87,20 @@ pub fn is_local_resource_error(error: &(dyn Error + 'static)) -> bool {
     causes
         .filter_map(|cause| cause.downcast_ref::<io::Error>()?.raw_os_error())
         .any(|code| EXHAUSTED.iter().any(|errno| errno.raw_os_error() == code))
+}
+
+/// Runs `request`, and returns `None` if it does not finish within `limit`.
+///
+/// The timeout counts short steps instead of elapsed time. A gateway that is paused or CPU-starved loses only one step,
+/// and still gets to read a response that arrived in the meantime.
+pub async fn lenient_timeout<T>(limit: Duration, request: impl Future<Output = T>) -> Option<T> {
+    let mut request = pin!(request);
+    for _ in 0..limit.as_millis() / TIMEOUT_STEP.as_millis() {
+        if let Ok(result) = timeout(TIMEOUT_STEP, &mut request).await {
+            return Some(result);
+        }
+    }
+    None
 }
 
 #[cfg(test)]

@@ -65,14 +65,12 @@ impl Covey {
         let registry = Arc::new(Registry::new(Arc::clone(&router), config, changed));
         let feeds = Arc::new(FeedBoard::default());
 
-        // The ticker signals `ticks` after every router tick, and `changes` when the workers or settings change.
-        let ticks = watch::Sender::new(());
+        // The ticker signals `changes` when the workers or settings change.
         let changes = watch::Sender::new(());
         let probe_context = probes::Context {
             router: Arc::clone(&router),
             client,
             registry: Arc::clone(&registry),
-            ticks: ticks.subscribe(),
             starts: Semaphore::new(probes::STARTS_MAX),
         };
         let subscriber_context = subscribers::Context::new(&router, mesh, inbox, &feeds);
@@ -92,7 +90,7 @@ impl Covey {
 
         let mut ticker = JoinSet::new();
         ticker.spawn(supervise("ticker", move || {
-            tick(Arc::clone(&router), ticks.clone(), changes.clone())
+            tick(Arc::clone(&router), changes.clone())
         }));
 
         Ok(Self {
@@ -256,9 +254,8 @@ impl Covey {
     }
 }
 
-/// Drives the router's periodic work. Signals `ticks` after every tick, and `changes` when the configuration or the
-/// worker pools have changed.
-async fn tick(router: Arc<Router>, ticks: watch::Sender<()>, changes: watch::Sender<()>) {
+/// Drives the router's periodic work. Signals `changes` when the configuration or the worker pools have changed.
+async fn tick(router: Arc<Router>, changes: watch::Sender<()>) {
     let mut previous_config = None;
     loop {
         let last_tick = Instant::now();
@@ -271,7 +268,6 @@ async fn tick(router: Arc<Router>, ticks: watch::Sender<()>, changes: watch::Sen
         if pools_changed || config_changed {
             changes.send_replace(());
         }
-        ticks.send_replace(());
 
         // Tick every `IDLE_TICK`, or sooner if the router asks for it, but at most once per `TICK`.
         let requested = timeout(IDLE_TICK, poll_fn(|cx| router.poll_tick(cx))).await;

@@ -23,7 +23,7 @@ mod subscribers;
 mod tests;
 
 pub use self::client::{
-    IDLE_CONNECTION_TIMEOUT, check_ca_bundle, http_client, is_local_resource_error,
+    IDLE_CONNECTION_TIMEOUT, check_ca_bundle, http_client, is_local_resource_error, lenient_timeout,
 };
 pub use self::covey::Covey;
 pub use self::recorder::{RecordError, Recorded, Recorder};

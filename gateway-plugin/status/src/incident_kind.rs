@@ -138,6 +138,13 @@ incident_kinds! {
         "Put the value of the engine's `--api-key` into the worker's `api_key_file`, or else into `engines.api_key_file`.",
     ));
 
+    /// A gateway's probes fail, although other gateways' probes succeed. The fields are as for [`Self::WorkerDown`].
+    ProbesBlocked = warning(REPORTED_MS).reported(|reports| Text::new(
+        format!("Some gateways cannot probe {}, although others can", reports.workers_phrase()),
+        "The other gateways have taken over the probes. A gateway whose health checks are blocked avoids the worker.",
+        "Run `covey doctor` on an affected gateway, and check the proxies and access rules between it and the workers.",
+    ));
+
     /// Gateways use one ID for different workers. Names and count: the IDs.
     WorkerDisputed = warning(REPORTED_MS).reported(|_| Text::new(
         "Gateways use the same ID for different workers",

@@ -120,7 +120,7 @@ pub(super) async fn exchange(
     let started = tokio::select! {
         biased;
         started = run_until_commit(upstream, dispatch, outgoing, prefilled.as_deref_mut(), &mut observer) => started,
-        () = silence.expired() => {
+        () = silence.expired_with(|worker| dispatch.patience(worker)) => {
             Err(AttemptError::new(Fault::Silent, "the worker sent nothing and did not respond to probes"))
         }
         () = timed_out => {

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use covey::{Api, Dispatch, Failure, Lease, Rejection, Role, Transfer, WorkerSpec};
 use covey_prompt::{Object, Output};
 use covey_router::Decision;
+use covey_router::probes::Patience;
 use http_body_util::{BodyExt as _, Limited};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::Deserialize;
@@ -206,7 +207,7 @@ pub(super) async fn start(
                 in_flight: in_flight.ok_or(Rejection::QueueFull)?,
                 ..context.clone()
             };
-            Ok(spawn_sglang_prefill(&context, original, lease))
+            Ok(spawn_sglang_prefill(&context, dispatch, original, lease))
         }
     }
 }
@@ -308,11 +309,13 @@ async fn run_vllm_prefill(
             return Ok(None);
         };
 
+        let patience = dispatch.patience(lease.worker());
         let sending = send(
             &context.frontend.upstream,
             request,
             original.outgoing.key_rejections(&spec),
             Observer::new(context, lease),
+            patience,
             || true,
         );
         let time_left = dispatch.first_token_timeout().unwrap_or(Duration::MAX);
@@ -375,6 +378,7 @@ async fn send(
     request: axum::http::Request<WorkerBody>,
     key_rejections: &[axum::http::StatusCode],
     mut observer: Observer,
+    patience: Patience,
     is_needed: impl Fn() -> bool,
 ) -> Result<Bytes, Failure> {
     let mut silence = observer.silence_timeout();
@@ -389,7 +393,7 @@ async fn send(
     };
     let result = tokio::select! {
         result = exchange => result,
-        () = silence.expired() => {
+        () = silence.expired_with(|_| patience) => {
             Err((Fault::Silent, "the worker sent nothing and did not respond to probes".to_owned()))
         }
     };
@@ -416,6 +420,7 @@ async fn send(
 /// Returns `None` if no request can be built for the worker.
 fn spawn_sglang_prefill(
     context: &RequestContext,
+    dispatch: &Dispatch,
     original: ClientRequest<'_>,
     lease: Lease,
 ) -> Option<Prefilled> {
@@ -425,6 +430,7 @@ fn spawn_sglang_prefill(
     let request = original.outgoing.request(&spec, Some(body.clone())).ok()?;
 
     let frontend = Arc::clone(&context.frontend);
+    let patience = dispatch.patience(lease.worker());
     let observer = Observer::new(context, lease);
     let key_rejections = original.outgoing.key_rejections(&spec);
     let (mut sender, receiver) = oneshot::channel();
@@ -435,6 +441,7 @@ fn spawn_sglang_prefill(
             request,
             key_rejections,
             observer,
+            patience,
             is_needed,
         )
         .await;

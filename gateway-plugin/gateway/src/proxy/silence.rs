@@ -1,32 +1,32 @@
-//! [`SilenceTimeout`]: ends a request whose worker is dead.
+//! [`SilenceTimeout`] ends an attempt whose worker has become unreachable. The router makes that decision in
+//! [`check_silence`](covey_router::Probes::check_silence), and this module supplies the timer and sends the pings.
 
+use std::future::poll_fn;
+use std::io::ErrorKind;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::http::Request;
+use axum::http::header::AUTHORIZATION;
+use covey::internal::lenient_timeout;
 use covey_router::Router;
+use covey_router::probes::{PING_PATH, PING_TIMEOUT, Patience, Ping, SILENCE_CHECK_DELAY, Silence};
 use covey_router::workers::Worker;
-use tokio::time::{Instant, Sleep, sleep, timeout};
+use tokio::time::{Instant, Sleep, sleep};
 
 use super::upstream::Upstream;
 use super::worker_body::WorkerBody;
-
-/// A worker that sends nothing and responds to no probe for this long is considered dead.
-pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// Interval between liveness checks.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+use crate::http::fault::Fault;
 
 /// Expires when a request's worker shows no sign of life at all.
-///
-/// A plain read timeout would not work: a healthy worker can leave a request silent for minutes, during a long prefill
-/// or while it withholds a tool call.
 pub(crate) struct SilenceTimeout {
     router: Arc<Router>,
     upstream: Arc<Upstream>,
     worker: Arc<Worker>,
-    since: Instant,
+    /// When the attempt started, on the router's clock.
+    sent_us: u64,
     next_check: Pin<Box<Sleep>>,
 }
 
@@ -40,53 +40,90 @@ impl SilenceTimeout {
             router: Arc::clone(router),
             upstream: Arc::clone(upstream),
             worker: Arc::clone(worker),
-            since: Instant::now(),
-            next_check: Box::pin(sleep(CHECK_INTERVAL)),
+            sent_us: router.clock().now_us(),
+            next_check: Box::pin(sleep(SILENCE_CHECK_DELAY)),
         }
     }
 
-    /// Completes once the worker is considered dead. Probes it during the last two intervals before that.
+    /// Completes once the worker is considered dead. Use this after the commit point, when no retry is possible.
+    pub(crate) async fn expired(&mut self) {
+        poll_fn(|cx| self.poll_expired(cx)).await;
+    }
+
+    /// The polling form of [`Self::expired`].
     pub(super) fn poll_expired(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.poll_with(cx, |_| Patience::UntilDead)
+    }
+
+    /// Completes once the attempt should be abandoned. `patience` is consulted at every check, because the workers that
+    /// could take over come and go.
+    pub(super) async fn expired_with(&mut self, patience: impl Fn(&Worker) -> Patience) {
+        poll_fn(move |cx| self.poll_with(cx, &patience)).await;
+    }
+
+    fn poll_with(
+        &mut self,
+        cx: &mut Context<'_>,
+        patience: impl Fn(&Worker) -> Patience,
+    ) -> Poll<()> {
         loop {
             ready!(self.next_check.as_mut().poll(cx));
 
-            let silence = (self.router.last_seen(&self.worker)).min(self.since.elapsed());
-            if silence >= SILENCE_MAX {
-                return Poll::Ready(());
-            } else if silence >= SILENCE_MAX - 2 * CHECK_INTERVAL {
-                self.probe();
+            let probes = self.router.probes();
+            match probes.check_silence(&self.worker, self.sent_us, patience(&self.worker)) {
+                Silence::GiveUp => return Poll::Ready(()),
+                Silence::Ping => self.spawn_ping(),
+                Silence::Wait { until_us } => {
+                    let pause = Duration::from_micros(
+                        until_us.saturating_sub(self.router.clock().now_us()),
+                    );
+                    self.next_check.as_mut().reset(Instant::now() + pause);
+                }
             }
-            self.next_check
-                .as_mut()
-                .reset(Instant::now() + CHECK_INTERVAL);
         }
     }
 
-    /// Probes the worker in the background. Regular health checks are not enough, because a worker that is shutting
-    /// down still finishes its requests after it has failed them or is no longer checked.
-    fn probe(&self) {
-        // A busy engine may respond to a metrics scrape sooner than to a health check.
-        self.worker
-            .request_probe(covey_router::probes::Probe::Metrics);
-
+    /// Pings the worker in a separate task, because other requests need the result even if this one is cancelled.
+    fn spawn_ping(&self) {
         let router = Arc::clone(&self.router);
         let upstream = Arc::clone(&self.upstream);
         let worker = Arc::clone(&self.worker);
         tokio::spawn(async move {
-            let mut request = Request::new(WorkerBody::whole([]));
-            *request.uri_mut() = worker.spec().uri("/health").ok()?;
-            let result = timeout(CHECK_INTERVAL, upstream.send(request)).await.ok()?;
-
-            // A refused connection also counts as alive, because a server closes its port first when it shuts down. Had
-            // it crashed, its host would have reset the request's connection.
-            let is_alive = result.err().is_none_or(|error| error.is_refused);
-            is_alive.then(|| router.probes().record_seen(&worker))
+            let result = ping(&upstream, &worker, &router).await;
+            router.probes().record_ping(&worker, result);
         });
     }
+}
 
-    /// Completes when the worker counts as dead.
-    pub(crate) async fn expired(&mut self) {
-        std::future::poll_fn(|cx| self.poll_expired(cx)).await;
+async fn ping(upstream: &Upstream, worker: &Worker, router: &Router) -> Ping {
+    let spec = worker.spec();
+    let Ok(uri) = spec.uri(PING_PATH) else {
+        return Ping::NotSent;
+    };
+    let mut request = Request::new(WorkerBody::whole([]));
+    *request.uri_mut() = uri;
+
+    // Without the API key, a proxy in front of a frozen engine could answer in its place.
+    let config = router.config();
+    if let Some(key) = spec
+        .authorization
+        .as_ref()
+        .or(config.worker_authorization.as_ref())
+    {
+        request.headers_mut().insert(AUTHORIZATION, key.clone());
+    }
+
+    match lenient_timeout(PING_TIMEOUT, upstream.send(request)).await {
+        None => Ping::Unanswered,
+        Some(Ok(_)) => Ping::Answered,
+        Some(Err(error)) if error.fault == Fault::Resources => Ping::NotSent,
+        Some(Err(error)) => match error.connect_error {
+            Some(ErrorKind::ConnectionRefused) => Ping::Refused,
+            Some(
+                ErrorKind::TimedOut | ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable,
+            ) => Ping::Unanswered,
+            _ => Ping::Reset,
+        },
     }
 }
 
@@ -95,6 +132,7 @@ mod tests {
     use covey::{Config, WorkerSpec};
     use covey_router::Clock;
     use covey_router::workers::Check;
+    use tokio::time::timeout;
 
     use super::*;
 
@@ -102,7 +140,8 @@ mod tests {
     fn router() -> (Arc<Router>, Arc<Worker>, std::net::TcpListener) {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         let url = format!("http://{}", listener.local_addr().expect("an address"));
-        let (spec, start) = (WorkerSpec::parse(&url).expect("a spec"), Instant::now());
+        let spec = WorkerSpec::parse(&url).expect("a spec");
+        let start = Instant::now();
         let clock = Clock::new(move || start.elapsed().as_micros() as u64);
         let router = Router::new(Config::new(vec![spec.clone()]), 1, clock).expect("a router");
         let worker = router.worker(&spec.id).expect("a worker");
@@ -144,6 +183,6 @@ mod tests {
         SilenceTimeout::new(&router, &upstream(), &worker)
             .expired()
             .await;
-        assert!(start.elapsed() >= SILENCE_MAX);
+        assert!(start.elapsed() >= Duration::from_secs(30));
     }
 }

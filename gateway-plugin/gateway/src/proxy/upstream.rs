@@ -32,8 +32,8 @@ pub(crate) struct SendError {
     /// received the request.
     pub(crate) fault: Fault,
     pub(crate) detail: String,
-    /// Whether the connection was refused, meaning that the host is up but nothing is listening.
-    pub(crate) is_refused: bool,
+    /// The I/O error, if one prevented the connection from being established.
+    pub(crate) connect_error: Option<io::ErrorKind>,
 }
 
 /// Connections to all workers.
@@ -111,7 +111,7 @@ impl Upstream {
             return Err(SendError {
                 fault,
                 detail: causes(&error.into_error()),
-                is_refused: false,
+                connect_error: None,
             });
         }
     }
@@ -139,14 +139,12 @@ fn connect_error(error: &(dyn Error + 'static)) -> SendError {
     } else {
         Fault::Connect
     };
-    let is_refused = source_chain(error)
-        .filter_map(|cause| cause.downcast_ref::<io::Error>())
-        .any(|cause| cause.kind() == io::ErrorKind::ConnectionRefused);
+    let io_error = source_chain(error).find_map(|cause| cause.downcast_ref::<io::Error>());
 
     SendError {
         fault,
         detail: causes(error),
-        is_refused,
+        connect_error: io_error.map(io::Error::kind),
     }
 }
 

@@ -1,278 +1,167 @@
-//! [`Probes`]: tells a driver when to probe a worker, applies the results, and shares them with the other gateways.
+//! [`Probes`] is the entry point for everything that a router learns about its workers outside of requests.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::task::Context;
-use std::time::Duration;
 
 use covey_crdt::id::{BootId, Incarnation, ReplicaId};
 use covey_mesh::input::{Load, Local};
 use covey_mesh::status::{PeerStatus, Status};
-use strum::VariantArray as _;
 use tracing::{info, warn};
-use xxhash_rust::xxh3::xxh3_64;
 
-use super::optional_probe::OptionalProbe;
-use super::owners::Owner;
-use super::probing::{Probe, Probing, REQUESTED_PAUSE_US, Situation};
-use super::results::{Measurement, ProbeResults, decode_description, encode_description};
+use super::liveness::{Patience, Ping, Silence, SilentRequest};
+use super::probe::Probe;
+use super::probing::{Probing, REQUESTED_PAUSE_US};
+use super::reply::ReadError;
+use super::results::Measurement;
+use super::sharing::Sharing;
 use crate::Router;
 use crate::clock::micros;
 use crate::engine::{Hits, Report, Requests};
-use crate::mesh::{Topic, encode, unreachable_share};
+use crate::mesh::unreachable_share;
 use crate::prediction::FeedState;
-use crate::random::mix;
 use crate::scheduler::Caches;
 use crate::workers::{ALL_CLIENTS, Check, Description, Pool, Role, Transition, Worker};
 
-/// Time after which the load registers of other gateways include the requests that a worker has just reported.
-pub const REGISTERS_SETTLE: Duration = Duration::from_millis(50);
-
-/// Share of unreachable gateways from which the workers know more about the load than the mesh.
-const UNREACHABLE_SHARE_MIN: f64 = 0.5;
-/// Minimum time between two rounds of probes that requests cause, for each worker. Any client can name an unknown model.
+/// Any client can trigger a round of model reads by naming an unknown model. Each worker adds this much to the minimum
+/// time between two rounds.
 const ROUND_US_PER_WORKER: u64 = 2_000;
 const DESCRIPTIONS_WAIT_US: u64 = 2_000_000;
+/// Operators hear about a blocked endpoint after this many consecutive failures, because one can be a coincidence.
+const BLOCKED_READS_MIN: u32 = 2;
 
-/// The inputs of a router about its workers.
+/// Passes information about workers to a router. A [`Prober`](super::Prober) calls most of these methods.
 #[derive(Clone, Copy)]
 pub struct Probes<'a>(pub(crate) &'a Router);
 
 impl Probes<'_> {
-    /// Returns the time on the router's clock at which to call this again. If it has come, the driver calls
-    /// [`Self::record_start`] and sends the probe. The task is woken if the time changes. One task drives all probes of a
-    /// worker, and it also applies here what other gateways have found.
+    /// Returns when a probe is due, on the router's clock, and wakes `cx` if that changes. Also applies what other
+    /// gateways have published. A single task must drive all probes of a worker.
     pub fn due_us(self, worker: &Worker, probe: Probe, now_us: u64, cx: &mut Context<'_>) -> u64 {
         let probing = &mut *worker.probing.lock();
-        if worker.probing_changed.poll_take(cx).is_ready()
-            || probing.takeover_us.is_some_and(|us| us <= now_us)
-        {
-            self.update(worker, probing, now_us);
+        if worker.probing_changed.poll_take(cx).is_ready() || probing.takeover_us() <= now_us {
+            Sharing {
+                router: self.0,
+                worker,
+                probing,
+                now_us,
+            }
+            .update();
         }
         probing.due_us(probe)
     }
 
-    /// Records that the driver sends a probe.
+    /// Records that a probe is being sent.
     pub fn record_start(self, worker: &Worker, probe: Probe) {
-        worker
-            .is_report_wanted
-            .fetch_and(probe != Probe::Metrics, Ordering::Relaxed);
-        self.change(worker, |it, now_us| it.record_start(probe, now_us));
+        if probe == Probe::Metrics {
+            worker.is_report_wanted.store(false, Ordering::Relaxed);
+        }
+        self.change(worker, |probing, now_us| {
+            probing.record_start(probe, now_us)
+        });
     }
 
+    /// Changes a worker's probe state, and wakes its probe task to update the schedule and the registers.
     fn change(self, worker: &Worker, change: impl FnOnce(&mut Probing, u64)) {
         change(&mut worker.probing.lock(), self.0.clock.now_us());
         worker.probing_changed.raise();
     }
 
-    /// Applies the findings of the owners, decides whether this gateway is one, and publishes its own.
-    fn update(self, worker: &Worker, probing: &mut Probing, now_us: u64) {
-        let (router, link, health, config) =
-            (self.0, &self.0.link, worker.health(), self.0.config.load());
-        // The ranks of an engine have one URL, and so the same owners.
-        probing.own.rank = mix(mix(router.seed) ^ xxh3_64(worker.peek_spec().url.as_bytes()));
-        let mut owners = router.owners.watch(probing.topic, &worker.probing_changed);
-        owners.retain(|(peer, _)| !link.is_stalled() && link.registers.is_current(*peer));
-        let all = || {
-            owners
-                .iter()
-                .filter_map(|(peer, it)| Some((*peer, it, it.findings.as_deref()?)))
-        };
-        let is_failing = health.is_failing();
-        let agreeing = || {
-            all()
-                .filter(|(.., it)| it.is_failing() == is_failing)
-                .map(|(_, owner, it)| (owner, it))
-        };
-        let is_up = agreeing().any(|(_, it)| it.is_up == Some(true));
-        let described = agreeing()
-            .map(|(owner, _)| owner)
-            .filter(|it| !it.description.is_empty())
-            .max_by_key(|it| it.description_version);
-        let has_description =
-            described.is_some_and(|owner| self.follow_description(worker, probing, owner));
-        let measured = agreeing().filter(|(_, it)| it.measurement.is_some() && !is_failing);
-        // An owner that cannot read the metrics publishes a substitute.
-        let has_read = |it: &ProbeResults| {
-            it.results
-                .get(&OptionalProbe::Metrics)
-                .is_none_or(Option::is_none)
-        };
-        let newest = measured.max_by_key(|(owner, it)| (has_read(it), owner.measurement_version));
-        let is_confirmed = newest.is_none_or(|(owner, it)| {
-            self.apply_probe_results(worker, probing, it, owner.measurement_version)
-        });
-        if is_up && !health.is_checked() {
-            self.apply(worker, health.record_check(Check::Passed, now_us));
-        }
-        worker.record_requests(link.mesh_load(worker).requests, now_us);
-        let at = Situation {
-            config: &config,
-            health,
-            gateways: link.view().gateways().into(),
-            owned: router.owners.owned() as u64,
-            lacks_load: link.view().unreachable_share() >= UNREACHABLE_SHARE_MIN
-                && config.policy.uses_others_load(),
-            is_described: worker.is_described(),
-            gets_description: has_description || !is_up,
-            is_joining: link.is_joining(),
-            is_report_wanted: worker.is_report_wanted.load(Ordering::Relaxed),
-            now_us,
-        };
-        let was_owner = probing.is_owner;
-        probing.decide(all().map(|(peer, _, it)| (peer, it)), is_confirmed, at);
-        Probe::VARIANTS
-            .iter()
-            .for_each(|probe| probing.schedule(*probe, at));
-        let was_first = worker
-            .is_first_owner
-            .swap(probing.is_first_owner, Ordering::Relaxed);
-        if (was_owner, was_first) != (probing.is_owner, probing.is_first_owner) {
-            router.owners.set_owned(probing.topic, probing.is_owner);
-            (probing.measurement_version, probing.description_version) = (0, 0);
-            worker.probing_changed.raise();
-        }
-        if was_owner || probing.is_owner {
-            self.publish(worker, probing);
-        }
-    }
-
-    fn publish(self, worker: &Worker, probing: &mut Probing) {
-        let (link, is_failing) = (&self.0.link, worker.health().is_failing());
-        let is_owner = probing.is_owner && self.0.fleet.peek().is_listed(worker.no());
-        if is_failing || probing.own.is_up.is_some() {
-            probing.own.is_up = Some(!is_failing);
-        }
-        if std::mem::take(&mut probing.has_new_description) || !is_owner {
-            let description = worker.reported_description().filter(|_| is_owner);
-            link.publish(
-                Topic::Description(probing.topic),
-                description.as_ref().and_then(encode_description),
-            );
-        }
-        link.publish(
-            Topic::Probe(probing.topic),
-            is_owner.then(|| encode(&probing.own)),
-        );
-    }
-
-    /// Applies the description of an owner. Returns `false` if this gateway has to read the models itself.
-    fn follow_description(self, worker: &Worker, probing: &mut Probing, owner: &Owner) -> bool {
-        if !probing.is_owner
-            && probing.has_new_description
-            && probing.description_version == owner.description_version
-        {
-            // It has read something else. The owners may miss that state, and would then never report its end.
-            probing.has_new_description =
-                decode_description(&owner.description) != worker.reported_description();
-            return !probing.has_new_description;
-        }
-        if probing.description_version == owner.description_version
-            || (probing.is_owner && worker.is_described())
-        {
-            return true;
-        }
-        let Some(description) = decode_description(&owner.description) else {
-            return false;
-        };
-        probing.description_version = owner.description_version;
-        self.0.fleet.record_description(worker, description);
-        probing.has_new_description = probing.is_owner;
-        // Its age is unknown, so a request for a missing model still causes a read.
-        worker.record_probe_end(worker.probed_us().unwrap_or(0));
-        true
-    }
-
-    /// Applies the metrics that an owner has read. Returns `false` if the replica has another process of the engine.
-    fn apply_probe_results(
-        self,
-        worker: &Worker,
-        probing: &mut Probing,
-        findings: &ProbeResults,
-        version: u64,
-    ) -> bool {
-        let (link, Some(new)) = (&self.0.link, &findings.measurement) else {
-            return true;
-        };
-        let is_in_replica = link
-            .index_snapshot()
-            .worker(worker.no())
-            .is_some_and(|it| it.incarnation.boot_id.as_str() == new.report.boot_id);
-        let is_own = probing
-            .own
-            .measurement
-            .as_ref()
-            .is_none_or(|own| own.report.boot_id == new.report.boot_id);
-        if !is_own {
-            return false;
-        }
-        let is_new = std::mem::replace(&mut probing.measurement_version, version) != version;
-        if is_new {
-            self.apply_measurement(worker, new, None);
-        }
-        if let Some(requests) = new
-            .report
-            .requests
-            .map(|it| it.all())
-            .filter(|_| is_new || !probing.is_owner)
-        {
-            // The owner may reach gateways that this one does not.
-            let accounted = if link.view().is_partitioned() {
-                link.mesh_load(worker).requests
-            } else {
-                u32::MAX
-            };
-            self.apply_total(
-                worker,
-                requests,
-                findings
-                    .external
-                    .min(requests)
-                    .max(requests.saturating_sub(accounted)),
-            );
-        }
-        let known = worker.probe_failures();
-        for (probe, error) in findings.results.iter().filter(|_| !probing.is_owner) {
-            if known.get(probe).is_none_or(|known| known.error != *error) {
-                self.apply_result(worker, *probe, error.as_deref());
-            }
-        }
-        is_in_replica || link.is_stale()
-    }
-
     /// Records the result of a health check.
     pub fn record_check(self, worker: &Worker, check: Check) {
         self.change(worker, |probing, now_us| {
-            let (health, is_slow) = (worker.health(), matches!(check, Check::TimedOut { .. }));
+            let health = worker.health();
+            let is_slow = matches!(check, Check::TimedOut { .. });
             let mut transition = health.record_check(check, now_us);
-            // After the failure of an owner, this check is the second one. A third would take seconds more.
-            if is_slow && probing.confirms_failure(now_us) && health.is_failing() {
+
+            // The owners' failure counts as the first of two, since waiting for another timeout would take seconds.
+            if is_slow && probing.peers_confirm_failure(now_us) && health.is_failing() {
                 transition = transition.or(health.record_unreachable());
             }
-            // Only the metrics can show that a slow engine works.
-            if is_slow
-                || (probing.is_owner
-                    && (transition == Some(Transition::Up) || probing.own.is_up.is_none()))
-            {
+
+            // Only the metrics can show that a slow engine is working.
+            let needs_first_report =
+                transition == Some(Transition::Up) || probing.own.is_up.is_none();
+            if is_slow || (probing.is_owner() && needs_first_report) {
                 probing.want(Probe::Metrics, now_us);
             }
-            (probing.is_slow, probing.own.is_up) = (is_slow, Some(!health.is_failing()));
+
+            probing.is_slow = is_slow;
+            probing.own.is_up = Some(!health.is_failing());
             probing.record_end(Probe::Health, now_us);
             self.apply(worker, transition);
         });
     }
 
-    /// Records that the process of the worker is alive, even if it takes no new requests.
-    pub fn record_seen(self, worker: &Worker) {
-        worker.health().record_seen(self.0.clock.now_us());
+    /// Decides what to do about a request that was sent at `sent_us`, on the router's clock, and is waiting for data.
+    pub fn check_silence(self, worker: &Worker, sent_us: u64, patience: Patience) -> Silence {
+        let now_us = self.0.clock.now_us();
+        let health = worker.health();
+
+        // A failed health check justifies a prompt ping, however many other gateways send one too.
+        let gateways = if health.is_failing() {
+            1
+        } else {
+            self.0.link.view().gateways().into()
+        };
+        let request = SilentRequest {
+            since_us: sent_us.max(health.last_seen_us()),
+            patience,
+            gateways,
+        };
+
+        let mut probing = worker.probing.lock();
+        if probing.liveness.is_ping_overdue(now_us) {
+            // Another endpoint may still answer. If none does, the health check keeps new requests away.
+            probing.want_soon(Probe::Health);
+            probing.want_soon(Probe::Metrics);
+            worker.probing_changed.raise();
+        }
+        probing.liveness.check(request, now_us)
     }
 
-    /// Records what the worker says that it serves. A description without models means that it reports none. The pools
-    /// change at the next [`Router::tick`].
+    /// Records the result of a ping that [`Self::check_silence`] asked for.
+    pub fn record_ping(self, worker: &Worker, ping: Ping) {
+        worker
+            .probing
+            .lock()
+            .liveness
+            .record_ping(ping, self.0.clock.now_us());
+    }
+
+    /// Returns whether this gateway's probes of the worker keep failing, although other gateways' probes succeed.
+    #[must_use]
+    pub fn is_blocked(self, worker: &Worker) -> bool {
+        let probing = worker.probing.lock();
+        let health = worker.health();
+
+        // A worker that has never been up would otherwise pass for one that is still starting.
+        if health.is_down() && !health.was_up() && probing.peers.is_up {
+            return true;
+        }
+
+        let mut blocked = probing.own.reads.blocked(probing.peers.reads);
+        blocked.any(|probe| probing.access(probe).failures >= BLOCKED_READS_MIN)
+    }
+
+    /// Records what the worker serves. An empty model list means that the worker reports none. The pools change at the
+    /// next [`Router::tick`].
     pub fn record_description(self, worker: &Worker, description: Description) {
-        self.change(worker, |it, _| {
-            it.has_new_description |= self.0.fleet.record_description(worker, description)
+        self.change(worker, |probing, _| {
+            probing.has_new_description |= self.0.fleet.record_description(worker, description);
         });
+    }
+
+    /// Applies a report that stands in for unreadable metrics. It is not shared, and is not a sign of life.
+    pub(super) fn record_substitute(self, worker: &Worker, report: Report) {
+        let measurement = Measurement {
+            report,
+            ..Measurement::default()
+        };
+        self.apply_measurement(worker, &measurement, None);
+
+        // Any real measurement is better, even one that was adopted before.
+        worker.probing.lock().measurement_version = 0;
     }
 
     /// Records the metrics of the worker. `started_at` is its incarnation *before* they were requested.
@@ -307,7 +196,7 @@ impl Probes<'_> {
             probing.record_end(Probe::Metrics, now_us);
             // Slow reads have no total, and must not renew an old one.
             probing.own.external *= u32::from(std::mem::take(&mut probing.has_total));
-            if probing.is_owner {
+            if probing.is_owner() {
                 probing.own.measurement = Some(measurement);
             } else if !worker.health().is_stalled() {
                 // The owners may have missed this state, and would then never report its end.
@@ -317,7 +206,7 @@ impl Probes<'_> {
     }
 
     /// `started_at` is `None` if another gateway has read the metrics.
-    fn apply_measurement(
+    pub(super) fn apply_measurement(
         self,
         worker: &Worker,
         measurement: &Measurement,
@@ -387,10 +276,9 @@ impl Probes<'_> {
         }
         self.apply(worker, health.record_sleep(report.is_asleep));
         let reported = report.requests.map_or(0, |requests| requests.all());
-        // The gauges of a stalled engine stand still, too, so the gateways' own requests also count. Those of other
-        // gateways count while they have queued tokens.
-        let has_sent =
-            worker.local_load().requests > 0 || router.link.mesh_load(worker).queued_tokens > 0;
+        // A stalled engine's gauges freeze too, so this gateway's own requests also count as load. Its peers' requests
+        // do not, because they may never have reached the engine (I19).
+        let has_sent = worker.local_load().requests > 0;
         // The requests of a decode worker can still be at their prefill workers.
         let is_loaded = reported > websockets || (has_sent && worker.role() != Role::Decode);
         let timeout_us = micros(router.config.load().stall_timeout());
@@ -438,22 +326,43 @@ impl Probes<'_> {
         worker.record_probe_end(started_us);
     }
 
-    /// Records for operators why an optional probe has failed, or that it has succeeded. It does not affect routing.
-    pub fn record_result(self, worker: &Worker, probe: OptionalProbe, error: Option<&str>) {
-        self.apply_result(worker, probe, error);
-        self.change(worker, |it, _| {
-            _ = it.own.results.insert(probe, error.map(str::to_owned))
+    /// Records whether an endpoint could be read, and shows a failure to operators if it needs their attention.
+    pub(super) fn record_read(self, worker: &Worker, probe: Probe, error: Option<ReadError>) {
+        self.change(worker, |probing, now_us| {
+            probing.record_read(probe, error);
+            if probe == Probe::ServerInfo {
+                probing.record_end(probe, now_us);
+            }
+
+            let is_harmless = match probe {
+                Probe::Health => true,
+                Probe::Models => !worker.peek_spec().models.is_empty(),
+                Probe::Metrics | Probe::ServerInfo => error == Some(ReadError::Empty),
+            };
+            let message = match error {
+                Some(error) if !is_harmless || probing.access(probe).is_blocked() => {
+                    Some(error.to_string())
+                }
+                _ => None,
+            };
+
+            let should_log = worker.record_probe_result(probe, message.as_deref(), now_us);
+            if should_log && let Some(message) = message {
+                warn!(worker = %worker.id(), "{}", probe.describe(&message, worker.engine()));
+            }
         });
     }
 
-    fn apply_result(self, worker: &Worker, probe: OptionalProbe, error: Option<&str>) {
-        if worker.record_probe_result(probe, error, self.0.clock.now_us()) {
-            warn!(worker = %worker.id(), "{}", probe.describe(error.unwrap_or_default(), worker.description().engine));
-        }
+    /// Forgets the outcome of a probe that is no longer needed.
+    pub(super) fn forget_read(self, worker: &Worker, probe: Probe) {
+        self.change(worker, |probing, now_us| {
+            probing.own.reads.set(probe, None);
+            worker.record_probe_result(probe, None, now_us);
+        });
     }
 
     /// Records the number of requests that a worker reports, including waiting ones. `accounted_before` is the number
-    /// that all connected gateways had there before the probe. Call this [`REGISTERS_SETTLE`] after the response, so
+    /// that all connected gateways had there before the probe. Call this [`super::REGISTERS_SETTLE`] after the response, so
     /// that new requests of other gateways are included.
     pub fn record_total(self, worker: &Worker, requests: u32, accounted_before: u32) {
         let external =
@@ -464,7 +373,7 @@ impl Probes<'_> {
         });
     }
 
-    fn apply_total(self, worker: &Worker, requests: u32, external: u32) {
+    pub(super) fn apply_total(self, worker: &Worker, requests: u32, external: u32) {
         let (roster, now_us) = (self.0.fleet.peek(), self.0.clock.now_us());
         let Some(pool) = roster.pool_of(worker) else {
             return;
@@ -620,7 +529,7 @@ impl Probes<'_> {
         }
     }
 
-    fn apply(self, worker: &Worker, transition: Option<Transition>) {
+    pub(super) fn apply(self, worker: &Worker, transition: Option<Transition>) {
         let Some(transition) = transition else { return };
         worker.probing_changed.raise();
         let (id, url) = (worker.id(), &worker.spec().url);

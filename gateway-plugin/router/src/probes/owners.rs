@@ -1,6 +1,6 @@
-//! [`Owners`]: the registers of the other gateways about the workers that they probe.
+//! [`Owners`] stores what other gateways publish about the workers that they probe.
 //!
-//! The mesh thread stores them, and wakes the task of the worker. That task applies them in [`super::probes`].
+//! The mesh thread stores each register and wakes the worker's probe task, which applies it in [`super::sharing`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,123 +11,173 @@ use parking_lot::Mutex;
 use super::results::ProbeResults;
 use crate::signal::Signal;
 
-/// Time without a tick after which the others should not rely on the probes of this gateway, in microseconds.
+/// After this long without a router tick, other gateways should not rely on this gateway's probes.
 const STALLED_US: u64 = 2_000_000;
-
-/// The registers of one gateway about one worker. Versions grow with each change that arrives from any gateway.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Owner {
-    pub(crate) findings: Option<Arc<ProbeResults>>,
-    pub(crate) measurement_version: u64,
-    pub(crate) description: Arc<[u8]>,
-    pub(crate) description_version: u64,
-}
 
 #[derive(Debug, Default)]
 pub(crate) struct Owners(Mutex<State>);
 
+/// Another gateway that probes a worker. Versions count arrivals at this gateway, so they compare across owners.
+#[derive(Debug)]
+pub(super) struct Owner {
+    pub(super) id: ReplicaId,
+    pub(super) results: Arc<ProbeResults>,
+    pub(super) measurement_version: u64,
+    /// The encoded description, which is empty if the owner publishes none.
+    pub(super) description: Arc<[u8]>,
+    pub(super) description_version: u64,
+}
+
 #[derive(Debug, Default)]
 struct State {
-    /// By the topic of the worker. They include workers that this gateway does not list yet.
-    peers: BTreeMap<(u64, ReplicaId), Owner>,
-    version: u64,
+    /// Registers by worker topic and writer, including those for workers that this gateway does not list yet.
+    results: BTreeMap<(u64, ReplicaId), Versioned<ProbeResults>>,
+    descriptions: BTreeMap<(u64, ReplicaId), Versioned<[u8]>>,
+    last_version: u64,
     watchers: BTreeMap<u64, Arc<Signal>>,
-    /// The topics that this gateway owns.
+    /// The topics of the workers that this gateway owns.
     owned: BTreeSet<u64>,
     was_stale: bool,
+    ticks: u64,
     ticked_us: u64,
 }
 
-impl Owners {
-    pub(crate) fn receive_probe_results(&self, topic: u64, peer: ReplicaId, register: &[u8]) {
-        let new = rmp_serde::from_slice::<ProbeResults>(register)
-            .ok()
-            .map(Arc::new);
-        self.change(topic, peer, |owner, version| {
-            if owner.findings.as_ref().map(|it| &it.measurement)
-                != new.as_ref().map(|it| &it.measurement)
-            {
-                owner.measurement_version = version;
-            }
-            owner.findings = new;
-        });
+#[derive(Debug)]
+struct Versioned<T: ?Sized> {
+    value: Arc<T>,
+    version: u64,
+}
+
+impl State {
+    const fn next_version(&mut self) -> u64 {
+        self.last_version += 1;
+        self.last_version
     }
 
-    pub(crate) fn receive_description(&self, topic: u64, peer: ReplicaId, register: &Arc<[u8]>) {
-        self.change(topic, peer, |owner, version| {
-            (owner.description, owner.description_version) = (Arc::clone(register), version)
-        });
-    }
-
-    fn change(&self, topic: u64, peer: ReplicaId, change: impl FnOnce(&mut Owner, u64)) {
-        let state = &mut *self.0.lock();
-        state.version += 1;
-        let owner = state.peers.entry((topic, peer)).or_default();
-        change(owner, state.version);
-        if owner.findings.is_none() && owner.description.is_empty() {
-            state.peers.remove(&(topic, peer));
+    fn notify(&self, topic: u64) {
+        if let Some(signal) = self.watchers.get(&topic) {
+            signal.raise();
         }
-        state.watchers.get(&topic).inspect(|signal| signal.raise());
+    }
+}
+
+impl Owners {
+    /// Stores a peer's results. An empty or invalid register removes them.
+    pub(crate) fn receive_probe_results(&self, topic: u64, peer: ReplicaId, register: &[u8]) {
+        let decoded = rmp_serde::from_slice::<ProbeResults>(register);
+        let mut state = self.0.lock();
+        let previous = state.results.remove(&(topic, peer));
+
+        if let Ok(results) = decoded {
+            // A change to another field must not make an old measurement look new.
+            let version = match previous {
+                Some(previous) if previous.value.measurement == results.measurement => {
+                    previous.version
+                }
+                _ => state.next_version(),
+            };
+            let value = Arc::new(results);
+            state
+                .results
+                .insert((topic, peer), Versioned { value, version });
+        }
+        state.notify(topic);
     }
 
-    /// Returns the registers about a worker. Their changes raise the signal from now on.
-    pub(crate) fn watch(&self, topic: u64, signal: &Arc<Signal>) -> Vec<(ReplicaId, Owner)> {
-        let state = &mut *self.0.lock();
+    /// Stores a peer's description. An empty register removes it.
+    pub(crate) fn receive_description(&self, topic: u64, peer: ReplicaId, register: &Arc<[u8]>) {
+        let mut state = self.0.lock();
+        if register.is_empty() {
+            state.descriptions.remove(&(topic, peer));
+        } else {
+            let value = Arc::clone(register);
+            let version = state.next_version();
+            state
+                .descriptions
+                .insert((topic, peer), Versioned { value, version });
+        }
+        state.notify(topic);
+    }
+
+    /// Returns a worker's other owners, and raises `signal` whenever their registers change.
+    pub(super) fn watch(&self, topic: u64, signal: &Arc<Signal>) -> Vec<Owner> {
+        let mut state = self.0.lock();
         state.watchers.insert(topic, Arc::clone(signal));
-        let of_topic = state
-            .peers
-            .range((topic, ReplicaId(0))..=(topic, ReplicaId(u128::MAX)));
-        of_topic
-            .map(|((_, peer), owner)| (*peer, owner.clone()))
+
+        state
+            .results
+            .range((topic, ReplicaId(0))..=(topic, ReplicaId(u128::MAX)))
+            .map(|(&(_, id), results)| {
+                let description = state.descriptions.get(&(topic, id));
+                Owner {
+                    id,
+                    results: Arc::clone(&results.value),
+                    measurement_version: results.version,
+                    description: description
+                        .map(|register| Arc::clone(&register.value))
+                        .unwrap_or_default(),
+                    description_version: description.map_or(0, |register| register.version),
+                }
+            })
             .collect()
     }
 
-    pub(crate) fn set_owned(&self, topic: u64, is_owned: bool) {
+    pub(super) fn set_owned(&self, topic: u64, is_owned: bool) {
         let owned = &mut self.0.lock().owned;
         if is_owned {
-            owned.insert(topic)
+            owned.insert(topic);
         } else {
-            owned.remove(&topic)
-        };
+            owned.remove(&topic);
+        }
     }
 
     /// Returns the number of workers that this gateway owns.
-    pub(crate) fn owned(&self) -> usize {
+    pub(super) fn owned(&self) -> usize {
         self.0.lock().owned.len()
     }
 
     /// Forgets the workers that this gateway no longer lists.
     pub(crate) fn retain(&self, topics: &BTreeSet<u64>) {
-        let state = &mut *self.0.lock();
+        let mut state = self.0.lock();
         state.watchers.retain(|topic, _| topics.contains(topic));
         state.owned.retain(|topic| topics.contains(topic));
     }
 
-    /// Wakes the tasks of all workers, because the peers that count have changed.
+    /// Wakes all probe tasks. Call this when the set of peers whose registers count has changed.
     pub(crate) fn notify_all(&self) {
-        self.0
-            .lock()
-            .watchers
-            .values()
-            .for_each(|signal| signal.raise());
+        for signal in self.0.lock().watchers.values() {
+            signal.raise();
+        }
     }
 
     pub(crate) fn forget_peers(&self) {
-        self.0.lock().peers.clear();
+        let mut state = self.0.lock();
+        state.results.clear();
+        state.descriptions.clear();
+        drop(state);
+
         self.notify_all();
     }
 
-    /// Records that the tasks of this gateway run.
+    /// Records a router tick, which shows that this gateway's tasks are running.
     pub(crate) fn tick(&self, is_stale: bool, now_us: u64) {
         let mut state = self.0.lock();
+        state.ticks += 1;
         state.ticked_us = now_us;
-        if std::mem::replace(&mut state.was_stale, is_stale) != is_stale {
-            drop(state);
+        let was_stale = std::mem::replace(&mut state.was_stale, is_stale);
+        drop(state);
+
+        if was_stale != is_stale {
             self.notify_all();
         }
     }
 
-    /// Returns whether this gateway owns workers, and does not probe them.
+    /// Returns the number of router ticks so far.
+    pub(super) fn ticks(&self) -> u64 {
+        self.0.lock().ticks
+    }
+
+    /// Returns whether this gateway owns workers, but its tasks are not running to probe them.
     pub(crate) fn is_stalled(&self, now_us: u64) -> bool {
         let state = self.0.lock();
         !state.owned.is_empty() && now_us > state.ticked_us + STALLED_US

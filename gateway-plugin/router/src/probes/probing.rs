@@ -1,131 +1,189 @@
-//! [`Probing`]: whether this gateway owns a worker, and when it sends each [`Probe`].
+//! [`Probing`] decides whether this gateway owns a worker, and when it sends each [`Probe`].
 //!
-//! A gateway is an owner unless two others with higher ranks publish [`ProbeResults`] that agree with its own view of the
-//! worker's health. This one rule has no leader and needs no list of members:
+//! Gateways are ordered by how few endpoints they are [blocked](super::reads) from, and then by rendezvous hashing. A
+//! gateway is an owner unless two gateways ahead of it publish results that agree with its own view of the worker's
+//! health. This rule needs no leader and no member list:
 //!
-//! - An owner that alone cannot reach the worker no longer counts for the others, so the next one replaces it.
-//! - A worker that is down for all gateways still has only two owners.
+//! - An owner that alone cannot reach or read the worker no longer counts, so the next gateway replaces it.
+//! - A worker that is down, or lacks an endpoint, for all gateways still has only two owners.
 //! - Each side of a partition has its own owners.
 //!
-//! Health stays local. The failure of an owner causes a check, and never a verdict. Upholds I16.
+//! The other gateways are *followers*. An owner's failure makes them check for themselves, and is never taken as a
+//! verdict. Upholds I16 and I19.
+
+use std::cmp::Reverse;
 
 use covey_crdt::id::ReplicaId;
-use strum::EnumCount as _;
+use strum::{EnumCount as _, VariantArray as _};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::results::ProbeResults;
+use super::liveness::Liveness;
+use super::owners::Owner;
+use super::probe::Probe;
+use super::reads::{Access, FAILURES_MAX, Outcome, Reads};
+use super::reply::ReadError;
+use super::results::{CacheSizes, ProbeResults};
 use crate::clock::micros;
 use crate::config::Config;
+use crate::mesh::encode;
 use crate::random::mix;
 use crate::workers::{Health, WorkerSpec};
 
+/// The due time of a probe that is not scheduled.
+pub(super) const NEVER: u64 = u64::MAX;
+/// The shortest pause between probes that requests trigger.
+pub(super) const REQUESTED_PAUSE_US: u64 = 200_000;
+
 const OWNERS: usize = 2;
-/// Gateways take over in the order of their ranks, so that most of them see two new owners first. This is the mean time
-/// between two of them, and the longest delay, in microseconds.
+/// Gateways take over in order of priority, so that most of them see two new owners before their turn comes. These are
+/// the mean time between two turns, and the longest delay.
 const TAKEOVER_STEP_US: u64 = 50_000;
 const TAKEOVER_US_MAX: u64 = 1_000_000;
-/// Time in which the boot ID that an owner has read should reach the replica, and a new gateway should get the
-/// registers, in microseconds.
+/// The time allowed for an owner's boot ID to reach the replica, and for a new gateway to receive the registers.
 const CONFIRMATION_US: u64 = 1_000_000;
-/// Health intervals between two checks by a gateway that is no owner, at least. Together, they send one in each interval.
+/// A follower's routine checks are at least this many intervals apart. All followers together send one per interval.
 const RARE_INTERVALS: u64 = 30;
-/// Shortest pause before a probe that requests cause, in microseconds.
-pub(crate) const REQUESTED_PAUSE_US: u64 = 200_000;
-/// Longest pause between two reads of metrics that are the only sign of life or of load, in microseconds.
+/// The longest pause between scrapes when they are the only evidence of progress or load.
 const URGENT_PAUSE_US: u64 = 1_000_000;
-/// A gateway that owns more workers probes each of them less often.
+/// The server info is expensive for some engines, and changes only when they restart.
+const SERVER_INFO_PAUSE_US: u64 = 60_000_000;
+/// A gateway that owns more workers than this probes each of them less often.
 const OWNED_MAX: u64 = 1_000;
 
-/// A periodic request to a worker.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumCount, strum::VariantArray)]
-pub enum Probe {
-    /// The health check.
-    Health,
-    /// The list of its models.
-    Models,
-    /// Its metrics.
-    Metrics,
-}
-
-/// What the schedule of a worker depends on, besides its [`Probing`].
-#[derive(Clone, Copy)]
-pub(crate) struct Situation<'a> {
-    pub(crate) config: &'a Config,
-    pub(crate) health: &'a Health,
-    /// Number of connected gateways, and of the workers that this one owns.
-    pub(crate) gateways: u64,
-    pub(crate) owned: u64,
-    /// Whether only the workers know most of the load, because most gateways are unreachable.
-    pub(crate) lacks_load: bool,
-    /// Whether the registers of the owners may not have arrived yet.
-    pub(crate) is_joining: bool,
-    /// Whether this gateway has the worker's description, and whether the owners will supply it.
-    pub(crate) is_described: bool,
-    pub(crate) gets_description: bool,
-    /// Whether only a new report can show if requests have to wait.
-    pub(crate) is_report_wanted: bool,
-    pub(crate) now_us: u64,
-}
-
-/// The state of one worker. Times are on the router's clock.
+/// The probe state of one worker. Times are on the router's clock.
 #[derive(Debug, Default)]
 pub(crate) struct Probing {
-    /// Identifies its registers. Gateways share probes only if they would send the same ones.
+    /// Identifies the worker's registers. Gateways share results only if they would send the same probes.
     pub(crate) topic: u64,
-    pub(crate) own: ProbeResults,
-    pub(crate) is_owner: bool,
-    pub(crate) is_first_owner: bool,
+    pub(super) duty: Duty,
+    /// What this gateway publishes while it is an owner.
+    pub(super) own: ProbeResults,
+    pub(super) peers: PeerSummary,
+    pub(super) liveness: Liveness,
     /// Whether this gateway has read a description that it has not published.
-    pub(crate) has_new_description: bool,
-    /// The versions of the measurement and of the description that were taken from an owner.
-    pub(crate) measurement_version: u64,
-    pub(crate) description_version: u64,
-    /// Whether the external load of its last read was computed.
-    pub(crate) has_total: bool,
-    /// Whether the last health check has timed out.
-    pub(crate) is_slow: bool,
-    /// The owners whose checks fail, and whether those of any pass.
-    failing_peers: Vec<ReplicaId>,
-    is_up_elsewhere: bool,
-    failing_since_us: u64,
-    pub(crate) takeover_us: Option<u64>,
+    pub(super) has_new_description: bool,
+    /// The versions of the measurement and description that were last adopted from an owner, or 0.
+    pub(super) measurement_version: u64,
+    pub(super) description_version: u64,
+    /// Whether the external load was computed for the last scrape.
+    pub(super) has_total: bool,
+    /// Whether the last health check timed out.
+    pub(super) is_slow: bool,
     timers: [Timer; Probe::COUNT],
+}
+
+/// This gateway's part in probing a worker.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Duty {
+    #[default]
+    Follower,
+    /// Becomes an owner at the given time, unless other gateways do so first.
+    Candidate {
+        takeover_us: u64,
+    },
+    Owner,
+    /// The owner that also sends the extra scrapes for a busy worker.
+    FirstOwner,
+}
+
+/// What the other owners currently publish.
+#[derive(Debug, Default)]
+pub(super) struct PeerSummary {
+    /// The best outcome of each probe.
+    pub(super) reads: Reads,
+    /// Whether any owner's health checks pass.
+    pub(super) is_up: bool,
+    /// Whether an owner has not finished its first scrape yet.
+    pub(super) is_first_scrape_pending: bool,
+    cache_sizes: CacheSizes,
+    /// The owners whose health checks fail, and since when there have been any.
+    failing: Vec<ReplicaId>,
+    failing_since_us: u64,
+}
+
+/// The inputs to a worker's schedule from outside its [`Probing`].
+#[derive(Clone, Copy)]
+pub(super) struct Situation<'a> {
+    pub(super) config: &'a Config,
+    pub(super) health: &'a Health,
+    /// The number of connected gateways, including this one.
+    pub(super) gateways: u64,
+    /// The number of workers that this gateway owns.
+    pub(super) owned: u64,
+    /// Whether most gateways are unreachable, so that only the workers know the load.
+    pub(super) lacks_load: bool,
+    /// Whether the owners' registers may not have arrived yet.
+    pub(super) is_joining: bool,
+    /// Whether the replica has the boot ID that the owners report. If not, they may be unable to publish it.
+    pub(super) is_boot_id_confirmed: bool,
+    pub(super) is_described: bool,
+    /// Whether the owners supply the description, as far as there is one to read.
+    pub(super) gets_description: bool,
+    pub(super) has_report: bool,
+    /// Whether the scheduler needs fresh metrics.
+    pub(super) is_report_wanted: bool,
+    pub(super) now_us: u64,
+}
+
+impl Situation<'_> {
+    /// Returns the configured interval of a probe.
+    fn interval_us(&self, probe: Probe) -> u64 {
+        micros(match probe {
+            Probe::Health => self.config.health_interval,
+            Probe::Models | Probe::Metrics | Probe::ServerInfo => self.config.probe_interval,
+        })
+    }
+
+    /// Lengthens a pause if this gateway owns very many workers.
+    fn stretched(&self, pause_us: u64) -> u64 {
+        pause_us.saturating_mul(self.owned.max(OWNED_MAX)) / OWNED_MAX
+    }
+
+    /// Converts an owner's pause to that of a follower's routine check.
+    fn rarely(&self, pause_us: u64) -> u64 {
+        pause_us.saturating_mul(self.gateways.max(RARE_INTERVALS))
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Timer {
-    /// The last start or end of the probe; `None` until the worker has a schedule.
+    /// When the probe last started or ended. `None` until the worker has a schedule.
     last_us: Option<u64>,
-    /// Number of starts.
-    count: u64,
+    starts: u64,
     wanted_us: Option<u64>,
     due_us: u64,
+    /// Consecutive failed reads, and the error of the last one.
+    failures: u32,
+    error: Option<ReadError>,
+    /// Since when the owners have been unable to read the endpoint.
+    peers_failed_us: Option<u64>,
 }
 
 impl Probing {
-    /// Starts again, unless the probes of the worker stay the same.
+    /// Starts over, unless the new settings lead to the same probes.
     pub(crate) fn configure(&mut self, spec: &WorkerSpec, was_listed: bool, config: &Config) {
-        let key = spec
+        let authorization = spec
             .authorization
             .as_ref()
-            .or(config.worker_authorization.as_ref())
-            .map(|it| xxh3_64(it.as_bytes()));
+            .or(config.worker_authorization.as_ref());
+        let key_hash = authorization.map(|key| xxh3_64(key.as_bytes()));
         let needs_events = config.discovers_events && spec.events.is_none();
         let sizes = [
             config.worker_capacity_tokens,
             spec.offload_tokens.or(config.worker_offload_tokens),
         ];
         let intervals = [config.health_interval, config.probe_interval].map(micros);
-        let all = (
+        let settings = (
             spec.id.name(),
             spec.rank(),
             &spec.url,
-            key,
+            key_hash,
             needs_events,
             sizes,
             intervals,
         );
-        let topic = xxh3_64(&crate::mesh::encode(&all));
+
+        let topic = xxh3_64(&encode(&settings));
         if !was_listed || topic != self.topic {
             *self = Self {
                 topic,
@@ -134,171 +192,357 @@ impl Probing {
         }
     }
 
-    /// Decides the role of this gateway from the findings of the others. `is_confirmed` tells whether the replica has the
-    /// boot ID in them. If not, their writers may be unable to publish it.
-    pub(crate) fn decide<'a>(
+    pub(crate) const fn is_owner(&self) -> bool {
+        matches!(self.duty, Duty::Owner | Duty::FirstOwner)
+    }
+
+    pub(super) const fn is_follower(&self) -> bool {
+        matches!(self.duty, Duty::Follower)
+    }
+
+    pub(super) const fn takeover_us(&self) -> u64 {
+        match self.duty {
+            Duty::Candidate { takeover_us } => takeover_us,
+            Duty::Follower | Duty::Owner | Duty::FirstOwner => NEVER,
+        }
+    }
+
+    pub(super) const fn access(&self, probe: Probe) -> Access {
+        Access {
+            own: self.own.reads.get(probe),
+            peers: self.peers.reads.get(probe),
+            failures: self.timers[probe as usize].failures,
+        }
+    }
+
+    /// Returns the sizes in the server info, preferring this gateway's own read.
+    pub(super) fn cache_sizes(&self) -> CacheSizes {
+        self.own.cache_sizes.or(self.peers.cache_sizes)
+    }
+
+    /// Summarizes the other owners' results, and schedules a health check if their view of the worker has changed.
+    pub(super) fn observe_peers(
         &mut self,
-        peers: impl Iterator<Item = (ReplicaId, &'a ProbeResults)> + Clone,
-        is_confirmed: bool,
-        at: Situation<'_>,
+        owners: &[Owner],
+        health: &Health,
+        config: &Config,
+        now_us: u64,
     ) {
-        let (is_failing, rank) = (at.health.is_failing(), self.own.rank);
-        let ahead = peers
-            .clone()
-            .filter(|(_, it)| it.rank > rank && it.is_failing() == is_failing)
-            .count();
-        // Further owners would not help against two engines with one ID.
-        if ahead >= if is_confirmed { OWNERS } else { 2 * OWNERS } {
-            (self.is_owner, self.takeover_us) = (false, None);
-            self.own = ProbeResults {
-                rank,
-                ..ProbeResults::default()
-            };
-        } else if !self.is_owner {
-            let delay_us = part(
-                (TAKEOVER_STEP_US * (at.gateways - 1)).min(TAKEOVER_US_MAX),
-                !rank,
-            );
-            let from_us = at.now_us
-                + delay_us
-                + if ahead >= OWNERS || at.is_joining {
-                    CONFIRMATION_US
-                } else {
-                    0
-                };
-            self.takeover_us = Some(from_us.min(self.takeover_us.unwrap_or(u64::MAX)))
-                .filter(|us| *us > at.now_us);
-            if self.takeover_us.is_none() {
-                self.is_owner = true;
-                // Until its own read, it passes on what the previous owners have found.
-                self.has_new_description = true;
-                self.want(Probe::Health, at.now_us);
+        let mut peers = PeerSummary::default();
+        for owner in owners {
+            let results = &owner.results;
+            peers.reads = peers.reads.merge(results.current_reads());
+            peers.is_up |= results.is_up == Some(true);
+            if results.is_failing() {
+                peers.failing.push(owner.id);
+            } else {
+                peers.is_first_scrape_pending |= results.reads.get(Probe::Metrics).is_none();
+                peers.cache_sizes = peers.cache_sizes.or(results.cache_sizes);
             }
         }
-        self.is_first_owner = self.is_owner && ahead == 0;
-        let is_up_elsewhere = peers.clone().any(|(_, it)| it.is_up == Some(true));
-        if !std::mem::replace(&mut self.is_up_elsewhere, is_up_elsewhere)
-            && is_up_elsewhere
-            && is_failing
-            && !self.is_owner
-        {
-            // An engine that returns must not get the checks of all gateways at once.
-            self.record_end(
-                Probe::Health,
-                at.now_us
-                    .saturating_sub(part(micros(at.config.health_interval), rank)),
-            );
+        peers.failing_since_us = if self.peers.failing.is_empty() {
+            now_us
+        } else {
+            self.peers.failing_since_us
+        };
+
+        let has_recovered = peers.is_up && !self.peers.is_up;
+        let has_new_failure = peers
+            .failing
+            .iter()
+            .any(|peer| !self.peers.failing.contains(peer));
+        self.peers = peers;
+        if self.is_owner() {
+            return;
         }
-        let failing: Vec<_> = peers
-            .filter(|(_, it)| it.is_failing())
-            .map(|(peer, _)| peer)
-            .collect();
-        if !is_failing
-            && !self.is_owner
-            && failing
-                .iter()
-                .any(|peer| !self.failing_peers.contains(peer))
-        {
-            self.want(
-                Probe::Health,
-                at.now_us + part(micros(at.config.health_interval) / 4, rank),
-            );
+
+        // Spread the followers' checks, so that the engine does not get all of them at once.
+        let offset_us = fraction_of(micros(config.health_interval), self.own.priority);
+        if has_recovered && health.is_failing() {
+            self.record_end(Probe::Health, now_us.saturating_sub(offset_us));
+        } else if has_new_failure && !health.is_failing() {
+            self.want(Probe::Health, now_us + offset_us / 4);
         }
-        if self.failing_peers.is_empty() {
-            self.failing_since_us = at.now_us;
-        }
-        self.failing_peers = failing;
     }
 
-    /// Returns whether the checks of the owners fail, and these have had time to find a sign of life in the metrics.
-    pub(crate) const fn confirms_failure(&self, now_us: u64) -> bool {
-        now_us >= self.failing_since_us + URGENT_PAUSE_US
-            && !self.failing_peers.is_empty()
-            && !self.is_up_elsewhere
-    }
+    /// Decides this gateway's duty.
+    pub(super) fn elect(&mut self, owners: &[Owner], situation: Situation<'_>) {
+        let is_failing = situation.health.is_failing();
+        let readable = self.peers.reads.merge(self.own.current_reads());
+        let own_blocked = self.own.reads.blocked(readable).count();
 
-    /// Asks for a probe at this time, whatever the role.
-    pub(crate) fn want(&mut self, probe: Probe, at_us: u64) {
-        self.timers[probe as usize].wanted_us.get_or_insert(at_us);
-    }
+        let mut ahead = 0;
+        let mut must_yield = false;
+        for results in owners.iter().map(|owner| &owner.results) {
+            let blocked = results.reads.blocked(readable).count();
+            let is_ahead =
+                (Reverse(blocked), results.priority) > (Reverse(own_blocked), self.own.priority);
+            ahead += usize::from(is_ahead && results.is_failing() == is_failing);
+            must_yield |= blocked < own_blocked && !results.is_failing();
+        }
 
-    pub(crate) const fn record_start(&mut self, probe: Probe, now_us: u64) {
-        let timer = &mut self.timers[probe as usize];
-        *timer = Timer {
-            last_us: Some(now_us),
-            count: timer.count + 1,
-            wanted_us: None,
-            due_us: u64::MAX,
+        // Extra owners may get a boot ID published. Their number is limited, because two engines with one ID look alike.
+        let owners_max = if situation.is_boot_id_confirmed {
+            OWNERS
+        } else {
+            2 * OWNERS
+        };
+        if must_yield || ahead >= owners_max {
+            self.follow();
+            return;
+        }
+
+        if !self.is_owner() {
+            let takeover_us = self
+                .takeover_us()
+                .min(situation.now_us + self.takeover_delay_us(ahead, situation));
+            if situation.now_us < takeover_us {
+                self.duty = Duty::Candidate { takeover_us };
+                return;
+            }
+
+            // Until its own read, a new owner passes on the description that the previous owners found.
+            self.has_new_description = true;
+            self.want(Probe::Health, situation.now_us);
+            self.want(Probe::ServerInfo, situation.now_us);
+        }
+        self.duty = if ahead == 0 {
+            Duty::FirstOwner
+        } else {
+            Duty::Owner
         };
     }
 
-    /// Lets the pause start now, so that a slow engine does not get one probe after the other.
-    pub(crate) const fn record_end(&mut self, probe: Probe, now_us: u64) {
+    /// Drops this gateway's results, which would go stale. Failures are kept, or a blocked gateway would take over again.
+    fn follow(&mut self) {
+        self.duty = Duty::Follower;
+        self.own = ProbeResults {
+            priority: self.own.priority,
+            reads: self.own.reads.without_successes(),
+            ..ProbeResults::default()
+        };
+    }
+
+    fn takeover_delay_us(&self, ahead: usize, situation: Situation<'_>) -> u64 {
+        let window_us = (TAKEOVER_STEP_US * (situation.gateways - 1)).min(TAKEOVER_US_MAX);
+        let turn_us = fraction_of(window_us, !self.own.priority);
+        if ahead >= OWNERS || situation.is_joining {
+            turn_us + CONFIRMATION_US
+        } else {
+            turn_us
+        }
+    }
+
+    /// Returns whether all other owners' checks fail, and they have had time to look for progress in the metrics.
+    pub(super) const fn peers_confirm_failure(&self, now_us: u64) -> bool {
+        !self.peers.failing.is_empty()
+            && !self.peers.is_up
+            && now_us >= self.peers.failing_since_us + URGENT_PAUSE_US
+    }
+
+    /// Asks for a probe no later than `at_us`, regardless of this gateway's duty.
+    pub(crate) fn want(&mut self, probe: Probe, at_us: u64) {
+        let wanted_us = &mut self.timers[probe as usize].wanted_us;
+        *wanted_us = Some(at_us.min(wanted_us.unwrap_or(NEVER)));
+    }
+
+    /// Asks for a probe as soon as possible, but at most once per second.
+    pub(super) fn want_soon(&mut self, probe: Probe) {
+        let last_us = self.timers[probe as usize].last_us.unwrap_or(0);
+        self.want(probe, last_us + URGENT_PAUSE_US);
+    }
+
+    pub(super) const fn record_start(&mut self, probe: Probe, now_us: u64) {
+        let timer = &mut self.timers[probe as usize];
+        timer.last_us = Some(now_us);
+        timer.starts += 1;
+        timer.wanted_us = None;
+        timer.due_us = NEVER;
+    }
+
+    /// Starts the pause before the next probe, so that a slow engine does not get probes back to back.
+    pub(super) const fn record_end(&mut self, probe: Probe, now_us: u64) {
         self.timers[probe as usize].last_us = Some(now_us);
     }
 
-    /// Returns the time at which a probe is due or the role changes; the largest number for never.
-    pub(crate) fn due_us(&self, probe: Probe) -> u64 {
-        self.timers[probe as usize]
-            .due_us
-            .min(self.takeover_us.unwrap_or(u64::MAX))
-    }
-
-    pub(crate) fn schedule(&mut self, probe: Probe, at: Situation<'_>) {
-        let (pause_us, timer) = (self.pause_us(probe, at), &mut self.timers[probe as usize]);
-        let last_us = *timer.last_us.get_or_insert(at.now_us);
-        let random = mix(self.own.rank ^ (timer.count << 2 | probe as u64));
-        // The first pause spreads the workers over time. Later ones vary by a tenth, so that they stay apart.
-        let jittered = |us: u64| {
-            if timer.count <= 1 {
-                us / 2 + part(us / 2, random)
-            } else {
-                us - us / 10 + part(us / 5, random)
-            }
-        };
-        let regular_us = pause_us.map_or(u64::MAX, |us| last_us.saturating_add(jittered(us)));
-        let earliest_us = if probe == Probe::Models && timer.count > 0 {
-            last_us + REQUESTED_PAUSE_US
+    /// Records whether an endpoint could be read, and withdraws what this gateway can no longer vouch for.
+    pub(super) fn record_read(&mut self, probe: Probe, error: Option<ReadError>) {
+        let timer = &mut self.timers[probe as usize];
+        timer.error = error;
+        timer.failures = if error.is_some() {
+            timer.failures.saturating_add(1)
         } else {
             0
         };
-        timer.due_us = regular_us.min(timer.wanted_us.map_or(u64::MAX, |us| us.max(earliest_us)));
+
+        // A busy engine fails a read now and then, which is no reason to change its owners.
+        let may_tolerate = self.own.reads.has_succeeded(probe) && timer.failures < FAILURES_MAX;
+        let outcome = match error {
+            Some(error) if error.is_transient() && may_tolerate => return,
+            Some(_) => Outcome::Failed,
+            None => Outcome::Succeeded,
+        };
+        if self.own.reads.get(probe) == Some(outcome) {
+            return;
+        }
+
+        self.own.reads.set(probe, Some(outcome));
+        match probe {
+            Probe::Models | Probe::ServerInfo => self.has_new_description |= self.is_owner(),
+            Probe::Metrics if outcome == Outcome::Failed => self.own.measurement = None,
+            Probe::Health | Probe::Metrics => {}
+        }
     }
 
-    /// Returns the mean pause between two probes; `None` if the owners send them.
-    fn pause_us(&self, probe: Probe, at: Situation<'_>) -> Option<u64> {
-        let (health_us, read_us) = (
-            micros(at.config.health_interval),
-            micros(at.config.probe_interval),
-        );
-        let stretched = |us: u64| us.saturating_mul(at.owned.max(OWNED_MAX)) / OWNED_MAX;
-        let is_unsure = if at.health.is_down() {
-            self.is_up_elsewhere
-        } else {
-            at.health.is_failing() || (self.is_slow && !self.failing_peers.is_empty())
-        };
-        match probe {
-            Probe::Health if is_unsure => Some(health_us),
-            Probe::Health if self.is_owner => Some(stretched(health_us)),
-            Probe::Health => Some(health_us.saturating_mul(at.gateways.max(RARE_INTERVALS))),
-            Probe::Models if !self.is_owner && at.gets_description => None,
-            // The worker gets no requests until it is described.
-            Probe::Models if !at.is_described => Some(stretched(read_us.min(health_us))),
-            Probe::Models => Some(stretched(read_us)),
-            // Owners can take a worker for idle, and would then never report the end of its stall.
-            Probe::Metrics if !self.is_owner && !is_unsure && !at.health.is_stalled() => None,
-            Probe::Metrics if self.is_first_owner && at.is_report_wanted => {
-                Some(stretched(read_us.min(REQUESTED_PAUSE_US)))
+    /// Returns when a probe is due or the duty changes, or [`NEVER`].
+    pub(super) fn due_us(&self, probe: Probe) -> u64 {
+        self.timers[probe as usize].due_us.min(self.takeover_us())
+    }
+
+    /// Computes when each probe is due.
+    pub(super) fn schedule(&mut self, situation: Situation<'_>) {
+        for &probe in Probe::VARIANTS {
+            let timer = &mut self.timers[probe as usize];
+            let last_us = *timer.last_us.get_or_insert(situation.now_us);
+            if self.peers.reads.has_failed(probe) {
+                timer.peers_failed_us.get_or_insert(situation.now_us);
+            } else {
+                timer.peers_failed_us = None;
             }
-            Probe::Metrics if self.is_slow || (at.lacks_load && self.is_first_owner) => {
-                Some(stretched(read_us.min(URGENT_PAUSE_US)))
+
+            // Any client can trigger a read of the models by naming an unknown one, so these reads are rate limited.
+            let mut wanted_us = timer.wanted_us.unwrap_or(NEVER);
+            if probe == Probe::Models && timer.starts > 0 {
+                wanted_us = wanted_us.max(last_us + REQUESTED_PAUSE_US);
             }
-            Probe::Metrics => Some(stretched(read_us)),
+
+            let pauses_us = [
+                self.regular_pause_us(probe, situation),
+                self.retry_pause_us(probe, situation),
+            ];
+            let periodic_us = match pauses_us.into_iter().flatten().min() {
+                Some(pause_us) => last_us.saturating_add(self.jittered(probe, pause_us)),
+                None => NEVER,
+            };
+
+            let verification_us = self.verification_us(probe, situation).unwrap_or(NEVER);
+            self.timers[probe as usize].due_us = wanted_us.min(periodic_us).min(verification_us);
         }
+    }
+
+    /// The first pause spreads the workers over time. Later pauses vary by 10 %, so that the workers stay apart.
+    fn jittered(&self, probe: Probe, pause_us: u64) -> u64 {
+        let starts = self.timers[probe as usize].starts;
+        let random = mix(self.own.priority ^ (starts << 2 | probe as u64));
+        if starts <= 1 {
+            pause_us / 2 + fraction_of(pause_us / 2, random)
+        } else {
+            (pause_us - pause_us / 10).saturating_add(fraction_of(pause_us / 5, random))
+        }
+    }
+
+    /// Returns the mean pause between two probes, or `None` if this gateway leaves the probe to the owners.
+    fn regular_pause_us(&self, probe: Probe, situation: Situation<'_>) -> Option<u64> {
+        let health = situation.health;
+        let interval_us = situation.interval_us(probe);
+        let is_owner = self.is_owner();
+        let is_first_owner = self.duty == Duty::FirstOwner;
+        let is_health_in_doubt = if health.is_down() {
+            self.peers.is_up
+        } else {
+            health.is_failing() || (self.is_slow && !self.peers.failing.is_empty())
+        };
+
+        let pause_us = match probe {
+            Probe::Health if is_health_in_doubt => return Some(interval_us),
+            Probe::Health if !is_owner => return Some(situation.rarely(interval_us)),
+
+            Probe::Models if !is_owner && situation.gets_description => return None,
+            // The worker gets no requests until it is described.
+            Probe::Models if !situation.is_described => {
+                interval_us.min(situation.interval_us(Probe::Health))
+            }
+
+            // The owners may consider a stalled worker idle, and would then never report the end of the stall.
+            Probe::Metrics if !is_owner && !is_health_in_doubt && !health.is_stalled() => {
+                return None;
+            }
+            Probe::Metrics if is_first_owner && situation.is_report_wanted => {
+                interval_us.min(REQUESTED_PAUSE_US)
+            }
+            Probe::Metrics if self.is_slow || (is_first_owner && situation.lacks_load) => {
+                interval_us.min(URGENT_PAUSE_US)
+            }
+
+            Probe::ServerInfo if !is_owner => return None,
+            Probe::ServerInfo => self.server_info_pause_us(interval_us),
+
+            Probe::Health | Probe::Models | Probe::Metrics => interval_us,
+        };
+        Some(situation.stretched(pause_us))
+    }
+
+    /// Retries transient errors with exponential backoff.
+    fn server_info_pause_us(&self, interval_us: u64) -> u64 {
+        let timer = &self.timers[Probe::ServerInfo as usize];
+        if timer.error.is_some_and(ReadError::is_transient) {
+            let factor = 2_u64.saturating_pow(timer.failures - 1);
+            interval_us.saturating_mul(factor).min(SERVER_INFO_PAUSE_US)
+        } else if self.own.reads.get(Probe::ServerInfo).is_none() {
+            interval_us
+        } else {
+            SERVER_INFO_PAUSE_US
+        }
+    }
+
+    /// Returns the pause after a failed read. A blocked gateway keeps trying, so that it notices when the fault ends.
+    fn retry_pause_us(&self, probe: Probe, situation: Situation<'_>) -> Option<u64> {
+        let access = self.access(probe);
+        if access.is_blocked() {
+            return Some(situation.interval_us(probe));
+        }
+
+        let pause_us = if probe == Probe::ServerInfo {
+            SERVER_INFO_PAUSE_US
+        } else {
+            situation.interval_us(probe)
+        };
+        access.is_unavailable().then(|| situation.rarely(pause_us))
+    }
+
+    /// Returns when to try an endpoint that the owners cannot read. They may all be blocked, so every gateway tries once.
+    fn verification_us(&self, probe: Probe, situation: Situation<'_>) -> Option<u64> {
+        let timer = &self.timers[probe as usize];
+        let peers_failed_us = timer.peers_failed_us?;
+        if self.own.reads.get(probe).is_some() || situation.health.is_failing() {
+            return None;
+        }
+
+        // Followers take turns, about one per interval, unless they cannot use the worker without an answer.
+        let is_urgent = match probe {
+            Probe::Health => !situation.health.is_checked(),
+            Probe::Models => !situation.is_described,
+            Probe::Metrics => !situation.has_report || situation.health.is_asleep(),
+            Probe::ServerInfo => false,
+        };
+        let interval_us = situation.interval_us(probe);
+        let window_us = if is_urgent {
+            0
+        } else {
+            interval_us.saturating_mul(situation.gateways)
+        };
+        let turn_us = peers_failed_us.saturating_add(fraction_of(window_us, !self.own.priority));
+
+        let earliest_us = if timer.starts == 0 {
+            0
+        } else {
+            timer.last_us?.saturating_add(interval_us)
+        };
+        Some(turn_us.max(earliest_us))
     }
 }
 
-/// Returns the part of a time that `share` is of all 64-bit numbers.
-const fn part(us: u64, share: u64) -> u64 {
-    ((us as u128 * share as u128) >> 64) as u64
+/// Scales a duration by `numerator / 2^64`.
+const fn fraction_of(duration_us: u64, numerator: u64) -> u64 {
+    ((duration_us as u128 * numerator as u128) >> 64) as u64
 }

@@ -1,40 +1,68 @@
-//! [`ProbeResults`]: what an owner of a worker publishes about it, and the register with the worker's [`Description`].
+//! The two registers that an owner publishes about a worker: its [`ProbeResults`], and the worker's [`Description`].
 //!
-//! The findings about an idle worker do not change, so they cause no traffic. They count while their writer is live.
+//! The registers for an idle worker do not change, so they cause no traffic. They count while their writer is live.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use covey_crdt::id::ModelName;
 use serde::{Deserialize, Serialize};
 
-use super::optional_probe::OptionalProbe;
+use super::probe::Probe;
+use super::reads::Reads;
 use crate::engine::{Endpoint, EngineKind, KvEventSource, Report};
 use crate::mesh::{VALUE_BYTES_MAX, encode};
 use crate::workers::{Description, ModelCard};
 
-/// The register of one owner. Its existence is the claim to be an owner.
+/// One owner's results. By publishing them, a gateway claims to be an owner.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct ProbeResults {
-    /// A random number of the gateway and the engine. The highest ones are the owners.
-    pub(crate) rank: u64,
-    /// Whether its health checks pass; `None` before its first one as an owner.
-    pub(crate) is_up: Option<bool>,
-    pub(crate) measurement: Option<Measurement>,
-    /// The reported requests that no connected gateway has sent.
-    pub(crate) external: u32,
-    /// The optional probes that it has sent, each with the reason of its failure.
-    pub(crate) results: BTreeMap<OptionalProbe, Option<String>>,
+pub(super) struct ProbeResults {
+    /// The rendezvous hash of the gateway and the engine. Gateways with higher values are preferred as owners.
+    pub(super) priority: u64,
+    /// Whether the owner's health checks pass. `None` before its first check as an owner.
+    pub(super) is_up: Option<bool>,
+    /// The latest scrape. `None` while the owner cannot read the metrics.
+    pub(super) measurement: Option<Measurement>,
+    /// How many of the reported requests were not sent by a connected gateway.
+    pub(super) external: u32,
+    pub(super) reads: Reads,
+    pub(super) cache_sizes: CacheSizes,
 }
 
 impl ProbeResults {
-    pub(crate) fn is_failing(&self) -> bool {
+    pub(super) fn is_failing(&self) -> bool {
         self.is_up == Some(false)
+    }
+
+    /// Returns the reads that still count as evidence. While its health checks fail, an owner sends no other probes.
+    pub(super) fn current_reads(&self) -> Reads {
+        if !self.is_failing() {
+            return self.reads;
+        }
+
+        let mut reads = Reads::default();
+        reads.set(Probe::Health, self.reads.get(Probe::Health));
+        reads
+    }
+}
+
+/// The sizes in an engine's server info. They are shared apart from the metrics, which the engine may lack.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct CacheSizes {
+    pub(super) capacity_tokens: Option<u64>,
+    pub(super) block_tokens: Option<u32>,
+}
+
+impl CacheSizes {
+    pub(super) fn or(self, fallback: Self) -> Self {
+        Self {
+            capacity_tokens: self.capacity_tokens.or(fallback.capacity_tokens),
+            block_tokens: self.block_tokens.or(fallback.block_tokens),
+        }
     }
 }
 
 /// A read of the metrics, with what the reader knew then. So all gateways derive the same limits from it.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Measurement {
     pub(crate) report: Report,
     /// Requests of all connected gateways at the worker, and how many of them should wait there at most.
@@ -48,7 +76,8 @@ pub(crate) struct Measurement {
 
 #[derive(Serialize, Deserialize)]
 struct SharedDescription {
-    models: Vec<SharedCard>,
+    /// `None` if the owner can read only the server info.
+    models: Option<Vec<SharedCard>>,
     context_tokens: Option<u64>,
     events: Option<SharedSource>,
     slots: Option<u32>,
@@ -70,70 +99,102 @@ struct SharedSource {
     topic: String,
 }
 
-/// Returns the register of a description; `None` if it has too many models. Each gateway then reads them itself.
-pub(crate) fn encode_description(it: &Description) -> Option<Arc<[u8]>> {
-    let card = |card: &ModelCard| SharedCard {
-        name: card.name.to_string(),
-        base: card.base.to_string(),
-        is_adapter: card.is_adapter,
-        json: card.entry.as_ref().map(ToString::to_string),
-    };
-    let source = |it: &KvEventSource| SharedSource {
-        events: it.events.to_string(),
-        replay: it.replay.as_ref().map(ToString::to_string),
-        topic: it.topic.clone(),
-    };
-    let mut shared = SharedDescription {
-        models: it.models.iter().map(card).collect(),
-        context_tokens: it.context_tokens,
-        events: it.events.as_ref().map(source),
-        slots: it.slots,
-        engine: it.engine.name.to_owned(),
-    };
-    let fitting = |shared: &SharedDescription| {
-        Some(encode(shared)).filter(|bytes| bytes.len() <= VALUE_BYTES_MAX)
-    };
-    fitting(&shared).or_else(|| {
-        // Gateways can write the entries of adapters themselves.
-        shared
-            .models
-            .iter_mut()
-            .skip(1)
-            .for_each(|card| card.json = None);
-        fitting(&shared)
-    })
-}
+impl SharedCard {
+    fn new(card: &ModelCard) -> Self {
+        Self {
+            name: card.name.to_string(),
+            base: card.base.to_string(),
+            is_adapter: card.is_adapter,
+            json: card.entry.as_ref().map(ToString::to_string),
+        }
+    }
 
-pub(crate) fn decode_description(register: &[u8]) -> Option<Description> {
-    let it: SharedDescription = rmp_serde::from_slice(register).ok()?;
-    let card = |card: SharedCard| {
-        let entry = card
+    fn parse(self) -> Option<ModelCard> {
+        let entry = self
             .json
             .and_then(|json| serde_json::from_str(&json).ok())
             .filter(serde_json::Value::is_object);
         Some(ModelCard {
-            name: ModelName::new(&card.name).ok()?,
-            base: ModelName::new(&card.base).ok()?,
-            is_adapter: card.is_adapter,
+            name: ModelName::new(&self.name).ok()?,
+            base: ModelName::new(&self.base).ok()?,
+            is_adapter: self.is_adapter,
             entry: entry.map(Arc::new),
         })
-    };
-    let endpoint = |text: String| Endpoint::parse(&text).ok();
-    let source = |it: SharedSource| {
+    }
+}
+
+impl SharedSource {
+    fn new(source: &KvEventSource) -> Self {
+        Self {
+            events: source.events.to_string(),
+            replay: source.replay.as_ref().map(ToString::to_string),
+            topic: source.topic.clone(),
+        }
+    }
+
+    fn parse(self) -> Option<KvEventSource> {
         Some(KvEventSource {
-            events: endpoint(it.events)?,
-            replay: it.replay.and_then(endpoint),
-            topic: it.topic,
+            events: Endpoint::parse(&self.events).ok()?,
+            replay: self.replay.and_then(|text| Endpoint::parse(&text).ok()),
+            topic: self.topic,
         })
+    }
+}
+
+/// Encodes a description, leaving out a model list that could not be read. Returns `None` if nothing could be read, or
+/// if there are too many models for a register. Each gateway then reads the models itself.
+pub(super) fn encode_description(description: &Description, reads: Reads) -> Option<Arc<[u8]>> {
+    let has_models = !reads.has_failed(Probe::Models);
+    if !has_models && !reads.has_succeeded(Probe::ServerInfo) {
+        return None;
+    }
+
+    let mut shared = SharedDescription {
+        models: has_models.then(|| description.models.iter().map(SharedCard::new).collect()),
+        context_tokens: description.context_tokens,
+        events: description.events.as_ref().map(SharedSource::new),
+        slots: description.slots,
+        engine: description.engine.name.to_owned(),
     };
-    Some(Description {
-        models: it.models.into_iter().map(card).collect::<Option<_>>()?,
-        context_tokens: it.context_tokens,
-        events: it.events.and_then(source),
-        slots: it.slots,
+
+    let mut register = encode(&shared);
+    if register.len() > VALUE_BYTES_MAX {
+        // Gateways can generate the `/v1/models` entries for adapters themselves.
+        for card in shared.models.iter_mut().flatten().skip(1) {
+            card.json = None;
+        }
+        register = encode(&shared);
+    }
+    (register.len() <= VALUE_BYTES_MAX).then_some(register)
+}
+
+/// Decodes a description. If the register has no model list, the `current` one is kept. Returns `None` if the register
+/// is invalid, or if the models remain unknown.
+pub(super) fn decode_description(
+    register: &[u8],
+    current: Option<&Description>,
+) -> Option<Description> {
+    let shared: SharedDescription = rmp_serde::from_slice(register).ok()?;
+    let mut description = Description {
+        models: Vec::new(),
+        context_tokens: shared.context_tokens,
+        events: shared.events.and_then(SharedSource::parse),
+        slots: shared.slots,
         engine: EngineKind::KNOWN
             .into_iter()
-            .find(|kind| kind.name == it.engine)
+            .find(|kind| kind.name == shared.engine)
             .unwrap_or_default(),
-    })
+    };
+
+    if let Some(cards) = shared.models {
+        description.models = cards
+            .into_iter()
+            .map(SharedCard::parse)
+            .collect::<Option<_>>()?;
+    } else {
+        let current = current?;
+        description.models.clone_from(&current.models);
+        description.context_tokens = description.context_tokens.or(current.context_tokens);
+    }
+    Some(description)
 }

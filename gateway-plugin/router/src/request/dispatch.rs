@@ -21,6 +21,7 @@ use super::rejection::Rejection;
 use super::retry::{Failure, Retries};
 use crate::Router;
 use crate::clock::{Now, micros};
+use crate::probes::Patience;
 use crate::random::mix;
 use crate::scheduler::{Gate, Queue, QueueEntry, QueueHandle, admission};
 use crate::scoring::{
@@ -248,6 +249,46 @@ impl Dispatch {
         } else {
             // A full prefill worker refuses like this.
             !matches!(failure, Failure::Transfer { .. }) || withdraw()
+        }
+    }
+
+    /// Returns how long an attempt without output should wait if its `worker` goes silent. It gives up early only if
+    /// the request may be repeated, and another engine could serve it.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn patience(&self, worker: &Worker) -> Patience {
+        let may_repeat = self.router.config.load().retry_started
+            && self.retries.may_repeat_started(&self.request);
+        let fleet = self.router.fleet.snapshot();
+        let Some(model) = fleet.models().find(self.model_name().as_deref()) else {
+            return Patience::UntilDead;
+        };
+
+        let next = if worker.role() == Role::Prefill {
+            self.prefill_attempt()
+        } else {
+            self.retries.next()
+        };
+        let mut tried = next.tried.to_vec();
+        tried.extend(
+            fleet
+                .workers_at_url(&worker.spec().url)
+                .map(|rank| rank.no()),
+        );
+
+        if may_repeat
+            && self.has_healthy(
+                &fleet,
+                model,
+                &Attempt {
+                    tried: &tried,
+                    ..next
+                },
+            )
+        {
+            Patience::UntilUnreachable
+        } else {
+            Patience::UntilDead
         }
     }
 

@@ -115,8 +115,14 @@ impl Retries {
 
     /// Counts a failed attempt that may have started. Returns whether the request can be sent again.
     pub(crate) fn after_start(&mut self, request: &Request) -> bool {
+        let may_repeat = self.may_repeat_started(request);
         self.broken += 1;
-        !self.has_broken_twice()
+        may_repeat
+    }
+
+    /// Returns whether the request could be sent again if its current attempt broke.
+    pub(crate) fn may_repeat_started(&self, request: &Request) -> bool {
+        !self.has_broken()
             && request.is_repeatable
             && request.work != Work::Administration
             && request.stored_response.is_none()

@@ -1,7 +1,7 @@
-//! [`Health`]: whether a worker is up, asleep or stalled, from health checks, metrics and responses.
+//! [`Health`] tracks whether a worker is up, asleep or stalled, based on health checks, metrics and responses.
 //!
 //! Health is local: if this gateway cannot reach a worker, only this gateway stops using it. Failed requests are
-//! counted in [`super::ejection`]. The effect on requests is decided in [`super::eligibility`].
+//! counted in [`super::ejection`], and [`super::eligibility`] decides how both affect routing.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -9,9 +9,9 @@ use parking_lot::Mutex;
 
 use crate::engine::Report;
 
-/// Health checks that must fail in a row before a worker is down.
+/// A worker is down after this many consecutive failed checks.
 const FAILURES_MAX: u32 = 2;
-/// Time between two checks from which they do not count as being in a row, in microseconds.
+/// Timeouts that are further apart than this belong to separate series.
 const SERIES_US: u64 = 10_000_000;
 
 /// Result of a health check.
@@ -45,9 +45,9 @@ pub struct Health {
     is_down: AtomicBool,
     is_asleep: AtomicBool,
     is_stalled: AtomicBool,
-    /// Time at which the worker last sent anything.
+    /// When this gateway last received an answer from the worker.
     last_seen_us: AtomicU64,
-    /// Time at which it was last seen to compute.
+    /// When this gateway last saw the worker make progress.
     progress_us: AtomicU64,
     history: Mutex<History>,
 }
@@ -56,17 +56,19 @@ pub struct Health {
 struct History {
     is_checked: bool,
     was_up: bool,
-    /// Failed checks in a row, and the start of the first of them that timed out.
+    /// Consecutive failed checks.
     failures: u32,
+    /// When the current series of timed-out checks started.
     slow_since_us: Option<u64>,
-    /// Time and progress value of the last report.
-    reported: Option<(u64, u64)>,
+    /// The progress value in the last report, and when that report arrived.
+    progress: Option<u64>,
+    reported_us: u64,
     /// Time under load since the last progress.
     stalled_us: u64,
 }
 
 impl Health {
-    /// Returns whether the worker is up; `None` until checks have decided it.
+    /// Returns whether the worker is up, or `None` until checks have decided it.
     #[must_use]
     pub fn is_up(&self) -> Option<bool> {
         if self.is_down() {
@@ -94,29 +96,30 @@ impl Health {
         self.is_down.load(Ordering::Relaxed)
     }
 
-    /// Returns whether it is down, or its last check has failed and it has not computed since.
+    /// Returns whether the worker is down, or has failed its last check and made no progress since.
     pub(crate) fn is_failing(&self) -> bool {
         let history = self.history.lock();
         self.is_down() || (history.failures > 0 && !self.has_progress_since(history.slow_since_us))
     }
 
-    fn has_progress_since(&self, us: Option<u64>) -> bool {
-        us.is_some_and(|us| self.progress_us.load(Ordering::Relaxed) > us)
+    fn has_progress_since(&self, since_us: Option<u64>) -> bool {
+        since_us.is_some_and(|since_us| self.progress_us.load(Ordering::Relaxed) > since_us)
     }
 
-    /// Returns whether the engine sleeps.
+    /// Returns whether the engine is in sleep mode.
     #[must_use]
     pub fn is_asleep(&self) -> bool {
         self.is_asleep.load(Ordering::Relaxed)
     }
 
-    /// Returns whether the engine has requests and computes nothing.
+    /// Returns whether the engine has requests, but is making no progress.
     #[must_use]
     pub fn is_stalled(&self) -> bool {
         self.is_stalled.load(Ordering::Relaxed)
     }
 
-    /// Returns the time on the router's clock at which the worker has last sent anything.
+    /// Returns when this gateway last received an answer from the worker, on the router's clock. Other gateways' results,
+    /// failed probes and pings do not count.
     pub fn last_seen_us(&self) -> u64 {
         self.last_seen_us.load(Ordering::Relaxed)
     }
@@ -135,46 +138,61 @@ impl Health {
     pub(crate) fn record_check(&self, check: Check, now_us: u64) -> Option<Transition> {
         let mut history = self.history.lock();
         history.is_checked = true;
-        let is_alive = match check {
+
+        match check {
             Check::Passed => {
                 self.record_seen(now_us);
-                true
+                return self.mark_up(&mut history);
             }
-            Check::Failed => {
-                history.slow_since_us = None;
-                false
-            }
-            // SGLang's `/health` generates a token, so it is slow exactly when the engine is busy.
+            Check::Failed => history.slow_since_us = None,
             Check::TimedOut { started_us } => {
-                // Progress after a check of long ago says nothing about this one.
-                if self.has_progress_since(
-                    history
-                        .slow_since_us
-                        .filter(|us| us + SERIES_US < started_us),
-                ) && !self.is_down()
+                // Progress after a timeout long ago excuses that timeout, but says nothing about this one.
+                let is_series_old = history
+                    .slow_since_us
+                    .is_some_and(|since_us| since_us + SERIES_US < started_us);
+                if is_series_old
+                    && self.has_progress_since(history.slow_since_us)
+                    && !self.is_down()
                 {
-                    (history.failures, history.slow_since_us) = (0, None);
+                    history.failures = 0;
+                    history.slow_since_us = None;
                 }
-                self.has_progress_since(Some(*history.slow_since_us.get_or_insert(started_us)))
+
+                // SGLang's `/health` generates a token, so it is slow exactly when the engine is busy.
+                history.slow_since_us.get_or_insert(started_us);
+                if self.has_progress_since(history.slow_since_us) {
+                    return self.mark_up(&mut history);
+                }
             }
-        };
-        if is_alive {
-            (history.failures, history.slow_since_us) = (0, None);
-            let is_first = !std::mem::replace(&mut history.was_up, true);
-            return (self.is_down.swap(false, Ordering::Relaxed) || is_first)
-                .then_some(Transition::Up);
         }
+
         history.failures = history.failures.saturating_add(1);
         if history.failures < FAILURES_MAX {
-            None
-        } else {
-            self.record_unreachable()
+            return None;
         }
+        self.record_unreachable()
+    }
+
+    /// Marks the worker as up because another gateway's check passed.
+    pub(crate) fn assume_up(&self) -> Option<Transition> {
+        let mut history = self.history.lock();
+        history.is_checked = true;
+        self.mark_up(&mut history)
+    }
+
+    fn mark_up(&self, history: &mut History) -> Option<Transition> {
+        history.failures = 0;
+        history.slow_since_us = None;
+
+        let was_ever_up = std::mem::replace(&mut history.was_up, true);
+        let was_down = self.is_down.swap(false, Ordering::Relaxed);
+        (was_down || !was_ever_up).then_some(Transition::Up)
     }
 
     /// Records that no connection can be established, without waiting for the next health check.
     pub(crate) fn record_unreachable(&self) -> Option<Transition> {
-        (!self.is_down.swap(true, Ordering::Relaxed)).then_some(Transition::Down)
+        let was_down = self.is_down.swap(true, Ordering::Relaxed);
+        (!was_down).then_some(Transition::Down)
     }
 
     pub(crate) fn record_sleep(&self, is_asleep: bool) -> Option<Transition> {
@@ -183,11 +201,12 @@ impl Health {
         } else {
             Transition::Awake
         };
-        (self.is_asleep.swap(is_asleep, Ordering::Relaxed) != is_asleep).then_some(transition)
+        let was_asleep = self.is_asleep.swap(is_asleep, Ordering::Relaxed);
+        (was_asleep != is_asleep).then_some(transition)
     }
 
-    /// Compares the engine's counters with those of its last report. It is stalled while it has requests, if it has
-    /// made no progress during `timeout_us` under load.
+    /// Compares the engine's counters with those in its previous report. A loaded engine is stalled once it has spent
+    /// `timeout_us` under load without progress. `is_own` says whether this gateway read the report itself.
     pub(crate) fn record_counters(
         &self,
         report: &Report,
@@ -197,37 +216,36 @@ impl Health {
         now_us: u64,
     ) -> Option<Transition> {
         let mut history = self.history.lock();
-        let current = report.progress.map(|progress| (now_us, progress));
-        match (
-            std::mem::replace(&mut history.reported, current),
-            report.progress,
-        ) {
-            (Some((_, before)), Some(progress)) if before != progress => {
-                // The report of another gateway does not show that this one can reach the worker.
-                if is_own {
-                    self.record_progress(now_us);
-                }
-                history.stalled_us = 0;
-            }
-            (Some((at_us, _)), Some(_))
-                if !report.is_asleep && self.progress_us.load(Ordering::Relaxed) <= at_us =>
-            {
-                // Pauses without load do not reset the sum: clients of a stalled engine give up and retry. One
-                // interval counts for a third at most, because the load may have arrived at its end.
-                if is_loaded {
-                    history.stalled_us += now_us.saturating_sub(at_us).min(timeout_us / 3);
-                }
-            }
-            // Tokens have arrived, or the engine has no counters that could prove a stall.
-            _ => history.stalled_us = 0,
+        let previous = std::mem::replace(&mut history.progress, report.progress);
+        let previous_us = std::mem::replace(&mut history.reported_us, now_us);
+
+        let has_counters = previous.is_some() && report.progress.is_some();
+        let has_advanced = has_counters && previous != report.progress;
+        // Another gateway's report does not show that this gateway can reach the worker.
+        if has_advanced && is_own {
+            self.record_progress(now_us);
         }
+
+        if !has_counters
+            || has_advanced
+            || report.is_asleep
+            || self.has_progress_since(Some(previous_us))
+        {
+            history.stalled_us = 0;
+        } else if is_loaded {
+            // Idle periods do not reset the sum, because a stalled engine's clients give up and retry. One interval
+            // counts for at most a third of the timeout, because the load may have arrived at its end.
+            history.stalled_us += now_us.saturating_sub(previous_us).min(timeout_us / 3);
+        }
+
         let is_stalled = is_loaded && history.stalled_us >= timeout_us;
         let transition = if is_stalled {
             Transition::Stalled
         } else {
             Transition::Resumed
         };
-        (self.is_stalled.swap(is_stalled, Ordering::Relaxed) != is_stalled).then_some(transition)
+        let was_stalled = self.is_stalled.swap(is_stalled, Ordering::Relaxed);
+        (was_stalled != is_stalled).then_some(transition)
     }
 
     /// Forgets everything, because another engine has the worker's ID now.

@@ -23,7 +23,7 @@ use super::spec::{Role, WorkerSpec};
 use crate::config::Config;
 use crate::engine::Report;
 use crate::prediction::{Corrections, Detector, FeedLag, Mismatch, Observation};
-use crate::probes::{OptionalProbe, Probe, ProbeFailures, Probing};
+use crate::probes::{Probe, ProbeFailures, Probing};
 use crate::signal::Signal;
 
 /// Reports that differ from the mesh's record after which an ID counts as used twice. A restart can cause one.
@@ -81,7 +81,7 @@ struct Reported {
     /// Start of the last probe that has ended, with or without success.
     probed_us: Option<u64>,
     metrics: Option<Report>,
-    failures: BTreeMap<OptionalProbe, ProbeFailures>,
+    failures: BTreeMap<Probe, ProbeFailures>,
     /// Block size in its replicated KV events.
     event_block_tokens: Option<u32>,
     /// Grows with each report after which the mesh has another engine under this ID, and shrinks with each other one.
@@ -183,7 +183,7 @@ impl Worker {
     /// Returns whether this gateway is one of those that probe it for all.
     #[must_use]
     pub fn is_probe_owner(&self) -> bool {
-        self.probing.lock().is_owner
+        self.probing.lock().is_owner()
     }
 
     pub(crate) fn is_first_owner(&self) -> bool {
@@ -259,7 +259,7 @@ impl Worker {
 
     /// Returns the failures of the optional probes that were sent to it.
     #[must_use]
-    pub fn probe_failures(&self) -> BTreeMap<OptionalProbe, ProbeFailures> {
+    pub fn probe_failures(&self) -> BTreeMap<Probe, ProbeFailures> {
         self.reported.lock().failures.clone()
     }
 
@@ -421,7 +421,7 @@ impl Worker {
     /// Stores the result of an optional probe. Returns whether it should be logged.
     pub(crate) fn record_probe_result(
         &self,
-        probe: OptionalProbe,
+        probe: Probe,
         error: Option<&str>,
         now_us: u64,
     ) -> bool {

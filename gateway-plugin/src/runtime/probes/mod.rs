@@ -1,27 +1,9 @@
-//! Polls the engines for their health, models, metrics and KV event endpoints, and passes the results to
-//! [`Probes`](covey_router::Probes).
-//!
-//! Each engine has one task, shared by its data-parallel ranks. The task runs four independent loops, so that a slow
-//! endpoint on a busy engine does not delay the others.
-//!
-//! The router decides when each probe is due. Two gateways, the engine's *owners*, probe it on behalf of the mesh. The
-//! other gateways only run an occasional health check.
-//!
-//! | endpoint | schedule on an owner | module |
-//! |---|---|---|
-//! | `/health` | every `health_interval` | `health` |
-//! | `/v1/models` | every `probe_interval`, and on request | `describer` |
-//! | `/metrics` | every `probe_interval`, and on request | `reporter` |
-//! | engine-specific, such as `/server_info` | after an engine starts, and once a minute | `describer` |
-//!
-//! The engine-specific endpoints and parsers are defined in [`covey_router::engine`].
+//! Runs one probe task per engine. The router's [`Prober`](covey_router::probes::Prober) decides what to request and
+//! what the replies mean, so this module only supplies HTTP and timers.
 
-mod describer;
-mod engine;
+mod driver;
 #[cfg(feature = "fuzzing")]
 pub(super) mod fuzzing;
-mod health;
-mod reporter;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,10 +12,7 @@ use covey_router::workers::Worker;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 
-use self::describer::Describer;
-use self::engine::Engine;
-pub(super) use self::engine::{Context, STARTS_MAX};
-use self::reporter::Reporter;
+pub(super) use self::driver::{Context, STARTS_MAX};
 use crate::supervisor::supervise;
 
 /// Keeps one probe task running per engine URL, until this task is aborted.
@@ -81,13 +60,7 @@ async fn follow_workers(context: &Arc<Context>, mut changes: watch::Receiver<()>
                 let context = Arc::clone(context);
                 let url = url.clone();
                 let ranks = ranks.clone();
-                move || {
-                    probe(Engine::new(
-                        Arc::clone(&context),
-                        url.clone(),
-                        ranks.clone(),
-                    ))
-                }
+                move || driver::run(Arc::clone(&context), url.clone(), ranks.clone())
             }));
             running.insert(url, (ranks, task));
         }
@@ -98,16 +71,4 @@ fn are_same_workers(left: &[Arc<Worker>], right: &[Arc<Worker>]) -> bool {
     left.iter()
         .map(Arc::as_ptr)
         .eq(right.iter().map(Arc::as_ptr))
-}
-
-/// Runs all probe loops for one engine.
-async fn probe(engine: Engine) {
-    let describer = Describer::new(&engine);
-    let reporter = Reporter::new(&engine, &describer);
-    tokio::join!(
-        health::watch(&engine, &describer, &reporter),
-        describer.watch_models(),
-        describer.watch_server_info(),
-        reporter.watch(),
-    );
 }

@@ -2,7 +2,7 @@
 
 use covey_prompt::Api;
 use covey_router::End;
-use covey_router::probes::OptionalProbe;
+use covey_router::probes::Probe;
 use http::HeaderValue;
 use serde_json::json;
 
@@ -176,23 +176,23 @@ async fn place(covey: &Covey, worker: &Worker) -> impl Fn() -> Option<usize> {
     holders
 }
 
-fn error_of(worker: &Worker, probe: OptionalProbe) -> Option<String> {
+fn error_of(worker: &Worker, probe: Probe) -> Option<String> {
     worker.probe_failures().remove(&probe)?.error
 }
 
 #[tokio::test]
 async fn prompts_are_placed_however_an_optional_probe_fails() {
     let probes = [
-        (OptionalProbe::Metrics, "/metrics"),
-        (OptionalProbe::Models, "/v1/models"),
-        (OptionalProbe::ServerInfo, "/server_info"),
+        (Probe::Metrics, "/metrics"),
+        (Probe::Models, "/v1/models"),
+        (Probe::ServerInfo, "/server_info"),
     ];
     let check = async |probe, path, status| {
         let engine = FakeEngine::start().await;
         engine.set(path, status, "<p>error 7 </p>");
         let (covey, worker) = start(config(&engine)).await;
         let _ = place(&covey, &worker).await;
-        if (probe, status) != (OptionalProbe::ServerInfo, 501) {
+        if (probe, status) != (Probe::ServerInfo, 501) {
             until("the failure is known", || {
                 error_of(&worker, probe).is_some()
             })
@@ -213,7 +213,7 @@ async fn failing_metrics_keep_the_placements_and_end_a_reported_sleep() {
     for status in [200, 401, 503] {
         engine.set("/metrics", 200, paused);
         until("it sleeps", || worker.health().is_asleep()).await;
-        assert_eq!(error_of(&worker, OptionalProbe::Metrics), None);
+        assert_eq!(error_of(&worker, Probe::Metrics), None);
         engine.set("/metrics", status, "<html>");
         until("it is used again", || !worker.health().is_asleep()).await;
     }

@@ -122,6 +122,9 @@ impl WorkerProblems {
             if worker.rejects_key() && matches!(eligibility, Ok(()) | Err(Ineligible::Ejected)) {
                 group.unauthorized.push(id.to_string());
             }
+            if router.probes().is_blocked(worker) {
+                group.blocked.push(id.to_string());
+            }
 
             match eligibility {
                 Ok(()) => {
@@ -155,6 +158,8 @@ struct GroupHealth {
     stalled: Vec<String>,
     /// Workers that reject the gateway's API key.
     unauthorized: Vec<String>,
+    /// Workers that only other gateways can probe.
+    blocked: Vec<String>,
     /// Workers whose reported cache hits disagree with the router's predictions.
     mispredicted: Vec<String>,
     /// The diagnosis for the first worker in `mispredicted`.
@@ -177,6 +182,7 @@ impl GroupHealth {
             problem_if_any(IncidentKind::WorkerDown, model, &self.down),
             problem_if_any(IncidentKind::WorkerStalled, model, &self.stalled),
             problem_if_any(IncidentKind::WorkerUnauthorized, model, &self.unauthorized),
+            problem_if_any(IncidentKind::ProbesBlocked, model, &self.blocked),
         ];
         problems.into_iter().flatten()
     }

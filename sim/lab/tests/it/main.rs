@@ -34,6 +34,7 @@ mod kit;
 #[cfg(feature = "full")]
 mod kubernetes;
 mod leaving;
+mod local_faults;
 mod mesh;
 #[path = "../../../../gateway-plugin/examples/mesh_only.rs"]
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]

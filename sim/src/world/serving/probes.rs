@@ -52,7 +52,7 @@ impl World {
                 (Probe::Metrics, Some(worker)) => {
                     self.read_metrics(node, worker, router, &worker_entry)
                 }
-                (Probe::Models | Probe::Metrics, None) => {}
+                (Probe::Models | Probe::Metrics, None) | (Probe::ServerInfo, _) => {}
             }
         }
     }

@@ -1,11 +1,12 @@
-//! [`OptionalProbe`]: the routes of an engine that improve routing, but are no condition for it, and their failures.
+//! [`Probe`] names the periodic requests to an engine, and [`ProbeFailures`] tracks their errors for operators.
 
 use crate::engine::EngineKind;
 
-/// Minimum time between two log lines about one probe of a worker. A busy engine can fail every other read.
+/// The minimum time between two log lines about one probe of a worker. A busy engine can fail every other read.
 const LOG_INTERVAL_US: u64 = 60_000_000;
 
-/// A probe other than the health check. The names appear in logs, metrics and `covey doctor`.
+/// A periodic request to an engine. Only the health check has to succeed for the engine to be used. The names appear in
+/// logs, metrics and `covey doctor`.
 #[derive(
     Clone,
     Copy,
@@ -14,25 +15,32 @@ const LOG_INTERVAL_US: u64 = 60_000_000;
     Eq,
     PartialOrd,
     Ord,
-    serde::Serialize,
-    serde::Deserialize,
+    strum::EnumCount,
     strum::IntoStaticStr,
+    strum::VariantArray,
 )]
 #[strum(serialize_all = "snake_case")]
-pub enum OptionalProbe {
+pub enum Probe {
+    /// `/health`.
+    Health,
     /// `/v1/models`.
     Models,
     /// `/metrics`.
     Metrics,
-    /// The routes of the engine's kind, such as `/kv_event_sources` or `/server_info`.
+    /// Engine-specific endpoints, such as `/kv_event_sources` or `/server_info`.
     ServerInfo,
 }
 
-impl OptionalProbe {
+impl Probe {
     /// Returns a sentence about a failure, with its effect and remedy.
     #[must_use]
     pub fn describe(self, error: &str, engine: &'static EngineKind) -> String {
         let (route, advice) = match self {
+            Self::Health => (
+                "/health".to_owned(),
+                "other gateways can read it, so check the proxies and access rules between this gateway and the worker"
+                    .to_owned(),
+            ),
             Self::Models => (
                 "/v1/models".to_owned(),
                 "without known models, it gets the requests for the setting `models`, or else those that no other \
@@ -60,9 +68,9 @@ impl OptionalProbe {
 /// The failures of one probe of a worker.
 #[derive(Clone, Debug, Default)]
 pub struct ProbeFailures {
-    /// Number of all failed reads.
+    /// The total number of failed reads.
     pub count: u64,
-    /// Why the last read has failed; `None` if it has succeeded.
+    /// Why the last read failed, or `None` if it succeeded.
     pub error: Option<String>,
     next_log_us: u64,
 }
@@ -74,6 +82,7 @@ impl ProbeFailures {
         if is_new {
             self.next_log_us = now_us + LOG_INTERVAL_US;
         }
+
         self.count += u64::from(error.is_some());
         self.error = error.map(str::to_owned);
         is_new
@@ -86,7 +95,9 @@ mod tests {
 
     #[test]
     fn each_failure_is_counted_and_only_the_start_of_a_series_is_logged() {
-        let (mut failures, error) = (ProbeFailures::default(), Some("status 501"));
+        let mut failures = ProbeFailures::default();
+        let error = Some("status 501");
+
         let logged = [error, None, error].map(|error| failures.record(error, 0));
         assert_eq!(logged, [true, false, false]);
         let logged = [error, None, error].map(|error| failures.record(error, LOG_INTERVAL_US));

@@ -1,0 +1,152 @@
+//! [`Prober`] is the state machine that probes one engine. It performs no I/O.
+
+use std::sync::Arc;
+use std::task::Context;
+
+use strum::VariantArray as _;
+
+use super::checker::Checker;
+use super::describer::Describer;
+use super::engine::{Action, Engine, ProbeRequest};
+use super::probe::Probe;
+use super::probing::NEVER;
+use super::reply::Reply;
+use super::scraper::Scraper;
+use crate::Router;
+use crate::workers::Worker;
+
+/// Decides which requests to send to an engine, and passes what they reveal to the router.
+///
+/// A driver calls [`Self::poll`] and carries out each [`Action`] until it is told to wait. The probes run concurrently,
+/// so that a slow endpoint on a busy engine does not delay the others.
+pub struct Prober {
+    engine: Engine,
+    checker: Checker,
+    describer: Describer,
+    scraper: Scraper,
+}
+
+impl Prober {
+    /// Creates the prober for the engine at `url`. `ranks` are the router's workers with that URL.
+    #[must_use]
+    pub fn new(router: Arc<Router>, url: String, ranks: Vec<Arc<Worker>>) -> Self {
+        Self {
+            engine: Engine::new(router, url, ranks),
+            checker: Checker::default(),
+            describer: Describer::default(),
+            scraper: Scraper::default(),
+        }
+    }
+
+    /// Returns the next action, and applies what other gateways have published about the engine. The waker in `cx` is
+    /// woken whenever the schedule may have changed.
+    pub fn poll(&mut self, cx: &mut Context<'_>) -> Action {
+        if let Some(action) = self.engine.actions.pop_front() {
+            return action;
+        }
+
+        // Continue the probes that were waiting for another one, before that one can start again.
+        let scraper_us = self.scraper.advance(&mut self.engine, &self.describer);
+        let checker_us =
+            self.checker
+                .advance(&mut self.engine, &mut self.describer, &mut self.scraper);
+        let schedule_us = self.start_due_probes(cx);
+
+        // These steps depend on the peers' results, which consulting the schedule has just refreshed.
+        self.describer.defer_to_owners(&self.engine);
+        self.scraper
+            .substitute_if_unavailable(&mut self.engine, &self.describer);
+
+        let until_us = [scraper_us, checker_us, schedule_us]
+            .into_iter()
+            .flatten()
+            .min();
+        self.engine
+            .actions
+            .pop_front()
+            .unwrap_or(Action::Wait { until_us })
+    }
+
+    /// Handles the result of a request. Call [`Self::poll`] afterwards.
+    pub fn on_reply(&mut self, request: ProbeRequest, reply: Reply) {
+        let engine = &mut self.engine;
+        if reply.status().is_some() {
+            for worker in engine.ranks() {
+                worker.probing.lock().liveness.record_alive(engine.now_us());
+            }
+        }
+        if engine.is_superseded(request) {
+            return;
+        }
+
+        match request.probe {
+            Probe::Health => {
+                self.checker
+                    .on_reply(engine, &mut self.describer, request.path, reply)
+            }
+            Probe::Models => self.describer.on_models(engine, reply),
+            Probe::Metrics => {
+                self.scraper
+                    .on_reply(engine, &mut self.describer, request.path, reply)
+            }
+            Probe::ServerInfo => self.describer.on_server_info(engine, reply),
+        }
+    }
+
+    /// Starts the probes that are due for any rank. Returns when the next one is due.
+    fn start_due_probes(&mut self, cx: &mut Context<'_>) -> Option<u64> {
+        let now_us = self.engine.now_us();
+        let mut next_us = NEVER;
+
+        for &probe in Probe::VARIANTS {
+            let mut due_us = self.due_us(probe, now_us, cx);
+            if due_us <= now_us && !self.is_running(probe) {
+                self.engine.record_start(probe);
+                self.start(probe);
+                due_us = self.due_us(probe, now_us, cx);
+            }
+            if !self.is_running(probe) {
+                next_us = next_us.min(due_us);
+            }
+        }
+        (next_us != NEVER).then_some(next_us.max(now_us + 1))
+    }
+
+    fn due_us(&self, probe: Probe, now_us: u64, cx: &mut Context<'_>) -> u64 {
+        let probes = self.engine.router.probes();
+        self.engine
+            .ranks()
+            .map(|worker| probes.due_us(worker, probe, now_us, cx))
+            .min()
+            .unwrap_or(NEVER)
+    }
+
+    fn is_running(&self, probe: Probe) -> bool {
+        match probe {
+            Probe::Health => self.checker.is_running(),
+            Probe::Models => self.describer.is_reading_models(),
+            Probe::Metrics => self.scraper.is_running(),
+            Probe::ServerInfo => self.describer.is_reading_server_info(),
+        }
+    }
+
+    /// Starts a probe, unless the engine is in no state to answer it.
+    fn start(&mut self, probe: Probe) {
+        let engine = &mut self.engine;
+        match probe {
+            Probe::Health => self.checker.start(engine),
+            // Unhealthy workers are used as a last resort, so their models must be known too.
+            Probe::Models
+                if !engine.is_down() || (self.checker.got_response() && !engine.is_described()) =>
+            {
+                self.describer.read_models(engine);
+            }
+            // When health checks time out, only the metrics can show that the engine is still making progress.
+            Probe::Metrics if engine.is_up() || engine.is_slow() => self.scraper.start(engine),
+            Probe::ServerInfo if engine.is_up() || engine.is_healthy() => {
+                self.describer.read_server_info(engine)
+            }
+            Probe::Models | Probe::Metrics | Probe::ServerInfo => {}
+        }
+    }
+}
