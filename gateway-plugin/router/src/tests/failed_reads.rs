@@ -143,6 +143,23 @@ fn a_failed_scrape_is_neither_a_restart_nor_the_end_of_a_sleep() {
 }
 
 #[test]
+fn unanswered_requests_are_a_stall_only_for_the_gateway_that_sent_them() {
+    for sender in 0..3 {
+        let mut probed = Probed::new(3, 5_000);
+        let lease = route(probed.router(sender), &long_prompt(1));
+        probed.mesh.announce_load(sender, lease.worker());
+        probed.run_ms(15_000);
+        assert_eq!(
+            probed.gateways_where(|worker| worker.health().is_stalled()),
+            [sender]
+        );
+
+        probed.engine.running = 1;
+        assert!(probed.ms_until(|worker| worker.health().is_stalled()) <= 15_000);
+    }
+}
+
+#[test]
 fn an_engine_that_lacks_endpoints_is_still_probed_by_two_gateways_for_all() {
     for probes in endpoint_sets() {
         let mut probed = Probed::new(16, 0);

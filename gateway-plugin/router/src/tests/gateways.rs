@@ -93,6 +93,19 @@ impl Gateways {
         }
     }
 
+    /// Tells the other gateways about the load that one gateway has on a worker.
+    pub(super) fn announce_load(&mut self, sender: usize, worker: &Worker) {
+        let replica_id = self.all[sender].id;
+        for peer in self.all.iter_mut().filter(|peer| peer.id != replica_id) {
+            peer.host.on(Output::Load {
+                replica_id,
+                worker: worker.id().clone(),
+                load: Some(worker.local_load()),
+            });
+            assert_eq!(peer.host.publish(), None);
+        }
+    }
+
     /// Advances the time without the tasks of the routers.
     pub(super) fn step(&mut self) {
         self.now_us.fetch_add(10_000, Ordering::Relaxed);
