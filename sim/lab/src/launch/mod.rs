@@ -9,6 +9,7 @@ mod gateway;
 mod mesh;
 mod ports;
 mod settings;
+mod switch;
 mod wait;
 
 use std::io::Write as _;
@@ -24,6 +25,7 @@ pub use gateway::Gateway;
 pub use mesh::Mesh;
 pub use ports::{free_address, free_ports};
 pub use settings::Settings;
+pub use switch::Switch;
 pub use wait::Wait;
 
 /// Returns a builder for a plain HTTP client. CA certificates are not loaded, because that is slow and can fail.

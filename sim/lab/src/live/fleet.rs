@@ -22,9 +22,10 @@ use super::haproxy::Haproxy;
 use super::load::Targets;
 use super::method::Method;
 use super::setup::{Envoys, Setup};
-use super::switch::Switch;
 use super::{MODEL, command};
-use crate::launch::{Engine, Envoy, Gateway, Mesh, Settings, Wait, free_address, write_private};
+use crate::launch::{
+    Engine, Envoy, Gateway, Mesh, Settings, Switch, Wait, free_address, write_private,
+};
 
 /// The key for the mesh's block hashes. The key is fixed so that this program can compute the same hashes.
 pub(super) const HASH_KEY: [u8; 32] = [0x5a; 32];

@@ -23,7 +23,6 @@ mod report;
 mod run;
 mod setup;
 mod simulated;
-mod switch;
 mod tracer;
 
 use std::ffi::OsStr;

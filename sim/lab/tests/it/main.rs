@@ -68,6 +68,7 @@ mod sources;
 mod streaming;
 mod tokens;
 mod trace;
+mod usage_convergence;
 mod waiting;
 mod websocket;
 mod workers;

@@ -1,28 +1,27 @@
-//! A user-space UDP switch that relays all mesh traffic between gateways, so that one gateway can be partitioned off.
+//! A user-space UDP switch that relays all mesh traffic between gateways, so that their links can be cut.
 //!
 //! Each gateway is assigned a switch port, which it advertises as its address. A datagram that arrives at a gateway's
 //! port is forwarded to that gateway from the sender's port. Gateways therefore see only switch ports, and replies also
 //! pass through the switch. Datagrams from unknown senders are dropped.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-/// Value of `isolated` while no gateway is cut off.
-const NONE: usize = usize::MAX;
 const DATAGRAM_BYTES_MAX: usize = 65_535;
 /// The backoff after a receive error, which prevents a busy loop if the error persists.
 const ERROR_BACKOFF: Duration = Duration::from_millis(1);
 
 /// A running switch.
 #[derive(Debug)]
-pub(super) struct Switch {
+pub struct Switch {
     ports: Arc<Ports>,
     _forwarding: JoinSet<()>,
 }
@@ -33,13 +32,13 @@ struct Ports {
     gateways: Vec<SocketAddr>,
     /// Each gateway's switch port.
     sockets: Vec<UdpSocket>,
-    /// The index of the gateway that is cut off, or [`NONE`].
-    isolated: AtomicUsize,
+    /// The links that are cut, as the indexes of sender and receiver.
+    cuts: Mutex<BTreeSet<[usize; 2]>>,
 }
 
 impl Switch {
     /// Starts a switch for the gateways at these addresses. Also returns the address that each gateway must advertise.
-    pub(super) async fn start(gateways: Vec<SocketAddr>) -> io::Result<(Self, Vec<SocketAddr>)> {
+    pub async fn start(gateways: Vec<SocketAddr>) -> io::Result<(Self, Vec<SocketAddr>)> {
         let mut advertised = Vec::new();
         let mut sockets = Vec::new();
         for _ in &gateways {
@@ -51,7 +50,7 @@ impl Switch {
         let ports = Arc::new(Ports {
             gateways,
             sockets,
-            isolated: AtomicUsize::new(NONE),
+            cuts: Mutex::default(),
         });
         let forwarding = (0..ports.gateways.len())
             .map(|to| Arc::clone(&ports).forward(to))
@@ -65,18 +64,28 @@ impl Switch {
     }
 
     /// Starts dropping all datagrams to and from a gateway.
-    pub(super) fn isolate(&self, gateway: usize) {
-        self.ports.isolated.store(gateway, Ordering::SeqCst);
+    pub fn isolate(&self, gateway: usize) {
+        for peer in 0..self.ports.gateways.len() {
+            self.cut_link(gateway, peer);
+        }
+    }
+
+    /// Starts dropping the datagrams between two gateways, in both directions.
+    pub fn cut_link(&self, first: usize, second: usize) {
+        self.ports
+            .cuts
+            .lock()
+            .extend([[first, second], [second, first]]);
     }
 
     /// Forwards all datagrams again.
-    pub(super) fn heal(&self) {
-        self.isolate(NONE);
+    pub fn heal(&self) {
+        self.ports.cuts.lock().clear();
     }
 }
 
 impl Ports {
-    /// Forwards datagrams addressed to the gateway with index `to`, unless it or the sender is cut off.
+    /// Forwards datagrams addressed to the gateway with index `to`, unless its link to the sender is cut.
     async fn forward(self: Arc<Self>, to: usize) {
         let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
         loop {
@@ -88,8 +97,8 @@ impl Ports {
                 continue;
             };
 
-            let isolated = self.isolated.load(Ordering::SeqCst);
-            if isolated != from && isolated != to {
+            let is_cut = self.cuts.lock().contains(&[from, to]);
+            if !is_cut {
                 // Treat a send error as ordinary packet loss.
                 let _ = self.sockets[from]
                     .send_to(&buffer[..bytes], self.gateways[to])
