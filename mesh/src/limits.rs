@@ -134,7 +134,7 @@ pub(crate) const PERMIT_IDLE_MS: u64 = 1_500;
 pub const PERMIT_RETRY_MS: u64 = 300;
 /// The longest retry delay that a receiver honours.
 pub(crate) const RETRY_AFTER_MS_MAX: u64 = 10_000;
-/// A donor's rate limit for repair replies. State transfers count against it too.
+/// A donor's rate limit for repair replies and state transfers together.
 pub const REPAIR_BYTES_PER_S: u64 = 32 * 1024 * 1024;
 /// A repair session is aborted if it stalls for this long, or for eight round trips if that is longer.
 pub const REPAIR_TIMEOUT_MS: u64 = 3_000;
@@ -190,7 +190,7 @@ pub(crate) const UNPUBLISHED_MAX: usize = 8_192;
 pub const CONFLICT_BACKOFF_MS: u64 = 5_000;
 /// How many times [`CONFLICT_BACKOFF_MS`] can double.
 pub(crate) const CONFLICT_DOUBLINGS: u32 = 6;
-/// The chunk size for state transfers.
+/// The maximum chunk size for state transfers.
 pub(crate) const TRANSFER_CHUNK_BYTES: usize = 96 * 1024;
 /// Maximum number of concurrent state transfers in each direction.
 pub(crate) const TRANSFERS_MAX: usize = 8;

@@ -191,6 +191,7 @@ impl Node {
 
         let has_unfinished_work = self.observer.has_changes
             || self.events.has_changes
+            || self.events.has_chunks_ready()
             || self.logs.gateways.is_incomplete()
             || self.logs.feeds.is_incomplete();
         if has_unfinished_work {
@@ -333,8 +334,7 @@ impl Node {
             Local::FeedReport { worker, report } => self.events.on_report(ctx.now, &worker, report),
             Local::RequestHandOff { worker } => self.request_hand_off(worker),
             Local::HandOff { to, worker, state } => {
-                let budget = &mut self.repair.donor.budget;
-                self.events.on_export(ctx, logs, budget, to, worker, state);
+                self.events.on_export(ctx, logs, to, worker, state);
             }
             Local::RoutingStats(stats) => self.observer.routing = Some(*stats),
             Local::Leave => return self.leave(),
@@ -493,12 +493,16 @@ impl Node {
         }
     }
 
-    /// Pushes ops and runs maintenance if they are due. Returns whether maintenance ran.
+    /// Sends the ops and transfer chunks that are due, and runs maintenance if it is due.
+    /// Returns whether maintenance ran.
     fn run_timers(&mut self) -> bool {
         let now = self.ctx.now;
         if self.logs.next_push_at().is_some_and(|at| at <= now) {
             self.push();
         }
+
+        self.events
+            .send_chunks(&mut self.ctx, &mut self.repair.donor.budget);
 
         let is_maintenance_due = self.next_maintenance_at <= now;
         if is_maintenance_due {
@@ -807,6 +811,8 @@ impl Node {
             Message::Content(content) => self.on_content(from, &content),
 
             Message::RepairRequest(request) => {
+                // Chunks that are already waiting go first, so that repair sessions cannot starve state transfers.
+                self.events.send_chunks(ctx, &mut repair.donor.budget);
                 repair.on_request(ctx, logs, members, from, &request);
             }
             Message::RepairReply(reply) => repair.on_reply(ctx, logs, members, from, &reply),
@@ -815,10 +821,7 @@ impl Node {
             }
             Message::RepairEnd(end) => repair.on_end(members, from, &end),
 
-            Message::TransferRequest(request) => {
-                let budget = &mut repair.donor.budget;
-                self.events.on_request(ctx, logs, budget, from, &request);
-            }
+            Message::TransferRequest(request) => self.events.on_request(ctx, logs, from, &request),
             Message::TransferChunk(chunk) => self.events.on_chunk(ctx, logs, from, &chunk),
 
             Message::Summary(summary) => {

@@ -8,7 +8,8 @@
 //!
 //! The sending side of a transfer is an *export*, and the receiving side a *fetch*. The sender takes a snapshot, so
 //! that all chunks are consistent, and the receiver requests one chunk at a time. Transfers are limited in number and
-//! size, and time out when they stall (I9).
+//! size, and time out when they stall (I9). They share the repair rate limit: while it is exhausted, requests wait at
+//! the sender.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -85,7 +86,16 @@ pub(super) struct Export {
     id: u64,
     /// The encoded state, or `None` while waiting for the host to export it.
     snapshot: Option<Bytes>,
+    /// Where the requested chunk starts, or `None` if the last request has been answered.
+    requested_offset: Option<usize>,
     last_request_at: MonoTime,
+}
+
+impl Export {
+    /// Returns whether the receiver has requested a chunk that only the rate limit can hold back.
+    const fn has_chunk_ready(&self) -> bool {
+        self.snapshot.is_some() && self.requested_offset.is_some()
+    }
 }
 
 /// All outgoing transfers, by receiver and state.
@@ -246,40 +256,68 @@ impl Events {
         }
     }
 
-    /// Serves a peer's request for a chunk, starting a new export if necessary.
+    /// Records a peer's request for a chunk, starting a new export if necessary. [`Self::send_chunks`] answers it.
     pub(crate) fn on_request(
         &mut self,
         ctx: &mut Context,
         logs: &Logs,
-        budget: &mut ByteBudget,
         from: ReplicaId,
         request: &TransferRequest,
     ) {
         let Some(key) = StateKey::parse(request.kind, &request.worker, request.rank) else {
             return ctx.reject_frame(from);
         };
+        let offset = usize::try_from(request.offset).unwrap_or(usize::MAX);
+        if offset >= TRANSFER_BYTES_MAX {
+            return ctx.reject_frame(from);
+        }
 
-        // Take the export out of the table, and put it back below if it has chunks left.
         let mut export = match self.exports.remove(&(from, key.clone())) {
             Some(export) if export.id == request.id => export,
-            _ if request.offset == 0 && self.can_export(&key) => {
+            _ if offset == 0 && self.can_export(&key) => {
                 start_export(ctx, logs, from, &key, request.id)
             }
             // An empty chunk declines the transfer.
-            _ => return send_chunk(ctx, from, request, &Bytes::new(), budget),
+            _ => return send_chunk(ctx, from, request, &[], 0),
         };
 
-        if let Some(snapshot) = &export.snapshot {
-            send_chunk(ctx, from, request, snapshot, budget);
-
-            let is_last_chunk = request.offset as usize + TRANSFER_CHUNK_BYTES >= snapshot.len();
-            if is_last_chunk {
-                return;
-            }
-        }
-
+        export.requested_offset = Some(offset);
         export.last_request_at = ctx.now;
         self.exports.insert((from, key), export);
+    }
+
+    /// Returns whether any requested chunk is waiting for the repair rate limit.
+    pub(crate) fn has_chunks_ready(&self) -> bool {
+        self.exports.values().any(Export::has_chunk_ready)
+    }
+
+    /// Sends as many requested chunks as the repair rate limit allows, oldest request first.
+    pub(crate) fn send_chunks(&mut self, ctx: &mut Context, budget: &mut ByteBudget) {
+        // Every export must get a chunk each second, even at a low rate. Otherwise, its receiver could time out.
+        let bytes_per_s = ctx.sizes.repair_bytes_per_s;
+        let chunk_bytes = (bytes_per_s as usize / TRANSFERS_MAX).clamp(1, TRANSFER_CHUNK_BYTES);
+
+        while let Some(((to, key), export)) = self
+            .exports
+            .iter_mut()
+            .filter(|(_, export)| export.has_chunk_ready())
+            .min_by_key(|(_, export)| export.last_request_at)
+            && budget.wait_ms(ctx.now, bytes_per_s) == 0
+            && let Some(snapshot) = &export.snapshot
+            && let Some(offset) = export.requested_offset.take()
+        {
+            // An offset beyond the end produces an empty chunk.
+            let remaining = snapshot.get(offset..).unwrap_or_default();
+            let chunk = &remaining[..remaining.len().min(chunk_bytes)];
+            budget.spend(chunk.len());
+            let request = key.chunk_request(export.id, offset);
+            send_chunk(ctx, *to, &request, chunk, snapshot.len());
+
+            if chunk.len() == remaining.len() {
+                let finished = (*to, key.clone());
+                self.exports.remove(&finished);
+            }
+        }
     }
 
     /// Returns whether a new export can start. A hand-off also requires a running subscriber.
@@ -288,12 +326,11 @@ impl Events {
         has_source && self.exports.len() < TRANSFERS_MAX
     }
 
-    /// Takes the subscriber state that the host exported for peer `to`, and sends its first chunk.
+    /// Takes the subscriber state that the host exported for peer `to`, so that its first chunk can be sent.
     pub(crate) fn on_export(
         &mut self,
         ctx: &mut Context,
         logs: &mut Logs,
-        budget: &mut ByteBudget,
         to: ReplicaId,
         worker: WorkerId,
         state: Option<Bytes>,
@@ -302,7 +339,7 @@ impl Events {
         self.publish_queued(ctx, logs, &worker);
 
         let key = StateKey::new(TransferKind::Subscriber, worker);
-        let export = match self.exports.get_mut(&(to, key.clone())) {
+        let export = match self.exports.get_mut(&(to, key)) {
             Some(export) if export.snapshot.is_none() => export,
             // The export was cancelled, or already has its snapshot.
             _ => return,
@@ -313,14 +350,7 @@ impl Events {
             Some(state) if state.len() <= TRANSFER_BYTES_MAX => state,
             _ => Bytes::new(),
         };
-        let first_request = key.chunk_request(export.id, 0);
-        send_chunk(ctx, to, &first_request, &snapshot, budget);
-
-        if snapshot.len() <= TRANSFER_CHUNK_BYTES {
-            self.exports.remove(&(to, key));
-        } else {
-            export.snapshot = Some(snapshot);
-        }
+        export.snapshot = Some(snapshot);
     }
 
     /// Appends a received chunk to its fetch, and then either requests the next chunk or completes the fetch.
@@ -466,32 +496,27 @@ fn start_export(ctx: &mut Context, logs: &Logs, to: ReplicaId, key: &StateKey, i
     Export {
         id,
         snapshot,
+        requested_offset: None,
         last_request_at: ctx.now,
     }
 }
 
-/// Sends the requested chunk of `snapshot`, and charges it to the repair rate limit. An offset beyond the end produces
-/// an empty chunk.
+/// Answers `request` with `bytes`, which are part of a snapshot of `total_bytes`.
 fn send_chunk(
     ctx: &mut Context,
     to: ReplicaId,
     request: &TransferRequest,
-    snapshot: &Bytes,
-    budget: &mut ByteBudget,
+    bytes: &[u8],
+    total_bytes: usize,
 ) {
-    let offset = usize::try_from(request.offset).unwrap_or(usize::MAX);
-    let start = offset.min(snapshot.len());
-    let end = (start + TRANSFER_CHUNK_BYTES).min(snapshot.len());
-    budget.spend(end - start);
-
     let chunk = TransferChunk {
         kind: request.kind,
         worker: request.worker.clone(),
         rank: request.rank,
         id: request.id,
-        total: snapshot.len() as u64,
+        total: total_bytes as u64,
         offset: request.offset,
-        bytes: ByteBuf::from(snapshot[start..end].to_vec()),
+        bytes: ByteBuf::from(bytes),
     };
     ctx.send(to, Class::Repair, &Message::TransferChunk(chunk));
 }

@@ -9,7 +9,7 @@ use super::*;
 use crate::events::feed::{FeedHealth, FeedReport, Role};
 use crate::limits::TRANSFER_CHUNK_BYTES;
 use crate::observe::inspection::{PAGE_STORED, Page, Query};
-use crate::wire::{FeedRow, TransferChunk, Trimmed};
+use crate::wire::{FeedRow, TransferChunk, TransferRequest, Trimmed};
 
 /// Two gateways and a feed with a large state that no log leads to.
 fn large() -> Net {
@@ -241,4 +241,53 @@ fn the_pages_of_stored_coverage_add_up_to_the_set() {
         (pages, read),
         (2, first.chain([(1, last.0)]).collect::<Vec<_>>())
     );
+}
+
+#[test]
+fn a_transfer_waits_for_the_repair_rate_limit_and_still_completes() {
+    const BYTES_PER_S: u64 = 20_000;
+    let mut net = large();
+    net.nodes[0].set_sizes(Sizes {
+        repair_bytes_per_s: BYTES_PER_S,
+        ..Sizes::default()
+    });
+
+    let joined = net.join("c");
+    net.link(joined, 0);
+    let elapsed_ms = net.run_until(60_000, |net| position(net, joined) == Some(9));
+
+    let mut sent_bytes = 0;
+    let mut state_bytes = 0;
+    for (.., message) in &net.sent {
+        if let Message::TransferChunk(chunk) = message {
+            sent_bytes += chunk.bytes.len() as u64;
+            state_bytes = chunk.total;
+        }
+    }
+    assert_eq!(sent_bytes, state_bytes, "the transfer never starts over");
+    assert!(state_bytes > 10 * BYTES_PER_S);
+
+    // The token bucket starts with one second's worth of bytes, and the last chunk may overdraw it.
+    let allowed_bytes = BYTES_PER_S * (elapsed_ms + 1_200) / 1_000;
+    assert!(
+        sent_bytes <= allowed_bytes,
+        "{sent_bytes} bytes in {elapsed_ms} ms"
+    );
+}
+
+#[test]
+fn an_offset_beyond_the_largest_transfer_is_malformed() {
+    let mut net = large();
+    for offset in [0, u64::MAX] {
+        assert_eq!(net.closed, []);
+        let request = TransferRequest {
+            kind: 0,
+            worker: "w".to_owned(),
+            rank: 0,
+            id: 7,
+            offset,
+        };
+        net.deliver(1, 0, &Message::TransferRequest(request));
+    }
+    assert_eq!(net.closed, [(0, net.replica_id(1))]);
 }
