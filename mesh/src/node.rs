@@ -42,7 +42,7 @@ use crate::idle_placements::expire_idle;
 use crate::input::{Input, Link, Local, Member, MonoTime};
 use crate::limits::{
     ALL_FEEDS_PERIOD_MS, CLOCK_SKEW_MS_MAX, EXPIRY_PERIOD_MS, FEEDS_PER_FRAME, MAINTENANCE_MS,
-    REPLICA_IDS_PER_FRAME, Sizes,
+    REPLICA_IDS_PER_FRAME, SEQ_MAX, Sizes,
 };
 use crate::load::Loads;
 use crate::log::Logs;
@@ -974,6 +974,11 @@ impl Node {
         // mesh to take a new replica ID.
         let watermark = ReplicaId::from(exchange.watermark);
         if watermark >= from {
+            return self.ctx.reject_frame(from);
+        }
+
+        // Our summaries repeat the peer's clock offset. Leave a margin, because the peer's clock keeps running.
+        if exchange.wall_ms > SEQ_MAX / 2 {
             return self.ctx.reject_frame(from);
         }
 

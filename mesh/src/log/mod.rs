@@ -244,7 +244,7 @@ impl Logs {
         let writer = ReplicaId::from(frame.replica_id);
         let op_count = frame.ops.len() as u64;
         let last_seq = frame.first.saturating_add(op_count).saturating_sub(1);
-        if op_count > 0 && (frame.first == 0 || last_seq > SEQ_MAX) {
+        if last_seq > SEQ_MAX || (op_count > 0 && frame.first == 0) {
             return Err(DecodeError { offset: 0 });
         }
 

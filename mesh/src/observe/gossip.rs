@@ -17,8 +17,8 @@ use crate::class::Class;
 use crate::context::Context;
 use crate::input::{MonoTime, RoutingStats};
 use crate::limits::{
-    FEED_ROW_TTL_MS, MAINTENANCE_MS, STORED_BATCHES_MAX, SUMMARY_BATCHES_MAX, SUMMARY_FEEDS,
-    SUMMARY_MS, SUMMARY_WORKERS,
+    FEED_ROW_TTL_MS, MAINTENANCE_MS, SEQ_MAX, STORED_BATCHES_MAX, SUMMARY_BATCHES_MAX,
+    SUMMARY_FEEDS, SUMMARY_MS, SUMMARY_WORKERS,
 };
 use crate::log::Logs;
 use crate::observe::directory::Directory;
@@ -312,7 +312,8 @@ pub(crate) fn summarize_worker(logs: &Logs, worker: &WorkerId) -> Option<WorkerS
     Some(WorkerSummary {
         worker: worker.name().into(),
         rank: worker.rank(),
-        incarnation: record.incarnation.counter,
+        // An op can carry any counter, but peers reject summaries with numbers above `SEQ_MAX`.
+        incarnation: record.incarnation.counter.min(SEQ_MAX),
         blocks: totals.blocks,
         // Only a worker with a KV event feed reports which blocks it has stored.
         stored: feed.is_some().then_some(totals.stored),

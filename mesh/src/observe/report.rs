@@ -15,7 +15,9 @@ use crate::clock::Clock;
 use crate::context::Context;
 use crate::events::Events;
 use crate::input::MonoTime;
-use crate::limits::{CLOCK_SKEW_MS_MAX, SUMMARY_MS, SUMMARY_PEERS_MAX, SUMMARY_PEERS_SAMPLED};
+use crate::limits::{
+    CLOCK_SKEW_MS_MAX, SEQ_MAX, SUMMARY_MS, SUMMARY_PEERS_MAX, SUMMARY_PEERS_SAMPLED,
+};
 use crate::load::Loads;
 use crate::log::Logs;
 use crate::members::{Members, Peer};
@@ -181,7 +183,9 @@ impl Components<'_> {
 
         // The peer has a claim for each gateway log and KV event feed in which it reported being ahead of us.
         for (writer, peer_seq, behind_ms) in self.logs.gateways.claims_by(now, peer) {
-            lag_ops += peer_seq.saturating_sub(self.logs.vector.seq(*writer));
+            // The peer chooses these numbers, and other peers would reject our summary if the sum were out of range.
+            let missing_ops = peer_seq.saturating_sub(self.logs.vector.seq(*writer));
+            lag_ops = SEQ_MAX.min(lag_ops + missing_ops);
             lag_ms = behind_ms.max(lag_ms);
         }
         for (_, _, behind_ms) in self.logs.feeds.claims_by(now, peer) {

@@ -1,5 +1,8 @@
 //! Hazards of frames: newer versions, damage, numbers that no log reaches, senders that were not accepted.
 
+use covey_crdt::codec::encode_op;
+use covey_crdt::op::{Op, WorkerUpdate};
+use covey_crdt::timestamp::{Hlc, Timestamp};
 use serde_bytes::ByteBuf;
 
 use super::*;
@@ -99,6 +102,15 @@ fn a_number_that_no_log_reaches_is_malformed() {
             ops: vec![op],
             ..Ops::default()
         })),
+        Message::Ops(Box::new(Ops {
+            replica_id: ReplicaId(9).into(),
+            first: u64::MAX,
+            ..Ops::default()
+        })),
+        Message::Exchange(Box::new(Exchange {
+            wall_ms: 1 << 60,
+            ..exchange()
+        })),
     ] {
         let mut net = Net::mesh(&["a", "b"]);
         net.deliver(1, 0, &message);
@@ -141,4 +153,41 @@ fn frames_of_peers_that_are_not_linked_or_not_accepted_are_ignored() {
         net.count(0, |event| matches!(event, MeshEvent::Malformed { .. })),
         0
     );
+}
+
+/// Hazard: a gateway repeats a faulty peer's numbers in its summary, so healthy peers close their links to it.
+#[test]
+fn extreme_numbers_from_one_peer_do_not_break_the_links_to_others() {
+    let positions = (1..=3).map(|writer| (ReplicaId(writer), SEQ_MAX));
+    let huge_lag = Message::Exchange(Box::new(Exchange {
+        replica_ids: ByteBuf::from(encode_positions(positions)),
+        ..exchange()
+    }));
+
+    let update = Op::Worker(WorkerUpdate {
+        worker: worker(),
+        incarnation: Incarnation {
+            counter: u64::MAX,
+            boot_id: boot_id("t"),
+        },
+        capacity_tokens: None,
+        meta: None,
+        timestamp: Timestamp {
+            hlc: Hlc::new(EPOCH_MS, 0),
+            replica_id: ReplicaId(9),
+        },
+    });
+    let huge_incarnation = Message::Ops(Box::new(Ops {
+        replica_id: ReplicaId(9).into(),
+        first: 1,
+        ops: vec![ByteBuf::from(encode_op(&update))],
+        ..Ops::default()
+    }));
+
+    for message in [huge_lag, huge_incarnation] {
+        let mut net = Net::mesh(&["a", "b", "c"]);
+        net.deliver(1, 0, &message);
+        net.run(3_000);
+        assert!(net.is_linked(0, 2), "{message:?}");
+    }
 }
