@@ -48,6 +48,7 @@ use crate::load::Loads;
 use crate::log::Logs;
 use crate::members::{LastExchange, Members, SentVersionVector};
 pub use crate::node_config::NodeConfig;
+pub use crate::observe::directory::Directory;
 use crate::observe::gossip::Observer;
 use crate::observe::inspection::{Page, Query};
 use crate::observe::mesh_event::{ClockState, MeshEvent, RepairReason};
@@ -138,6 +139,12 @@ impl Node {
         self.ctx.sizes = sizes;
         self.logs.replica.set_tombstones_max(sizes.tombstones);
         self.logs.replica.set_unused_max(sizes.unused_blocks);
+    }
+
+    /// Takes over the known gateways of a node that this one replaces, so that unreachable peers are still reported.
+    /// Must be called before the first input. Both nodes must use the same monotonic clock.
+    pub fn set_directory(&mut self, directory: Directory) {
+        self.observer.directory = directory;
     }
 
     /// Handles an input and runs any timers that are due. The outputs are available from [`Self::poll_output`].
@@ -645,6 +652,12 @@ impl Node {
     #[must_use]
     pub const fn replica(&self) -> &Replica {
         &self.logs.replica
+    }
+
+    /// Returns the gateways that the node has heard of, for a successor's [`Self::set_directory`].
+    #[must_use]
+    pub const fn directory(&self) -> &Directory {
+        &self.observer.directory
     }
 
     /// Returns the version vector.

@@ -18,7 +18,7 @@ use std::time::Duration;
 use covey_mesh::host::Host;
 use covey_mesh::input::{Input, Local, MonoTime};
 use covey_mesh::mesh_event::MeshEvent;
-use covey_mesh::node::Node;
+use covey_mesh::node::{Directory, Node};
 use covey_mesh::output::Output;
 use tokio::sync::mpsc;
 use tracing::{error, info, warn};
@@ -142,13 +142,14 @@ impl<'a> Driver<'a> {
         let replica_id = setup.state.replica_id();
         let now = platform.mono();
         let host = (setup.config.make_host)(replica_id);
-        let node = Node::new(
+        let mut node = Node::new(
             setup.config.node.clone(),
             replica_id,
             random_seed(platform),
             now,
             platform.wall(),
         );
+        node.set_directory(Directory::clone(&setup.shared.directory.load()));
 
         Self {
             setup,
@@ -584,6 +585,11 @@ impl<'a> Driver<'a> {
             return;
         }
         self.tick_at = now.plus_ms(TICK_MS);
+
+        if !self.is_replaced() {
+            let directory = Arc::new(self.node.directory().clone());
+            self.setup.shared.directory.store(directory);
+        }
 
         let Some((network, links)) = &mut self.network else {
             return;

@@ -12,6 +12,7 @@ use arc_swap::ArcSwap;
 use covey_crdt::id::ReplicaId;
 use covey_mesh::input::{Local, MonoTime};
 use covey_mesh::mesh_event::ClockState;
+use covey_mesh::node::Directory;
 use covey_mesh::status::{Phase, Status};
 use covey_mesh::summary::MeshView;
 use crossbeam::queue::ArrayQueue;
@@ -139,6 +140,8 @@ pub(crate) struct Shared {
     pub(crate) current: ArcSwap<ThreadState>,
     pub(crate) counters: NetCounters,
     pub(crate) refusals: Refusals,
+    /// A recent copy of the known gateways, which the next mesh thread starts with.
+    pub(crate) directory: ArcSwap<Directory>,
     /// The latest secrets, or `None` while the initial ones still apply.
     pub(crate) secrets: watch::Sender<Option<Secrets>>,
     pub(crate) saved: ArcSwap<SavedState>,
@@ -164,6 +167,7 @@ impl Shared {
             current: ArcSwap::new(first),
             counters: NetCounters::default(),
             refusals: Refusals::default(),
+            directory: ArcSwap::default(),
             secrets: watch::Sender::new(None),
             saved: ArcSwap::default(),
             restores: AtomicU64::new(0),

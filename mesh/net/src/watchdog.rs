@@ -1,6 +1,6 @@
 //! The watchdog thread, which starts the mesh thread and replaces it after a panic or a stall.
 //!
-//! A replacement starts from scratch, with a new replica ID and only the state that was saved to disk. A stalled thread
+//! A replacement gets a new replica ID, and keeps only the known gateways and the state on disk. A stalled thread
 //! cannot be killed, so it is marked as replaced and abandoned. If it ever resumes, it exits without publishing
 //! anything. Nothing waits for it (I11: a mesh fault never fails a request).
 

@@ -45,7 +45,7 @@ const fn signed_ms(time: MonoTime) -> i64 {
 
 /// The known gateways, by name.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Directory {
+pub struct Directory {
     entries: BTreeMap<GatewayName, KnownGateway>,
 }
 

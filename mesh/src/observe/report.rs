@@ -57,6 +57,10 @@ impl Components<'_> {
             .live_names()
             .any(|name| *name == self.config.name);
 
+        // The directory outlives replica IDs and mesh threads. A gateway that has lost known peers is partitioned.
+        let knows_peers = self.members.has_accepted_any_peer
+            || self.other_gateways().any(|(_, entry)| !entry.has_left);
+
         Status {
             name: self.config.name.to_string(),
             replica_id: self.ctx.replica_id.to_string(),
@@ -74,7 +78,7 @@ impl Components<'_> {
             replica_ids: counts.replica_ids,
             repairing: counts.repairing,
             refused: self.members.refused_by_cluster.clone(),
-            has_met_no_peer: self.config.expect_peers && !self.members.has_accepted_any_peer,
+            has_met_no_peer: self.config.expect_peers && !knows_peers,
             is_mesh_full: self.members.is_mesh_full(now),
             shares_name,
             peers: self.peer_statuses(now),

@@ -146,3 +146,21 @@ fn a_host_that_always_panics_is_restarted_with_a_backoff() {
     assert!(started.elapsed() >= Duration::from_millis(50 + 100 + 200 + 400 + 800));
     assert!(a.mesh.leave(DEADLINE));
 }
+
+#[test]
+fn a_new_mesh_thread_still_reports_the_peers_that_it_cannot_reach() {
+    let a = gateway("a", &[]);
+    let b = gateway("b", &[a.address()]);
+    wait_for("a lasting link", || {
+        b.mesh.metrics().links.iter().any(|link| link.up_ms > 1_000)
+    });
+
+    let _unreachable = a.stall();
+    b.panic();
+
+    wait_for("the peer is known but unreachable", || {
+        let status = b.mesh.status();
+        let is_missed = matches!(&status.peers[..], [peer] if peer.name == "a" && !peer.linked);
+        is_missed && !status.has_met_no_peer
+    });
+}
