@@ -175,12 +175,11 @@ pub(crate) async fn accept_all(context: Arc<NetContext>, endpoint: Endpoint) {
     }
 }
 
-/// Handles one incoming connection attempt, and records it if it fails.
+/// Handles one incoming connection attempt, and counts and logs it if it fails.
 async fn accept(context: &Arc<NetContext>, incoming: Incoming) {
     let address = canonical(incoming.remote_address());
     if let Err(error) = try_accept(context, incoming).await {
         context.counters().handshakes_refused.add(error.reason);
-        record_refusal(context, address, error.reason);
         log_failure(context, address, error.reason, Side::Server);
     }
 }
@@ -198,7 +197,9 @@ async fn try_accept(
     establish(context, connection, None).await
 }
 
-/// Records a failure for the status report if it points to a misconfiguration, such as a wrong secret.
+/// Records a failed dial for the status report if it points to a misconfiguration, such as a wrong secret.
+///
+/// Incoming attempts must not be recorded: any host can fail a TLS handshake, and could raise an alert that way.
 fn record_refusal(context: &NetContext, address: SocketAddr, failure: LinkFailure) {
     if let Some(cause) = RefusalCause::from_failure(failure) {
         let refusals = &context.shared.refusals;

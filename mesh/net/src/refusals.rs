@@ -1,7 +1,7 @@
 //! Remembers recently refused connections, so that status reports can point out misconfigured peers.
 //!
-//! Both sides record a refusal, and keep it until the next dial is overdue. The list is capped, because unauthenticated
-//! senders can add to it (I9: memory is bounded).
+//! A refusal counts only if the peer is authenticated, or if this gateway dialled it as a seed or a known member. It is
+//! kept until the next dial is overdue. The list is capped (I9: memory is bounded).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -64,7 +64,7 @@ fn simultaneous_dials_result_in_one_link_per_pair() {
 }
 
 #[test]
-fn another_secret_is_reported_by_both_sides() {
+fn another_secret_is_counted_by_both_sides_but_a_stranger_causes_no_refusal() {
     let a = gateway("a", &[]);
     let mut other = net(&[a.address()]);
     other.secret = std::sync::Arc::from([7u8; 32]);
@@ -74,6 +74,11 @@ fn another_secret_is_reported_by_both_sides() {
             && refused(&a.mesh.metrics(), LinkFailure::Secret) >= 2
     });
     assert!(a.linked().is_empty() && b.linked().is_empty());
+    assert_eq!(a.mesh.refusals(), []);
+    assert_eq!(
+        b.mesh.refusals(),
+        [(a.address(), covey_mesh_net::RefusalCause::Secret)]
+    );
 }
 
 #[test]

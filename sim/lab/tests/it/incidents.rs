@@ -69,8 +69,14 @@ async fn a_wrong_secret_and_another_cluster_are_named_on_both_sides() {
         ("mesh.cluster = 'other'", "cluster names differ"),
     ] {
         let mesh = Mesh::new().unwrap();
-        let one = gateway(&[&worker], &[&mesh.add_member("one")]).await;
-        let two = gateway(&[&worker], &[&mesh.add_member("two"), setting]).await;
+        let mut first = mesh.add_member("one");
+        let second = mesh.add_member("two");
+        // Without the secret, a gateway can be told from a stranger only by being a seed.
+        if cause.contains("secrets") {
+            first += &Mesh::seeds(&mesh.addresses()[1..]);
+        }
+        let one = gateway(&[&worker], &[&first]).await;
+        let two = gateway(&[&worker], &[&second, setting]).await;
         pairs.push((one, two, cause, mesh));
     }
     for (one, two, cause, _) in &pairs {
