@@ -155,6 +155,7 @@ impl Node {
 
         self.set_time(now, wall);
         self.pace.advance(&self.ctx);
+        let withheld_state = self.repair.withholds_state();
 
         // Trim before handling the input, so that this turn's ops are retained at least until the next turn.
         if self.next_maintenance_at <= now {
@@ -168,6 +169,14 @@ impl Node {
             self.on_input(input);
         }
         let ran_maintenance = !self.ctx.is_halted && self.run_timers();
+
+        if !self.ctx.is_halted {
+            self.repair
+                .check_saved_state(&mut self.ctx, &self.logs, &self.members);
+            if withheld_state && !self.repair.withholds_state() {
+                self.start_pushing();
+            }
+        }
 
         self.finish_turn();
         self.update_pace(ran_maintenance);
@@ -258,9 +267,10 @@ impl Node {
     /// Switches to a new replica ID in response to [`Output::NewReplicaId`]. The host must close all links first.
     ///
     /// The node keeps its replica unless the replica has timestamps in the future, as it does after
-    /// [`NewReplicaId::ClockStepped`].
+    /// [`NewReplicaId::ClockStepped`], or was restored from outdated saved state (P17).
     pub fn adopt_replica_id(&mut self, replica_id: ReplicaId, now: MonoTime, wall: WallMs) {
-        let discard_replica = self.has_future_timestamps(wall);
+        let is_outdated = self.repair.saved.is_outdated();
+        let discard_replica = is_outdated || self.has_future_timestamps(wall);
 
         let peers: Vec<_> = self.members.peers.keys().copied().collect();
         for peer in peers {
@@ -269,6 +279,9 @@ impl Node {
 
         self.ctx.adopt_replica_id(replica_id, now, wall);
         self.members.has_accepted_any_peer = false;
+        if is_outdated {
+            self.events.stop_subscribers(&mut self.ctx, &mut self.logs);
+        }
         self.logs.adopt_replica_id(&mut self.ctx, discard_replica);
         self.repair
             .adopt_replica_id(now, discard_replica, self.config.expect_peers);
@@ -396,6 +409,15 @@ impl Node {
         self.workers.has_left = true;
         for peer in self.members.accepted() {
             self.send_exchange(peer);
+        }
+    }
+
+    /// Starts pushing to the peers that connected while this node withheld its state (P17).
+    fn start_pushing(&mut self) {
+        for (replica_id, peer) in &self.members.peers {
+            if peer.has_accepted_us {
+                self.logs.start_pushing_to(self.ctx.now, *replica_id);
+            }
         }
     }
 
@@ -576,6 +598,9 @@ impl Node {
             self.repair.has_joined() && !self.workers.has_left && self.clock.allows_ops();
         if may_publish {
             self.events.publish_cache_clears(ctx, logs);
+            for (worker, record) in self.repair.saved.take_labels() {
+                self.workers.republish_labels(ctx, logs, worker, record);
+            }
         }
 
         logs.emit_changes(ctx);
@@ -809,6 +834,9 @@ impl Node {
             // Already handled by `on_received`.
             Message::Exchange(_) | Message::OtherCluster(_) | Message::MeshFull(_) => {}
 
+            // Our ops may build on outdated saved state (P17). The peer will ask again.
+            Message::Pull(_) | Message::TransferRequest(_) if repair.withholds_state() => {}
+
             Message::Ops(frame) => self.on_ops(from, *frame),
             Message::Pull(pull) => {
                 if !logs.on_pull(ctx, from, &pull) {
@@ -1025,7 +1053,9 @@ impl Node {
         // An echo of our clock proves that the peer received and accepted one of our exchanges.
         if exchange.echo_us > 0 {
             peer.has_accepted_us = true;
-            self.logs.start_pushing_to(now, from);
+            if !self.repair.withholds_state() {
+                self.logs.start_pushing_to(now, from);
+            }
         }
 
         // These fields determine whether the peer can own feeds. If they change, maintenance has to reassign owners.

@@ -14,7 +14,7 @@ use crate::observe::mesh_event::MeshEvent;
 /// Why a node needs a new replica ID.
 ///
 /// The host must close all links and call [`Node::adopt_replica_id`](crate::node::Node::adopt_replica_id). The node
-/// keeps its replica, except after [`Self::ClockStepped`].
+/// keeps its replica, except after [`Self::ClockStepped`] and [`Self::SavedStateOutdated`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum NewReplicaId {
     /// The wall clock jumped back past timestamps that were already issued or applied (R8).
@@ -26,6 +26,8 @@ pub enum NewReplicaId {
     Cloned,
     /// This replica ID is so old that version vectors no longer track it (P14).
     BelowWatermark,
+    /// The replica that was restored from disk would overwrite newer state in the mesh (P17).
+    SavedStateOutdated,
 }
 
 impl NewReplicaId {
@@ -37,6 +39,7 @@ impl NewReplicaId {
             Self::Restored => "restored",
             Self::Cloned => "cloned",
             Self::BelowWatermark => "below_watermark",
+            Self::SavedStateOutdated => "saved_state_outdated",
         }
     }
 }

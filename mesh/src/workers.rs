@@ -84,6 +84,36 @@ impl Workers {
         }
     }
 
+    /// Publishes a worker's labels from a discarded replica, unless the mesh has newer labels or knows a different
+    /// engine process (P17).
+    pub(crate) fn republish_labels(
+        &mut self,
+        ctx: &mut Context,
+        logs: &mut Logs,
+        worker: WorkerId,
+        saved: WorkerRecord,
+    ) {
+        let Some(meta) = saved.meta else {
+            return;
+        };
+        let boot_id = saved.incarnation.boot_id;
+
+        let Some(current) = logs.replica.record(&worker) else {
+            let labels = Some(meta.labels);
+            return self.raise_incarnation(
+                ctx,
+                logs,
+                worker,
+                boot_id,
+                saved.capacity_tokens,
+                labels,
+            );
+        };
+        if current.incarnation.boot_id == boot_id && current.meta.as_ref() < Some(&meta) {
+            publish_labels(ctx, logs, worker, meta.labels);
+        }
+    }
+
     pub(crate) fn has_waiting(&self) -> bool {
         !self.waiting.is_empty()
     }

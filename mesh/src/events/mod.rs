@@ -720,6 +720,13 @@ impl Events {
         }
     }
 
+    /// Stops all subscribers before the replica is discarded, because their ops would bring its incarnations back.
+    pub(crate) fn stop_subscribers(&mut self, ctx: &mut Context, logs: &mut Logs) {
+        for worker in self.readable.clone() {
+            self.set_role(ctx, logs, &worker, Role::Off);
+        }
+    }
+
     /// Cancels all transfers when the node switches to a new replica ID. Subscribers keep their roles until the next
     /// assignment, and the gateway has to qualify as a candidate again.
     pub(crate) fn adopt_replica_id(&mut self, now: MonoTime) {

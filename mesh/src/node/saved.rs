@@ -7,7 +7,7 @@
 //! Only the first section's version vector is certain to be covered by every section, so the new process adopts that
 //! one. Later positions become *targets*: the replica is *dirty* until its vector reaches them (P4). A clean replica's
 //! vector therefore still describes its state exactly (I1), and gateways that saved at different times reconcile as
-//! they would after a partition.
+//! they would after a partition. A replica that would overwrite newer state is discarded instead (P17).
 //!
 //! KV event feeds are not saved. They may be far out of date after a restart, so subscribers read them from the engines
 //! again.
@@ -151,6 +151,9 @@ impl Node {
         self.repair.started_at = now;
 
         self.merge_section(&section)?;
+        self.repair
+            .saved
+            .on_section(&vector, section.reply.newest());
 
         // Every saved position becomes a target, but only the first section's vector is safe to adopt.
         let first_vector = restore

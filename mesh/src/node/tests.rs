@@ -23,6 +23,7 @@ mod repair;
 mod replica_ids;
 mod replication;
 mod roles;
+mod saved_state;
 mod summaries;
 mod transfers;
 mod vectors;

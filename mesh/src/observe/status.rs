@@ -45,7 +45,7 @@ pub struct Status {
     /// The cluster name of the last peer that refused this gateway. Cleared when a peer from the same cluster connects.
     #[serde(default)]
     pub refused: Option<String>,
-    /// Whether peers are expected and none has been linked under this replica ID.
+    /// Whether peers are expected, none has been linked under this replica ID, and none is remembered from before.
     #[serde(default)]
     pub has_met_no_peer: bool,
     /// Whether peers are refusing this gateway because the mesh is at its maximum size.

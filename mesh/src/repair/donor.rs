@@ -166,11 +166,14 @@ impl Repair {
             });
         }
 
+        let withholds_state = self.withholds_state();
         let donor = &mut self.donor;
         let ttl_ms = members
             .get(receiver)
             .map_or(PERMIT_IDLE_MS, |peer| peer.stall_timeout_ms(PERMIT_IDLE_MS));
-        if !donor.try_admit(ctx.now, receiver, session, ctx.sizes.permits, ttl_ms) {
+        if withholds_state
+            || !donor.try_admit(ctx.now, receiver, session, ctx.sizes.permits, ttl_ms)
+        {
             return Err(RepairDeferred {
                 session,
                 retry_after_ms: PERMIT_RETRY_MS,

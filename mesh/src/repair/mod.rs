@@ -4,6 +4,7 @@
 //! whatever differs. A node runs one session at a time. It starts one:
 //!
 //! - to *join* the mesh at startup (R7),
+//! - to check state that it restored from disk, if it joined alone (P17),
 //! - when ops that it missed were *trimmed* from a peer's log, or the block hashes that they refer to are gone,
 //! - when its digest differs from a peer's and pulling ops will not fix that, and
 //! - once a minute, with a random peer (P13).
@@ -21,6 +22,7 @@
 //! Calls to `mutant::is_active` enable deliberate bugs for mutation testing. They are always false in production.
 
 mod donor;
+mod saved_state;
 mod session;
 
 use std::collections::BTreeMap;
@@ -32,6 +34,7 @@ use covey_crdt::repair::MergeError;
 
 pub(crate) use self::donor::ByteBudget;
 use self::donor::Donor;
+use self::saved_state::SavedState;
 use self::session::Session;
 use crate::context::Context;
 use crate::input::MonoTime;
@@ -41,6 +44,7 @@ use crate::limits::{
 use crate::log::Logs;
 use crate::members::{Members, Peer};
 use crate::observe::mesh_event::{AbortReason, MeshEvent, RepairReason};
+use crate::output::NewReplicaId;
 use crate::phase::Phase;
 use crate::version_vector::decode_positions;
 use crate::wire::{RepairDeferred, RepairReply};
@@ -71,6 +75,7 @@ pub(crate) struct Repair {
     targets_changed_at: MonoTime,
     next_periodic_at: Option<MonoTime>,
     pub(crate) donor: Donor,
+    pub(crate) saved: SavedState,
 }
 
 impl Repair {
@@ -86,6 +91,7 @@ impl Repair {
             targets_changed_at: now,
             next_periodic_at: None,
             donor: Donor::new(now),
+            saved: SavedState::default(),
         }
     }
 
@@ -103,6 +109,27 @@ impl Repair {
 
     pub(crate) const fn is_running(&self) -> bool {
         self.session.is_some()
+    }
+
+    /// Returns whether the node joined alone with saved state, and must not send ops or state until it has checked that
+    /// state (P17). A node that is still joining sends neither anyway.
+    pub(crate) const fn withholds_state(&self) -> bool {
+        self.has_joined && self.saved.is_unchecked()
+    }
+
+    /// Starts the session that a node with saved state skipped by joining alone, as soon as it has a peer (P17).
+    pub(crate) fn check_saved_state(&mut self, ctx: &mut Context, logs: &Logs, members: &Members) {
+        let is_due = self.saved.needs_session() && self.has_joined && !self.is_running();
+        if !is_due || !members.peers.values().any(|peer| peer.has_accepted_us) {
+            return;
+        }
+
+        let donors = members.donors(ctx.now);
+        if self.saved.try_attempt(&donors)
+            && let Some(donor) = ctx.pick_random(&donors)
+        {
+            self.start(ctx, logs, donor, RepairReason::Bootstrap);
+        }
     }
 
     /// Starts a session with `donor`, unless one is already running.
@@ -188,8 +215,14 @@ impl Repair {
             reply.drop_coverage();
         }
 
-        let has_state = !reply.is_empty();
         session.donor_vector.extend(vector_changes);
+        self.saved
+            .on_reply(&logs.replica, &reply, &session.donor_vector);
+        if self.saved.is_outdated() {
+            return ctx.request_replica_id(NewReplicaId::SavedStateOutdated, 0);
+        }
+
+        let has_state = !reply.is_empty();
         match session.merge(ctx.now, logs, message, reply) {
             Ok(()) => {
                 if has_state {
@@ -282,6 +315,7 @@ impl Repair {
         };
         debug_assert!(session.is_done());
         self.overdue_ms_max = REPAIR_TIMEOUT_MS;
+        self.saved.on_session_done();
 
         // Remember the digest that was merged, so that the same mismatch does not start another session.
         if let Some(digest) = session.mismatched_digest
@@ -422,7 +456,15 @@ impl Repair {
         discard_replica: bool,
         expects_peers: bool,
     ) {
+        // Only a peer can reveal that saved state is outdated, so even a gateway without seeds waits for one then.
+        let expects_peers = expects_peers || self.saved.is_outdated();
         let previous = std::mem::replace(self, Self::new(now, expects_peers));
+
+        self.saved = if discard_replica {
+            previous.saved.after_discard()
+        } else {
+            previous.saved
+        };
 
         if previous.has_joined && !discard_replica {
             self.has_joined = true;

@@ -104,6 +104,7 @@ pub const fn for_new_replica_id(reason: NewReplicaId) -> &'static str {
         NewReplicaId::Restored => "new-replica-id-restored",
         NewReplicaId::Cloned => "new-replica-id-cloned",
         NewReplicaId::BelowWatermark => "new-replica-id-below-watermark",
+        NewReplicaId::SavedStateOutdated => "new-replica-id-saved-state-outdated",
     }
 }
 
