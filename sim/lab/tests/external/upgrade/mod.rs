@@ -183,6 +183,8 @@ async fn a_mesh_with_a_derived_hash_key_rotates_its_secret_without_a_loss() {
     assert_refused(
         &mut fleet,
         old,
+        // To the members, a gateway without the secret is a stranger, which must not be able to raise an incident.
+        &[GATEWAYS],
         &["their mesh secrets differ"],
         &["a different mesh secret"],
     )
@@ -215,11 +217,17 @@ async fn a_rolling_upgrade_and_its_rollback_lose_nothing() {
         format!("wire version {next}"),
     ];
     let both = [both[0].as_str(), both[1].as_str()];
-    assert_refused(&mut fleet, ahead, &both, &both).await;
+    assert_refused(&mut fleet, ahead, &[0, GATEWAYS], &both, &both).await;
 }
 
-/// Starts a further gateway. It and a member must both have an incident and a log line with these words.
-async fn assert_refused(fleet: &mut Fleet, program: Command, incident: &[&str], log: &[&str]) {
+/// Starts a further gateway. The `viewers` must have an incident with these words, and both sides a log line.
+async fn assert_refused(
+    fleet: &mut Fleet,
+    program: Command,
+    viewers: &[usize],
+    incident: &[&str],
+    log: &[&str],
+) {
     fleet.add(program).await;
     let has_all = |text: &str, words: &[&str]| words.iter().all(|word| text.contains(word));
     let find = |page: &Value| {
@@ -227,14 +235,16 @@ async fn assert_refused(fleet: &mut Fleet, program: Command, incident: &[&str], 
         let refused = all.find(|it| it["kind"] == "refused")?;
         Some(refused["what"].as_str()?.to_owned()).filter(|what| has_all(what, incident))
     };
-    for nth in [0, GATEWAYS] {
+    for &nth in viewers {
         let page = fleet
             .until(nth, "the refusal is an incident", |page| {
                 find(page).is_some()
             })
             .await;
+        eprintln!("g{nth}: {}", find(&page).unwrap());
+    }
+    for nth in [0, GATEWAYS] {
         let lines = fleet.log(nth);
         assert!(lines.lines().any(|line| has_all(line, log)), "{lines}");
-        eprintln!("g{nth}: {}", find(&page).unwrap());
     }
 }
