@@ -15,7 +15,8 @@ pub fn parse_hash_key(bytes: &[u8]) -> Option<HashKey> {
 }
 
 fn from_hex(digits: &[u8]) -> Option<[u8; 32]> {
-    if digits.len() != 64 {
+    // `from_str_radix` alone would also accept a sign, as in "+f".
+    if digits.len() != 64 || !digits.iter().all(u8::is_ascii_hexdigit) {
         return None;
     }
     let mut key = [0; 32];
@@ -23,4 +24,16 @@ fn from_hex(digits: &[u8]) -> Option<[u8; 32]> {
         *byte = u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok()?;
     }
     Some(key)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sign_is_not_a_hex_digit() {
+        let parse = |pair: &str| parse_hash_key(pair.repeat(32).as_bytes());
+        assert_eq!(parse("0f"), Some(HashKey::new([0x0f; 32])));
+        assert_eq!(parse("+f"), None);
+    }
 }
