@@ -100,21 +100,25 @@ impl Traffic {
         self.workers = WorkerResults(Arc::new(worker_stats));
     }
 
-    /// Returns a clause to append to the serving verdict if most of some tenant's requests are shed or abandoned.
+    /// Returns a clause to append to the serving verdict if most of some tenant's requests fail.
     pub(crate) fn unserved_tenant_note(&self) -> Option<String> {
         let ((_, tenant), window) = self
             .results
             .tenants
             .iter()
-            .max_by_key(|(_, window)| window.minute.unserved())?;
+            .max_by_key(|(_, window)| window.minute.failed())?;
 
         let counts = &window.minute;
-        if counts.unserved() <= counts.good.max(ABANDONED_MIN) {
+        if counts.failed() <= counts.good.max(ABANDONED_MIN) {
             return None;
         }
-        Some(format!(
-            "; but most requests from tenant {tenant} time out or are rejected"
-        ))
+
+        let fate = if counts.broken > counts.unserved() {
+            "end in an error"
+        } else {
+            "time out or are rejected"
+        };
+        Some(format!("; but most requests from tenant {tenant} {fate}"))
     }
 
     /// Returns the tenant rows for a snapshot, and the number of rows that were left out.

@@ -21,7 +21,7 @@ const RECOVERED_MS: u64 = 5_000;
 const AVOIDED_FAILURES_MIN: f64 = 5.0;
 /// Fewer abandoned requests per minute than this are ignored, because they could be one person cancelling.
 pub(crate) const ABANDONED_MIN: u64 = 8;
-/// How many requests from other tenants must meet the SLO before those tenants count as well served.
+/// How many requests from other tenants must succeed before those tenants count as well served.
 const OTHER_REQUESTS_MIN: u64 = 3;
 
 /// What the caller already knows about a pool's failures.
@@ -47,7 +47,7 @@ pub(crate) fn finding(
         return None;
     }
     let now_ms = results.now_ms;
-    let count_failures = failure_counter(results, pool, window);
+    let count_failures = failure_counter(results, pool, window, context);
 
     let mut failure_times = window
         .buckets
@@ -105,21 +105,60 @@ pub(crate) fn finding(
 }
 
 /// Decides which kinds of failure count against a pool, and returns a function that adds them up.
-fn failure_counter(results: &Results, pool: &str, window: &Window) -> fn(&Counts) -> u64 {
+///
+/// A single tenant must not be able to raise a fleet-wide alert (I14, tenant isolation).
+fn failure_counter(
+    results: &Results,
+    pool: &str,
+    window: &Window,
+    context: FailureContext<'_>,
+) -> impl Fn(&Counts) -> u64 {
+    // An ejected worker is a likelier cause of errors than the tenant whose requests it happened to get.
+    let counts_broken = !context.ejected.is_empty() || !has_errors_for_one_tenant(results, pool);
+
     let worst_tenant = results
         .tenants_in(pool)
         .max_by_key(|(_, window)| window.minute.unserved());
-    let affects_one_tenant =
-        worst_tenant.is_some_and(|(tenant, _)| are_others_served(results, pool, tenant));
+    let counts_shed =
+        !worst_tenant.is_some_and(|(tenant, _)| are_others_served(results, pool, tenant));
+    let counts_abandoned = counts_shed && window.minute.abandoned >= ABANDONED_MIN;
 
-    if affects_one_tenant {
-        // A single tenant must not be able to raise a fleet-wide alert (I14, tenant isolation).
-        |counts| counts.broken
-    } else if window.minute.abandoned < ABANDONED_MIN {
-        |counts| counts.broken + counts.shed
-    } else {
-        Counts::failed
+    move |counts| {
+        let broken = if counts_broken { counts.broken } else { 0 };
+        let shed = if counts_shed { counts.shed } else { 0 };
+        let abandoned = if counts_abandoned {
+            counts.abandoned
+        } else {
+            0
+        };
+        broken + shed + abandoned
     }
+}
+
+/// Returns whether one tenant gets errors while the others' requests keep completing. That tenant's requests are then
+/// the likely cause, because engines answer some invalid requests with status 500.
+fn has_errors_for_one_tenant(results: &Results, pool: &str) -> bool {
+    let worst_tenant = results
+        .tenants_in(pool)
+        .max_by_key(|(_, window)| window.minute.broken);
+    let Some((tenant, window)) = worst_tenant else {
+        return false;
+    };
+    let Some((first_error_ms, _)) = window.buckets.iter().find(|(_, counts)| counts.broken > 0)
+    else {
+        return false;
+    };
+
+    // Successes from before the first error say nothing about whether the pool still works.
+    let mut others = Counts::default();
+    for (_, other) in results.tenants_in(pool).filter(|(name, _)| *name != tenant) {
+        others.add(&other.sum_last(results.now_ms, results.now_ms - first_error_ms));
+    }
+
+    let completed = others.good + others.slow;
+    completed >= OTHER_REQUESTS_MIN
+        && fraction(others.broken, completed + others.broken)
+            .is_some_and(|error_rate| error_rate < FAILURE_RATE_MIN / 2.0)
 }
 
 /// Returns whether the pool has tenants besides `tenant`, and nearly all of their requests meet the SLO.

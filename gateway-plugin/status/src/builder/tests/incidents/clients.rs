@@ -311,3 +311,49 @@ fn the_restart_of_a_worker_is_an_event_also_if_no_snapshot_lists_it() {
         ["worker x99 restarted, with an empty cache"]
     );
 }
+
+fn server_error(tenant: &str) -> FinishedRequest<'_> {
+    FinishedRequest {
+        tenant: Some(tenant),
+        outcome: RequestOutcome::Broken("status 500"),
+        ..FinishedRequest::default()
+    }
+}
+
+#[test]
+fn one_tenants_errors_are_an_alarm_only_if_the_pool_is_at_fault() {
+    let with = |other: FinishedRequest<'_>, worker_state| {
+        after(None, |rig| {
+            rig.set_worker("w0", WorkerState::Up);
+            rig.set_worker("w1", worker_state);
+            rig.count(1, 20, &server_error("a"));
+            rig.count(2, 2, &other);
+        })
+    };
+    let success = stream(Some("b"), 100, 20);
+
+    let snapshot = with(success, WorkerState::Up);
+    assert_eq!(state(&snapshot), (Serving::Served, vec![]));
+    assert!(snapshot.serving.reason.contains("tenant a end in an error"));
+
+    for snapshot in [
+        with(server_error("b"), WorkerState::Up),
+        with(success, WorkerState::Ejected),
+    ] {
+        assert_eq!(state(&snapshot).1, ["requests_failing"]);
+    }
+}
+
+#[test]
+fn earlier_successes_of_an_idle_tenant_do_not_hide_an_outage() {
+    let mut seconds = 0;
+    let snapshot = after(None, |rig| {
+        seconds += 1;
+        if seconds <= 60 {
+            rig.count(1, 20, &stream(Some("b"), 100, 20));
+        } else {
+            rig.count(1, 20, &server_error("a"));
+        }
+    });
+    assert_eq!(state(&snapshot).1, ["requests_failing"]);
+}
