@@ -117,7 +117,7 @@ impl Describer {
         } else {
             !engine.is_described()
                 || !engine.is_owned()
-                || have_peers_had_time(engine, Probe::Models)
+                || engine.have_peers_had_time(Probe::Models)
         };
         if needs_substitute && access.is_unavailable() {
             self.models = Some(ModelList::default());
@@ -202,7 +202,7 @@ impl Describer {
 
         let is_gone = !error.is_transient()
             && engine.access(Probe::ServerInfo).is_unavailable()
-            && (self.is_server_info_outdated || have_peers_had_time(engine, Probe::ServerInfo));
+            && (self.is_server_info_outdated || engine.have_peers_had_time(Probe::ServerInfo));
         if is_gone && engine.is_owned() {
             self.set_server_info(engine, ServerInfo::default());
         }
@@ -275,11 +275,6 @@ impl Describer {
         }
         Some(description)
     }
-}
-
-/// Returns whether an endpoint has been failing for so long that a gateway which can read it would have taken over.
-fn have_peers_had_time(engine: &Engine, probe: Probe) -> bool {
-    engine.router.link.view().gateways() == 1 || engine.access(probe).failures >= FAILURES_MAX
 }
 
 /// Returns whether any rank's KV event endpoint has to be discovered, because it is not configured.

@@ -12,7 +12,7 @@ use covey_crdt::mutant;
 use strum::EnumCount as _;
 
 use super::probe::Probe;
-use super::reads::Access;
+use super::reads::{Access, FAILURES_MAX};
 use super::reply::ReadError;
 use crate::clock::micros;
 use crate::engine::EngineKind;
@@ -186,6 +186,11 @@ impl Engine {
         for worker in self.ranks() {
             self.router.probes().record_read(worker, probe, error);
         }
+    }
+
+    /// Returns whether an endpoint has been failing for so long that a gateway which can read it would have taken over.
+    pub(super) fn have_peers_had_time(&self, probe: Probe) -> bool {
+        self.router.link.view().gateways() == 1 || self.access(probe).failures >= FAILURES_MAX
     }
 
     /// Returns who can read an endpoint. The answer is the same for all ranks.

@@ -93,8 +93,6 @@ pub(super) struct PeerSummary {
     pub(super) reads: Reads,
     /// Whether any owner's health checks pass.
     pub(super) is_up: bool,
-    /// Whether an owner has not finished its first scrape yet.
-    pub(super) is_first_scrape_pending: bool,
     cache_sizes: CacheSizes,
     /// The owners whose health checks fail, and since when there have been any.
     failing: Vec<ReplicaId>,
@@ -236,7 +234,6 @@ impl Probing {
             if results.is_failing() {
                 peers.failing.push(owner.id);
             } else {
-                peers.is_first_scrape_pending |= results.reads.get(Probe::Metrics).is_none();
                 peers.cache_sizes = peers.cache_sizes.or(results.cache_sizes);
             }
         }
@@ -453,8 +450,11 @@ impl Probing {
             health.is_failing() || (self.is_slow && !self.peers.failing.is_empty())
         };
 
+        // Whatever blocks one endpoint may block the others too.
+        let is_blocked = self.own.reads.blocked(self.peers.reads).next().is_some();
+
         let pause_us = match probe {
-            Probe::Health if is_health_in_doubt => return Some(interval_us),
+            Probe::Health if is_health_in_doubt || is_blocked => return Some(interval_us),
             Probe::Health if !is_owner => return Some(situation.rarely(interval_us)),
 
             Probe::Models if !is_owner && situation.gets_description => return None,
@@ -514,7 +514,11 @@ impl Probing {
     fn verification_us(&self, probe: Probe, situation: Situation<'_>) -> Option<u64> {
         let timer = &self.timers[probe as usize];
         let peers_failed_us = timer.peers_failed_us?;
-        if self.own.reads.get(probe).is_some() || situation.health.is_failing() {
+        let awaits_health_check = probe != Probe::Health && !situation.health.is_checked();
+        if self.own.reads.get(probe).is_some()
+            || situation.health.is_failing()
+            || awaits_health_check
+        {
             return None;
         }
 

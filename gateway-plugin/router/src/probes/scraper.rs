@@ -14,7 +14,6 @@ use tracing::warn;
 use super::describer::Describer;
 use super::engine::{Action, Engine, EngineProcess, PoolUpdate, mutate_read};
 use super::probe::Probe;
-use super::reads::FAILURES_MAX;
 use super::reply::{ReadError, Reply};
 use crate::clock::micros;
 use crate::engine::{Capacity, Metrics, Offload, Report, UNTRACKED};
@@ -274,12 +273,9 @@ impl Scraper {
             return;
         }
 
-        // The other owner may be about to find the real boot ID.
-        let awaits_peer = access.failures < FAILURES_MAX
-            && engine
-                .ranks()
-                .any(|worker| worker.probing.lock().peers.is_first_scrape_pending);
-        let may_publish = self.is_placeholder_due && !awaits_peer && engine.is_owned();
+        // Wait for a second opinion, because the other owner may be about to find the real boot ID.
+        let is_confirmed = access.peers.is_some() || engine.have_peers_had_time(Probe::Metrics);
+        let may_publish = self.is_placeholder_due && is_confirmed && engine.is_owned();
         if may_publish {
             self.is_placeholder_due = false;
         }

@@ -103,6 +103,7 @@ fn a_gateway_that_is_blocked_from_the_start_misleads_nobody_and_reports_it() {
             probed.fail(&[blocked], probes, reply);
             probed.run_ms(15_000);
 
+            assert!(!probed.boot_ids.contains(UNTRACKED), "{:?}", probed.faults);
             let affected = probed.gateways_where(|worker| !has_all_facts(worker));
             assert!(
                 affected.iter().all(|gateway| *gateway == blocked),
