@@ -1,12 +1,13 @@
 //! [`Probes`] is the entry point for everything that a router learns about its workers outside of requests.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Context;
 
 use covey_crdt::id::{BootId, Incarnation, ReplicaId};
 use covey_mesh::input::{Load, Local};
-use covey_mesh::status::{PeerStatus, Status};
+use covey_mesh::status::Status;
 use tracing::{info, warn};
 
 use super::liveness::{Patience, Ping, Silence, SilentRequest};
@@ -303,8 +304,8 @@ impl Probes<'_> {
         }
     }
 
-    /// Publishes the engine's process and cache size to the mesh. `started_at` is the worker's incarnation *before* the
-    /// probe was sent: a response of an earlier process must not replace a later one (P12).
+    /// Publishes the engine's boot ID and cache size to the mesh. `started_at` is the worker's incarnation from *before*
+    /// the probe, so that a late response from an earlier process cannot replace a later one (P12).
     pub fn publish_boot_id(
         self,
         worker: &Worker,
@@ -320,8 +321,7 @@ impl Probes<'_> {
         });
     }
 
-    /// Records that a probe of description and metrics has ended, with or without success. `started_us` is its start on
-    /// the router's clock.
+    /// Records that a read of the models has ended, successfully or not. `started_us` is on the router's clock.
     pub fn record_probe_end(self, worker: &Worker, started_us: u64) {
         worker.record_probe_end(started_us);
     }
@@ -361,88 +361,99 @@ impl Probes<'_> {
         });
     }
 
-    /// Records the number of requests that a worker reports, including waiting ones. `accounted_before` is the number
-    /// that all connected gateways had there before the probe. Call this [`super::REGISTERS_SETTLE`] after the response, so
-    /// that new requests of other gateways are included.
+    /// Derives a worker's external load from the running and waiting `requests` that it reports. `accounted_before` is
+    /// how many requests the connected gateways had there before the scrape. Call this [`super::REGISTERS_SETTLE`] after
+    /// the response, so that the peers' newest requests are known.
     pub fn record_total(self, worker: &Worker, requests: u32, accounted_before: u32) {
-        let external =
-            requests.saturating_sub(accounted_before.max(self.0.link.mesh_load(worker).requests));
+        let accounted = accounted_before.max(self.0.link.mesh_load(worker).requests);
+        let external = requests.saturating_sub(accounted);
         self.apply_total(worker, requests, external);
-        self.change(worker, |it, _| {
-            (it.own.external, it.has_total) = (external, true)
+
+        self.change(worker, |probing, _| {
+            probing.own.external = external;
+            probing.has_total = true;
         });
     }
 
+    /// Stores a worker's external load, and samples the pool averages from which its size in tokens is estimated.
     pub(super) fn apply_total(self, worker: &Worker, requests: u32, external: u32) {
-        let (roster, now_us) = (self.0.fleet.peek(), self.0.clock.now_us());
-        let Some(pool) = roster.pool_of(worker) else {
+        let fleet = self.0.fleet.peek();
+        let now_us = self.0.clock.now_us();
+        let Some(pool) = fleet.pool_of(worker) else {
             return;
         };
+
         let averages = &pool.state.averages;
         worker
             .load
             .external
             .report(requests, external, averages.tokens(), now_us);
-        // Idle workers add nothing to the averages, and must not cause a visit of the pool.
+
+        // Idle workers add nothing to the averages, so their reports are not worth a pass over the pool.
         if requests == 0 || !averages.is_due(now_us) {
             return;
         }
-        let (mut own, mut reported, mut external) = (Load::default(), 0_u32, 0_u32);
-        for load in roster.resolve(pool.workers()).map(|worker| &worker.load) {
-            let (at_worker, counts) = (load.own(), load.external.counts(now_us));
-            own = own.plus(Load {
-                queued_tokens: load
-                    .progress
-                    .left(at_worker, &pool.state.prefill_rate, now_us),
-                ..at_worker
+
+        let mut own_sum = Load::default();
+        let mut reported_sum = 0_u32;
+        let mut external_sum = 0_u32;
+        for load in fleet.resolve(pool.workers()).map(|worker| &worker.load) {
+            let own = load.own();
+            let queued_tokens = load.progress.left(own, &pool.state.prefill_rate, now_us);
+            own_sum = own_sum.plus(Load {
+                queued_tokens,
+                ..own
             });
-            (reported, external) = (
-                reported.saturating_add(counts.0),
-                external.saturating_add(counts.1),
-            );
+
+            let (reported, external) = load.external.counts(now_us);
+            reported_sum = reported_sum.saturating_add(reported);
+            external_sum = external_sum.saturating_add(external);
         }
-        averages.sample(own, reported, external);
+        averages.sample(own_sum, reported_sum, external_sum);
     }
 
-    /// Records the number of gateways, and the share that is unreachable. Call it whenever the status can have changed.
+    /// Records which gateways are reachable. Call this whenever the mesh status may have changed.
     pub fn record_peers(self, status: &Status) {
-        let (view, unreachable) = (self.0.link.view(), unreachable_share(status));
-        if unreachable > 0.0 && view.unreachable_share() == 0.0 {
-            // From now on, only the workers report the load of the unreachable gateways.
-            self.0
-                .fleet_snapshot()
-                .workers()
-                .for_each(|worker| worker.request_report());
-        }
-        let has_changed = unreachable != view.unreachable_share();
-        view.set_unreachable_share(unreachable);
-        if self.record_absent(status) || has_changed {
-            self.0.owners.notify_all();
-        }
-        let peers = status.peers.iter();
-        let peers = peers
+        let view = self.0.link.view();
+        let previous_share = view.unreachable_share();
+        let share = unreachable_share(status);
+        view.set_unreachable_share(share);
+
+        let peers = status
+            .peers
+            .iter()
             .filter(|peer| peer.is_reachable() && !peer.left)
             .count();
         view.set_gateways(u32::try_from(peers).unwrap_or(u32::MAX).saturating_add(1));
+
+        // From now on, only the workers' metrics reveal the load of the unreachable gateways.
+        if share > 0.0 && previous_share == 0.0 {
+            for worker in self.0.fleet_snapshot().workers() {
+                worker.request_report();
+            }
+        }
+
+        if self.record_absent(status) || share != previous_share {
+            self.0.owners.notify_all();
+        }
     }
 
-    /// Records the peers whose registers still exist, although they have gone. Returns whether they have changed.
+    /// Records the peers that have gone, although their registers still exist. Returns whether that set has changed.
     fn record_absent(self, status: &Status) -> bool {
-        let id_of = |peer: &PeerStatus| {
-            u128::from_str_radix(&peer.replica_id, 16)
-                .ok()
-                .map(ReplicaId)
-        };
-        let is_silent = |peer: &&PeerStatus| !peer.is_reachable() || peer.left;
-        let silent: BTreeSet<_> = status
-            .peers
-            .iter()
-            .filter(is_silent)
-            .filter_map(id_of)
-            .collect();
-        // A gateway can restart before its silence is noticed. The status then lists only its new ID.
-        let listed = status.peers.iter().filter_map(id_of);
-        let present: BTreeSet<_> = listed.filter(|id| !silent.contains(id)).collect();
+        let mut present = BTreeSet::new();
+        let mut silent = BTreeSet::new();
+        for peer in &status.peers {
+            let Ok(id) = u128::from_str_radix(&peer.replica_id, 16).map(ReplicaId) else {
+                continue;
+            };
+            if peer.is_reachable() && !peer.left {
+                present.insert(id);
+            } else {
+                silent.insert(id);
+            }
+        }
+
+        // A gateway can restart before its silence is noticed. Its old ID is then in neither set.
         if self
             .0
             .accounts
@@ -453,7 +464,7 @@ impl Probes<'_> {
         self.0.link.registers.set_silent(silent)
     }
 
-    /// Records the state of the subscriber of a worker's events. `block_tokens` is the block size in the events.
+    /// Records the state of a worker's KV event subscription. `block_tokens` is the block size in the events.
     pub fn record_subscriber(self, worker: &Worker, state: FeedState, block_tokens: Option<u32>) {
         worker.detector().feed(state, block_tokens);
     }
@@ -474,6 +485,7 @@ impl Probes<'_> {
         });
     }
 
+    /// Returns the minimum time between two rounds of model reads that requests trigger.
     fn round_pause_us(self) -> u64 {
         // All gateways together cause as many rounds as one.
         let pause_us = REQUESTED_PAUSE_US * u64::from(self.0.link.view().gateways());
@@ -481,58 +493,68 @@ impl Probes<'_> {
     }
 
     /// Returns how long a request without workers waits for new descriptions. Its adapter may have been loaded a moment
-    /// ago. If rounds are rare, it waits for the regular reads of the owners.
+    /// ago. If rounds are rare, the request waits for the owners' regular reads.
     pub(crate) fn descriptions_wait_us(self) -> u64 {
-        DESCRIPTIONS_WAIT_US << u32::from(self.round_pause_us() >= DESCRIPTIONS_WAIT_US)
+        if self.round_pause_us() < DESCRIPTIONS_WAIT_US {
+            DESCRIPTIONS_WAIT_US
+        } else {
+            2 * DESCRIPTIONS_WAIT_US
+        }
     }
 
     /// Returns whether all reachable workers have described themselves since `since_us`. If not, it asks for probes.
     pub(crate) fn describe_since(self, since_us: u64) -> bool {
-        let (roster, now_us) = (self.0.fleet.peek(), self.0.clock.now_us());
-        let is_outdated = |worker: &&std::sync::Arc<Worker>| {
+        let fleet = self.0.fleet.peek();
+        let is_outdated = |worker: &&Arc<Worker>| {
             !worker.health().is_down()
                 && worker
                     .probed_us()
                     .is_none_or(|probed_us| probed_us < since_us)
         };
-        if !roster.workers().any(|worker| is_outdated(&worker)) {
+        let mut outdated = fleet.workers().filter(is_outdated).peekable();
+        if outdated.peek().is_none() {
             return true;
         }
+
+        // Of several concurrent requests, only one starts the round.
+        let now_us = self.0.clock.now_us();
         let next_us = now_us + self.round_pause_us();
-        let start_round = |due_us| (now_us >= due_us).then_some(next_us);
-        if self
-            .0
-            .next_round_us
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, start_round)
-            .is_ok()
-        {
-            roster
-                .workers()
-                .filter(is_outdated)
-                .for_each(|worker| worker.request_probe(Probe::Models));
+        let claim =
+            self.0
+                .next_round_us
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |due_us| {
+                    (now_us >= due_us).then_some(next_us)
+                });
+        if claim.is_ok() {
+            for worker in outdated {
+                worker.request_probe(Probe::Models);
+            }
         }
         false
     }
 
+    /// Ejects a worker, unless too much of its pool is failing. `why` completes the log message "a worker …".
     pub(crate) fn eject(self, worker: &Worker, pool: &Pool, scope: u64, why: &str) {
-        if let Some(duration) = self
-            .0
-            .fleet
-            .eject(worker, pool, scope, self.0.clock.now_us())
-        {
-            let whom = if scope == ALL_CLIENTS {
-                ""
-            } else {
-                ", only for the API key that sent them"
-            };
-            warn!(worker = %worker.id(), ?duration, "a worker {why}: it is ejected for some time{whom}");
-        }
+        let now_us = self.0.clock.now_us();
+        let Some(duration) = self.0.fleet.eject(worker, pool, scope, now_us) else {
+            return;
+        };
+
+        let whom = if scope == ALL_CLIENTS {
+            ""
+        } else {
+            ", only for the API key that sent them"
+        };
+        warn!(worker = %worker.id(), ?duration, "a worker {why}: it is ejected for some time{whom}");
     }
 
+    /// Reacts to a change in a worker's health.
     pub(super) fn apply(self, worker: &Worker, transition: Option<Transition>) {
         let Some(transition) = transition else { return };
         worker.probing_changed.raise();
-        let (id, url) = (worker.id(), &worker.spec().url);
+
+        let id = worker.id();
+        let url = &worker.spec().url;
         match transition {
             Transition::Up => info!(worker = %id, url, "worker is up"),
             Transition::Down => {
