@@ -8,8 +8,8 @@ use std::time::{Duration, Instant, SystemTime};
 #[derive(Clone)]
 pub struct Clock {
     now_us: Arc<dyn Fn() -> u64 + Send + Sync>,
-    /// Whether wall-clock time comes from the system. If not, the monotonic time doubles as Unix time.
-    uses_system_time: bool,
+    /// The wall clock in Unix milliseconds. Without one, the monotonic time doubles as Unix time.
+    unix_ms: Option<Arc<dyn Fn() -> u64 + Send + Sync>>,
 }
 
 impl Clock {
@@ -17,7 +17,16 @@ impl Clock {
     pub fn new(now_us: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
         Self {
             now_us: Arc::new(now_us),
-            uses_system_time: false,
+            unix_ms: None,
+        }
+    }
+
+    /// Adds a wall clock, from a function that returns Unix milliseconds. It may be skewed and may jump.
+    #[must_use]
+    pub fn with_wall_clock(self, unix_ms: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
+        Self {
+            unix_ms: Some(Arc::new(unix_ms)),
+            ..self
         }
     }
 
@@ -30,12 +39,10 @@ impl Clock {
     /// Returns the Unix time in milliseconds, for deadlines that gateways exchange. This time is not monotonic.
     #[must_use]
     pub fn unix_ms(&self) -> u64 {
-        let unix_us = if self.uses_system_time {
-            micros(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
-        } else {
-            self.now_us()
-        };
-        unix_us / 1_000
+        match &self.unix_ms {
+            Some(unix_ms) => unix_ms(),
+            None => self.now_us() / 1_000,
+        }
     }
 
     /// Returns the time since `start_us`.
@@ -49,10 +56,9 @@ impl Default for Clock {
     /// Returns the system clock. Its monotonic time starts at zero.
     fn default() -> Self {
         let start = Instant::now();
-        Self {
-            uses_system_time: true,
-            ..Self::new(move || micros(start.elapsed()))
-        }
+        Self::new(move || micros(start.elapsed())).with_wall_clock(|| {
+            micros(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()) / 1_000
+        })
     }
 }
 

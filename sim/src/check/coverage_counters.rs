@@ -167,6 +167,8 @@ const REQUIRED: &str = "
     worker-killed request-rejected request-repeated request-queued room-awaited queue-full key-passed-flood request-preempted
     request-text request-non-streaming request-second-pool request-transferred request-abandoned prefill-failed
     warm-restart warm-restart-in-sections
+    path-refused path-reset path-dropped path-forbidden worker-failing probe-timeout connect-timeout request-unanswered
+    request-rate-limited request-adapter request-sequences request-ignored-sequences request-ignored-text request-computation
 ";
 
 /// Returns the coverage counters that every batch of at least 300 seeds must hit.

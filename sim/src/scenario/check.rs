@@ -115,6 +115,7 @@ impl Plan {
     /// Checks the workloads, worker groups and engines.
     fn check_serving(&self, serving: &Serving) -> Result<(), InvalidPlan> {
         check_range("serving.from_ms", serving.from_ms, 0..=self.faults_ms)?;
+        check_range("serving.worker_delay_ms", serving.worker_delay_ms, 0..=500)?;
 
         for traffic in serving.workload.traffic() {
             if let Arrivals::Rate { per_s } = traffic.arrivals {
@@ -124,6 +125,14 @@ impl Plan {
                 check_range("serving.workload.bytes_per_token", bytes as u64, 1..=16)?;
             }
             check_model("serving.workload.model", &traffic.client.model)?;
+            check_model("serving.workload.adapter", traffic.client.requested_name())?;
+            if let Some(tokens) = traffic.client.output_tokens {
+                check_range(
+                    "serving.workload.output_tokens",
+                    tokens.get().into(),
+                    1..=100_000,
+                )?;
+            }
         }
 
         if let Some(limit) = serving.gateway_waiting_max {
@@ -272,6 +281,7 @@ impl Plan {
                 "node" | "of" | "from" | "to" | "one" | "other" => {
                     self.check_node(&field, number as usize)?
                 }
+                "status" => check_range(&field, number, 400..=599)?,
                 "worker" => self.check_worker(&field, number)?,
                 "on_ms" | "off_ms" | "every_ms" | "count" if number == 0 => {
                     return reject(&field, "is 0, but must be at least 1");
@@ -360,6 +370,10 @@ fn check_engine(path: &str, engine: &EnginePlan) -> Result<(), InvalidPlan> {
     ];
     for (name, duration_us) in durations {
         check_range(&format!("{path}.{name}"), duration_us, 0..=60_000_000)?;
+    }
+
+    for adapter in engine.description.iter().flat_map(|plan| &plan.adapters) {
+        check_model(&format!("{path}.description.adapters"), adapter)?;
     }
 
     check_cache(&format!("{path}.cache"), &engine.cache)

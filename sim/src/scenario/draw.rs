@@ -8,10 +8,11 @@
 //! that a seed produces.
 //!
 //! Every third seed simulates clients, real routers and engines. The other seeds feed generated operations directly to
-//! the gateways' mesh nodes.
+//! the gateways' mesh nodes. Half of the seeds with clients concentrate on the scheduler instead of the mesh.
 
 mod links;
 mod nodes;
+mod scheduling;
 mod serving;
 mod workers;
 
@@ -28,6 +29,10 @@ impl Plan {
     /// Generates a fleet and its faults. The same seed always produces the same plan.
     #[must_use]
     pub fn from_seed(seed: u64) -> Self {
+        if Self::is_scheduling_seed(seed) {
+            return Self::draw_scheduling(seed);
+        }
+
         let mut plan = Self::draw_fleet(seed);
         plan.draw_serving();
 
@@ -61,9 +66,15 @@ impl Plan {
         plan.draw_partial_discovery();
         plan.draw_pending();
         plan.draw_serving_faults();
+        plan.draw_scheduling_features();
 
         plan.events.sort_by_key(|event| event.at_ms);
         plan
+    }
+
+    /// Returns whether a seed generates a long run that concentrates on the scheduler.
+    pub(crate) const fn is_scheduling_seed(seed: u64) -> bool {
+        seed % 6 == 5
     }
 
     /// Draws the fleet size, the run length and the generated load, without any faults.

@@ -61,6 +61,22 @@ impl Cut {
     }
 }
 
+/// What goes wrong between a gateway and a worker whose engine keeps running.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum PathFault {
+    /// New connections are refused, while requests in flight continue.
+    Refused,
+    /// New connections are refused, and existing ones break.
+    Reset,
+    /// All packets are dropped, so requests hang and probes time out.
+    Dropped,
+    /// A proxy answers all requests and probes with status 403.
+    Forbidden,
+    /// Inference requests get this HTTP status, while probes succeed.
+    Status(u16),
+}
+
 /// An injected fault. Faults that are still active end when the run's recovery phase begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
@@ -225,6 +241,19 @@ pub enum Fault {
     BlockOwner {
         /// The worker.
         worker: usize,
+        /// Duration in milliseconds.
+        for_ms: u64,
+    },
+    /// Some gateways have trouble with some workers.
+    WorkerPath {
+        /// The gateways, as a bitmask.
+        nodes: u64,
+        /// The first worker.
+        worker: usize,
+        /// Number of workers.
+        count: usize,
+        /// What the gateways experience.
+        effect: PathFault,
         /// Duration in milliseconds.
         for_ms: u64,
     },

@@ -22,9 +22,9 @@ use covey_engine::Group;
 
 pub use check::InvalidPlan;
 pub(crate) use fault::has_node;
-pub use fault::{Cut, Event, Fault};
+pub use fault::{Cut, Event, Fault, PathFault};
 pub use links::{LinkPlan, NetworkPlan, SendQueuePlan};
-pub use serving::{EnginePlan, Serving, WorkerGroup, WorkerRole};
+pub use serving::{DescriptionPlan, EnginePlan, Serving, WorkerGroup, WorkerRole};
 
 /// A gateway that stalls periodically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

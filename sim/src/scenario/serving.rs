@@ -1,12 +1,14 @@
 //! The parts of a plan that describe request serving: the clients, the engines and the routing method.
 
+use covey_crdt::id::ModelName;
 use covey_engine::{EngineConfig, StepCosts};
+use covey_router::workers::{Description, ModelCard};
 use covey_router::{Slo, Tuning};
 use serde::{Deserialize, Serialize};
 
 use super::CachePlan;
 use crate::compare::Method;
-use crate::workload::{MODEL, Source};
+use crate::workload::{ClientPlan, MODEL, Source};
 
 /// Configures a run in which clients send requests through the gateways to simulated engines.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -40,6 +42,12 @@ pub struct Serving {
     /// The gateways' SLO, or `None` for the production default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slo: Option<Slo>,
+    /// The longest time that a request or a probe needs between a gateway and a worker, in milliseconds.
+    #[serde(default)]
+    pub worker_delay_ms: u64,
+    /// Whether each router reads its own machine's clocks, with all their faults, instead of the true time.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_local_clocks: bool,
 }
 
 /// Identical workers with consecutive numbers.
@@ -72,6 +80,50 @@ impl WorkerGroup {
             cache_tokens,
             engine,
         }
+    }
+
+    /// Returns what the workers report about themselves, or `None` if they report nothing.
+    pub(crate) fn description(&self) -> Option<Description> {
+        let plan = self.engine.description.as_ref()?;
+        let parse = |name: &str| {
+            ModelName::new(name).expect("model names should have been validated with the plan")
+        };
+
+        let base = parse(&self.model);
+        let mut models = vec![ModelCard::base(&base)];
+        models.extend(
+            plan.adapters
+                .iter()
+                .map(|name| ModelCard::adapter(&parse(name), &base)),
+        );
+
+        Some(Description {
+            models,
+            context_tokens: plan.context_tokens,
+            slots: plan.states_slots.then_some(self.engine.running_max as u32),
+            ..Description::default()
+        })
+    }
+
+    /// Returns whether the workers have the model and the adapter that a client requests.
+    pub(crate) fn has_model_of(&self, client: &ClientPlan) -> bool {
+        let has_adapter = |name| {
+            self.engine
+                .description
+                .as_ref()
+                .is_some_and(|plan| plan.adapters.contains(name))
+        };
+        self.model == client.model && client.adapter.as_ref().is_none_or(has_adapter)
+    }
+
+    /// Returns the workers' context length, or `None` if it is unlimited.
+    pub(crate) fn context_tokens(&self) -> Option<u64> {
+        self.engine.description.as_ref()?.context_tokens
+    }
+
+    /// Returns whether the workers can serve a client's requests, however long a gateway estimates them to be.
+    pub(crate) fn serves_all_requests_of(&self, client: &ClientPlan) -> bool {
+        self.has_model_of(client) && self.context_tokens().is_none()
     }
 
     /// Returns whether two groups use the same external KV store, assuming that they use one at all.
@@ -143,6 +195,21 @@ pub struct EnginePlan {
     /// Whether responses leave out `cached_tokens`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub omits_cached_tokens: bool,
+    /// What the engine reports about itself, or `None` if the gateways take its model from their settings.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub description: Option<DescriptionPlan>,
+}
+
+/// What gateways learn by probing an engine, besides its base model.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct DescriptionPlan {
+    /// The loaded LoRA adapters. Requests for other adapters get status 404.
+    pub adapters: Vec<String>,
+    /// The context length, or `None` for no limit. Longer requests get status 400.
+    pub context_tokens: Option<u64>,
+    /// Whether the engine states how many requests it runs concurrently. If not, gateways have to learn that.
+    pub states_slots: bool,
 }
 
 impl EnginePlan {
@@ -197,6 +264,7 @@ impl Default for EnginePlan {
             external_store_tokens_per_s: None,
             reported_cache_tokens: None,
             omits_cached_tokens: false,
+            description: None,
         }
     }
 }

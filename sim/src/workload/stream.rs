@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use super::generate::RAMP;
 use super::task::TaskGenerator;
 use super::trace::{Start, Trace};
-use super::{Arrivals, ClientRequest, MODEL, Sessions, Traffic, short};
+use super::{Arrivals, ClientRequest, MODEL, RequestForm, Sessions, Traffic, short};
 use crate::kernel::Random;
 
 /// The maximum time for a closed loop to ramp up to its full client count.
@@ -224,7 +224,7 @@ impl SessionStream {
                 let spec = shape.draw_spec(0, &mut self.random);
                 self.tasks.session(shape, &spec, self.started as u64)
             }
-            Sessions::Short => vec![vec![short::request(&mut self.random)]],
+            Sessions::Short => vec![vec![short::request(&mut self.random, &self.traffic.client)]],
             Sessions::Recorded(trace) => {
                 let start = self
                     .starts
@@ -241,7 +241,8 @@ impl SessionStream {
 
         NewSession {
             after_us,
-            is_stream: self.streaming.chance(self.traffic.client.streaming),
+            is_stream: self.streaming.chance(self.traffic.client.streaming)
+                && self.traffic.client.form != RequestForm::Computation,
             turns: tasks.remove(0),
             other_rollouts: tasks,
         }
@@ -313,7 +314,7 @@ impl SessionStream {
 
     /// Returns the salt that separates this workload's IDs from other workloads'.
     fn workload_salt(&self) -> u64 {
-        let model = &self.traffic.client.model;
+        let model = self.traffic.client.requested_name();
         match self.traffic.sessions {
             // In swarm tests, all tenants of a model share their conversations. The invariant checks rely on the
             // default model's IDs being unsalted.

@@ -1,12 +1,13 @@
 //! Describes a simulated workload: what its sessions contain, when they arrive, and how its clients behave.
 
 use std::fmt;
+use std::num::NonZeroU32;
 
 use serde::{Deserialize, Serialize};
 
 use super::generate::{BLOCK_TOKENS, PAUSE_US_MAX, TOKENS_MAX};
 use super::trace::Trace;
-use super::{Shape, TaskShape, short};
+use super::{RequestForm, Shape, TaskShape, TenantLimits, short};
 
 /// The default model name for workers and workloads.
 pub const MODEL: &str = "large";
@@ -158,6 +159,26 @@ pub struct ClientPlan {
     pub on_failure: OnFailure,
     /// Maximum number of retries after a timeout or an error.
     pub retries: u32,
+    /// The LoRA adapter of `model` that requests name, or `None` for the base model.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub adapter: Option<String>,
+    /// What the requests ask for.
+    #[serde(skip_serializing_if = "is_default")]
+    pub form: RequestForm,
+    /// The response length of [`Sessions::Short`], or `None` for a few tokens.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub output_tokens: Option<NonZeroU32>,
+    /// The tenant's rate limits.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub limits: Option<TenantLimits>,
+}
+
+impl ClientPlan {
+    /// Returns the name in the requests' `model` field.
+    #[must_use]
+    pub fn requested_name(&self) -> &str {
+        self.adapter.as_ref().unwrap_or(&self.model)
+    }
 }
 
 impl Default for ClientPlan {
@@ -175,6 +196,10 @@ impl Default for ClientPlan {
             timeout_ms: None,
             on_failure: OnFailure::default(),
             retries: 0,
+            adapter: None,
+            form: RequestForm::Plain,
+            output_tokens: None,
+            limits: None,
         }
     }
 }

@@ -101,6 +101,7 @@ impl World {
             | Fault::SlowDown { .. }
             | Fault::WorkerRestart { .. }
             | Fault::WorkersDown { .. }
+            | Fault::WorkerPath { .. }
             | Fault::Unsubscribe { .. }
             | Fault::ListedBy { .. }
             | Fault::WorkerOldBootId { .. }
@@ -127,6 +128,13 @@ impl World {
                 count,
                 for_ms,
             } => self.kill_workers(worker..worker + count, for_ms),
+            Fault::WorkerPath {
+                nodes,
+                worker,
+                count,
+                effect,
+                for_ms,
+            } => self.disrupt_paths(nodes, worker..worker + count, effect, for_ms),
             Fault::Add { worker } => {
                 self.revive_worker(worker);
                 self.continue_fault(FollowUp::Returned { worker });

@@ -7,7 +7,7 @@
 use std::fmt::Write as _;
 
 use covey_sim::check::trace::node_name;
-use covey_sim::scenario::{Cut, Defect, Fault, Plan};
+use covey_sim::scenario::{Cut, Defect, Fault, PathFault, Plan};
 
 use crate::report::time;
 
@@ -142,7 +142,8 @@ fn describe_defect(defect: Defect) -> String {
 fn describe_fault(fault: Fault) -> String {
     let text = describe_network_fault(fault)
         .or_else(|| describe_gateway_fault(fault))
-        .or_else(|| describe_worker_fault(fault));
+        .or_else(|| describe_worker_fault(fault))
+        .or_else(|| describe_path_fault(fault));
     text.unwrap_or_else(|| format!("{fault:?}"))
 }
 
@@ -348,6 +349,34 @@ fn describe_worker_fault(fault: Fault) -> Option<String> {
         ),
         _ => return None,
     })
+}
+
+/// Describes a fault between gateways and workers. Returns `None` for other kinds of fault.
+fn describe_path_fault(fault: Fault) -> Option<String> {
+    let Fault::WorkerPath {
+        nodes,
+        worker,
+        count,
+        effect,
+        for_ms,
+    } = fault
+    else {
+        return None;
+    };
+
+    let behaviour = match effect {
+        PathFault::Refused => "refusing connections".to_owned(),
+        PathFault::Reset => "resetting connections".to_owned(),
+        PathFault::Dropped => "losing all packets".to_owned(),
+        PathFault::Forbidden => "answering 403 to requests and probes".to_owned(),
+        PathFault::Status(status) => format!("answering {status} to requests"),
+    };
+    Some(format!(
+        "{} {behaviour} from {} for {}",
+        workers_with_verb(worker, count),
+        list_gateways(nodes),
+        format_ms(for_ms)
+    ))
 }
 
 /// Describes which connections a partition blocks.

@@ -17,6 +17,8 @@ pub struct QueueOccupancy {
     pub occupied: usize,
     /// The number of waiting requests from the new request's tenant.
     pub occupied_by_tenant: usize,
+    /// The most waiting requests that any other tenant has.
+    pub occupied_by_heaviest: usize,
 }
 
 impl QueueOccupancy {
@@ -48,7 +50,10 @@ impl QueueOccupancy {
     /// them.
     #[must_use]
     pub fn check_refused(queues: &[Self], name: &str) -> Option<Violation> {
-        if queues.iter().any(|queue| !queue.is_within_fair_share()) {
+        if queues.iter().any(|queue| {
+            !queue.is_within_fair_share()
+                && (queue.occupied_by_tenant > 0 || queue.occupied_by_heaviest < 2)
+        }) {
             return None;
         }
 
@@ -92,6 +97,7 @@ mod tests {
             is_multi_tenant: true,
             occupied,
             occupied_by_tenant: own,
+            occupied_by_heaviest: occupied - own,
         }
     }
 

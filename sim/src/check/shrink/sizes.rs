@@ -105,6 +105,14 @@ fn with_nodes(plan: &Plan, nodes: usize) -> Plan {
         queues.nodes.retain(|node| *node < nodes);
     }
 
+    for event in &mut plan.events {
+        if let Fault::WorkerPath { nodes: mask, .. } = &mut event.fault
+            && nodes < 64
+        {
+            *mask &= (1 << nodes) - 1;
+        }
+    }
+
     // Only a minority of the gateways may stay broken after the faults end.
     let largest_minority = nodes.saturating_sub(1) / 2;
     plan.broken.retain(|broken| broken.node < nodes);
@@ -125,7 +133,9 @@ fn make_consistent(mut plan: Plan) -> Plan {
     // Restrict outages to the remaining workers, so that they stay valid.
     let mut events = std::mem::take(&mut plan.events);
     for event in &mut events {
-        if let Fault::WorkersDown { worker, count, .. } = &mut event.fault {
+        if let Fault::WorkersDown { worker, count, .. } | Fault::WorkerPath { worker, count, .. } =
+            &mut event.fault
+        {
             *count = plan.workers.saturating_sub(*worker).min(*count);
         }
     }

@@ -44,7 +44,7 @@ impl Plan {
     }
 
     /// Draws which links a partition blocks. A split into two sides is twice as likely as any other shape.
-    fn draw_cut(&self, random: &mut Random) -> Cut {
+    pub(super) fn draw_cut(&self, random: &mut Random) -> Cut {
         let one = random.index(self.nodes);
         let other = random.index(self.nodes);
 

@@ -62,6 +62,8 @@ impl Plan {
             method: Method::Covey,
             assumed_cache_tokens: None,
             slo: None,
+            worker_delay_ms: 0,
+            has_local_clocks: true,
             tuning,
             gateway_waiting_max: Some(random.log_uniform_int(1, 24) as usize),
         });

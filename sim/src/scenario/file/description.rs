@@ -295,6 +295,8 @@ impl Description {
             assumed_cache_tokens: self.keys.assumed_cache_tokens.map(Into::into),
             tuning: self.keys.tuning,
             slo: Some(self.keys.slo.into()),
+            worker_delay_ms: 0,
+            has_local_clocks: false,
         }
     }
 }

@@ -253,6 +253,7 @@ fn client_plan(keys: &WorkloadKeys, context: &Context<'_>) -> Result<ClientPlan,
         timeout_ms: keys.timeout.map(Time::ms),
         on_failure: keys.on_failure.unwrap_or_default(),
         retries: in_range("retries", keys.retries.unwrap_or(0), 0, 100)?,
+        ..ClientPlan::default()
     })
 }
 

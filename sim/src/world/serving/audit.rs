@@ -21,7 +21,7 @@ use super::super::{Checks, World};
 use super::exchange::{Exchange, token_key};
 use crate::check::invariants::{Published, Query, QueueOccupancy, Unrouted, check_unrouted};
 use crate::scenario::{Fault, WorkerRole};
-use crate::workload::MODEL;
+use crate::workload::{MODEL, RequestForm};
 
 /// Number of recent requests whose chains the checks look up.
 const QUERIES: usize = 4;
@@ -252,6 +252,14 @@ impl World {
             plan.bytes_per_token.map(|_| "request-text"),
             (!sent.is_stream).then_some("request-non-streaming"),
             (plan.model != MODEL).then_some("request-second-pool"),
+            plan.adapter.is_some().then_some("request-adapter"),
+            match plan.form {
+                RequestForm::Plain => None,
+                RequestForm::Sequences(_) => Some("request-sequences"),
+                RequestForm::IgnoredSequences(_) => Some("request-ignored-sequences"),
+                RequestForm::IgnoredText(_) => Some("request-ignored-text"),
+                RequestForm::Computation => Some("request-computation"),
+            },
         ];
 
         for counter in counters.into_iter().flatten() {
@@ -300,7 +308,9 @@ impl World {
             is_multi_tenant: service.clients.is_multi_tenant,
             occupied: 0,
             occupied_by_tenant: 0,
+            occupied_by_heaviest: 0,
         }; 2];
+        let mut entries_by_tenant = BTreeMap::new();
 
         let tenant = |request_id: usize| service.in_flight[&request_id].sent.request.tenant;
         for (&other, state) in &service.audit.requests {
@@ -323,9 +333,18 @@ impl World {
                 && is_at_this_gateway
                 && (kind == WaitList::Workers || is_in_same_queue)
             {
-                occupancy[kind as usize].occupied += 1;
-                occupancy[kind as usize].occupied_by_tenant +=
-                    usize::from(tenant(other) == tenant(request_id));
+                let entries = entries_by_tenant
+                    .entry((kind as usize, tenant(other)))
+                    .or_insert(0);
+                *entries += 1;
+
+                let list = &mut occupancy[kind as usize];
+                list.occupied += 1;
+                if tenant(other) == tenant(request_id) {
+                    list.occupied_by_tenant = *entries;
+                } else {
+                    list.occupied_by_heaviest = list.occupied_by_heaviest.max(*entries);
+                }
             }
         }
         occupancy
@@ -343,14 +362,23 @@ impl World {
             return;
         }
 
+        let client = service.clients.plan(&service.in_flight[&request_id].sent);
+        let is_usable = |worker: &Worker| {
+            let is_described = worker
+                .description()
+                .models
+                .iter()
+                .any(|card| card.name.as_str() == client.requested_name());
+            is_described
+                && worker.spec().role.generates()
+                && self.worker_ids.number(worker.id()).is_some_and(|index| {
+                    service.group(index).serves_all_requests_of(client) && self.is_in_service(index)
+                })
+        };
         let usable_workers = router
             .fleet_snapshot()
             .workers()
-            .filter(|worker| {
-                worker.spec().role.generates()
-                    && worker.spec().models[0].as_str() == self.requested_model(request_id)
-            })
-            .filter(|worker| self.is_usable(worker))
+            .filter(|worker| is_usable(worker))
             .count();
         let violations = check_unrouted(self.slots[node].name.as_str(), outcome, usable_workers);
         self.outcome.violations.extend(violations);
@@ -358,11 +386,7 @@ impl World {
 
     /// Returns whether a worker has never been removed, replaced or drained. A worker that has since returned does not
     /// count, because a gateway may not know about its return yet.
-    fn is_usable(&self, worker: &Worker) -> bool {
-        let Some(index) = self.worker_ids.number(worker.id()) else {
-            return false;
-        };
-
+    pub(super) fn is_in_service(&self, index: usize) -> bool {
         let mut events = self.plan.events.iter();
         let was_drained = events.any(|event| {
             matches!(event.fault, Fault::Label { worker, is_set: true, .. } | Fault::Drain { worker, .. } if worker == index)

@@ -18,7 +18,14 @@ use super::super::caches::{self, LaneBlock};
 use super::super::{Checks, GroupGauges, World};
 use super::Signal;
 use super::requests::Reply;
-use crate::scenario::WorkerGroup;
+use crate::scenario::{PathFault, WorkerGroup};
+
+/// A fault between one gateway and a worker.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Disruption {
+    pub(super) effect: PathFault,
+    pub(super) until_us: u64,
+}
 
 /// A worker's machine, which outlives engine restarts.
 #[derive(Debug, Default)]
@@ -29,8 +36,8 @@ pub(super) struct Server {
     pub(super) drained_us: Option<u64>,
     /// When the engine last started or stopped.
     pub(super) changed_us: u64,
-    /// For each blocked gateway, when it can connect to this worker again.
-    pub(super) blocked_until_us: BTreeMap<usize, u64>,
+    /// The current or most recent fault between each gateway and this worker.
+    pub(super) disruptions: BTreeMap<usize, Disruption>,
     slowdown_percent: i64,
     /// The final statistics of earlier engine processes.
     past_stats: Vec<Stats>,
@@ -48,6 +55,21 @@ impl Server {
             group,
             ..Self::default()
         }
+    }
+
+    /// Returns the current fault between a gateway and this worker.
+    pub(super) fn path_fault(&self, node: usize, now_us: u64) -> Option<PathFault> {
+        let disruption = self.disruptions.get(&node)?;
+        (now_us < disruption.until_us).then_some(disruption.effect)
+    }
+
+    /// Returns when the engine last started or stopped, or when a gateway's trouble with it ends if that is later.
+    pub(super) fn undisturbed_since_us(&self, node: usize) -> u64 {
+        let until_us = self
+            .disruptions
+            .get(&node)
+            .map_or(0, |disruption| disruption.until_us);
+        self.changed_us.max(until_us)
     }
 
     /// Adds this worker's statistics to its group's totals.
@@ -154,14 +176,26 @@ impl World {
         job: Job,
     ) -> Result<(), Failure> {
         let now = self.advance(worker);
-        let node = self.service().in_flight[&request_id].node;
-        if !self.can_reach(node, worker) {
+        self.check_acceptable(request_id, worker, &job)?;
+        if self.service().servers[worker].engine.is_none() {
             return Err(Failure::Unreachable);
         }
-        let Some(engine) = &mut self.service().servers[worker].engine else {
-            return Err(Failure::Unreachable);
-        };
-        let submitted = engine.submit(now, RequestId(request_id as u64), job);
+
+        let mut submitted = Ok(());
+        for (index, id) in self.sequence_ids(request_id).enumerate() {
+            if index > 0 {
+                self.advance(worker);
+            }
+            if let Some(engine) = &mut self.service().servers[worker].engine {
+                submitted = engine.submit(now, id, job.clone());
+            }
+            if submitted.is_err() {
+                if index > 0 {
+                    self.cancel_sequences(request_id, worker);
+                }
+                break;
+            }
+        }
 
         // Advancing the engine may have completed a step. Handle its results in a separate event.
         self.schedule_step(worker, self.now_us);
@@ -172,13 +206,68 @@ impl World {
         })
     }
 
+    /// Fails if a request does not get as far as the engine's queue.
+    fn check_acceptable(&self, request_id: usize, worker: usize, job: &Job) -> Result<(), Failure> {
+        let service = self.serving();
+        let request = &service.in_flight[&request_id];
+        if self.engines[worker].is_down {
+            return Err(Failure::Unreachable);
+        }
+
+        let group = service.group(worker);
+        let tokens = u64::from(job.prompt_tokens() + job.output_tokens());
+        match self.path_fault(request.node, worker) {
+            Some(PathFault::Refused | PathFault::Reset | PathFault::Dropped) => {
+                Err(Failure::Unreachable)
+            }
+            Some(PathFault::Forbidden) => Err(Failure::Status(403)),
+            Some(PathFault::Status(status)) => Err(Failure::Status(status)),
+            None if !group.has_model_of(service.clients.plan(&request.sent)) => {
+                Err(Failure::Status(404))
+            }
+            None if group.context_tokens().is_some_and(|limit| tokens > limit) => {
+                Err(Failure::Status(400))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the engine's IDs for a request's sequences. The last one is the request's own ID, and only that sequence
+    /// produces replies.
+    fn sequence_ids(&self, request_id: usize) -> impl Iterator<Item = RequestId> + use<> {
+        let service = self.serving();
+        let form = service
+            .clients
+            .plan(&service.in_flight[&request_id].sent)
+            .form;
+        (0..u64::from(form.actual_sequences()))
+            .rev()
+            .map(move |sequence| RequestId(sequence << 48 | request_id as u64))
+    }
+
+    fn cancel_sequences(&mut self, request_id: usize, worker: usize) {
+        let now = MonoTime { us: self.now_us };
+        for id in self.sequence_ids(request_id) {
+            // Cancelling can complete a step, whose cache contents must be recorded first.
+            self.advance(worker);
+            if let Some(engine) = &mut self.service().servers[worker].engine {
+                engine.cancel(now, id);
+            }
+        }
+    }
+
     /// Cancels a request on its engine, if the engine is still running.
     pub(super) fn cancel_job(&mut self, request_id: usize, worker: usize) {
-        let now = self.advance(worker);
-        if let Some(engine) = &mut self.service().servers[worker].engine {
-            engine.cancel(now, RequestId(request_id as u64));
+        if self.service().servers[worker].engine.is_some() {
+            self.cancel_sequences(request_id, worker);
             self.schedule_step(worker, self.now_us);
         }
+    }
+
+    /// Returns whether a gateway is still waiting for an engine's replies to a sequence.
+    fn is_awaited(&self, id: RequestId, worker: usize) -> bool {
+        let request = self.serving().in_flight.get(&(id.0 as usize));
+        request.is_some_and(|request| request.worker == Some(worker))
     }
 
     /// Advances an engine to the current time, which it returns. If checks are enabled, records the cache contents
@@ -246,16 +335,16 @@ impl World {
                 Event::Admitted { id, cached_tokens } => {
                     self.record_cached(id.0 as usize, cached_tokens)
                 }
-                Event::Token { id, emitted: 1 } => {
+                Event::Token { id, emitted: 1 } if self.is_awaited(id, worker) => {
                     self.audit_computed(id.0 as usize, false);
                     self.reply(id.0 as usize, Reply::FirstToken);
                 }
-                Event::Finished { id } => {
+                Event::Finished { id } if self.is_awaited(id, worker) => {
                     self.audit_computed(id.0 as usize, true);
                     self.reply(id.0 as usize, Reply::Completed);
                 }
                 Event::Preempted { .. } => self.increment_counter("request-preempted"),
-                Event::Token { .. } => {}
+                Event::Token { .. } | Event::Finished { .. } => {}
             }
         }
     }

@@ -12,15 +12,18 @@ use covey_crdt::hash::{BlockHash, HashKey};
 use covey_crdt::id::{ModelName, WorkerId};
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::scope::Scope;
-use covey_prompt::{Api, Completion, Request, RequestKey, Tenant};
-use covey_router::{Decision, Dispatch, End, Failure, Lease, Rejection, Router};
+use covey_prompt::{Api, Completion, Request, RequestKey, Tenant, Work};
+use covey_router::workers::Worker;
+use covey_router::{
+    Decision, Dispatch, End, Failure, Lease, LimitReached, Permit, Rejection, Router,
+};
 use parking_lot::Mutex;
 
 use super::super::Served;
 use super::clients::{Clients, Sent};
 use super::response::{Response, UsageDetail};
 use crate::scenario::EnginePlan;
-use crate::workload::chat_body;
+use crate::workload::{RequestForm, chat_body};
 
 /// The IDs of waiting requests that are ready to be polled again.
 pub(super) type Woken = Arc<Mutex<Vec<usize>>>;
@@ -65,8 +68,7 @@ impl Wake for Waiter {
 }
 
 impl Exchange {
-    /// Submits a completion request to a router. The prompt is sent as text if the workload sets `bytes_per_token`, and
-    /// as token IDs otherwise. With `has_tokenizer`, a text prompt also gets its token hashes.
+    /// Submits a request to a router. Fails if the request exceeds its tenant's rate limits.
     pub(super) fn new(
         router: &Arc<Router>,
         request_id: usize,
@@ -74,49 +76,12 @@ impl Exchange {
         clients: &Clients,
         has_tokenizer: bool,
         woken: &Woken,
-    ) -> Self {
+    ) -> Result<Self, LimitReached> {
         let request = &sent.request;
         let plan = clients.plan(sent);
-        let block_tokens = clients.block_tokens;
-        let job = request.job(sent.served as u64, block_tokens);
-        let hash_tokens = || token_key(&plan.model, block_tokens, &job.prompt());
+        let (mut routed, response) = read_request(router, sent, clients, has_tokenizer);
 
-        let (mut routed, response) = match (plan.bytes_per_token, &request.chat) {
-            (Some(bytes_per_token), Some(chat)) => {
-                let (prompt, response) =
-                    request.text(sent.served as u64, block_tokens, bytes_per_token);
-                let body = chat_body(&plan.model, chat, &prompt, bytes_per_token);
-                let mut routed = router.read(Some(Api::Chat), &body);
-
-                // A gateway's tokenizer cannot handle images.
-                if has_tokenizer && routed.prompt.media_bytes == 0 {
-                    routed.prompt.set_engine_key(hash_tokens());
-                }
-                let content = String::from_utf8_lossy(&response).into_owned();
-                (routed, Response::Chat(content))
-            }
-            (Some(bytes_per_token), None) => {
-                let (prompt, response) =
-                    request.text(sent.served as u64, block_tokens, bytes_per_token);
-                let head = format!(r#"{{"model":{},"prompt":""#, serde_json::json!(plan.model));
-                let body = [head.as_bytes(), &prompt, br#""}"#].concat();
-                let mut routed = router.read(Some(Api::Completions), &body);
-
-                // A real gateway infers this from the chat messages.
-                routed.prompt.is_first_turn = !request.is_followup;
-                if has_tokenizer {
-                    routed.prompt.set_engine_key(hash_tokens());
-                }
-                (routed, Response::Text(response))
-            }
-            (None, _) => {
-                let mut routed = Request::hashed(hash_tokens());
-                routed.api = Some(Api::Completions);
-                routed.model = Some(plan.model.clone());
-                (routed, Response::TokenIds(job.response().into_owned()))
-            }
-        };
-
+        routed.sequences = plan.form.claimed_sequences();
         routed.is_stream = sent.is_stream;
         routed.session = request.session;
         routed.priority = plan.priority;
@@ -124,13 +89,21 @@ impl Exchange {
         routed.tenant.weight = plan.weight.unwrap_or(1.0);
         routed.tenant.is_single_tenant = !clients.is_multi_tenant;
 
+        let permit = plan
+            .limits
+            .map(|limits| Permit::new(router, routed.tenant, limits.into()))
+            .transpose()?;
+        if let Some(permit) = &permit {
+            permit.reserve(&routed)?;
+        }
+
         let waiter = Waiter {
             request_id,
             woken: Arc::clone(woken),
             is_woken: AtomicBool::new(false),
         };
-        Self {
-            dispatch: router.dispatch(routed),
+        Ok(Self {
+            dispatch: router.dispatch(routed).with_permit(permit.map(Arc::new)),
             lease: None,
             waiter: Arc::new(waiter),
             is_first_attempt: true,
@@ -138,7 +111,7 @@ impl Exchange {
             prefill_decision: None,
             has_usage: !(sent.is_stream && plan.omits_stream_usage),
             response,
-        }
+        })
     }
 
     /// Returns whether the request is still waiting for a worker.
@@ -159,6 +132,11 @@ impl Exchange {
     /// Returns the routing decision for the current worker.
     pub(super) fn decision(&self) -> Option<&Decision> {
         self.lease.as_ref().map(|lease| &**lease.decision())
+    }
+
+    /// Returns the worker that was selected to generate the response.
+    pub(super) fn worker(&self) -> Option<&Arc<Worker>> {
+        self.lease.as_ref().map(Lease::worker)
     }
 
     /// Polls the router for a worker, and keeps the lease if one is granted.
@@ -298,6 +276,81 @@ impl Exchange {
             lease.finish(End::Failed);
         }
     }
+}
+
+/// Builds a request and lets the router read it. Also returns the response that a worker will generate.
+///
+/// The prompt is sent as text if the workload sets `bytes_per_token`, and as token IDs otherwise. With `has_tokenizer`,
+/// a text prompt also gets its token hashes.
+fn read_request(
+    router: &Router,
+    sent: &Sent,
+    clients: &Clients,
+    has_tokenizer: bool,
+) -> (Request, Response) {
+    let request = &sent.request;
+    let plan = clients.plan(sent);
+    let name = plan.requested_name();
+    let block_tokens = clients.block_tokens;
+    let job = request.job(sent.served as u64, block_tokens);
+    let hash_tokens = || token_key(&plan.model, block_tokens, &job.prompt());
+
+    if plan.form == RequestForm::Computation {
+        let input = "word".repeat(request.prompt_tokens as usize);
+        let body = serde_json::json!({"model": name, "input": input}).to_string();
+        let mut routed = router.read(None, body.as_bytes());
+        routed.work = Work::Computation;
+        return (routed, Response::Text(Vec::new()));
+    }
+
+    match (plan.bytes_per_token, &request.chat) {
+        (Some(bytes_per_token), Some(chat)) => {
+            let (prompt, response) =
+                request.text(sent.served as u64, block_tokens, bytes_per_token);
+            let body = chat_body(name, chat, &prompt, bytes_per_token);
+            let mut routed = router.read(Some(Api::Chat), &body);
+
+            // A gateway's tokenizer cannot handle images.
+            if has_tokenizer && routed.prompt.media_bytes == 0 {
+                routed.prompt.set_engine_key(hash_tokens());
+            }
+            let content = String::from_utf8_lossy(&response).into_owned();
+            (routed, Response::Chat(content))
+        }
+        (Some(bytes_per_token), None) => {
+            let (prompt, response) =
+                request.text(sent.served as u64, block_tokens, bytes_per_token);
+            let head = format!(r#"{{"model":{},"prompt":""#, serde_json::json!(name));
+            let ignored = ignored_text(plan.form, sent.served);
+            let body = [head.as_bytes(), &prompt, &ignored, br#""}"#].concat();
+            let mut routed = router.read(Some(Api::Completions), &body);
+
+            // A real gateway infers this from the chat messages.
+            routed.prompt.is_first_turn = !request.is_followup;
+            if has_tokenizer && ignored.is_empty() {
+                routed.prompt.set_engine_key(hash_tokens());
+            }
+            (routed, Response::Text(response))
+        }
+        (None, _) => {
+            let mut routed = Request::hashed(hash_tokens());
+            routed.api = Some(Api::Completions);
+            routed.model = Some(name.to_owned());
+            (routed, Response::TokenIds(job.response().into_owned()))
+        }
+    }
+}
+
+/// Returns the part of a prompt that the engine ignores. It differs for each `request_number`.
+fn ignored_text(form: RequestForm, request_number: usize) -> Vec<u8> {
+    let RequestForm::IgnoredText(bytes) = form else {
+        return Vec::new();
+    };
+    format!(" {request_number}")
+        .bytes()
+        .cycle()
+        .take(bytes.into())
+        .collect()
 }
 
 /// Hashes tokens the same way as the blocks in KV events.

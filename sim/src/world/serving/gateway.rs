@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 
 use super::prober::Prober;
 use super::stats::Stats;
+use crate::kernel;
 
 /// The minimum interval between load samples, as in the real mesh driver.
 const SAMPLE_US: u64 = 10_000;
@@ -40,6 +41,8 @@ pub(in crate::world) struct Gateway {
     is_sample_scheduled: bool,
     ticked_us: u64,
     pub(super) prober: Prober,
+    /// The router's copy of its machine's wall clock, or `None` if the router reads the true time.
+    pub(super) wall_clock: Option<Arc<Mutex<kernel::Clock>>>,
 }
 
 /// The state shared between the router and the simulated mesh thread.
@@ -89,6 +92,7 @@ impl Gateway {
             is_sample_scheduled: false,
             ticked_us: 0,
             prober: Prober::default(),
+            wall_clock: None,
         }
     }
 

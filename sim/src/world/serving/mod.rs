@@ -1,22 +1,25 @@
 //! The simulated request path: clients send requests to gateways, whose real routers select the engines.
 //!
 //! A load balancer sends each request to a random gateway that is ready. It learns of faults without delay. Messages
-//! between clients, gateways and engines take no time, and partitions affect only the mesh. A gateway that shuts down
-//! gracefully completes its requests, but no longer publishes them.
+//! between clients, gateways and engines take no time unless the plan delays them, and partitions affect only the mesh.
+//! A gateway that shuts down gracefully completes its requests, but no longer publishes them.
 //!
 //! | question | module |
 //! |---|---|
 //! | When do requests arrive? | `clients` |
 //! | How is a request handled? | `requests`, with the router calls in `exchange` |
 //! | How does a router learn about the mesh and the workers? | `routers`, `gateway`; `prober`, `probes` |
+//! | What can go wrong between a gateway and a worker? | `connections` |
 //! | What do the engines do? | `engines` |
-//! | What is recorded for the invariant checks? | `audit` |
+//! | What is recorded for the invariant checks? | `audit`, `monitor` |
 
 mod audit;
 mod clients;
+mod connections;
 mod engines;
 mod exchange;
 mod gateway;
+mod monitor;
 mod origins;
 mod prober;
 mod probes;
@@ -36,13 +39,14 @@ use covey_engine::ExternalStore;
 use covey_router::{Config, Router};
 use engines::Server;
 use exchange::Woken;
+use monitor::Monitor;
 
 use super::event::Event;
 use super::{GroupGauges, Served, WorkloadGauges, World};
 use crate::compare::{BaselineRouter, Method};
 use crate::kernel::Random;
-use crate::scenario::{Plan, Serving, WorkerGroup};
-use crate::workload::Source;
+use crate::scenario::{Fault, Plan, Serving, WorkerGroup};
+use crate::workload::Sessions;
 pub(super) use gateway::Gateway;
 use requests::{InFlight, Reply};
 use signal::Signal;
@@ -71,14 +75,24 @@ pub(super) struct Service {
     /// The virtual time that all routers read, in microseconds.
     clock: Arc<AtomicU64>,
     balancer: Random,
+    /// The longest delay between a gateway and a worker.
+    worker_delay_us: u64,
+    /// Whether the plan delays or disrupts requests between gateways and workers.
+    has_imperfect_paths: bool,
+    delays: Random,
     audit: Audit,
+    monitor: Monitor,
     origins: Option<origins::Origins>,
 }
 
 impl Service {
     /// Creates the plan's clients, worker machines and router configuration. Engines and routers are started later.
     pub(super) fn new(plan: &Plan, serving: &Serving) -> Self {
-        let clients = Clients::new(plan.traffic(), plan.seed);
+        let traffic = plan.traffic();
+        let has_short_prompts = traffic
+            .iter()
+            .all(|workload| matches!(workload.sessions, Sessions::Short));
+        let clients = Clients::new(traffic, plan.seed);
         let groups = plan.groups();
         let block_tokens = clients.block_tokens;
 
@@ -98,7 +112,7 @@ impl Service {
             );
         }
 
-        if matches!(serving.workload, Source::Short { .. }) {
+        if has_short_prompts {
             // The randomized tests use very short prompts, so scale these sizes down to match.
             config.mesh.block_bytes = 4 * block_tokens;
             config.prefill_tokens_min = 3 * u64::from(block_tokens);
@@ -124,7 +138,15 @@ impl Service {
             clock: Arc::default(),
             balancer: Random::new(plan.seed, "load balancer"),
             origins: None,
+            worker_delay_us: serving.worker_delay_ms * 1_000,
+            has_imperfect_paths: serving.worker_delay_ms > 0
+                || plan
+                    .events
+                    .iter()
+                    .any(|event| matches!(event.fault, Fault::WorkerPath { .. })),
+            delays: Random::new(plan.seed, "worker delays"),
             audit: Audit::default(),
+            monitor: Monitor::new(plan),
         }
     }
 
@@ -194,6 +216,13 @@ impl World {
     fn service(&mut self) -> &mut Service {
         self.service
             .as_mut()
+            .expect("serving events should only occur in plans that serve requests")
+    }
+
+    /// Like [`Self::service`], but read-only.
+    fn serving(&self) -> &Service {
+        self.service
+            .as_ref()
             .expect("serving events should only occur in plans that serve requests")
     }
 

@@ -17,8 +17,19 @@ use crate::check::invariants::i16_probes::View;
 /// The run queue, as `(due time in microseconds, worker)`. Woken tasks are due at time 0.
 type WakeQueue = Arc<Mutex<BTreeSet<(u64, WorkerNo)>>>;
 
+/// A probe that is waiting for its response.
+pub(super) struct SentProbe {
+    pub(super) worker: Arc<Worker>,
+    pub(super) probe: Probe,
+    /// When the probe was sent, on the router's clock.
+    pub(super) started_us: u64,
+    /// When the probe reaches the worker, in true time.
+    pub(super) due_us: u64,
+}
+
 #[derive(Default)]
 pub(super) struct Prober {
+    pub(super) in_flight: Vec<SentProbe>,
     wake_queue: WakeQueue,
     /// The gateway's view of each worker at the last invariant check, by worker index.
     pub(super) views: BTreeMap<usize, View>,
@@ -71,10 +82,19 @@ impl Prober {
             }));
             let mut context = Context::from_waker(&waker);
             let probes = router.probes();
-            let (due_us, probe) = [Probe::Health, Probe::Models, Probe::Metrics]
+            let Some((due_us, probe)) = [Probe::Health, Probe::Models, Probe::Metrics]
                 .into_iter()
+                .filter(|probe| {
+                    !self
+                        .in_flight
+                        .iter()
+                        .any(|sent| sent.probe == *probe && sent.worker.no() == worker_index)
+                })
                 .map(|probe| (probes.due_us(worker, probe, now_us, &mut context), probe))
-                .min_by_key(|(due_us, _)| *due_us)?;
+                .min_by_key(|(due_us, _)| *due_us)
+            else {
+                continue;
+            };
 
             self.wake_queue.lock().insert((due_us, worker_index));
             if due_us <= now_us {

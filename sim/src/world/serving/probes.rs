@@ -8,12 +8,15 @@ use std::collections::BTreeMap;
 
 use covey_router::engine::{Hits, Report, Requests};
 use covey_router::probes::Probe;
-use covey_router::workers::{Check, Description, Worker};
+use covey_router::workers::{Check, Worker};
 use covey_router::{REGISTERS_SETTLE, Router, micros};
 
 use super::super::{Checks, World};
 use super::Signal;
+use super::engines::Disruption;
+use super::prober::SentProbe;
 use crate::check::invariants::i16_probes::{Truth, View};
+use crate::scenario::PathFault;
 
 /// The interval between checks of the gateways' views of worker health.
 const HEALTH_CHECK_US: u64 = 100_000;
@@ -21,19 +24,23 @@ const HEALTH_CHECK_US: u64 = 100_000;
 impl World {
     /// Runs all of a gateway's due probes, and reports the results to its router immediately.
     pub(super) fn send_probes(&mut self, node: usize, router: &Router) {
-        let probes = router.probes();
-        let now_us = self.now_us;
+        let now_us = router.clock().now_us();
+        let Some(gateway) = &mut self.slots[node].gateway else {
+            return;
+        };
+        let in_flight = std::mem::take(&mut gateway.prober.in_flight);
+        if !in_flight.is_empty() {
+            gateway.prober.wake_all(router);
+        }
+        for sent in in_flight {
+            self.advance_probe(node, router, sent);
+        }
 
         while let Some((worker_entry, probe)) = self.slots[node]
             .gateway
             .as_ref()
             .and_then(|gateway| gateway.prober.next(router, now_us))
         {
-            // `None` means that the worker is unreachable, or was replaced by a deployment.
-            let worker = self
-                .worker_ids
-                .number(worker_entry.id())
-                .filter(|worker| self.can_reach(Some(node), *worker));
             if self.options.checks > Checks::Off {
                 self.increment_counter(if probe == Probe::Metrics {
                     "metrics-read"
@@ -42,30 +49,68 @@ impl World {
                 });
             }
 
-            match (probe, worker) {
-                (Probe::Health, Some(_)) => probes.record_check(&worker_entry, Check::Passed),
-                (Probe::Health, None) => probes.record_check(&worker_entry, Check::Failed),
-                (Probe::Models, Some(_)) => {
-                    probes.record_description(&worker_entry, Description::default());
-                    probes.record_probe_end(&worker_entry, now_us);
-                }
-                (Probe::Metrics, Some(worker)) => {
-                    self.read_metrics(node, worker, router, &worker_entry)
-                }
-                (Probe::Models | Probe::Metrics, None) | (Probe::ServerInfo, _) => {}
-            }
+            let due_us = self.now_us + self.draw_worker_delay_us();
+            self.advance_probe(
+                node,
+                router,
+                SentProbe {
+                    worker: worker_entry,
+                    probe,
+                    started_us: now_us,
+                    due_us,
+                },
+            );
         }
     }
 
-    /// Returns whether a gateway can open a connection to a worker.
-    pub(super) fn can_reach(&self, node: Option<usize>, worker: usize) -> bool {
-        let blocked_until_us = self
-            .service
-            .as_ref()
-            .zip(node)
-            .and_then(|(service, node)| service.servers[worker].blocked_until_us.get(&node));
-        !self.engines[worker].is_down
-            && blocked_until_us.is_none_or(|until_us| self.now_us >= *until_us)
+    /// Completes a probe if its response or its timeout is due, and otherwise keeps it in flight.
+    fn advance_probe(&mut self, node: usize, router: &Router, sent: SentProbe) {
+        let probes = router.probes();
+        let worker = self.worker_ids.number(sent.worker.id());
+        let fault = worker.and_then(|worker| self.path_fault(Some(node), worker));
+        if fault == Some(PathFault::Dropped) || self.now_us < sent.due_us {
+            let timeout_us = if sent.probe == Probe::Health {
+                2_000_000
+            } else {
+                5_000_000
+            };
+            if router.clock().now_us() >= sent.started_us + timeout_us {
+                self.increment_counter("probe-timeout");
+                if sent.probe == Probe::Health {
+                    probes.record_check(
+                        &sent.worker,
+                        Check::TimedOut {
+                            started_us: sent.started_us,
+                        },
+                    );
+                }
+            } else if let Some(gateway) = &mut self.slots[node].gateway {
+                gateway.prober.in_flight.push(sent);
+            }
+            return;
+        }
+
+        let worker = worker.filter(|worker| {
+            !self.engines[*worker].is_down
+                && !matches!(fault, Some(PathFault::Refused | PathFault::Reset))
+        });
+        match (sent.probe, worker) {
+            (Probe::Health, Some(_)) => probes.record_check(&sent.worker, Check::Passed),
+            (Probe::Health, None) => probes.record_check(&sent.worker, Check::Failed),
+            _ if fault == Some(PathFault::Forbidden) => {}
+            (Probe::Models, Some(worker)) => {
+                probes.record_description(
+                    &sent.worker,
+                    self.serving()
+                        .group(worker)
+                        .description()
+                        .unwrap_or_default(),
+                );
+                probes.record_probe_end(&sent.worker, sent.started_us);
+            }
+            (Probe::Metrics, Some(worker)) => self.read_metrics(node, worker, router, &sent.worker),
+            (Probe::Models | Probe::Metrics, None) => {}
+        }
     }
 
     /// Returns up to two gateways that probe a worker on behalf of the mesh.
@@ -83,9 +128,13 @@ impl World {
         if let Some(&node) = self.owners_of(worker).first() {
             self.increment_counter("owner-blocked");
             let until_us = self.now_us + for_ms * 1_000;
-            self.service().servers[worker]
-                .blocked_until_us
-                .insert(node, until_us);
+            self.service().servers[worker].disruptions.insert(
+                node,
+                Disruption {
+                    effect: PathFault::Refused,
+                    until_us,
+                },
+            );
         }
     }
 
@@ -197,17 +246,16 @@ impl World {
                     continue;
                 };
                 let engine = &self.engines[worker];
-                let server = &self
+                let service = self
                     .service
                     .as_ref()
-                    .expect("the plan should serve requests")
-                    .servers[worker];
+                    .expect("the plan should serve requests");
                 let truth = Truth {
                     is_down: engine.is_down,
                     boot_id: self.worker_ids.boot_id(worker, engine.boot_id()),
-                    reachable_since_us: server
-                        .changed_us
-                        .max(server.blocked_until_us.get(&node).copied().unwrap_or(0)),
+                    // A probe that is under way can still report the earlier state.
+                    reachable_since_us: service.servers[worker].undisturbed_since_us(node)
+                        + 2 * service.worker_delay_us,
                 };
 
                 let before = gateway.prober.views.get(&worker).copied();

@@ -19,7 +19,7 @@ use super::Signal;
 use super::clients::Sent;
 use super::exchange::Exchange;
 use crate::compare::Candidate;
-use crate::scenario::WorkerRole;
+use crate::scenario::{PathFault, WorkerRole};
 
 /// The maximum number of workers that a baseline tries per request. Matches HAProxy's default of three retries.
 const BASELINE_ATTEMPTS_MAX: usize = 4;
@@ -36,19 +36,53 @@ pub(super) struct InFlight {
     /// The request's gateway, or `None` if that gateway has left the mesh and is only finishing its requests.
     pub(super) node: Option<usize>,
     pub(super) job: Job,
-    arrived_us: u64,
+    pub(super) arrived_us: u64,
+    /// When the current worker was selected.
+    pub(super) granted_us: u64,
     /// The worker that is currently running the request.
-    worker: Option<usize>,
-    stage: Stage,
+    pub(super) worker: Option<usize>,
+    /// The connection on which the gateway is waiting for a response.
+    pub(super) connection: Option<Connection>,
+    pub(super) stage: Stage,
     /// The workers that rejected the request or were unreachable.
-    tried: Vec<usize>,
+    pub(super) tried: Vec<usize>,
     /// The request's state at its router. `None` when a baseline does the routing.
     pub(super) exchange: Option<Exchange>,
 }
 
+impl InFlight {
+    /// Returns the work that an engine does in one stage of the request.
+    pub(super) fn job_for(&self, stage: Stage) -> Job {
+        let job = self.job.clone();
+        match stage {
+            Stage::PrefillAndDecode => job,
+            Stage::Prefill { .. } => job.prompt_only(),
+            Stage::Decode => job.received(),
+        }
+    }
+
+    /// Returns whether the request is waiting at its router, and has never had a worker.
+    pub(super) fn awaits_first_attempt(&self) -> bool {
+        self.exchange
+            .as_ref()
+            .is_some_and(|exchange| exchange.is_waiting() && exchange.is_first_attempt())
+    }
+}
+
+/// A request's connection from its gateway to a worker.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Connection {
+    pub(super) worker: usize,
+    pub(super) opened_us: u64,
+    /// When the request reaches the engine if no packets are dropped, or `None` once it has.
+    pub(super) arrives_us: Option<u64>,
+    /// Whether the connection needs a handshake, which can time out. A request on a pooled connection just hangs.
+    pub(super) is_new: bool,
+}
+
 /// The part of a request that is being computed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+pub(super) enum Stage {
     /// One worker computes the prompt and the response.
     PrefillAndDecode,
     /// A prefill worker is computing the prompt for the worker `decode`, or the KV blocks are being transferred.
@@ -64,8 +98,8 @@ pub(super) enum Reply {
     Completed,
     /// The decode worker has received the prompt.
     Transferred,
-    /// The connection to this worker has broken.
-    Broken(usize),
+    /// This worker has rejected the request, or the connection to it has failed.
+    Failed(usize, Failure),
 }
 
 /// How a client's attempt ended.
@@ -125,7 +159,7 @@ impl World {
         }
     }
 
-    fn in_flight(&mut self, request_id: usize) -> &mut InFlight {
+    pub(super) fn in_flight(&mut self, request_id: usize) -> &mut InFlight {
         self.service()
             .in_flight
             .get_mut(&request_id)
@@ -182,26 +216,46 @@ impl World {
 
         let gateway = node.and_then(|node| self.slots[node].gateway.as_ref());
         let timeout_ms = clients.plan(&sent).timeout_ms;
+        let job = sent.request.job(sent.served as u64, clients.block_tokens);
+        let has_tokenizer = self.feeds.is_some();
+        let submitted = gateway.map(|gateway| {
+            Exchange::new(
+                &gateway.router,
+                request_id,
+                &sent,
+                clients,
+                has_tokenizer,
+                &service.woken,
+            )
+        });
+        let is_rate_limited = matches!(submitted, Some(Err(_)));
+        let exchange = submitted.and_then(Result::ok);
+        if let Some(node) = node
+            && exchange.is_some()
+        {
+            self.monitor_accepted(node, &sent);
+        }
+
         let in_flight = InFlight {
-            exchange: gateway.map(|gateway| {
-                Exchange::new(
-                    &gateway.router,
-                    request_id,
-                    &sent,
-                    clients,
-                    self.feeds.is_some(),
-                    &service.woken,
-                )
-            }),
-            job: sent.request.job(sent.served as u64, clients.block_tokens),
+            exchange,
+            job,
             sent,
             node,
             arrived_us: now_us,
+            granted_us: now_us,
             worker: None,
+            connection: None,
             stage: Stage::PrefillAndDecode,
             tried: Vec::new(),
         };
-        service.in_flight.insert(request_id, in_flight);
+        self.service().in_flight.insert(request_id, in_flight);
+        if is_rate_limited {
+            self.increment_counter("request-rate-limited");
+            return self.end_request(
+                request_id,
+                AttemptOutcome::Unserved(RequestOutcome::Shed("rate_limited")),
+            );
+        }
 
         if let Some(timeout_ms) = timeout_ms {
             self.signal_at(now_us + timeout_ms * 1_000, Signal::Timeout { request_id });
@@ -283,6 +337,11 @@ impl World {
                 },
             };
 
+            self.in_flight(request_id).granted_us = self.now_us;
+            if let Some(worker) = worker {
+                self.monitor_grant(request_id, worker);
+            }
+
             let sent = worker
                 .ok_or(Failure::Unreachable)
                 .and_then(|worker| self.start_attempt(request_id, worker));
@@ -328,14 +387,14 @@ impl World {
             return None;
         }
 
-        let model = &service.clients.plan(sent).model;
+        let client = service.clients.plan(sent);
         let candidates = service
             .servers
             .iter()
             .enumerate()
             .filter_map(|(worker, server)| {
                 let group = &service.groups[server.group];
-                let is_usable = group.model == *model
+                let is_usable = group.has_model_of(client)
                     && (group.role == WorkerRole::Prefill) == is_prefill
                     && server.drained_us.is_none_or(|until_us| now_us < until_us)
                     && !tried.contains(&worker);
@@ -404,15 +463,23 @@ impl World {
         worker: usize,
         stage: Stage,
     ) -> Result<(), Failure> {
-        let job = self.in_flight(request_id).job.clone();
-        let job = match stage {
-            Stage::PrefillAndDecode => job,
-            Stage::Prefill { .. } => job.prompt_only(),
-            Stage::Decode => job.received(),
+        let node = self.in_flight(request_id).node;
+        let delay_us = self.draw_worker_delay_us();
+        let is_dropped = self.path_fault(node, worker) == Some(PathFault::Dropped);
+        let connection = Connection {
+            worker,
+            opened_us: self.now_us,
+            arrives_us: (delay_us > 0 || is_dropped).then_some(self.now_us + delay_us),
+            is_new: is_dropped && self.service().delays.chance(0.3),
         };
-        if let Err(failure) = self.submit_job(request_id, worker, job) {
-            self.in_flight(request_id).tried.push(worker);
-            return Err(failure);
+
+        if connection.arrives_us.is_none() {
+            let job = self.in_flight(request_id).job_for(stage);
+            if let Err(failure) = self.submit_job(request_id, worker, job) {
+                self.monitor_failure(request_id, worker, failure);
+                self.in_flight(request_id).tried.push(worker);
+                return Err(failure);
+            }
         }
 
         let service = self
@@ -424,6 +491,7 @@ impl World {
             .get_mut(&request_id)
             .expect("a request that was just sent should be in flight");
         request.worker = Some(worker);
+        request.connection = Some(connection);
         request.stage = stage;
         let served = &mut service.clients.served[request.sent.served];
         served.worker = Some(worker);
@@ -452,7 +520,6 @@ impl World {
             );
         }
 
-        let node = request.node;
         self.audit_sent(request_id, node, worker);
         Ok(())
     }
@@ -481,13 +548,24 @@ impl World {
     }
 
     /// Delivers a worker's reply to the request's gateway, and advances the request to its next stage. The reply is
-    /// postponed if the gateway is suspended.
+    /// postponed if the gateway is suspended or its packets are dropped.
     pub(super) fn reply(&mut self, request_id: usize, reply: Reply) {
         // Detach from the worker even if the reply is postponed. Otherwise, a later crash of that worker would produce
         // a second final reply, which would break the request's next attempt.
-        if matches!(reply, Reply::Completed | Reply::Broken(_)) {
+        if matches!(reply, Reply::Completed | Reply::Failed(..)) {
             self.detach_from_worker(request_id);
         }
+        if !self.service().in_flight.contains_key(&request_id) {
+            return;
+        }
+        if let Reply::Failed(worker, failure) = reply {
+            self.in_flight(request_id).connection = None;
+            self.monitor_failure(request_id, worker, failure);
+        }
+        if self.must_postpone_reply(request_id) {
+            return self.service().postponed.push((request_id, reply));
+        }
+
         let service = self
             .service
             .as_mut()
@@ -497,14 +575,8 @@ impl World {
         };
         let node = request.node;
 
-        // Also queue behind earlier postponed replies, to keep a request's replies in order.
-        if node.is_some_and(|node| self.slots[node].is_paused())
-            || service
-                .postponed
-                .iter()
-                .any(|(other, _)| *other == request_id)
-        {
-            return service.postponed.push((request_id, reply));
+        if matches!(reply, Reply::Completed) {
+            request.connection = None;
         }
 
         let served = &mut service.clients.served[request.sent.served];
@@ -550,17 +622,36 @@ impl World {
                 }
             }
             (Reply::Transferred, _) => unreachable!("a KV transfer should follow a prefill"),
-            (Reply::Broken(prefill), Stage::Prefill { decode }) => {
-                if !self.fail_prefill(request_id, Failure::Broken) {
+            (Reply::Failed(prefill, failure), Stage::Prefill { decode }) => {
+                if !self.fail_prefill(request_id, failure) {
                     self.end_request(request_id, AttemptOutcome::Broken(Process::Worker(prefill)));
                 } else if let Err(failure) = self.start_attempt(request_id, decode) {
                     self.retry_or_end(request_id, decode, failure);
                 }
             }
-            (Reply::Broken(worker), _) => self.retry_or_end(request_id, worker, Failure::Broken),
+            (Reply::Failed(worker, failure), _) => self.retry_or_end(request_id, worker, failure),
         }
 
         self.flush_if_attached(node);
+    }
+
+    /// Returns whether a request's gateway cannot receive a reply now.
+    fn must_postpone_reply(&self, request_id: usize) -> bool {
+        let service = self.serving();
+        let request = &service.in_flight[&request_id];
+        let fault = request
+            .connection
+            .and_then(|connection| self.path_fault(request.node, connection.worker));
+
+        // A reply also queues behind earlier postponed ones, to keep a request's replies in order.
+        fault == Some(PathFault::Dropped)
+            || request
+                .node
+                .is_some_and(|node| self.slots[node].is_paused())
+            || service
+                .postponed
+                .iter()
+                .any(|(other, _)| *other == request_id)
     }
 
     /// Starts transferring the KV blocks that the decode worker does not already have, and schedules their arrival.
@@ -643,6 +734,9 @@ impl World {
     /// Ends an attempt: cancels any remaining engine work, records the result, notifies the router, and schedules the
     /// client's retry or next turn.
     fn end_request(&mut self, request_id: usize, outcome: AttemptOutcome) {
+        if outcome == NO_WORKER {
+            self.monitor_no_worker(request_id);
+        }
         self.count_request(request_id, outcome);
         if let Some(worker) = self.detach_from_worker(request_id) {
             self.cancel_job(request_id, worker);
@@ -684,7 +778,7 @@ impl World {
     }
 
     /// Returns the IDs of the in-flight requests that match `predicate`.
-    fn requests_where(&mut self, predicate: impl Fn(&InFlight) -> bool) -> Vec<usize> {
+    pub(super) fn requests_where(&mut self, predicate: impl Fn(&InFlight) -> bool) -> Vec<usize> {
         let requests = self.service.iter().flat_map(|service| &service.in_flight);
         requests
             .filter(|(_, request)| predicate(request))
@@ -707,7 +801,7 @@ impl World {
             origins.mark_lost(worker);
         }
         for request_id in self.requests_where(|request| request.worker == Some(worker)) {
-            self.reply(request_id, Reply::Broken(worker));
+            self.reply(request_id, Reply::Failed(worker, Failure::Broken));
         }
     }
 

@@ -9,6 +9,7 @@ use covey_mesh::input::{Input, Local};
 use covey_mesh::status::Phase;
 
 use covey_router::{Clock, Role, Router, TICK, WorkerSpec};
+use parking_lot::Mutex;
 
 use super::super::{Checks, World};
 use super::{Gateway, Signal};
@@ -34,11 +35,29 @@ impl World {
         let mut config = service.config.clone();
         config.models = vec![self.model_of(0)];
         let time = Arc::clone(&service.clock);
-        let clock = Clock::new(move || time.load(Ordering::Relaxed));
+        let true_time_us = move || time.load(Ordering::Relaxed);
+
+        let has_local_clocks = self
+            .plan
+            .serving
+            .as_ref()
+            .is_some_and(|serving| serving.has_local_clocks);
+        let wall_clock = has_local_clocks.then(|| Arc::new(Mutex::new(self.slots[node].clock)));
+        let clock = match wall_clock.clone() {
+            Some(wall_clock) => {
+                let started_us = self.now_us;
+                let now_us = true_time_us.clone();
+                Clock::new(move || now_us() - started_us)
+                    .with_wall_clock(move || wall_clock.lock().wall(true_time_us()).0)
+            }
+            None => Clock::new(true_time_us),
+        };
 
         // The low bits of a replica ID are random.
         let seed = replica_id.0 as u64;
-        self.slots[node].gateway = Some(Gateway::new(config, seed, clock, replica_id));
+        let mut gateway = Gateway::new(config, seed, clock, replica_id);
+        gateway.wall_clock = wall_clock;
+        self.slots[node].gateway = Some(gateway);
     }
 
     /// Returns a gateway's router, unless the gateway is stopped or suspended.
@@ -57,6 +76,10 @@ impl World {
         if let (Some(gateway), Some(node), Some(service)) =
             (&mut slot.gateway, &slot.node, &self.service)
         {
+            if let Some(wall_clock) = &gateway.wall_clock {
+                *wall_clock.lock() = slot.clock;
+            }
+
             // A suspended gateway can still list a worker that was replaced.
             let group = |id: &WorkerId| service.group(self.worker_ids.number(id).unwrap_or(0));
             gateway.refresh(node.phase() == Phase::Joining, |id| spec(id, group(id)));
@@ -116,8 +139,10 @@ impl World {
             self.tick_router(node);
         }
         self.check_health();
+        self.check_scheduling();
+        self.poll_connections();
 
-        // Retry the replies that were held for suspended gateways.
+        // Retry the replies that were held for suspended gateways or lost in the network.
         for (request_id, reply) in std::mem::take(&mut self.service().postponed) {
             self.reply(request_id, reply);
         }
@@ -190,9 +215,12 @@ fn spec(id: &WorkerId, group: &WorkerGroup) -> WorkerSpec {
     let mut spec = WorkerSpec::new(id.clone());
     // Each worker needs a distinct URL, or the router would treat them as data-parallel ranks of one engine.
     spec.url = format!("http://{id}");
-    spec.models = vec![
-        ModelName::new(&group.model).expect("model names should have been validated with the plan"),
-    ];
+    if group.engine.description.is_none() {
+        spec.models = vec![
+            ModelName::new(&group.model)
+                .expect("model names should have been validated with the plan"),
+        ];
+    }
     spec.role = match group.role {
         WorkerRole::Both => Role::Both,
         WorkerRole::Prefill => Role::Prefill,

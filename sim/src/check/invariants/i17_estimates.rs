@@ -1,0 +1,86 @@
+//! I17: measurements overrule estimates. Within three scrapes, the load that a gateway counts for its running requests
+//! is bounded by what the engine really has.
+//!
+//! The effect on other requests, which must get the slots that are really free, is checked in [`super::i16_queues`].
+
+use std::collections::VecDeque;
+
+use super::Violation;
+
+/// The time for three scrapes at the longest regular interval, and for their results to reach every gateway.
+pub(crate) const CORRECTION_US: u64 = 11_000_000;
+
+/// An amount of work on one worker.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Size {
+    pub(crate) sequences: u64,
+    pub(crate) kv_tokens: u64,
+}
+
+/// An engine's true load during the last [`CORRECTION_US`]. A scrape can have seen any of these values.
+#[derive(Debug, Default)]
+pub(crate) struct RecentLoad(VecDeque<(u64, Size)>);
+
+impl RecentLoad {
+    pub(crate) fn record(&mut self, load: Size, now_us: u64) {
+        self.0.push_back((now_us, load));
+        while self
+            .0
+            .front()
+            .is_some_and(|(at_us, _)| at_us + CORRECTION_US < now_us)
+        {
+            self.0.pop_front();
+        }
+    }
+
+    /// Checks the load that gateway `name` has `counted` on the worker. `unverified` is the part that the metrics cannot
+    /// refute: the estimates for requests that started recently, and one sequence for each other request.
+    pub(crate) fn check(
+        &self,
+        name: &str,
+        worker: usize,
+        counted: Size,
+        unverified: Size,
+    ) -> Option<Violation> {
+        let mut peak = Size::default();
+        for (_, load) in &self.0 {
+            peak.sequences = peak.sequences.max(load.sequences);
+            peak.kv_tokens = peak.kv_tokens.max(load.kv_tokens);
+        }
+
+        // The scheduler tolerates token estimates that are up to 25% too high.
+        if counted.sequences <= unverified.sequences + peak.sequences
+            && counted.kv_tokens <= unverified.kv_tokens + (peak.kv_tokens * 5).div_ceil(4)
+        {
+            return None;
+        }
+
+        let message = format!(
+            "{name} counts {} sequences and {} KV tokens on w{worker}, but the engine has had at most {} and {} for three scrapes",
+            counted.sequences, counted.kv_tokens, peak.sequences, peak.kv_tokens
+        );
+        Some(Violation::new("I17", message))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_estimate_must_follow_the_recent_metrics() {
+        let size = |sequences, kv_tokens| Size {
+            sequences,
+            kv_tokens,
+        };
+        let mut load = RecentLoad::default();
+        load.record(size(64, 9_000), 0);
+        load.record(size(2, 100), CORRECTION_US + 1);
+
+        let is_found = |counted| load.check("gw-0", 0, counted, size(1, 0)).is_some();
+        assert_eq!(
+            [size(3, 125), size(4, 125), size(3, 126)].map(is_found),
+            [false, true, true]
+        );
+    }
+}

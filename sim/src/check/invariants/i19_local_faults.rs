@@ -1,0 +1,113 @@
+//! I19: local faults stay local, and the gateways agree again after a fault.
+//!
+//! A gateway whose own path to a worker is sound must know what the worker serves and be willing to use it, whatever
+//! its peers experience. That it really uses the worker's free slots is checked in [`super::i16_queues`].
+
+use std::time::Duration;
+
+use covey_router::workers::{Description, Ineligible};
+
+use super::Violation;
+
+/// The time after a fault within which the gateways must agree on workers and on each tenant's usage.
+pub(crate) const AGREEMENT_US: u64 = 10_000_000;
+/// How long a worker can stay ejected after it failed a request: the longest ejection and the slow start after it.
+pub(crate) const EJECTION_US_MAX: u64 = 90_000_000;
+/// Charges in transit cause brief differences, so the gateways only need to agree once in this time.
+const DISAGREEMENT_US_MAX: u64 = 2_000_000;
+
+/// Checks that gateway `name` does not avoid a worker that has given it no reason to.
+pub(crate) fn check_eligibility(
+    name: &str,
+    worker: usize,
+    eligibility: Result<(), Ineligible>,
+) -> Option<Violation> {
+    let Err(reason @ (Ineligible::Stalled | Ineligible::Ejected)) = eligibility else {
+        return None;
+    };
+
+    let message = format!(
+        "{name} treats w{worker} as {reason}, although the worker is healthy and reachable from there"
+    );
+    Some(Violation::new("I19", message))
+}
+
+/// Checks that gateway `name` knows a reachable worker's models and limits.
+pub(crate) fn check_description(
+    name: &str,
+    worker: usize,
+    believed: &Description,
+    truth: &Description,
+) -> Option<Violation> {
+    if believed.models == truth.models
+        && believed.context_tokens == truth.context_tokens
+        && believed.slots == truth.slots
+    {
+        return None;
+    }
+
+    let models: Vec<_> = believed
+        .models
+        .iter()
+        .map(|card| card.name.as_str())
+        .collect();
+    let message = format!(
+        "{name} can reach w{worker}, but wrongly believes that it serves {models:?} with context {:?} and slots {:?}",
+        believed.context_tokens, believed.slots
+    );
+    Some(Violation::new("I19", message))
+}
+
+/// Tracks whether the gateways agree on one of a tenant's token buckets.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct UsageAgreement {
+    agreed_us: u64,
+}
+
+impl UsageAgreement {
+    /// Compares the time that the bucket needs to refill at each gateway. A difference of one second corresponds to one
+    /// second's allowance. `connected_us` is how long the mesh has been free of faults.
+    pub(crate) fn check(
+        &mut self,
+        tenant: u64,
+        refill_times: &[Duration],
+        connected_us: u64,
+        now_us: u64,
+    ) -> Option<Violation> {
+        let spread = refill_times
+            .iter()
+            .max()?
+            .abs_diff(*refill_times.iter().min()?);
+        if spread <= Duration::from_secs(1) {
+            self.agreed_us = now_us;
+        }
+        if connected_us < AGREEMENT_US || now_us - self.agreed_us < DISAGREEMENT_US_MAX {
+            return None;
+        }
+
+        let message = format!(
+            "the gateways have been connected for {} ms, but disagree on tenant {tenant}'s usage: its bucket refills in {refill_times:.1?}",
+            connected_us / 1_000
+        );
+        Some(Violation::new("I19", message))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn usage_must_agree_ten_seconds_after_a_heal() {
+        let is_found = |refill_ms: [u64; 2], connected_us| {
+            let refill_times = refill_ms.map(Duration::from_millis);
+            UsageAgreement::default()
+                .check(1, &refill_times, connected_us, 60_000_000)
+                .is_some()
+        };
+
+        assert!(!is_found([5_000, 6_000], AGREEMENT_US));
+        assert!(!is_found([5_000, 60_000], AGREEMENT_US - 1));
+        assert!(is_found([5_000, 6_001], AGREEMENT_US));
+    }
+}

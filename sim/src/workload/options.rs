@@ -1,0 +1,71 @@
+//! Client settings that exercise the scheduler: a tenant's rate limits, and requests other than plain completions.
+
+use std::num::NonZeroU64;
+
+use covey_router::RateLimits;
+use serde::{Deserialize, Serialize};
+
+/// A tenant's rate limits, for all gateways together. `None` is no limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct TenantLimits {
+    /// Requests in flight, including queued ones.
+    pub requests_max: Option<NonZeroU64>,
+    /// Requests per minute.
+    pub requests_per_minute: Option<NonZeroU64>,
+    /// Prompt and output tokens per minute.
+    pub tokens_per_minute: Option<NonZeroU64>,
+}
+
+impl From<TenantLimits> for RateLimits {
+    fn from(limits: TenantLimits) -> Self {
+        Self {
+            requests_max: limits.requests_max,
+            requests_per_minute: limits.requests_per_minute,
+            tokens_per_minute: limits.tokens_per_minute,
+        }
+    }
+}
+
+/// What a request asks for, and how much of that the engine really does.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RequestForm {
+    /// One completion.
+    #[default]
+    Plain,
+    /// This many completions (`n`), each of which occupies a slot.
+    Sequences(u8),
+    /// Asks for this many completions, but the engine generates one. vLLM treats `best_of` like this.
+    IgnoredSequences(u16),
+    /// A text prompt with this many extra bytes that never reach the model, like a field that the chat template omits.
+    IgnoredText(u16),
+    /// Runs the model without generating, like an embedding or scoring request.
+    Computation,
+}
+
+impl RequestForm {
+    /// Returns the number of sequences according to the request body.
+    #[must_use]
+    pub fn claimed_sequences(self) -> u32 {
+        if let Self::IgnoredSequences(count) = self {
+            return count.max(1).into();
+        }
+        self.actual_sequences()
+    }
+
+    /// Returns the number of sequences that the engine runs.
+    #[must_use]
+    pub fn actual_sequences(self) -> u32 {
+        if let Self::Sequences(count) = self {
+            return count.max(1).into();
+        }
+        1
+    }
+
+    /// Returns whether the request looks larger than it is.
+    #[must_use]
+    pub const fn is_misleading(self) -> bool {
+        matches!(self, Self::IgnoredSequences(_) | Self::IgnoredText(_))
+    }
+}

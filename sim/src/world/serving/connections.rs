@@ -1,0 +1,138 @@
+//! The network between gateways and workers: its faults, and requests that are on their way or unanswered.
+//!
+//! A *path* leads from one gateway (`node`) to one worker. Dropped packets are retransmitted, so a request or reply
+//! arrives when the fault ends, unless the gateway has given up by then.
+
+use std::ops::Range;
+
+use covey_router::{Failure, micros};
+
+use super::super::World;
+use super::engines::Disruption;
+use super::requests::{Connection, Reply};
+use crate::scenario::{PathFault, has_node};
+
+impl World {
+    /// Starts a fault on the paths from the gateways in the bitmask `nodes` to `workers`. It replaces any earlier fault
+    /// on those paths.
+    pub(in crate::world) fn disrupt_paths(
+        &mut self,
+        nodes: u64,
+        workers: Range<usize>,
+        effect: PathFault,
+        for_ms: u64,
+    ) {
+        let Some(service) = &mut self.service else {
+            return;
+        };
+        let until_us = (self.now_us + for_ms * 1_000).min(self.plan.faults_ms * 1_000);
+        for server in &mut service.servers[workers] {
+            for node in (0..self.slots.len()).filter(|node| has_node(nodes, *node)) {
+                server
+                    .disruptions
+                    .insert(node, Disruption { effect, until_us });
+            }
+        }
+
+        self.increment_counter(match effect {
+            PathFault::Refused => "path-refused",
+            PathFault::Reset => "path-reset",
+            PathFault::Dropped => "path-dropped",
+            PathFault::Forbidden => "path-forbidden",
+            PathFault::Status(_) => "worker-failing",
+        });
+        if for_ms >= 60_000 {
+            self.increment_counter("path-fault-long");
+        }
+    }
+
+    /// Returns the current fault between a gateway and a worker.
+    pub(super) fn path_fault(&self, node: Option<usize>, worker: usize) -> Option<PathFault> {
+        self.service.as_ref()?.servers[worker].path_fault(node?, self.now_us)
+    }
+
+    /// Draws the time that a message needs between a gateway and a worker. Half of all messages take no time, so they
+    /// overtake others.
+    pub(super) fn draw_worker_delay_us(&mut self) -> u64 {
+        let service = self.service();
+        if service.worker_delay_us == 0 || service.delays.chance(0.5) {
+            return 0;
+        }
+        service.delays.below(service.worker_delay_us)
+    }
+
+    /// Delivers the requests that have reached their workers, and fails those whose connection is lost.
+    pub(super) fn poll_connections(&mut self) {
+        if !self.service().has_imperfect_paths {
+            return;
+        }
+
+        for request_id in self.requests_where(|request| request.connection.is_some()) {
+            let request = self.in_flight(request_id);
+            let node = request.node;
+            let Some(connection) = request.connection else {
+                continue;
+            };
+            let worker = connection.worker;
+
+            if let Some(failure) = self.connection_failure(node, connection) {
+                self.service()
+                    .postponed
+                    .retain(|(other, _)| *other != request_id);
+                self.cancel_job(request_id, worker);
+                self.reply(request_id, Reply::Failed(worker, failure));
+            } else if connection
+                .arrives_us
+                .is_some_and(|at_us| at_us <= self.now_us)
+                && self.path_fault(node, worker) != Some(PathFault::Dropped)
+            {
+                self.deliver_request(request_id, connection);
+            }
+        }
+    }
+
+    /// Returns why a gateway stops waiting for a worker's response now, if it does.
+    fn connection_failure(
+        &mut self,
+        node: Option<usize>,
+        connection: Connection,
+    ) -> Option<Failure> {
+        let router = self.router(node?)?;
+        let fault = self.path_fault(node, connection.worker);
+        let has_arrived = connection.arrives_us.is_none();
+        if fault == Some(PathFault::Reset) && has_arrived {
+            return Some(Failure::Broken);
+        }
+
+        let waited_us = self.now_us - connection.opened_us;
+        if connection.is_new && !has_arrived && waited_us >= micros(router.config().connect_timeout)
+        {
+            self.increment_counter("connect-timeout");
+            return Some(Failure::Unreachable);
+        }
+
+        let worker = router.worker(&self.worker_ids.get(connection.worker))?;
+        if fault == Some(PathFault::Dropped)
+            && micros(router.last_seen(&worker)).min(waited_us) >= 30_000_000
+        {
+            self.increment_counter("request-unanswered");
+            return Some(Failure::Broken);
+        }
+        None
+    }
+
+    /// Hands a request that was in transit to its engine.
+    fn deliver_request(&mut self, request_id: usize, connection: Connection) {
+        let request = self.in_flight(request_id);
+        request.connection = Some(Connection {
+            arrives_us: None,
+            ..connection
+        });
+
+        let job = request.job_for(request.stage);
+        if let Err(failure) = self.submit_job(request_id, connection.worker, job) {
+            self.in_flight(request_id).tried.push(connection.worker);
+            self.reply(request_id, Reply::Failed(connection.worker, failure));
+        }
+    }
+}

@@ -1,0 +1,546 @@
+//! Collects the ground truth for the scheduling invariants (I16 to I19), and passes it to their checkers in
+//! [`crate::check::invariants`].
+//!
+//! Most of these invariants only apply some time after a fault. The monitor therefore tracks since when the mesh has
+//! been connected, and since when each gateway (`node`) has had no trouble with each worker.
+
+use std::collections::BTreeMap;
+
+use covey_prompt::Tenant;
+use covey_router::{Failure, RateLimits, Router};
+
+use super::super::{Checks, World};
+use super::clients::Sent;
+use super::exchange::Exchange;
+use super::requests::InFlight;
+use crate::check::invariants::i16_limits::ReferenceBucket;
+use crate::check::invariants::i16_queues::{Circumstance, QueueWait};
+use crate::check::invariants::i17_estimates::{CORRECTION_US, RecentLoad, Size};
+use crate::check::invariants::i18_reservations::{self, Grant};
+use crate::check::invariants::i19_local_faults::{
+    self, AGREEMENT_US, EJECTION_US_MAX, UsageAgreement,
+};
+use crate::check::invariants::{PROPAGATION_US, Violation};
+use crate::scenario::{Fault, PathFault, Plan, WorkerRole};
+
+/// The interval between the periodic checks.
+const SAMPLE_US: u64 = 100_000;
+/// The time that gateways need after a fault to reconnect and exchange their load.
+const RECONNECT_US: u64 = 5_000_000;
+
+/// The history that the scheduling invariants depend on.
+#[derive(Default)]
+pub(super) struct Monitor {
+    /// Whether messages between running gateways arrive within [`PROPAGATION_US`], except in a partition.
+    has_timely_mesh: bool,
+    /// When a gateway or a link between gateways was last out of order.
+    mesh_fault_us: u64,
+    /// When each gateway was last stopped or suspended.
+    inactive_us: BTreeMap<usize, u64>,
+    /// When a gateway last had a reason to eject a worker, by gateway and worker.
+    failed_us: BTreeMap<(usize, usize), u64>,
+    engine_loads: BTreeMap<usize, RecentLoad>,
+    /// When each worker last had a request that looks larger than it is.
+    misled_us: BTreeMap<usize, u64>,
+    /// The queued requests that no worker has received yet, by ID.
+    queued: BTreeMap<usize, Queued>,
+    /// The tenants that have rate limits, by ID.
+    tenants: BTreeMap<u64, LimitedTenant>,
+}
+
+#[derive(Default)]
+struct Queued {
+    wait: QueueWait,
+    /// When the request's gateway last had a worker for it, whether busy or not.
+    had_worker_us: Option<u64>,
+}
+
+#[derive(Default)]
+struct LimitedTenant {
+    limits: RateLimits,
+    reference: ReferenceBucket,
+    /// The agreement on the request bucket and on the token bucket.
+    agreements: [UsageAgreement; 2],
+}
+
+impl Monitor {
+    pub(super) fn new(plan: &Plan) -> Self {
+        let network = &plan.network;
+        let has_fast_links = (network.delay_ms + network.jitter_ms) * 4_000 <= PROPAGATION_US
+            && network.break_chance == 0.0
+            && network.queues.is_none();
+        let confuses_membership = plan.events.iter().any(|event| {
+            matches!(
+                event.fault,
+                Fault::Restore { .. }
+                    | Fault::Clone { .. }
+                    | Fault::SameName { .. }
+                    | Fault::NewerVersion { .. }
+                    | Fault::Suspect { .. }
+                    | Fault::MemberFlap { .. }
+            )
+        });
+
+        Self {
+            has_timely_mesh: has_fast_links
+                && !confuses_membership
+                && (plan.nodes == 1 || plan.has_mesh()),
+            ..Self::default()
+        }
+    }
+}
+
+impl World {
+    fn monitor(&self) -> &Monitor {
+        &self.serving().monitor
+    }
+
+    fn owned_name(&self, node: usize) -> String {
+        self.slots[node].name.to_string()
+    }
+
+    /// Returns for how long all gateways have been running and able to reach each other.
+    fn connected_us(&self) -> u64 {
+        self.now_us - self.monitor().mesh_fault_us
+    }
+
+    /// Returns whether the gateways must act as one, because every link has been up for long enough.
+    fn is_mesh_settled(&self) -> bool {
+        let is_established = |(one, other)| {
+            self.network.is_up(one, other)
+                && self.network.connected_us(one, other) + 1_000_000 <= self.now_us
+        };
+        self.connected_us() >= RECONNECT_US && self.gateway_pairs().all(is_established)
+    }
+
+    fn gateway_pairs(&self) -> impl Iterator<Item = (usize, usize)> {
+        (0..self.slots.len()).flat_map(|one| (0..one).map(move |other| (one, other)))
+    }
+
+    /// Returns whether a gateway has been able to reach a running worker for at least `for_us`.
+    fn has_reached(&self, node: usize, worker: usize, for_us: u64) -> bool {
+        let engine = &self.engines[worker];
+        let inactive_us = self.monitor().inactive_us.get(&node).copied().unwrap_or(0);
+        let since_us = self.serving().servers[worker]
+            .undisturbed_since_us(node)
+            .max(inactive_us);
+
+        since_us + for_us <= self.now_us
+            && !engine.is_down
+            && engine.listed_by == u64::MAX
+            && self.is_in_service(worker)
+    }
+
+    /// Returns whether a gateway has no reason to avoid a worker.
+    fn must_trust(&self, node: usize, worker: usize) -> bool {
+        let failed_us = self.monitor().failed_us.get(&(node, worker));
+        failed_us.is_none_or(|at_us| at_us + EJECTION_US_MAX < self.now_us)
+            && self.has_reached(node, worker, AGREEMENT_US)
+    }
+
+    /// Returns whether only a lack of capacity can keep a request from starting on a worker.
+    fn is_suitable(&self, request: &InFlight, worker: usize) -> bool {
+        let service = self.serving();
+        let group = service.group(worker);
+        group.role == WorkerRole::Both
+            && group.serves_all_requests_of(service.clients.plan(&request.sent))
+            && request
+                .node
+                .is_some_and(|node| self.must_trust(node, worker))
+    }
+
+    /// Returns the requests for which a gateway has selected a worker to generate the response.
+    fn attempts_on(&self, worker: usize) -> impl Iterator<Item = &InFlight> {
+        let id = self.worker_ids.get(worker);
+        self.serving().in_flight.values().filter(move |request| {
+            let selected = request.exchange.as_ref().and_then(Exchange::worker);
+            selected.is_some_and(|selected| *selected.id() == id)
+        })
+    }
+
+    /// Returns whether a request has been running for long enough that metrics must have corrected its estimate.
+    fn is_measured(&self, request: &InFlight) -> bool {
+        let served = &self.serving().clients.served[request.sent.served];
+        served
+            .first_token_us
+            .is_some_and(|after_us| served.arrived_us + after_us + CORRECTION_US <= self.now_us)
+    }
+
+    /// Returns whether any gateway holds requests to protect cached conversations, which leaves slots free on purpose.
+    fn is_headroom_awaited(&self) -> bool {
+        (0..self.slots.len())
+            .filter_map(|node| self.router(node))
+            .any(|router| {
+                router
+                    .fleet_snapshot()
+                    .models()
+                    .pools()
+                    .any(|pool| pool.waiting_for_headroom() > 0)
+            })
+    }
+
+    /// Checks a request that has passed its tenant's rate limits (I16).
+    pub(super) fn monitor_accepted(&mut self, node: usize, sent: &Sent) {
+        let Some(limits) = self.serving().clients.plan(sent).limits else {
+            return;
+        };
+        if self.options.checks == Checks::Off {
+            return;
+        }
+
+        let now_us = self.now_us;
+        let is_settled = self.is_mesh_settled();
+        let is_known = |other: &&InFlight| {
+            let is_announced =
+                is_settled && other.node.is_some() && other.arrived_us + PROPAGATION_US <= now_us;
+            other.sent.request.tenant == sent.request.tenant
+                && (other.node == Some(node) || is_announced)
+        };
+        let in_flight = self.serving().in_flight.values().filter(is_known).count();
+
+        let name = self.owned_name(node);
+        let tenant = self
+            .service()
+            .monitor
+            .tenants
+            .entry(sent.request.tenant)
+            .or_default();
+        tenant.limits = limits.into();
+        if !is_settled {
+            // Each side of a partition may grant the whole limit.
+            tenant.reference = ReferenceBucket::default();
+        }
+        let violation = tenant
+            .reference
+            .accept(&name, limits, in_flight as u64, now_us);
+        self.outcome.violations.extend(violation);
+    }
+
+    /// Checks that a request that was just given a worker respects the concurrency limit (I18) and priorities (I16).
+    pub(super) fn monitor_grant(&mut self, request_id: usize, worker: usize) {
+        if self.options.checks == Checks::Off {
+            return;
+        }
+
+        let violation = self.check_concurrency(request_id, worker);
+        self.outcome.violations.extend(violation);
+        if self.is_mesh_settled() && !self.is_headroom_awaited() {
+            self.check_priorities(request_id, worker);
+        }
+    }
+
+    fn check_concurrency(&self, request_id: usize, worker: usize) -> Option<Violation> {
+        let service = self.serving();
+        let request = &service.in_flight[&request_id];
+        let node = request.node?;
+        let router = self.router(node)?;
+        // A learned limit has no ground truth. That a gateway knows the stated slots is part of I19.
+        let slots = request.exchange.as_ref()?.worker()?.description().slots?;
+
+        let misled_us = self.monitor().misled_us.get(&worker);
+        let mut grant = Grant {
+            slots: slots as usize,
+            local: 0,
+            announced: 0,
+            gateways: self.slots.len(),
+            may_doubt_peers: router.link().is_stale()
+                || service.group(worker).role == WorkerRole::Decode
+                || misled_us.is_some_and(|at_us| self.now_us < at_us + CORRECTION_US)
+                || !(0..self.slots.len()).all(|peer| self.has_reached(peer, worker, CORRECTION_US)),
+        };
+
+        let is_settled = self.is_mesh_settled() && self.is_in_service(worker);
+        for attempt in self.attempts_on(worker) {
+            if attempt.node == Some(node) {
+                grant.local += 1;
+            } else if is_settled
+                && attempt.node.is_some()
+                && attempt.granted_us + PROPAGATION_US <= self.now_us
+            {
+                grant.announced += 1;
+            }
+        }
+        grant.check(&self.owned_name(node), worker)
+    }
+
+    fn check_priorities(&mut self, started_id: usize, worker: usize) {
+        let service = self.serving();
+        let priority = |request: &InFlight| service.clients.plan(&request.sent).priority;
+        let started_priority = priority(&service.in_flight[&started_id]);
+
+        let mut overtaken = Vec::new();
+        for (&request_id, request) in service.in_flight.range(..started_id) {
+            if let Some(node) = request.node
+                && priority(request) < started_priority
+                && request.awaits_first_attempt()
+                && self.is_suitable(request, worker)
+            {
+                overtaken.push((request_id, self.owned_name(node)));
+            }
+        }
+
+        for (request_id, name) in overtaken {
+            let waited_us = self.now_us - self.in_flight(request_id).arrived_us;
+            let queued = self.service().monitor.queued.entry(request_id).or_default();
+            let violation = queued.wait.record_overtaken(&name, waited_us);
+            self.outcome.violations.extend(violation);
+        }
+    }
+
+    /// Records a failed attempt. Unless the request was never sent, it may now fail, and the worker may be ejected.
+    pub(super) fn monitor_failure(&mut self, request_id: usize, worker: usize, failure: Failure) {
+        if self.options.checks == Checks::Off || failure == Failure::Unreachable {
+            return;
+        }
+
+        let now_us = self.now_us;
+        let node = self.in_flight(request_id).node;
+        let monitor = &mut self.service().monitor;
+        monitor.queued.remove(&request_id);
+        if let Some(node) = node {
+            monitor.failed_us.insert((node, worker), now_us);
+        }
+    }
+
+    /// Checks that a request that fails for lack of a worker was not entitled to stay in the queue (I18).
+    pub(super) fn monitor_no_worker(&mut self, request_id: usize) {
+        if let Some(node) = self.in_flight(request_id).node
+            && let Some(queued) = self.monitor().queued.get(&request_id)
+            && let Some(had_worker_us) = queued.had_worker_us
+        {
+            let violation = i18_reservations::check_dropped(
+                &self.owned_name(node),
+                self.now_us - had_worker_us,
+            );
+            self.outcome.violations.extend(violation);
+        }
+    }
+
+    /// Updates the history at every tick, and runs the periodic checks when they are due.
+    pub(super) fn check_scheduling(&mut self) {
+        if self.options.checks == Checks::Off {
+            return;
+        }
+        self.record_faults();
+        if !self.now_us.is_multiple_of(SAMPLE_US) {
+            return;
+        }
+
+        self.record_engine_loads();
+        for node in 0..self.slots.len() {
+            let Some(router) = self.router(node) else {
+                continue;
+            };
+            for worker in 0..self.plan.workers {
+                let violations = [
+                    self.check_worker_view(node, &router, worker),
+                    self.check_estimates(node, &router, worker),
+                ];
+                self.outcome
+                    .violations
+                    .extend(violations.into_iter().flatten());
+            }
+        }
+        self.check_queued_requests();
+        self.check_tenant_usage();
+    }
+
+    fn record_faults(&mut self) {
+        let now_us = self.now_us;
+        let mut is_connected = self.monitor().has_timely_mesh
+            && self
+                .gateway_pairs()
+                .all(|(one, other)| self.network.are_mutually_reachable(one, other));
+
+        for node in 0..self.slots.len() {
+            if self.router(node).is_none() {
+                is_connected = false;
+                self.service().monitor.inactive_us.insert(node, now_us);
+            }
+            for worker in 0..self.plan.workers {
+                // From behind such a fault, the worker seems to sit on its requests.
+                if self.path_fault(Some(node), worker) == Some(PathFault::Dropped) {
+                    self.service()
+                        .monitor
+                        .failed_us
+                        .insert((node, worker), now_us);
+                }
+            }
+        }
+
+        if !is_connected {
+            self.service().monitor.mesh_fault_us = now_us;
+        }
+    }
+
+    fn record_engine_loads(&mut self) {
+        let now_us = self.now_us;
+        for worker in 0..self.plan.workers {
+            let is_misled = self.misleading_attempts(worker).next().is_some();
+            let capacity_tokens = self.reported_capacity_tokens(worker);
+            let service = self.service();
+            if is_misled {
+                service.monitor.misled_us.insert(worker, now_us);
+            }
+
+            if let Some(engine) = &service.servers[worker].engine {
+                let load = Size {
+                    sequences: engine.backlog().requests.into(),
+                    kv_tokens: (engine.stats().kv_usage() * capacity_tokens as f64).ceil() as u64,
+                };
+                service
+                    .monitor
+                    .engine_loads
+                    .entry(worker)
+                    .or_default()
+                    .record(load, now_us);
+            }
+        }
+    }
+
+    fn misleading_attempts(&self, worker: usize) -> impl Iterator<Item = &InFlight> {
+        let clients = &self.serving().clients;
+        self.attempts_on(worker)
+            .filter(|request| clients.plan(&request.sent).form.is_misleading())
+    }
+
+    /// Checks what a gateway believes about a worker that it can reach (I19).
+    fn check_worker_view(&self, node: usize, router: &Router, worker: usize) -> Option<Violation> {
+        if !self.has_reached(node, worker, AGREEMENT_US) {
+            return None;
+        }
+        let name = self.slots[node].name.as_str();
+        let entry = router.worker(&self.worker_ids.get(worker))?;
+
+        if self.must_trust(node, worker)
+            && let Some(violation) =
+                i19_local_faults::check_eligibility(name, worker, router.eligibility(&entry))
+        {
+            return Some(violation);
+        }
+
+        let truth = self.serving().group(worker).description()?;
+        i19_local_faults::check_description(name, worker, &entry.description(), &truth)
+    }
+
+    /// Compares the load that a gateway counts on a worker with the engine's true load (I17).
+    fn check_estimates(&self, node: usize, router: &Router, worker: usize) -> Option<Violation> {
+        let service = self.serving();
+        if service.group(worker).role != WorkerRole::Both
+            || !self.has_reached(node, worker, CORRECTION_US)
+        {
+            return None;
+        }
+
+        let mut unverified = Size::default();
+        for request in self
+            .attempts_on(worker)
+            .filter(|request| request.node == Some(node))
+        {
+            if self.is_measured(request) {
+                unverified.sequences += 1;
+            } else {
+                let sequences =
+                    u64::from(service.clients.plan(&request.sent).form.claimed_sequences());
+                unverified.sequences += sequences;
+                unverified.kv_tokens +=
+                    sequences * request.exchange.as_ref()?.decision()?.prompt_tokens;
+            }
+        }
+
+        let load = router.worker(&self.worker_ids.get(worker))?.local_load();
+        let counted = Size {
+            sequences: load.requests.into(),
+            kv_tokens: load.pinned_tokens,
+        };
+        let engine_load = self.monitor().engine_loads.get(&worker)?;
+        engine_load.check(self.slots[node].name.as_str(), worker, counted, unverified)
+    }
+
+    /// Returns a worker's circumstance if it has a free slot that the gateways must know about.
+    fn free_slot(&self, worker: usize) -> Option<Circumstance> {
+        let service = self.serving();
+        let sequences = service.servers[worker].engine.as_ref()?.backlog().requests;
+        if sequences as usize >= service.group(worker).engine.running_max
+            || !self
+                .misleading_attempts(worker)
+                .all(|request| self.is_measured(request))
+        {
+            return None;
+        }
+
+        Some(if self.misleading_attempts(worker).next().is_some() {
+            Circumstance::MisleadingRequest
+        } else if (0..self.slots.len()).any(|node| self.path_fault(Some(node), worker).is_some()) {
+            Circumstance::FaultAtPeer
+        } else {
+            Circumstance::Normal
+        })
+    }
+
+    /// Checks that no request keeps waiting next to a free slot (I16, I17, I19).
+    fn check_queued_requests(&mut self) {
+        let now_us = self.now_us;
+        let service = self.service();
+        service
+            .monitor
+            .queued
+            .retain(|request_id, _| service.in_flight.contains_key(request_id));
+
+        let mut free_slots = Vec::new();
+        if self.is_mesh_settled() && !self.is_headroom_awaited() {
+            free_slots.extend(
+                (0..self.plan.workers).filter_map(|worker| Some((worker, self.free_slot(worker)?))),
+            );
+        }
+
+        for request_id in self.requests_where(InFlight::awaits_first_attempt) {
+            let request = &self.serving().in_flight[&request_id];
+            let Some(node) = request.node else { continue };
+            if !(0..self.plan.workers).any(|worker| self.is_suitable(request, worker)) {
+                continue;
+            }
+            let free_slot = free_slots
+                .iter()
+                .find(|(worker, _)| self.is_suitable(request, *worker));
+
+            let name = self.owned_name(node);
+            let queued = self.service().monitor.queued.entry(request_id).or_default();
+            queued.had_worker_us = Some(now_us);
+            if let Some(&(worker, circumstance)) = free_slot {
+                let violation =
+                    queued
+                        .wait
+                        .record_free_slot(&name, worker, circumstance, SAMPLE_US);
+                self.outcome.violations.extend(violation);
+            } else {
+                queued.wait.record_busy(SAMPLE_US);
+            }
+        }
+    }
+
+    /// Checks that the gateways agree on each tenant's usage (I19).
+    fn check_tenant_usage(&mut self) {
+        let now_us = self.now_us;
+        let connected_us = self.connected_us();
+        let routers: Vec<_> = (0..self.slots.len())
+            .filter_map(|node| self.router(node))
+            .collect();
+
+        let mut violations = Vec::new();
+        for (&id, tenant) in &mut self.service().monitor.tenants {
+            let allowances: Vec<_> = routers
+                .iter()
+                .map(|router| tenant.limits.allowances(router, Tenant::new(id)))
+                .collect();
+            for (bucket, agreement) in tenant.agreements.iter_mut().enumerate() {
+                let refill_times: Vec<_> = allowances
+                    .iter()
+                    .filter_map(|buckets| Some(buckets[bucket]?.reset))
+                    .collect();
+                violations.extend(agreement.check(id, &refill_times, connected_us, now_us));
+            }
+        }
+        self.outcome.violations.extend(violations);
+    }
+}
