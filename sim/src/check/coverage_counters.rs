@@ -164,7 +164,7 @@ const REQUIRED: &str = "
     targets-dropped boot-id-flaps boot-id-repeated tombstone-cut vector-cut worker-removed worker-replaced worker-returned
     writable content-requested repair-unresolved pending-burst partial-list hit-limited-by-lane hit-in-two-tiers
     worker-probed metrics-read owner-blocked owners-frozen
-    worker-killed request-rejected request-repeated request-queued room-awaited queue-full key-passed-flood request-preempted
+    worker-killed request-rejected request-repeated request-queued room-awaited queue-full request-pushed-out key-passed-flood request-preempted
     request-text request-non-streaming request-second-pool request-transferred request-abandoned prefill-failed
     warm-restart warm-restart-in-sections
     path-refused path-reset path-dropped path-forbidden worker-failing probe-timeout connect-timeout request-unanswered

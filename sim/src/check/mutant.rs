@@ -211,6 +211,51 @@ pub const MUTANTS: &[Mutant] = &[
         seed: Some(16),
         description: "an exported feed lacks the layout, so a joining gateway cannot score hybrid workers",
     },
+    Mutant {
+        name: "full-queue-rejects-newcomer",
+        seed: Some(5),
+        description: "I14: a full queue rejects a light tenant instead of pushing out an entry of the heaviest one",
+    },
+    Mutant {
+        name: "queue-ignores-peers",
+        seed: Some(5),
+        description: "I16: a gateway ignores its peers' queue heads, so its backlog starves their urgent requests",
+    },
+    Mutant {
+        name: "metrics-ignored",
+        seed: Some(5),
+        description: "I17: scrapes do not correct the estimated sequences and tokens of running requests",
+    },
+    Mutant {
+        name: "retry-skips-admission",
+        seed: Some(5),
+        description: "I18: a retry starts regardless of the concurrency limit",
+    },
+    Mutant {
+        name: "limit-ignores-peers",
+        seed: Some(5),
+        description: "I18: each gateway uses a worker's whole concurrency limit",
+    },
+    Mutant {
+        name: "outage-empties-queue",
+        seed: Some(5),
+        description: "I18: queued requests fail as soon as their last worker is lost",
+    },
+    Mutant {
+        name: "peers-use-every-worker",
+        seed: Some(5),
+        description: "I19: a gateway leaves slots free for a peer that cannot reach their worker",
+    },
+    Mutant {
+        name: "failed-read-published",
+        seed: Some(5),
+        description: "I19: a probe that a proxy rejected is shared as an empty result",
+    },
+    Mutant {
+        name: "usage-not-reconciled",
+        seed: Some(5),
+        description: "I19: the gateways' views of a tenant's usage stay different after a partition",
+    },
 ];
 
 #[cfg(test)]

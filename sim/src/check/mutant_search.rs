@@ -100,6 +100,15 @@ fn can_trigger(mutant: Mutant, plan: &Plan) -> bool {
         "vector-cut-locally" => sizes.replica_ids < defaults.replica_ids,
         "tombstones-uncut" => sizes.tombstones < defaults.tombstones,
         "restores-last-vector" => plan.saves.is_some(),
+        "full-queue-rejects-newcomer"
+        | "queue-ignores-peers"
+        | "metrics-ignored"
+        | "retry-skips-admission"
+        | "limit-ignores-peers"
+        | "outage-empties-queue"
+        | "peers-use-every-worker"
+        | "failed-read-published"
+        | "usage-not-reconciled" => Plan::is_scheduling_seed(plan.seed),
         _ => true,
     }
 }

@@ -137,6 +137,9 @@ pub struct ClientPlan {
     pub key: Option<u64>,
     /// Lower numbers leave a gateway's queue first.
     pub priority: i32,
+    /// The most urgent priority that the tenant may claim, or `None` for any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub priority_min: Option<i32>,
     /// The tenant's weight in fair queueing, or `None` for 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub weight: Option<f64>,
@@ -187,6 +190,7 @@ impl Default for ClientPlan {
             model: MODEL.to_owned(),
             key: None,
             priority: 0,
+            priority_min: None,
             weight: None,
             gateways: None,
             has_session_ids: true,

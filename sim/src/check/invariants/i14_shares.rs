@@ -1,5 +1,5 @@
 //! I14: a tenant can always use its fair share of a gateway's queue, and never more. Also, a request that a worker
-//! rejects leaves no trace in the mesh.
+//! rejects leaves no trace in the mesh. When the queue is full, the tenant with the most entries loses one.
 //!
 //! Queue occupancy is counted from the requests that the simulated clients see waiting, so the check does not depend on
 //! the router's bookkeeping.
@@ -33,10 +33,27 @@ impl QueueOccupancy {
         self.occupied + reserved < self.limit
     }
 
-    /// Checks that gateway `name` was right to queue the request.
+    /// Returns whether taking an entry from the heaviest tenant would make the two tenants more equal.
+    const fn may_push_out(self) -> bool {
+        self.occupied_by_heaviest > self.occupied_by_tenant + 1
+    }
+
+    /// Checks that gateway `name` was right to push the request out of the queue.
     #[must_use]
-    pub fn check_granted(self, name: &str) -> Option<Violation> {
-        if self.is_within_fair_share() {
+    pub fn check_pushed_out(self, name: &str) -> Option<Violation> {
+        if self.occupied_by_tenant > 0 && !self.may_push_out() {
+            return None;
+        }
+
+        let message = format!("{name} took a queue entry from a light tenant: {self:?}");
+        Some(Violation::new("I14", message))
+    }
+
+    /// Checks that gateway `name` was right to queue the request. `before` still includes any entry that was pushed out.
+    #[must_use]
+    pub fn check_granted(self, before: Self, name: &str) -> Option<Violation> {
+        let has_pushed_out = self.occupied < before.occupied && before.may_push_out();
+        if self.is_within_fair_share() || has_pushed_out {
             return None;
         }
 
@@ -47,13 +64,13 @@ impl QueueOccupancy {
     /// Checks that gateway `name` was right not to queue the request.
     ///
     /// A rejection does not say which queue was full, so it is valid if the tenant has used up its share of any of
-    /// them.
+    /// them, and no heavier tenant could have made room.
     #[must_use]
     pub fn check_refused(queues: &[Self], name: &str) -> Option<Violation> {
-        if queues.iter().any(|queue| {
-            !queue.is_within_fair_share()
-                && (queue.occupied_by_tenant > 0 || queue.occupied_by_heaviest < 2)
-        }) {
+        if queues
+            .iter()
+            .any(|queue| !queue.is_within_fair_share() && !queue.may_push_out())
+        {
             return None;
         }
 
@@ -103,11 +120,20 @@ mod tests {
 
     #[test]
     fn a_flood_gets_half_of_the_places_and_a_modest_key_is_not_refused() {
-        assert_eq!(places(3, 3).check_granted("gw-0"), None);
-        assert!(places(4, 4).check_granted("gw-0").is_some());
+        assert_eq!(places(3, 3).check_granted(places(3, 3), "gw-0"), None);
+        assert!(places(4, 4).check_granted(places(4, 4), "gw-0").is_some());
         let refused = |queue| QueueOccupancy::check_refused(&[queue, places(0, 0)], "gw-0");
         assert_eq!(refused(places(4, 4)), None);
         assert!(refused(places(4, 0)).is_some());
+    }
+
+    #[test]
+    fn only_the_heaviest_tenant_loses_an_entry_in_a_full_queue() {
+        assert!(QueueOccupancy::check_refused(&[places(8, 0)], "gw-0").is_some());
+        assert_eq!(places(7, 2).check_granted(places(8, 2), "gw-0"), None);
+        assert!(places(8, 2).check_granted(places(8, 2), "gw-0").is_some());
+        assert_eq!(places(8, 5).check_pushed_out("gw-0"), None);
+        assert!(places(8, 2).check_pushed_out("gw-0").is_some());
     }
 
     #[test]

@@ -17,6 +17,9 @@ const BOOT_ID_US_MAX: u64 = 8_300_000;
 /// one.
 const CHECK_INTERVAL_US: u64 = 100_000;
 
+/// The most consecutive probes that it takes to notice a change: health, models, metrics, and models again.
+const PROBES_MAX: u64 = 4;
+
 /// The ground truth about a worker and its reachability from one gateway.
 pub(crate) struct Truth {
     /// Whether the engine process is stopped.
@@ -26,6 +29,8 @@ pub(crate) struct Truth {
     /// When the engine last started or stopped, or when a fault in this gateway's connections ends. Deadlines never
     /// start before this time, which may be in the future.
     pub(crate) reachable_since_us: u64,
+    /// The longest time that a probe takes.
+    pub(crate) round_trip_us: u64,
 }
 
 /// What a gateway believes about a worker.
@@ -87,8 +92,12 @@ impl View {
         now_us: u64,
     ) -> Option<Violation> {
         let reachable_for_us = now_us.saturating_sub(truth.reachable_since_us);
-        let wrong_for_us =
-            |correct_at_us| now_us.saturating_sub(correct_at_us).min(reachable_for_us);
+        let wrong_for_us = |correct_at_us| {
+            now_us
+                .saturating_sub(correct_at_us)
+                .min(reachable_for_us)
+                .saturating_sub(PROBES_MAX * truth.round_trip_us)
+        };
 
         let symptom =
             if self.has_gone_down && !truth.is_down && reachable_for_us > CHECK_INTERVAL_US {

@@ -183,6 +183,7 @@ impl Plan {
         workloads.extend(self.draw_misleading_tenant(engine));
         for (tenant, workload) in (1..).zip(&mut workloads) {
             workload.client.key = Some(tenant);
+            workload.client.priority_min = Some(workload.client.priority);
         }
         workloads
     }

@@ -114,6 +114,7 @@ impl World {
 
         // The occupancy excludes this request. If the router's queue is longer, this request must be in it.
         let [queue, workers] = self.occupancy(request_id, node, router, false);
+        let with_woken = self.occupancy(request_id, node, router, true);
         let (kind, occupancy) = if queued > queue.occupied {
             (WaitList::Queue, queue)
         } else {
@@ -128,8 +129,12 @@ impl World {
         {
             return;
         }
-        let violations = occupancy.check_granted(self.slots[node].name.as_str());
-        self.outcome.violations.extend(violations);
+        // A retry returns to the place that it had before.
+        if self.serving().in_flight[&request_id].awaits_first_attempt() {
+            let violations =
+                occupancy.check_granted(with_woken[kind as usize], self.slots[node].name.as_str());
+            self.outcome.violations.extend(violations);
+        }
 
         if kind == WaitList::Queue {
             self.increment_counter("request-queued");
@@ -160,11 +165,34 @@ impl World {
 
         if *rejection == Rejection::QueueFull {
             // Include woken requests: one that waited for a cold start occupies its place until it is polled again.
-            let occupancy = self.occupancy(request_id, node, router, true);
-            let violations =
-                QueueOccupancy::check_refused(&occupancy, self.slots[node].name.as_str());
-            self.outcome.violations.extend(violations);
-            self.increment_counter("queue-full");
+            let mut occupancy = self.occupancy(request_id, node, router, true);
+            // A woken request cannot be pushed out, however.
+            for (list, remaining) in occupancy
+                .iter_mut()
+                .zip(self.occupancy(request_id, node, router, false))
+            {
+                list.occupied_by_heaviest = remaining.occupied_by_heaviest;
+            }
+
+            let name = self.slots[node].name.as_str();
+            let state = self.serving().audit.requests.get(&request_id);
+            let (violation, counter) = if let Some(RequestState::Waiting {
+                kind: WaitList::Queue,
+                ..
+            }) = state
+            {
+                (
+                    occupancy[WaitList::Queue as usize].check_pushed_out(name),
+                    "request-pushed-out",
+                )
+            } else {
+                (
+                    QueueOccupancy::check_refused(&occupancy, name),
+                    "queue-full",
+                )
+            };
+            self.outcome.violations.extend(violation);
+            self.increment_counter(counter);
         }
         self.check_first_attempt(request_id, node, Unrouted::Rejected(rejection));
     }
@@ -177,7 +205,9 @@ impl World {
         node: Option<usize>,
         before: Option<Published>,
     ) {
-        if let (Some(slot), Some(before), Some(after)) = (node, before, self.published(node)) {
+        if let (Some(slot), Some(mut before), Some(after)) = (node, before, self.published(node)) {
+            // The freed slot may have gone to queued requests, whose prompts are announced at once.
+            before.pending += self.serving().woken.lock().len();
             let violations = before.check_rejected(after, self.slots[slot].name.as_str());
             self.outcome.violations.extend(violations);
             self.increment_counter("request-rejected");

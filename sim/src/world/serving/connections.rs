@@ -5,7 +5,8 @@
 
 use std::ops::Range;
 
-use covey_router::{Failure, micros};
+use covey_router::probes::{PING_TIMEOUT, Patience, Ping, SILENCE_CHECK_DELAY, Silence};
+use covey_router::{Failure, Router, micros};
 
 use super::super::World;
 use super::engines::Disruption;
@@ -75,7 +76,7 @@ impl World {
             };
             let worker = connection.worker;
 
-            if let Some(failure) = self.connection_failure(node, connection) {
+            if let Some(failure) = self.connection_failure(request_id, connection) {
                 self.service()
                     .postponed
                     .retain(|(other, _)| *other != request_id);
@@ -92,13 +93,10 @@ impl World {
     }
 
     /// Returns why a gateway stops waiting for a worker's response now, if it does.
-    fn connection_failure(
-        &mut self,
-        node: Option<usize>,
-        connection: Connection,
-    ) -> Option<Failure> {
-        let router = self.router(node?)?;
-        let fault = self.path_fault(node, connection.worker);
+    fn connection_failure(&mut self, request_id: usize, connection: Connection) -> Option<Failure> {
+        let node = self.in_flight(request_id).node?;
+        let router = self.router(node)?;
+        let fault = self.path_fault(Some(node), connection.worker);
         let has_arrived = connection.arrives_us.is_none();
         if fault == Some(PathFault::Reset) && has_arrived {
             return Some(Failure::Broken);
@@ -111,14 +109,59 @@ impl World {
             return Some(Failure::Unreachable);
         }
 
-        let worker = router.worker(&self.worker_ids.get(connection.worker))?;
-        if fault == Some(PathFault::Dropped)
-            && micros(router.last_seen(&worker)).min(waited_us) >= 30_000_000
-        {
-            self.increment_counter("request-unanswered");
-            return Some(Failure::Broken);
+        if waited_us < micros(SILENCE_CHECK_DELAY) {
+            return None;
         }
-        None
+        let worker = router.worker(&self.worker_ids.get(connection.worker))?;
+        let patience = if self.has_output(request_id) {
+            Patience::UntilDead
+        } else {
+            self.in_flight(request_id)
+                .exchange
+                .as_ref()?
+                .patience(&worker)
+        };
+
+        let sent_us = router.clock().now_us() - waited_us;
+        match router.probes().check_silence(&worker, sent_us, patience) {
+            Silence::Wait { .. } => None,
+            Silence::Ping => {
+                let gateway = self.slots[node].gateway.as_mut()?;
+                gateway
+                    .pings
+                    .push((worker, self.now_us + micros(PING_TIMEOUT)));
+                None
+            }
+            Silence::GiveUp => {
+                self.increment_counter("request-unanswered");
+                Some(Failure::Broken)
+            }
+        }
+    }
+
+    /// Reports the results of a gateway's pings to its router.
+    pub(super) fn poll_pings(&mut self, node: usize, router: &Router) {
+        let Some(gateway) = &mut self.slots[node].gateway else {
+            return;
+        };
+
+        let mut pings = std::mem::take(&mut gateway.pings);
+        pings.retain(|(worker_entry, timeout_us)| {
+            let worker = self.worker_ids.number(worker_entry.id());
+            let result = match worker.and_then(|worker| self.path_fault(Some(node), worker)) {
+                Some(PathFault::Dropped) if self.now_us < *timeout_us => return true,
+                Some(PathFault::Dropped) => Ping::Unanswered,
+                Some(PathFault::Reset) => Ping::Reset,
+                _ if self.connect(node, worker_entry).is_some() => Ping::Answered,
+                _ => Ping::Refused,
+            };
+            router.probes().record_ping(worker_entry, result);
+            false
+        });
+
+        if let Some(gateway) = &mut self.slots[node].gateway {
+            gateway.pings = pings;
+        }
     }
 
     /// Hands a request that was in transit to its engine.

@@ -13,6 +13,7 @@ use covey_crdt::id::{ModelName, WorkerId};
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::scope::Scope;
 use covey_prompt::{Api, Completion, Request, RequestKey, Tenant, Work};
+use covey_router::probes::Patience;
 use covey_router::workers::Worker;
 use covey_router::{
     Decision, Dispatch, End, Failure, Lease, LimitReached, Permit, Rejection, Router,
@@ -86,6 +87,7 @@ impl Exchange {
         routed.session = request.session;
         routed.priority = plan.priority;
         routed.tenant = Tenant::new(request.tenant);
+        routed.tenant.priority_min = plan.priority_min.unwrap_or(i32::MIN);
         routed.tenant.weight = plan.weight.unwrap_or(1.0);
         routed.tenant.is_single_tenant = !clients.is_multi_tenant;
 
@@ -137,6 +139,19 @@ impl Exchange {
     /// Returns the worker that was selected to generate the response.
     pub(super) fn worker(&self) -> Option<&Arc<Worker>> {
         self.lease.as_ref().map(Lease::worker)
+    }
+
+    /// Returns whether the request has an attempt on this router's `worker`, for its response or its prefill.
+    pub(super) fn has_lease_on(&self, worker: &Arc<Worker>) -> bool {
+        self.lease
+            .iter()
+            .chain(&self.prefill)
+            .any(|lease| Arc::ptr_eq(lease.worker(), worker))
+    }
+
+    /// Returns how long to wait for a silent worker that has not produced any output.
+    pub(super) fn patience(&self, worker: &Worker) -> Patience {
+        self.dispatch.patience(worker)
     }
 
     /// Polls the router for a worker, and keeps the lease if one is granted.

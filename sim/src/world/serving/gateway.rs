@@ -3,7 +3,7 @@
 //! In production, the router and the node run on different threads. Here, the router's operations collect in an inbox
 //! that the simulator drains, and the simulator decides when to tick the router and sample its load.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Waker};
@@ -12,11 +12,14 @@ use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_mesh::host::Host;
 use covey_mesh::input::Local;
 use covey_mesh::load_sample::LoadSample;
+use covey_router::workers::Worker;
 use covey_router::{Clock, Config, IDLE_TICK, MeshHost, Router, Sink, WorkerSpec, micros};
 use parking_lot::Mutex;
 
-use super::prober::Prober;
+use super::instant_prober::InstantProber;
+use super::prober::ProbeTasks;
 use super::stats::Stats;
+use crate::check::invariants::i16_probes::View;
 use crate::kernel;
 
 /// The minimum interval between load samples, as in the real mesh driver.
@@ -40,9 +43,19 @@ pub(in crate::world) struct Gateway {
     sample_us: u64,
     is_sample_scheduled: bool,
     ticked_us: u64,
-    pub(super) prober: Prober,
+    pub(super) probing: Probing,
+    /// The pings to silent workers that are under way, each with the time at which it times out.
+    pub(super) pings: Vec<(Arc<Worker>, u64)>,
+    /// The gateway's view of each worker at the last invariant check, by worker index.
+    pub(super) views: BTreeMap<usize, View>,
     /// The router's copy of its machine's wall clock, or `None` if the router reads the true time.
     pub(super) wall_clock: Option<Arc<Mutex<kernel::Clock>>>,
+}
+
+/// How a gateway probes its workers.
+pub(super) enum Probing {
+    Http(ProbeTasks),
+    Instant(InstantProber),
 }
 
 /// The state shared between the router and the simulated mesh thread.
@@ -73,7 +86,13 @@ impl Sink for InboxSink {
 
 impl Gateway {
     /// Creates a router with no workers, and connects it to an empty inbox.
-    pub(super) fn new(config: Config, seed: u64, clock: Clock, replica_id: ReplicaId) -> Self {
+    pub(super) fn new(
+        config: Config,
+        seed: u64,
+        clock: Clock,
+        replica_id: ReplicaId,
+        probing: Probing,
+    ) -> Self {
         let router =
             Router::new(config, seed, clock).expect("the router configuration should be valid");
         let inbox = Arc::new(Inbox::default());
@@ -91,7 +110,9 @@ impl Gateway {
             sample_us: 0,
             is_sample_scheduled: false,
             ticked_us: 0,
-            prober: Prober::default(),
+            probing,
+            pings: Vec::new(),
+            views: BTreeMap::new(),
             wall_clock: None,
         }
     }
@@ -119,7 +140,10 @@ impl Gateway {
             self.router
                 .configure(config)
                 .expect("worker IDs should be unique");
-            self.prober.wake_all(&self.router);
+            match &mut self.probing {
+                Probing::Http(tasks) => tasks.follow_workers(&self.router),
+                Probing::Instant(prober) => prober.wake_all(&self.router),
+            }
         }
 
         self.inbox.is_joining.store(is_joining, Ordering::Relaxed);

@@ -8,7 +8,7 @@
 //! |---|---|
 //! | When do requests arrive? | `clients` |
 //! | How is a request handled? | `requests`, with the router calls in `exchange` |
-//! | How does a router learn about the mesh and the workers? | `routers`, `gateway`; `prober`, `probes` |
+//! | How does a router learn about the mesh and the workers? | `routers`, `gateway`; `probes`, `prober`, `endpoints` |
 //! | What can go wrong between a gateway and a worker? | `connections` |
 //! | What do the engines do? | `engines` |
 //! | What is recorded for the invariant checks? | `audit`, `monitor` |
@@ -16,9 +16,11 @@
 mod audit;
 mod clients;
 mod connections;
+mod endpoints;
 mod engines;
 mod exchange;
 mod gateway;
+mod instant_prober;
 mod monitor;
 mod origins;
 mod prober;

@@ -265,13 +265,17 @@ impl World {
 
     fn check_priorities(&mut self, started_id: usize, worker: usize) {
         let service = self.serving();
-        let priority = |request: &InFlight| service.clients.plan(&request.sent).priority;
-        let started_priority = priority(&service.in_flight[&started_id]);
+        // A priority counts only against tenants that may not claim it.
+        let started = service.clients.plan(&service.in_flight[&started_id].sent);
+        let is_more_urgent = |request: &InFlight| {
+            let client = service.clients.plan(&request.sent);
+            Some(client.priority).max(client.priority_min) < started.priority_min
+        };
 
         let mut overtaken = Vec::new();
         for (&request_id, request) in service.in_flight.range(..started_id) {
             if let Some(node) = request.node
-                && priority(request) < started_priority
+                && is_more_urgent(request)
                 && request.awaits_first_attempt()
                 && self.is_suitable(request, worker)
             {
@@ -326,6 +330,8 @@ impl World {
             return;
         }
 
+        // Let the requests collect the reservations that this tick has granted.
+        self.continue_woken();
         self.record_engine_loads();
         for node in 0..self.slots.len() {
             let Some(router) = self.router(node) else {
@@ -335,6 +341,7 @@ impl World {
                 let violations = [
                     self.check_worker_view(node, &router, worker),
                     self.check_estimates(node, &router, worker),
+                    self.check_reservations(node, &router, worker),
                 ];
                 self.outcome
                     .violations
@@ -421,6 +428,25 @@ impl World {
 
         let truth = self.serving().group(worker).description()?;
         i19_local_faults::check_description(name, worker, &entry.description(), &truth)
+    }
+
+    /// Checks that a gateway holds exactly one reservation for each of its attempts on a worker (I18).
+    fn check_reservations(&self, node: usize, router: &Router, worker: usize) -> Option<Violation> {
+        let entry = router.worker(&self.worker_ids.get(worker))?;
+        let exchanges = self
+            .serving()
+            .in_flight
+            .values()
+            .filter_map(|request| request.exchange.as_ref());
+        let attempts = exchanges
+            .filter(|exchange| exchange.has_lease_on(&entry))
+            .count();
+        i18_reservations::check_held(
+            self.slots[node].name.as_str(),
+            worker,
+            entry.reservations(),
+            attempts,
+        )
     }
 
     /// Compares the load that a gateway counts on a worker with the engine's true load (I17).

@@ -1,106 +1,99 @@
-//! Schedules a gateway's worker probes: health checks, model lists and metrics scrapes.
+//! [`ProbeTasks`] runs a gateway's real [`Prober`]s, and holds their HTTP requests while those are under way.
 //!
-//! A real gateway runs async probe tasks. This is a minimal executor with one task per worker, in which the router
-//! still decides when each probe is due.
+//! A real gateway has an async task for each engine. Here, the tasks are polled at the gateway's tick.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Wake, Waker};
 
+use covey_crdt::id::WorkerId;
 use covey_router::Router;
-use covey_router::probes::Probe;
-use covey_router::workers::{Worker, WorkerNo};
-use parking_lot::Mutex;
+use covey_router::probes::{Action, ProbeRequest, Prober, Reply};
+use covey_router::workers::Worker;
 
-use crate::check::invariants::i16_probes::View;
+/// A gateway's probe tasks, by worker.
+#[derive(Default)]
+pub(super) struct ProbeTasks(BTreeMap<WorkerId, ProbeTask>);
 
-/// The run queue, as `(due time in microseconds, worker)`. Woken tasks are due at time 0.
-type WakeQueue = Arc<Mutex<BTreeSet<(u64, WorkerNo)>>>;
+impl ProbeTasks {
+    /// Starts tasks for the router's new workers, and cancels those of workers that it no longer lists.
+    pub(super) fn follow_workers(&mut self, router: &Arc<Router>) {
+        let mut previous = std::mem::take(&mut self.0);
+        for worker in router.fleet_snapshot().workers() {
+            let task = previous
+                .remove(worker.id())
+                .unwrap_or_else(|| ProbeTask::new(router, worker));
+            self.0.insert(worker.id().clone(), task);
+        }
+    }
 
-/// A probe that is waiting for its response.
-pub(super) struct SentProbe {
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut ProbeTask> {
+        self.0.values_mut()
+    }
+}
+
+/// The probes of one worker.
+pub(super) struct ProbeTask {
     pub(super) worker: Arc<Worker>,
-    pub(super) probe: Probe,
-    /// When the probe was sent, on the router's clock.
-    pub(super) started_us: u64,
-    /// When the probe reaches the worker, in true time.
-    pub(super) due_us: u64,
+    pub(super) in_flight: Vec<SentProbe>,
+    prober: Prober,
+    is_woken: Arc<WakeFlag>,
+    /// When to poll even without being woken, on the router's clock.
+    deadline_us: u64,
+}
+
+impl ProbeTask {
+    fn new(router: &Arc<Router>, worker: &Arc<Worker>) -> Self {
+        Self {
+            worker: Arc::clone(worker),
+            in_flight: Vec::new(),
+            prober: Prober::new(
+                Arc::clone(router),
+                worker.spec().url.clone(),
+                vec![Arc::clone(worker)],
+            ),
+            is_woken: Arc::default(),
+            deadline_us: 0,
+        }
+    }
+
+    /// Returns the prober's next action, or `None` while the task sleeps. `now_us` is on the router's clock.
+    pub(super) fn poll(&mut self, now_us: u64) -> Option<Action> {
+        let is_woken = self.is_woken.0.swap(false, Ordering::Relaxed);
+        if !is_woken && now_us < self.deadline_us {
+            return None;
+        }
+
+        let waker = Waker::from(Arc::clone(&self.is_woken));
+        let action = self.prober.poll(&mut Context::from_waker(&waker));
+        self.deadline_us = match action {
+            Action::Wait { until_us } => until_us.unwrap_or(u64::MAX),
+            Action::Send(_) | Action::Publish(_) => 0,
+        };
+        Some(action)
+    }
+
+    pub(super) fn on_reply(&mut self, request: ProbeRequest, reply: Reply) {
+        self.prober.on_reply(request, reply);
+        self.deadline_us = 0;
+    }
+}
+
+/// A probe's HTTP request that is under way. Times are true times.
+pub(super) struct SentProbe {
+    pub(super) request: ProbeRequest,
+    pub(super) timeout_us: u64,
+    /// When the request reaches the worker or, once there is a response, when that reaches the gateway.
+    pub(super) arrives_us: u64,
+    pub(super) response: Option<Reply>,
 }
 
 #[derive(Default)]
-pub(super) struct Prober {
-    pub(super) in_flight: Vec<SentProbe>,
-    wake_queue: WakeQueue,
-    /// The gateway's view of each worker at the last invariant check, by worker index.
-    pub(super) views: BTreeMap<usize, View>,
-}
+struct WakeFlag(AtomicBool);
 
-/// The waker for one worker's probe task.
-struct Task {
-    wake_queue: WakeQueue,
-    worker: WorkerNo,
-}
-
-impl Wake for Task {
+impl Wake for WakeFlag {
     fn wake(self: Arc<Self>) {
-        self.wake_queue.lock().insert((0, self.worker));
-    }
-}
-
-impl Prober {
-    /// Wakes the task of every configured worker, which also starts tasks for new workers.
-    pub(super) fn wake_all(&self, router: &Router) {
-        self.wake_queue.lock().extend(
-            router
-                .fleet_snapshot()
-                .workers()
-                .map(|worker| (0, worker.no())),
-        );
-    }
-
-    /// Returns the next due probe and records its start, or returns `None` if no probe is due.
-    pub(super) fn next(&self, router: &Router, now_us: u64) -> Option<(Arc<Worker>, Probe)> {
-        loop {
-            // Pop the earliest task that is due.
-            let (_, worker_index) = self
-                .wake_queue
-                .lock()
-                .extract_if(..(now_us + 1, WorkerNo(0)), |_| true)
-                .next()?;
-            let snapshot = router.fleet_snapshot();
-            let Some(worker) = snapshot.worker(worker_index) else {
-                continue;
-            };
-            if !snapshot.is_listed(worker_index) {
-                continue;
-            }
-
-            // Ask the router which probe is due first. The router wakes the task if that changes.
-            let waker = Waker::from(Arc::new(Task {
-                wake_queue: Arc::clone(&self.wake_queue),
-                worker: worker_index,
-            }));
-            let mut context = Context::from_waker(&waker);
-            let probes = router.probes();
-            let Some((due_us, probe)) = [Probe::Health, Probe::Models, Probe::Metrics]
-                .into_iter()
-                .filter(|probe| {
-                    !self
-                        .in_flight
-                        .iter()
-                        .any(|sent| sent.probe == *probe && sent.worker.no() == worker_index)
-                })
-                .map(|probe| (probes.due_us(worker, probe, now_us, &mut context), probe))
-                .min_by_key(|(due_us, _)| *due_us)
-            else {
-                continue;
-            };
-
-            self.wake_queue.lock().insert((due_us, worker_index));
-            if due_us <= now_us {
-                probes.record_start(worker, probe);
-                return Some((Arc::clone(worker), probe));
-            }
-        }
+        self.0.store(true, Ordering::Relaxed);
     }
 }

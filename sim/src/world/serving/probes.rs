@@ -7,14 +7,16 @@
 use std::collections::BTreeMap;
 
 use covey_router::engine::{Hits, Report, Requests};
-use covey_router::probes::Probe;
+use covey_router::probes::{Action, Probe, ProbeRequest, Reply};
 use covey_router::workers::{Check, Worker};
 use covey_router::{REGISTERS_SETTLE, Router, micros};
 
 use super::super::{Checks, World};
 use super::Signal;
+use super::endpoints;
 use super::engines::Disruption;
-use super::prober::SentProbe;
+use super::gateway::Probing;
+use super::prober::{ProbeTask, SentProbe};
 use crate::check::invariants::i16_probes::{Truth, View};
 use crate::scenario::PathFault;
 
@@ -22,94 +24,134 @@ use crate::scenario::PathFault;
 const HEALTH_CHECK_US: u64 = 100_000;
 
 impl World {
-    /// Runs all of a gateway's due probes, and reports the results to its router immediately.
+    /// Starts a gateway's due probes, and completes those whose responses have arrived.
     pub(super) fn send_probes(&mut self, node: usize, router: &Router) {
-        let now_us = router.clock().now_us();
-        let Some(gateway) = &mut self.slots[node].gateway else {
-            return;
+        let Some(Probing::Http(tasks)) = self.probing(node) else {
+            return self.probe_instantly(node, router);
         };
-        let in_flight = std::mem::take(&mut gateway.prober.in_flight);
-        if !in_flight.is_empty() {
-            gateway.prober.wake_all(router);
-        }
-        for sent in in_flight {
-            self.advance_probe(node, router, sent);
-        }
 
-        while let Some((worker_entry, probe)) = self.slots[node]
-            .gateway
-            .as_ref()
-            .and_then(|gateway| gateway.prober.next(router, now_us))
-        {
-            if self.options.checks > Checks::Off {
-                self.increment_counter(if probe == Probe::Metrics {
-                    "metrics-read"
-                } else {
-                    "worker-probed"
-                });
-            }
-
-            let due_us = self.now_us + self.draw_worker_delay_us();
-            self.advance_probe(
-                node,
-                router,
-                SentProbe {
-                    worker: worker_entry,
-                    probe,
-                    started_us: now_us,
-                    due_us,
-                },
-            );
+        let mut tasks = std::mem::take(tasks);
+        for task in tasks.iter_mut() {
+            self.run_probe_task(node, task, router.clock().now_us());
+        }
+        if let Some(probing) = self.probing(node) {
+            *probing = Probing::Http(tasks);
         }
     }
 
-    /// Completes a probe if its response or its timeout is due, and otherwise keeps it in flight.
-    fn advance_probe(&mut self, node: usize, router: &Router, sent: SentProbe) {
-        let probes = router.probes();
-        let worker = self.worker_ids.number(sent.worker.id());
-        let fault = worker.and_then(|worker| self.path_fault(Some(node), worker));
-        if fault == Some(PathFault::Dropped) || self.now_us < sent.due_us {
-            let timeout_us = if sent.probe == Probe::Health {
-                2_000_000
-            } else {
-                5_000_000
-            };
-            if router.clock().now_us() >= sent.started_us + timeout_us {
-                self.increment_counter("probe-timeout");
-                if sent.probe == Probe::Health {
-                    probes.record_check(
-                        &sent.worker,
-                        Check::TimedOut {
-                            started_us: sent.started_us,
-                        },
-                    );
-                }
-            } else if let Some(gateway) = &mut self.slots[node].gateway {
-                gateway.prober.in_flight.push(sent);
-            }
-            return;
+    fn probing(&mut self, node: usize) -> Option<&mut Probing> {
+        Some(&mut self.slots[node].gateway.as_mut()?.probing)
+    }
+
+    fn run_probe_task(&mut self, node: usize, task: &mut ProbeTask, router_now_us: u64) {
+        for sent in std::mem::take(&mut task.in_flight) {
+            self.advance_probe(node, task, sent);
         }
 
-        let worker = worker.filter(|worker| {
-            !self.engines[*worker].is_down
-                && !matches!(fault, Some(PathFault::Refused | PathFault::Reset))
-        });
-        match (sent.probe, worker) {
-            (Probe::Health, Some(_)) => probes.record_check(&sent.worker, Check::Passed),
-            (Probe::Health, None) => probes.record_check(&sent.worker, Check::Failed),
-            _ if fault == Some(PathFault::Forbidden) => {}
-            (Probe::Models, Some(worker)) => {
-                probes.record_description(
-                    &sent.worker,
-                    self.serving()
-                        .group(worker)
-                        .description()
-                        .unwrap_or_default(),
-                );
-                probes.record_probe_end(&sent.worker, sent.started_us);
+        while let Some(action) = task.poll(router_now_us) {
+            match action {
+                Action::Send(request) => {
+                    self.increment_counter(if request.probe == Probe::Metrics {
+                        "metrics-read"
+                    } else {
+                        "worker-probed"
+                    });
+                    let sent = SentProbe {
+                        request,
+                        timeout_us: self.now_us + micros(request.timeout()),
+                        arrives_us: self.now_us + self.draw_worker_delay_us(),
+                        response: None,
+                    };
+                    self.advance_probe(node, task, sent);
+                }
+                // The boot ID takes the same path as in plans without routers, which can delay it or reach another engine.
+                Action::Publish(_) => {
+                    if let Some(worker) = self.worker_ids.number(task.worker.id()) {
+                        self.probe_one(node, worker);
+                    }
+                }
+                Action::Wait { .. } => {}
             }
-            (Probe::Metrics, Some(worker)) => self.read_metrics(node, worker, router, &sent.worker),
-            (Probe::Models | Probe::Metrics, None) => {}
+        }
+    }
+
+    /// Moves a probe along its round trip. Passes the result to its task, or leaves the probe in flight.
+    fn advance_probe(&mut self, node: usize, task: &mut ProbeTask, mut sent: SentProbe) {
+        let worker = self.worker_ids.number(task.worker.id());
+        if worker
+            .is_some_and(|worker| self.path_fault(Some(node), worker) == Some(PathFault::Dropped))
+        {
+            if self.now_us < sent.timeout_us {
+                return task.in_flight.push(sent);
+            }
+            self.increment_counter("probe-timeout");
+            return task.on_reply(sent.request, Reply::TimedOut);
+        }
+
+        if sent.response.is_none() && sent.arrives_us <= self.now_us {
+            let Some(worker) = self.connect(node, &task.worker) else {
+                return task.on_reply(sent.request, Reply::ConnectionFailed);
+            };
+            sent.response = Some(self.answer_probe(node, worker, sent.request));
+            sent.arrives_us = self.now_us + self.draw_worker_delay_us();
+        }
+
+        match sent.response {
+            Some(response) if sent.arrives_us <= self.now_us => {
+                task.on_reply(sent.request, response)
+            }
+            Some(_) | None => task.in_flight.push(sent),
+        }
+    }
+
+    /// Returns a worker's index, or `None` if it refuses a gateway's connections or was replaced by a deployment.
+    pub(super) fn connect(&self, node: usize, worker_entry: &Worker) -> Option<usize> {
+        let worker = self.worker_ids.number(worker_entry.id())?;
+        let is_refused = matches!(
+            self.path_fault(Some(node), worker),
+            Some(PathFault::Refused | PathFault::Reset)
+        );
+        (!is_refused && !self.engines[worker].is_down).then_some(worker)
+    }
+
+    fn answer_probe(&self, node: usize, worker: usize, request: ProbeRequest) -> Reply {
+        if self.path_fault(Some(node), worker) == Some(PathFault::Forbidden) {
+            return Reply::new(403, "");
+        }
+
+        let group = self.serving().group(worker);
+        match request.probe {
+            Probe::Health => Reply::new(200, ""),
+            Probe::Models => endpoints::models(group),
+            Probe::ServerInfo => endpoints::server_info(group, request.path),
+            Probe::Metrics => self
+                .metrics_of(worker)
+                .as_ref()
+                .map_or(Reply::ConnectionFailed, endpoints::metrics),
+        }
+    }
+
+    /// Runs a gateway's due probes, and reports the results to its router immediately.
+    fn probe_instantly(&mut self, node: usize, router: &Router) {
+        let probes = router.probes();
+        let now_us = router.clock().now_us();
+
+        while let Some(Probing::Instant(prober)) = self.probing(node)
+            && let Some((worker_entry, probe)) = prober.next(router, now_us)
+        {
+            match (probe, self.connect(node, &worker_entry)) {
+                (Probe::Health, Some(_)) => probes.record_check(&worker_entry, Check::Passed),
+                (Probe::Health, None) => probes.record_check(&worker_entry, Check::Failed),
+                (Probe::Models, Some(worker)) => {
+                    let description = self.serving().group(worker).description();
+                    probes.record_description(&worker_entry, description.unwrap_or_default());
+                    probes.record_probe_end(&worker_entry, now_us);
+                }
+                (Probe::Metrics, Some(worker)) => {
+                    self.read_metrics(node, worker, router, &worker_entry)
+                }
+                (Probe::Models | Probe::Metrics, None) | (Probe::ServerInfo, _) => {}
+            }
         }
     }
 
@@ -146,28 +188,21 @@ impl World {
             .unwrap_or(self.engines[worker].capacity_tokens)
     }
 
-    /// Scrapes a worker's metrics and reports them to the router.
-    fn read_metrics(&mut self, node: usize, worker: usize, router: &Router, worker_entry: &Worker) {
+    /// Returns a worker's current metrics, or `None` if its engine is not running.
+    fn metrics_of(&self, worker: usize) -> Option<Report> {
         let boot_id = self
             .worker_ids
             .boot_id(worker, self.engines[worker].boot_id());
-        let now_us = self.now_us;
         let capacity_tokens = self.reported_capacity_tokens(worker);
-        let service = self.service();
-        let Some(stats) = service.servers[worker]
-            .engine
-            .as_ref()
-            .map(|engine| engine.stats())
-        else {
-            return;
-        };
+        let service = self.serving();
+        let stats = service.servers[worker].engine.as_ref()?.stats();
 
         let requests = Requests {
             running: stats.running as u32,
             waiting: stats.waiting as u32,
             deferred: Default::default(),
         };
-        let report = Report {
+        Some(Report {
             boot_id: boot_id.as_str().to_owned(),
             capacity_tokens: Some(capacity_tokens),
             block_tokens: Some(service.clients.block_tokens),
@@ -181,6 +216,13 @@ impl World {
                 loaded_tokens: stats.external_hit_tokens,
             },
             progress: Some(stats.prefilled_tokens + stats.generated_tokens),
+        })
+    }
+
+    /// Passes a worker's metrics to the router directly.
+    fn read_metrics(&mut self, node: usize, worker: usize, router: &Router, worker_entry: &Worker) {
+        let Some(report) = self.metrics_of(worker) else {
+            return;
         };
         let link = router.link();
         router
@@ -191,10 +233,10 @@ impl World {
         let total = Signal::Total {
             node,
             worker,
-            requests: requests.all(),
+            requests: report.requests.unwrap_or_default().all(),
             accounted: link.mesh_load(worker_entry).requests,
         };
-        self.signal_at(now_us + micros(REGISTERS_SETTLE), total);
+        self.signal_at(self.now_us + micros(REGISTERS_SETTLE), total);
 
         // Also send the boot ID through the simulated probe path, which can delay it or reach a different engine.
         self.probe_one(node, worker);
@@ -235,7 +277,7 @@ impl World {
 
             // A suspended gateway cannot notice anything, so its history starts over when it resumes.
             if is_paused {
-                gateway.prober.views.clear();
+                gateway.views.clear();
                 continue;
             }
 
@@ -253,12 +295,11 @@ impl World {
                 let truth = Truth {
                     is_down: engine.is_down,
                     boot_id: self.worker_ids.boot_id(worker, engine.boot_id()),
-                    // A probe that is under way can still report the earlier state.
-                    reachable_since_us: service.servers[worker].undisturbed_since_us(node)
-                        + 2 * service.worker_delay_us,
+                    reachable_since_us: service.servers[worker].undisturbed_since_us(node),
+                    round_trip_us: 2 * service.worker_delay_us,
                 };
 
-                let before = gateway.prober.views.get(&worker).copied();
+                let before = gateway.views.get(&worker).copied();
                 let view = View::observe(worker_entry, &truth, before, self.now_us);
                 self.outcome.violations.extend(view.check(
                     slot.name.as_str(),
@@ -268,7 +309,7 @@ impl World {
                 ));
                 views.insert(worker, view);
             }
-            gateway.prober.views = views;
+            gateway.views = views;
         }
     }
 }

@@ -282,7 +282,7 @@ impl World {
     }
 
     /// Returns whether the client has received streamed output, after which the request cannot be retried.
-    fn has_output(&mut self, request_id: usize) -> bool {
+    pub(super) fn has_output(&mut self, request_id: usize) -> bool {
         let service = self.service();
         let sent = &service.in_flight[&request_id].sent;
         sent.is_stream && service.clients.served[sent.served].first_token_us.is_some()

@@ -12,6 +12,9 @@ use covey_router::{Clock, Role, Router, TICK, WorkerSpec};
 use parking_lot::Mutex;
 
 use super::super::{Checks, World};
+use super::gateway::Probing;
+use super::instant_prober::InstantProber;
+use super::prober::ProbeTasks;
 use super::{Gateway, Signal};
 use crate::compare::Method;
 use crate::scenario::{WorkerGroup, WorkerRole};
@@ -53,9 +56,19 @@ impl World {
             None => Clock::new(true_time_us),
         };
 
+        let is_checked = self.options.checks > Checks::Off;
+        let probing = if is_checked || service.has_imperfect_paths {
+            Probing::Http(ProbeTasks::default())
+        } else {
+            Probing::Instant(InstantProber::default())
+        };
+
         // The low bits of a replica ID are random.
         let seed = replica_id.0 as u64;
-        let mut gateway = Gateway::new(config, seed, clock, replica_id);
+        let mut gateway = Gateway::new(config, seed, clock, replica_id, probing);
+        if is_checked {
+            gateway.router.enable_invariant_checks();
+        }
         gateway.wall_clock = wall_clock;
         self.slots[node].gateway = Some(gateway);
     }
@@ -206,6 +219,7 @@ impl World {
             gateway.tick(self.now_us);
         }
         self.send_probes(node, &router);
+        self.poll_pings(node, &router);
         self.flush_router(node);
     }
 }
