@@ -220,6 +220,7 @@ impl World {
             Some(PathFault::Refused | PathFault::Reset | PathFault::Dropped) => {
                 Err(Failure::Unreachable)
             }
+            // Gateways without a key of their own pass a 403 on to the client.
             Some(PathFault::Forbidden) => Err(Failure::Status(403)),
             Some(PathFault::Status(status)) => Err(Failure::Status(status)),
             None if !group.has_model_of(service.clients.plan(&request.sent)) => {
