@@ -82,6 +82,9 @@ struct SharedDescription {
     events: Option<SharedSource>,
     slots: Option<u32>,
     engine: String,
+    /// Whether the owner has yet to read the server info. If so, a missing value is unknown rather than absent.
+    #[serde(default)]
+    is_partial: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -155,6 +158,7 @@ pub(super) fn encode_description(description: &Description, reads: Reads) -> Opt
         events: description.events.as_ref().map(SharedSource::new),
         slots: description.slots,
         engine: description.engine.name.to_owned(),
+        is_partial: reads.get(Probe::ServerInfo).is_none(),
     };
 
     let mut register = encode(&shared);
@@ -185,6 +189,17 @@ pub(super) fn decode_description(
             .find(|kind| kind.name == shared.engine)
             .unwrap_or_default(),
     };
+
+    if shared.is_partial
+        && let Some(current) = current
+    {
+        description.context_tokens = description.context_tokens.or(current.context_tokens);
+        description.slots = description.slots.or(current.slots);
+        description.events = description.events.or_else(|| current.events.clone());
+        if description.engine == <&EngineKind>::default() {
+            description.engine = current.engine;
+        }
+    }
 
     if let Some(cards) = shared.models {
         description.models = cards
