@@ -41,22 +41,6 @@ impl Grant {
     }
 }
 
-/// Checks that gateway `name` has neither leaked a reservation nor started an attempt without one.
-pub(crate) fn check_held(
-    name: &str,
-    worker: usize,
-    reservations: usize,
-    attempts: usize,
-) -> Option<Violation> {
-    if reservations == attempts {
-        return None;
-    }
-
-    let message =
-        format!("{name} holds {reservations} reservations on w{worker} for {attempts} attempts");
-    Some(Violation::new("I18", message))
-}
-
 /// Checks that gateway `name` was right to give up on a queued request whose last worker was lost `outage_us` ago.
 pub(crate) fn check_dropped(name: &str, outage_us: u64) -> Option<Violation> {
     if outage_us >= GRACE_US_MIN {

@@ -141,14 +141,6 @@ impl Exchange {
         self.lease.as_ref().map(Lease::worker)
     }
 
-    /// Returns whether the request has an attempt on this router's `worker`, for its response or its prefill.
-    pub(super) fn has_lease_on(&self, worker: &Arc<Worker>) -> bool {
-        self.lease
-            .iter()
-            .chain(&self.prefill)
-            .any(|lease| Arc::ptr_eq(lease.worker(), worker))
-    }
-
     /// Returns how long to wait for a silent worker that has not produced any output.
     pub(super) fn patience(&self, worker: &Worker) -> Patience {
         self.dispatch.patience(worker)

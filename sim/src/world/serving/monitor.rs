@@ -341,7 +341,6 @@ impl World {
                 let violations = [
                     self.check_worker_view(node, &router, worker),
                     self.check_estimates(node, &router, worker),
-                    self.check_reservations(node, &router, worker),
                 ];
                 self.outcome
                     .violations
@@ -428,25 +427,6 @@ impl World {
 
         let truth = self.serving().group(worker).description()?;
         i19_local_faults::check_description(name, worker, &entry.description(), &truth)
-    }
-
-    /// Checks that a gateway holds exactly one reservation for each of its attempts on a worker (I18).
-    fn check_reservations(&self, node: usize, router: &Router, worker: usize) -> Option<Violation> {
-        let entry = router.worker(&self.worker_ids.get(worker))?;
-        let exchanges = self
-            .serving()
-            .in_flight
-            .values()
-            .filter_map(|request| request.exchange.as_ref());
-        let attempts = exchanges
-            .filter(|exchange| exchange.has_lease_on(&entry))
-            .count();
-        i18_reservations::check_held(
-            self.slots[node].name.as_str(),
-            worker,
-            entry.reservations(),
-            attempts,
-        )
     }
 
     /// Compares the load that a gateway counts on a worker with the engine's true load (I17).

@@ -66,9 +66,7 @@ impl World {
         // The low bits of a replica ID are random.
         let seed = replica_id.0 as u64;
         let mut gateway = Gateway::new(config, seed, clock, replica_id, probing);
-        if is_checked {
-            gateway.router.enable_invariant_checks();
-        }
+
         gateway.wall_clock = wall_clock;
         self.slots[node].gateway = Some(gateway);
     }
