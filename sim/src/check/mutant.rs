@@ -58,13 +58,13 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "median-without-self",
-        seed: Some(53),
+        seed: Some(122),
         description: "P11 off: the clock median excludes the gateway itself, so one slow gateway silences two \
             healthy ones",
     },
     Mutant {
         name: "late-probe-believed",
-        seed: Some(5),
+        seed: Some(16),
         description: "P12 off: a probe that started before the incarnation was adopted can raise it with the old \
             boot ID",
     },
@@ -202,7 +202,7 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "feed-op-impure",
-        seed: Some(5),
+        seed: Some(9),
         description: "P3 off: the content of a feed op depends on its publisher, so two publishers create \
             different ops for one position",
     },
@@ -248,7 +248,7 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "failed-read-published",
-        seed: Some(5),
+        seed: Some(743),
         description: "I19: a probe that a proxy rejected is shared as an empty result",
     },
     Mutant {
