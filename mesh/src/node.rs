@@ -42,12 +42,13 @@ use crate::idle_placements::expire_idle;
 use crate::input::{Input, Link, Local, Member, MonoTime};
 use crate::limits::{
     ALL_FEEDS_PERIOD_MS, CLOCK_SKEW_MS_MAX, EXPIRY_PERIOD_MS, FEEDS_PER_FRAME, MAINTENANCE_MS,
-    REPLICA_IDS_PER_FRAME, Sizes,
+    REPLICA_IDS_PER_FRAME, SEQ_MAX, Sizes,
 };
 use crate::load::Loads;
 use crate::log::Logs;
 use crate::members::{LastExchange, Members, SentVersionVector};
 pub use crate::node_config::NodeConfig;
+pub use crate::observe::directory::Directory;
 use crate::observe::gossip::Observer;
 use crate::observe::inspection::{Page, Query};
 use crate::observe::mesh_event::{ClockState, MeshEvent, RepairReason};
@@ -140,6 +141,12 @@ impl Node {
         self.logs.replica.set_unused_max(sizes.unused_blocks);
     }
 
+    /// Takes over the known gateways of a node that this one replaces, so that unreachable peers are still reported.
+    /// Must be called before the first input. Both nodes must use the same monotonic clock.
+    pub fn set_directory(&mut self, directory: Directory) {
+        self.observer.directory = directory;
+    }
+
     /// Handles an input and runs any timers that are due. The outputs are available from [`Self::poll_output`].
     pub fn handle(&mut self, now: MonoTime, wall: WallMs, input: Input) {
         if self.ctx.is_halted {
@@ -148,6 +155,7 @@ impl Node {
 
         self.set_time(now, wall);
         self.pace.advance(&self.ctx);
+        let withheld_state = self.repair.withholds_state();
 
         // Trim before handling the input, so that this turn's ops are retained at least until the next turn.
         if self.next_maintenance_at <= now {
@@ -161,6 +169,14 @@ impl Node {
             self.on_input(input);
         }
         let ran_maintenance = !self.ctx.is_halted && self.run_timers();
+
+        if !self.ctx.is_halted {
+            self.repair
+                .check_saved_state(&mut self.ctx, &self.logs, &self.members);
+            if withheld_state && !self.repair.withholds_state() {
+                self.start_pushing();
+            }
+        }
 
         self.finish_turn();
         self.update_pace(ran_maintenance);
@@ -191,6 +207,7 @@ impl Node {
 
         let has_unfinished_work = self.observer.has_changes
             || self.events.has_changes
+            || self.events.has_chunks_ready()
             || self.logs.gateways.is_incomplete()
             || self.logs.feeds.is_incomplete();
         if has_unfinished_work {
@@ -250,9 +267,10 @@ impl Node {
     /// Switches to a new replica ID in response to [`Output::NewReplicaId`]. The host must close all links first.
     ///
     /// The node keeps its replica unless the replica has timestamps in the future, as it does after
-    /// [`NewReplicaId::ClockStepped`].
+    /// [`NewReplicaId::ClockStepped`], or was restored from outdated saved state (P17).
     pub fn adopt_replica_id(&mut self, replica_id: ReplicaId, now: MonoTime, wall: WallMs) {
-        let discard_replica = self.has_future_timestamps(wall);
+        let is_outdated = self.repair.saved.is_outdated();
+        let discard_replica = is_outdated || self.has_future_timestamps(wall);
 
         let peers: Vec<_> = self.members.peers.keys().copied().collect();
         for peer in peers {
@@ -261,6 +279,9 @@ impl Node {
 
         self.ctx.adopt_replica_id(replica_id, now, wall);
         self.members.has_accepted_any_peer = false;
+        if is_outdated {
+            self.events.stop_subscribers(&mut self.ctx, &mut self.logs);
+        }
         self.logs.adopt_replica_id(&mut self.ctx, discard_replica);
         self.repair
             .adopt_replica_id(now, discard_replica, self.config.expect_peers);
@@ -333,8 +354,7 @@ impl Node {
             Local::FeedReport { worker, report } => self.events.on_report(ctx.now, &worker, report),
             Local::RequestHandOff { worker } => self.request_hand_off(worker),
             Local::HandOff { to, worker, state } => {
-                let budget = &mut self.repair.donor.budget;
-                self.events.on_export(ctx, logs, budget, to, worker, state);
+                self.events.on_export(ctx, logs, to, worker, state);
             }
             Local::RoutingStats(stats) => self.observer.routing = Some(*stats),
             Local::Leave => return self.leave(),
@@ -389,6 +409,15 @@ impl Node {
         self.workers.has_left = true;
         for peer in self.members.accepted() {
             self.send_exchange(peer);
+        }
+    }
+
+    /// Starts pushing to the peers that connected while this node withheld its state (P17).
+    fn start_pushing(&mut self) {
+        for (replica_id, peer) in &self.members.peers {
+            if peer.has_accepted_us {
+                self.logs.start_pushing_to(self.ctx.now, *replica_id);
+            }
         }
     }
 
@@ -493,12 +522,16 @@ impl Node {
         }
     }
 
-    /// Pushes ops and runs maintenance if they are due. Returns whether maintenance ran.
+    /// Sends the ops and transfer chunks that are due, and runs maintenance if it is due.
+    /// Returns whether maintenance ran.
     fn run_timers(&mut self) -> bool {
         let now = self.ctx.now;
         if self.logs.next_push_at().is_some_and(|at| at <= now) {
             self.push();
         }
+
+        self.events
+            .send_chunks(&mut self.ctx, &mut self.repair.donor.budget);
 
         let is_maintenance_due = self.next_maintenance_at <= now;
         if is_maintenance_due {
@@ -565,6 +598,9 @@ impl Node {
             self.repair.has_joined() && !self.workers.has_left && self.clock.allows_ops();
         if may_publish {
             self.events.publish_cache_clears(ctx, logs);
+            for (worker, record) in self.repair.saved.take_labels() {
+                self.workers.republish_labels(ctx, logs, worker, record);
+            }
         }
 
         logs.emit_changes(ctx);
@@ -641,6 +677,12 @@ impl Node {
     #[must_use]
     pub const fn replica(&self) -> &Replica {
         &self.logs.replica
+    }
+
+    /// Returns the gateways that the node has heard of, for a successor's [`Self::set_directory`].
+    #[must_use]
+    pub const fn directory(&self) -> &Directory {
+        &self.observer.directory
     }
 
     /// Returns the version vector.
@@ -792,6 +834,9 @@ impl Node {
             // Already handled by `on_received`.
             Message::Exchange(_) | Message::OtherCluster(_) | Message::MeshFull(_) => {}
 
+            // Our ops may build on outdated saved state (P17). The peer will ask again.
+            Message::Pull(_) | Message::TransferRequest(_) if repair.withholds_state() => {}
+
             Message::Ops(frame) => self.on_ops(from, *frame),
             Message::Pull(pull) => {
                 if !logs.on_pull(ctx, from, &pull) {
@@ -807,6 +852,8 @@ impl Node {
             Message::Content(content) => self.on_content(from, &content),
 
             Message::RepairRequest(request) => {
+                // Chunks that are already waiting go first, so that repair sessions cannot starve state transfers.
+                self.events.send_chunks(ctx, &mut repair.donor.budget);
                 repair.on_request(ctx, logs, members, from, &request);
             }
             Message::RepairReply(reply) => repair.on_reply(ctx, logs, members, from, &reply),
@@ -815,10 +862,7 @@ impl Node {
             }
             Message::RepairEnd(end) => repair.on_end(members, from, &end),
 
-            Message::TransferRequest(request) => {
-                let budget = &mut repair.donor.budget;
-                self.events.on_request(ctx, logs, budget, from, &request);
-            }
+            Message::TransferRequest(request) => self.events.on_request(ctx, logs, from, &request),
             Message::TransferChunk(chunk) => self.events.on_chunk(ctx, logs, from, &chunk),
 
             Message::Summary(summary) => {
@@ -974,6 +1018,11 @@ impl Node {
             return self.ctx.reject_frame(from);
         }
 
+        // Our summaries repeat the peer's clock offset. Leave a margin, because the peer's clock keeps running.
+        if exchange.wall_ms > SEQ_MAX / 2 {
+            return self.ctx.reject_frame(from);
+        }
+
         if !self.accept_peer(from, name, exchange.block_bytes) {
             return;
         }
@@ -1004,7 +1053,9 @@ impl Node {
         // An echo of our clock proves that the peer received and accepted one of our exchanges.
         if exchange.echo_us > 0 {
             peer.has_accepted_us = true;
-            self.logs.start_pushing_to(now, from);
+            if !self.repair.withholds_state() {
+                self.logs.start_pushing_to(now, from);
+            }
         }
 
         // These fields determine whether the peer can own feeds. If they change, maintenance has to reassign owners.

@@ -15,7 +15,9 @@ use crate::clock::Clock;
 use crate::context::Context;
 use crate::events::Events;
 use crate::input::MonoTime;
-use crate::limits::{CLOCK_SKEW_MS_MAX, SUMMARY_MS, SUMMARY_PEERS_MAX, SUMMARY_PEERS_SAMPLED};
+use crate::limits::{
+    CLOCK_SKEW_MS_MAX, SEQ_MAX, SUMMARY_MS, SUMMARY_PEERS_MAX, SUMMARY_PEERS_SAMPLED,
+};
 use crate::load::Loads;
 use crate::log::Logs;
 use crate::members::{Members, Peer};
@@ -55,6 +57,10 @@ impl Components<'_> {
             .live_names()
             .any(|name| *name == self.config.name);
 
+        // The directory outlives replica IDs and mesh threads. A gateway that has lost known peers is partitioned.
+        let knows_peers = self.members.has_accepted_any_peer
+            || self.other_gateways().any(|(_, entry)| !entry.has_left);
+
         Status {
             name: self.config.name.to_string(),
             replica_id: self.ctx.replica_id.to_string(),
@@ -72,7 +78,7 @@ impl Components<'_> {
             replica_ids: counts.replica_ids,
             repairing: counts.repairing,
             refused: self.members.refused_by_cluster.clone(),
-            has_met_no_peer: self.config.expect_peers && !self.members.has_accepted_any_peer,
+            has_met_no_peer: self.config.expect_peers && !knows_peers,
             is_mesh_full: self.members.is_mesh_full(now),
             shares_name,
             peers: self.peer_statuses(now),
@@ -181,7 +187,9 @@ impl Components<'_> {
 
         // The peer has a claim for each gateway log and KV event feed in which it reported being ahead of us.
         for (writer, peer_seq, behind_ms) in self.logs.gateways.claims_by(now, peer) {
-            lag_ops += peer_seq.saturating_sub(self.logs.vector.seq(*writer));
+            // The peer chooses these numbers, and other peers would reject our summary if the sum were out of range.
+            let missing_ops = peer_seq.saturating_sub(self.logs.vector.seq(*writer));
+            lag_ops = SEQ_MAX.min(lag_ops + missing_ops);
             lag_ms = behind_ms.max(lag_ms);
         }
         for (_, _, behind_ms) in self.logs.feeds.claims_by(now, peer) {

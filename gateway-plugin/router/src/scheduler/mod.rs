@@ -590,7 +590,7 @@ impl Scheduler {
 
     fn read_peers(&mut self, context: &Context<'_>) {
         // A stale snapshot may list requests that started long ago. Ignore them, so that they cannot block ours.
-        let registers = if context.is_stale {
+        let registers = if context.is_stale || mutant::is_active("queue-ignores-peers") {
             None
         } else {
             context.index.registers(&context.pool.register)

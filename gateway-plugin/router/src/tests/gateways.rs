@@ -61,6 +61,19 @@ impl Gateways {
         self.all
             .iter()
             .for_each(|it| it.router.link().view().set_gateways(self.all.len() as u32));
+
+        // The gateways notice the new link, and repeat their usage reports.
+        for gateway in &self.all {
+            let peers = self
+                .all
+                .iter()
+                .map(|peer| peer.id)
+                .filter(|id| *id != gateway.id);
+            let router = &gateway.router;
+            router
+                .accounts
+                .set_reachable(peers.collect(), router.clock.now_us());
+        }
     }
 
     pub(super) fn stop(&mut self, nth: usize) {
@@ -75,6 +88,19 @@ impl Gateways {
             peer.host.on(Output::Register {
                 replica_id,
                 register: register.clone(),
+            });
+            assert_eq!(peer.host.publish(), None);
+        }
+    }
+
+    /// Tells the other gateways about the load that one gateway has on a worker.
+    pub(super) fn announce_load(&mut self, sender: usize, worker: &Worker) {
+        let replica_id = self.all[sender].id;
+        for peer in self.all.iter_mut().filter(|peer| peer.id != replica_id) {
+            peer.host.on(Output::Load {
+                replica_id,
+                worker: worker.id().clone(),
+                load: Some(worker.local_load()),
             });
             assert_eq!(peer.host.publish(), None);
         }

@@ -22,7 +22,7 @@ use crate::config::Config;
 use crate::engine::Report;
 use crate::load::{PrefillRate, WorkerLoad};
 use crate::prediction::{Corrections, Detector, FeedLag, Mismatch, Observation};
-use crate::probes::{OptionalProbe, Probe, ProbeFailures, Probing};
+use crate::probes::{Probe, ProbeFailures, Probing};
 use crate::signal::Signal;
 
 /// Reports that differ from the mesh's record after which an ID counts as used twice. A restart can cause one.
@@ -80,7 +80,7 @@ struct Reported {
     /// Start of the last probe that has ended, with or without success.
     probed_us: Option<u64>,
     metrics: Option<Report>,
-    failures: BTreeMap<OptionalProbe, ProbeFailures>,
+    failures: BTreeMap<Probe, ProbeFailures>,
     /// Block size in its replicated KV events.
     event_block_tokens: Option<u32>,
     /// Grows with each report after which the mesh has another engine under this ID, and shrinks with each other one.
@@ -182,7 +182,7 @@ impl Worker {
     /// Returns whether this gateway is one of those that probe it for all.
     #[must_use]
     pub fn is_probe_owner(&self) -> bool {
-        self.probing.lock().is_owner
+        self.probing.lock().is_owner()
     }
 
     pub(crate) fn is_first_owner(&self) -> bool {
@@ -271,7 +271,7 @@ impl Worker {
 
     /// Returns the failures of the optional probes that were sent to it.
     #[must_use]
-    pub fn probe_failures(&self) -> BTreeMap<OptionalProbe, ProbeFailures> {
+    pub fn probe_failures(&self) -> BTreeMap<Probe, ProbeFailures> {
         self.reported.lock().failures.clone()
     }
 
@@ -433,7 +433,7 @@ impl Worker {
     /// Stores the result of an optional probe. Returns whether it should be logged.
     pub(crate) fn record_probe_result(
         &self,
-        probe: OptionalProbe,
+        probe: Probe,
         error: Option<&str>,
         now_us: u64,
     ) -> bool {

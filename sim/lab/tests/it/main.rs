@@ -34,6 +34,7 @@ mod kit;
 #[cfg(feature = "full")]
 mod kubernetes;
 mod leaving;
+mod local_faults;
 mod mesh;
 #[path = "../../../../gateway-plugin/examples/mesh_only.rs"]
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
@@ -67,6 +68,7 @@ mod sources;
 mod streaming;
 mod tokens;
 mod trace;
+mod usage_convergence;
 mod waiting;
 mod websocket;
 mod workers;
