@@ -16,7 +16,7 @@ pub(crate) struct AdapterLoad(BTreeMap<ModelName, Sequences>);
 #[derive(Debug, Default)]
 struct Sequences {
     in_flight: u32,
-    /// Those that have had their first token.
+    /// The sequences in flight that have had their first token.
     started: u32,
 }
 

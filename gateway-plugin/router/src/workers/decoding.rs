@@ -1,42 +1,48 @@
-//! [`Decoding`]: the output rate and the batch size of an engine, from its reports.
+//! [`Decoding`] estimates an engine's output rate and batch size from its metrics.
 
 use crate::probes::Measurement;
 
-/// Time constant of the means, in seconds.
+/// The time constant of the moving averages.
 const MEMORY_S: f64 = 4.0;
 
-/// Recent means of one worker. Both are 0 while it is idle.
+/// Moving averages of one worker's decode activity. They are 0 while the worker is idle.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Decoding {
+    /// The output rate of all requests together.
     pub(crate) tokens_per_s: f64,
+    /// The batch size.
     pub(crate) running: f64,
-    /// The counter of the last report, and its time.
+    /// The engine's counter of generated tokens at the last scrape.
     tokens: u64,
+    /// The time of the last scrape, or 0 before the first.
     pub(crate) at_us: u64,
-    /// The limit for heavy keys that came with it.
+    /// The concurrency limit for high-usage tenants that was published with the last scrape.
     pub(crate) heavy_limit: Option<f64>,
 }
 
 impl Decoding {
+    /// Updates the averages with a metrics scrape.
     pub(crate) fn record(&mut self, measurement: &Measurement, now_us: u64) {
         let report = &measurement.report;
         self.heavy_limit = measurement.heavy_limit;
-        let (running, seconds) = (
-            report.requests.map_or(0, |it| it.running),
-            now_us.saturating_sub(self.at_us) as f64 / 1e6,
-        );
+
+        let running = report.requests.map_or(0, |requests| requests.running);
+        let seconds = now_us.saturating_sub(self.at_us) as f64 / 1e6;
         if running == 0 || self.at_us == 0 {
-            (self.tokens_per_s, self.running) = (0.0, 0.0);
+            self.tokens_per_s = 0.0;
+            self.running = 0.0;
         } else {
             let new_tokens = report.generated_tokens.saturating_sub(self.tokens) as f64;
             self.tokens_per_s = (self.tokens_per_s * MEMORY_S + new_tokens) / (MEMORY_S + seconds);
             self.running =
                 (self.running * MEMORY_S + f64::from(running) * seconds) / (MEMORY_S + seconds);
         }
-        (self.tokens, self.at_us) = (report.generated_tokens, now_us);
+
+        self.tokens = report.generated_tokens;
+        self.at_us = now_us;
     }
 
-    /// Returns the time per output token; `None` if the engine is idle, or does not count its tokens.
+    /// Returns the time per output token (TPOT) in seconds, or `None` if the engine is idle or does not count tokens.
     pub(crate) fn token_s(self) -> Option<f64> {
         (self.tokens_per_s > 0.0).then(|| self.running / self.tokens_per_s)
     }

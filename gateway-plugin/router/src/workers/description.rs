@@ -1,4 +1,4 @@
-//! [`Description`]: what a worker serves. Workers report it, and settings override it.
+//! [`Description`] says what a worker serves. Workers describe themselves, and settings can override each part.
 
 use covey_crdt::id::ModelName;
 
@@ -9,78 +9,84 @@ use crate::engine::{EngineKind, KvEventSource, ModelCard};
 /// What a worker serves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Description {
-    /// The names that it accepts. The first is a base model: the one to which its KV events belong.
+    /// The model names that the worker accepts. The first is the base model to which its KV events belong.
     pub models: Vec<ModelCard>,
-    /// Maximum length of a prompt with its output, in tokens.
+    /// The context length: the most tokens that a prompt and its output can have together.
     pub context_tokens: Option<u64>,
-    /// Endpoints of its KV events.
+    /// The endpoints at which the worker publishes KV events.
     pub events: Option<KvEventSource>,
-    /// Number of requests that it runs at the same time. If it is `None`, the router estimates it.
+    /// The number of requests that the worker runs concurrently. If `None`, the router estimates it.
     pub slots: Option<u32>,
-    /// The program that it runs.
+    /// The kind of inference engine.
     pub engine: &'static EngineKind,
 }
 
 impl Description {
-    /// Returns the model to which the worker's KV events belong; `None` while its models are unknown.
+    /// Returns the model to which the worker's KV events belong, or `None` while its models are unknown.
     #[must_use]
     pub fn base(&self) -> Option<&ModelName> {
         self.models.first().map(|card| &card.base)
     }
 
-    /// Returns the description that routing uses. `reported` is `None` until the worker has answered.
+    /// Applies the settings to the `reported` description, which is `None` until the worker has answered a probe.
     pub(super) fn effective(spec: &WorkerSpec, reported: Option<&Self>, config: &Config) -> Self {
         // The report can come from a peer, which must not make this gateway connect to other hosts.
-        let reported_events = reported.and_then(|it| it.events.as_ref()?.at_host_of(&spec.url));
+        let reported_events = if config.discovers_events {
+            reported.and_then(|reported| reported.events.as_ref()?.at_host_of(&spec.url))
+        } else {
+            None
+        };
+
         Self {
             models: models(spec, reported.map(|reported| &reported.models[..]), config),
             context_tokens: spec
                 .context_tokens
                 .or(reported.and_then(|reported| reported.context_tokens)),
-            events: spec
-                .events
-                .clone()
-                .or(reported_events.filter(|_| config.discovers_events)),
+            events: spec.events.clone().or(reported_events),
             slots: spec.slots.or(reported.and_then(|reported| reported.slots)),
-            engine: reported.map(|it| it.engine).unwrap_or_default(),
+            engine: reported.map(|reported| reported.engine).unwrap_or_default(),
         }
     }
 }
 
+/// Returns a worker's models and adapters. Its own settings take precedence over its report, and its report over the
+/// gateway-wide settings.
 fn models(spec: &WorkerSpec, reported: Option<&[ModelCard]>, config: &Config) -> Vec<ModelCard> {
-    let bases = |names: &[ModelName]| names.iter().map(ModelCard::base).collect::<Vec<_>>();
-    let mut cards = match reported {
-        _ if !spec.models.is_empty() => {
-            let adapters = reported
-                .unwrap_or_default()
-                .iter()
-                .filter(|card| card.is_adapter);
-            let adapters = adapters.map(|card| ModelCard::adapter(&card.name, &spec.models[0]));
-            bases(&spec.models).into_iter().chain(adapters).collect()
+    let mut cards = if spec.models.is_empty() {
+        match reported {
+            // A guess would send requests to a worker that answers them with 404.
+            None => return Vec::new(),
+            // Nothing says what the worker serves, so it gets the requests for models that no other worker has.
+            Some([]) if config.models.is_empty() => vec![ModelCard::base(&any_model())],
+            Some([]) => model_cards(&config.models, config.adapters.iter()),
+            Some(reported) => reported.to_vec(),
         }
-        // A guess would send requests to a worker that answers them with 404.
-        None => return Vec::new(),
-        // Nothing says what it serves. It gets the requests for models that no other worker has.
-        Some([]) if config.models.is_empty() => bases(&[any_model()]),
-        Some([]) => {
-            let adapters = config
-                .adapters
-                .iter()
-                .map(|name| ModelCard::adapter(name, &config.models[0]));
-            bases(&config.models).into_iter().chain(adapters).collect()
-        }
-        Some(reported) => reported.to_vec(),
+    } else {
+        let reported_adapters = reported
+            .unwrap_or_default()
+            .iter()
+            .filter(|card| card.is_adapter)
+            .map(|card| &card.name);
+        model_cards(&spec.models, reported_adapters)
     };
+
     if !spec.adapters.is_empty() {
         let base = cards[0].base.clone();
         cards.retain(|card| !card.is_adapter);
-        cards.extend(
-            spec.adapters
-                .iter()
-                .map(|name| ModelCard::adapter(name, &base)),
-        );
+        for name in &spec.adapters {
+            cards.push(ModelCard::adapter(name, &base));
+        }
     }
     cards
+}
+
+/// Returns cards for `bases`, which must not be empty, and for `adapters` of the first base model.
+fn model_cards<'a>(
+    bases: &[ModelName],
+    adapters: impl Iterator<Item = &'a ModelName>,
+) -> Vec<ModelCard> {
+    let adapters = adapters.map(|name| ModelCard::adapter(name, &bases[0]));
+    bases.iter().map(ModelCard::base).chain(adapters).collect()
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
-//! [`Drain`]: the state of a worker that an operator takes out of service. It is a label of the worker's record, so all
-//! gateways have it, and it ends when the engine restarts.
+//! [`Drain`] marks a worker that an operator is taking out of service.
+//!
+//! A drain is stored as a label in the worker's replicated record, so all gateways see it. It ends when the engine
+//! restarts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,14 +10,15 @@ use covey_crdt::change::WorkerView;
 
 use crate::clock::{Clock, micros};
 
-/// Label of a worker that gets no new requests from any gateway. With a grace period, `=` and its end follow.
+/// The label of a worker that gets no new requests from any gateway. With a grace period, the label is `drained=END`,
+/// where `END` is a Unix time in milliseconds.
 pub const DRAINED: &str = "drained";
 
-/// A drain by an operator.
+/// An operator's request to stop routing to a worker, with an optional grace period for its conversations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Drain {
-    /// Time until which conversations can continue at the worker, in milliseconds since 1970. Each gateway compares it
-    /// with its own clock, so no op has to end the grace period.
+    /// The Unix time until which existing conversations can continue at the worker. Each gateway compares it with its
+    /// own clock, so ending the grace period needs no message.
     pub(crate) grace_until_ms: Option<u64>,
 }
 
@@ -29,7 +32,7 @@ impl Drain {
         }
     }
 
-    /// Returns the drain in a record.
+    /// Returns the drain in a worker's record, if there is one.
     #[must_use]
     pub fn from_record(record: &WorkerView) -> Option<Self> {
         record
@@ -38,6 +41,7 @@ impl Drain {
             .find_map(|label| Self::from_label(label))
     }
 
+    /// Parses a [`DRAINED`] label, or returns `None` for any other label. An invalid time means no grace period.
     pub(crate) fn from_label(label: &str) -> Option<Self> {
         let grace_until_ms = match label.strip_prefix(DRAINED)? {
             "" => None,
@@ -46,14 +50,17 @@ impl Drain {
         Some(Self { grace_until_ms })
     }
 
+    /// Encodes the drain as a [`DRAINED`] label.
     pub(crate) fn label(self) -> Arc<str> {
-        let with_grace = |until_ms| format!("{DRAINED}={until_ms}").into();
-        self.grace_until_ms
-            .map_or_else(|| DRAINED.into(), with_grace)
+        match self.grace_until_ms {
+            Some(until_ms) => format!("{DRAINED}={until_ms}").into(),
+            None => DRAINED.into(),
+        }
     }
 
     /// Returns whether conversations can still continue at the worker.
     pub(crate) fn is_in_grace(self, clock: &Clock) -> bool {
-        (self.grace_until_ms).is_some_and(|until_ms| clock.unix_ms() < until_ms)
+        self.grace_until_ms
+            .is_some_and(|until_ms| clock.unix_ms() < until_ms)
     }
 }

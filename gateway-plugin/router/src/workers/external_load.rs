@@ -1,79 +1,84 @@
-//! Estimates the load of requests that do not belong to connected gateways: those of unreachable gateways, and of
-//! clients that bypass the gateways.
+//! [`ExternalLoad`] estimates the load that no connected gateway has sent. It comes from unreachable gateways, and from
+//! applications that bypass the gateways.
 //!
-//! Engines report their number of requests every few seconds, but not the size of prompts. Additional requests are
-//! assumed to be as large as the average of this gateway's requests, and the worker to compute them since the report.
-//! Ignores gauges that have not changed for 15 s, because a stalled engine keeps reporting its last value.
+//! Engines report how many requests they have, but not how long the prompts are. External requests are assumed to be as
+//! large as this gateway's average request, and to drain at the worker's prefill rate after the report.
 //!
-//! If two threads update it at the same time, values may be mixed.
+//! The fields are updated one by one, so a reader may briefly see a mix of two reports.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use covey_mesh::input::Load;
 
-/// Time for which a report is valid, in microseconds.
+/// How long a report stays valid.
 const VALID_US: u64 = 10_000_000;
-/// Time after which an unchanged number is ignored, in microseconds.
+/// A request count that stays the same for longer is ignored, because a stalled engine keeps reporting its last value.
 const UNCHANGED_US_MAX: u64 = 15_000_000;
-/// Weight of the newest sample in the averages.
-const SHARE_NEW: f64 = 0.1;
-/// Minimum time between two samples, in microseconds.
+/// The weight of the newest sample in the exponentially weighted moving averages (EWMA).
+const EWMA_WEIGHT: f64 = 0.1;
+/// The minimum time between two samples.
 const SAMPLE_US: u64 = 100_000;
-/// Number of tokens per request before this gateway has sent one.
+/// The assumed tokens per request until this gateway has sent a request.
 const PRIOR_TOKENS: f64 = 1_024.0;
 
-/// Last report of one worker.
+/// The external load at one worker, as of its last report.
 #[derive(Debug, Default)]
 pub(crate) struct ExternalLoad {
-    /// Reported requests.
+    /// All requests that the worker reported.
     reported: AtomicU32,
-    /// Requests that do not belong to connected gateways.
+    /// The reported requests that no connected gateway has sent.
     requests: AtomicU32,
+    /// The estimated uncomputed tokens of the external requests.
     queued_tokens: AtomicU64,
-    /// Time of the report, and time at which its number was reported first.
+    /// The time of the report, or 0 before the first.
     at_us: AtomicU64,
+    /// The time at which `reported` last changed.
     same_since_us: AtomicU64,
 }
 
 impl ExternalLoad {
-    /// Records a report of `reported` requests. `external_load` of them do not belong to connected gateways, and have
-    /// `tokens_each` tokens.
-    pub(crate) fn report(&self, reported: u32, external_load: u32, tokens_each: f64, now_us: u64) {
+    /// Records that the worker has `reported` requests, of which `external` are external with about `tokens_each`
+    /// uncomputed tokens.
+    pub(crate) fn report(&self, reported: u32, external: u32, tokens_each: f64, now_us: u64) {
         let before = self.reported.swap(reported, Ordering::Relaxed);
         if before != reported || self.at_us.load(Ordering::Relaxed) == 0 {
             self.same_since_us.store(now_us, Ordering::Relaxed);
         }
-        self.requests.store(external_load, Ordering::Relaxed);
-        self.queued_tokens.store(
-            (f64::from(external_load) * tokens_each) as u64,
-            Ordering::Relaxed,
-        );
+
+        let queued_tokens = (f64::from(external) * tokens_each) as u64;
+        self.requests.store(external, Ordering::Relaxed);
+        self.queued_tokens.store(queued_tokens, Ordering::Relaxed);
         self.at_us.store(now_us.max(1), Ordering::Relaxed);
     }
 
+    /// Returns whether there is a recent report whose request count is not stuck.
     fn is_valid(&self, now_us: u64) -> bool {
         let at_us = self.at_us.load(Ordering::Relaxed);
         let unchanged_us = at_us.saturating_sub(self.same_since_us.load(Ordering::Relaxed));
         at_us > 0 && now_us.saturating_sub(at_us) <= VALID_US && unchanged_us <= UNCHANGED_US_MAX
     }
 
-    /// Returns the remaining load. `accounted` are the queued tokens of connected gateways, and `computed` returns the
-    /// tokens that the worker computes in a time.
+    /// Returns the external load that is probably left by now.
+    ///
+    /// `accounted` is the number of tokens that connected gateways have queued at the worker. `tokens_in` returns how
+    /// many tokens the worker prefills in a given number of microseconds.
     pub(crate) fn remaining(
         &self,
         accounted: u64,
         now_us: u64,
-        computed: impl Fn(u64) -> u64,
+        tokens_in: impl Fn(u64) -> u64,
     ) -> Load {
         let requests = self.requests.load(Ordering::Relaxed);
         if requests == 0 || !self.is_valid(now_us) {
             return Load::default();
         }
+
         let since_us = now_us.saturating_sub(self.at_us.load(Ordering::Relaxed));
         let queued = self.queued_tokens.load(Ordering::Relaxed);
-        // The worker computes both parts at the same speed.
+        // The worker divides its time between external and accounted tokens in proportion to their amounts.
         let share = queued as f64 / queued.saturating_add(accounted).max(1) as f64;
-        let done = (computed(since_us) as f64 * share) as u64;
+        let done = (tokens_in(since_us) as f64 * share) as u64;
+
         Load {
             requests,
             queued_tokens: queued.saturating_sub(done),
@@ -81,12 +86,12 @@ impl ExternalLoad {
         }
     }
 
-    /// Returns the reported requests, and those that do not belong to connected gateways. Both are 0 if the report is
-    /// not valid.
+    /// Returns the number of reported requests and how many of them are external. Both are 0 without a valid report.
     pub(crate) fn counts(&self, now_us: u64) -> (u32, u32) {
         if !self.is_valid(now_us) {
             return (0, 0);
         }
+
         (
             self.reported.load(Ordering::Relaxed),
             self.requests.load(Ordering::Relaxed),
@@ -94,18 +99,18 @@ impl ExternalLoad {
     }
 }
 
-/// Averages over all workers, as the bits of an `f64`.
+/// Moving averages across workers, stored as `f64` bits.
 #[derive(Debug, Default)]
 pub(crate) struct Averages {
-    /// Uncomputed tokens per request of this gateway.
+    /// The uncomputed tokens per request of this gateway.
     tokens: AtomicU64,
-    /// Share of reported requests that do not belong to connected gateways.
+    /// The fraction of reported requests that are external.
     external_load: AtomicU64,
     sampled_us: AtomicU64,
 }
 
 impl Averages {
-    /// Returns whether the next sample is due.
+    /// Returns whether a sample is due, and if so, starts the next sampling interval.
     pub(crate) fn is_due(&self, now_us: u64) -> bool {
         let sampled_us = self.sampled_us.load(Ordering::Relaxed);
         let is_due = sampled_us == 0 || now_us.saturating_sub(sampled_us) >= SAMPLE_US;
@@ -115,28 +120,22 @@ impl Averages {
         is_due
     }
 
-    /// Adds a sample: the load of this gateway at all workers, the requests that these report, and those that do not
-    /// belong to connected gateways.
-    pub(crate) fn sample(&self, own: Load, reported: u32, external_load: u32) {
-        let moved = |old: &AtomicU64, now: f64, is_first: bool| {
-            let before = f64::from_bits(old.load(Ordering::Relaxed));
-            let new = if is_first {
-                now
-            } else {
-                before + SHARE_NEW * (now - before)
-            };
-            old.store(new.to_bits(), Ordering::Relaxed);
-        };
+    /// Adds a sample of three totals across the workers: this gateway's load, the reported requests, and the external
+    /// requests among them.
+    pub(crate) fn sample(&self, own: Load, reported: u32, external: u32) {
         if own.requests > 0 {
-            let now = own.queued_tokens as f64 / f64::from(own.requests);
-            moved(&self.tokens, now, self.tokens.load(Ordering::Relaxed) == 0);
+            let tokens_each = own.queued_tokens as f64 / f64::from(own.requests);
+            let is_first_sample = self.tokens.load(Ordering::Relaxed) == 0;
+            if is_first_sample {
+                self.tokens.store(tokens_each.to_bits(), Ordering::Relaxed);
+            } else {
+                update_ewma(&self.tokens, tokens_each);
+            }
         }
+
         if reported > 0 {
-            moved(
-                &self.external_load,
-                f64::from(external_load) / f64::from(reported),
-                false,
-            );
+            let share = f64::from(external) / f64::from(reported);
+            update_ewma(&self.external_load, share);
         }
     }
 
@@ -148,10 +147,17 @@ impl Averages {
         }
     }
 
-    /// Returns the share of reported requests that do not belong to connected gateways.
+    /// Returns the fraction of reported requests that are external, from 0 to 1.
     pub(crate) fn external_share(&self) -> f64 {
         f64::from_bits(self.external_load.load(Ordering::Relaxed))
     }
+}
+
+/// Moves an average that is stored as `f64` bits towards `sample`.
+fn update_ewma(average: &AtomicU64, sample: f64) {
+    let old = f64::from_bits(average.load(Ordering::Relaxed));
+    let new = old + EWMA_WEIGHT * (sample - old);
+    average.store(new.to_bits(), Ordering::Relaxed);
 }
 
 #[cfg(test)]
@@ -164,6 +170,7 @@ mod tests {
     fn reported_load_is_computed_and_expires() {
         let external_load = ExternalLoad::default();
         assert_eq!(external_load.remaining(0, 0, PACE), Load::default());
+
         external_load.report(5, 3, 1_000.0, 1_000_000);
         let queued = |now_us, accounted| {
             let remaining = external_load.remaining(accounted, now_us, PACE);
@@ -184,13 +191,9 @@ mod tests {
             external_load.remaining(0, 11_000_001, PACE),
             Load::default()
         );
-        assert_eq!(
-            (
-                external_load.counts(1_000_000),
-                external_load.counts(11_000_001)
-            ),
-            ((5, 3), (0, 0))
-        );
+        assert_eq!(external_load.counts(1_000_000), (5, 3));
+        assert_eq!(external_load.counts(11_000_001), (0, 0));
+
         external_load.report(0, 0, 1_000.0, 4_000_000);
         assert_eq!(external_load.remaining(0, 4_000_000, PACE), Load::default());
     }
@@ -198,16 +201,18 @@ mod tests {
     #[test]
     fn unchanged_gauges_are_ignored() {
         let external_load = ExternalLoad::default();
-        (1..=16).for_each(|second| external_load.report(106, 106, 1_000.0, second * 1_000_000));
+        for second in 1..=16 {
+            external_load.report(106, 106, 1_000.0, second * 1_000_000);
+        }
         assert_eq!(external_load.counts(16_000_000), (106, 106));
+
         external_load.report(106, 106, 1_000.0, 17_000_000);
+        assert_eq!(external_load.counts(17_000_000), (0, 0));
         assert_eq!(
-            (
-                external_load.counts(17_000_000),
-                external_load.remaining(0, 17_000_000, PACE)
-            ),
-            ((0, 0), Load::default())
+            external_load.remaining(0, 17_000_000, PACE),
+            Load::default()
         );
+
         external_load.report(105, 105, 1_000.0, 18_000_000);
         assert_eq!(external_load.counts(18_000_000), (105, 105));
     }
@@ -218,6 +223,7 @@ mod tests {
         assert!(
             (averages.tokens() - PRIOR_TOKENS).abs() < 1e-9 && averages.external_share() == 0.0
         );
+
         averages.sample(
             Load {
                 requests: 4,
@@ -230,23 +236,20 @@ mod tests {
         assert!((averages.tokens() - 2_000.0).abs() < 1e-9);
         averages.sample(Load::default(), 0, 0);
         assert!((averages.tokens() - 2_000.0).abs() < 1e-9);
-        (0..100).for_each(|_| {
-            averages.sample(
-                Load {
-                    requests: 1,
-                    queued_tokens: 500,
-                    ..Load::default()
-                },
-                8,
-                6,
-            )
-        });
-        assert!(
-            (averages.tokens() - 500.0).abs() < 1.0
-                && (averages.external_share() - 0.75).abs() < 0.01
-        );
-        assert!(
-            averages.is_due(5) && !averages.is_due(SAMPLE_US) && averages.is_due(SAMPLE_US + 5)
-        );
+
+        let own = Load {
+            requests: 1,
+            queued_tokens: 500,
+            ..Load::default()
+        };
+        for _ in 0..100 {
+            averages.sample(own, 8, 6);
+        }
+        assert!((averages.tokens() - 500.0).abs() < 1.0);
+        assert!((averages.external_share() - 0.75).abs() < 0.01);
+
+        assert!(averages.is_due(5));
+        assert!(!averages.is_due(SAMPLE_US));
+        assert!(averages.is_due(SAMPLE_US + 5));
     }
 }

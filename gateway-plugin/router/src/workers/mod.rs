@@ -1,22 +1,14 @@
-//! [`Fleet`]: the workers of a gateway, and the pools that they form.
+//! The [`Fleet`]: a gateway's workers, and the pools that they form.
 //!
-//! | question | module |
-//! |---|---|
-//! | Which workers serve a model name? | `models` |
-//! | What do the workers of a model share? | `pool`, `queue`, `retry_budget` |
-//! | Can a worker get this request? | `eligibility` |
-//! | What does a worker serve? | `description` |
-//! | Which gateways probe it, when, and what do they publish? | `probing`, `findings` |
-//! | Does it work? | `health`, `ejection` |
-//! | How busy is it? | `load`, `progress`, `slots`, `decoding`, `external_load` |
-//! | Why are predictions wrong for it, and how far are they lowered? | `detector`, `correction` |
-//! | Do its KV events count? | `check_results`, `feed_lag` |
-//! | How many tokens does a text have? | `density` |
-//! | How long is a conversation live, and how much do the caches really hold? | `working_set` |
-//! | Would a pooled or a larger cache have more hits? | `curve` |
+//! - A [`Worker`] is one engine rank. Its [`WorkerSpec`] comes from the settings, and its [`Description`] from probes.
+//!   A worker is *listed* if it is in this gateway's configuration. Other workers are known only through the mesh.
+//! - A [`Pool`] consists of the workers that serve one base model. [`Models`] maps the model, alias or adapter name in
+//!   a request to its pool.
+//! - `eligibility` decides whether a worker can get a request. It considers active health checks ([`Health`]), outlier
+//!   detection (`ejection`) and an operator's [`Drain`].
 //!
-//! Requests load an immutable [`FleetSnapshot`] without a lock. Changes copy it under a lock. A worker's number is reused only
-//! if nothing refers to the worker, so that the numbers stay small (I9).
+//! Requests read an immutable [`FleetSnapshot`] without locking, and changes publish a modified copy. A [`WorkerNo`] is
+//! reused once nothing refers to its worker, which keeps tables and bitsets small (I9).
 
 mod adapter_load;
 mod decoding;
@@ -42,7 +34,7 @@ use std::time::Duration;
 use arc_swap::{ArcSwap, Guard};
 use covey_crdt::change::FeedView;
 use covey_crdt::id::{Incarnation, WorkerId};
-use covey_crdt::keyspace::Unit;
+use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::table::Table;
 use parking_lot::Mutex;
 use tracing::{info, warn};
@@ -68,16 +60,16 @@ use crate::signal::Signal;
 /// The workers that this gateway lists, and those that it knows from the mesh.
 #[derive(Debug, Default)]
 pub struct Fleet {
-    roster: ArcSwap<FleetSnapshot>,
-    /// Its lock also serializes the changes of `roster`.
+    current: ArcSwap<FleetSnapshot>,
+    /// All known workers. This lock also serializes updates of `current`.
     by_id: Mutex<Table<WorkerId, Arc<Worker>>>,
     /// Whether a worker has changed since the pools were built.
     is_outdated: AtomicBool,
-    /// These workers.
+    /// The workers that have changed since the pools were built.
     changed: Mutex<BTreeSet<WorkerNo>>,
-    /// The workers at which this gateway may have load or pending prompts. Samples visit no others.
+    /// The workers at which this gateway may have load or pending prompts. The mesh samples only these.
     active: Mutex<BTreeMap<WorkerNo, Arc<Worker>>>,
-    /// Raised if the next tick should not wait for the pause of an idle router.
+    /// Wakes an idle router for an early tick.
     pub(crate) tick_wanted: Signal,
 }
 
@@ -85,35 +77,36 @@ impl Fleet {
     /// Returns the current workers and pools.
     #[must_use]
     pub fn snapshot(&self) -> Arc<FleetSnapshot> {
-        self.roster.load_full()
+        self.current.load_full()
     }
 
-    /// Returns them without counting a reference, for the duration of one decision.
+    /// Like [`Self::snapshot`], but avoids updating the reference count. Hold the guard only briefly.
     pub(crate) fn peek(&self) -> Guard<Arc<FleetSnapshot>> {
-        self.roster.load()
+        self.current.load()
     }
 
-    /// Returns a worker, also if only other gateways list it.
+    /// Returns a known worker, even if only other gateways list it.
     #[must_use]
     pub fn find(&self, id: &WorkerId) -> Option<Arc<Worker>> {
         self.by_id.lock().get(id).cloned()
     }
 
-    /// Returns a worker. A new one gets a number.
+    /// Returns the worker with this ID, and creates it if it is unknown.
     #[must_use]
     pub fn intern(&self, id: &WorkerId) -> Arc<Worker> {
         let mut by_id = self.by_id.lock();
         if let Some(worker) = by_id.get(id) {
             return Arc::clone(worker);
         }
-        let mut roster = self.copy_without_unused(&mut by_id);
-        let worker = roster.insert(id);
+
+        let mut fleet = self.copy_without_unused(&mut by_id);
+        let worker = fleet.insert(id);
         by_id.insert(id.clone(), Arc::clone(&worker));
-        self.roster.store(Arc::new(roster));
+        self.current.store(Arc::new(fleet));
         worker
     }
 
-    /// Records that a worker has just got load.
+    /// Adds a worker to [`Self::active`]. Must be called after its load has increased.
     pub(crate) fn activate(&self, worker: &Arc<Worker>) {
         self.active
             .lock()
@@ -133,51 +126,55 @@ impl Fleet {
     /// Replaces the listed workers, and builds the pools. Workers that stay keep their state.
     pub(crate) fn configure(&self, config: &Config) {
         let mut by_id = self.by_id.lock();
-        let mut roster = self.copy_without_unused(&mut by_id);
+        let mut fleet = self.copy_without_unused(&mut by_id);
+
         let mut listed = Vec::with_capacity(config.workers.len());
         for spec in &config.workers {
             let worker = by_id
                 .entry(spec.id.clone())
-                .or_insert_with(|| roster.insert(&spec.id));
-            worker.configure(spec, roster.is_listed(worker.no()), config);
+                .or_insert_with(|| fleet.insert(&spec.id));
+            worker.configure(spec, fleet.is_listed(worker.no()), config);
             listed.push(worker.no());
         }
-        roster.set_listed(listed);
-        self.publish(roster, |roster, _| roster.build_pools(config));
+
+        fleet.set_listed(listed);
+        self.publish(fleet, |fleet, _| fleet.build_pools(config));
     }
 
-    /// Builds the pools again if a worker has changed. Returns whether it did. Changes are collected for this call,
-    /// because thousands of workers describe themselves at the start.
+    /// Rebuilds the pools if any worker has changed, and returns whether it did. Changes are batched in this way
+    /// because thousands of workers may describe themselves at startup.
     pub(crate) fn refresh(&self, config: &Config) -> bool {
-        let is_outdated = self.is_outdated();
-        if is_outdated {
-            let _changing = self.by_id.lock();
-            self.publish(
-                FleetSnapshot::clone(&self.roster.load()),
-                |roster, changed| roster.update_pools(changed, config),
-            );
+        if !self.is_outdated() {
+            return false;
         }
-        is_outdated
+
+        let _update_guard = self.by_id.lock();
+        let fleet = FleetSnapshot::clone(&self.current.load());
+        self.publish(fleet, |fleet, changed| fleet.update_pools(changed, config));
+        true
     }
 
-    /// Returns whether the pools lack a change of a worker.
+    /// Returns whether a worker has changed since the last rebuild of the pools began.
     pub(crate) fn is_outdated(&self) -> bool {
         self.is_outdated.load(Ordering::SeqCst)
     }
 
-    /// Returns whether the pools contain all that the workers have reported so far.
+    /// Returns whether the published pools reflect everything that the workers have reported so far.
     pub(crate) fn is_current(&self) -> bool {
         // The flag is cleared before the pools are built, and the lock is held until they are published.
         !self.is_outdated() && !self.by_id.is_locked()
     }
 
-    /// Returns whether the description has changed.
+    /// Stores a worker's description, and returns whether it has changed.
     pub(crate) fn record_description(&self, worker: &Worker, description: Description) -> bool {
         let has_changed = worker.record_description(description);
-        self.mark(worker, has_changed);
+        if has_changed {
+            self.mark_changed(worker);
+        }
         has_changed
     }
 
+    /// Stores a worker's metrics. See [`Worker::record_report`] for the arguments.
     pub(crate) fn record_report(
         &self,
         worker: &Worker,
@@ -185,59 +182,74 @@ impl Fleet {
         in_mesh: Option<&Incarnation>,
         now_us: u64,
     ) {
-        self.mark(worker, worker.record_report(report, in_mesh, now_us));
+        let has_new_block_size = worker.record_report(report, in_mesh, now_us);
+        if has_new_block_size {
+            self.mark_changed(worker);
+        }
     }
 
-    /// Learns the block size from the replicated feed of a worker. `None`: the feed has ended. `setting` is the
-    /// configured size.
+    /// Learns a worker's block size from its replicated feed, or forgets it if `feed` is `None`. `setting` is the
+    /// configured block size.
     pub(crate) fn record_feed(&self, id: &WorkerId, feed: Option<&FeedView>, setting: Option<u32>) {
         let keyspace = feed
             .and_then(|feed| feed.keyspace.as_ref())
             .filter(|keyspace| keyspace.unit == Unit::Tokens);
+
         // A feed without blocks says nothing about their size.
-        let Some(worker) = self
-            .find(id)
-            .filter(|_| feed.is_none() || keyspace.is_some())
-        else {
+        if feed.is_some() && keyspace.is_none() {
+            return;
+        }
+        let Some(worker) = self.find(id) else {
             return;
         };
-        let has_changed =
-            worker.record_event_block_tokens(keyspace.map(|keyspace| keyspace.block_units));
-        self.mark(&worker, has_changed);
-        let Some(keyspace) = keyspace.filter(|_| has_changed) else {
+
+        let block_tokens = keyspace.map(|keyspace| keyspace.block_units);
+        let has_changed = worker.record_event_block_tokens(block_tokens);
+        if !has_changed {
             return;
-        };
-        let (model, block_tokens, mismatch) = (
-            &keyspace.model,
-            keyspace.block_units,
-            Mismatch::BlockSize.name(),
-        );
-        let roster = self.peek();
-        let pool = roster
-            .pool_of(&worker)
-            .map_or(&[][..], |pool| pool.workers());
-        let mut sizes = roster
-            .resolve(pool)
-            .filter_map(|other| other.event_block_tokens());
-        match (
-            sizes.find(|size| *size != block_tokens),
-            setting.filter(|size| *size != block_tokens),
-        ) {
-            (Some(others), _) => warn!(
-                %model, worker = %id, block_tokens, others, mismatch,
-                "the workers of the model have different block sizes: lookups find only blocks of the most common one"
-            ),
-            (None, Some(setting)) => warn!(
-                %model, worker = %id, block_tokens, setting, mismatch,
-                "the KV events have another block size than the setting tokens.block_tokens: theirs is used"
-            ),
-            (None, None) => {
-                info!(%model, worker = %id, block_tokens, "block size learned from events")
-            }
+        }
+
+        self.mark_changed(&worker);
+        if let Some(keyspace) = keyspace {
+            self.log_block_size(&worker, keyspace, setting);
         }
     }
 
-    /// Ejects a worker for some seconds, unless most workers of its pool fail. Returns the duration.
+    /// Logs a newly learned block size, with a warning if it conflicts with the rest of the pool or with the
+    /// setting.
+    fn log_block_size(&self, worker: &Worker, keyspace: &Keyspace, setting: Option<u32>) {
+        let id = worker.id();
+        let model = &keyspace.model;
+        let block_tokens = keyspace.block_units;
+        let mismatch = Mismatch::BlockSize.name();
+
+        let fleet = self.peek();
+        let pool_workers = fleet.pool_of(worker).map_or(&[][..], |pool| pool.workers());
+        let conflicting_size = fleet
+            .resolve(pool_workers)
+            .filter_map(|other| other.event_block_tokens())
+            .find(|size| *size != block_tokens);
+
+        if let Some(others) = conflicting_size {
+            warn!(
+                %model, worker = %id, block_tokens, others, mismatch,
+                "the workers of the model have different block sizes: lookups find only blocks of the most common one"
+            );
+        } else if let Some(setting) = setting
+            && setting != block_tokens
+        {
+            warn!(
+                %model, worker = %id, block_tokens, setting, mismatch,
+                "the KV events have another block size than the setting tokens.block_tokens: theirs is used"
+            );
+        } else {
+            info!(%model, worker = %id, block_tokens, "block size learned from events");
+        }
+    }
+
+    /// Ejects a worker and returns for how long. `scope` is a tenant's ID, or stands for all tenants.
+    ///
+    /// If more than half of the pool is failing, readmits all its workers instead and returns `None`.
     pub(crate) fn eject(
         &self,
         worker: &Worker,
@@ -245,40 +257,47 @@ impl Fleet {
         scope: u64,
         now_us: u64,
     ) -> Option<Duration> {
-        let roster = self.peek();
-        let is_failing = |other: &&Arc<Worker>| {
-            other.no() == worker.no() || other.ejection.is_failing(scope, now_us)
-        };
-        if 2 * roster.resolve(pool.workers()).filter(is_failing).count() > pool.workers().len() {
+        let fleet = self.peek();
+        let failing = fleet
+            .resolve(pool.workers())
+            .filter(|other| other.no() == worker.no() || other.ejection.is_failing(scope, now_us))
+            .count();
+
+        if 2 * failing > pool.workers().len() {
             // The requests are at fault, or there is no better worker. Envoy has the same limit:
             // https://www.envoyproxy.io/docs/envoy/latest/intro/arch_overview/upstream/outlier
-            roster
-                .resolve(pool.workers())
-                .for_each(|worker| worker.ejection.readmit(scope));
+            for member in fleet.resolve(pool.workers()) {
+                member.ejection.readmit(scope);
+            }
             return None;
         }
+
         Some(Duration::from_micros(worker.ejection.eject(scope, now_us)))
     }
 
-    fn mark(&self, worker: &Worker, has_changed: bool) {
-        if has_changed {
-            self.changed.lock().insert(worker.no());
-            self.is_outdated.store(true, Ordering::SeqCst);
-            self.tick_wanted.raise();
-        }
+    /// Schedules the worker's pool to be rebuilt by the next [`Self::refresh`].
+    fn mark_changed(&self, worker: &Worker) {
+        self.changed.lock().insert(worker.no());
+        self.is_outdated.store(true, Ordering::SeqCst);
+        self.tick_wanted.raise();
     }
 
+    /// Calls `build` with the changed workers to update the pools in `fleet`, and makes the result the current
+    /// snapshot. The caller must hold the `by_id` lock.
     fn publish(
         &self,
-        mut roster: FleetSnapshot,
+        mut fleet: FleetSnapshot,
         build: impl FnOnce(&mut FleetSnapshot, &BTreeSet<WorkerNo>),
     ) {
-        // Before the workers are read, so that a later change is not lost.
+        // Clear the flag before reading the workers, so that a concurrent change triggers another rebuild.
         self.is_outdated.store(false, Ordering::SeqCst);
         let changed = std::mem::take(&mut *self.changed.lock());
-        build(&mut roster, &changed);
-        let (new, old) = (Arc::new(roster), self.snapshot());
-        self.roster.store(Arc::clone(&new));
+        build(&mut fleet, &changed);
+
+        let old = self.snapshot();
+        let new = Arc::new(fleet);
+        self.current.store(Arc::clone(&new));
+
         let removed = old
             .models()
             .pools()
@@ -286,15 +305,20 @@ impl Fleet {
         removed.for_each(|pool| pool.state.queue.admit_all());
     }
 
-    /// Copies the roster, and frees the numbers of the workers that nothing else refers to.
+    /// Copies the current snapshot without the unlisted workers that nothing refers to, which frees their numbers.
     fn copy_without_unused(&self, by_id: &mut Table<WorkerId, Arc<Worker>>) -> FleetSnapshot {
-        /// `by_id`, the current roster, and the copy.
+        /// The references that every worker has: from `by_id`, the current snapshot, and the copy.
         const OWNERS: usize = 3;
-        let mut roster = FleetSnapshot::clone(&self.roster.load());
-        roster.retain_unlisted(|worker| {
-            Arc::strong_count(worker) > OWNERS || by_id.remove(worker.id()).is_none()
+
+        let mut fleet = FleetSnapshot::clone(&self.current.load());
+        fleet.retain_unlisted(|worker| {
+            let is_in_use = Arc::strong_count(worker) > OWNERS;
+            if is_in_use {
+                return true;
+            }
+            by_id.remove(worker.id()).is_none()
         });
-        roster
+        fleet
     }
 }
 
@@ -323,6 +347,7 @@ mod tests {
         );
         assert_eq!(fleet.intern(&id("d")).no(), WorkerNo(2), "c is not in use");
         assert!(fleet.snapshot().is_listed(WorkerNo(0)) && !fleet.snapshot().is_listed(b.no()));
+
         drop(b);
         fleet.configure(&Config::new(Vec::new()));
         assert_eq!(fleet.intern(&id("e")).no(), WorkerNo(0));

@@ -1,6 +1,6 @@
-//! [`Models`]: maps the name in a request to its pool, and to the workers that have this model or adapter.
+//! [`Models`] maps the model name in a request to its pool, and to the workers that serve that model or adapter.
 //!
-//! The map is immutable, and is built again from the workers' descriptions when one of them changes.
+//! The map is immutable. It is rebuilt from the workers' descriptions whenever one of them changes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,30 +18,31 @@ use crate::config::{ANY_MODEL, Config, any_model};
 use crate::engine::ModelCard;
 use crate::scoring::{Policy, RoutingMode};
 
-/// Number of models up to which those without workers are kept for a cold start.
+/// The most models that are remembered for a cold start after their last worker has left.
 const KEPT_MODELS_MAX: usize = 1_024;
 
-/// A name that requests can use: a base model, a second name of one, or an adapter.
+/// A name that requests can use: a base model, an alias, or a LoRA adapter.
 #[derive(Debug)]
 pub struct Model {
     card: ModelCard,
     pool: Arc<Pool>,
     workers: Vec<WorkerNo>,
-    /// The same workers as a set.
+    /// `workers` as a set.
     pub(crate) serving: Bits,
-    /// Names these workers in the queues of all gateways.
+    /// A hash of the name, which identifies the model in the queues of all gateways.
     pub(crate) scope: u32,
-    /// The same workers in the order of the hashes of their IDs, which is equal on all gateways.
+    /// `workers` sorted by the hash of their ID, for rendezvous hashing. The order is the same on all gateways.
     pub(crate) ring: Vec<(u64, WorkerNo)>,
     context_tokens: Option<u64>,
     routing_mode: RoutingMode,
-    /// Whether its requests can wait for room in a cache.
+    /// Whether admission control can make this model's requests wait for KV cache headroom.
     pub(crate) has_admission: bool,
     pub(crate) format: PromptFormat,
 }
 
 impl Model {
     fn new(card: ModelCard, workers: &[&Worker], pool: &Arc<Pool>, config: &Config) -> Self {
+        // The most specific setting wins.
         let names = [&card.name, &card.base, &any_model()];
         let routing_mode = names
             .into_iter()
@@ -50,14 +51,24 @@ impl Model {
         let admission = names
             .into_iter()
             .find_map(|name| config.admission_control.get(name).copied());
-        // Engines keep the blocks of an adapter separate. A second name uses the blocks of its model.
+        let has_admission = admission.unwrap_or(true)
+            && !config.queue_timeout.is_zero()
+            && routing_mode == RoutingMode::On
+            && config.policy == Policy::CacheAware;
+
+        // Engines cache each adapter's blocks separately, whereas an alias shares the blocks of its base model.
         let text_name = if card.is_adapter {
             &card.name
         } else {
             &card.base
         };
-        let mut ring: Vec<_> = workers.iter().map(|it| (it.id_hash(), it.no())).collect();
+
+        let mut ring: Vec<_> = workers
+            .iter()
+            .map(|worker| (worker.id_hash(), worker.no()))
+            .collect();
         ring.sort_unstable();
+
         Self {
             ring,
             scope: xxh3_64(card.name.as_str().as_bytes()) as u32,
@@ -70,10 +81,7 @@ impl Model {
                 .max()
                 .filter(|max| *max < u64::MAX),
             routing_mode,
-            has_admission: admission.unwrap_or(true)
-                && !config.queue_timeout.is_zero()
-                && routing_mode == RoutingMode::On
-                && config.policy == Policy::CacheAware,
+            has_admission,
             format: PromptFormat {
                 token_keyspace: pool.token_keyspace().cloned(),
                 tokenizer: pool.tokenizer().cloned(),
@@ -89,13 +97,13 @@ impl Model {
         }
     }
 
-    /// Returns its name, and the model on which it is based.
+    /// Returns the model's name and base model.
     #[must_use]
     pub const fn card(&self) -> &ModelCard {
         &self.card
     }
 
-    /// Returns the pool of its base model.
+    /// Returns the base model's pool.
     #[must_use]
     pub const fn pool(&self) -> &Arc<Pool> {
         &self.pool
@@ -107,13 +115,13 @@ impl Model {
         &self.workers
     }
 
-    /// Returns the longest context of its workers in tokens; `None` if that of one worker is unknown.
+    /// Returns the longest context length among the model's workers, or `None` if any worker's is unknown.
     #[must_use]
     pub const fn context_tokens(&self) -> Option<u64> {
         self.context_tokens
     }
 
-    /// Returns whether the mesh affects the selection of its workers.
+    /// Returns whether cache-aware routing is on, off or in shadow mode for this model.
     #[must_use]
     pub const fn routing_mode(&self) -> RoutingMode {
         self.routing_mode
@@ -129,57 +137,65 @@ pub struct Models {
     /// The models that only some workers of their pool have.
     by_scope: Table<u32, Arc<Model>>,
     pools: BTreeMap<ModelName, Arc<Pool>>,
+    /// The model for requests that do not name one.
     default: Option<Arc<Model>>,
     /// Whether a worker or a name belongs to several pools.
     has_overlap: bool,
 }
 
-/// The cards and workers of all names, or the workers of all pools.
-type Served<'a> = BTreeMap<ModelName, (ModelCard, Vec<&'a Worker>)>;
+/// A model name and the workers that serve it, collected while [`Models`] is built.
+struct Served<'a> {
+    card: ModelCard,
+    workers: Vec<&'a Worker>,
+}
+
+type ServedByName<'a> = BTreeMap<ModelName, Served<'a>>;
 
 impl Models {
-    /// Builds the map for workers in the order of the configuration. Pools keep their state from `previous`.
+    /// Builds the map from `workers`, which are in configuration order. Pools keep their state from `previous`.
     pub(super) fn new(
         workers: &[(&Worker, Arc<Description>)],
         previous: &Self,
         config: &Config,
     ) -> Self {
-        let (mut names, mut bases) = (Served::new(), Served::new());
+        let mut names = ServedByName::new();
+        let mut bases = ServedByName::new();
         for (worker, description) in workers {
             for card in &description.models {
                 add(&mut names, card, Some(worker));
                 add(&mut bases, &ModelCard::base(&card.base), Some(worker));
             }
         }
-        let is_foreign = |it: &Description, card: &ModelCard| {
-            it.base() != Some(&card.base) || names[&card.name].0.base != card.base
-        };
         let has_overlap = workers
             .iter()
-            .any(|(_, it)| it.models.iter().any(|card| is_foreign(it, card)));
+            .any(|(_, description)| spans_pools(description, &names));
+
         for card in without_workers(previous, workers, config) {
             add(&mut names, &card, None);
             add(&mut bases, &ModelCard::base(&card.base), None);
         }
-        for (_, workers) in names.values_mut().chain(bases.values_mut()) {
-            workers.sort_by_key(|worker| worker.no());
-            workers.dedup_by_key(|worker| worker.no());
+        for served in names.values_mut().chain(bases.values_mut()) {
+            served.workers.sort_by_key(|worker| worker.no());
+            served.workers.dedup_by_key(|worker| worker.no());
         }
-        let pool = |(name, (_, workers)): (ModelName, (ModelCard, Vec<&Worker>))| {
+
+        let mut pools = BTreeMap::new();
+        for (name, Served { workers, .. }) in bases {
             let state = previous
                 .pools
                 .get(&name)
                 .map(|pool| Arc::clone(&pool.state))
                 .unwrap_or_default();
             let pool = Arc::new(Pool::new(&name, &workers, state, config));
-            (name, pool)
-        };
-        let pools: BTreeMap<_, _> = bases.into_iter().map(pool).collect();
-        let model = |(card, workers): (ModelCard, Vec<&Worker>)| {
+            pools.insert(name, pool);
+        }
+
+        let mut sorted = Vec::with_capacity(names.len());
+        for Served { card, workers } in names.into_values() {
             let pool = &pools[&card.base];
-            Arc::new(Model::new(card, &workers, pool, config))
-        };
-        let sorted: Vec<_> = names.into_values().map(model).collect();
+            sorted.push(Arc::new(Model::new(card, &workers, pool, config)));
+        }
+
         let described = workers
             .iter()
             .filter_map(|(_, description)| description.base());
@@ -189,44 +205,52 @@ impl Models {
         }
     }
 
-    /// Returns the map with one pool built again from its `workers`; `None` if their change affects other pools.
+    /// Returns a copy in which one pool is rebuilt from its `workers`, or `None` if the change may affect other pools.
     pub(super) fn with_pool(
         &self,
         pool: &Pool,
         workers: &[(&Worker, Arc<Description>)],
         config: &Config,
     ) -> Option<Self> {
-        let is_own = |card: &ModelCard| card.base == *pool.name();
-        let stays = |card: &ModelCard| {
-            is_own(card)
-                && self
-                    .by_name
-                    .get(&card.id())
-                    .is_none_or(|it| is_own(&it.card))
-        };
+        let base = pool.name();
         if self.has_overlap
             || !workers
                 .iter()
-                .all(|(_, it)| it.base().is_some() && it.models.iter().all(stays))
+                .all(|(_, description)| self.stays_in_pool(description, base))
         {
             return None;
         }
-        let (new, mut pools) = (Self::new(workers, self, config), self.pools.clone());
-        pools.insert(pool.name().clone(), Arc::clone(new.pool(pool.name())?));
-        let others = self.sorted.iter().filter(|it| !is_own(&it.card));
-        let mut sorted: Vec<_> = others
-            .chain(new.sorted.iter().filter(|it| is_own(&it.card)))
-            .cloned()
-            .collect();
+
+        let rebuilt = Self::new(workers, self, config);
+        let mut pools = self.pools.clone();
+        pools.insert(base.clone(), Arc::clone(rebuilt.pool(base)?));
+
+        let kept_models = self.sorted.iter().filter(|model| model.card.base != *base);
+        let new_models = rebuilt
+            .sorted
+            .iter()
+            .filter(|model| model.card.base == *base);
+        let mut sorted: Vec<_> = kept_models.chain(new_models).cloned().collect();
         sorted.sort_by(|one, other| one.card.name.cmp(&other.card.name));
-        Some(Self::indexed(
-            sorted,
-            pools,
-            self.default.iter().map(|it| &it.card.name),
-        ))
+
+        let defaults = self.default.iter().map(|model| &model.card.name);
+        Some(Self::indexed(sorted, pools, defaults))
     }
 
-    /// Creates the tables. The default is the first of `defaults` that has workers, or else the first.
+    /// Returns whether a worker serves only the model `base`, and only under names that no other pool uses.
+    fn stays_in_pool(&self, description: &Description, base: &ModelName) -> bool {
+        if description.base().is_none() {
+            return false;
+        }
+
+        description.models.iter().all(|card| {
+            let existing = self.by_name.get(&card.id());
+            card.base == *base && existing.is_none_or(|model| model.card.base == *base)
+        })
+    }
+
+    /// Builds the lookup tables. The default model is the first of `defaults`, and then of the pools, that has workers.
+    /// If none has any, it is simply the first.
     fn indexed<'a>(
         sorted: Vec<Arc<Model>>,
         pools: BTreeMap<ModelName, Arc<Pool>>,
@@ -236,18 +260,21 @@ impl Models {
             .iter()
             .map(|model| (model.card.id(), Arc::clone(model)))
             .collect();
-        let named = |name: &ModelName| by_name.get(&ModelCard::base(name).id());
-        let candidates = defaults
-            .filter_map(named)
-            .chain(pools.keys().filter_map(named));
-        let partial = sorted
+        let default = defaults
+            .map(ModelCard::base)
+            .chain(pools.keys().map(ModelCard::base))
+            .filter_map(|card| by_name.get(&card.id()))
+            .min_by_key(|model| model.workers.is_empty())
+            .cloned();
+        let by_scope = sorted
             .iter()
-            .filter(|it| it.workers.len() < it.pool.workers().len());
+            .filter(|model| model.workers.len() < model.pool.workers().len())
+            .map(|model| (model.scope, Arc::clone(model)))
+            .collect();
+
         Self {
-            default: candidates
-                .min_by_key(|model| model.workers.is_empty())
-                .cloned(),
-            by_scope: partial.map(|it| (it.scope, Arc::clone(it))).collect(),
+            default,
+            by_scope,
             by_name,
             sorted,
             pools,
@@ -255,23 +282,26 @@ impl Models {
         }
     }
 
-    /// Returns the model of a request that names `name`, or names none.
+    /// Resolves the model name in a request. A missing name selects the default model, and an unknown name selects the
+    /// workers that accept any model, if there are any.
     #[must_use]
     pub fn find(&self, name: Option<&str>) -> Option<&Arc<Model>> {
         let Some(name) = name else {
             return self.default.as_ref();
         };
-        let sglang_adapter = || {
-            // SGLang selects an adapter by `base:adapter`: https://docs.sglang.io/advanced_features/lora.html
-            let (base, adapter) = name.split_once(':')?;
-            self.by_name
-                .get(adapter)
-                .filter(|model| model.card.is_adapter && model.card.base.as_str() == base)
-        };
+
         self.by_name
             .get(name)
-            .or_else(sglang_adapter)
+            .or_else(|| self.find_qualified_adapter(name))
             .or_else(|| self.by_name.get(ANY_MODEL))
+    }
+
+    /// Resolves a name in SGLang's [`base:adapter` syntax](https://docs.sglang.io/advanced_features/lora.html).
+    fn find_qualified_adapter(&self, name: &str) -> Option<&Arc<Model>> {
+        let (base, adapter) = name.split_once(':')?;
+        self.by_name
+            .get(adapter)
+            .filter(|model| model.card.is_adapter && model.card.base.as_str() == base)
     }
 
     /// Returns whether a worker of a pool is in a [`Model::scope`].
@@ -287,7 +317,7 @@ impl Models {
         scope == model.scope || !self.by_scope.contains_key(&scope)
     }
 
-    /// Returns the models that clients can name, sorted by name.
+    /// Returns the models that requests can name, sorted by name.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Model>> {
         self.sorted
             .iter()
@@ -306,12 +336,20 @@ impl Models {
     }
 }
 
-fn add<'a>(served: &mut Served<'a>, card: &ModelCard, worker: Option<&'a Worker>) {
-    served
-        .entry(card.name.clone())
-        .or_insert_with(|| (card.clone(), Vec::new()))
-        .1
-        .extend(worker);
+/// Registers a name, and optionally a worker that serves it. The first card with that name is kept.
+fn add<'a>(by_name: &mut ServedByName<'a>, card: &ModelCard, worker: Option<&'a Worker>) {
+    let served = by_name.entry(card.name.clone()).or_insert_with(|| Served {
+        card: card.clone(),
+        workers: Vec::new(),
+    });
+    served.workers.extend(worker);
+}
+
+/// Returns whether a worker serves several base models, or a name that another worker maps to a different base model.
+fn spans_pools(description: &Description, names: &ServedByName<'_>) -> bool {
+    description.models.iter().any(|card| {
+        description.base() != Some(&card.base) || names[&card.name].card.base != card.base
+    })
 }
 
 /// Returns the models that exist even without workers, so that their requests wait or get 503 instead of 404.
@@ -326,22 +364,18 @@ fn without_workers(
         .chain(&config.expected_models)
         .map(ModelCard::base)
         .collect();
-    if !config.cold_start_timeout.is_zero() {
-        // A model whose workers have left may be scaled to zero. If they are still here, they no longer serve it.
-        let listed: Bits = workers.iter().map(|(worker, _)| worker.no().0).collect();
-        let has_left = |model: &&Arc<Model>| {
-            model
-                .workers
-                .iter()
-                .all(|worker| !listed.contains(worker.0))
-        };
-        cards.extend(
-            previous
-                .iter()
-                .filter(has_left)
-                .take(KEPT_MODELS_MAX)
-                .map(|model| model.card.clone()),
-        );
+    if config.cold_start_timeout.is_zero() {
+        return cards;
     }
+
+    // A model whose workers have all left may have been scaled to zero. A model that a remaining worker has stopped
+    // serving was unloaded, and is forgotten.
+    let listed: Bits = workers.iter().map(|(worker, _)| worker.no().0).collect();
+    let scaled_to_zero = previous
+        .iter()
+        .filter(|model| model.workers.iter().all(|no| !listed.contains(no.0)))
+        .take(KEPT_MODELS_MAX)
+        .map(|model| model.card.clone());
+    cards.extend(scaled_to_zero);
     cards
 }

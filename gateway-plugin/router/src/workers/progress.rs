@@ -1,111 +1,121 @@
-//! Estimates how much of a worker's queue is computed. The tokens of a prompt count as queued until its response
-//! starts.
+//! [`Progress`] estimates how much of a worker's prefill queue has been computed, based on its [`PrefillRate`].
 //!
-//! The speed of a worker is the sum of the tokens that left its queue, divided by the sum of the times between these
-//! events. It therefore includes prompts that are computed at the same time. The estimate never exceeds the queue, so a
-//! wrong speed has a limited effect.
+//! A prompt's tokens count as queued until its response starts, because the gateway sees nothing before that. Without
+//! an estimate, a worker that has almost finished a long prefill would look as busy as one that has just begun.
 //!
-//! Times are microseconds of the router's clock.
+//! The rate is the total of the tokens that left the queue, divided by the total time between those events, so it
+//! accounts for prompts that are batched together. The estimated progress never exceeds the queue, which limits the
+//! effect of a wrong rate. Times are on the router's clock.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use covey_mesh::input::Load;
 
-/// Speed of a worker before any is measured, in tokens per second. It is lower than that of all common engines.
+/// The assumed prefill rate before the first measurement. It is lower than that of all common engines.
 const PRIOR_TOKENS_PER_S: f64 = 4_000.0;
-/// Number of computed tokens after which the sums are halved.
+/// A measurement loses half its weight once this many more tokens have been prefilled.
 const MEMORY_TOKENS: f64 = 200_000.0;
-/// Minimum number of tokens for a measurement. For fewer, the time depends on latency.
+/// The shortest prefill that shows the rate. The duration of shorter ones is dominated by latency.
 const TOKENS_MIN: u64 = 1_024;
 
-/// Number of computed tokens after which a worker is compared with the others.
+/// The tokens that must be measured before a rate is reliable enough for comparisons.
 const EVIDENCE_TOKENS: f64 = 20_000.0;
-/// Ratio of speeds that count as equal, so that random differences do not concentrate requests on one worker.
-const EQUAL: f64 = 1.25;
-/// Time for which first tokens of streams make other measurements unnecessary, in microseconds.
+/// Rates within this ratio count as equal, so that noise does not concentrate requests on one worker.
+const EQUAL_RATIO: f64 = 1.25;
+/// How long rough measurements are ignored after a stream's first token has provided a precise one.
 const STREAMS_US: u64 = 60_000_000;
 
-/// Sums of computed tokens and of their seconds, as the bits of `f64`. If two threads add at the same time, one update may
-/// be lost.
+/// Exponentially decaying totals of prefilled tokens and the time that they took, stored as `f64` bits. Concurrent
+/// updates may overwrite each other, which only loses a sample.
 #[derive(Debug, Default)]
 struct Sums {
-    work: AtomicU64,
-    time: AtomicU64,
+    tokens: AtomicU64,
+    seconds: AtomicU64,
 }
 
 impl Sums {
     fn add(&self, tokens: f64, seconds: f64) {
-        let keep = 0.5_f64.powf(tokens / MEMORY_TOKENS);
-        let sum = |old: &AtomicU64, new: f64| {
-            let kept = f64::from_bits(old.load(Ordering::Relaxed)) * keep;
-            old.store((kept + new).to_bits(), Ordering::Relaxed);
-        };
-        sum(&self.work, tokens);
-        sum(&self.time, seconds);
+        let decay = 0.5_f64.powf(tokens / MEMORY_TOKENS);
+        let total_tokens = load_f64(&self.tokens) * decay + tokens;
+        let total_seconds = load_f64(&self.seconds) * decay + seconds;
+
+        self.tokens.store(total_tokens.to_bits(), Ordering::Relaxed);
+        self.seconds
+            .store(total_seconds.to_bits(), Ordering::Relaxed);
     }
 
-    fn has_evidence(&self) -> bool {
-        f64::from_bits(self.work.load(Ordering::Relaxed)) >= EVIDENCE_TOKENS
+    /// Returns the rate if it is based on at least [`EVIDENCE_TOKENS`].
+    fn reliable_tokens_per_s(&self) -> Option<f64> {
+        if load_f64(&self.tokens) >= EVIDENCE_TOKENS {
+            self.tokens_per_s()
+        } else {
+            None
+        }
     }
 
     fn tokens_per_s(&self) -> Option<f64> {
-        let time = f64::from_bits(self.time.load(Ordering::Relaxed));
-        (time > 0.0).then(|| f64::from_bits(self.work.load(Ordering::Relaxed)) / time)
+        let seconds = load_f64(&self.seconds);
+        (seconds > 0.0).then(|| load_f64(&self.tokens) / seconds)
     }
 }
 
-/// The speed of a worker, or of the workers of a pool.
+fn load_f64(bits: &AtomicU64) -> f64 {
+    f64::from_bits(bits.load(Ordering::Relaxed))
+}
+
+/// The prefill rate of one worker, or of an average worker in a pool.
 #[derive(Debug, Default)]
 pub(crate) struct PrefillRate {
-    /// Of prompts with at least [`TOKENS_MIN`], and of the others.
+    /// The prefills of at least [`TOKENS_MIN`] tokens.
     long: Sums,
+    /// The shorter prefills, which give only a lower bound.
     short: Sums,
-    /// Time until which only first tokens count.
+    /// Until this time, only the first tokens of streams count as measurements.
     has_streams_until_us: AtomicU64,
 }
 
 impl PrefillRate {
-    /// Returns the number of tokens that are computed in this time.
+    /// Returns the number of tokens that are prefilled in `us` microseconds.
     pub(crate) fn tokens_in(&self, us: u64) -> u64 {
         (self.tokens_per_us() * us as f64) as u64
     }
 
+    /// Returns the measured rate, or a conservative default.
     pub(crate) fn tokens_per_us(&self) -> f64 {
         self.tokens_per_s().unwrap_or(PRIOR_TOKENS_PER_S) / 1e6
     }
 
-    /// Returns `None` until a long prompt was computed.
+    /// Returns the measured rate, or `None` until a long prompt has been prefilled.
     pub(crate) fn tokens_per_s(&self) -> Option<f64> {
         self.long.tokens_per_s()
     }
 
-    /// Returns the speed, or else the lower bound that short prompts show. A lower guess would overstate the cost of a miss.
+    /// Returns the measured rate, or else the best known lower bound. A lower guess would overstate the cost of a miss.
     pub(crate) fn least_tokens_per_s(&self) -> f64 {
-        let short = self
-            .short
-            .tokens_per_s()
-            .filter(|_| self.short.has_evidence());
-        self.tokens_per_s()
-            .unwrap_or(short.unwrap_or(0.0).max(PRIOR_TOKENS_PER_S))
+        self.tokens_per_s().unwrap_or_else(|| {
+            let short_rate = self.short.reliable_tokens_per_s().unwrap_or(0.0);
+            short_rate.max(PRIOR_TOKENS_PER_S)
+        })
     }
 }
 
-/// Progress of one worker.
+/// The prefill progress of one worker. The methods take the pool's rate, which applies until the worker has its own.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
-    /// Time at which the queue last became shorter, or was no longer empty. [`Self::grew`] advances it.
+    /// The time from which progress is extrapolated: when the queue last shrank or stopped being empty. [`Self::grew`]
+    /// can move it forward.
     moved_us: AtomicU64,
-    /// Time at which the prompts of non-streaming requests should be computed.
+    /// When the prefills of non-streaming requests should be done. Such requests have no first token that would show
+    /// it.
     non_streaming_until_us: AtomicU64,
     own: PrefillRate,
 }
 
 impl Progress {
-    /// Records that a gateway has added queued tokens to the load `before`.
+    /// Records that a gateway has queued the `added` load on top of the load `before`.
     pub(crate) fn added(&self, before: Load, added: Load, pool: &PrefillRate, now_us: u64) {
-        if before.queued_tokens == 0
-            || (before.streaming_tokens() == 0 && added.streaming_tokens() > 0)
-        {
+        let is_first_stream = before.streaming_tokens() == 0 && added.streaming_tokens() > 0;
+        if before.queued_tokens == 0 || is_first_stream {
             self.began(now_us);
         } else {
             self.grew(
@@ -115,25 +125,27 @@ impl Progress {
                 now_us,
             );
         }
+
         if added.non_streaming_tokens > 0 {
             let tokens = self
                 .non_streaming_left(before, pool, now_us)
                 .saturating_add(added.non_streaming_tokens);
-            // The worker's own speed can rest on one rough measurement. If it were too high, the worker would get
-            // all requests.
+            // Use the pool's rate. The worker's own may come from one rough measurement, and an overestimate would
+            // attract all requests.
             let us = tokens as f64 / pool.tokens_per_us();
             self.non_streaming_until_us
                 .store(now_us.saturating_add(us as u64), Ordering::Relaxed);
         }
     }
 
-    /// Returns the queued tokens of a load that are not computed yet.
+    /// Returns how many of the queued tokens in `load` have probably not been prefilled yet.
     pub(crate) fn left(&self, load: Load, pool: &PrefillRate, now_us: u64) -> u64 {
         let streaming = load.streaming_tokens();
         streaming.saturating_sub(self.computed_of(streaming, pool, now_us))
             + self.non_streaming_left(load, pool, now_us)
     }
 
+    /// Returns the part of [`Self::left`] that belongs to non-streaming requests.
     fn non_streaming_left(&self, load: Load, pool: &PrefillRate, now_us: u64) -> u64 {
         let us = self
             .non_streaming_until_us
@@ -149,29 +161,33 @@ impl Progress {
 
     /// Records that tokens were added to a queue of `before_tokens`.
     ///
-    /// A prompt can stay in the queue much longer than expected. That time must not count
-    /// for the new tokens. So if the queue is overdue, its start advances until the part that is not computed has grown
-    /// by exactly these tokens.
+    /// A prompt can stay queued much longer than expected, and that time must not count as progress on the new tokens.
+    /// If the queue is overdue, its start time is therefore moved forward until the estimated remainder has grown by
+    /// exactly `added_tokens`.
     fn grew(&self, before_tokens: u64, added_tokens: u64, pool: &PrefillRate, now_us: u64) {
         let since_us = now_us.saturating_sub(self.moved_us());
         let possible = self.tokens_in(since_us, pool);
         if possible <= before_tokens || added_tokens == 0 {
             return;
         }
-        let (before, added) = (before_tokens as f64, added_tokens as f64);
-        // By `computed_of`, this share of a queue is left. The next line solves that formula for the time.
+
+        // According to `computed_of`, the fraction `left` of the queue remains. `kept_us` solves the same formula for
+        // the elapsed time at which the longer queue has the desired remainder.
+        let before = before_tokens as f64;
+        let added = added_tokens as f64;
         let left = before / (before + possible as f64);
         let kept_us = since_us as f64 * left * (before + added) / (left * before + added);
+
         let moved_us = now_us.saturating_sub(kept_us as u64);
         self.moved_us.fetch_max(moved_us, Ordering::Relaxed);
     }
 
-    /// Returns the time at which the worker last began or finished a prompt; 0 if it never has.
+    /// Returns when the worker last began or finished a prefill, or 0 if it never has.
     pub(crate) fn moved_us(&self) -> u64 {
         self.moved_us.load(Ordering::Relaxed)
     }
 
-    /// Records the first token of a stream, whose queued tokens were computed.
+    /// Records a stream's first token, which proves that its queued `tokens` have been prefilled.
     pub(crate) fn done(&self, tokens: u64, pool: &PrefillRate, now_us: u64) {
         if tokens >= TOKENS_MIN {
             pool.has_streams_until_us
@@ -180,17 +196,19 @@ impl Progress {
         self.measure(tokens, pool, now_us);
     }
 
-    /// Records that tokens have left the queue with the end of their request. It has also decoded in this time, or it
-    /// was aborted. So this shows the speed only roughly, and counts only in a pool without streams.
+    /// Records that `tokens` left the queue because their request ended. The request was aborted or has also spent time
+    /// decoding, so this is a rough measurement, which is used only in pools without recent streams.
     pub(crate) fn ended(&self, tokens: u64, pool: &PrefillRate, now_us: u64) {
         if now_us >= pool.has_streams_until_us.load(Ordering::Relaxed) {
             self.measure(tokens, pool, now_us);
         }
     }
 
+    /// Updates the rates with `tokens` that were prefilled since the queue last moved.
     fn measure(&self, tokens: u64, pool: &PrefillRate, now_us: u64) {
         let before_us = self.moved_us.swap(now_us, Ordering::Relaxed);
         let seconds = now_us.saturating_sub(before_us) as f64 / 1e6;
+
         if tokens >= TOKENS_MIN {
             self.own.long.add(tokens as f64, seconds);
             pool.long.add(tokens as f64, seconds);
@@ -199,20 +217,23 @@ impl Progress {
         }
     }
 
-    /// Returns the part of `queued_tokens` that is computed by now.
+    /// Returns how many of `queued_tokens` have probably been prefilled by now.
     fn computed_of(&self, queued_tokens: u64, pool: &PrefillRate, now_us: u64) -> u64 {
         let since_us = now_us.saturating_sub(self.moved_us.load(Ordering::Relaxed));
-        let (queued, possible) = (queued_tokens as f64, self.tokens_in(since_us, pool) as f64);
-        // A prompt that takes longer than expected is not complete: it has missed the cache, or its context is long. So
-        // the result starts at the worker's speed, and only approaches the whole queue.
+        let possible = self.tokens_in(since_us, pool) as f64;
+        let queued = queued_tokens as f64;
+
+        // An overdue prompt is evidently not done: it missed the cache, or has a long context. The estimate therefore
+        // starts out at the worker's rate, but approaches the whole queue only asymptotically.
         (possible / (1.0 + possible / queued.max(1.0))).min(queued) as u64
     }
 
-    /// Returns the number of tokens that the worker computes in this time.
+    /// Returns the number of tokens that the worker prefills in `us` microseconds.
     pub(crate) fn tokens_in(&self, us: u64, pool: &PrefillRate) -> u64 {
         self.prefill_rate(pool).tokens_in(us)
     }
 
+    /// Returns the worker's own rate once it has been measured, and the pool's until then.
     fn prefill_rate<'a>(&'a self, pool: &'a PrefillRate) -> &'a PrefillRate {
         if self.own.tokens_per_s().is_some() {
             &self.own
@@ -221,17 +242,17 @@ impl Progress {
         }
     }
 
-    /// Returns the time for a token relative to the average of its pool; 1 if it is similar or unknown.
+    /// Returns the worker's prefill time per token relative to its pool's, or 1 if it is similar or unknown.
     pub(crate) fn slowness(&self, pool: &PrefillRate) -> f64 {
-        let own = self
-            .own
-            .tokens_per_s()
-            .filter(|_| self.own.long.has_evidence());
-        let (Some(own), Some(pool)) = (own, pool.tokens_per_s()) else {
+        let Some(own_rate) = self.own.long.reliable_tokens_per_s() else {
             return 1.0;
         };
-        let slowness = pool / own;
-        if (EQUAL.recip()..=EQUAL).contains(&slowness) {
+        let Some(pool_rate) = pool.tokens_per_s() else {
+            return 1.0;
+        };
+
+        let slowness = pool_rate / own_rate;
+        if (EQUAL_RATIO.recip()..=EQUAL_RATIO).contains(&slowness) {
             return 1.0;
         }
         slowness
@@ -244,13 +265,15 @@ mod tests {
 
     #[test]
     fn the_computed_part_of_a_queue_is_estimated_from_measured_speeds() {
-        let (progress, pool) = (Progress::default(), PrefillRate::default());
+        let progress = Progress::default();
+        let pool = PrefillRate::default();
         progress.began(1_000_000);
         assert_eq!(
             progress.computed_of(50_000, &pool, 2_000_000),
             3_703,
             "nearly the assumed speed"
         );
+
         progress.done(20_000, &pool, 3_000_000);
         assert_eq!(progress.computed_of(50_000, &pool, 5_000_000), 14_285);
         assert_eq!(progress.computed_of(5_000, &pool, 5_000_000), 4_000);
@@ -263,13 +286,15 @@ mod tests {
 
     #[test]
     fn prompts_computed_at_the_same_time_count_together() {
-        let (progress, pool) = (Progress::default(), PrefillRate::default());
+        let progress = Progress::default();
+        let pool = PrefillRate::default();
         progress.began(0);
         progress.done(10_000, &pool, 2_000_000);
         progress.done(10_000, &pool, 2_010_000);
         for nth in 0..100 {
             progress.done(16, &pool, 2_010_000 + nth * 50_000);
         }
+
         progress.began(10_000_000);
         assert!(
             (9_500..10_500).contains(&progress.computed_of(u64::MAX, &pool, 11_000_000)),
@@ -281,9 +306,11 @@ mod tests {
     #[test]
     fn a_new_worker_has_the_average_speed() {
         let pool = PrefillRate::default();
-        let (known, new) = (Progress::default(), Progress::default());
+        let known = Progress::default();
+        let new = Progress::default();
         known.began(0);
         known.done(30_000, &pool, 1_000_000);
+
         new.began(0);
         assert_eq!(new.tokens_in(1_000_000, &pool), 30_000);
         new.done(5_000, &pool, 1_000_000);
@@ -302,6 +329,7 @@ mod tests {
             worker.began(0);
             (1..=rounds).for_each(|round| worker.done(tokens_per_s, &pool, round * 1_000_000));
         };
+
         work(&workers[3], 1, 2_000);
         for _ in 0..10 {
             workers[..2]
@@ -324,6 +352,7 @@ mod tests {
             "{}",
             workers[2].slowness(&pool)
         );
+
         work(&workers[3], 100, 1_100);
         (0..10).for_each(|_| work(&workers[0], 10, 40_000));
         assert!(workers[3].slowness(&pool) > 4.0);

@@ -1,9 +1,9 @@
-//! [`FleetSnapshot`]: the workers and pools of a gateway at one moment.
+//! [`FleetSnapshot`] holds a gateway's workers and pools at one moment, so that requests can read them without locking.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use covey_crdt::id::WorkerId;
+use covey_crdt::id::{ModelName, WorkerId};
 
 use super::models::Models;
 use super::pool::Pool;
@@ -15,9 +15,11 @@ use crate::config::Config;
 /// An immutable list of workers, with their pools.
 #[derive(Clone, Debug, Default)]
 pub struct FleetSnapshot {
+    /// All known workers, indexed by [`WorkerNo`]. `None` marks a free number.
     by_no: Vec<Option<Arc<Worker>>>,
-    /// The workers of this gateway's configuration, in its order, and as a set.
+    /// The workers in this gateway's configuration, in that order.
     listed: Arc<[WorkerNo]>,
+    /// `listed` as a set.
     listed_set: Bits,
     models: Arc<Models>,
     has_transfers: bool,
@@ -43,7 +45,7 @@ impl FleetSnapshot {
             .filter(move |worker| worker.peek_spec().url == url)
     }
 
-    /// Returns the worker with a number.
+    /// Returns the worker with this number, whether it is listed or not.
     #[must_use]
     pub fn worker(&self, no: WorkerNo) -> Option<&Arc<Worker>> {
         self.by_no.get(no.0 as usize)?.as_ref()
@@ -61,13 +63,13 @@ impl FleetSnapshot {
         &self.models
     }
 
-    /// Returns whether some workers compute only a part of a request, so that engines fetch data from each other.
+    /// Returns whether the fleet is disaggregated, so that engines transfer data such as KV blocks to each other.
     #[must_use]
     pub const fn has_transfers(&self) -> bool {
         self.has_transfers
     }
 
-    /// Returns the pool of a worker's first model; `None` while its models are unknown.
+    /// Returns the pool of a worker's first model, or `None` while its models are unknown.
     #[must_use]
     pub fn pool_of(&self, worker: &Worker) -> Option<&Arc<Pool>> {
         self.models.pool(worker.description().base()?)
@@ -78,7 +80,7 @@ impl FleetSnapshot {
         self.listed.len()
     }
 
-    /// Returns all workers with a number, also those that only other gateways list.
+    /// Returns all known workers, including those that only other gateways list.
     #[cfg(test)]
     pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<Worker>> {
         self.by_no.iter().flatten()
@@ -94,11 +96,14 @@ impl FleetSnapshot {
                 self.by_no.push(None);
                 self.by_no.len() - 1
             });
+
         let no = WorkerNo(u32::try_from(free).expect("fewer than 2^32 workers fit into memory"));
-        Arc::clone(self.by_no[free].insert(Arc::new(Worker::new(id.clone(), no))))
+        let worker = Arc::new(Worker::new(id.clone(), no));
+        self.by_no[free] = Some(Arc::clone(&worker));
+        worker
     }
 
-    /// Removes the workers that are not listed, and for which `keep` returns `false`.
+    /// Removes each unlisted worker for which `keep` returns `false`.
     pub(super) fn retain_unlisted(&mut self, mut keep: impl FnMut(&Arc<Worker>) -> bool) {
         for slot in &mut self.by_no {
             slot.take_if(|worker| !self.listed_set.contains(worker.no().0) && !keep(worker));
@@ -110,7 +115,8 @@ impl FleetSnapshot {
         self.listed = listed.into();
     }
 
-    /// Applies the new descriptions of some workers. If only their adapters have changed, other pools stay as they are.
+    /// Rebuilds the pools of the `changed` workers. Falls back to rebuilding all pools if a change is not confined to
+    /// one, for example because a worker now serves another base model.
     pub(super) fn update_pools(&mut self, changed: &BTreeSet<WorkerNo>, config: &Config) {
         let listed = changed
             .iter()
@@ -119,20 +125,24 @@ impl FleetSnapshot {
         let bases: BTreeSet<_> = listed
             .map(|worker| worker.description().base().cloned())
             .collect();
+
         for base in bases {
-            let rebuilt = || {
-                let pool = self.models.pool(&base?)?;
-                let described: Vec<_> = self
-                    .resolve(pool.workers())
-                    .map(|it| (&**it, it.describe(config)))
-                    .collect();
-                self.models.with_pool(pool, &described, config)
+            let Some(models) = base.and_then(|base| self.rebuild_pool(&base, config)) else {
+                self.build_pools(config);
+                return;
             };
-            match rebuilt() {
-                Some(models) => self.models = Arc::new(models),
-                None => return self.build_pools(config),
-            }
+            self.models = Arc::new(models);
         }
+    }
+
+    /// Returns the models with the pool of `base` rebuilt, or `None` if that pool cannot be rebuilt on its own.
+    fn rebuild_pool(&self, base: &ModelName, config: &Config) -> Option<Models> {
+        let pool = self.models.pool(base)?;
+        let described: Vec<_> = self
+            .resolve(pool.workers())
+            .map(|worker| (&**worker, worker.describe(config)))
+            .collect();
+        self.models.with_pool(pool, &described, config)
     }
 
     /// Builds the pools from the descriptions of the listed workers.
@@ -142,11 +152,13 @@ impl FleetSnapshot {
             .map(|worker| (&**worker, worker.describe(config)))
             .collect();
         let models = Models::new(&described, &self.models, config);
+
         for (worker, description) in &described {
             if let Some(pool) = description.base().and_then(|base| models.pool(base)) {
                 worker.join(&pool.state.prefill_rate);
             }
         }
+
         self.models = Arc::new(models);
         self.has_transfers = config.workers.iter().any(|spec| spec.role != Role::Both);
     }

@@ -1,6 +1,6 @@
-//! [`Worker`]: everything that this gateway knows about one engine rank: settings, description, health and load.
+//! [`Worker`] holds everything that this gateway knows about one engine rank: settings, description, health and load.
 //!
-//! Whether it can get a request is decided in [`super::eligibility`].
+//! [`eligibility`](super::eligibility()) decides whether a worker can get a request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,13 +26,14 @@ use crate::prediction::{Corrections, Detector, FeedLag, Mismatch, Observation};
 use crate::probes::{Probe, ProbeFailures, Probing};
 use crate::signal::Signal;
 
-/// Reports that differ from the mesh's record after which an ID counts as used twice. A restart can cause one.
+/// After this many scrapes contradict the mesh's boot ID, two engines are assumed to share the worker's ID. A restart
+/// can cause a single contradiction.
 const DISPUTES: u32 = 2;
-/// Time for which an ID that is used twice is shown. The mesh ignores changes that follow each other too quickly for a
-/// minute. In this time, it has only one of the two engines.
+/// How long a duplicate worker ID is reported. This outlasts the minute for which the mesh ignores a flapping boot ID,
+/// during which only one of the two engines is contradicted.
 const DISPUTED_US: u64 = 90_000_000;
 
-/// Local number of a worker, an index into tables and bitsets. It is not reused while the [`Worker`] is referenced.
+/// A worker's index in this gateway's tables and bitsets. It is not reused while the [`Worker`] is referenced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WorkerNo(pub u32);
 
@@ -43,34 +44,36 @@ pub struct Worker {
     no: WorkerNo,
     id_hash: u64,
     spec: ArcSwap<WorkerSpec>,
-    /// Those of `spec`, which each decision reads for many workers. A load of `spec` is a memory fence, which would
-    /// make these reads wait for each other.
+    /// A copy from `spec`, as is `is_drained`. Every decision reads these for many workers, and loading `spec` involves
+    /// a memory fence that would serialize the reads.
     role: AtomicCell<Role>,
     is_drained: AtomicBool,
     description: ArcSwap<Description>,
-    /// That of `description`, which each decision reads; the largest number if it is unknown.
+    /// A copy from `description`, because every decision reads it. `u64::MAX` if unknown.
     context_tokens: AtomicU64,
-    /// Size of its cache without host memory; the largest number if it is unknown.
+    /// The size of the GPU KV cache, without host memory. `u64::MAX` if unknown.
     pub(crate) device_tokens: AtomicU64,
-    /// Speed of its pool.
+    /// The prefill rate of the worker's pool.
     prefill_rate: ArcSwap<PrefillRate>,
     health: Health,
     pub(crate) ejection: Ejection,
     pub(crate) load: WorkerLoad,
     pub(crate) feed_lag: FeedLag,
     pub(crate) corrections: Corrections,
-    /// Counter of its last incarnation, and the time until which pending prompts can be those of the previous one.
+    /// The latest incarnation counter in the mesh, or 0 if there is none yet.
     incarnation: AtomicU64,
+    /// Until this time, peers may still announce pending prompts that were sent to the previous incarnation.
     restarted_until_us: AtomicU64,
     reported: Mutex<Reported>,
     detector: Mutex<Detector>,
-    /// Time of the last request in `detector`.
+    /// The time of the latest observation in `detector`.
     observed_us: AtomicU64,
     pub(crate) probing: Mutex<Probing>,
-    /// Raised if the schedule of its probes has to be computed again.
+    /// Raised when the probe schedule has to be recomputed.
     pub(crate) probing_changed: Arc<Signal>,
-    /// Copies for request threads and the mesh thread, which must not wait for `probing`.
+    /// A copy from `probing` for request threads and the mesh thread, which must not wait for that lock.
     pub(crate) is_first_owner: AtomicBool,
+    /// Whether [`Self::request_report`] has asked for an early metrics scrape.
     pub(crate) is_report_wanted: AtomicBool,
 }
 
@@ -78,15 +81,31 @@ pub struct Worker {
 #[derive(Debug, Default)]
 struct Reported {
     description: Option<Description>,
-    /// Start of the last probe that has ended, with or without success.
+    /// The start time of the last completed probe, whether it succeeded or not.
     probed_us: Option<u64>,
     metrics: Option<Report>,
     failures: BTreeMap<Probe, ProbeFailures>,
-    /// Block size in its replicated KV events.
+    /// The block size in the worker's replicated KV events.
     event_block_tokens: Option<u32>,
-    /// Grows with each report after which the mesh has another engine under this ID, and shrinks with each other one.
+    /// Counts up for each scrape that contradicts the mesh's boot ID, and down for each other scrape.
     disputes: u32,
     disputed_until_us: u64,
+}
+
+impl Reported {
+    /// Records whether a scrape contradicted the mesh's boot ID, and flags the worker's ID if that keeps happening.
+    fn record_dispute(&mut self, is_disputed: bool, now_us: u64) {
+        if is_disputed {
+            self.disputes += 1;
+        } else {
+            self.disputes = self.disputes.saturating_sub(1);
+        }
+
+        if self.disputes >= DISPUTES {
+            self.disputes = DISPUTES;
+            self.disputed_until_us = now_us + DISPUTED_US;
+        }
+    }
 }
 
 impl Worker {
@@ -120,13 +139,13 @@ impl Worker {
         }
     }
 
-    /// Returns its ID in the mesh.
+    /// Returns the ID by which all gateways know the worker.
     #[must_use]
     pub const fn id(&self) -> &WorkerId {
         &self.id
     }
 
-    /// Returns its local number.
+    /// Returns the worker's number, which is local to this gateway.
     #[must_use]
     pub const fn no(&self) -> WorkerNo {
         self.no
@@ -137,50 +156,51 @@ impl Worker {
         self.id_hash
     }
 
-    /// Returns its settings, with its URL.
+    /// Returns the worker's settings, including its URL.
     #[must_use]
     pub fn spec(&self) -> Arc<WorkerSpec> {
         self.spec.load_full()
     }
 
-    /// Returns the role in its settings.
+    /// Returns the worker's configured role.
     pub(crate) fn role(&self) -> Role {
         self.role.load()
     }
 
-    /// Returns whether its settings drain it.
+    /// Returns whether the settings drain the worker. An operator's [`Drain`](super::Drain) is separate from this.
     pub(crate) fn is_drained(&self) -> bool {
         self.is_drained.load(Ordering::Relaxed)
     }
 
-    /// Returns its settings without counting a reference, for the duration of one check.
+    /// Like [`Self::spec`], but avoids updating the reference count. Hold the guard only briefly.
     pub(crate) fn peek_spec(&self) -> Guard<Arc<WorkerSpec>> {
         self.spec.load()
     }
 
-    /// Returns what it serves, after the overrides of the settings. It has no model until it has answered a probe.
+    /// Returns what the worker serves, with the settings applied. Unless its models are configured, there are none
+    /// until it has answered a probe.
     #[must_use]
     pub fn description(&self) -> Arc<Description> {
         self.description.load_full()
     }
 
-    /// Returns the kind of its engine, without counting a reference to its description.
+    /// Returns the kind of engine. This is cheaper than going through [`Self::description`].
     pub(crate) fn engine(&self) -> &'static crate::engine::EngineKind {
         self.description.load().engine
     }
 
-    /// Returns its context length in tokens; the largest number if it is unknown.
+    /// Returns the context length, or `u64::MAX` if it is unknown.
     pub(crate) fn context_tokens(&self) -> u64 {
         self.context_tokens.load(Ordering::Relaxed)
     }
 
-    /// Returns its health.
+    /// Returns the worker's health as this gateway sees it.
     #[must_use]
     pub const fn health(&self) -> &Health {
         &self.health
     }
 
-    /// Returns whether this gateway is one of those that probe it for all.
+    /// Returns whether this gateway is one of the owners that probe the worker on behalf of the mesh.
     #[must_use]
     pub fn is_probe_owner(&self) -> bool {
         self.probing.lock().is_owner()
@@ -190,13 +210,13 @@ impl Worker {
         self.is_first_owner.load(Ordering::Relaxed)
     }
 
-    /// Makes this gateway send a probe now, also if it is no owner.
+    /// Makes this gateway send a probe now, even if it is not an owner.
     pub fn request_probe(&self, probe: Probe) {
         self.probing.lock().want(probe, 0);
         self.probing_changed.raise();
     }
 
-    /// Makes its first owner read its metrics soon, if that is this gateway.
+    /// Asks for an early metrics scrape. Does nothing unless this gateway is the worker's first owner.
     pub fn request_report(&self) {
         if self.is_first_owner() && !self.is_report_wanted.swap(true, Ordering::Relaxed) {
             self.probing_changed.raise();
@@ -223,7 +243,7 @@ impl Worker {
         description.models.iter().any(|card| card.is_adapter)
     }
 
-    /// Returns what it has said about itself, without the overrides of the settings.
+    /// Returns the description as the worker reported it, without the settings applied.
     #[must_use]
     pub fn reported_description(&self) -> Option<Description> {
         self.reported.lock().description.clone()
@@ -233,7 +253,7 @@ impl Worker {
         self.reported.lock().description.is_some()
     }
 
-    /// Returns whether it has rejected the gateway's own key since its last success.
+    /// Returns whether the worker has rejected the gateway's credentials since its last successful response.
     #[must_use]
     pub fn rejects_key(&self) -> bool {
         self.ejection.rejects_key.load(Ordering::Relaxed)
@@ -251,30 +271,30 @@ impl Worker {
         self.load.slots.proven()
     }
 
-    /// Returns its last metrics.
+    /// Returns the result of the latest metrics scrape.
     #[must_use]
     pub fn last_report(&self) -> Option<Report> {
         self.reported.lock().metrics.clone()
     }
 
-    /// Returns the failures of the optional probes that were sent to it.
+    /// Returns the failure history of each optional probe.
     #[must_use]
     pub fn probe_failures(&self) -> BTreeMap<Probe, ProbeFailures> {
         self.reported.lock().failures.clone()
     }
 
-    /// Returns the block size in its KV events, in tokens.
+    /// Returns the block size in the worker's KV events, if it is known.
     #[must_use]
     pub fn event_block_tokens(&self) -> Option<u32> {
         self.reported.lock().event_block_tokens
     }
 
-    /// Returns the comparison of predicted and reported cached tokens.
+    /// Locks and returns the window of predicted and reported cache hits.
     pub fn detector(&self) -> MutexGuard<'_, Detector> {
         self.detector.lock()
     }
 
-    /// Returns how far this gateway lowers its estimates, as a mean of all clients.
+    /// Returns the percentage by which this gateway lowers its cache hit estimates for the worker, across all tenants.
     #[must_use]
     pub fn lowered_percent(&self) -> u8 {
         let block_tokens = self.reported_block_tokens().unwrap_or_default();
@@ -282,30 +302,38 @@ impl Worker {
             .lowered_percent(&self.detector(), block_tokens)
     }
 
-    /// Records the prediction and the report of a request.
-    pub(crate) fn observe(&self, seen: Observation, now_us: u64) {
+    /// Records a request's predicted and reported cache hit, and updates its tenant's correction.
+    pub(crate) fn observe(&self, observation: Observation, now_us: u64) {
         self.observed_us.store(now_us, Ordering::Relaxed);
         let block_tokens = self.reported_block_tokens().unwrap_or_default();
+
         let mut window = self.detector();
-        window.observe(seen);
-        self.corrections.update(&seen, &mut window, block_tokens);
+        window.observe(observation);
+        self.corrections
+            .update(&observation, &mut window, block_tokens);
     }
 
-    /// Returns [`Self::mismatch`] if the worker has had a request recently. Only requests can show that the cause is gone.
+    /// Returns [`Self::mismatch`], or `None` if the worker has had no recent requests that could show a recovery.
     #[must_use]
     pub fn recent_mismatch(&self, now_us: u64) -> Option<Mismatch> {
-        /// It outlasts the pauses of light traffic, and is shorter than the delay of the alert.
+        /// Longer than the pauses in light traffic, but shorter than the alert's delay.
         const AGE_US_MAX: u64 = 300_000_000;
+
         let age_us = now_us.saturating_sub(self.observed_us.load(Ordering::Relaxed));
-        self.mismatch().filter(|_| age_us < AGE_US_MAX)
+        // Diagnose even an idle worker, so that a change is logged.
+        let mismatch = self.mismatch();
+        if age_us < AGE_US_MAX { mismatch } else { None }
     }
 
-    /// Returns why its predictions are wrong, if they are. It logs a change of that.
+    /// Returns why the worker's cache hits are mispredicted, if they are. Logs whenever the result changes.
     #[must_use]
     pub fn mismatch(&self) -> Option<Mismatch> {
-        let (cause, is_new) = self.detector().mismatch();
+        let (cause, has_changed) = self.detector().mismatch();
+        if !has_changed {
+            return cause;
+        }
+
         match cause {
-            _ if !is_new => {}
             None => info!(worker = %self.id, "predictions match the reports of the worker again"),
             Some(mismatch) => {
                 let evidence = self.detector().diagnose().evidence;
@@ -318,13 +346,13 @@ impl Worker {
         cause
     }
 
-    /// Returns whether its KV events have kept up with the prompts that it has computed.
+    /// Returns whether the worker's KV events have kept up with its prefills.
     #[must_use]
     pub fn has_current_events(&self) -> bool {
         self.feed_lag.is_current()
     }
 
-    /// Returns whether it was checked and, if it is up, probed.
+    /// Returns whether the worker has had a health check and, if it is up, has been asked to describe itself.
     #[must_use]
     pub fn is_known(&self) -> bool {
         self.health.is_checked()
@@ -337,7 +365,8 @@ impl Worker {
         now_us < self.reported.lock().disputed_until_us
     }
 
-    /// Records its incarnation in the mesh. After a change, it counts as just restarted until `until_us`.
+    /// Records the worker's incarnation in the mesh. If it changed, [`Self::has_just_restarted`] holds until
+    /// `until_us`.
     pub(crate) fn record_incarnation(&self, incarnation: &Incarnation, until_us: u64) {
         let before = self
             .incarnation
@@ -351,30 +380,36 @@ impl Worker {
         now_us < self.restarted_until_us.load(Ordering::Relaxed)
     }
 
+    /// Returns the prefill rate of the worker's pool.
     pub(crate) fn prefill_rate(&self) -> Guard<Arc<PrefillRate>> {
         self.prefill_rate.load()
     }
 
+    /// Returns when the last completed probe started.
     pub(crate) fn probed_us(&self) -> Option<u64> {
         self.reported.lock().probed_us
     }
 
+    /// Returns the block size in the worker's metrics, if they state one.
     pub(crate) fn reported_block_tokens(&self) -> Option<u32> {
         self.reported.lock().metrics.as_ref()?.block_tokens
     }
 
-    /// Replaces the settings. If they name another engine, everything that the old one reported is forgotten.
+    /// Replaces the settings. A worker that is newly listed or has a new URL may be another engine, so its state is
+    /// reset.
     pub(super) fn configure(&self, spec: &WorkerSpec, was_listed: bool, config: &Config) {
         self.probing.lock().configure(spec, was_listed, config);
         self.probing_changed.raise();
+
         let old = self.spec.swap(Arc::new(spec.clone()));
         self.role.store(spec.role);
         self.is_drained.store(spec.is_drained, Ordering::Relaxed);
+
         if !was_listed || old.url != spec.url {
             self.health.reset();
             self.ejection.reset();
             let mut reported = self.reported.lock();
-            // The feed belongs to the ID, and the mesh reports only its changes.
+            // Keep the feed's block size: the feed belongs to the ID, and the mesh only reports when it changes.
             *reported = Reported {
                 event_block_tokens: reported.event_block_tokens,
                 ..Reported::default()
@@ -384,7 +419,7 @@ impl Worker {
         }
     }
 
-    /// Applies the settings to the reported description. Returns the result.
+    /// Recomputes and returns the effective description, from the reported one and the settings.
     pub(super) fn describe(&self, config: &Config) -> Arc<Description> {
         let new = Description::effective(
             &self.spec.load(),
@@ -400,6 +435,7 @@ impl Worker {
         self.description()
     }
 
+    /// Makes the worker share its pool's prefill rate.
     pub(super) fn join(&self, prefill_rate: &Arc<PrefillRate>) {
         if !Arc::ptr_eq(&self.prefill_rate.load(), prefill_rate) {
             self.prefill_rate.store(Arc::clone(prefill_rate));
@@ -414,6 +450,7 @@ impl Worker {
         has_changed
     }
 
+    /// Records that the probe that began at `started_us` has completed, successfully or not.
     pub(crate) fn record_probe_end(&self, started_us: u64) {
         self.reported.lock().probed_us = Some(started_us);
     }
@@ -429,14 +466,17 @@ impl Worker {
         failures.entry(probe).or_default().record(error, now_us)
     }
 
-    /// Stores the block size of its events. Returns whether it has changed.
+    /// Stores the block size in the worker's KV events, and returns whether it has changed.
     pub(super) fn record_event_block_tokens(&self, block_tokens: Option<u32>) -> bool {
-        std::mem::replace(&mut self.reported.lock().event_block_tokens, block_tokens)
-            != block_tokens
+        let previous =
+            std::mem::replace(&mut self.reported.lock().event_block_tokens, block_tokens);
+        previous != block_tokens
     }
 
-    /// Stores the metrics. `in_mesh` is the worker's incarnation before they were requested, if the replica is current.
-    /// Returns whether the block size has changed.
+    /// Stores a metrics scrape, and returns whether the block size has changed.
+    ///
+    /// `in_mesh` is the worker's replicated incarnation from before the scrape, or `None` if the replica is not
+    /// current.
     pub(super) fn record_report(
         &self,
         report: &Report,
@@ -448,25 +488,21 @@ impl Worker {
         let is_same_engine = before
             .as_ref()
             .is_some_and(|before| before.boot_id == report.boot_id);
-        // If the engine here stays the same and the mesh has another one, other gateways use the ID for that one.
+
+        // If our engine has not restarted but the mesh has another boot ID, peers use this ID for a different engine.
         let is_disputed = is_same_engine
             && in_mesh.is_some_and(|known| {
                 known.counter > 0 && !known.is_removed() && known.boot_id.as_str() != report.boot_id
             });
-        reported.disputes = if is_disputed {
-            reported.disputes + 1
-        } else {
-            reported.disputes.saturating_sub(1)
-        };
-        if reported.disputes >= DISPUTES {
-            (reported.disputes, reported.disputed_until_us) = (DISPUTES, now_us + DISPUTED_US);
-        }
+        reported.record_dispute(is_disputed, now_us);
         drop(reported);
+
         if before.is_some() && !is_same_engine {
             // Observations of the previous process do not apply to this one.
             self.detector().forget();
             self.corrections.forget();
         }
+
         before.and_then(|before| before.block_tokens) != report.block_tokens
     }
 }
