@@ -1,4 +1,12 @@
 //! The life of one request: waiting, attempts and retries.
+//!
+//! 1. A [`Dispatch`] follows a request from its arrival, and waits until the scheduler lets it start. A request that
+//!    cannot be served ends with a [`Rejection`]. `demands` counts the requests that are waiting for a cold start.
+//! 2. Each attempt holds a [`Lease`], which counts as load on its worker until the attempt ends. `prefill` decides
+//!    whether a separate prefill worker takes part.
+//! 3. As the response arrives, `computed_prompt` tells the mesh what the worker has cached, and `feedback` compares the
+//!    usage report with the predictions.
+//! 4. After a [`Failure`], `retry` decides whether to try again. `retry_budget` keeps retries from overloading a pool.
 
 mod computed_prompt;
 mod demands;
