@@ -21,8 +21,8 @@ use super::rejection::Rejection;
 use super::retry::{Failure, Retries};
 use super::waiting_room::Seat;
 use crate::Router;
-use crate::probes::Patience;
 use crate::clock::micros;
+use crate::probes::Patience;
 use crate::scheduler::{
     Arrival, Limits, OUTAGE_GRACE_US, Place, QueueHandle, QueueStatus, SharedScheduler, Submission,
     Verdict,

@@ -207,10 +207,10 @@ fn scorer_for<'a, F: Workers>(policy: Policy, query: &'a Query<'a>, fleet: &'a F
     let mut scorer = Scorer::new(query, fleet);
     if policy == Policy::CacheAware
         && let Some(fallback) = query.fallback
-{
-scorer.assume_fallback_hit(fallback);
-}
-scorer
+    {
+        scorer.assume_fallback_hit(fallback);
+    }
+    scorer
 }
 
 /// The cache hit that the fallback worker is assumed to have from the requests of unreachable gateways.
