@@ -275,12 +275,12 @@ async fn requests_beyond_the_stated_slots_wait_in_the_gateway_and_a_hopeless_one
         3,
         "one runs, and two wait in the engine"
     );
-    for ended in 1..=7 {
+    for _ in 0..7 {
         tokio::time::sleep(std::time::Duration::from_millis(200)).await;
+        let sent = worker.requests().len();
         worker.release(1);
-        // It can have been admitted already: a tick and the end of a request can offer the same slot at once.
         until("the next one is admitted", || {
-            worker.requests().len() >= 3 + ended
+            worker.requests().len() > sent
         })
         .await;
     }

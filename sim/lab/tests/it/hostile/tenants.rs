@@ -14,7 +14,6 @@ async fn position_of_b(settings: [&str; 2]) -> usize {
     // A queue that the engine keeps reporting would lower its limit.
     worker.state().waiting = 0;
     let urgent = || gateway.post(A, CHAT, chat_with(r#""priority":-1"#)).send();
-    // Requests that arrive at the same time can all see the last free slot.
     let _running: Vec<_> = (0..SLOTS).map(|_| tokio::spawn(urgent())).collect();
     until("the engine is full", || posts(&worker).len() == SLOTS).await;
     let _of_a: Vec<_> = (0..6).map(|_| tokio::spawn(urgent())).collect();
