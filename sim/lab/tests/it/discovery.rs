@@ -16,14 +16,14 @@ const SRV: u16 = 33;
 const STALE: &[u8] = b"\x05stale\x04test\x00";
 
 /// A DNS server whose SRV records contain the given workers.
-struct Dns {
-    address: SocketAddr,
+pub(crate) struct Dns {
+    pub(crate) address: SocketAddr,
     /// `None`: the server does not respond.
     workers: Arc<Mutex<Option<Vec<SocketAddr>>>>,
 }
 
 impl Dns {
-    async fn start(workers: &[&FakeWorker]) -> Self {
+    pub(crate) async fn start(workers: &[&FakeWorker]) -> Self {
         let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a free port");
         let dns = Self {
             address: socket.local_addr().expect("an address"),
@@ -43,6 +43,10 @@ impl Dns {
             }
         });
         dns
+    }
+
+    pub(crate) fn set_addresses(&self, addresses: &[SocketAddr]) {
+        *self.workers.lock() = Some(addresses.to_vec());
     }
 
     fn set(&self, workers: Option<&[&FakeWorker]>) {

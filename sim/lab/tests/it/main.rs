@@ -61,6 +61,7 @@ mod reload;
 mod rotation;
 mod routing;
 mod saved_replica;
+mod scheduler;
 mod settings;
 mod sim;
 mod slow;

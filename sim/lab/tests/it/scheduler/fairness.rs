@@ -1,0 +1,80 @@
+//! No endpoint, tenant or pool can keep the others from a worker (I14, I18).
+
+use super::clients::{Call, Clients};
+use super::engine::{Capacity, Engine, LIMIT, SCORING};
+use super::gateways::{Keys, settings_for, start, stated_slots};
+use crate::kit::*;
+
+/// Saturates a worker with closed-loop clients, and checks that another request overtakes their later requests.
+async fn check_no_starvation(flood: &Call, victim: &Call, extra: &[&str]) {
+    const CLIENTS: usize = 48;
+    let engines = Engine::fleet(1, Capacity::DEFAULT).await;
+    let engine = &engines[0];
+    let settings = settings_for(&engines).with(&[&stated_slots(&engines)]);
+    let gateway = start(settings, extra).await;
+
+    let mut clients = Clients::of(&gateway);
+    engine.hold();
+    clients.keep_sending(CLIENTS, &flood.clone().with("max_tokens", 10));
+    clients.until_arrived(&engines).await;
+    clients.send(1, victim);
+    clients.until_arrived(&engines).await;
+    assert_eq!(engine.activity().in_flight, LIMIT);
+
+    engine.release();
+    until("the victim starts, or is overtaken by every client", || {
+        engine.received("victim") == 1 || engine.received("flood") > 2 * CLIENTS
+    })
+    .await;
+    assert_eq!(engine.received("victim"), 1);
+
+    clients.expect(1, "victim", 200).await;
+    engine.assert_within_limit();
+}
+
+#[tokio::test]
+async fn scoring_requests_wait_in_the_same_queue_as_generation() {
+    let scoring = Call::new("flood").path(SCORING);
+    check_no_starvation(&scoring, &Call::new("victim"), &[]).await;
+}
+
+#[tokio::test]
+async fn a_worker_in_two_pools_has_one_limit_and_starves_neither() {
+    for [busy_model, other_model] in [["a", "b"], ["b", "a"]] {
+        let flood = Call::new("flood").with("model", busy_model);
+        let victim = Call::new("victim").with("model", other_model);
+        check_no_starvation(&flood, &victim, &["w0.models = ['a', 'b']"]).await;
+    }
+}
+
+#[tokio::test]
+async fn a_full_gateway_drops_the_newest_request_of_the_heaviest_tenant_for_an_idle_one() {
+    const FLOODING_TENANTS: usize = 10;
+    const OLDEST: usize = LIMIT + 4;
+    let engines = Engine::fleet(1, Capacity::DEFAULT).await;
+    let keys = Keys::new(FLOODING_TENANTS + 1);
+    let slots = stated_slots(&engines);
+    let extra = [&slots, &keys.setting, "limits.requests = 256"];
+    let gateway = start(settings_for(&engines), &extra).await;
+
+    let mut clients = Clients::of(&gateway);
+    engines[0].hold();
+    clients.send(OLDEST, &Call::new("oldest"));
+    clients.until_arrived(&engines).await;
+    clients.send(128 - OLDEST, &Call::new("newest"));
+    clients.until_arrived(&engines).await;
+    assert!(clients.statuses("newest").is_empty());
+
+    for tenant in 1..FLOODING_TENANTS {
+        clients.send(70, &Call::new("flood").tenant(tenant));
+        clients.until_arrived(&engines).await;
+    }
+    clients.send(5, &Call::new("idle").tenant(FLOODING_TENANTS));
+    clients.until_arrived(&engines).await;
+
+    engines[0].release();
+    clients.expect(5, "idle", 200).await;
+    clients.expect(OLDEST, "oldest", 200).await;
+    assert!(clients.statuses("newest").contains_key(&429));
+    engines[0].assert_within_limit();
+}

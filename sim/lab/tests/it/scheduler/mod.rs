@@ -1,0 +1,13 @@
+//! Tests the scheduler with real gateway processes and their default timers (I14 and I16 to I19).
+//!
+//! The [`engine`]s count what they receive, so the limits are checked without trusting the gateway's own numbers.
+
+mod clients;
+mod eligibility;
+mod engine;
+mod estimates;
+mod fairness;
+mod gateways;
+mod kv_budget;
+mod outages;
+mod relay;

@@ -1,0 +1,155 @@
+//! Queued requests keep their place for up to 10 s after their pool has lost its last worker.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::sleep;
+
+use super::clients::{Call, Clients};
+use super::engine::{Capacity, Engine, LIMIT};
+use super::gateways::{queued, settings_at, start, stated_slots, until_healthy};
+use super::relay::Relay;
+use crate::kit::*;
+
+/// Fills the engines to their limit, and then queues `count` requests with the label `queued`.
+async fn fill_queue(gateway: &Api, engines: &[Arc<Engine>], count: usize) -> Clients {
+    let mut clients = Clients::of(gateway);
+    engines.iter().for_each(|engine| engine.hold());
+    clients.send(LIMIT * engines.len(), &Call::new("running"));
+    clients.until_arrived(engines).await;
+
+    clients.send(count, &Call::new("queued"));
+    clients.until_arrived(engines).await;
+    assert_eq!(queued(gateway).await, count);
+    clients
+}
+
+/// A gateway with queued requests, whose connections to all three workers are being reset.
+struct Outage {
+    clients: Clients,
+    gateway: Process,
+    engines: Vec<Arc<Engine>>,
+    relays: Vec<Relay>,
+}
+
+impl Outage {
+    const QUEUED: usize = 270;
+
+    async fn begin() -> Self {
+        let engines = Engine::fleet(3, Capacity::DEFAULT).await;
+        let relays = join_all(engines.iter().map(|engine| Relay::start(engine.address))).await;
+        let settings = settings_at(relays.iter().map(|relay| relay.address));
+        let gateway = start(settings, &[&stated_slots(&engines)]).await;
+        let clients = fill_queue(&gateway, &engines, Self::QUEUED).await;
+
+        relays.iter().for_each(Relay::cut);
+        Self {
+            clients,
+            gateway,
+            engines,
+            relays,
+        }
+    }
+
+    /// Ends the outage, and checks that all queued requests are served within the workers' limits.
+    async fn check_recovery(self) {
+        self.relays.iter().for_each(Relay::heal);
+        self.engines.iter().for_each(|engine| engine.release());
+
+        self.clients.expect(Self::QUEUED, "queued", 200).await;
+        for engine in &self.engines {
+            engine.assert_within_limit();
+        }
+    }
+}
+
+#[tokio::test]
+async fn queued_requests_survive_a_second_of_connection_resets() {
+    let outage = Outage::begin().await;
+    sleep(Duration::from_secs(1)).await;
+    outage.check_recovery().await;
+}
+
+mod slow {
+    use std::time::Instant;
+
+    use super::*;
+    use crate::discovery::Dns;
+
+    #[tokio::test]
+    async fn queued_requests_outlast_failed_health_checks_while_new_ones_are_rejected() {
+        let mut outage = Outage::begin().await;
+        let outage_end = sleep(Duration::from_secs(6));
+        until_healthy(&outage.gateway, 0).await;
+
+        outage.clients.send(1, &Call::new("new"));
+        outage_end.await;
+        let statuses = outage.clients.statuses("new");
+        assert!(
+            statuses.contains_key(&502) || statuses.contains_key(&503),
+            "{statuses:?}"
+        );
+
+        outage.check_recovery().await;
+    }
+
+    #[tokio::test]
+    async fn queued_requests_are_rejected_when_the_grace_period_ends() {
+        let outage = Outage::begin().await;
+        let started = Instant::now();
+
+        until("the first rejection", || {
+            !outage.clients.statuses("queued").is_empty()
+        })
+        .await;
+        let waited = started.elapsed();
+        assert!(waited > Duration::from_secs(8), "{waited:?}");
+
+        outage.clients.expect(Outage::QUEUED, "queued", 503).await;
+        assert_within(started.elapsed(), 13);
+    }
+
+    /// Queues 30 requests, and then removes the only worker that has named their model. A service without any
+    /// addresses remains. The removal takes a reload, because gateways ignore an empty DNS response.
+    async fn remove_last_worker(dns: &Dns) -> (Process, Clients) {
+        let engines = Engine::fleet(1, Capacity::DEFAULT).await;
+        let settings = settings_at([]).with(&[&format!("dns_server = '{}'", dns.address)]);
+        let service = "{ url = 'http://_http._tcp.engines.test', discover = 'srv', slots = 8 }";
+        let worker = format!("{{ url = 'http://{}', slots = 8 }}", engines[0].address);
+        let both = format!("workers = [{worker}, {service}]");
+        let gateway = start(settings.clone(), &[&both]).await;
+        let clients = fill_queue(&gateway, &engines, 30).await;
+
+        let settings = settings.with(&[&format!("workers = [{service}]")]);
+        settings.write(&gateway.child.path("")).unwrap();
+        assert_eq!(status_of(gateway.admin_post("/reload")).await, 200);
+        until_healthy(&gateway, 0).await;
+        (gateway, clients)
+    }
+
+    #[tokio::test]
+    async fn queued_requests_wait_for_discovery_to_replace_the_last_worker() {
+        let dns = Dns::start(&[]).await;
+        let (gateway, clients) = remove_last_worker(&dns).await;
+        sleep(Duration::from_secs(2)).await;
+        assert_eq!(status_of(Call::new("new").request(&gateway)).await, 503);
+
+        let replacement = Engine::start(Capacity::DEFAULT).await;
+        dns.set_addresses(&[replacement.address]);
+        clients.expect(30, "queued", 200).await;
+        replacement.assert_within_limit();
+    }
+
+    #[tokio::test]
+    async fn queued_requests_are_rejected_when_discovery_finds_no_replacement() {
+        let dns = Dns::start(&[]).await;
+        let (_gateway, clients) = remove_last_worker(&dns).await;
+        let started = Instant::now();
+
+        clients.expect(30, "queued", 503).await;
+        let waited = started.elapsed();
+        assert!(waited > Duration::from_secs(7), "{waited:?}");
+        assert_within(waited, 13);
+    }
+}
