@@ -9,11 +9,7 @@ mod llama_cpp;
 mod upgrade;
 
 #[path = "../it/kit/mod.rs"]
-#[expect(
-    dead_code,
-    unused_imports,
-    reason = "shared with the `it` tests, which use all of it"
-)]
+#[expect(dead_code, reason = "shared with the `it` tests, which use all of it")]
 mod kit;
 
 /// Returns the directory into which `.ci/install` has put a tool.

@@ -9,6 +9,7 @@ mod calibrate;
 mod comparison;
 mod conversations;
 mod engine;
+mod estimates;
 mod eviction;
 mod faults;
 mod features;
@@ -63,6 +64,8 @@ enum Part {
     Adapters,
     /// The tokens that streams without usage are charged against a [`quota`].
     Quota,
+    /// Requests whose size [`estimates`] are far too high.
+    Estimates,
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -119,6 +122,9 @@ async fn gateways_and_real_engines_agree() {
     if parts.contains(&Part::Quota) {
         quota::check(&mut report, &installation).await;
     }
+    if parts.contains(&Part::Estimates) {
+        estimates::check(&mut report, &installation).await;
+    }
     assert!(report.finish(), "a target is missed: see the table");
 }
 
@@ -128,7 +134,7 @@ fn selected_parts(kind: Kind, args: &str) -> Vec<Part> {
     if kind == Kind::Vllm {
         all.extend([Part::Prefill, Part::Fleet, Part::Rolling, Part::Admission]);
         all.extend([Part::Window, Part::Recurrent, Part::Host, Part::Calibrate]);
-        all.extend([Part::Adapters, Part::Quota]);
+        all.extend([Part::Adapters, Part::Quota, Part::Estimates]);
     }
     let names: Vec<String> = all.iter().map(Part::to_string).collect();
     let find = |name: &str| match names.iter().position(|known| known == name) {
