@@ -35,6 +35,7 @@ mod pools;
 mod probed;
 mod rig;
 mod routing_mode;
+mod scheduler;
 mod self_check;
 mod shared_probes;
 

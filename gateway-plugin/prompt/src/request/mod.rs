@@ -346,9 +346,9 @@ impl Tenant {
 /// The kind of work that a request asks an engine to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Work {
-    /// Generates tokens. Only these requests are queued while all engines in the pool are full.
+    /// Generates tokens. These requests can wait for a slot, for KV cache headroom and for a cold start.
     Generation,
-    /// Runs the model without generating, as for embeddings. These requests can wait for a cold start.
+    /// Runs the model without generating, as for embeddings. These requests can wait for a slot and for a cold start.
     Computation,
     /// Reads or cancels something. These requests are never queued.
     Information,

@@ -84,6 +84,7 @@ pub(crate) struct Capacity {
 struct LastScrape {
     requests: u32,
     used_tokens: Option<u64>,
+    kv_usage_ppm: Option<u32>,
     progress: Option<u64>,
 }
 
@@ -119,14 +120,18 @@ impl Capacity {
                 skips_queue,
                 may_use_reserve,
             } => {
-                let mut limit = self.delay_limit.get(now_us).unwrap_or(u32::MAX);
+                let mut delay_limit = self.delay_limit.get(now_us).unwrap_or(u32::MAX);
                 if skips_queue {
-                    limit = limit.saturating_add((limit / 8).max(2));
+                    delay_limit = delay_limit.saturating_add((delay_limit / 8).max(2));
                 }
-                if !may_use_reserve && let Some(heavy_limit) = self.heavy_limit {
-                    limit = limit.min(heavy_limit);
-                }
-                limit.min(self.limit.get())
+
+                let tenant_limit = match self.heavy_limit {
+                    // This worker's batch is kept small, so even a burst fares better here than on any other.
+                    Some(_) if may_use_reserve => u32::MAX,
+                    Some(heavy_limit) => heavy_limit.min(delay_limit),
+                    None => delay_limit,
+                };
+                tenant_limit.min(self.limit.get())
             }
         }
     }
@@ -157,6 +162,13 @@ impl Capacity {
     /// Returns whether the engine contradicts the peers' load, for example because a peer's connections hang.
     pub(crate) const fn doubts_peers(&self) -> bool {
         self.contradictions >= CONTRADICTIONS_MIN
+    }
+
+    /// Returns whether the engine reports that running requests alone occupy most of its KV cache.
+    pub(crate) fn has_high_kv_usage(&self) -> bool {
+        const HIGH_USAGE_PPM: u32 = 650_000;
+        self.last_scrape
+            .is_some_and(|last| last.kv_usage_ppm >= Some(HIGH_USAGE_PPM))
     }
 
     /// Returns whether an early scrape could show that requests need not wait. `load` is the sum over all gateways.
@@ -209,6 +221,7 @@ impl Capacity {
         self.last_scrape = Some(LastScrape {
             requests: requests.all(),
             used_tokens: scrape.used_tokens,
+            kv_usage_ppm: scrape.report.kv_usage_ppm,
             progress,
         });
 

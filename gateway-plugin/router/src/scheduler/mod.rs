@@ -278,9 +278,29 @@ impl Scheduler {
 
     /// Hands out a worker's free slots without waiting for the next tick.
     fn on_free_slot(&mut self, context: &Context<'_>, worker: &Worker) {
-        let opening = self.opening(context, worker);
+        let mut opening = self.opening(context, worker);
+
+        // Headroom is normally left to the next tick. By then, another pool may have taken a shared worker's slot.
+        let includes_headroom =
+            context.fleet.models().has_overlap() && context.pool.cache_role == Role::Both;
+        if includes_headroom {
+            let previous = self
+                .previous_headroom
+                .get(&worker.no())
+                .copied()
+                .unwrap_or(0);
+            opening.headroom = self
+                .headroom(context, worker, self.kv_budget(context))
+                .min(previous);
+        }
+
         let mut offers = self.offers(context, Role::Both);
-        let assigned = Round::new(offers.queue, [opening], &mut offers).run_for_slots();
+        let round = Round::new(offers.queue, [opening], &mut offers);
+        let assigned = if includes_headroom {
+            round.run(&[])
+        } else {
+            round.run_for_slots()
+        };
 
         let results = offers.results;
         self.queue.record_round(&assigned, context.now_us);
@@ -662,11 +682,7 @@ impl Scheduler {
         responsive: &[WorkerNo],
         reviewed: &[Ticket],
     ) {
-        let budget = if context.fleet.models().has_admission(context.pool) {
-            KvBudget::new(context, &self.admission.working_set)
-        } else {
-            None
-        };
+        let budget = self.kv_budget(context);
         let is_disaggregated = context.pool.cache_role == Role::Prefill
             && context.healthy_workers(Role::Prefill).next().is_some();
         let cache_role = if is_disaggregated {
@@ -736,14 +752,32 @@ impl Scheduler {
         worker: &Worker,
         budget: Option<KvBudget<'_>>,
     ) -> i64 {
-        let headroom = match budget.and_then(|budget| budget.cache(worker)) {
+        let headroom = self.headroom(context, worker, budget);
+        let previous = self.previous_headroom.insert(worker.no(), headroom);
+        headroom.min(previous.unwrap_or(0))
+    }
+
+    fn headroom(
+        &self,
+        context: &Context<'_>,
+        worker: &Worker,
+        budget: Option<KvBudget<'_>>,
+    ) -> i64 {
+        match budget.and_then(|budget| budget.cache(worker)) {
             Some(_) if context.now_us < self.admission.catching_up_until_us => 0,
             Some(cache) => cache.headroom as i64,
             None => i64::MAX,
-        };
+        }
+    }
 
-        let previous = self.previous_headroom.insert(worker.no(), headroom);
-        headroom.min(previous.unwrap_or(0))
+    /// Returns the KV budget for queued requests, unless admission control is off or would gain nothing.
+    fn kv_budget<'a>(&self, context: &'a Context<'a>) -> Option<KvBudget<'a>> {
+        let budget = KvBudget::new(context, &self.admission.working_set)?;
+        context
+            .fleet
+            .models()
+            .has_admission(context.pool)
+            .then_some(budget)
     }
 
     fn offers<'a>(&'a mut self, context: &'a Context<'a>, cache_role: Role) -> Offers<'a> {

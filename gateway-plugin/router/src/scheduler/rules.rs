@@ -181,7 +181,10 @@ impl Rules<'_> {
 
     /// Returns which concurrency limits apply to the request.
     pub(super) fn slot_class(&self, footprint: Footprint) -> SlotClass {
-        if self.selection.request.tenant.is_single_tenant {
+        // The tenant limits follow the metrics, which are out of date for an unhealthy worker.
+        if self.selection.request.tenant.is_single_tenant
+            || self.selection.workers.needs.ignores_health
+        {
             return SlotClass::SingleTenant;
         }
 

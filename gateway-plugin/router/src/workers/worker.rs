@@ -277,6 +277,12 @@ impl Worker {
         self.load.capacity.lock().limit.slots()
     }
 
+    /// Returns the most requests that all gateways together may send the worker, or `u32::MAX` if there is no limit.
+    #[must_use]
+    pub fn concurrency_limit(&self) -> u32 {
+        self.load.capacity.lock().limit.get()
+    }
+
     /// Returns the number of this gateway's attempts that hold a reservation at the worker.
     #[must_use]
     pub fn reservations(&self) -> usize {

@@ -399,7 +399,12 @@ impl World {
                 .models
                 .iter()
                 .any(|card| card.name.as_str() == client.requested_name());
+            // Unhealthy workers are a last resort, and only within their concurrency limit (I18).
+            let is_unhealthy = worker.health().is_down() || worker.health().is_stalled();
+            let is_full = router.link().mesh_load(worker).requests >= worker.concurrency_limit();
+
             is_described
+                && !(is_unhealthy && is_full)
                 && worker.spec().role.generates()
                 && self.worker_ids.number(worker.id()).is_some_and(|index| {
                     service.group(index).serves_all_requests_of(client) && self.is_in_service(index)

@@ -1,0 +1,149 @@
+//! Tests the scheduler through [`Dispatch`], in virtual time.
+
+use std::task::{Context, Poll, Waker};
+
+use covey_prompt::Subset;
+
+use super::*;
+
+/// The concurrency limit of a worker with one slot.
+const LIMIT: usize = 3;
+
+fn with_one_slot_each(workers: usize) -> Config {
+    let specs = (0..workers).map(|index| WorkerSpec {
+        slots: Some(1),
+        ..spec(&format!("w{index}"))
+    });
+    Config {
+        workers: specs.collect(),
+        ..config(&[])
+    }
+}
+
+fn poll(dispatch: &mut Dispatch) -> Option<Lease> {
+    match dispatch.poll_lease(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(result) => Some(result.expect("the request should not be rejected")),
+        Poll::Pending => None,
+    }
+}
+
+fn submit(router: &Arc<Router>, prompt: &[u8]) -> Dispatch {
+    router.dispatch(Request::hashed(key(prompt)))
+}
+
+/// Takes all slots of one worker.
+fn fill(router: &Arc<Router>, worker: &Worker) -> [Lease; LIMIT] {
+    [(); LIMIT].map(|()| {
+        submit(router, b"x")
+            .redirected(worker)
+            .expect("the worker should be eligible")
+    })
+}
+
+#[test]
+fn a_request_waits_for_the_worker_with_its_prefix_but_only_briefly() {
+    let mut rig = Rig::new(with_one_slot_each(2));
+    rig.probe("w0", "boot");
+    rig.probe("w1", "boot");
+    let prompt = [7; 400_000];
+    let holder = rig.serve(&prompt);
+    let [first, _second, _third] = fill(&rig.router, &holder);
+
+    let mut patient = submit(&rig.router, &prompt);
+    assert!(poll(&mut patient).is_none());
+    drop(first);
+    let running = poll(&mut patient).expect("the freed slot should be handed over");
+    assert_eq!(running.worker().no(), holder.no());
+
+    let mut unlucky = submit(&rig.router, &prompt);
+    let diverted = (0..=51).find_map(|_| {
+        rig.wait_ms(100);
+        poll(&mut unlucky)
+    });
+    assert_ne!(
+        diverted
+            .expect("the wait should end after 5 s")
+            .worker()
+            .no(),
+        holder.no()
+    );
+}
+
+#[test]
+fn a_refused_request_keeps_its_place_and_the_refusing_worker_does_not_drain_the_queue() {
+    let rig = Rig::new(with_one_slot_each(2));
+    let [healthy_slot, _second, _third] = fill(&rig.router, &worker(&rig.router, "w0"));
+    let refusing_slots = fill(&rig.router, &worker(&rig.router, "w1"));
+    let mut queued: Vec<_> = (0..100).map(|_| submit(&rig.router, b"x")).collect();
+    assert!(queued.iter_mut().all(|dispatch| poll(dispatch).is_none()));
+
+    drop(refusing_slots);
+    let mut refused = 0;
+    for dispatch in &mut queued {
+        if let Some(lease) = poll(dispatch) {
+            refused += 1;
+            assert!(dispatch.retry(lease, Failure::Status(429)));
+            assert!(poll(dispatch).is_none(), "the healthy worker is full");
+        }
+    }
+    assert!((LIMIT..=2 * LIMIT).contains(&refused), "{refused}");
+
+    drop(healthy_slot);
+    assert!(poll(&mut queued[0]).is_some());
+}
+
+/// The worst case for a scheduler: half of the workers are free, but no queued request can use them. Comparing every
+/// request with every free worker would take ten million eligibility checks.
+#[test]
+fn the_work_per_event_is_bounded_with_2000_workers_and_10000_queued_requests() {
+    let mut config = with_one_slot_each(2_000);
+    for (index, spec) in config.workers.iter_mut().enumerate() {
+        let scheme = if index % 2 == 0 { "https" } else { "http" };
+        spec.url = format!("{scheme}://w{index}");
+    }
+    let mut rig = Rig::new(config);
+    let router = Arc::clone(&rig.router);
+    router.schedulers.set_invariant_checks(false);
+
+    let checks = Arc::new(AtomicU64::new(0));
+    let mut checks_max = 0;
+    let mut running = Vec::new();
+    let mut queued = Vec::new();
+    while queued.len() < 10_000 {
+        let counter = Arc::clone(&checks);
+        let mut request = Request::hashed(key(b"x"));
+        request.subset = Some(Subset::new(move |url| {
+            counter.fetch_add(1, Ordering::Relaxed);
+            url.starts_with("https")
+        }));
+
+        let mut dispatch = router.dispatch(request);
+        match poll(&mut dispatch) {
+            Some(lease) => running.push(lease),
+            None => queued.push(dispatch),
+        }
+        checks_max = checks_max.max(checks.swap(0, Ordering::Relaxed));
+    }
+    assert_eq!(running.len(), 1_000 * LIMIT);
+    assert!(checks_max < 2_500, "an arrival took {checks_max} checks");
+
+    for dispatch in &mut queued[..50] {
+        rig.wait_ms(20);
+        let tick_checks = checks.swap(0, Ordering::Relaxed);
+        assert!(tick_checks < 100_000, "a tick took {tick_checks} checks");
+
+        running.pop();
+        running.push(poll(dispatch).expect("the first request should get the slot"));
+        let completion_checks = checks.swap(0, Ordering::Relaxed);
+        assert!(
+            completion_checks < 100,
+            "a completion took {completion_checks} checks"
+        );
+    }
+
+    // A request that can use the free workers is not stuck behind the others.
+    let mut unrestricted = submit(&router, b"x");
+    assert!(poll(&mut unrestricted).is_none());
+    rig.wait_ms(20);
+    assert!(poll(&mut unrestricted).is_some());
+}
