@@ -526,7 +526,13 @@ impl Dispatch {
         let next = self.retries.next();
         let wants_prefill = self.holder.is_none() && self.prefill.is_wanted(&self.request, &config);
 
+        // The time that earlier attempts spent at their workers does not count towards the queue timeout.
         let mut place = self.place;
+        if let Some(deadline_us) = &mut place.deadline_us {
+            *deadline_us =
+                now_us.saturating_add(micros(config.queue_timeout.saturating_sub(self.waited)));
+        }
+
         let mut worker_deadline_us = self.outage_deadline_us.unwrap_or(0);
         if is_cold_start {
             let cold_start_deadline_us = self

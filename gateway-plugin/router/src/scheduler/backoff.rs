@@ -14,7 +14,8 @@ use crate::workers::{Worker, WorkerNo};
 const ERRORS_MIN: u32 = 3;
 /// The first and the longest pause between two trial requests, in microseconds.
 const PAUSE_US_MIN: u64 = 125_000;
-const PAUSE_US_MAX: u64 = 2_000_000;
+const PAUSE_US_MAX: u64 = PAUSE_US_MIN << DOUBLINGS_MAX;
+const DOUBLINGS_MAX: u32 = 4;
 /// How long errors are remembered, and how long a backoff may last if no other worker does better, in microseconds.
 const STREAK_US: u64 = 10_000_000;
 /// The most pairs of a tenant and a worker that are tracked.
@@ -91,20 +92,21 @@ impl Backoffs {
         streak.pause_us = if streak.errors < ERRORS_MIN || is_futile {
             0
         } else {
-            (2 * streak.pause_us).clamp(PAUSE_US_MIN, PAUSE_US_MAX)
+            PAUSE_US_MIN << (streak.errors - ERRORS_MIN).min(DOUBLINGS_MAX)
         };
         streak.paused_until_us = now_us + streak.pause_us;
         streak.expires_us = now_us + STREAK_US;
     }
 
-    /// Records the start of an attempt. During a backoff, it is a trial that ends the backoff unless it fails.
+    /// Records the start of an attempt. During a backoff, it is a trial. Trials follow each other ever faster until
+    /// one fails, because a non-streaming request can take minutes to show its success.
     pub(super) fn on_start(&mut self, tenant: u64, worker: WorkerNo, now_us: u64) {
         if let Some(streak) = self.streaks.get_mut(&(tenant, worker))
             && streak.pause_us > 0
             && now_us >= streak.paused_until_us
         {
             streak.paused_until_us = now_us + streak.pause_us;
-            streak.expires_us = streak.paused_until_us;
+            streak.pause_us /= 4;
         }
     }
 

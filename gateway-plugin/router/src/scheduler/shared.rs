@@ -71,8 +71,15 @@ impl Schedulers {
                 .retain(|_, scheduler| Arc::strong_count(&scheduler.0) > 1);
         }
 
+        // Pools that share workers take turns at going first.
+        let mut schedulers = self.all();
+        if fleet.models().has_overlap() {
+            let first = mix(router.clock.now_us()) as usize % schedulers.len();
+            schedulers.rotate_left(first);
+        }
+
         let mut has_backlog = false;
-        for scheduler in self.all() {
+        for scheduler in schedulers {
             has_backlog |= scheduler.handle(router, |scheduler, context| {
                 scheduler.on_tick(context);
                 scheduler.queue.all().len() > 0

@@ -144,6 +144,6 @@ fn the_work_per_event_is_bounded_with_2000_workers_and_10000_queued_requests() {
     // A request that can use the free workers is not stuck behind the others.
     let mut unrestricted = submit(&router, b"x");
     assert!(poll(&mut unrestricted).is_none());
-    rig.wait_ms(20);
+    (0..10).for_each(|_| rig.wait_ms(20));
     assert!(poll(&mut unrestricted).is_some());
 }

@@ -17,11 +17,11 @@ use crate::workers::WorkerNo;
 
 /// The most tickets that a round passes over in fair queue order, and the most groups that it visits afterwards.
 const PASSED_MAX: usize = 256;
-/// The most requests that a round starts, and the most that may decline their worker.
+/// The most requests that a round starts, and the most that may decline their worker in one of its three stages.
 const STARTS_MAX: usize = 256;
 const DECLINES_MAX: usize = 32;
-/// The most pairs of a ticket and a worker that a round examines.
-const STEPS_MAX: usize = 32_768;
+/// The most pairs of a ticket and a worker that one stage examines.
+const STEPS_MAX: usize = 16_384;
 
 /// The free capacity of one worker. The field order makes all gateways prefer the same worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -131,7 +131,7 @@ impl<'a, R: Requests> Round<'a, R> {
             if self.is_over() {
                 break;
             }
-            if passed == PASSED_MAX {
+            if passed == PASSED_MAX || self.is_stage_over() {
                 self.serve_behind_blocked_front(sample);
                 break;
             }
@@ -151,6 +151,8 @@ impl<'a, R: Requests> Round<'a, R> {
             .take(PASSED_MAX)
             .collect();
         groups.sort_by_key(|(_, tickets)| tickets.first());
+
+        self.start_stage();
         for (_, tickets) in groups {
             for ticket in tickets {
                 if !self.serve(ticket) {
@@ -159,24 +161,36 @@ impl<'a, R: Requests> Round<'a, R> {
             }
         }
 
-        for ticket in sample {
+        // The newest tickets go first, because the older ones were probably blocked in earlier rounds too.
+        let mut sample = sample.to_vec();
+        sample.sort_by_key(|ticket| ticket.since);
+
+        self.start_stage();
+        for ticket in sample.iter().rev() {
             self.serve(ticket);
         }
+    }
+
+    /// Gives the next stage a work budget of its own, so that blocked tickets cannot use up the whole round.
+    const fn start_stage(&mut self) {
+        self.declines = 0;
+        self.steps = 0;
+    }
+
+    const fn is_stage_over(&self) -> bool {
+        self.declines >= DECLINES_MAX || self.steps >= STEPS_MAX
     }
 
     fn is_over(&self) -> bool {
         let has_wanted_slots =
             !self.earmarked.is_empty() && self.queue.all.needing_only_a_slot() > 0;
 
-        (self.open.is_empty() && !has_wanted_slots)
-            || self.assigned.starts >= STARTS_MAX
-            || self.declines >= DECLINES_MAX
-            || self.steps >= STEPS_MAX
+        (self.open.is_empty() && !has_wanted_slots) || self.assigned.starts >= STARTS_MAX
     }
 
     /// Tries to assign a worker to a ticket. Returns `false` if the ticket is passed over.
     fn serve(&mut self, ticket: &Ticket) -> bool {
-        if self.is_over() {
+        if self.is_over() || self.is_stage_over() {
             return false;
         }
         if self.assigned.tickets.contains(&ticket.id) {
