@@ -383,7 +383,7 @@ async fn the_soft_limit_of_open_files_is_raised() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_generation_waits_for_full_engines_and_only_until_its_timeout() {
+async fn only_model_work_waits_for_full_engines_and_only_until_its_timeout() {
     let script = |request: &Recorded| match request.head.contains(CHAT) {
         true => vec![Step::Await, chat_json("hi")],
         false => vec![reply("200 OK", "application/json", r#"{"id":"resp_1"}"#)],
@@ -402,10 +402,10 @@ async fn only_generation_waits_for_full_engines_and_only_until_its_timeout() {
     let response = response_of(gateway.chat(B, "hi")).await;
     let (code, error) = error_of(response).await;
     assert_eq!((code, &error["code"]), (429, &json!("queue_timeout")));
+    assert_eq!(status_of(gateway.post(B, "/v1/embeddings", "{}")).await, 429);
     for path in [
         "/tokenize",
         "/v1/responses/resp_1/cancel",
-        "/v1/embeddings",
         "/v1/messages/count_tokens",
     ] {
         assert_eq!(status_of(gateway.post(B, path, "{}")).await, 200, "{path}");
