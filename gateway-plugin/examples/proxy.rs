@@ -70,7 +70,7 @@ async fn ready(State(proxy): State<Arc<Proxy>>) -> StatusCode {
     }
 }
 
-/// Forwards a chat request to the selected worker, and fails over to another one after a connection error.
+/// Forwards a chat request to the selected worker, and fails over to another one after a connection or server error.
 async fn chat(State(proxy): State<Arc<Proxy>>, headers: HeaderMap, body: Bytes) -> Response {
     let request = proxy.covey.read(Some(Api::Chat), &headers, &body).await;
     let mut dispatch = proxy.covey.dispatch(request);
@@ -92,11 +92,15 @@ async fn chat(State(proxy): State<Arc<Proxy>>, headers: HeaderMap, body: Bytes) 
             .post(url)
             .header(header::CONTENT_TYPE, "application/json");
         let failure = match request.body(body.clone()).send().await {
+            Ok(response) if response.status().is_server_error() => {
+                Failure::Status(response.status().as_u16())
+            }
             Ok(response) => break (lease, response),
             Err(error) if error.is_connect() => Failure::Unreachable,
             Err(_) => Failure::Broken,
         };
         if !dispatch.retry(lease, failure) {
+            tokio::time::sleep(dispatch.error_delay()).await;
             return StatusCode::BAD_GATEWAY.into_response();
         }
     };

@@ -75,8 +75,8 @@ pub use covey_prompt::{Api, Request, Subset, Tenant, Work};
 pub use covey_prompt::{Tokenizer, TokenizerOptions};
 pub use covey_router::{
     ANY_MODEL, Config, Dispatch, End, Endpoint, Failure, InvalidConfig, KvEventSource, Lease,
-    LimitReached, MeshSettings, Permit, Policy, RateLimits, Rejection, Role, RoutingMode,
-    TokenSettings, Transfer, WorkerSpec,
+    LimitReached, MeshSettings, Permit, Policy, Quarantine, QuarantinedRequest, RateLimits,
+    Rejection, Role, RoutingMode, TokenSettings, Transfer, WorkerSpec,
 };
 
 pub use self::coverage::{Coverage, HashedPrompt, Holder, PromptHasher};

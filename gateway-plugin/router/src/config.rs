@@ -88,6 +88,8 @@ pub struct Config {
     pub first_token_timeout: Option<Duration>,
     /// Whether to fail over when a worker fails before any output, but may already have started the request.
     pub retry_started: bool,
+    /// How long a request that has crashed engines is refused. Zero disables the quarantine.
+    pub quarantine_duration: Duration,
     /// Timeout for connecting to a worker.
     pub connect_timeout: Duration,
     /// The interval between a worker's health checks.
@@ -97,6 +99,8 @@ pub struct Config {
 }
 
 impl Config {
+    /// Default of [`Self::quarantine_duration`]. It leaves large models enough time to load again.
+    pub const QUARANTINE_DURATION: Duration = Duration::from_mins(10);
     /// Default of [`Self::health_interval`].
     pub const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -130,6 +134,7 @@ impl Config {
             cold_start_timeout: Duration::ZERO,
             first_token_timeout: None,
             retry_started: true,
+            quarantine_duration: Self::QUARANTINE_DURATION,
             connect_timeout: Duration::from_secs(2),
             health_interval: Self::HEALTH_INTERVAL,
             probe_interval: Duration::from_secs(3),

@@ -14,6 +14,7 @@ mod load;
 mod mesh;
 pub mod prediction;
 pub mod probes;
+mod quarantine;
 mod random;
 mod request;
 mod scheduler;
@@ -40,7 +41,7 @@ use covey_crdt::keyspace::{Keyspace, RESPONSES_MODEL, Unit};
 use covey_mesh::input::{Load, Local};
 use parking_lot::Mutex;
 use strum::{EnumCount as _, VariantArray as _};
-use xxhash_rust::xxh3::xxh3_128;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 pub use self::clock::{Clock, micros};
 pub use self::config::{ANY_MODEL, Config, InvalidConfig, MeshSettings, TokenSettings, Transfer};
@@ -55,6 +56,7 @@ pub use self::prediction::{
 };
 use self::probes::Owners;
 pub use self::probes::{Probes, REGISTERS_SETTLE};
+pub use self::quarantine::{Quarantine, QuarantinedRequest};
 pub use self::random::mix;
 pub use self::request::{Dispatch, End, Failure, Lease, Rejection, session};
 use self::scheduler::{Limits, Reserve, Schedulers};
@@ -71,7 +73,7 @@ use covey_prompt::{Api, Object, PromptFormat, Request, RequestKey, Tenant, Token
 
 use self::config::any_model;
 use self::mesh::Topic;
-use self::request::{Demands, WaitingRoom};
+use self::request::{Demands, Screening, WaitingRoom};
 use self::tenants::Accounts;
 use self::workers::{
     Fleet, FleetSnapshot, Ineligible, ModelCard, Needs, Pool, Worker, eligibility,
@@ -109,6 +111,7 @@ pub struct Router {
     responses: Arc<Keyspace>,
     prefixes: Arc<Prefixes>,
     pending: PendingPrompts,
+    quarantine: Arc<Quarantine>,
     self_checks: SelfChecks,
     /// Earliest time at which a request can cause the next round of probes.
     next_round_us: AtomicU64,
@@ -138,6 +141,12 @@ impl Router {
             config.mesh.hash_key.id(),
         );
         Ok(Arc::new(Self {
+            quarantine: Arc::new(Quarantine::new(
+                &fleet,
+                &clock,
+                seed,
+                config.quarantine_duration,
+            )),
             policy: config.policy,
             config: ArcSwap::from_pointee(config),
             configuring: Mutex::default(),
@@ -239,8 +248,11 @@ impl Router {
             None => Request::read(api, body, format_of, now_us),
         };
         // A fault in reading a prompt must not fail its request (I11).
-        let request = catch_unwind(AssertUnwindSafe(read))
+        let mut request = catch_unwind(AssertUnwindSafe(read))
             .unwrap_or_else(|_| Request::read(None, body, format_of, now_us));
+        if !body.is_empty() {
+            request.body_hash = Some(xxh3_64(body));
+        }
         if let Some(why) = request.prompt.untokenized {
             self.untokenized[why as usize].fetch_add(1, Ordering::Relaxed);
         }
@@ -263,8 +275,10 @@ impl Router {
     /// Selects a worker now, for drivers that neither wait nor retry. The request counts as load, but no limit applies to it.
     ///
     /// # Errors
-    /// [`Rejection`] if no worker is eligible.
+    /// [`Rejection`] if no worker is eligible, or if the request is quarantined.
     pub fn route(self: &Arc<Self>, request: &Arc<Request>) -> Result<Lease, Rejection> {
+        Screening::check_now(self, request)?;
+
         let attempt = Attempt {
             number: 1,
             ..Attempt::default()
@@ -291,6 +305,8 @@ impl Router {
             self.link.load_changed();
         }
         self.self_checks.poll(&self.link, now_us);
+        self.quarantine
+            .tick(self.config.load().quarantine_duration, &self.link);
         let has_backlog = self.schedulers.tick(self);
         // The task of a worker can write once more while the worker is removed, so this is repeated.
         if self.accounts.sweep(now_us) || has_changed {
@@ -312,6 +328,7 @@ impl Router {
         self.is_closed.store(true, Ordering::Release);
         self.waiting_room.wake_until(u64::MAX);
         self.schedulers.close(self);
+        self.quarantine.wake_all();
     }
 
     fn is_closed(&self) -> bool {
@@ -362,6 +379,8 @@ impl Router {
             | Topic::RelayedUsage(_)
             | Topic::UsageRequest
             | Topic::WebSockets(_)
+            | Topic::Crashes(_)
+            | Topic::Suspicions
             | Topic::Stalled => true,
         });
     }
@@ -394,6 +413,12 @@ impl Router {
     #[must_use]
     pub fn link(&self) -> &MeshLink {
         &self.link
+    }
+
+    /// Returns the quarantine of requests that have crashed engines.
+    #[must_use]
+    pub fn quarantine(&self) -> &Quarantine {
+        &self.quarantine
     }
 
     /// Returns the current configuration.

@@ -33,6 +33,7 @@ mod pending;
 mod placements;
 mod pools;
 mod probed;
+mod quarantine;
 mod rig;
 mod routing_mode;
 mod self_check;

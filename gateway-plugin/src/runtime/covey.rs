@@ -15,8 +15,8 @@ use covey_mesh_net::{Mesh, Secrets};
 use covey_prompt::{Api, Request, Tenant, Work};
 use covey_router::workers::Drain;
 use covey_router::{
-    Config, Dispatch, IDLE_TICK, Lease, LimitReached, Permit, RateLimits, Rejection, Router, TICK,
-    WorkerSpec, session,
+    Config, Dispatch, IDLE_TICK, Lease, LimitReached, Permit, Quarantine, RateLimits, Rejection,
+    Router, TICK, WorkerSpec, session,
 };
 use http::HeaderMap;
 use parking_lot::Mutex;
@@ -145,6 +145,12 @@ impl Covey {
     /// [`Rejection`] if no worker is eligible.
     pub fn route(&self, request: Request) -> Result<Lease, Rejection> {
         self.router().route(&Arc::new(request))
+    }
+
+    /// Returns the mesh-wide quarantine of requests that have crashed engines.
+    #[must_use]
+    pub fn quarantine(&self) -> &Quarantine {
+        self.router().quarantine()
     }
 
     /// Returns the router. Its configuration includes the workers that operators added.

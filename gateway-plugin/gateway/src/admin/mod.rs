@@ -1,8 +1,8 @@
 //! The admin HTTP server: metrics, health checks, status reports, worker management and the dashboard. The command-line
 //! tools in [`crate::cli`] are its clients.
 //!
-//! Only `/reload`, `/trace`, `POST /workers/…` and `/test/…` change the gateway. The test routes require
-//! `--test-hooks`.
+//! Only `/reload`, `/trace`, `POST /workers/…`, `/quarantine/clear` and `/test/…` change the gateway. The test routes
+//! require `--test-hooks`.
 
 mod assessment;
 pub(crate) mod decisions;
@@ -10,6 +10,7 @@ pub(crate) mod doctor;
 mod guard;
 mod local_report;
 pub(crate) mod printable;
+pub(crate) mod quarantine;
 pub(crate) mod report;
 mod rollout;
 pub(crate) mod server;
@@ -83,6 +84,8 @@ pub(crate) fn router(
         .route("/workers/drain", post(workers::serve_drain))
         .route("/workers/remove", post(workers::serve_remove))
         .route("/workers/forget", post(workers::serve_forget))
+        .route("/quarantine", get(quarantine::serve_list))
+        .route("/quarantine/clear", post(quarantine::serve_clear))
         .route("/trace", post(traffic::serve_start))
         .route("/trace/stop", post(traffic::serve_stop))
         .route("/reload", post(reload))

@@ -73,6 +73,8 @@ pub enum Fault {
     ResponseNotFound,
     /// The client has not read its response for `limits.send_timeout`, or there is no memory for the unread part.
     SlowClient,
+    /// The request is quarantined because it has crashed engines.
+    RequestQuarantined,
 }
 
 impl Fault {
@@ -97,9 +99,10 @@ impl Fault {
                 StatusCode::GATEWAY_TIMEOUT
             }
             Self::ModelNotFound | Self::ResponseNotFound => StatusCode::NOT_FOUND,
-            Self::ContextLengthExceeded | Self::BodyUnreadable | Self::ForbiddenField => {
-                StatusCode::BAD_REQUEST
-            }
+            Self::ContextLengthExceeded
+            | Self::BodyUnreadable
+            | Self::ForbiddenField
+            | Self::RequestQuarantined => StatusCode::BAD_REQUEST,
             Self::BodyTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             Self::NotIsolated | Self::CommandForbidden => StatusCode::FORBIDDEN,
             Self::UriTooLong => StatusCode::URI_TOO_LONG,
@@ -120,6 +123,7 @@ impl Fault {
             | Self::NotIsolated
             | Self::CommandForbidden
             | Self::ResponseNotFound
+            | Self::RequestQuarantined
             | Self::SlowClient => "invalid_request_error",
             Self::KeyLimit | Self::Overloaded | Self::QueueTimeout => "rate_limit_error",
             Self::NoWorker | Self::Resources | Self::Connect | Self::Busy | Self::Transfer => {
@@ -172,6 +176,9 @@ impl Fault {
                 "This API key cannot send commands to engines. Operators can permit it by setting `allow_commands` on the key."
             }
             Self::ResponseNotFound => "The response does not exist.",
+            Self::RequestQuarantined => {
+                "This request has crashed several engines. Do not retry it."
+            }
             Self::SlowClient => "The client did not read the response in time.",
             Self::Resources => "The gateway is out of resources. Retry later.",
             Self::Broken => {
@@ -195,6 +202,7 @@ impl From<&Rejection> for Fault {
             Rejection::QueueFull => Self::Overloaded,
             Rejection::QueueTimeout => Self::QueueTimeout,
             Rejection::UnknownResponse => Self::ResponseNotFound,
+            Rejection::Quarantined { .. } => Self::RequestQuarantined,
             Rejection::NoWorker(_) => Self::NoWorker,
         }
     }

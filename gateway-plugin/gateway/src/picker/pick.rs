@@ -46,7 +46,7 @@ pub(super) struct Picked {
     pub(super) observer: Observer,
     /// Time by which the first token must arrive.
     pub(super) deadline: Option<Instant>,
-    dispatch: Dispatch,
+    pub(super) dispatch: Dispatch,
     /// Leases on the prefill and encode workers, held until the response starts.
     sidecar_leases: [Option<Lease>; 2],
 }
@@ -110,8 +110,10 @@ pub(super) async fn pick(
     } else {
         transfer_headers(&received.headers).collect()
     };
+    // Envoy would take a request that may crash engines to the fallbacks without asking again.
+    let is_bound = dispatch.is_bound() || dispatch.is_suspect();
     let selected = Selected {
-        endpoints: endpoint_list(router, &lease, dispatch.is_bound(), config.endpoints_max),
+        endpoints: endpoint_list(router, &lease, is_bound, config.endpoints_max),
         rank: lease.worker().spec().rank(),
         prefiller: prefill.as_ref().and_then(worker_address),
         encoder: encode.as_ref().and_then(worker_address),
@@ -219,6 +221,7 @@ impl Picked {
     ) {
         // If Envoy failed over to another endpoint, move the request's load to that worker.
         if served.is_some() && served != endpoint(&self.observer.worker().spec().url) {
+            self.observer.suspect_crash();
             let fleet = self.observer.router().fleet_snapshot();
             let worker = fleet
                 .workers()

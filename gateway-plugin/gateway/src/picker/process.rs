@@ -31,6 +31,7 @@ use super::received::Received;
 use super::replies;
 use crate::http::fault::Fault;
 use crate::http::routes;
+use crate::proxy::forward::delay_error;
 use crate::proxy::frontend::Frontend;
 use crate::telemetry::record::RequestRecord;
 
@@ -101,6 +102,13 @@ impl Exchange {
             if self.handle(part, message.metadata_context).await.is_err() {
                 break;
             }
+        }
+
+        // Envoy may just close the stream if the worker resets the connection.
+        if !self.has_success_status
+            && let Some(picked) = &mut self.picked
+        {
+            picked.observer.suspect_crash();
         }
 
         // If Envoy does not send response bodies, closing the stream is the only sign that the response is complete.
@@ -346,6 +354,9 @@ impl Exchange {
                 &received.headers,
             );
             self.has_success_status = received.status().is_success();
+            if received.status().is_server_error() {
+                delay_error(&picked.dispatch).await;
+            }
         }
 
         if head.end_of_stream {

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use axum::http::Response;
 use axum::http::header::RETRY_AFTER;
+use axum::http::{HeaderValue, Response};
 use covey::{Api, Dispatch, Rejection, Tenant};
 use tracing::{debug, warn};
 use xxhash_rust::xxh3::xxh3_64;
@@ -12,6 +12,7 @@ use super::frontend::Frontend;
 use super::in_flight::InFlight;
 use super::readers::Job;
 use crate::http::fault::{self, Fault};
+use crate::http::headers::SHOULD_RETRY;
 use crate::http::keys::KeyGuard;
 use crate::telemetry::log_limit::LogLimit;
 use crate::telemetry::record::RequestRecord;
@@ -83,6 +84,11 @@ impl RequestContext {
             fault::rejected(rejection)
         };
 
+        if fault == Fault::RequestQuarantined {
+            response
+                .headers_mut()
+                .insert(SHOULD_RETRY, HeaderValue::from_static("false"));
+        }
         if matches!(rejection, Rejection::QueueFull | Rejection::QueueTimeout)
             && let Some(wait) = dispatch.expected_wait()
         {

@@ -13,7 +13,7 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use axum::http::response::Parts;
 use bytes::Bytes;
-use covey::{Api, Dispatch, Failure};
+use covey::{Api, Dispatch, Failure, Lease};
 use covey_prompt::Output;
 use http_body::Body as _;
 use http_body_util::BodyExt as _;
@@ -47,7 +47,23 @@ const ROLE_BYTES_MAX: usize = 4 << 10;
 pub(super) struct AttemptOutcome {
     pub(super) result: Result<Response, Fault>,
     /// Set if the attempt failed in a way that may be retried on another worker.
-    pub(super) failure: Option<Failure>,
+    pub(super) failed: Option<FailedAttempt>,
+}
+
+/// What the router needs to decide on a retry.
+pub(super) struct FailedAttempt {
+    pub(super) lease: Box<Lease>,
+    pub(super) failure: Failure,
+}
+
+impl FailedAttempt {
+    fn take(observer: &mut Observer, failure: Option<Failure>) -> Option<Self> {
+        let lease = observer.take_failed_lease()?;
+        Some(Self {
+            lease,
+            failure: failure?,
+        })
+    }
 }
 
 impl AttemptOutcome {
@@ -55,7 +71,7 @@ impl AttemptOutcome {
     pub(super) const fn fatal(fault: Fault) -> Self {
         Self {
             result: Err(fault),
-            failure: None,
+            failed: None,
         }
     }
 }
@@ -109,6 +125,7 @@ pub(super) async fn exchange(
     mut prefilled: Option<&mut Prefilled>,
     mut observer: Observer,
 ) -> AttemptOutcome {
+    observer.keep_failed_lease();
     let mut silence = observer.silence_timeout();
     let timeout = dispatch.first_token_timeout();
     let timed_out = async {
@@ -144,13 +161,14 @@ pub(super) async fn exchange(
             };
             return AttemptOutcome {
                 result: Err(error.fault),
-                failure,
+                failed: FailedAttempt::take(&mut observer, failure),
             };
         }
     };
 
     // An error response may still be retried, so it is returned together with the failure.
     let failure = observer.failure();
+    let failed = FailedAttempt::take(&mut observer, failure);
     let mut headers = headers::downstream(&head.headers);
     let mut response = Response::new(match payload {
         Payload::Ended(held) => ClientBody::whole(held),
@@ -177,7 +195,7 @@ pub(super) async fn exchange(
 
     AttemptOutcome {
         result: Ok(response),
-        failure,
+        failed,
     }
 }
 

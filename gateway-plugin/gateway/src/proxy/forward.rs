@@ -25,7 +25,7 @@ use tracing::{Instrument as _, debug};
 use super::body::{ClientBody, Response, Waiting};
 use super::context::RequestContext;
 use super::events::StreamErrorEncoder;
-use super::exchange::{AttemptOutcome, exchange};
+use super::exchange::{AttemptOutcome, FailedAttempt, exchange};
 use super::frontend::Frontend;
 use super::keep_alive::KeepAlive;
 use super::observer::Observer;
@@ -438,18 +438,32 @@ async fn send_with_retries(
 ) -> Response {
     // If no worker is left to retry on, the client gets the most recent meaningful error.
     let mut last_response = None;
+    let mut is_served = false;
     let mut response = loop {
-        let (AttemptOutcome { result, failure }, decision) =
+        let (AttemptOutcome { result, failed }, decision) =
             match attempt(&context, &mut dispatch, &outgoing).await {
                 Ok(attempted) => attempted,
                 Err(NotSent::Revoked(fault)) => break context.record.refuse(fault),
+                Err(NotSent::Rejected(rejection @ Rejection::Quarantined { .. })) => {
+                    break context.reject(&rejection, &dispatch);
+                }
                 Err(NotSent::Rejected(rejection)) => {
                     break last_response.unwrap_or_else(|| context.reject(&rejection, &dispatch));
                 }
             };
 
-        let will_retry = failure
-            .is_some_and(|failure| outgoing.is_replayable() && dispatch.retry_ended(failure));
+        let failure = failed.as_ref().map(|failed| failed.failure);
+        let will_retry = match failed {
+            Some(failed) if outgoing.is_replayable() => {
+                dispatch.retry(*failed.lease, failed.failure)
+            }
+            Some(failed) => {
+                failed.lease.fail(failed.failure);
+                false
+            }
+            None => false,
+        };
+        is_served = failure.is_none() && result.is_ok();
 
         // A connection or KV transfer failure says less than an earlier worker's response, so it is a last resort.
         let is_informative_error = !matches!(
@@ -468,11 +482,24 @@ async fn send_with_retries(
         }
     };
 
+    if !is_served {
+        delay_error(&dispatch).await;
+    }
     if dispatch.forbids_client_retry() {
         let headers = response.headers_mut();
         headers.insert(headers::SHOULD_RETRY, HeaderValue::from_static("false"));
     }
     response
+}
+
+/// Waits until the other gateways know that a request may have crashed an engine. Its client may retry at any of them.
+pub(crate) fn delay_error(dispatch: &Dispatch) -> impl Future<Output = ()> + use<> {
+    let delay = dispatch.error_delay();
+    async move {
+        if !delay.is_zero() {
+            sleep(delay).await;
+        }
+    }
 }
 
 /// Why an attempt did not reach a worker.
@@ -518,9 +545,13 @@ async fn attempt(
     if let Some(rules) = &outgoing.isolation {
         // Check cache salt support again, because this worker may have been unknown when the request arrived.
         let Some(engine) = wait_for_engine_kind(lease.worker()).await else {
+            lease.withdraw();
             let retryable = AttemptOutcome {
                 result: Err(Fault::NoWorker),
-                failure: Some(Failure::Unreachable),
+                failed: Some(FailedAttempt {
+                    lease: Box::new(lease),
+                    failure: Failure::Unreachable,
+                }),
             };
             return Ok((retryable, decision));
         };

@@ -27,6 +27,14 @@ use crate::telemetry::attempt::{Attempt, AttemptResult, Ending, Tokens};
 use crate::telemetry::log_limit::LogLimit;
 use crate::telemetry::spans;
 
+/// What happens to the lease if the attempt fails before any output.
+enum FailedLease {
+    /// The observer ends the lease.
+    End,
+    /// The lease is kept for [`covey::Dispatch::retry`], which ends it.
+    Keep(Option<Box<Lease>>),
+}
+
 /// Observes one attempt at one worker.
 pub(crate) struct Observer {
     context: RequestContext,
@@ -37,6 +45,7 @@ pub(crate) struct Observer {
     status: Option<u16>,
     /// Set if the attempt failed before any output, so that it may be retried on another worker.
     failure: Option<Failure>,
+    failed_lease: FailedLease,
     is_compressed: bool,
     last_token: Option<Instant>,
     /// The tracing span of the current stage: waiting for the first token, or receiving the response.
@@ -51,6 +60,7 @@ impl Observer {
             attempt: context.record.start_attempt(lease.decision()),
             status: None,
             failure: None,
+            failed_lease: FailedLease::End,
             is_compressed: false,
             last_token: None,
             context: context.clone(),
@@ -84,6 +94,26 @@ impl Observer {
     /// Returns why the attempt failed, if it may be retried on another worker.
     pub(super) const fn failure(&self) -> Option<Failure> {
         self.failure
+    }
+
+    /// Makes a failure before any output leave the lease for [`Self::take_failed_lease`], instead of ending it.
+    pub(super) fn keep_failed_lease(&mut self) {
+        self.failed_lease = FailedLease::Keep(None);
+    }
+
+    /// Returns the lease if the attempt has failed. From now on, a failure ends the lease again.
+    pub(super) fn take_failed_lease(&mut self) -> Option<Box<Lease>> {
+        match std::mem::replace(&mut self.failed_lease, FailedLease::End) {
+            FailedLease::Keep(lease) => lease,
+            FailedLease::End => None,
+        }
+    }
+
+    /// Reports that Envoy gave up on the worker without saying why. Health checks will show whether it has crashed.
+    pub(crate) fn suspect_crash(&mut self) {
+        if let Some(lease) = &mut self.lease {
+            lease.suspect_crash();
+        }
     }
 
     /// Returns the deadline for the next token, or `None` before the first token or if the response is not being
@@ -204,6 +234,9 @@ impl Observer {
     /// Ends the attempt because the worker rejected the gateway's API key.
     pub(super) fn unauthorized(&mut self, status: StatusCode) {
         self.status = Some(status.as_u16());
+        if let Some(lease) = &mut self.lease {
+            lease.responded(status.as_u16());
+        }
         self.failed(
             Fault::WorkerUnauthorized,
             &"the worker rejected the gateway's key (check its api_key_file, or engines.api_key_file)",
@@ -324,9 +357,12 @@ impl Observer {
             warn!(worker = %self.worker.id(), fault = fault.name(), "a worker failed a request: {detail}");
         }
 
+        let Some(lease) = self.keep_for_retry(lease, Ending::Failed(fault)) else {
+            return;
+        };
         match fault {
-            Fault::Connect => lease.unreachable(),
-            Fault::WorkerUnauthorized => lease.unauthorized(self.status.unwrap_or_default()),
+            Fault::Connect => lease.fail(Failure::Unreachable),
+            Fault::WorkerUnauthorized => lease.fail(Failure::Unauthorized),
             // The worker is not to blame, so release the lease without affecting its health.
             Fault::Resources
             | Fault::Transfer
@@ -344,6 +380,7 @@ impl Observer {
             | Fault::NoWorker
             | Fault::ModelNotFound
             | Fault::ResponseNotFound
+            | Fault::RequestQuarantined
             | Fault::ContextLengthExceeded
             | Fault::SlowClient => drop(lease),
             Fault::Busy
@@ -355,9 +392,29 @@ impl Observer {
     }
 
     fn finish(&mut self, ending: Ending, end: End) {
-        if let Some(lease) = self.record_end(ending) {
+        if let Some(lease) = self.record_end(ending)
+            && let Some(lease) = self.keep_for_retry(lease, ending)
+        {
             lease.finish(end);
         }
+    }
+
+    /// Keeps the lease of an attempt that may be retried. Otherwise, returns the lease for the caller to end.
+    fn keep_for_retry(&mut self, mut lease: Lease, ending: Ending) -> Option<Lease> {
+        let FailedLease::Keep(kept) = &mut self.failed_lease else {
+            return Some(lease);
+        };
+
+        if self.failure.is_none() && !matches!(ending, Ending::Failed(Fault::Transfer)) {
+            return Some(lease);
+        }
+
+        if self.failure == Some(Failure::Broken) {
+            // This worker has failed, even if the attempt is retried as a failed KV transfer.
+            lease.blame_worker();
+        }
+        *kept = Some(Box::new(lease));
+        None
     }
 
     /// Records the attempt's result and whether it may be retried. Returns the lease for the caller to finish, or

@@ -329,6 +329,10 @@ async fn run_vllm_prefill(
             Err(failure) => {
                 let may_retry = dispatch.prefill_failed(failure);
                 if may_retry {
+                    dispatch
+                        .check_quarantine()
+                        .await
+                        .map_err(Stopped::Rejected)?;
                     continue;
                 }
                 return Err(Stopped::Broken);

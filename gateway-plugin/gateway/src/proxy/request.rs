@@ -133,6 +133,8 @@ pub(crate) fn from_prefix(
     }
 
     let mut request = context.frontend.router.read(rules.endpoint.api, prefix);
+    // Different requests can start with the same bytes.
+    request.body_hash = None;
     finish_and_authorize(&mut request, context, rules, head, Checked::default())?;
     Ok(request)
 }

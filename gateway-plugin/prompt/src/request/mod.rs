@@ -94,6 +94,9 @@ pub struct Request {
     /// Whether the request is safe to retry after a worker may have started it. Background requests and requests with
     /// server-side tools are not.
     pub is_repeatable: bool,
+    /// A hash of the whole body, by which a request that crashes engines is recognized. Set it to `None` if only a part
+    /// of the body was read, or to exempt the request from quarantine.
+    pub body_hash: Option<u64>,
     /// Whether the engine may store the response.
     #[doc(hidden)]
     pub is_stored: bool,
@@ -136,6 +139,7 @@ impl Request {
             stored_response: None,
             work: Work::Generation,
             is_repeatable: true,
+            body_hash: None,
             is_stored: true,
             hides_reasoning: false,
             subset: None,

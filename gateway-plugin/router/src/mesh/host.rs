@@ -25,6 +25,7 @@ use crate::clock::Clock;
 use crate::index::{Index, IndexWriter};
 use crate::prediction::curves;
 use crate::probes::Owners;
+use crate::quarantine::Quarantine;
 use crate::scoring::{AFTER_PLACEMENT_US, Prefixes};
 use crate::tenants::Accounts;
 use crate::workers::{Drain, Fleet, Role, Worker};
@@ -42,6 +43,7 @@ pub struct MeshHost {
     registers: Arc<Registers>,
     accounts: Arc<Accounts>,
     owners: Arc<Owners>,
+    quarantine: Arc<Quarantine>,
     events: Arc<MeshEventCounters>,
     subscriptions: Option<Arc<dyn Subscriptions>>,
     clock: Clock,
@@ -91,6 +93,7 @@ impl MeshHost {
             registers: Arc::clone(&router.link.registers),
             accounts: Arc::clone(&router.accounts),
             owners: Arc::clone(&router.owners),
+            quarantine: Arc::clone(&router.quarantine),
             queued: Table::default(),
         }
     }
@@ -250,6 +253,8 @@ impl MeshHost {
             Some(Topic::Probe(id)) => self.owners.receive_probe_results(id, peer, value),
             Some(Topic::Description(id)) => self.owners.receive_description(id, peer, value),
             Some(Topic::WebSockets(_)) => self.writer.register(peer, register),
+            Some(Topic::Crashes(_)) => self.quarantine.receive_crashes(value),
+            Some(Topic::Suspicions) => self.quarantine.receive_suspicions(peer, value),
             Some(Topic::Stalled) => {
                 self.registers.set_stalled(peer, !value.is_empty());
                 self.owners.notify_all();
@@ -385,6 +390,7 @@ impl Host for MeshHost {
     /// Returns this gateway's registers that have changed since the last call.
     fn sample_registers(&self) -> Vec<Register> {
         self.accounts.publish(self.clock.now_us());
+        self.quarantine.write_registers(&self.registers);
         if self.owners.is_stalled(self.clock.now_us()) {
             self.registers.set(Topic::Stalled, Some([1].into()));
         }

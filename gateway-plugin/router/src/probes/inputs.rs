@@ -92,6 +92,7 @@ impl Probes<'_> {
             probing.record_end(Probe::Health, now_us);
             self.apply(worker, transition);
         });
+        self.0.quarantine.record_check(worker, check, &self.0.link);
     }
 
     /// Decides what to do about a request that was sent at `sent_us`, on the router's clock, and is waiting for data.

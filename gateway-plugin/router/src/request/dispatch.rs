@@ -15,10 +15,11 @@ use covey_crdt::change::Coverage;
 use covey_prompt::{Request, Tenant, Work};
 
 use super::demands::Demand;
-use super::lease::{End, Lease};
+use super::lease::Lease;
 use super::prefill::PrefillPlan;
 use super::rejection::Rejection;
 use super::retry::{Failure, Retries};
+use super::screening::{Screened, Screening};
 use super::waiting_room::Seat;
 use crate::Router;
 use crate::clock::micros;
@@ -60,6 +61,7 @@ pub struct Dispatch {
     current: Option<Arc<Worker>>,
     first_attempt_us: Option<u64>,
     retries: Retries,
+    screening: Screening,
     prefill: PrefillPlan,
     permit: Option<Arc<Permit>>,
 }
@@ -93,6 +95,7 @@ impl Dispatch {
             current: None,
             first_attempt_us: None,
             retries: Retries::default(),
+            screening: Screening::default(),
             prefill: PrefillPlan::default(),
             permit: None,
         }
@@ -132,6 +135,26 @@ impl Dispatch {
     /// # Errors
     /// [`Rejection`], as for [`Self::lease`].
     pub fn poll_lease(&mut self, cx: &mut Context<'_>) -> Poll<Result<Lease, Rejection>> {
+        loop {
+            let lease = match self.screening.take_held() {
+                Some(lease) => lease,
+                None => ready!(self.poll_scheduler(cx))?,
+            };
+
+            match ready!(self.screening.poll_lease(&self.router, lease, cx))? {
+                Screened::Cleared(lease) => return Poll::Ready(Ok(lease)),
+                Screened::Unhealthy(lease) => {
+                    self.router.probes().record_unreachable(lease.worker());
+                    if !self.retry(lease, Failure::Unreachable) {
+                        return Poll::Ready(Err(Rejection::NoWorker(Default::default())));
+                    }
+                }
+            }
+        }
+    }
+
+    /// Completes when the scheduler has granted or rejected the next attempt.
+    fn poll_scheduler(&mut self, cx: &Context<'_>) -> Poll<Result<Lease, Rejection>> {
         let result = loop {
             if let Some(result) = ready!(self.advance(cx)).transpose() {
                 break result;
@@ -146,7 +169,7 @@ impl Dispatch {
     /// Takes one step towards the next attempt. Returns `Ok(None)` if another step has to follow.
     fn advance(&mut self, cx: &Context<'_>) -> Poll<Result<Option<Lease>, Rejection>> {
         match &mut self.stage {
-            Stage::Ready => {}
+            Stage::Ready => ready!(self.screening.poll_request(&self.router, &self.request, cx))?,
             Stage::FindingPool(_) if self.router.is_closed() => {
                 return Poll::Ready(Err(Rejection::NoWorker(Default::default())));
             }
@@ -182,24 +205,9 @@ impl Dispatch {
 
     /// Ends an attempt that has failed before the client has received any of its output. Returns whether the request
     /// should be sent again, with another [`Self::lease`].
-    pub fn retry(&mut self, mut lease: Lease, failure: Failure) -> bool {
-        match failure {
-            Failure::Unreachable => lease.unreachable(),
-            Failure::Status(status) => {
-                lease.responded(status);
-                lease.finish(End::Failed);
-            }
-            Failure::Unauthorized => lease.unauthorized(401),
-            Failure::Broken => lease.finish(End::Failed),
-            // It must not count against the decode worker.
-            Failure::Transfer { .. } => drop(lease),
-        }
-        self.retry_ended(failure)
-    }
+    pub fn retry(&mut self, lease: Lease, failure: Failure) -> bool {
+        lease.fail(failure);
 
-    /// Does the same for a driver that ends the lease itself, because it still reads the response.
-    #[doc(hidden)]
-    pub fn retry_ended(&mut self, failure: Failure) -> bool {
         let may_repeat = self.may_repeat(failure) && self.retries.has_attempts_left();
         if let Some(tip) = self.request.prompt.key.chain().last()
             && self.retries.has_broken_twice()
@@ -266,6 +274,36 @@ impl Dispatch {
     pub fn forbids_client_retry(&self) -> bool {
         self.retries.has_broken_twice()
             || (self.retries.has_broken() && !self.request.is_repeatable)
+    }
+
+    /// Returns how long to wait before sending an error to the client. If the request may have crashed an engine, the
+    /// other gateways need this time to hear of it before the client retries.
+    #[must_use]
+    pub fn error_delay(&self) -> Duration {
+        self.router
+            .quarantine
+            .error_delay(&self.request, &self.router.link)
+    }
+
+    /// Returns whether the request may have crashed an engine.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn is_suspect(&self) -> bool {
+        self.router.quarantine.is_suspect(&self.request)
+    }
+
+    /// Waits until the quarantine lets the request continue after [`Self::prefill_failed`].
+    ///
+    /// # Errors
+    /// [`Rejection`] if the request is quarantined, or if the verdict takes too long.
+    pub async fn check_quarantine(&mut self) -> Result<(), Rejection> {
+        poll_fn(|cx| self.screening.poll_request(&self.router, &self.request, cx)).await
+    }
+
+    /// Returns the leases that the scheduler has granted, but that the quarantine still holds back.
+    #[doc(hidden)]
+    pub fn held_leases(&self) -> impl Iterator<Item = &Lease> {
+        std::iter::successors(self.screening.held(), |lease| lease.prefill.get())
     }
 
     /// Counts a failure. Returns `false` if the attempt may have started, and must not be repeated.

@@ -17,6 +17,7 @@ use crate::Router;
 use crate::clock::Now;
 use crate::prediction::SelfCheck;
 use crate::probes::Probe;
+use crate::quarantine::{self, AttemptEnd, Quarantine, Watch};
 use crate::scheduler::{
     ExpectedHit, Grant, Limits, Reservation, SharedScheduler, Verdict, WorkerFault,
 };
@@ -77,6 +78,8 @@ pub struct Lease {
     is_unauthorized: bool,
     /// Workers that have failed the request before. They were at fault if this one serves it.
     suspects: Vec<Arc<Worker>>,
+    /// `None` if the quarantine ignores this attempt, or already knows how it ended.
+    watch: Option<Watch>,
     /// How the request ends when the lease is dropped.
     end: End,
 }
@@ -92,7 +95,9 @@ impl Lease {
         let prefill = grant
             .prefill
             .map(|prefill| Self::new(router, request, scheduler.clone(), *prefill));
+        let started_us = router.clock.now_us();
         let mut lease = Self {
+            watch: Quarantine::watch(request, &grant.worker, started_us),
             router: Arc::clone(router),
             request: Arc::clone(request),
             output: Output::for_request(request).with_refusals(grant.worker.engine().refusals),
@@ -106,7 +111,7 @@ impl Lease {
             expected_hit: grant.expected_hit,
             had_exact_events: grant.had_exact_events,
             prefill: Unsent::new(prefill),
-            started_us: router.clock.now_us(),
+            started_us,
             permit: None,
             work: None,
             status: None,
@@ -408,13 +413,7 @@ impl Lease {
 
     /// Returns how the attempt has failed, unless the client was at fault.
     fn worker_fault(&self) -> Option<WorkerFault> {
-        let status = if self.is_rejected() {
-            self.status
-        } else {
-            self.output.error_status()
-        };
-
-        match status {
+        match self.error_status() {
             Some(429 | 500..) => Some(WorkerFault::Error),
             Some(_) => self.is_unauthorized.then_some(WorkerFault::Error),
             None => (self.end == End::Failed).then_some(WorkerFault::Disconnect),
@@ -451,22 +450,87 @@ impl Lease {
         self.worker.ejection.succeeded(self.router.clock.now_us());
     }
 
-    /// Records that no connection to the worker can be established. Its engine is not used until a health check
-    /// passes.
+    /// Ends an attempt that has failed before any output, for a driver that cannot use [`super::Dispatch::retry`].
     #[doc(hidden)]
-    pub fn unreachable(mut self) {
-        self.withdraw();
-        self.router.probes().record_unreachable(&self.worker);
+    pub fn fail(mut self, failure: Failure) {
+        match failure {
+            Failure::Unreachable => {
+                // If the lease was withdrawn, the driver has not even tried to connect.
+                if !self.is_withdrawn {
+                    self.router.probes().record_unreachable(&self.worker);
+                }
+                self.withdraw();
+            }
+            Failure::Status(status) => {
+                self.responded(status);
+                self.blame_worker();
+            }
+            Failure::Unauthorized => {
+                let status = self.status.unwrap_or(401);
+                self.responded(status);
+                self.is_unauthorized = true;
+                // A proxy in front of the engine can also answer 403 because of the request's content.
+                let rejects_key = &self.worker.ejection.rejects_key;
+                rejects_key.fetch_or(status == 401, Ordering::Relaxed);
+            }
+            Failure::Broken => self.blame_worker(),
+            // A failed KV transfer does not by itself count against the decode worker.
+            Failure::Transfer { .. } => {}
+        }
     }
 
-    /// Records that the worker has rejected the gateway's own key with this status.
+    /// Makes the attempt count as a failure of its worker when the lease ends.
     #[doc(hidden)]
-    pub fn unauthorized(mut self, status: u16) {
-        self.responded(status);
-        self.is_unauthorized = true;
-        // A proxy in front of the engine can also answer 403 because of the request's content.
-        let rejects_key = &self.worker.ejection.rejects_key;
-        rejects_key.fetch_or(status == 401, Ordering::Relaxed);
+    pub const fn blame_worker(&mut self) {
+        self.end = End::Failed;
+    }
+
+    /// Records that the engine may have crashed, without counting the attempt against the worker.
+    #[doc(hidden)]
+    pub fn suspect_crash(&mut self) {
+        self.end_watch(AttemptEnd::PossibleCrash);
+    }
+
+    /// Asks the quarantine whether the request may be sent now.
+    pub(super) fn screen(&mut self) -> quarantine::Verdict {
+        let quarantine = &self.router.quarantine;
+        match &mut self.watch {
+            Some(watch) => quarantine.screen_attempt(watch, &self.worker, &self.router.link),
+            None => quarantine.screen_request(&self.request),
+        }
+    }
+
+    fn end_watch(&mut self, end: AttemptEnd) {
+        if let Some(watch) = self.watch.take() {
+            self.router
+                .quarantine
+                .end_attempt(watch, &self.worker, end, &self.router.link);
+        }
+    }
+
+    /// Returns what the end of this attempt tells the quarantine.
+    fn attempt_end(&self, end: End) -> AttemptEnd {
+        // A crash can end a stream cleanly, but without its final event.
+        let is_cut_short = self.request.is_stream
+            && self.output.meter().is_some_and(TokenMeter::has_events)
+            && !self.output.is_done();
+        let failure = self.error_status().map_or(Failure::Broken, Failure::Status);
+
+        match end {
+            End::Failed if failure.may_be_crash() => AttemptEnd::PossibleCrash,
+            End::Completed if !self.is_computed(end) => AttemptEnd::PossibleCrash,
+            End::Completed if self.decision.role.generates() && !is_cut_short => AttemptEnd::Served,
+            End::Completed | End::Aborted | End::Failed => AttemptEnd::Inconclusive,
+        }
+    }
+
+    /// Returns the status of an error response, or of an error event in a stream.
+    fn error_status(&self) -> Option<u16> {
+        if self.is_rejected() {
+            self.status
+        } else {
+            self.output.error_status()
+        }
     }
 
     /// Records the workers that have failed the request before.
@@ -557,7 +621,8 @@ impl Lease {
     }
 
     /// Records that the worker never gets the request.
-    pub(crate) fn withdraw(&mut self) {
+    #[doc(hidden)]
+    pub fn withdraw(&mut self) {
         self.end_pending(0);
         self.is_withdrawn = true;
     }
@@ -681,6 +746,10 @@ impl Unsent {
         Self(lease.map(Box::new))
     }
 
+    pub(super) fn get(&self) -> Option<&Lease> {
+        self.0.as_deref()
+    }
+
     pub(crate) fn take(&mut self) -> Option<Lease> {
         self.0.take().map(|lease| *lease)
     }
@@ -702,6 +771,7 @@ impl Drop for Lease {
             self.end
         };
         let now_us = self.router.clock.now_us();
+        self.end_watch(self.attempt_end(end));
         self.record_result(end, now_us);
         self.settle(end);
         let usage = self.usage();

@@ -7,6 +7,7 @@
 //! 3. As the response arrives, `computed_prompt` tells the mesh what the worker has cached, and `feedback` compares the
 //!    usage report with the predictions.
 //! 4. After a [`Failure`], `retry` decides whether to try again. `retry_budget` keeps retries from overloading a pool.
+//!    `screening` holds back a request that may be crashing engines.
 
 mod computed_prompt;
 mod demands;
@@ -17,6 +18,7 @@ mod prefill;
 mod rejection;
 mod retry;
 mod retry_budget;
+mod screening;
 mod session;
 mod waiting_room;
 
@@ -26,5 +28,6 @@ pub use self::lease::{End, Lease};
 pub use self::rejection::Rejection;
 pub use self::retry::Failure;
 pub(crate) use self::retry_budget::RetryBudget;
+pub(crate) use self::screening::Screening;
 pub use self::session::session;
 pub(crate) use self::waiting_room::WaitingRoom;

@@ -1,6 +1,7 @@
 //! [`Rejection`]: why the router gives a request no worker.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use crate::workers::Ineligible;
 
@@ -35,6 +36,17 @@ pub enum Rejection {
     /// The request names a stored response that its client has not created. Fault: the client.
     #[error("The response does not exist.")]
     UnknownResponse,
+    /// The same request has crashed several engines. The client must not retry it.
+    #[error(
+        "This request has crashed several engines, and is quarantined for another {} s. Do not retry it. Change the request, or ask the operator about quarantine ID {id}.",
+        remaining.as_secs()
+    )]
+    Quarantined {
+        /// The ID under which operators see the request.
+        id: String,
+        /// The time until the quarantine ends.
+        remaining: Duration,
+    },
     /// No worker of the model is eligible. The client can try again later.
     #[error("No worker can take the request ({}). Retry later.", listed(.0))]
     NoWorker(BTreeMap<Ineligible, usize>),
@@ -46,7 +58,7 @@ impl Rejection {
     pub const fn status(&self) -> u16 {
         match self {
             Self::UnknownModel { .. } | Self::UnknownResponse => 404,
-            Self::TooLong { .. } => 400,
+            Self::TooLong { .. } | Self::Quarantined { .. } => 400,
             Self::QueueFull | Self::QueueTimeout => 429,
             Self::NoWorker(_) => 503,
         }

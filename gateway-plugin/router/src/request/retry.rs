@@ -1,11 +1,13 @@
-//! [`Retries`]: decides whether a request that a worker did not serve goes to another one, and to which.
+//! [`Retries`] decides whether a failed request is sent to another worker, and which workers are excluded.
 //!
-//! One rule covers all failures before the first output, because the client has received nothing until then:
-//! - An error of the client passes through.
-//! - A worker that has refused the request has not started it, so the request goes to another one.
-//! - An attempt that may have started is repeated once. If that one breaks, too, the request is the likely cause.
+//! The client receives nothing before the first output, so the same rules cover all failures until then:
 //!
-//! Retries use the budget of the pool, so that an overloaded pool does not get more requests than its clients send.
+//! - A client error is passed through.
+//! - A refused request has not started, so it goes to another worker.
+//! - An attempt that may have started is repeated once. If that attempt breaks too, the request is the likely cause.
+//!
+//! Retries draw on the pool's [budget](super::retry_budget). The [quarantine](crate::quarantine) also covers the
+//! retries that clients make.
 
 use std::sync::Arc;
 
@@ -15,12 +17,12 @@ use crate::probes::Probe;
 use crate::scoring::Attempt;
 use crate::workers::{FleetSnapshot, Model, Worker, WorkerNo};
 
-/// Workers that are tried for one request.
+/// The maximum number of attempts per request.
 const ATTEMPTS_MAX: u32 = 8;
-/// Workers that a request is sent to after the first one has rejected it.
+/// How many more workers are tried after a refusal.
 const REJECTIONS_MAX: u32 = 2;
 
-/// Reason why an attempt has ended before its first output.
+/// Why an attempt ended before its first output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
     /// No connection could be established, so nothing was sent.
@@ -41,6 +43,12 @@ pub enum Failure {
 }
 
 impl Failure {
+    /// Returns whether a crash of the engine could explain the failure. A proxy in front of the engine reports a crash
+    /// with 503, like overload.
+    pub(super) const fn may_be_crash(self) -> bool {
+        self.may_have_started() || matches!(self, Self::Status(503))
+    }
+
     /// Returns whether an engine may have worked on the request, and so may have failed because of it.
     #[must_use]
     pub const fn may_have_started(self) -> bool {
@@ -65,12 +73,14 @@ pub(crate) struct Retries {
     broken: u32,
     /// Workers that are at fault if a later attempt succeeds.
     suspects: Vec<Arc<Worker>>,
+    /// Workers that must not get the request again.
     tried: Vec<WorkerNo>,
+    /// The shortest context length that has not rejected the request, in tokens.
     context_tokens_min: u64,
 }
 
 impl Retries {
-    /// Returns the demands of the next attempt.
+    /// Returns the requirements for the next attempt's worker.
     pub(crate) fn next(&self) -> Attempt<'_> {
         Attempt {
             number: self.attempts + 1,
@@ -133,10 +143,10 @@ impl Retries {
     }
 
     /// Excludes all data-parallel ranks of the worker's engine.
-    pub(crate) fn exclude_engine(&mut self, worker: &Worker, roster: &FleetSnapshot) {
+    pub(crate) fn exclude_engine(&mut self, worker: &Worker, fleet: &FleetSnapshot) {
         self.exclude(worker);
         self.tried.extend(
-            roster
+            fleet
                 .workers_at_url(&worker.spec().url)
                 .map(|rank| rank.no()),
         );
@@ -163,7 +173,7 @@ impl Retries {
         let may_succeed_elsewhere = match failure {
             // Another worker would report that the stored response does not exist.
             Failure::Status(429 | 503 | 529) | Failure::Unauthorized => !is_bound,
-            // The estimate of the length may have been too low. The message is not read, because engines word it
+            // The length estimate may have been too low. The message is not read, because engines word it
             // differently, and an invalid request costs a second worker nearly nothing.
             Failure::Status(400) => has_longer_context && !is_bound,
             // The worker may have unloaded the adapter or changed its model since it has described itself.
@@ -178,14 +188,15 @@ impl Retries {
             | Failure::Broken
             | Failure::Transfer { .. } => false,
         };
-        let is_retried = may_succeed_elsewhere && self.rejections < REJECTIONS_MAX && withdraw();
-        if is_retried {
-            self.rejections += 1;
-            self.exclude(worker);
-            if failure == Failure::Status(400) {
-                self.context_tokens_min = worker.context_tokens() + 1;
-            }
+        if !may_succeed_elsewhere || self.rejections >= REJECTIONS_MAX || !withdraw() {
+            return false;
         }
-        is_retried
+
+        self.rejections += 1;
+        self.exclude(worker);
+        if failure == Failure::Status(400) {
+            self.context_tokens_min = worker.context_tokens() + 1;
+        }
+        true
     }
 }

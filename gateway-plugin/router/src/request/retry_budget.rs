@@ -1,75 +1,103 @@
 //! [`RetryBudget`]: limits retries to a share of all requests, so that an overloaded pool does not get more requests
 //! than its clients send.
 //!
-//! The rule is that of [Finagle](https://twitter.github.io/finagle/guide/Clients.html#retries). tower's implementation
-//! is not used, because it reads the system's clock. There are two additions:
-//! - As in Envoy, requests in flight earn retries. If they are long, a dying worker has more of them than arrive in a period.
-//! - The retries of the busiest other client do not count. So one client cannot use up the budget of all (I14), and the
+//! The rule comes from [Finagle](https://twitter.github.io/finagle/guide/Clients.html#retries). tower's implementation
+//! is not used, because it reads the system clock. There are two additions:
+//!
+//! - As in Envoy, running requests earn retries too. If requests are long, a dying worker fails more of them than
+//!   arrive in one window.
+//! - The retries of the busiest other tenant do not count, so one tenant cannot exhaust the budget for all (I14). The
 //!   total is at most twice the budget.
 
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
-/// Length of each of the two periods whose requests count, in microseconds.
+/// The length of each of the sliding window's two periods, in microseconds.
 const PERIOD_US: u64 = 5_000_000;
-/// Retries in both periods that are always allowed, for pools with little traffic.
+/// The retries per window that are always allowed, for pools with little traffic.
 const RETRIES_MIN: u64 = 100;
-/// Requests that earn one further retry.
+/// How many requests earn one more retry.
 const REQUESTS_PER_RETRY: u64 = 5;
 
 /// The retry budget of one pool.
 #[derive(Debug, Default)]
-pub(crate) struct RetryBudget(Mutex<Periods>);
+pub(crate) struct RetryBudget(Mutex<Window>);
 
 #[derive(Debug, Default)]
-struct Periods {
-    number: u64,
-    /// Counts of the current period and the one before.
-    requests: [u64; 2],
-    /// By client.
-    retries: BTreeMap<u64, [u64; 2]>,
+struct Window {
+    /// The number of the current period.
+    period: u64,
+    requests: Count,
+    retries_by_tenant: BTreeMap<u64, Count>,
+}
+
+/// The events in the current period and in the previous one.
+#[derive(Debug, Default)]
+struct Count {
+    current: u64,
+    previous: u64,
 }
 
 impl RetryBudget {
     /// Counts a request.
     pub(crate) fn deposit(&self, now_us: u64) {
         // Requests do not wait for each other. A lost count makes the budget slightly smaller.
-        if let Some(mut periods) = self.0.try_lock() {
-            periods.advance(now_us);
-            periods.requests[0] += 1;
+        if let Some(mut window) = self.0.try_lock() {
+            window.advance(now_us);
+            window.requests.current += 1;
         }
     }
 
-    /// Counts a retry of a client, if the budget allows it. `in_flight` is the number of the pool's running requests.
+    /// Counts a tenant's retry if the budget allows it. `in_flight` is the number of running requests in the pool.
     pub(crate) fn withdraw(&self, tenant: u64, in_flight: u64, now_us: u64) -> bool {
-        let mut periods = self.0.lock();
-        periods.advance(now_us);
-        let requests = in_flight.max(periods.requests.iter().sum());
-        let (mut all, mut busiest) = (0, 0);
-        for (other, [now, before]) in &periods.retries {
-            all += now + before;
-            busiest = busiest.max(if *other == tenant { 0 } else { now + before });
+        let mut window = self.0.lock();
+        window.advance(now_us);
+
+        let requests = in_flight.max(window.requests.total());
+        let budget = RETRIES_MIN + requests / REQUESTS_PER_RETRY;
+        if window.retries_counted_for(tenant) >= budget {
+            return false;
         }
-        let is_allowed = all - busiest < RETRIES_MIN + requests / REQUESTS_PER_RETRY;
-        if is_allowed {
-            periods.retries.entry(tenant).or_default()[0] += 1;
-        }
-        is_allowed
+
+        window.retries_by_tenant.entry(tenant).or_default().current += 1;
+        true
     }
 }
 
-impl Periods {
+impl Window {
     fn advance(&mut self, now_us: u64) {
-        let number = now_us / PERIOD_US;
-        for _ in 0..number.saturating_sub(self.number).min(2) {
-            self.requests = [0, self.requests[0]];
-            self.retries.retain(|_, counts| {
-                *counts = [0, counts[0]];
-                counts[1] > 0
+        let period = now_us / PERIOD_US;
+        for _ in 0..period.saturating_sub(self.period).min(2) {
+            self.requests.start_period();
+            self.retries_by_tenant.retain(|_, retries| {
+                retries.start_period();
+                retries.total() > 0
             });
         }
-        self.number = self.number.max(number);
+        self.period = self.period.max(period);
+    }
+
+    /// Returns all retries except those of the busiest other tenant.
+    fn retries_counted_for(&self, tenant: u64) -> u64 {
+        let all: u64 = self.retries_by_tenant.values().map(Count::total).sum();
+        let others = self
+            .retries_by_tenant
+            .iter()
+            .filter(|(other, _)| **other != tenant);
+        let busiest = others.map(|(_, retries)| retries.total()).max();
+
+        all - busiest.unwrap_or_default()
+    }
+}
+
+impl Count {
+    const fn total(&self) -> u64 {
+        self.current + self.previous
+    }
+
+    fn start_period(&mut self) {
+        self.previous = std::mem::take(&mut self.current);
     }
 }
 

@@ -31,6 +31,8 @@ const AFFINITY_WAIT_US_MAX: u64 = 5_000_000;
 /// The most workers that are searched for a free slot if all compared ones are full, and the most that are scored.
 const SEARCHED_MAX: usize = 2_048;
 const SCORED_MAX: usize = 8;
+/// The most workers over which the requests of a crashed engine are spread in one decision.
+const SPREAD_MAX: usize = 64;
 
 /// The scheduler's state that admission reads and updates.
 #[derive(Debug, Default)]
@@ -324,6 +326,10 @@ impl Admission<'_> {
             return Err(NotStarted::Held(hold));
         }
 
+        if is_limited && context.router.quarantine.is_suspect(self.request) {
+            spread_suspect(&rules, &mut ranking);
+        }
+
         let chosen = &ranking.chosen;
         let footprint = rules.footprint(chosen);
         let mut grant = Grant::new(
@@ -557,6 +563,39 @@ fn divert(rules: &Rules<'_>, ranking: &mut Ranking) -> bool {
         .push(std::mem::replace(&mut ranking.chosen, found));
     ranking.reason = Reason::LessLoaded;
     true
+}
+
+/// Moves a request that may have crashed an engine away from other such requests, if a worker passes the rules.
+/// Otherwise, a shared prefix would make the engine's other requests follow the culprit from crash to crash.
+fn spread_suspect(rules: &Rules<'_>, ranking: &mut Ranking) {
+    let workers = rules.selection.workers;
+    let (before, after) = workers
+        .all()
+        .split_at(workers.needs.random as usize % workers.all().len());
+    let candidates = after
+        .iter()
+        .chain(before)
+        .take(SPREAD_MAX)
+        .filter(|worker| workers.is_eligible(**worker))
+        .map(|worker| workers.worker(*worker));
+
+    let quarantine = &rules.context.router.quarantine;
+    let found = quarantine
+        .safer_workers(workers.worker(ranking.chosen.worker), candidates.collect())
+        .into_iter()
+        .take(SCORED_MAX)
+        .map(|worker| rules.selection.score(worker))
+        .find(|candidate| rules.check(candidate).is_ok());
+
+    if let Some(found) = found {
+        ranking
+            .runners_up
+            .retain(|other| other.worker != found.worker);
+        ranking
+            .runners_up
+            .push(std::mem::replace(&mut ranking.chosen, found));
+        ranking.reason = Reason::LessLoaded;
+    }
 }
 
 /// Steers a light tenant's new conversation to the [reserve](super::reserve), and a heavy tenant's away from a full one.

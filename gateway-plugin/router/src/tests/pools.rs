@@ -162,8 +162,8 @@ fn a_busy_worker_is_not_replaced_if_only_it_has_the_stored_response() {
         request.stored_response = stored_response;
         let mut dispatch = router.dispatch(request);
         advance(&router, &now_us, 1_000);
-        let _lease = now(&mut dispatch).expect("a worker");
-        assert_eq!(dispatch.retry_ended(Failure::Status(429)), is_retried);
+        let lease = now(&mut dispatch).expect("a worker");
+        assert_eq!(dispatch.retry(lease, Failure::Status(429)), is_retried);
     }
 }
 
@@ -224,18 +224,16 @@ fn a_request_that_a_short_context_rejects_goes_to_a_longer_one() {
     let router = with_contexts();
     let _busy: Vec<_> = (0..5).map(|_| lease(&router, "m", 2_000)).collect();
     let mut dispatch = router.dispatch(request(&router, "m", 100));
-    assert_ne!(
-        now(&mut dispatch).expect("a worker").worker().id(),
-        &id("c")
-    );
-    assert!(dispatch.retry_ended(Failure::Status(400)));
+    let first = now(&mut dispatch).expect("a worker");
+    assert_ne!(first.worker().id(), &id("c"));
+    assert!(dispatch.retry(first, Failure::Status(400)));
     let second = now(&mut dispatch).expect("a worker");
     assert_eq!(
         (second.worker().id(), second.decision().attempt),
         (&id("c"), 2)
     );
     assert!(
-        !dispatch.retry_ended(Failure::Status(400)),
+        !dispatch.retry(second, Failure::Status(400)),
         "no context is longer"
     );
 }

@@ -505,3 +505,34 @@ async fn the_query_of_a_websocket_selects_the_pool() {
         assert_eq!(selected(&envoy.reply().await), expected);
     }
 }
+
+#[tokio::test]
+async fn a_request_that_crashes_three_endpoints_is_quarantined() {
+    let workers = workers(5).await;
+    let picker = picker(&workers, &[]).await;
+    let body = long_chat("crash");
+
+    for crashes in 0..3 {
+        let mut envoy = Envoy::new(&picker).await;
+        let endpoints = envoy.request(&body, None).await.expect("a worker");
+        assert_eq!(endpoints.len() > 1, crashes == 0, "fallbacks");
+
+        let selected = workers
+            .iter()
+            .find(|worker| worker.address.to_string() == endpoints[0]);
+        selected.expect("a known worker").state().health = 503;
+        envoy.respond("503", None).await;
+    }
+
+    assert_eq!(
+        Envoy::new(&picker).await.request(&body, None).await,
+        Err(400)
+    );
+    assert!(
+        Envoy::new(&picker)
+            .await
+            .request(&long_chat("other"), None)
+            .await
+            .is_ok()
+    );
+}

@@ -146,6 +146,7 @@ impl Exchange {
         self.lease
             .iter()
             .chain(&self.prefill)
+            .chain(self.dispatch.held_leases())
             .any(|lease| Arc::ptr_eq(lease.worker(), worker))
     }
 
@@ -183,20 +184,12 @@ impl Exchange {
 
     /// Releases the prefill lease after a failure. Returns whether the request can continue.
     pub(super) fn fail_prefill(&mut self, failure: Failure) -> bool {
-        let mut lease = self
+        let lease = self
             .prefill
             .take()
             .expect("the attempt should have a prefill worker");
 
-        if let Failure::Status(status) = failure {
-            lease.responded(status);
-        }
-        if failure == Failure::Unreachable {
-            lease.unreachable();
-        } else {
-            lease.finish(End::Failed);
-        }
-
+        lease.fail(failure);
         self.dispatch.prefill_failed(failure)
     }
 

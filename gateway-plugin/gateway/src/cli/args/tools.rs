@@ -175,6 +175,49 @@ pub struct TraceArgs {
     pub timeout: Duration,
 }
 
+/// Flags of `covey quarantine`.
+#[derive(Debug, Args)]
+pub struct QuarantineArgs {
+    /// The subcommand to run.
+    #[command(subcommand)]
+    pub command: QuarantineCommand,
+    /// Any gateway in the mesh.
+    #[command(flatten)]
+    pub gateways: AdminArgs,
+    /// File containing the admin token (see `admin.token_file`). By default, admin ports on a loopback address need no
+    /// token.
+    #[arg(
+        long,
+        global = true,
+        env = "COVEY_ADMIN_TOKEN_FILE",
+        value_name = "FILE"
+    )]
+    pub token_file: Option<PathBuf>,
+    /// How long to wait for a response (seconds, or with a unit: ms, s, m, h).
+    #[arg(long, global = true, default_value = "3s", value_parser = parse_duration, value_name = "TIME")]
+    pub timeout: Duration,
+}
+
+/// A `covey quarantine` subcommand.
+#[derive(Debug, Subcommand)]
+pub enum QuarantineCommand {
+    /// List the quarantined requests with their tenants and the workers that they crashed.
+    List {
+        /// Print a JSON array instead of text.
+        #[arg(long)]
+        json: bool,
+    },
+    /// Release a request on all gateways. Unless the cause is fixed, the request can crash three more engines.
+    Clear {
+        /// ID from the list, or from the client's error message.
+        #[arg(value_name = "ID", required_unless_present = "all")]
+        id: Option<String>,
+        /// Release all quarantined requests.
+        #[arg(long, conflicts_with = "id")]
+        all: bool,
+    },
+}
+
 /// Flags of `covey workers`.
 #[derive(Debug, Args)]
 pub struct WorkersArgs {
