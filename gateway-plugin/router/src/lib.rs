@@ -4,6 +4,20 @@
 //! The `covey` library drives this crate with real sockets and a real clock, and the simulator with virtual ones. To
 //! embed Covey in a gateway, depend on `covey`, because this crate's API can change in any version. `covey` re-exports
 //! a few of these types. Their `#[doc(hidden)]` items are internal to this workspace.
+//!
+//! | Folder | Responsibility |
+//! |---|---|
+//! | `request` | The life of one request: waiting, attempts and retries. Start reading at [`Dispatch`]. |
+//! | `scheduler` | Decides when and where a pool's requests start. |
+//! | `scoring` | Compares the workers that could serve a request. |
+//! | [`index`] | Finds the workers that have a prompt's prefix cached. |
+//! | [`workers`] | The fleet: workers, their health, and the pools that they form. |
+//! | `load` | Tracks how busy each worker is, and how much more it can take. |
+//! | `tenants` | Rate limits and usage accounting. |
+//! | [`probes`] | Health checks, model lists and metrics scrapes. |
+//! | [`engine`] | Each inference engine's endpoints, metrics and quirks. |
+//! | [`prediction`] | Checks predicted cache hits against the engines' reports. |
+//! | `mesh` | Connects the router to the gateway's mesh node. |
 
 pub mod bits;
 mod clock;
@@ -79,7 +93,7 @@ use self::workers::{
 
 /// Shortest time between two calls of [`Router::tick`].
 pub const TICK: Duration = Duration::from_millis(20);
-/// Longest time between them.
+/// Longest time between two calls of [`Router::tick`].
 pub const IDLE_TICK: Duration = Duration::from_millis(500);
 
 /// Block size in the keyspace of stored responses. The hash of an ID, in hexadecimal digits, is one block.
@@ -90,7 +104,7 @@ const SHORT_BYTES_MAX: usize = 8 << 10;
 /// size takes 0.2 ms. Below it, changing threads would be a large part of the work.
 const UNTOKENIZED_BYTES_MAX: usize = 512 << 10;
 
-/// Selects the workers of requests.
+/// Selects a worker for each request.
 pub struct Router {
     config: ArcSwap<Config>,
     /// Held while the configuration and the pools are replaced, so that both belong together.
@@ -127,6 +141,7 @@ impl Router {
     /// [`InvalidConfig`] if the settings contradict each other.
     pub fn new(config: Config, seed: u64, clock: Clock) -> Result<Arc<Self>, InvalidConfig> {
         config.check()?;
+
         let fleet = Arc::new(Fleet::default());
         fleet.configure(&config);
         let link = Arc::new(MeshLink::new(&fleet));
@@ -137,6 +152,7 @@ impl Router {
             RESPONSE_BYTES,
             config.mesh.hash_key.id(),
         );
+
         Ok(Arc::new(Self {
             policy: config.policy,
             config: ArcSwap::from_pointee(config),
@@ -169,19 +185,21 @@ impl Router {
     /// [`InvalidConfig`] if the settings contradict each other, or one needs a restart. Nothing has changed then.
     pub fn configure(&self, mut config: Config) -> Result<(), InvalidConfig> {
         let _configuring = self.configuring.lock();
-        let (old, before) = (self.config(), self.fleet_snapshot());
+        let old = self.config();
+        let before = self.fleet_snapshot();
         if let Some(setting) = config.keep_fixed(&old) {
             return Err(InvalidConfig::NeedsRestart(setting));
         }
         config.check()?;
+
         self.fleet.configure(&config);
         self.config.store(Arc::new(config));
         self.remove_unused_registers();
-        self.fleet_snapshot()
-            .workers()
-            .for_each(|worker| worker.probing_changed.raise());
+        for worker in self.fleet_snapshot().workers() {
+            worker.probing_changed.raise();
+        }
         self.want_tick();
-        // If no gateway lists a worker for a minute, it is removed from the mesh.
+
         let after = self.fleet_snapshot();
         if after
             .workers()
@@ -189,15 +207,22 @@ impl Router {
         {
             self.listed_us.store(self.clock.now_us(), Ordering::Relaxed);
         }
-        for (roster, other, is_listed) in [(&before, &after, false), (&after, &before, true)] {
-            for worker in roster
-                .workers()
-                .filter(|worker| !other.is_listed(worker.no()))
-            {
-                self.link.submit(Local::Listed {
-                    worker: worker.id().clone(),
-                    is_listed,
-                });
+
+        // The mesh removes a worker that no gateway has listed for a minute.
+        let announce = |worker: &Worker, is_listed| {
+            self.link.submit(Local::Listed {
+                worker: worker.id().clone(),
+                is_listed,
+            });
+        };
+        for worker in before.workers() {
+            if !after.is_listed(worker.no()) {
+                announce(worker, false);
+            }
+        }
+        for worker in after.workers() {
+            if !before.is_listed(worker.no()) {
+                announce(worker, true);
             }
         }
         Ok(())
@@ -220,12 +245,13 @@ impl Router {
         body: &[u8],
         object: Option<&Object<'_>>,
     ) -> Request {
-        let roster = self.fleet_snapshot();
-        let format_of = |name: Option<&str>| match roster.models().find(name) {
+        let fleet = self.fleet_snapshot();
+        let format_of = |name: Option<&str>| match fleet.models().find(name) {
             Some(model) => Cow::Borrowed(&model.format),
             None => {
                 // The model can appear while the request waits.
-                let (config, name) = (self.config.load(), name.and_then(ModelCard::name_of));
+                let config = self.config.load();
+                let name = name.and_then(ModelCard::name_of);
                 Cow::Owned(PromptFormat::text(
                     name.unwrap_or_else(any_model),
                     config.mesh.block_bytes,
@@ -233,6 +259,7 @@ impl Router {
                 ))
             }
         };
+
         let now_us = &|| self.clock.now_us();
         let read = || match api.zip(object) {
             Some((api, object)) => Request::read_object(api, object, format_of, now_us),
@@ -241,6 +268,7 @@ impl Router {
         // A fault in reading a prompt must not fail its request (I11).
         let request = catch_unwind(AssertUnwindSafe(read))
             .unwrap_or_else(|_| Request::read(None, body, format_of, now_us));
+
         if let Some(why) = request.prompt.untokenized {
             self.untokenized[why as usize].fetch_add(1, Ordering::Relaxed);
         }
@@ -254,7 +282,7 @@ impl Router {
         body_bytes > UNTOKENIZED_BYTES_MAX || (body_bytes > SHORT_BYTES_MAX && is_tokenized())
     }
 
-    /// Starts the course of a request, with waiting and retries.
+    /// Starts dispatching a request, with queueing and retries.
     #[must_use]
     pub fn dispatch(self: &Arc<Self>, request: Request) -> Dispatch {
         Dispatch::new(self, request)
@@ -285,6 +313,7 @@ impl Router {
             let _configuring = self.configuring.lock();
             self.fleet.refresh(&self.config.load())
         };
+
         let now_us = self.clock.now_us();
         let has_sleepers = self.waiting_room.wake_until(now_us);
         if self.pending.lock().expire(now_us) {
@@ -292,7 +321,8 @@ impl Router {
         }
         self.self_checks.poll(&self.link, now_us);
         let has_backlog = self.schedulers.tick(self);
-        // The task of a worker can write once more while the worker is removed, so this is repeated.
+
+        // A worker's probe task can write once more while the worker is removed, so this is repeated.
         if self.accounts.sweep(now_us) || has_changed {
             self.remove_unused_registers();
         }
@@ -301,6 +331,7 @@ impl Router {
         if self.link.registers.has_changes() {
             self.link.load_changed();
         }
+
         if self.link.is_joining() || has_sleepers || has_backlog || self.self_checks.is_waiting() {
             self.want_tick();
         }
@@ -350,11 +381,12 @@ impl Router {
 
     /// Withdraws the registers about pools and workers that this gateway no longer has.
     fn remove_unused_registers(&self) {
-        let roster = self.fleet_snapshot();
-        let pools = roster.models().pools().map(|pool| pool.id);
+        let fleet = self.fleet_snapshot();
+        let pools = fleet.models().pools().map(|pool| pool.id);
         let ids: BTreeSet<u64> = pools
-            .chain(roster.workers().map(|it| it.probing.lock().topic))
+            .chain(fleet.workers().map(|worker| worker.probing.lock().topic))
             .collect();
+
         self.owners.retain(&ids);
         self.link.registers.retain(|topic| match topic {
             Topic::Queue(id) | Topic::Probe(id) | Topic::Description(id) => ids.contains(&id),
@@ -414,7 +446,7 @@ impl Router {
         self.fleet.snapshot()
     }
 
-    /// Returns a worker, also if only other gateways list it.
+    /// Returns a worker, even if only other gateways list it.
     #[must_use]
     pub fn worker(&self, id: &covey_crdt::id::WorkerId) -> Option<Arc<Worker>> {
         self.fleet.find(id)
@@ -425,11 +457,11 @@ impl Router {
     /// # Errors
     /// [`Rejection`] if the model is unknown, or there are no such workers.
     pub fn workers_of_pool(&self, model: Option<&str>) -> Result<Vec<Arc<Worker>>, Rejection> {
-        let roster = self.fleet_snapshot();
-        let workers: Vec<_> = match model.map(|name| roster.models().find(Some(name))) {
-            None => roster.workers().cloned().collect(),
-            Some(Some(model)) => roster.resolve(model.pool().workers()).cloned().collect(),
-            Some(None) => return Err(unknown_model(self, &roster, model)),
+        let fleet = self.fleet_snapshot();
+        let workers: Vec<_> = match model.map(|name| fleet.models().find(Some(name))) {
+            None => fleet.workers().cloned().collect(),
+            Some(Some(model)) => fleet.resolve(model.pool().workers()).cloned().collect(),
+            Some(None) => return Err(unknown_model(self, &fleet, model)),
         };
         if workers.is_empty() {
             Err(Rejection::NoWorker(BTreeMap::new()))
@@ -490,13 +522,16 @@ impl Router {
     /// Returns the tokens of the requests in flight as a share of a pool's caches; `None` if their sizes are unknown.
     #[must_use]
     pub fn pinned_ratio(&self, pool: &Pool) -> Option<f64> {
-        let (roster, reading, mut pinned, mut size) =
-            (self.fleet_snapshot(), self.link.index_snapshot(), 0.0, 0.0);
-        for worker in roster
-            .resolve(pool.workers())
-            .filter(|it| self.eligibility(it).is_ok())
-        {
-            size += reading.worker(worker.no())?.capacity_tokens? as f64;
+        let fleet = self.fleet_snapshot();
+        let index = self.link.index_snapshot();
+
+        let mut pinned = 0.0;
+        let mut size = 0.0;
+        for worker in fleet.resolve(pool.workers()) {
+            if self.eligibility(worker).is_err() {
+                continue;
+            }
+            size += index.worker(worker.no())?.capacity_tokens? as f64;
             pinned += self.link.mesh_load(worker).pinned_tokens as f64;
         }
         (size > 0.0).then(|| pinned / size)
@@ -548,7 +583,7 @@ impl Router {
         }
     }
 
-    /// Returns the key of the record that a client has created a stored response. Other clients cannot find it.
+    /// Returns the index key for a tenant's stored response. Other tenants get a different key for the same ID.
     fn response_key(&self, tenant: Tenant, id: &str) -> RequestKey {
         let block = format!("{:032x}", xxh3_128(id.as_bytes()));
         RequestKey::from_bytes(
@@ -559,15 +594,12 @@ impl Router {
         )
     }
 
-    /// Returns the worker that has a stored response, also if the view is stale.
+    /// Returns the worker that has a stored response, even if the view is stale.
     fn holder_of_response(&self, tenant: Tenant, id: &str) -> Option<Arc<Worker>> {
-        let (key, reading) = (self.response_key(tenant, id), self.link.index_snapshot());
-        let holder = reading
-            .lookup(key.keyspace(), key.chain())
-            .steps()
-            .first()?
-            .iter()
-            .next()?;
+        let key = self.response_key(tenant, id);
+        let index = self.link.index_snapshot();
+        let overlap = index.lookup(key.keyspace(), key.chain());
+        let holder = overlap.steps().first()?.iter().next()?;
         self.fleet.peek().worker(holder).cloned()
     }
 }

@@ -173,8 +173,13 @@ impl Probes<'_> {
             worker.health().record_seen(now_us);
             self.apply_measurement(worker, &measurement, Some(started_at));
             probing.record_end(Probe::Metrics, now_us);
-            // Slow reads have no total, and must not renew an old one.
-            probing.own.external *= u32::from(std::mem::take(&mut probing.has_total));
+
+            // A slow scrape yields no load total, and must not renew the previous one.
+            if !probing.has_total {
+                probing.own.external = 0;
+            }
+            probing.has_total = false;
+
             if probing.is_owner() {
                 probing.own.measurement = Some(measurement);
             } else if !worker.health().is_stalled() {
@@ -184,21 +189,29 @@ impl Probes<'_> {
         });
     }
 
-    /// `started_at` is `None` if another gateway has read the metrics.
+    /// Updates a worker's load and health from its metrics. `started_at` is `None` if another gateway scraped them.
     pub(super) fn apply_measurement(
         self,
         worker: &Worker,
         measurement: &Measurement,
         started_at: Option<&Incarnation>,
     ) {
-        let (router, health, now_us) = (self.0, worker.health(), self.0.clock.now_us());
+        let router = self.0;
+        let health = worker.health();
+        let now_us = router.clock.now_us();
         let report = &measurement.report;
-        // Until the mesh handles probes, it has the engine of a saved replica, and that disputes nothing.
-        let in_mesh = started_at.filter(|_| !router.link.is_stale());
+
+        // A stale view may still show the engine from a saved replica, which is no evidence against this report.
+        let in_mesh = if router.link.is_stale() {
+            None
+        } else {
+            started_at
+        };
         scheduler::metrics::apply(router, worker, measurement);
         router.fleet.record_report(worker, report, in_mesh, now_us);
-        // This logs a new cause of wrong predictions.
+        // Called only to log any new cause of wrong predictions.
         let _ = worker.mismatch();
+
         // vLLM reports an idle WebSocket session as a waiting request. It shows neither work nor a lack of slots.
         let websockets = router.link.websockets(worker);
         self.apply(worker, health.record_sleep(report.is_asleep));
@@ -208,6 +221,7 @@ impl Probes<'_> {
         let has_sent = worker.local_load().requests > 0;
         // The requests of a decode worker can still be at their prefill workers.
         let is_loaded = reported > websockets || (has_sent && worker.role() != Role::Decode);
+
         let timeout_us = micros(router.config.load().stall_timeout());
         self.apply(
             worker,

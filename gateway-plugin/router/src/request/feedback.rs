@@ -1,4 +1,4 @@
-//! [`Feedback`]: compares the usage that a worker reported for a request with the router's estimates, and corrects later ones.
+//! [`Feedback`] compares a request's reported usage with the router's estimates, to correct later estimates.
 
 use covey_prompt::{Request, Usage};
 
@@ -17,7 +17,7 @@ pub(crate) struct Feedback<'a> {
     /// Whether the prompt was looked up in events that showed the worker's whole cache.
     pub(crate) had_exact_events: bool,
     pub(crate) expected_hit: Option<ExpectedHit>,
-    /// Share of the duration of a stream before its first token.
+    /// Share of the stream's duration before its first token.
     pub(crate) prefill_share: f64,
     pub(crate) now_us: u64,
     pub(crate) usage: Usage,
@@ -37,10 +37,12 @@ impl Feedback<'_> {
 
     /// Compares the reported cached tokens with the predicted ones.
     pub(crate) fn record_cached(&self, predictions: &Predictions) {
-        let (prompt, cached) = (&self.request.prompt, &self.decision.prediction);
+        let prompt = &self.request.prompt;
+        let cached = &self.decision.prediction;
         if !prompt.is_scorable {
             return;
         }
+
         let block_tokens = prompt
             .engine_key()
             .map_or(0, |key| key.keyspace().block_units);
@@ -59,8 +61,10 @@ impl Feedback<'_> {
             known_tokens: cached.known_tokens,
             tenant: self.request.tenant.id,
         };
+
         predictions.record(observation);
         self.worker.observe(observation, self.now_us);
+
         if let Some(reported_tokens) = reported_tokens {
             self.record_reuse(reported_tokens);
             if self.had_exact_events {
@@ -73,7 +77,8 @@ impl Feedback<'_> {
     fn predicted_tokens(&self) -> u64 {
         let cached = &self.decision.prediction;
         // If the whole prompt was overestimated, as with large images, a full hit must not look like a miss.
-        let (estimated, real) = (self.decision.prompt_tokens, self.usage.prompt_tokens);
+        let estimated = self.decision.prompt_tokens;
+        let real = self.usage.prompt_tokens;
         if cached.is_estimate && (1..estimated).contains(&real) {
             cached.claimed_tokens.saturating_mul(real) / estimated
         } else {
@@ -86,10 +91,12 @@ impl Feedback<'_> {
         let Some(ExpectedHit { prompt_share, fill }) = self.expected_hit else {
             return;
         };
+
         // An engine with large blocks cannot report the last one.
         let block_tokens = self.worker.reported_block_tokens().unwrap_or_default();
         let is_hit = reported_tokens as f64 + f64::from(block_tokens)
             >= prompt_share * self.usage.prompt_tokens as f64;
+
         let reuse = LiveReuse {
             tenant: self.request.tenant.id,
             fill,
@@ -101,13 +108,14 @@ impl Feedback<'_> {
         self.scheduler.lock().on_reuse(reuse, self.now_us);
     }
 
-    /// Reports to the checks of the pool whether the worker had more of the prompt than its events showed.
+    /// Tells the pool's self-check whether the worker had more of the prompt than its events showed.
     fn check_events(&self, reported_tokens: u64, block_tokens: u32) {
         let cached = &self.decision.prediction;
         // The last blocks of the previous response can be in transit, and pending prompts have no events yet.
         let expected = cached.stored.tokens.max(cached.pending_tokens);
         let margin = self.decision.prompt_tokens / 4 + u64::from(block_tokens);
         let is_excess = reported_tokens > expected + margin;
+
         let checks = &self.pool.state.checks;
         checks.reported(self.pool.name(), self.request.prompt.kind, is_excess);
     }

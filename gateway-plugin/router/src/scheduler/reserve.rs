@@ -1,8 +1,8 @@
-//! [`Reserve`]: the workers of a pool that stay fast for light keys while a heavy one floods it.
+//! [`Reserve`]: the workers of a pool that stay fast for light tenants while a heavy one floods it.
 //!
-//! The queue can start a light key's request first. But an engine at its peak interleaves so many prompts that all its
+//! The queue can start a light tenant's request first. But an engine at its peak interleaves so many prompts that all its
 //! streams are slow, and smaller batches everywhere would cost more than I15 allows. So only a few workers get smaller
-//! batches. New conversations of heavy keys fill them up to that size, and otherwise use the other workers.
+//! batches. New conversations of heavy tenants fill them up to that size, and otherwise use the other workers.
 
 use covey_prompt::Tenant;
 
@@ -11,21 +11,22 @@ use crate::scoring::Moment;
 use crate::tenants::{Accounts, Charge};
 use crate::workers::{FleetSnapshot, Pool, Worker, WorkerNo};
 
-/// Accounts of a whole pool: its tokens, those of light keys, and the tokens multiplied by the recent work of their key.
-/// No key has such an ID by chance.
+/// The account for all of a pool's tokens. No tenant gets one of these three IDs by chance.
 const ALL: u64 = u64::MAX;
+/// The account for the light tenants' tokens.
 const LIGHT: u64 = u64::MAX - 1;
+/// The account for tokens weighted by their tenant's recent work.
 const BY_WORK: u64 = u64::MAX - 2;
-/// A key is light below this part of the work that the key of a typical token has. Of equal keys, none is.
+/// A tenant is light if its work is below this share of the token-weighted mean. Among equal tenants, none is light.
 const LIGHT_RATIO: f64 = 0.85;
 /// Share by which the limit of a reserved worker can grow in a second. New prompts first lower the output rate, which
 /// would otherwise raise the limit further.
 const GROWTH_PER_S: f64 = 0.04;
-/// Time in which it falls to a new value, in seconds. Without that, it would follow the lowest of the noisy rates.
+/// Time constant for smoothing the limit. Without smoothing, the limit would follow the lowest of the noisy rates.
 const SETTLING_S: f64 = 3.0;
-/// Share of the work from which light keys get a reserve. It ends some minutes after their last request.
+/// Share of the work from which light tenants get a reserve. It ends some minutes after their last request.
 const LIGHT_SHARE_MIN: f64 = 0.000_1;
-/// Share of a reserved worker's peak that light keys should need, at most.
+/// Share of a reserved worker's peak that light tenants should need, at most.
 const UTILIZATION: f64 = 0.6;
 /// Running requests from which a slow worker counts as overloaded, and not as a slow engine.
 const RUNNING_MIN: f64 = 8.0;
@@ -42,7 +43,7 @@ pub(crate) struct Reserve<'a> {
 }
 
 impl<'a> Reserve<'a> {
-    /// Charges a key with tokens of work, or returns some.
+    /// Charges a tenant for `tokens` of work. A negative amount is a refund.
     pub(crate) fn charge(self, tenant: Tenant, tokens: f64, now: Now) {
         self.add(tenant.id, tokens / tenant.weight, now);
     }
@@ -62,7 +63,7 @@ impl<'a> Reserve<'a> {
                 < LIGHT_RATIO * self.work(BY_WORK, now_us)
     }
 
-    /// Returns the recent work of a key in the pool.
+    /// Returns the recent work of a tenant in the pool.
     pub(crate) fn work(self, id: u64, now_us: u64) -> f64 {
         self.accounts
             .inspect(self.pool.account(id), now_us, |account| {
@@ -78,18 +79,15 @@ impl<'a> Reserve<'a> {
 
     /// Returns the workers that are reserved if the pool is slow. All gateways select the same ones.
     pub(crate) fn workers(self, now_us: u64) -> &'a [WorkerNo] {
-        let (all, light) = (
-            &self.pool.ring,
-            self.work(LIGHT, now_us) / self.work(ALL, now_us).max(1.0),
-        );
-        // If light keys do most of the work, nobody floods.
-        let is_needed = (LIGHT_SHARE_MIN..0.5).contains(&light);
-        let count = (all.len() as f64 * light / UTILIZATION).ceil() as usize;
-        &all[..if is_needed {
-            count.min(all.len() / 2)
-        } else {
-            0
-        }]
+        let ring = &self.pool.ring;
+        let light_share = self.work(LIGHT, now_us) / self.work(ALL, now_us).max(1.0);
+        // If light tenants do most of the work, nobody is flooding the pool.
+        if !(LIGHT_SHARE_MIN..0.5).contains(&light_share) {
+            return &[];
+        }
+
+        let count = (ring.len() as f64 * light_share / UTILIZATION).ceil() as usize;
+        &ring[..count.min(ring.len() / 2)]
     }
 
     /// Returns a random worker on the tenant's side of the reserve, if the pool has one. Sampling could miss that side.
@@ -114,41 +112,51 @@ impl<'a> Reserve<'a> {
         Some(side[(moment.random as usize).checked_rem(side.len())?])
     }
 
-    /// Returns the number of requests up to which heavy keys can fill a worker; `None` if it is not reserved.
+    /// Returns the number of requests up to which heavy tenants can fill a worker; `None` if it is not reserved.
     pub(crate) fn limit(self, worker: &Worker, fleet: &FleetSnapshot, now_us: u64) -> Option<f64> {
-        let reserved = Some(self.workers(now_us)).filter(|it| it.contains(&worker.no()))?;
-        let (tuning, all) = (&self.pool.tuning, &self.pool.ring);
-        let others = fleet
-            .resolve(&all[reserved.len()..])
-            .filter(|it| !it.health().is_down());
-        let (mut count, mut running, mut tokens_per_s) = (0.0, 0.0, 0.0);
-        for other in others.take(SAMPLES).map(|it| *it.load.decoding.lock()) {
-            (count, running, tokens_per_s) = (
-                count + 1.0,
-                running + other.running,
-                tokens_per_s + other.tokens_per_s,
-            );
+        let reserved = self.workers(now_us);
+        if !reserved.contains(&worker.no()) {
+            return None;
         }
-        let (own, goal_s) = (*worker.load.decoding.lock(), tuning.reserve_token_ms / 1e3);
+
+        let ring = &self.pool.ring;
+        let others = fleet
+            .resolve(&ring[reserved.len()..])
+            .filter(|other| !other.health().is_down());
+        let mut count = 0.0;
+        let mut running = 0.0;
+        let mut tokens_per_s = 0.0;
+        for other in others.take(SAMPLES) {
+            let decoding = *other.load.decoding.lock();
+            count += 1.0;
+            running += decoding.running;
+            tokens_per_s += decoding.tokens_per_s;
+        }
+
+        let tuning = &self.pool.tuning;
+        let goal_s = tuning.reserve_token_ms / 1e3;
         let is_slow =
             running >= RUNNING_MIN * count && running > SLOW_FACTOR * goal_s * tokens_per_s;
+        let is_needed = is_slow && tuning.reserve_cost > 0.0;
+        if !is_needed {
+            return None;
+        }
+
         // By Little's law, the batch is the rate times the time per token. Some engines never reach the goal, so the
         // rate must not fall further than the pool can afford.
-        let kept =
-            (1.0 - tuning.reserve_cost * all.len() as f64 / reserved.len() as f64).max(UTILIZATION);
+        let own = *worker.load.decoding.lock();
+        let kept = (1.0 - tuning.reserve_cost * ring.len() as f64 / reserved.len() as f64)
+            .max(UTILIZATION);
         let batch = (goal_s * own.tokens_per_s).max(own.token_s()? * kept * tokens_per_s / count);
-        let seconds = now_us.saturating_sub(own.at_us) as f64 / 1e6;
-        let approach = |before: f64| {
-            // Light keys add their requests to the limit, so it has to stay below the batch.
-            let error = batch - before.max(own.running);
-            (before + error * seconds / (seconds + SETTLING_S))
-                .max(batch / 2.0)
-                .min(before * (1.0 + GROWTH_PER_S * seconds))
+        let Some(previous) = own.heavy_limit else {
+            return Some(batch.min(own.running).max(1.0));
         };
-        (is_slow && tuning.reserve_cost > 0.0).then(|| {
-            own.heavy_limit
-                .map_or(batch.min(own.running), approach)
-                .max(1.0)
-        })
+
+        // Light tenants' requests come on top of the limit, so the limit has to stay below the batch size.
+        let error = batch - previous.max(own.running);
+        let seconds = now_us.saturating_sub(own.at_us) as f64 / 1e6;
+        let smoothed = previous + error * seconds / (seconds + SETTLING_S);
+        let ceiling = previous * (1.0 + GROWTH_PER_S * seconds);
+        Some(smoothed.max(batch / 2.0).min(ceiling).max(1.0))
     }
 }

@@ -1,4 +1,4 @@
-//! [`WorkingSet`]: for how long a conversation of a pool counts as live, and how much its caches really hold.
+//! [`WorkingSet`] estimates how long a pool's conversations stay live, and how much its caches really hold.
 //!
 //! Keeping a conversation through a pause occupies memory, and saves a prefill if it returns. The *horizon* is the
 //! pause with the highest net gain, as in the [five-minute rule](https://doi.org/10.1145/38714.38755). Single requests
@@ -17,12 +17,12 @@ use crate::engine::Hits;
 use crate::tuning::Tuning;
 use crate::workers::WorkerNo;
 
-/// Buckets of pauses. Each ends √2 times later than the previous one, and the last one after 6 minutes.
+/// Buckets in the pause histogram. The bounds grow by a factor of √2, up to 6 minutes.
 const BUCKETS: usize = 22;
 const FIRST_BUCKET_US: f64 = 250_000.0;
 /// Requests after which the sums are halved.
 const HALF_LIFE_REQUESTS: u64 = 256;
-/// Largest share of the sums that one request adds, if it has more than these tokens.
+/// One request adds at most this share to the sums, or [`REQUEST_TOKENS_UNLIMITED`] if that is more.
 const REQUEST_SHARE_MAX: f32 = 0.02;
 const REQUEST_TOKENS_UNLIMITED: f32 = 32_000.0;
 /// Requests before the first result.
@@ -31,11 +31,11 @@ const REQUESTS_MIN: u64 = 16;
 const USABLE_MIN: f64 = 0.08;
 /// Smallest usable share of a device. Below it, small batches would cost more than loads from host memory.
 const DEVICE_USABLE_MIN: f64 = 0.5;
-/// Time for which misses are then ignored, in microseconds.
+/// How long misses are ignored after the usable share falls below [`USABLE_MIN`].
 const IGNORED_US: u64 = 600_000_000;
-/// Time for which the hit of one key casts doubt on the misses of another, in microseconds.
+/// Time for which the hit of one tenant casts doubt on the misses of another, in microseconds.
 const HIT_US: u64 = 60_000_000;
-/// Share of the duration of a request from which its miss matters.
+/// A miss matters only if prefill takes at least this share of the request's duration.
 const PREFILL_SHARE_MIN: f64 = 0.05;
 /// Largest usable share.
 const USABLE_MAX: f64 = 4.0;
@@ -51,40 +51,40 @@ pub(crate) struct LiveReuse {
     /// The working set of the worker as a share of its stated size.
     pub(crate) fill: f64,
     pub(crate) is_hit: bool,
-    /// Share of its duration before the first token; 0 if that is unknown.
+    /// Share of the request's duration before the first token; 0 if that is unknown.
     pub(crate) prefill_share: f64,
     pub(crate) worker: WorkerNo,
     /// Whether requests wait in the engine, so that sending it fewer does no harm.
     pub(crate) has_engine_queue: bool,
 }
 
-/// What admission needs to measure the room in a cache.
+/// What admission needs to measure the headroom in a cache.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Protection {
     /// Time after its last use for which a block is live.
     pub(crate) horizon_us: u64,
     /// Share of the stated size that a cache really holds.
     pub(crate) usable: f64,
-    /// The same for its device, if it also has host memory.
+    /// The usable share of device memory, if the cache also has host memory.
     pub(crate) device_usable: f64,
 }
 
-/// The measurements. While requests wait, gateways continue those with the most updates, so that all of them see the
-/// same room. Otherwise, the most careful gateway would never admit a request.
+/// A pool's measurements. While requests wait, gateways adopt the estimates with the most updates, so that they all see
+/// the same headroom. Otherwise, the most cautious gateway would never admit a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Estimates {
     updates: u64,
     requests: u64,
     /// Tokens of recent prompts, without shared prefixes.
     tokens: f32,
-    /// The part of them that an earlier request had, by the pause since then. It includes evicted conversations, so a
-    /// pool can leave a collapse.
+    /// A histogram of the tokens that repeat an earlier request, by the pause since that request. Evicted conversations
+    /// count too, so that a pool can recover from thrashing.
     returned: [f32; BUCKETS],
     /// The usable share minus 1.
     surplus: f64,
     device_surplus: f64,
     hits_until_probe: u32,
-    /// Mean duration of a request. The owner of a worker needs it also if it has no requests itself.
+    /// Mean request duration. A worker's owner needs this even if it serves no requests itself.
     pub(crate) service_us: Option<u64>,
 }
 
@@ -96,12 +96,12 @@ pub(crate) struct WorkingSet {
     /// Whether the last live conversation at each worker missed the cache.
     has_missed: Table<WorkerNo, bool>,
     estimates: Estimates,
-    /// The updates that the result includes.
+    /// The update count from which `protection` was computed.
     concluded: u64,
     ignores_misses_until_us: u64,
-    /// The last two keys that had a hit, with its time.
+    /// The last two tenants that had a hit, each with the time of that hit in microseconds.
     last_hits: [Option<(u64, u64)>; 2],
-    /// The key of the last miss that has counted.
+    /// The tenant of the last miss that has counted.
     last_miss: Option<u64>,
 }
 
@@ -114,23 +114,26 @@ impl WorkingSet {
     /// Counts a request that gets a worker. `returned_tokens` of its `tokens` were last used `pause_us` before its
     /// arrival. Waiting requests do not count: a surge of new conversations must not hide that they return.
     pub(crate) fn record_request(&mut self, tokens: u64, returned_tokens: u64, pause_us: u64) {
-        let it = &mut self.estimates;
-        (it.updates, it.requests) = (it.updates.wrapping_add(1), it.requests.wrapping_add(1));
+        let estimates = &mut self.estimates;
+        estimates.count_update();
+        estimates.requests = estimates.requests.wrapping_add(1);
+
         // A few huge prompts must not outweigh all others (I14).
-        let weight = ((it.tokens * REQUEST_SHARE_MAX).max(REQUEST_TOKENS_UNLIMITED)
-            / tokens as f32)
-            .min(1.0);
-        it.tokens += weight * tokens as f32;
+        let tokens_max = (estimates.tokens * REQUEST_SHARE_MAX).max(REQUEST_TOKENS_UNLIMITED);
+        let weight = (tokens_max / tokens as f32).min(1.0);
+        estimates.tokens += weight * tokens as f32;
+
         let squared = (pause_us as f64 / FIRST_BUCKET_US).powi(2) as u64;
         let bucket = squared.checked_ilog2().map_or(0, |log| log as usize + 1);
-        if let Some(sum) = it.returned.get_mut(bucket) {
+        if let Some(sum) = estimates.returned.get_mut(bucket) {
             *sum += weight * returned_tokens as f32;
         }
-        if it.requests.is_multiple_of(HALF_LIFE_REQUESTS) {
-            it.returned
-                .iter_mut()
-                .chain([&mut it.tokens])
-                .for_each(|sum| *sum /= 2.0);
+
+        if estimates.requests.is_multiple_of(HALF_LIFE_REQUESTS) {
+            estimates.tokens /= 2.0;
+            for sum in &mut estimates.returned {
+                *sum /= 2.0;
+            }
         }
     }
 
@@ -139,23 +142,30 @@ impl WorkingSet {
         let tenant = reuse.tenant;
         let follows_miss = self.has_missed.insert(reuse.worker, !reuse.is_hit) == Some(true);
         let usable = self.estimates.usable();
+
         if reuse.is_hit {
             let other = self
                 .last_hits
                 .into_iter()
                 .flatten()
-                .find(|(key, _)| *key != tenant);
+                .find(|(id, _)| *id != tenant);
             self.last_hits = [Some((tenant, now_us)), other];
-            return self.estimates.record_hit(reuse.fill, tuning);
+            self.estimates.record_hit(reuse.fill, tuning);
+            return;
         }
         self.estimates.hits_until_probe = tuning.hits_before_probe;
+
         // If decoding takes nearly all the time, smaller batches would cost more than the misses.
         let is_costly = reuse.prefill_share >= PREFILL_SHARE_MIN || usable > 1.0;
-        // Some engines always report 0. And a key can cause its own misses, which must not delay others (I14).
+
+        // Some engines always report 0. A tenant can also cause its own misses, which must not delay others (I14).
         let mut hits = self.last_hits.iter().flatten();
-        let others_hit = hits.any(|(key, at_us)| *key != tenant && now_us < at_us + HIT_US);
-        let is_credible = ((self.last_hits[0].is_some() && is_costly) || reuse.has_engine_queue)
-            && !(others_hit && self.last_miss == Some(tenant));
+        let others_hit = hits.any(|(id, at_us)| *id != tenant && now_us < at_us + HIT_US);
+        let is_self_inflicted = others_hit && self.last_miss == Some(tenant);
+        let reports_hits = self.last_hits[0].is_some();
+        let is_credible =
+            ((reports_hits && is_costly) || reuse.has_engine_queue) && !is_self_inflicted;
+
         // Misses in an overfull cache are expected. So are single ones, for example after a template has changed: a
         // cache that is too small loses many conversations in a row.
         let is_expected = (reuse.fill > usable * tuning.overfull || !follows_miss) && usable <= 1.0;
@@ -163,6 +173,7 @@ impl WorkingSet {
             self.last_miss = Some(tenant);
             self.estimates.set_usable(usable * (1.0 - tuning.miss_step));
         }
+
         if self.estimates.usable() < USABLE_MIN {
             self.estimates.set_usable(1.0);
             self.ignores_misses_until_us = now_us + IGNORED_US;
@@ -171,23 +182,24 @@ impl WorkingSet {
 
     /// Records the new hits of one worker. All devices of the pool hold `pool_tokens`.
     pub(crate) fn record_hits(&mut self, hits: Hits, pool_tokens: f64, tuning: &Tuning) {
-        let it = &mut self.estimates;
         let balance = tuning.loads_per_hit * hits.device_tokens as f64 - hits.loaded_tokens as f64;
         let step = tuning.load_step * (balance / pool_tokens).clamp(-1.0, 1.0);
-        it.device_surplus = (it.device_surplus + step).clamp(DEVICE_USABLE_MIN - 1.0, 0.0);
-        it.updates = it.updates.wrapping_add(1);
+
+        let surplus = self.estimates.device_surplus + step;
+        self.estimates.device_surplus = surplus.clamp(DEVICE_USABLE_MIN - 1.0, 0.0);
+        self.estimates.count_update();
     }
 
     pub(crate) fn set_service_us(&mut self, us: u64) {
-        let it = &mut self.estimates;
-        (it.service_us, it.updates) = (Some(us), it.updates.wrapping_add(1));
+        self.estimates.service_us = Some(us);
+        self.estimates.count_update();
     }
 
     pub(crate) fn estimates(&self) -> Estimates {
         self.estimates
     }
 
-    /// Continues the measurements of another gateway, if they are further.
+    /// Adopts another gateway's estimates if they are valid and have more updates.
     pub(crate) fn adopt(&mut self, other: &Estimates) {
         let own = &mut self.estimates;
         let is_valid = (USABLE_MIN..=USABLE_MAX).contains(&other.usable())
@@ -198,7 +210,7 @@ impl WorkingSet {
         }
     }
 
-    /// Updates the result. `refill_us` returns the time in which a worker computes the stated size of its cache.
+    /// Recomputes the protection. `refill_us` returns how long a worker takes to prefill its stated cache size.
     pub(crate) fn conclude(
         &mut self,
         tuning: &Tuning,
@@ -206,20 +218,24 @@ impl WorkingSet {
         refill_us: impl FnOnce() -> Option<f64>,
     ) {
         let estimates = self.estimates;
-        if std::mem::replace(&mut self.concluded, estimates.updates) == estimates.updates {
+        if self.concluded == estimates.updates {
             return;
         }
+        self.concluded = estimates.updates;
+
         let usable = estimates.usable();
-        let refill_us = refill_us().filter(|_| estimates.requests >= REQUESTS_MIN);
-        let at = |price: f64| {
-            refill_us.map_or(0, |us| {
-                estimates.horizon_us(us * usable / price, tuning.gain_min)
-            })
+        let refill_us = refill_us();
+        let horizon_at = |price: f64| match refill_us {
+            Some(refill_us) if estimates.requests >= REQUESTS_MIN => {
+                estimates.horizon_us(refill_us * usable / price, tuning.gain_min)
+            }
+            Some(_) | None => 0,
         };
-        let horizon_us = match at(tuning.cache_price) {
-            0 if is_holding => at(tuning.held_cache_price),
-            us => us,
+        let horizon_us = match horizon_at(tuning.cache_price) {
+            0 if is_holding => horizon_at(tuning.held_cache_price),
+            horizon_us => horizon_us,
         };
+
         self.protection = (horizon_us > 0).then_some(Protection {
             horizon_us,
             usable,
@@ -232,14 +248,14 @@ impl Estimates {
     fn record_hit(&mut self, fill: f64, tuning: &Tuning) {
         self.hits_until_probe = self.hits_until_probe.saturating_sub(1);
         let usable = self.usable();
+
         // A cache can be larger than stated. Trying that ends with a burst of misses, so it is rarely repeated.
-        let probes = self.hits_until_probe == 0 && fill > NEARLY_FULL * usable;
-        let recovered = (usable * (1.0 + tuning.miss_step * tuning.misses_per_hit)).min(1.0);
-        self.set_usable(if probes {
-            usable * PROBE_GROWTH
+        if self.hits_until_probe == 0 && fill > NEARLY_FULL * usable {
+            self.set_usable(usable * PROBE_GROWTH);
         } else {
-            recovered.max(usable)
-        });
+            let recovered = (usable * (1.0 + tuning.miss_step * tuning.misses_per_hit)).min(1.0);
+            self.set_usable(recovered.max(usable));
+        }
     }
 
     fn usable(&self) -> f64 {
@@ -247,24 +263,37 @@ impl Estimates {
     }
 
     fn set_usable(&mut self, usable: f64) {
-        (self.surplus, self.updates) = (usable.min(USABLE_MAX) - 1.0, self.updates.wrapping_add(1));
+        self.surplus = usable.min(USABLE_MAX) - 1.0;
+        self.count_update();
+    }
+
+    fn count_update(&mut self) {
+        self.updates = self.updates.wrapping_add(1);
     }
 
     /// Returns the horizon with the highest gain; 0 if none gains enough. Keeping a token for `break_even_us` costs as
     /// much as computing it.
     fn horizon_us(&self, break_even_us: f64, gain_min: f64) -> u64 {
-        let (mut best_gain, mut best_us) = (gain_min, 0.0);
-        let (mut gain, mut pausing, mut from_us, mut until_us) = (0.0, 1.0, 0.0, FIRST_BUCKET_US);
+        let mut best_gain = gain_min;
+        let mut best_us = 0.0;
+        let mut gain = 0.0;
+        let mut pausing = 1.0;
+        let mut from_us = 0.0;
+        let mut until_us = FIRST_BUCKET_US;
+
         for tokens in self.returned {
             let returned = f64::from(tokens / self.tokens.max(1.0));
             // Conversations that have ended occupy the cache, too: LRU cannot tell them from the others.
             let occupied_us = (pausing - returned / 2.0) * (until_us - from_us);
             gain += returned - occupied_us / break_even_us;
             if gain > best_gain {
-                (best_gain, best_us) = (gain, until_us);
+                best_gain = gain;
+                best_us = until_us;
             }
+
             pausing -= returned;
-            (from_us, until_us) = (until_us, until_us * std::f64::consts::SQRT_2);
+            from_us = until_us;
+            until_us *= std::f64::consts::SQRT_2;
         }
         best_us as u64
     }
@@ -277,9 +306,10 @@ mod tests {
     /// Returns the estimator after conversations of ten turns with equal pauses.
     fn after_pauses(pause_us: u64) -> WorkingSet {
         let mut set = WorkingSet::default();
-        (0..100).for_each(|nth| {
-            set.record_request(1_000, if nth % 10 == 0 { 0 } else { 950 }, pause_us)
-        });
+        for turn in 0..100 {
+            let returned_tokens = if turn % 10 == 0 { 0 } else { 950 };
+            set.record_request(1_000, returned_tokens, pause_us);
+        }
         set
     }
 
@@ -289,7 +319,7 @@ mod tests {
         set.protection()
     }
 
-    /// Returns the usable share after reports, each with its key and whether it is a hit.
+    /// Returns the usable share after reports, each with its tenant and whether it is a hit.
     fn usable_after(fill: f64, reports: impl IntoIterator<Item = (u64, bool)>) -> f64 {
         let mut set = WorkingSet::default();
         for (tenant, is_hit) in reports {
@@ -324,7 +354,9 @@ mod tests {
 
     #[test]
     fn a_new_gateway_continues_the_estimates_of_a_peer() {
-        let (mut old, mut new) = (after_pauses(300_000), WorkingSet::default());
+        let mut old = after_pauses(300_000);
+        let mut new = WorkingSet::default();
+
         old.adopt(&new.estimates());
         new.adopt(&old.estimates());
         new.adopt(&Estimates {
@@ -363,7 +395,7 @@ mod tests {
         });
         assert!(
             usable_after(0.5, attack) > 0.95,
-            "one key misses on purpose"
+            "one tenant misses on purpose"
         );
     }
 

@@ -68,7 +68,9 @@ impl<'a> Candidates<'a> {
         attempt: &Attempt<'a>,
         moment: Moment,
     ) -> Self {
-        let (prompt, checks) = (&request.prompt, &model.pool().state.checks);
+        let prompt = &request.prompt;
+        let checks = &model.pool().state.checks;
+
         Self {
             check: prompt.engine_key().map(|_| checks.state(prompt.kind)),
             fleet,
@@ -139,6 +141,7 @@ impl<'a> Candidates<'a> {
             if self.any() {
                 return Ok(self);
             }
+
             // A healthy worker that has failed this request shows that the health checks work.
             // It is no alternative for a request that only one worker can answer.
             let has_healthy = self.needs.only.is_none()
@@ -149,6 +152,7 @@ impl<'a> Candidates<'a> {
             if self.needs.ignores_health && self.any() {
                 return Ok(self);
             }
+
             let workers = self.fleet.resolve(self.model.workers());
             let too_short =
                 workers.filter(|worker| self.check(worker) == Err(Ineligible::ContextTooShort));
@@ -161,12 +165,13 @@ impl<'a> Candidates<'a> {
         }
     }
 
+    /// Returns a rejection that counts the workers by the reason why they are ineligible.
     pub(crate) fn rejection(mut self) -> Rejection {
         self.needs.ignores_health = false;
         let mut reasons = BTreeMap::new();
-        self.checks()
-            .filter_map(Result::err)
-            .for_each(|reason| *reasons.entry(reason).or_default() += 1);
+        for reason in self.checks().filter_map(Result::err) {
+            *reasons.entry(reason).or_default() += 1;
+        }
         Rejection::NoWorker(reasons)
     }
 
@@ -236,7 +241,8 @@ impl Workers for Candidates<'_> {
     }
 
     fn waiting_tokens(&self, worker: WorkerNo, requests: u32) -> u64 {
-        let (load, pool) = (&self.worker(worker).load, &self.model.pool().state);
+        let load = &self.worker(worker).load;
+        let pool = &self.model.pool().state;
         let waiting_us = load.capacity.lock().excess(requests) * pool.service_us() as f64;
         // With the worker's own speed, an equal wait would cost more at a worker that seems faster.
         pool.prefill_rate.tokens_in(waiting_us as u64)
@@ -250,20 +256,18 @@ impl Workers for Candidates<'_> {
     }
 
     fn slowness(&self, no: WorkerNo) -> f64 {
-        let (progress, now_us) = (&self.worker(no).load.progress, self.needs.now_us);
-        // Otherwise, a slow worker that gets no requests could not show that it is fast again.
-        let is_outdated = now_us > progress.moved_us() + SLOWNESS_AGE_US_MAX
+        let progress = &self.worker(no).load.progress;
+        // Old measurements expire, because a slow worker that gets no requests cannot show that it has recovered.
+        let is_outdated = self.needs.now_us > progress.moved_us() + SLOWNESS_AGE_US_MAX
             && self.own_load(no).queued_tokens == 0
             && self.others_load(no).queued_tokens == 0;
         if is_outdated {
-            1.0
-        } else {
-            let max = self.tuning().slowness_max;
-            progress
-                .slowness(&self.model.pool().state.prefill_rate)
-                .min(max)
-                .max(max.recip())
+            return 1.0;
         }
+
+        let slowness = progress.slowness(&self.model.pool().state.prefill_rate);
+        let max = self.tuning().slowness_max;
+        slowness.min(max).max(max.recip())
     }
 
     fn decoding_share(&self) -> f64 {
@@ -283,7 +287,7 @@ impl Workers for Candidates<'_> {
     }
 }
 
-/// Returns whether the feed of a worker shows its whole cache now, in the blocks by which its pool is looked up.
+/// Returns whether a worker's KV events currently describe its whole cache, in its pool's block size.
 pub(crate) fn has_exact_feed(worker: &Worker, pool: &Pool, index: &IndexSnapshot) -> bool {
     index.feed(worker.no()).is_some_and(|feed| {
         let is_comparable =

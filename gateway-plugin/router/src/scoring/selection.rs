@@ -131,10 +131,8 @@ impl<'a> Selection<'a> {
             turn,
             ..
         } = *comparison;
-        let (pool, is_checked) = (
-            workers.model.pool(),
-            workers.check == Some(CheckState::Passed),
-        );
+        let pool = workers.model.pool();
+        let is_checked = workers.check == Some(CheckState::Passed);
         let sources = Sources::new(&request.prompt, looked_up.as_ref().ok(), pool, is_checked);
         let held_blocks = sources.placed.steps.first().map_or(0, |step| step.depth);
         let history = router.prefixes.lookup(
@@ -142,6 +140,14 @@ impl<'a> Selection<'a> {
             held_blocks,
             workers.needs.now_us,
         );
+
+        // All of an application's requests can have the same `user`, so only the sticky policy uses that field.
+        let session = if router.policy == Policy::Sticky {
+            request.session.or(request.user)
+        } else {
+            request.session
+        };
+
         let mut selection = Self {
             router,
             request,
@@ -158,11 +164,7 @@ impl<'a> Selection<'a> {
                 sources,
                 shared_tokens: sources.length().reusable_tokens(history.shared_blocks),
                 shared_uses: history.shared_uses,
-                // `user` can be the same for all requests of an application, so it counts only if the operator asks
-                // for it.
-                session: request
-                    .session
-                    .or(request.user.filter(|_| router.policy == Policy::Sticky)),
+                session,
                 offered: offered.filter(|worker| workers.is_eligible(*worker)),
                 fallback: None,
                 turn,
@@ -176,16 +178,11 @@ impl<'a> Selection<'a> {
 
     /// Returns how gateways without a mesh agree on the worker of this conversation.
     fn fallback(&self, external_share: f64) -> Option<Fallback> {
-        let of_prompt = || {
-            self.request.prompt.key.affinity_key(
-                self.query
-                    .sources
-                    .placed
-                    .shared_blocks()
-                    .max(self.history.shared_blocks as usize),
-            )
-        };
-        let key = self.request.session.or_else(of_prompt)?;
+        let key = self.request.session.or_else(|| {
+            let placed_blocks = self.query.sources.placed.shared_blocks();
+            let shared_blocks = placed_blocks.max(self.history.shared_blocks as usize);
+            self.request.prompt.key.affinity_key(shared_blocks)
+        })?;
         Some(Fallback {
             key,
             external_share,
@@ -247,7 +244,7 @@ impl<'a> Selection<'a> {
         Some(ranking.chosen)
     }
 
-    /// Returns the tokens that an earlier turn of its conversation had.
+    /// Returns how many prompt tokens repeat an earlier turn of the conversation.
     pub(crate) fn known_tokens(&self) -> u64 {
         if self.request.prompt.is_first_turn {
             return 0;
@@ -260,32 +257,37 @@ impl<'a> Selection<'a> {
 
     /// Returns where the prompt was computed before.
     fn origin(&self, chosen: &Scored) -> MissEvidence {
-        let (workers, sources) = (self.workers, &self.query.sources);
+        let workers = self.workers;
+        let sources = &self.query.sources;
         let tokens = |blocks| sources.length().reusable_tokens(blocks);
         let mut origin = MissEvidence {
             elsewhere_tokens: self.elsewhere_tokens(chosen),
             is_first_turn: self.request.prompt.is_first_turn,
             ..MissEvidence::default()
         };
+
         let held = origin.elsewhere_tokens.max(chosen.cached.claimed_tokens);
         origin.known_tokens = held
             .max(sources.placed.deepest_tokens())
             .max(tokens(self.history.known_blocks));
+
         let chain = self.request.prompt.key.chain();
         let held_blocks = (chain.len() as u64 * held).div_ceil(sources.tokens()) as u32;
         if let Some((depth, holder)) = self.router.prefixes.holders.deepest(chain, held_blocks) {
             let worker = workers.fleet.worker(holder.worker());
             origin.known_tokens = origin.known_tokens.max(tokens(depth));
-            origin.is_lost = worker
-                .is_none_or(|it| !holder.is(it, workers.index) || !workers.is_eligible(it.no()));
+            origin.is_lost = worker.is_none_or(|worker| {
+                !holder.is(worker, workers.index) || !workers.is_eligible(worker.no())
+            });
             origin.unused_for = holder.age(workers.needs.now_us);
         }
         origin
     }
 
-    /// Returns the most tokens of the prompt that an eligible worker has, if these are more than the selected one has.
+    /// Returns the longest prefix, in tokens, at an eligible worker that has more of the prompt than the chosen one.
     fn elsewhere_tokens(&self, chosen: &Scored) -> u64 {
-        let (workers, sources) = (self.workers, &self.query.sources);
+        let workers = self.workers;
+        let sources = &self.query.sources;
         let holders = [sources.placed, sources.stored]
             .into_iter()
             .filter_map(|source| {
@@ -314,10 +316,12 @@ impl<'a> Selection<'a> {
             query,
             ..
         } = self;
-        let (chosen, worker) = (&ranking.chosen, workers.worker(ranking.chosen.worker));
+        let chosen = &ranking.chosen;
+        let worker = workers.worker(chosen.worker);
         if let Some(unknown) = chosen.cached.stored.unknown {
             router.predictions.count_unknown(unknown);
         }
+
         let took_us = router.clock.now_us().saturating_sub(workers.needs.now_us);
         Decision {
             chosen: workers.candidate(chosen),
@@ -326,7 +330,7 @@ impl<'a> Selection<'a> {
             runners_up: ranking
                 .runners_up
                 .iter()
-                .map(|it| workers.candidate(it))
+                .map(|scored| workers.candidate(scored))
                 .collect(),
             policy: router.policy,
             reason: ranking.reason,
@@ -366,7 +370,7 @@ pub(crate) fn unknown_model(
     fleet: &FleetSnapshot,
     name: Option<&str>,
 ) -> Rejection {
-    // The model may be that of an engine that is still loading its weights.
+    // The model may belong to an engine that is still loading its weights.
     let is_new = router.clock.since(router.listed_us.load(Ordering::Relaxed)) < ENGINE_START_MAX;
     let starting = fleet
         .workers()
@@ -375,6 +379,7 @@ pub(crate) fn unknown_model(
     if is_new && starting > 0 {
         return Rejection::NoWorker(BTreeMap::from([(Ineligible::Down, starting)]));
     }
+
     let known: Vec<_> = fleet
         .models()
         .iter()
@@ -414,9 +419,11 @@ fn look_up<'a>(
     if comparison.is_stale {
         return Err(Outcome::Stale);
     }
+
     let _span = debug_span!(target: "covey::decision", "lookup").entered();
     let has_restarted = |no| {
-        let (fleet, now_us) = (router.fleet.peek(), router.clock.now_us());
+        let fleet = router.fleet.peek();
+        let now_us = router.clock.now_us();
         fleet
             .worker(no)
             .is_some_and(|worker| worker.has_just_restarted(now_us))
@@ -438,16 +445,21 @@ pub(crate) fn in_grace(
     deepest: Option<&Step>,
     index: &IndexSnapshot,
 ) -> Option<WorkerNo> {
-    // A new conversation must start elsewhere, also if only this worker has its system prompt.
-    let holders = deepest.filter(|_| !request.prompt.is_first_turn)?;
+    // A new conversation must start elsewhere, even if only this worker has its system prompt.
+    if request.prompt.is_first_turn {
+        return None;
+    }
+
+    let holders = deepest?;
     let is_in_grace = |no| {
         let drain = index.worker(no).and_then(Drain::from_record);
         drain.is_some_and(|drain| drain.is_in_grace(&router.clock))
     };
-    holders
-        .iter()
-        .next()
-        .filter(|_| holders.iter().all(is_in_grace))
+    if holders.iter().all(is_in_grace) {
+        holders.iter().next()
+    } else {
+        None
+    }
 }
 
 /// Returns the result of the lookup for the selected worker.
@@ -466,6 +478,7 @@ fn outcome(
         Ok(_) if router.link.view().is_clock_off() => return Outcome::Clock,
         Ok(lookups) => lookups,
     };
+
     let sources = query.sources.all();
     let holders = || {
         sources
@@ -474,6 +487,7 @@ fn outcome(
             .flat_map(Step::iter)
     };
     let has_blocks = |holder| query.sources.at(holder, workers.trust(holder)).tokens > 0;
+
     if chosen.cached.tokens > 0 {
         Outcome::Hit
     } else if holders().any(|holder| workers.is_eligible(holder) && has_blocks(holder)) {

@@ -26,14 +26,14 @@ use crate::random::mix;
 use crate::request::RetryBudget;
 use crate::tuning::Tuning;
 
-/// Time for which a request occupies a slot of an engine, before one has ended.
+/// The assumed service time (how long a request occupies an engine slot) until a request has ended.
 const SERVICE_FIRST_US: u64 = 2_000_000;
-/// Weight of the newest request in the EWMA of that time.
+/// Weight of the newest request in the service time's EWMA.
 const SERVICE_WEIGHT: f64 = 0.05;
 
 /// Tokens of context that a GPU reads in about one step of decoding.
 const STEP_CONTEXT_TOKENS: f64 = 400_000.0;
-/// [`PoolState::context_cost`] before a request has ended: that of some hundred output tokens.
+/// [`PoolState::context_cost`] before a request has ended. Corresponds to a few hundred output tokens.
 const CONTEXT_COST_FIRST: f64 = 0.1;
 
 /// The workers that serve one base model.
@@ -41,7 +41,7 @@ const CONTEXT_COST_FIRST: f64 = 0.1;
 pub struct Pool {
     name: ModelName,
     workers: Vec<WorkerNo>,
-    /// Those of them that compute whole requests, in an order that is equal on all gateways.
+    /// The workers that do both prefill and decode, in the same order on all gateways.
     pub(crate) ring: Vec<WorkerNo>,
     engine: &'static EngineKind,
     tokenizer: Option<Arc<Tokenizer>>,
@@ -50,12 +50,13 @@ pub struct Pool {
     pub(crate) tuning: Tuning,
     /// Role of the workers whose caches decide whether a prompt is computed again.
     pub(crate) cache_role: Role,
-    /// The number of workers with that role.
+    /// The number of workers with `cache_role`.
     pub(crate) cache_count: usize,
     /// The workers' distinct context lengths, in tokens.
     context_lengths: BTreeSet<u64>,
-    /// A hash of its name, and the name of the registers of its queue.
+    /// A hash of the pool's name.
     pub(crate) id: u64,
+    /// The name of the mesh register that announces the pool's queue.
     pub(crate) register: String,
     pub(crate) state: Arc<PoolState>,
 }
@@ -69,43 +70,43 @@ impl Pool {
         config: &Config,
     ) -> Self {
         // Events contain the size of the blocks that the engine hashes. Its metrics can show another one.
-        let block_tokens = most_common(
-            workers
-                .iter()
-                .filter_map(|worker| worker.event_block_tokens()),
-        )
-        .or(config.tokens.block_tokens)
-        .or_else(|| {
-            most_common(
-                workers
-                    .iter()
-                    .filter_map(|worker| worker.reported_block_tokens()),
-            )
-        });
+        let event_sizes = workers
+            .iter()
+            .filter_map(|worker| worker.event_block_tokens());
+        let reported_sizes = workers
+            .iter()
+            .filter_map(|worker| worker.reported_block_tokens());
+        let block_tokens = most_common(event_sizes)
+            .or(config.tokens.block_tokens)
+            .or_else(|| most_common(reported_sizes));
         let keyspace =
             |size| Keyspace::new(name.clone(), Unit::Tokens, size, config.mesh.hash_key.id());
+
         let position = |worker: &&Worker| {
             let engine = worker.description().engine;
             EngineKind::KNOWN.iter().position(|kind| *kind == engine)
         };
         let engine = most_common(workers.iter().filter_map(position));
-        let has = |role| workers.iter().any(|worker| worker.role() == role);
-        let cache_role = if has(Role::Prefill) && !has(Role::Both) {
+
+        let has_role = |role| workers.iter().any(|worker| worker.role() == role);
+        let cache_role = if has_role(Role::Prefill) && !has_role(Role::Both) {
             Role::Prefill
         } else {
             Role::Both
         };
+
         let id = xxh3_64(name.as_str().as_bytes());
         let mut ring: Vec<_> = workers
             .iter()
-            .filter(|it| it.role() == Role::Both)
+            .filter(|worker| worker.role() == Role::Both)
             .collect();
-        ring.sort_unstable_by_key(|it| it.id_hash());
+        ring.sort_unstable_by_key(|worker| worker.id_hash());
+
         let tokenizers = &config.tokens.tokenizers;
         Self {
             name: name.clone(),
             workers: workers.iter().map(|worker| worker.no()).collect(),
-            engine: engine.map_or(&OTHER, |at| EngineKind::KNOWN[at]),
+            engine: engine.map_or(&OTHER, |position| EngineKind::KNOWN[position]),
             tokenizer: tokenizers
                 .get(name)
                 .or_else(|| tokenizers.get(&any_model()))
@@ -123,19 +124,19 @@ impl Pool {
                 .map(|worker| worker.context_tokens())
                 .collect(),
             id,
-            ring: ring.iter().map(|it| it.no()).collect(),
+            ring: ring.iter().map(|worker| worker.no()).collect(),
             register: Topic::Queue(id).name(),
             state,
         }
     }
 
-    /// Returns the name of its base model.
+    /// Returns the base model's name.
     #[must_use]
     pub const fn name(&self) -> &ModelName {
         &self.name
     }
 
-    /// Returns the account of the work of a key in this pool.
+    /// Returns the ID of the account that tracks a tenant's work in this pool.
     pub(crate) fn account(&self, tenant: u64) -> u64 {
         mix(tenant ^ self.id)
     }
@@ -147,32 +148,32 @@ impl Pool {
         longest_too_short.map_or(0, |length| length + 1)
     }
 
-    /// Returns its workers in ascending order.
+    /// Returns the pool's workers in ascending order.
     #[must_use]
     pub fn workers(&self) -> &[WorkerNo] {
         &self.workers
     }
 
-    /// Returns the engine of most of its workers. A request is converted to tokens once, as this engine does it.
+    /// Returns the pool's most common engine. Each request is tokenized once, the way this engine does it.
     #[must_use]
     pub const fn engine(&self) -> &'static EngineKind {
         self.engine
     }
 
-    /// Returns its tokenizer.
+    /// Returns the pool's tokenizer.
     #[must_use]
     pub const fn tokenizer(&self) -> Option<&Arc<Tokenizer>> {
         self.tokenizer.as_ref()
     }
 
-    /// Returns the keyspace of its token IDs; `None` while the block size is unknown. If its workers have different
-    /// block sizes, it has the most common one, and the others are found by their placements.
+    /// Returns the keyspace for token IDs, or `None` while the block size is unknown. The keyspace uses the most common
+    /// block size. Workers with another size are found by their placements.
     #[must_use]
     pub const fn token_keyspace(&self) -> Option<&Arc<Keyspace>> {
         self.token_keyspace.as_ref()
     }
 
-    /// Returns what the events of its workers do not contain.
+    /// Returns the cache reuse settings that KV events do not reveal.
     #[must_use]
     pub const fn reuse_settings(&self) -> &ReuseSettings {
         &self.reuse_settings
@@ -183,32 +184,31 @@ impl Pool {
         self.state.checks.all()
     }
 
-    /// Returns the mean size of a token in its texts, as learned from the reported usage; 4 before the first report.
+    /// Returns the mean token size in bytes, learned from the reported usage. The initial value is 4.
     #[must_use]
     pub fn bytes_per_token(&self) -> f64 {
         BYTES_PER_TOKEN as f64 / self.state.density.mean()
     }
 
-    /// Returns the prompt tokens that one of its workers computes per second; `None` until a long prompt has shown it.
+    /// Returns one worker's prefill rate, or `None` until a long prompt has been measured.
     #[must_use]
     pub fn prefill_tokens_per_s(&self) -> Option<f64> {
         self.state.prefill_rate.tokens_per_s()
     }
 
-    /// Returns its cache curve at a time of the router's clock; `None` if its capacity is unknown, or there were too
-    /// few recent requests.
+    /// Returns the pool's cache curve, or `None` if its capacity is unknown or there were too few recent requests.
     #[must_use]
     pub fn curve(&self, now_us: u64) -> Option<Curve> {
         self.state.curve.lock().curve(now_us)
     }
 
-    /// Returns the number of requests that wait at this gateway for a slot, for room in a cache, or for a cold start.
+    /// Returns the number of requests that wait at this gateway for a slot, for cache headroom, or for a cold start.
     #[must_use]
     pub fn waiting(&self) -> usize {
         self.state.waiting.load(Ordering::Relaxed)
     }
 
-    /// Returns how many of them need room in a cache.
+    /// Returns how many waiting requests need cache headroom.
     #[must_use]
     pub fn waiting_for_headroom(&self) -> usize {
         self.state.waiting_for_headroom.load(Ordering::Relaxed)
@@ -229,8 +229,9 @@ pub(crate) struct PoolState {
     pub(crate) curve: Mutex<CacheCurve>,
     /// Mean time for which a request occupies a slot of an engine; 0 if none has ended yet.
     service_us: AtomicU64,
-    /// Mean time of a stream before its first token, and mean duration of a stream.
+    /// Mean time to a stream's first token.
     first_token_us: AtomicU64,
+    /// Mean stream duration.
     stream_us: AtomicU64,
 }
 
@@ -279,8 +280,8 @@ impl PoolState {
         }
     }
 
-    /// Records the duration of a request. `excess` is the part of its worker's slots by which the requests exceeded
-    /// them when it was sent.
+    /// Records a request's duration. `excess` is how far its worker was oversubscribed when the request was sent, as a
+    /// share of the worker's slots.
     pub(crate) fn record_service(&self, us: u64, excess: f64) {
         // The request also waited for the others.
         let new = us as f64 / (1.0 + excess);
@@ -295,7 +296,10 @@ impl PoolState {
 /// Returns the most common value; the smallest one if there are several.
 fn most_common<T: Ord>(values: impl Iterator<Item = T>) -> Option<T> {
     let mut counts: BTreeMap<T, usize> = BTreeMap::new();
-    values.for_each(|value| *counts.entry(value).or_default() += 1);
+    for value in values {
+        *counts.entry(value).or_default() += 1;
+    }
+
     counts
         .into_iter()
         .rev()
