@@ -38,8 +38,8 @@ const STORED_RESPONSE_WAIT_US: u64 = 200_000;
 const PAUSE_US_MIN: u64 = 10_000;
 const PAUSE_US_MAX: u64 = 250_000;
 
-/// The course of one request. A driver takes a [`Lease`], sends the request to its worker, and reports a failure to
-/// [`Self::retry`]. Dropping it removes the request from all queues.
+/// Tracks one request across its attempts. A driver takes a [`Lease`], sends the request to its worker, and reports a failure to
+/// [`Self::retry`]. Dropping the dispatch removes the request from all queues.
 pub struct Dispatch {
     router: Arc<Router>,
     request: Arc<Request>,
@@ -56,7 +56,7 @@ pub struct Dispatch {
     pool: Option<Arc<Pool>>,
     /// The worker that has the request's stored response.
     holder: Option<Arc<Worker>>,
-    /// The worker of the current attempt, and the time of the first attempt.
+    /// The worker of the current attempt.
     current: Option<Arc<Worker>>,
     first_attempt_us: Option<u64>,
     retries: Retries,
@@ -127,7 +127,7 @@ impl Dispatch {
         poll_fn(|cx| self.poll_lease(cx)).await
     }
 
-    /// Does the same for drivers without `async`.
+    /// The polling form of [`Self::lease`], for drivers without `async`.
     ///
     /// # Errors
     /// [`Rejection`], as for [`Self::lease`].
@@ -191,13 +191,13 @@ impl Dispatch {
             }
             Failure::Unauthorized => lease.unauthorized(401),
             Failure::Broken => lease.finish(End::Failed),
-            // It must not count against the decode worker.
+            // A failed transfer must not count against the decode worker.
             Failure::Transfer { .. } => drop(lease),
         }
         self.retry_ended(failure)
     }
 
-    /// Does the same for a driver that ends the lease itself, because it still reads the response.
+    /// Like [`Self::retry`], for a driver that ends the lease itself because it is still reading the response.
     #[doc(hidden)]
     pub fn retry_ended(&mut self, failure: Failure) -> bool {
         let may_repeat = self.may_repeat(failure) && self.retries.has_attempts_left();
@@ -207,13 +207,18 @@ impl Dispatch {
             let broken = self.retries.suspects().iter().chain(&self.current);
             broken.for_each(|worker| worker.ejection.blame_request(tip.0));
         }
-        let Some(worker) = self.current.clone().filter(|_| may_repeat) else {
+        if !may_repeat {
+            return false;
+        }
+
+        let Some(worker) = self.current.clone() else {
             return false;
         };
         let fleet = self.router.fleet.snapshot();
         let Some(model) = fleet.models().find(self.model_name().as_deref()) else {
             return false;
         };
+
         let outlasts_outage =
             matches!(failure, Failure::Unreachable | Failure::Broken) && self.begin_outage();
         match failure {
@@ -241,9 +246,12 @@ impl Dispatch {
                 {
                     self.retries.exclude_engine(&worker, &fleet);
                 }
-                let (router, request) = (&self.router, &self.request);
-                let withdraw = || withdraw_retry(router, model.pool(), request);
-                return (self.retries).after_refusal(failure, request, &worker, model, withdraw);
+
+                let request = &self.request;
+                let withdraw = || withdraw_retry(&self.router, model.pool(), request);
+                return self
+                    .retries
+                    .after_refusal(failure, request, &worker, model, withdraw);
             }
         }
         true
@@ -253,11 +261,14 @@ impl Dispatch {
     /// request is within such a period.
     fn begin_outage(&mut self) -> bool {
         let now_us = self.router.clock.now_us();
-        self.place.since.is_some()
-            && now_us
-                < *self
-                    .outage_deadline_us
-                    .get_or_insert(now_us + OUTAGE_GRACE_US)
+        if self.place.since.is_none() {
+            return false;
+        }
+
+        let deadline_us = self
+            .outage_deadline_us
+            .get_or_insert(now_us + OUTAGE_GRACE_US);
+        now_us < *deadline_us
     }
 
     /// Returns whether the client should not send the failed request again. Either it has broken two workers, and each
@@ -270,14 +281,17 @@ impl Dispatch {
 
     /// Counts a failure. Returns `false` if the attempt may have started, and must not be repeated.
     fn may_repeat(&mut self, failure: Failure) -> bool {
-        let withdraw =
-            || (self.pool.iter()).any(|pool| withdraw_retry(&self.router, pool, &self.request));
+        let withdraw = || {
+            self.pool
+                .as_ref()
+                .is_some_and(|pool| withdraw_retry(&self.router, pool, &self.request))
+        };
         if failure.may_have_started() {
             self.retries.after_start(&self.request)
                 && self.router.config.load().retry_started
                 && withdraw()
         } else {
-            // A full prefill worker refuses like this.
+            // A full prefill worker shows up as a failed transfer.
             !matches!(failure, Failure::Transfer { .. }) || withdraw()
         }
     }
@@ -325,18 +339,14 @@ impl Dispatch {
     /// Returns the time that is left until the first token must have arrived; `None` without such a limit.
     #[must_use]
     pub fn first_token_timeout(&self) -> Option<Duration> {
-        let timeout = self
-            .router
-            .config
-            .load()
-            .first_token_timeout
-            .filter(|_| self.request.api.is_some())?;
-        Some(
-            timeout.saturating_sub(
-                self.first_attempt_us
-                    .map_or(Duration::ZERO, |us| self.router.clock.since(us)),
-            ),
-        )
+        // Requests to other APIs have no first token.
+        self.request.api?;
+
+        let timeout = self.router.config.load().first_token_timeout?;
+        let elapsed = self.first_attempt_us.map_or(Duration::ZERO, |started_us| {
+            self.router.clock.since(started_us)
+        });
+        Some(timeout.saturating_sub(elapsed))
     }
 
     /// Returns whether the worker of `decode` cannot serve the request without a prefill worker.
@@ -346,8 +356,8 @@ impl Dispatch {
             && PrefillPlan::is_required(&self.request, &self.router.config.load())
     }
 
-    /// Selects the worker that computes the prompt for the worker of `decode`. Returns `None` if that worker computes
-    /// it itself: it is no decode worker, the prompt is short, or no prefill worker works.
+    /// Selects a prefill worker for `decode`. Returns `None` if that lease's worker computes the prompt itself, because
+    /// it is not a decode worker, the prompt is short, or no prefill worker is available.
     ///
     /// # Errors
     /// [`Rejection`] if the decode worker needs a prefill worker, and there is none.
@@ -359,11 +369,13 @@ impl Dispatch {
         {
             return Ok(None);
         }
+
         let is_required = self.requires_prefill(decode);
-        let lease = match decode.prefill.take().map_or_else(
-            || self.start_now(&self.prefill_attempt(), Limits::Enforced),
-            Ok,
-        ) {
+        let started = match decode.prefill.take() {
+            Some(lease) => Ok(lease),
+            None => self.start_now(&self.prefill_attempt(), Limits::Enforced),
+        };
+        let lease = match started {
             Ok(lease) if is_required || !lease.worker().health().is_down() => lease,
             Err(rejection) if is_required => return Err(rejection),
             Ok(mut unused) => {
@@ -373,6 +385,7 @@ impl Dispatch {
             }
             Err(_) => return Ok(None),
         };
+
         self.prefill.start(lease.worker().no());
         decode.unqueue();
         Ok(Some(lease))
@@ -423,23 +436,13 @@ impl Dispatch {
 
     /// Returns the name by which the request's workers are found.
     fn model_name(&self) -> Option<std::borrow::Cow<'_, str>> {
+        if let Some(name) = self.request.model.as_deref() {
+            return Some(name.into());
+        }
+
         // Requests that read or cancel a stored response name no model.
-        let of_holder = || {
-            Some(
-                self.holder
-                    .as_ref()?
-                    .description()
-                    .models
-                    .first()?
-                    .id()
-                    .into(),
-            )
-        };
-        self.request
-            .model
-            .as_deref()
-            .map(Into::into)
-            .or_else(of_holder)
+        let description = self.holder.as_ref()?.description();
+        Some(description.models.first()?.id().into())
     }
 
     fn current_attempt(&self) -> Attempt<'_> {
@@ -617,7 +620,8 @@ impl Dispatch {
     /// Returns the worker that has the stored response, if it can answer now or later. Otherwise, any worker reports
     /// that the response does not exist, which is final.
     fn available_holder(&self) -> Option<WorkerNo> {
-        let (holder, fleet) = (self.holder.as_ref()?, self.router.fleet.peek());
+        let holder = self.holder.as_ref()?;
+        let fleet = self.router.fleet.peek();
         let model = fleet.models().find(self.model_name().as_deref());
         let may_serve = holder.description().base().is_none()
             || model.is_some_and(|model| model.workers().contains(&holder.no()));
@@ -681,14 +685,18 @@ impl Dispatch {
 
     /// Looks for the worker that has the request's stored response. Returns whether the request waits for it.
     fn awaits_holder(&mut self, now_us: u64) -> Result<bool, Rejection> {
-        let (Some(id), None) = (&self.request.stored_response, &self.holder) else {
+        if self.holder.is_some() {
+            return Ok(false);
+        }
+        let Some(id) = &self.request.stored_response else {
             return Ok(false);
         };
+
         self.holder = self.router.holder_of_response(self.request.tenant, id);
         if self.holder.is_some() || now_us < self.arrived_us + STORED_RESPONSE_WAIT_US {
             Ok(self.holder.is_none())
         } else if self.request.tenant.id == Tenant::ANONYMOUS.id {
-            // Any worker can try it: there are no other clients whose responses it could return.
+            // Any worker can try it: there are no other tenants whose responses it could return.
             Ok(false)
         } else if self.router.link.is_stale() {
             // The record may exist, and clients do not retry after 404.
@@ -711,6 +719,7 @@ impl Dispatch {
         if !may_wait || now_us >= self.arrived_us.saturating_add(timeout_us) {
             return false;
         }
+
         let name = match model {
             Some(model) if self.has_healthy(fleet, model, &Attempt::default()) => return false,
             Some(_) if self.continues_in_grace() => return false,
@@ -730,6 +739,7 @@ impl Dispatch {
                     .unwrap_or(crate::config::ANY_MODEL),
             ),
         };
+
         if self.demand.is_none() {
             let tenant = self.request.tenant;
             self.demand =
@@ -737,6 +747,7 @@ impl Dispatch {
         } else if name.is_none() {
             self.demand = None;
         }
+
         if self.demand.is_some() {
             self.retries.forget_unreachable();
             // The time for the first token starts again at the worker that comes up.
@@ -747,7 +758,8 @@ impl Dispatch {
 
     /// Returns whether the worker is one of several ranks, and another engine could take the request.
     fn has_other_engine(&self, worker: &Worker, fleet: &FleetSnapshot, model: &Model) -> bool {
-        let (spec, next) = (worker.spec(), self.retries.next());
+        let spec = worker.spec();
+        let next = self.retries.next();
         let ranks = fleet.workers_at_url(&spec.url).map(|rank| rank.no());
         let tried = &Vec::from_iter(ranks.chain(next.tried.iter().copied()));
         spec.ranks > 1 && self.has_healthy(fleet, model, &Attempt { tried, ..next })
@@ -758,31 +770,25 @@ impl Dispatch {
         if !self.router.link.view().may_have_grace(&self.router.clock) {
             return false;
         }
-        let (key, index) = (&self.request.prompt.key, self.router.link.index_snapshot());
+
+        let key = &self.request.prompt.key;
+        let index = self.router.link.index_snapshot();
         let placed = index.lookup_in(Coverage::Placed, key.keyspace(), key.chain());
         let holder = in_grace(&self.router, &self.request, placed.steps().first(), &index);
         let fleet = self.router.fleet.peek();
         let holder = holder.and_then(|no| fleet.worker(no));
-        self.retries.attempts() == 0 && holder.is_some_and(|it| !it.health().is_down())
+        self.retries.attempts() == 0 && holder.is_some_and(|worker| !worker.health().is_down())
     }
 
     fn has_healthy(&self, fleet: &FleetSnapshot, model: &Model, attempt: &Attempt<'_>) -> bool {
-        let (index, now_us) = (
-            self.router.link.index_snapshot(),
-            self.router.clock.now_us(),
-        );
-        Candidates::new(
-            fleet,
-            &index,
-            model,
-            &self.request,
-            attempt,
-            Moment {
-                now_us,
-                random: now_us,
-            },
-        )
-        .any()
+        let index = self.router.link.index_snapshot();
+        let now_us = self.router.clock.now_us();
+        let moment = Moment {
+            now_us,
+            random: now_us,
+        };
+
+        Candidates::new(fleet, &index, model, &self.request, attempt, moment).any()
     }
 
     /// Excludes the workers that can be the cause of a failed transfer. If the cause is unknown, each of the two is
@@ -798,16 +804,14 @@ impl Dispatch {
         if is_prefill_at_fault {
             return self.prefill.exclude_current();
         }
+
         let has_other = |role, tried: &[_]| {
-            self.has_healthy(
-                fleet,
-                model,
-                &Attempt {
-                    role,
-                    tried,
-                    ..Attempt::default()
-                },
-            )
+            let attempt = Attempt {
+                role,
+                tried,
+                ..Attempt::default()
+            };
+            self.has_healthy(fleet, model, &attempt)
         };
         let has_prefill = has_other(Role::Prefill, &self.prefill.used());
         let has_decode = has_other(
@@ -817,6 +821,7 @@ impl Dispatch {
         if has_prefill {
             self.prefill.exclude_current();
         }
+
         // The same pair is not tried again. A decode worker of vLLM can try alone.
         let needs_prefill = PrefillPlan::is_required(&self.request, &self.router.config.load());
         if has_decode || (needs_prefill && !has_prefill) {
@@ -825,10 +830,15 @@ impl Dispatch {
     }
 }
 
-/// Counts a retry, if the budget of the pool allows it.
+/// Takes one retry from the pool's retry budget. Returns `false` if the budget is exhausted.
 fn withdraw_retry(router: &Router, pool: &Pool, request: &Request) -> bool {
-    let (fleet, now_us) = (router.fleet.peek(), router.clock.now_us());
+    let fleet = router.fleet.peek();
+    let now_us = router.clock.now_us();
     let workers = fleet.resolve(pool.workers());
-    let in_flight = workers.map(|it| u64::from(it.local_load().requests)).sum();
-    (pool.state.retries).withdraw(request.tenant.id, in_flight, now_us)
+    let in_flight = workers
+        .map(|worker| u64::from(worker.local_load().requests))
+        .sum();
+    pool.state
+        .retries
+        .withdraw(request.tenant.id, in_flight, now_us)
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use covey_crdt::id::Incarnation;
-use covey_prompt::{Completion, Output, Request, RequestKey, TokenCounts, TokenMeter, Usage, Work};
+use covey_prompt::{Completion, Output, Request, TokenCounts, TokenMeter, Usage, Work};
 
 use super::computed_prompt::ComputedPrompt;
 use super::feedback::Feedback;
@@ -48,7 +48,7 @@ pub struct Lease {
     router: Arc<Router>,
     request: Arc<Request>,
     worker: Arc<Worker>,
-    /// That of the worker at the selection, so that a late placement does not count for a restarted engine.
+    /// The worker's incarnation when it was selected. If the engine restarts, a late placement is discarded.
     incarnation: Incarnation,
     pool: Arc<Pool>,
     decision: Arc<Decision>,
@@ -60,20 +60,23 @@ pub struct Lease {
     /// The prefill worker whose cache has admitted the request, until the driver asks for it.
     pub(crate) prefill: Unsent,
     pub(crate) permit: Option<Arc<Permit>>,
-    /// The estimated work with which its key was charged, in tokens.
+    /// The work charged to the tenant for this attempt, in tokens.
     work: Option<u64>,
     started_us: u64,
     /// Whether the prompt was looked up in events that showed the worker's whole cache.
     had_exact_events: bool,
     status: Option<u16>,
-    /// `None` once the end of the pending prompt is set.
+    /// The pending prompt, until its removal has been scheduled.
     pending: Option<PendingId>,
     is_placed: bool,
     /// When the driver passed the first part of the response body.
     first_read_us: Option<u64>,
     first_token_us: Option<u64>,
+    /// Whether the request never reached the worker, so that the tenant pays nothing.
     is_withdrawn: bool,
+    /// Whether the lease counts as one of the worker's WebSocket sessions, however it ends.
     is_websocket: bool,
+    /// Whether the worker rejected the gateway's own API key.
     is_unauthorized: bool,
     /// Workers that have failed the request before. They were at fault if this one serves it.
     suspects: Vec<Arc<Worker>>,
@@ -156,7 +159,7 @@ impl Lease {
         }
     }
 
-    /// Replaces the work with which the key is charged for this attempt.
+    /// Charges the tenant's fair share for this attempt, replacing any earlier estimate.
     fn charge(&mut self, uncached_tokens: u64, output_tokens: u64) {
         let work = match self.decision.role {
             Role::Both => uncached_tokens.saturating_add(output_tokens),
@@ -164,16 +167,16 @@ impl Lease {
             Role::Decode => output_tokens,
             Role::Encode => 0,
         };
-        let (tenant, before) = (self.request.tenant, self.work.replace(work));
+        let before = self.work.replace(work);
+        let tenant = self.request.tenant;
         if tenant.is_single_tenant {
             return;
         }
-        let (reserve, now) = (
-            self.router.reserve(&self.pool),
-            Now::from_clock(&self.router.clock),
-        );
+
+        let reserve = self.router.reserve(&self.pool);
+        let now = Now::from_clock(&self.router.clock);
         let added = work as f64 - before.unwrap_or(0) as f64;
-        // Only as much of an estimate is returned as has not decayed.
+        // A refund decays like the charge that it corrects.
         let left = (now.us.saturating_sub(self.started_us) as f64 / -1e6 / WORK_DECAY_S).exp();
         reserve.charge(tenant, added.max(added * left), now);
         if before.is_none() {
@@ -329,7 +332,8 @@ impl Lease {
 
     /// Records the status of the response.
     pub fn responded(&mut self, status: u16) {
-        (self.status, self.prefill) = (Some(status), Unsent::default());
+        self.status = Some(status);
+        self.prefill = Unsent::default();
         self.worker.health().record_seen(self.router.clock.now_us());
     }
 
@@ -344,11 +348,14 @@ impl Lease {
         if is_last {
             self.output.end();
         }
-        if let Some(id) = self.output.take_id().filter(|_| self.request.is_stored) {
+
+        if let Some(id) = self.output.take_id()
+            && self.request.is_stored
+        {
             // Every gateway finds the worker of a stored response by this placement.
             let key = self.router.response_key(self.request.tenant, &id);
-            let (link, chain) = (&self.router.link, Arc::clone(key.chain()));
-            link.place(
+            let chain = Arc::clone(key.chain());
+            self.router.link.place(
                 self.worker.id(),
                 &self.incarnation,
                 key.keyspace(),
@@ -356,6 +363,7 @@ impl Lease {
                 0,
             );
         }
+
         let is_generating =
             self.output.has_begun() && !self.output.has_error() && !self.is_rejected();
         if is_generating {
@@ -366,7 +374,9 @@ impl Lease {
         if is_generating && self.output.output_events() > 0 && !is_last && !self.output.is_done() {
             self.place_prompt();
         }
-        let (health, now_us) = (self.worker.health(), self.router.clock.now_us());
+
+        let health = self.worker.health();
+        let now_us = self.router.clock.now_us();
         // The HTTP server of a stalled engine still answers the other APIs.
         if is_generating && self.request.api.is_some() {
             health.record_progress(now_us)
@@ -408,13 +418,7 @@ impl Lease {
 
     /// Returns how the attempt has failed, unless the client was at fault.
     fn worker_fault(&self) -> Option<WorkerFault> {
-        let status = if self.is_rejected() {
-            self.status
-        } else {
-            self.output.error_status()
-        };
-
-        match status {
+        match self.error_status() {
             Some(429 | 500..) => Some(WorkerFault::Error),
             Some(_) => self.is_unauthorized.then_some(WorkerFault::Error),
             None => (self.end == End::Failed).then_some(WorkerFault::Disconnect),
@@ -440,9 +444,11 @@ impl Lease {
     /// Records that the worker has accepted a WebSocket session, which does not count as load from now on. Drop the
     /// lease when the session closes, and do not finish it: its duration is not the service time of a request.
     pub fn upgraded(&mut self) {
-        if !std::mem::replace(&mut self.is_websocket, true) {
+        if !self.is_websocket {
+            self.is_websocket = true;
             self.router.link.add_websockets(&self.worker, 1);
         }
+
         self.ignore_output();
         self.responded(200);
         self.first_token();
@@ -482,6 +488,23 @@ impl Lease {
         }
     }
 
+    /// Returns the error status from the response's head, or else from its body.
+    fn error_status(&self) -> Option<u16> {
+        if self.is_rejected() {
+            self.status
+        } else {
+            self.output.error_status()
+        }
+    }
+
+    /// Returns a stream's time to first token. Other responses reveal their first token only when they end.
+    fn time_to_first_token_us(&self) -> Option<u64> {
+        if !self.request.is_stream {
+            return None;
+        }
+        Some(self.first_token_us?.saturating_sub(self.started_us))
+    }
+
     fn is_accepted(&self) -> bool {
         self.status
             .is_some_and(|status| (200..300).contains(&status))
@@ -491,15 +514,19 @@ impl Lease {
         self.status.is_some() && !self.is_accepted()
     }
 
-    /// Returns whether the worker computes the prompt. With a decode worker, a prefill worker computes the next one,
-    /// too.
+    /// Returns whether the next turn can reuse this worker's cache. A decode worker does not qualify, because the next
+    /// turn starts at a prefill worker.
     fn is_holder(&self) -> bool {
         self.decision.role != Role::Decode
     }
 
-    /// Returns the reported usage. That of a decode worker counts received blocks as cached.
+    /// Returns the reported usage, except from a decode worker, which counts transferred blocks as cached.
     fn usage(&self) -> Option<Usage> {
-        self.output.usage().filter(|_| self.is_holder())
+        if self.is_holder() {
+            self.output.usage()
+        } else {
+            None
+        }
     }
 
     fn prompt_computed(&mut self) {
@@ -512,7 +539,7 @@ impl Lease {
         for worker in std::mem::take(&mut self.suspects) {
             if let Some(scope) = worker.ejection.confirm(self.ejection_scope(), now_us) {
                 let why = "fails requests that other workers serve";
-                (self.router.probes()).eject(&worker, &self.pool, scope, why);
+                self.router.probes().eject(&worker, &self.pool, scope, why);
             }
         }
 
@@ -566,7 +593,9 @@ impl Lease {
         let Some(id) = self.pending.take() else {
             return;
         };
-        let (mut pending, worker) = (self.router.pending.lock(), self.worker.no());
+
+        let worker = self.worker.no();
+        let mut pending = self.router.pending.lock();
         match after_us {
             0 => pending.remove(worker, id),
             _ => pending.end_at(worker, id, self.router.clock.now_us() + after_us),
@@ -587,7 +616,7 @@ impl Lease {
         }
     }
 
-    /// Returns the clients for which the failures of this request can eject a worker.
+    /// Returns the tenants for which the failures of this request can eject a worker.
     fn ejection_scope(&self) -> u64 {
         let tenant = self.request.tenant;
         if tenant.is_single_tenant {
@@ -599,8 +628,7 @@ impl Lease {
 
     /// Counts the request for or against its worker. This waits for the end, because a stream can fail after its head.
     fn record_result(&self, end: End, now_us: u64) {
-        let status = self.status.filter(|_| self.is_rejected());
-        let failure = match (status.or(self.output.error_status()), end) {
+        let failure = match (self.error_status(), end) {
             _ if self.is_unauthorized => Some(Failure::Unauthorized),
             (Some(status), _) => (status >= 500).then_some(Failure::Status(status)),
             (None, End::Aborted) => return,
@@ -625,10 +653,10 @@ impl Lease {
 
     /// Passes the usage that the worker reported to the estimators and counters.
     fn record_usage(&self, usage: Usage, end: End) {
-        let (now_us, since) = (self.router.clock.now_us(), |us: u64| {
-            us.saturating_sub(self.started_us) as f64
-        });
-        let first_token_us = self.first_token_us.filter(|_| self.request.is_stream);
+        let now_us = self.router.clock.now_us();
+        let duration_us = now_us.saturating_sub(self.started_us).max(1);
+        let prefill_us = self.time_to_first_token_us().unwrap_or(0);
+
         let feedback = Feedback {
             request: &self.request,
             decision: &self.decision,
@@ -637,25 +665,26 @@ impl Lease {
             scheduler: &self.scheduler,
             had_exact_events: self.had_exact_events,
             expected_hit: self.expected_hit,
-            prefill_share: first_token_us.map_or(0.0, |us| since(us) / since(now_us).max(1.0)),
+            prefill_share: prefill_us as f64 / duration_us as f64,
             now_us,
             usage,
         };
         feedback.record_length();
+
         // Some streams contain the cached tokens only at their end.
         if usage.cached_tokens.is_some() || end == End::Completed {
             feedback.record_cached(&self.router.predictions);
         }
     }
 
-    /// Starts the self-check, if the feed of the worker lacked the last full block of the prompt.
+    /// Starts a self-check if the worker's KV events lacked the prompt's last full block.
     fn start_check(&self, usage: Option<Usage>, now_us: u64) {
         let prompt = &self.request.prompt;
         let was_stored = self.decision.prediction.stored.is_whole;
-        let is_new = |key: &&RequestKey| key.reusable_tokens(u32::MAX) > 0 && !was_stored;
-        if let Some(key) = prompt
-            .engine_key()
-            .filter(|key| self.is_holder() && is_new(key))
+        if let Some(key) = prompt.engine_key()
+            && self.is_holder()
+            && key.reusable_tokens(u32::MAX) > 0
+            && !was_stored
         {
             let check = SelfCheck {
                 pool: Arc::clone(&self.pool),
@@ -672,7 +701,7 @@ impl Lease {
     }
 }
 
-/// A lease whose worker has not got the request. If it is dropped, its prompt is not announced any longer.
+/// A lease whose request has not been sent. Dropping it withdraws the pending prompt.
 #[derive(Default)]
 pub(crate) struct Unsent(Option<Box<Lease>>);
 
@@ -704,29 +733,33 @@ impl Drop for Lease {
         let now_us = self.router.clock.now_us();
         self.record_result(end, now_us);
         self.settle(end);
+
         let usage = self.usage();
-        usage.inspect(|usage| self.record_usage(*usage, end));
+        if let Some(usage) = usage {
+            self.record_usage(usage, end);
+        }
         if self.is_computed(end) {
             let output = std::mem::take(&mut self.output).into_completion();
             // The output of a prefill worker is not part of the conversation.
             self.place(usage, (self.decision.role == Role::Both).then_some(output));
             self.start_check(usage, now_us);
         }
+
         let may_return = end == End::Aborted;
         self.end_pending(if may_return { AFTER_ABORT_US } else { 0 });
+
         // After a release, the duration depends on the client.
         if end == End::Completed
             && let Some(reservation) = &self.reservation
         {
-            let (state, since) = (&self.pool.state, |us: u64| {
-                us.saturating_sub(self.started_us)
-            });
-            state.record_service(since(now_us), reservation.excess);
-            // The first token of another response arrives only with its end.
-            if let Some(first_token_us) = self.first_token_us.filter(|_| self.request.is_stream) {
-                state.record_stream(since(first_token_us), since(now_us));
+            let state = &self.pool.state;
+            let duration_us = now_us.saturating_sub(self.started_us);
+            state.record_service(duration_us, reservation.excess);
+            if let Some(prefill_us) = self.time_to_first_token_us() {
+                state.record_stream(prefill_us, duration_us);
             }
         }
+
         if self.is_websocket {
             self.router.link.add_websockets(&self.worker, -1);
         }
