@@ -402,7 +402,10 @@ async fn only_model_work_waits_for_full_engines_and_only_until_its_timeout() {
     let response = response_of(gateway.chat(B, "hi")).await;
     let (code, error) = error_of(response).await;
     assert_eq!((code, &error["code"]), (429, &json!("queue_timeout")));
-    assert_eq!(status_of(gateway.post(B, "/v1/embeddings", "{}")).await, 429);
+    assert_eq!(
+        status_of(gateway.post(B, "/v1/embeddings", "{}")).await,
+        429
+    );
     for path in [
         "/tokenize",
         "/v1/responses/resp_1/cancel",
