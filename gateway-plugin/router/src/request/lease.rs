@@ -66,25 +66,46 @@ pub struct Lease {
     started_us: u64,
     /// Whether the prompt was looked up in events that showed the worker's whole cache.
     had_exact_events: bool,
-    status: Option<u16>,
+    response: Response,
     /// The pending prompt, until its removal has been scheduled.
     pending: Option<PendingId>,
     is_placed: bool,
     /// When the driver passed the first part of the response body.
     first_read_us: Option<u64>,
     first_token_us: Option<u64>,
-    /// Whether the request never reached the worker, so that the tenant pays nothing.
-    is_withdrawn: bool,
     /// Whether the lease counts as one of the worker's WebSocket sessions, however it ends.
     is_websocket: bool,
-    /// Whether the worker rejected the gateway's own API key.
-    is_unauthorized: bool,
     /// Workers that have failed the request before. They were at fault if this one serves it.
     suspects: Vec<Arc<Worker>>,
     /// `None` if the quarantine ignores this attempt, or already knows how it ended.
     watch: Option<Watch>,
     /// How the request ends when the lease is dropped.
     end: End,
+}
+
+/// How far the exchange with the worker has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Response {
+    Awaited,
+    /// The request never reached the worker, so the tenant pays nothing.
+    Withdrawn,
+    /// The response head has arrived with this status.
+    Received(u16),
+    /// The worker has rejected the gateway's own API key with this status.
+    KeyRejected(u16),
+}
+
+impl Response {
+    const fn status(self) -> Option<u16> {
+        match self {
+            Self::Received(status) | Self::KeyRejected(status) => Some(status),
+            Self::Awaited | Self::Withdrawn => None,
+        }
+    }
+
+    const fn rejects_key(self) -> bool {
+        matches!(self, Self::KeyRejected(_))
+    }
 }
 
 impl Lease {
@@ -117,13 +138,11 @@ impl Lease {
             started_us,
             permit: None,
             work: None,
-            status: None,
+            response: Response::Awaited,
             is_placed: false,
             first_read_us: None,
             first_token_us: None,
-            is_withdrawn: false,
             is_websocket: false,
-            is_unauthorized: false,
             suspects: Vec::new(),
             end: End::Aborted,
         };
@@ -207,7 +226,10 @@ impl Lease {
         let counts = self.output.tokens();
         let has_failed = (end == End::Failed && !self.has_first_token())
             || self.output.meter().is_some_and(TokenMeter::has_error);
-        if self.is_withdrawn || !self.uses_tokens() || (has_failed && counts.output() == 0) {
+        if self.response == Response::Withdrawn
+            || !self.uses_tokens()
+            || (has_failed && counts.output() == 0)
+        {
             return self.charge(0, 0);
         }
 
@@ -337,7 +359,7 @@ impl Lease {
 
     /// Records the status of the response.
     pub fn responded(&mut self, status: u16) {
-        self.status = Some(status);
+        self.response = Response::Received(status);
         self.prefill = Unsent::default();
         self.worker.health().record_seen(self.router.clock.now_us());
     }
@@ -425,7 +447,7 @@ impl Lease {
     fn worker_fault(&self) -> Option<WorkerFault> {
         match self.error_status() {
             Some(429 | 500..) => Some(WorkerFault::Error),
-            Some(_) => self.is_unauthorized.then_some(WorkerFault::Error),
+            Some(_) => self.response.rejects_key().then_some(WorkerFault::Error),
             None => (self.end == End::Failed).then_some(WorkerFault::Disconnect),
         }
     }
@@ -468,7 +490,7 @@ impl Lease {
         match failure {
             Failure::Unreachable => {
                 // If the lease was withdrawn, the driver has not even tried to connect.
-                if !self.is_withdrawn {
+                if self.response != Response::Withdrawn {
                     self.router.probes().record_unreachable(&self.worker);
                 }
                 self.withdraw();
@@ -478,9 +500,9 @@ impl Lease {
                 self.blame_worker();
             }
             Failure::Unauthorized => {
-                let status = self.status.unwrap_or(401);
+                let status = self.response.status().unwrap_or(401);
                 self.responded(status);
-                self.is_unauthorized = true;
+                self.response = Response::KeyRejected(status);
                 // A proxy in front of the engine can also answer 403 because of the request's content.
                 let rejects_key = &self.worker.ejection.rejects_key;
                 rejects_key.fetch_or(status == 401, Ordering::Relaxed);
@@ -539,7 +561,7 @@ impl Lease {
     /// Returns the status of an error response, or of an error event in a stream.
     fn error_status(&self) -> Option<u16> {
         if self.is_rejected() {
-            self.status
+            self.response.status()
         } else {
             self.output.error_status()
         }
@@ -567,12 +589,13 @@ impl Lease {
     }
 
     fn is_accepted(&self) -> bool {
-        self.status
+        self.response
+            .status()
             .is_some_and(|status| (200..300).contains(&status))
     }
 
     fn is_rejected(&self) -> bool {
-        self.status.is_some() && !self.is_accepted()
+        self.response.status().is_some() && !self.is_accepted()
     }
 
     /// Returns whether the next turn can reuse this worker's cache. A decode worker does not qualify, because the next
@@ -648,7 +671,7 @@ impl Lease {
     #[doc(hidden)]
     pub fn withdraw(&mut self) {
         self.end_pending(0);
-        self.is_withdrawn = true;
+        self.response = Response::Withdrawn;
     }
 
     fn end_pending(&mut self, after_us: u64) {
@@ -691,7 +714,7 @@ impl Lease {
     /// Counts the request for or against its worker. This waits for the end, because a stream can fail after its head.
     fn record_result(&self, end: End, now_us: u64) {
         let failure = match (self.error_status(), end) {
-            _ if self.is_unauthorized => Some(Failure::Unauthorized),
+            _ if self.response.rejects_key() => Some(Failure::Unauthorized),
             (Some(status), _) => (status >= 500).then_some(Failure::Status(status)),
             (None, End::Aborted) => return,
             (None, End::Completed) => None,
