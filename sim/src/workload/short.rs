@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::{ClientPlan, ClientRequest, RequestForm};
+use super::ClientRequest;
 use crate::kernel::Random;
 
 /// Tokens per block.
@@ -53,17 +53,13 @@ pub fn turn(random: &mut Random) -> ClientRequest {
 }
 
 /// Like [`turn`], but the prompt often diverges from its conversation at a random block.
-pub(super) fn request(random: &mut Random, client: &ClientPlan) -> ClientRequest {
+pub(super) fn request(random: &mut Random, output_tokens: Option<u32>) -> ClientRequest {
     let mut request = turn(random);
     if random.chance(BRANCH_CHANCE) {
         request.blocks = request.blocks[..random.below(DEPTH_MAX) as usize].into();
         request.session = None;
     }
 
-    if client.form == RequestForm::Computation {
-        request.output_tokens = 1;
-    } else if let Some(tokens) = client.output_tokens {
-        request.output_tokens = tokens.get();
-    }
+    request.output_tokens = output_tokens.unwrap_or(request.output_tokens);
     request
 }

@@ -224,7 +224,10 @@ impl SessionStream {
                 let spec = shape.draw_spec(0, &mut self.random);
                 self.tasks.session(shape, &spec, self.started as u64)
             }
-            Sessions::Short => vec![vec![short::request(&mut self.random, &self.traffic.client)]],
+            Sessions::Short => vec![vec![short::request(
+                &mut self.random,
+                self.traffic.client.short_output_tokens(),
+            )]],
             Sessions::Recorded(trace) => {
                 let start = self
                     .starts

@@ -177,6 +177,14 @@ pub struct ClientPlan {
 }
 
 impl ClientPlan {
+    /// Returns the response length for [`Sessions::Short`], if it is fixed.
+    pub(super) fn short_output_tokens(&self) -> Option<u32> {
+        if self.form == RequestForm::Computation {
+            return Some(1);
+        }
+        self.output_tokens.map(NonZeroU32::get)
+    }
+
     /// Returns the name in the requests' `model` field.
     #[must_use]
     pub fn requested_name(&self) -> &str {

@@ -17,6 +17,9 @@ const PRIOR_TOKENS_PER_S: f64 = 4_000.0;
 const MEMORY_TOKENS: f64 = 200_000.0;
 /// The shortest prefill that shows the rate. The duration of shorter ones is dominated by latency.
 const TOKENS_MIN: u64 = 1_024;
+/// A plausible sample is at most this many times faster than its pool, apart from the tokens of one engine step.
+const SPEEDUP_MAX: f64 = 8.0;
+const STEP_TOKENS_MAX: f64 = 32_768.0;
 
 /// The tokens that must be measured before a rate is reliable enough for comparisons.
 const EVIDENCE_TOKENS: f64 = 20_000.0;
@@ -208,6 +211,14 @@ impl Progress {
     fn measure(&self, tokens: u64, pool: &PrefillRate, now_us: u64) {
         let before_us = self.moved_us.swap(now_us, Ordering::Relaxed);
         let seconds = now_us.saturating_sub(before_us) as f64 / 1e6;
+
+        // A huge prompt that is done in no time was overestimated, for example because the engine ignores most of its
+        // text. Counting it would make cache misses look free, and so switch off the KV budget.
+        if let Some(tokens_per_s) = pool.tokens_per_s()
+            && tokens as f64 > STEP_TOKENS_MAX + SPEEDUP_MAX * tokens_per_s * seconds
+        {
+            return;
+        }
 
         if tokens >= TOKENS_MIN {
             self.own.long.add(tokens as f64, seconds);

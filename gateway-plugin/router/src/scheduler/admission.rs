@@ -326,7 +326,8 @@ impl Admission<'_> {
             return Err(NotStarted::Held(hold));
         }
 
-        if is_limited && context.router.quarantine.is_suspect(self.request) {
+        let is_retry = selection.attempt.number > 1;
+        if is_limited && is_retry && context.router.quarantine.is_suspect(self.request) {
             spread_suspect(&rules, &mut ranking);
         }
 

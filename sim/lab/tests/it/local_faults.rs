@@ -109,7 +109,7 @@ async fn a_request_stays_on_a_worker_that_is_slow_or_draining() {
 
 /// Gateways share probes only if they use the same URL and key, so the proxy tells them apart through `/proc`.
 #[cfg(target_os = "linux")]
-mod blocked_probes {
+mod slow {
     use std::fs;
     use std::sync::{Arc, Mutex};
 
@@ -150,9 +150,11 @@ mod blocked_probes {
         let mut head = Vec::with_capacity(4_096);
         client.read_buf(&mut head).await?;
 
+        // Reading the kernel's socket table is slow on a busy machine, and must not stall the other connections.
+        let port = client.peer_addr()?.port();
         if let Some(rule) = rule
             && head.starts_with(format!("GET {}", rule.prefix).as_bytes())
-            && has_socket(rule.pid, client.peer_addr()?.port())
+            && tokio::task::spawn_blocking(move || has_socket(rule.pid, port)).await?
         {
             let response = format!(
                 "HTTP/1.1 {} Proxy\r\ncontent-type: text/html\r\n\r\n<html>",

@@ -57,7 +57,7 @@ async fn a_worker_that_answers_429_does_not_empty_the_queue_into_the_others() {
 #[tokio::test]
 async fn an_idle_worker_with_a_short_context_does_not_disable_priorities() {
     let short_context = Capacity {
-        context_tokens: 64,
+        context_tokens: 256,
         ..Capacity::DEFAULT
     };
     let engines = [
