@@ -97,7 +97,10 @@ impl Report {
 
         let outcome = result.outcome;
         self.ops.insert(seed, outcome.ops);
-        if let Some(ms) = outcome.converged_ms {
+        // A scheduling run ends with a backlog, so its time would measure the engines rather than the mesh.
+        if let Some(ms) = outcome.converged_ms
+            && !Plan::is_scheduling_seed(seed)
+        {
             self.convergence.record(seed, ms);
         }
         for (counter, count) in outcome.coverage_counters {

@@ -299,6 +299,31 @@ impl MeshHost {
             subscriptions.command(command);
         }
     }
+
+    /// Returns the load to publish for a worker. Requests that hang on the way to an unreachable worker are left out,
+    /// or they would take its slots from the gateways that can reach it (I19).
+    fn announced_load(&self, worker: &Worker) -> Load {
+        const SILENCE_MIN: Duration = Duration::from_secs(2);
+
+        let health = worker.health();
+        if !health.is_down() || self.clock.since(health.last_seen_us()) < SILENCE_MIN {
+            return worker.local_load();
+        }
+
+        // A draining engine can fail its health checks on purpose, and the drain waits for its requests.
+        let is_draining = worker.is_drained()
+            || self
+                .index
+                .load()
+                .record(worker)
+                .and_then(Drain::from_record)
+                .is_some();
+        if is_draining {
+            worker.local_load()
+        } else {
+            Load::default()
+        }
+    }
 }
 
 /// Records the tokens that left a worker's prefill queue when a peer's load changed from `old` to `new`.
@@ -407,7 +432,7 @@ impl Host for MeshHost {
             self.fleet
                 .active()
                 .iter()
-                .map(|worker| (worker.id().clone(), worker.local_load())),
+                .map(|worker| (worker.id().clone(), self.announced_load(worker))),
         );
     }
 }

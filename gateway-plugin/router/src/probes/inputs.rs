@@ -93,6 +93,11 @@ impl Probes<'_> {
             self.apply(worker, transition);
         });
         self.0.quarantine.record_check(worker, check, &self.0.link);
+
+        // The worker's health decides whether this gateway's load there is published.
+        if worker.reservations() > 0 {
+            self.0.link.load_changed();
+        }
     }
 
     /// Decides what to do about a request that was sent at `sent_us`, on the router's clock, and is waiting for data.

@@ -174,7 +174,7 @@ impl Dispatch {
                 return Poll::Ready(Err(Rejection::NoWorker(Default::default())));
             }
             Stage::FindingPool(seat) => {
-                ready!(seat.poll(cx.waker()));
+                ready!(seat.poll(cx.waker()))?;
                 self.record_wait_for_worker();
             }
             Stage::Queued { handle, scheduler } => {
@@ -309,6 +309,13 @@ impl Dispatch {
     /// [`Rejection`] if the request is quarantined, or if the verdict takes too long.
     pub async fn check_quarantine(&mut self) -> Result<(), Rejection> {
         poll_fn(|cx| self.screening.poll_request(&self.router, &self.request, cx)).await
+    }
+
+    /// Returns whether the request is waiting for the quarantine rather than for the scheduler.
+    #[must_use]
+    #[doc(hidden)]
+    pub const fn awaits_quarantine(&self) -> bool {
+        self.screening.is_waiting()
     }
 
     /// Returns the leases that the scheduler has granted, but that the quarantine still holds back.

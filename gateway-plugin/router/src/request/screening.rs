@@ -59,6 +59,10 @@ impl Screening {
         self.held.take()
     }
 
+    pub(super) const fn is_waiting(&self) -> bool {
+        self.waiting_since_us.is_some()
+    }
+
     pub(super) fn held(&self) -> Option<&Lease> {
         self.held.get()
     }

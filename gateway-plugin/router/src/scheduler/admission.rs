@@ -319,9 +319,11 @@ impl Admission<'_> {
         }
         if is_limited && let Err(hold) = self.pick(&rules, &mut ranking) {
             // A worker that is merely ejected will be back. Waiting for a dead one would only delay the error.
-            let health = selection.workers.worker(ranking.chosen.worker).health();
-            if needs.ignores_health && (health.is_down() || health.is_stalled()) {
-                return Err(NotStarted::Rejected(selection.workers.rejection()));
+            if needs.ignores_health
+                && let Rejection::NoWorker(reasons) = selection.workers.rejection()
+                && !reasons.contains_key(&Ineligible::Ejected)
+            {
+                return Err(NotStarted::Rejected(Rejection::NoWorker(reasons)));
             }
             return Err(NotStarted::Held(hold));
         }

@@ -41,6 +41,8 @@ const PREFILL_SHARE_MIN: f64 = 0.05;
 const USABLE_MAX: f64 = 4.0;
 /// Working set, as a share of the usable size, from which a hit says something about that size.
 const NEARLY_FULL: f64 = 0.75;
+/// The usable share from which the stated size counts as wrong.
+const CLEARLY_LARGER: f64 = 1.2;
 /// Factor by which a hit raises the usable share while there are no misses.
 const PROBE_GROWTH: f64 = 1.0005;
 
@@ -252,9 +254,10 @@ impl Estimates {
         let usable = self.usable();
 
         // A cache can be larger than stated. Trying that ends with a burst of misses, so it is rarely repeated.
+        let is_stated_size_confirmed = reuse.has_high_kv_usage && usable < CLEARLY_LARGER;
         if self.hits_until_probe == 0
             && reuse.fill > NEARLY_FULL * usable
-            && !reuse.has_high_kv_usage
+            && !is_stated_size_confirmed
         {
             self.set_usable(usable * PROBE_GROWTH);
         } else {

@@ -357,8 +357,13 @@ fn a_key_that_floods_a_full_pool_leaves_places_for_another_one() {
         });
         waiting.collect::<Vec<_>>()
     };
-    let (first, second) = (flood(1), flood(2));
-    assert_eq!((first.len(), second.len()), (4, 2));
+    let mut first = flood(1);
+    let second = flood(2);
+
+    // The second tenant takes two free places, and a third from the first tenant's newest request.
+    assert_eq!((first.len(), second.len()), (4, 3));
+    assert_eq!(now(&mut first[3]).err(), Some(Rejection::QueueFull));
+    assert!(poll(&mut first[2]).is_pending());
 }
 
 /// Returns settings with which requests wait ten seconds for the model `cold`.

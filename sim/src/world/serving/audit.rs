@@ -101,6 +101,16 @@ impl World {
 
     /// Records that a request has to wait at its gateway, and checks that its tenant was entitled to the queue space.
     pub(super) fn audit_waiting(&mut self, request_id: usize, node: Option<usize>) {
+        // A copy of a request that may have crashed engines waits for their health checks, outside any queue.
+        if self
+            .in_flight(request_id)
+            .exchange
+            .as_ref()
+            .is_some_and(Exchange::awaits_quarantine)
+        {
+            return self.service().audit.end(request_id);
+        }
+
         let Some((node, router)) = self.audited_router(node) else {
             return;
         };
@@ -176,20 +186,22 @@ impl World {
 
             let name = self.slots[node].name.as_str();
             let state = self.serving().audit.requests.get(&request_id);
-            let (violation, counter) = if let Some(RequestState::Waiting {
-                kind: WaitList::Queue,
-                ..
-            }) = state
-            {
-                (
-                    occupancy[WaitList::Queue as usize].check_pushed_out(name),
-                    "request-pushed-out",
-                )
-            } else {
-                (
+            let [queue, waiting_room] = occupancy;
+            let (violation, counter) = match state {
+                Some(RequestState::Waiting {
+                    kind: WaitList::Queue,
+                    ..
+                }) => (queue.check_pushed_out(name), "request-pushed-out"),
+                // A request from the waiting room was either pushed out of it, or refused by its pool's queue.
+                Some(RequestState::Waiting { .. })
+                    if waiting_room.check_pushed_out(name).is_none() =>
+                {
+                    (None, "request-pushed-out")
+                }
+                Some(_) | None => (
                     QueueOccupancy::check_refused(&occupancy, name),
                     "queue-full",
-                )
+                ),
             };
             self.outcome.violations.extend(violation);
             self.increment_counter(counter);
@@ -356,11 +368,11 @@ impl World {
             let is_woken = request.exchange.as_ref().is_some_and(Exchange::is_woken);
             // After a graceful restart, the request waits at the previous router.
             let is_at_this_gateway = waiting_at == node && request.node == Some(node);
-            let is_in_same_queue = (include_woken || !is_woken)
-                && self.requested_model(other) == self.requested_model(request_id);
+            let is_in_same_queue = self.requested_model(other) == self.requested_model(request_id);
 
             if other != request_id
                 && is_at_this_gateway
+                && (include_woken || !is_woken)
                 && (kind == WaitList::Workers || is_in_same_queue)
             {
                 let entries = entries_by_tenant

@@ -131,6 +131,10 @@ impl Exchange {
         self.is_first_attempt
     }
 
+    pub(super) const fn awaits_quarantine(&self) -> bool {
+        self.dispatch.awaits_quarantine()
+    }
+
     /// Returns the routing decision for the current worker.
     pub(super) fn decision(&self) -> Option<&Decision> {
         self.lease.as_ref().map(|lease| &**lease.decision())

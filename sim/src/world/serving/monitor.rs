@@ -254,7 +254,8 @@ impl World {
             if attempt.node == Some(node) {
                 grant.local += 1;
             } else if is_settled
-                && attempt.node.is_some()
+                // A gateway does not announce its attempts on a worker that it cannot reach (I19).
+                && attempt.node.is_some_and(|peer| self.has_reached(peer, worker, AGREEMENT_US))
                 && attempt.granted_us + PROPAGATION_US <= self.now_us
             {
                 grant.announced += 1;
