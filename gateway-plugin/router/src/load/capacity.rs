@@ -171,6 +171,18 @@ impl Capacity {
             .is_some_and(|last| last.kv_usage_ppm >= Some(HIGH_USAGE_PPM))
     }
 
+    /// Returns the KV cache tokens in use at the last scrape, if the engine had clearly more requests than this gateway
+    /// knows of.
+    pub(crate) fn used_tokens_if_unaccounted(&self, peers: Load) -> Option<u64> {
+        let last = self.last_scrape?;
+        let known = self.reservations.total().plus(peers).requests;
+        if known < most_of(last.requests) {
+            last.used_tokens
+        } else {
+            None
+        }
+    }
+
     /// Returns whether an early scrape could show that requests need not wait. `load` is the sum over all gateways.
     pub(crate) fn needs_scrape(&self, load: Load, cache_tokens: u64, now_us: u64) -> bool {
         let Some(last) = self.last_scrape else {

@@ -92,7 +92,11 @@ impl Probes<'_> {
             probing.record_end(Probe::Health, now_us);
             self.apply(worker, transition);
         });
-        self.0.quarantine.record_check(worker, check, &self.0.link);
+
+        let is_up_at_peers = worker.probing.lock().peers.is_up;
+        self.0
+            .quarantine
+            .record_check(worker, check, is_up_at_peers, &self.0.link);
 
         // The worker's health decides whether this gateway's load there is published.
         if worker.reservations() > 0 {

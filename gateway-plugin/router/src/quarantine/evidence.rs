@@ -1,5 +1,6 @@
 //! [`Evidence`] weighs the engine failures that a request was involved in.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use covey_prompt::{Request, Work};
@@ -72,6 +73,9 @@ pub(super) struct Strike {
     pub(super) request: Fingerprint,
     pub(super) attempt: AttemptId,
     pub(super) engine: EngineId,
+    /// A hash of the engine's boot ID, or a random number if it has none. Copies of a request that fail in the same
+    /// crash count once.
+    pub(super) process: u16,
     pub(super) weight: Weight,
 }
 
@@ -115,10 +119,11 @@ impl Evidence {
 /// Returns whether these strikes, once confirmed, justify a quarantine.
 pub(super) fn is_conclusive<'a>(strikes: impl Iterator<Item = &'a Strike> + Clone) -> bool {
     let at_least = |weight| {
-        strikes
-            .clone()
-            .filter(|strike| strike.weight >= weight)
-            .count()
+        let strikes = strikes.clone().filter(|strike| strike.weight >= weight);
+        let crashes: BTreeSet<_> = strikes
+            .map(|strike| (strike.engine, strike.process))
+            .collect();
+        crashes.len()
     };
 
     at_least(Weight::Weak) > FAILURES_BEFORE_TRIAL

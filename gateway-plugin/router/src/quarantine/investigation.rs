@@ -68,7 +68,7 @@ impl Investigation {
 }
 
 /// Returns the engine's last known boot ID, or `None` if it reports none.
-fn boot_id(worker: &Worker) -> Option<String> {
+pub(super) fn boot_id(worker: &Worker) -> Option<String> {
     let boot_id = worker.last_report()?.boot_id;
     (boot_id != UNTRACKED).then_some(boot_id)
 }

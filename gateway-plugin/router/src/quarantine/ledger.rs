@@ -255,6 +255,7 @@ mod tests {
             },
             attempt: AttemptId(!attempt),
             engine: EngineId(u64::MAX),
+            process: !attempt as u16,
             weight,
         };
         let mut ledger = Ledger {

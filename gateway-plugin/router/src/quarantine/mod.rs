@@ -174,7 +174,7 @@ impl Quarantine {
     }
 
     /// Starts watching an attempt. Returns `None` if its failure would say nothing about the request.
-    pub(crate) fn watch(request: &Request, worker: &Worker, now_us: u64) -> Option<Watch> {
+    pub(crate) fn watch(&self, request: &Request, worker: &Worker, now_us: u64) -> Option<Watch> {
         if worker.health().is_down() {
             return None;
         }
@@ -182,6 +182,7 @@ impl Quarantine {
         Some(Watch {
             request: Fingerprint::of(request)?,
             kind: AttemptKind::Unscreened,
+            was_suspect: self.is_suspect(request),
             sent: Duration::from_micros(now_us),
         })
     }
@@ -242,7 +243,13 @@ impl Quarantine {
     }
 
     /// Applies one of this gateway's own health checks, after the worker's health has been updated.
-    pub(crate) fn record_check(&self, worker: &Worker, check: Check, link: &MeshLink) {
+    pub(crate) fn record_check(
+        &self,
+        worker: &Worker,
+        check: Check,
+        is_up_at_peers: bool,
+        link: &MeshLink,
+    ) {
         if !self.is_active() {
             return;
         }
@@ -254,7 +261,10 @@ impl Quarantine {
             Check::TimedOut { .. } | Check::Failed => Liveness::Dead,
         };
         self.update_and_publish(link, |state, now| {
-            for strike in state.suspicions.record_check(worker, liveness, now) {
+            for strike in state
+                .suspicions
+                .record_check(worker, liveness, is_up_at_peers, now)
+            {
                 state.ledger.add(strike, now);
             }
         });

@@ -1,13 +1,15 @@
 //! [`State`]: the quarantine's state machine. It decides whether an attempt may start, and learns from how it ends.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::evidence::{
     AttemptId, EngineId, Evidence, FAILURES_BEFORE_TRIAL, Fingerprint, Strike, Weight,
 };
-use super::investigation::Liveness;
+use super::investigation::{Liveness, boot_id};
 use super::ledger::Ledger;
 use super::suspicions::{ISOLATION, OwnTrial, Stage, Suspicions, Trial, TrialCheck};
 use crate::random::mix;
@@ -48,6 +50,8 @@ pub(crate) struct Watch {
     pub(super) request: Fingerprint,
     pub(super) kind: AttemptKind,
     pub(super) sent: Duration,
+    /// Whether the request already had strikes when the attempt started.
+    pub(super) was_suspect: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -242,9 +246,12 @@ impl State {
         match end {
             AttemptEnd::Served => self.clear(watch.request),
             AttemptEnd::PossibleCrash if !self.ledger.duration.is_zero() => {
+                let attempt = self.next_attempt_id();
+                let process = boot_id(worker).map_or(attempt.0, |id| xxh3_64(id.as_bytes()));
                 let strike = Strike {
                     request: watch.request,
-                    attempt: self.next_attempt_id(),
+                    attempt,
+                    process: process as u16,
                     engine,
                     weight: self.weigh(&watch, fleet, now),
                 };
@@ -260,7 +267,9 @@ impl State {
         let evidence = self.evidence(watch.request, now);
         let is_trial = match watch.kind {
             AttemptKind::Trial(_) => true,
-            AttemptKind::Unscreened => evidence.strikes() >= FAILURES_BEFORE_TRIAL,
+            AttemptKind::Unscreened => {
+                watch.was_suspect && evidence.strikes() >= FAILURES_BEFORE_TRIAL
+            }
             AttemptKind::Ordinary | AttemptKind::Retry => false,
         };
         if !is_trial {
@@ -273,8 +282,15 @@ impl State {
                 .workers()
                 .any(|worker| worker.health().is_down() && EngineId::of(worker) == strike.engine)
         };
-        let engines_down =
-            evidence.unconfirmed.len() + evidence.confirmed.iter().filter(is_still_down).count();
+        let down = evidence
+            .confirmed
+            .iter()
+            .filter(is_still_down)
+            .chain(&evidence.unconfirmed);
+        let engines_down = down
+            .map(|strike| strike.engine)
+            .collect::<BTreeSet<_>>()
+            .len();
         if now <= watch.sent + IMMEDIATE_FAILURE || engines_down >= FAILURES_BEFORE_TRIAL {
             Weight::Strong
         } else {

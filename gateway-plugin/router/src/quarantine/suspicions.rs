@@ -135,6 +135,7 @@ impl Suspicions {
         &mut self,
         worker: &Worker,
         check: Liveness,
+        is_up_at_peers: bool,
         now: Duration,
     ) -> Vec<Strike> {
         let engine = EngineId::of(worker);
@@ -142,6 +143,11 @@ impl Suspicions {
             if own.trial.engine == engine && own.check != TrialCheck::NotRequested {
                 own.check = TrialCheck::Done(check);
             }
+        }
+
+        // An engine that the other gateways can reach has not crashed (I19).
+        if check == Liveness::Dead && is_up_at_peers {
+            return Vec::new();
         }
 
         let mut confirmed = Vec::new();

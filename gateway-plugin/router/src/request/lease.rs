@@ -17,7 +17,7 @@ use crate::Router;
 use crate::clock::Now;
 use crate::prediction::SelfCheck;
 use crate::probes::Probe;
-use crate::quarantine::{self, AttemptEnd, Quarantine, Watch};
+use crate::quarantine::{self, AttemptEnd, Watch};
 use crate::scheduler::{
     ExpectedHit, Grant, Limits, Reservation, SharedScheduler, Verdict, WorkerFault,
 };
@@ -121,7 +121,7 @@ impl Lease {
             .map(|prefill| Self::new(router, request, scheduler.clone(), *prefill));
         let started_us = router.clock.now_us();
         let mut lease = Self {
-            watch: Quarantine::watch(request, &grant.worker, started_us),
+            watch: router.quarantine.watch(request, &grant.worker, started_us),
             router: Arc::clone(router),
             request: Arc::clone(request),
             output: Output::for_request(request).with_refusals(grant.worker.engine().refusals),

@@ -128,6 +128,23 @@ impl<'a> KvBudget<'a> {
             headroom = size.max(stated as f64);
         }
 
+        // The load of an unreachable gateway is withdrawn, but the engine shows whether its requests still run (I17).
+        if self.context.is_stale || self.context.router.link.view().is_partitioned() {
+            let peers = if self.is_mesh_wide() {
+                index.peer_load(worker.no())
+            } else {
+                Load::default()
+            };
+            if let Some(used) = worker
+                .load
+                .capacity
+                .lock()
+                .used_tokens_if_unaccounted(peers)
+            {
+                headroom = headroom.min(pool.tuning.admitted_share * size - used as f64);
+            }
+        }
+
         Some(Cache {
             size,
             working_set,

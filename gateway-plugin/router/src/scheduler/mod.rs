@@ -476,7 +476,9 @@ impl Scheduler {
         let went_stale = context.is_stale && !self.was_stale;
         self.was_stale = context.is_stale;
 
-        if (was_paused || went_stale) && self.queue.own().needing_headroom() > 0 {
+        // A gateway that keeps being paused must still hand out headroom now and then.
+        let has_caught_up = self.last_tick_us >= self.admission.catching_up_until_us;
+        if (was_paused || went_stale) && has_caught_up && self.queue.own().needing_headroom() > 0 {
             self.admission.catching_up_until_us = context.now_us + CATCH_UP_US;
         }
     }

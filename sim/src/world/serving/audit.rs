@@ -206,7 +206,35 @@ impl World {
             self.outcome.violations.extend(violation);
             self.increment_counter(counter);
         }
+
+        // A request that coincides with three engine crashes cannot be told from one that causes them.
+        if matches!(rejection, Rejection::Quarantined { .. }) && self.has_had_three_crashes() {
+            return self.increment_counter("request-quarantined");
+        }
         self.check_first_attempt(request_id, node, Unrouted::Rejected(rejection));
+    }
+
+    /// Returns whether engines have stopped or changed their boot IDs at least three times.
+    fn has_had_three_crashes(&self) -> bool {
+        let mut crashes = 0;
+        for event in self
+            .plan
+            .events
+            .iter()
+            .filter(|event| event.at_ms * 1_000 <= self.now_us)
+        {
+            if let Fault::WorkersDown { count, .. } | Fault::Deploy { count, .. } = event.fault {
+                crashes += count;
+            } else if matches!(
+                event.fault,
+                Fault::WorkerRestart { .. } | Fault::WorkerOldBootId { .. }
+            ) {
+                crashes += 1;
+            } else if matches!(event.fault, Fault::WorkerFlap { .. }) {
+                return true;
+            }
+        }
+        crashes >= 3
     }
 
     /// Checks that a request rejected by its worker published nothing to the mesh (I14). `before` is what the router

@@ -164,6 +164,9 @@ impl Exchange {
         self.waiter.is_woken.store(false, Ordering::Relaxed);
         let waker = Waker::from(Arc::clone(&self.waiter));
         let polled = self.dispatch.poll_lease(&mut Context::from_waker(&waker));
+
+        // If the quarantine holds back a lease, the router may retry the request on its own.
+        self.is_first_attempt &= self.dispatch.held_leases().next().is_none();
         polled.map_ok(|lease| self.lease.insert(lease).worker().id().clone())
     }
 

@@ -106,7 +106,16 @@ mod slow {
         let waited = started.elapsed();
         assert!(waited > Duration::from_secs(8), "{waited:?}");
 
-        outage.clients.expect(Outage::QUEUED, "queued", 503).await;
+        // Like a new arrival, a request then tries an unhealthy worker if one has a free slot, and gets a 502 from that.
+        until("all are rejected", || {
+            let statuses = outage.clients.statuses("queued");
+            statuses
+                .range(502..=503)
+                .map(|(_, count)| count)
+                .sum::<usize>()
+                == Outage::QUEUED
+        })
+        .await;
         assert_within(started.elapsed(), 13);
     }
 
