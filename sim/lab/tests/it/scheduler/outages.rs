@@ -119,20 +119,17 @@ mod slow {
         assert_within(started.elapsed(), 13);
     }
 
-    /// Queues 30 requests, and then removes the only worker that has named their model. A service without any
-    /// addresses remains. The removal takes a reload, because gateways ignore an empty DNS response.
+    /// Queues 30 requests, and then replaces the only worker that has named their model with one that never starts.
     async fn remove_last_worker(dns: &Dns) -> (Process, Clients) {
         let engines = Engine::fleet(1, Capacity::DEFAULT).await;
         let settings = settings_at([]).with(&[&format!("dns_server = '{}'", dns.address)]);
         let service = "{ url = 'http://_http._tcp.engines.test', discover = 'srv', slots = 8 }";
-        let worker = format!("{{ url = 'http://{}', slots = 8 }}", engines[0].address);
-        let both = format!("workers = [{worker}, {service}]");
-        let gateway = start(settings.clone(), &[&both]).await;
+        dns.set_addresses(&[engines[0].address]);
+        let gateway = start(settings, &[&format!("workers = [{service}]")]).await;
+        until_healthy(&gateway, 1).await;
         let clients = fill_queue(&gateway, &engines, 30).await;
 
-        let settings = settings.with(&[&format!("workers = [{service}]")]);
-        settings.write(&gateway.child.path("")).unwrap();
-        assert_eq!(status_of(gateway.admin_post("/reload")).await, 200);
+        dns.set_addresses(&[([127, 0, 0, 1], 1).into()]);
         until_healthy(&gateway, 0).await;
         (gateway, clients)
     }
