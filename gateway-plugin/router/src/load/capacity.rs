@@ -7,7 +7,7 @@ use covey_crdt::id::ModelName;
 use covey_crdt::mutant;
 use covey_mesh::input::Load;
 
-use super::concurrency_limit::{ConcurrencyLimit, DelayLimit, Gauges, most_of};
+use super::concurrency_limit::{ConcurrencyLimit, DelayLimit, Gauges, SCRAPE_VALID_US, most_of};
 use super::kv_usage::{KvUsageHistory, Sample};
 use super::reservations::{Evidence, ReservationId, Reservations};
 use crate::engine::{Report, Requests};
@@ -82,6 +82,7 @@ pub(crate) struct Capacity {
 
 #[derive(Clone, Copy, Debug)]
 struct LastScrape {
+    received_us: u64,
     requests: u32,
     used_tokens: Option<u64>,
     kv_usage_ppm: Option<u32>,
@@ -173,8 +174,10 @@ impl Capacity {
 
     /// Returns the KV cache tokens in use at the last scrape, if the engine had clearly more requests than this gateway
     /// knows of.
-    pub(crate) fn used_tokens_if_unaccounted(&self, peers: Load) -> Option<u64> {
-        let last = self.last_scrape?;
+    pub(crate) fn used_tokens_if_unaccounted(&self, peers: Load, now_us: u64) -> Option<u64> {
+        let last = self
+            .last_scrape
+            .filter(|last| now_us < last.received_us + SCRAPE_VALID_US)?;
         let known = self.reservations.total().plus(peers).requests;
         if known < most_of(last.requests) {
             last.used_tokens
@@ -231,6 +234,7 @@ impl Capacity {
         let is_fresh =
             progress.is_none() || previous.is_none_or(|previous| previous.progress != progress);
         self.last_scrape = Some(LastScrape {
+            received_us: now_us,
             requests: requests.all(),
             used_tokens: scrape.used_tokens,
             kv_usage_ppm: scrape.report.kv_usage_ppm,

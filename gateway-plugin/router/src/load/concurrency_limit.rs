@@ -22,7 +22,7 @@ const SATURATED_SCRAPES: u32 = 3;
 const INITIAL_WINDOW: u32 = 12;
 const WINDOW_GROWTH: u32 = 3;
 /// How long a limit may hold requests back without a new scrape, in microseconds.
-const SCRAPE_VALID_US: u64 = 5_000_000;
+pub(super) const SCRAPE_VALID_US: u64 = 5_000_000;
 /// How long requests must be missing from an engine's gauges before the gauges count as incomplete, in microseconds.
 /// The wait is longer if the engine's counters stand still, because it may just be in a long step.
 const MISSING_US: u64 = 1_000_000;

@@ -311,6 +311,13 @@ impl Dispatch {
         poll_fn(|cx| self.screening.poll_request(&self.router, &self.request, cx)).await
     }
 
+    /// Returns whether the request is in its pool's queue.
+    #[must_use]
+    #[doc(hidden)]
+    pub const fn is_queued(&self) -> bool {
+        matches!(self.stage, Stage::Queued { .. })
+    }
+
     /// Returns whether the request is waiting for the quarantine rather than for the scheduler.
     #[must_use]
     #[doc(hidden)]
@@ -719,6 +726,8 @@ impl Dispatch {
             (now_us.saturating_sub(self.arrived_us) / 8).clamp(PAUSE_US_MIN, PAUSE_US_MAX);
         seat.sleep_until(now_us + pause_us);
         self.stage = Stage::FindingPool(seat);
+        // Any earlier place was in the queue of a pool that no longer serves the request.
+        self.place = Place::default();
         self.router.want_tick();
         Ok(())
     }

@@ -139,7 +139,7 @@ impl<'a> KvBudget<'a> {
                 .load
                 .capacity
                 .lock()
-                .used_tokens_if_unaccounted(peers)
+                .used_tokens_if_unaccounted(peers, self.context.now_us)
             {
                 headroom = headroom.min(pool.tuning.admitted_share * size - used as f64);
             }

@@ -119,13 +119,13 @@ impl World {
         let model = snapshot
             .models()
             .find(Some(self.requested_model(request_id)));
-        let queued = model.map_or(0, |model| model.pool().waiting());
+        let exchange = self.serving().in_flight[&request_id].exchange.as_ref();
         let needs_headroom = model.is_some_and(|model| model.pool().waiting_for_headroom() > 0);
 
-        // The occupancy excludes this request. If the router's queue is longer, this request must be in it.
+        // The occupancy excludes this request.
         let [queue, workers] = self.occupancy(request_id, node, router, false);
         let with_woken = self.occupancy(request_id, node, router, true);
-        let (kind, occupancy) = if queued > queue.occupied {
+        let (kind, occupancy) = if exchange.is_some_and(Exchange::is_queued) {
             (WaitList::Queue, queue)
         } else {
             self.check_first_attempt(request_id, node, Unrouted::Delayed);

@@ -131,6 +131,10 @@ impl Exchange {
         self.is_first_attempt
     }
 
+    pub(super) const fn is_queued(&self) -> bool {
+        self.dispatch.is_queued()
+    }
+
     pub(super) const fn awaits_quarantine(&self) -> bool {
         self.dispatch.awaits_quarantine()
     }

@@ -54,7 +54,7 @@ async fn converse(first_gateway: usize, output_tokens: u32, gateways: watch::Rec
         assert_eq!(status_of(request).await, 200);
 
         messages.push(json!({"role": "assistant", "content": "hi"}));
-        messages.push(unique_message(2));
+        messages.push(unique_message(12));
         sleep(Duration::from_millis(300)).await;
     }
 }
@@ -131,7 +131,7 @@ mod slow {
         const QUEUED_PER_GATEWAY: usize = 10;
         let capacity = Capacity {
             slots: 64,
-            cache_tokens: 44_000,
+            cache_tokens: 54_000,
             ..Capacity::DEFAULT
         };
         let engines = Engine::fleet(1, capacity).await;
@@ -150,7 +150,7 @@ mod slow {
         let mut newcomers = Vec::new();
         for gateway in gateways.iter().rev() {
             let mut clients = Clients::of(gateway);
-            clients.send(QUEUED_PER_GATEWAY, &Call::new("new").prompt_tokens(12_000));
+            clients.send(QUEUED_PER_GATEWAY, &Call::new("new").prompt_tokens(18_000));
             newcomers.push(clients);
 
             let gauge = "covey_model_waiting_for_headroom_requests";
