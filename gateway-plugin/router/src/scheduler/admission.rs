@@ -22,7 +22,8 @@ use crate::load::SlotClass;
 use crate::random::mix;
 use crate::request::Rejection;
 use crate::scoring::{
-    Attempt, Comparison, Moment, Policy, Ranking, Reason, Scored, Selection, Wait, Workers as _,
+    Attempt, Candidates, Comparison, Moment, Policy, Ranking, Reason, Scored, Selection, Wait,
+    Workers as _,
 };
 use crate::workers::{Ineligible, Model, Role, WorkerNo};
 
@@ -149,9 +150,12 @@ impl Admission<'_> {
                 checks,
             ) {
                 Ok(choice) => prefill = Some(choice),
-                Err(NotStarted::Held(hold)) => return Err(NotStarted::Held(hold)),
-                // The decode worker may be able to compute the prompt itself.
-                Err(NotStarted::Rejected(_)) => {}
+                Err(NotStarted::Held(hold)) if self.has_worker_for(attempt) => {
+                    return Err(NotStarted::Held(hold));
+                }
+                // Without a decode worker, waiting for a prefill is pointless. Without a prefill worker, the decode worker
+                // may be able to compute the prompt itself.
+                Err(_) => {}
             }
         }
 
@@ -171,6 +175,21 @@ impl Admission<'_> {
             choice.grant.prefill = Some(Box::new(self.commit(prefill)));
         }
         Ok(self.commit(choice))
+    }
+
+    /// Returns whether any healthy worker is eligible for an attempt, however busy it is.
+    fn has_worker_for(&self, attempt: &Attempt<'_>) -> bool {
+        let Context {
+            fleet,
+            index,
+            now_us,
+            ..
+        } = *self.context;
+        let moment = Moment {
+            now_us,
+            random: now_us,
+        };
+        Candidates::new(fleet, index, self.model, self.request, attempt, moment).any()
     }
 
     /// Starts an attempt that cannot wait.

@@ -39,6 +39,8 @@ pub(super) struct Exchange {
     pub(super) prefill_decision: Option<Arc<Decision>>,
     waiter: Arc<Waiter>,
     is_first_attempt: bool,
+    /// Whether the attempt was granted, and held back, before the gateway knew its worker's slots.
+    pub(super) predates_slots: bool,
     response: Response,
     /// Whether the response includes token counts. A stream has them only if the client asks.
     has_usage: bool,
@@ -109,6 +111,7 @@ impl Exchange {
             lease: None,
             waiter: Arc::new(waiter),
             is_first_attempt: true,
+            predates_slots: false,
             prefill: None,
             prefill_decision: None,
             has_usage: !(sent.is_stream && plan.omits_stream_usage),
@@ -170,7 +173,10 @@ impl Exchange {
         let polled = self.dispatch.poll_lease(&mut Context::from_waker(&waker));
 
         // If the quarantine holds back a lease, the router may retry the request on its own.
-        self.is_first_attempt &= self.dispatch.held_leases().next().is_none();
+        if let Some(held) = self.dispatch.held_leases().next() {
+            self.is_first_attempt = false;
+            self.predates_slots |= held.worker().description().slots.is_none();
+        }
         polled.map_ok(|lease| self.lease.insert(lease).worker().id().clone())
     }
 
@@ -181,6 +187,7 @@ impl Exchange {
             .take()
             .expect("the attempt should hold a worker lease");
         self.is_first_attempt = false;
+        self.predates_slots = false;
         self.dispatch.retry(lease, failure)
     }
 

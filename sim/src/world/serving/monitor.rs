@@ -235,7 +235,11 @@ impl World {
         let node = request.node?;
         let router = self.router(node)?;
         // A learned limit has no ground truth. That a gateway knows the stated slots is part of I19.
-        let slots = request.exchange.as_ref()?.worker()?.description().slots?;
+        let exchange = request
+            .exchange
+            .as_ref()
+            .filter(|exchange| !exchange.predates_slots)?;
+        let slots = exchange.worker()?.description().slots?;
 
         let misled_us = self.monitor().misled_us.get(&worker);
         let mut grant = Grant {
