@@ -213,12 +213,12 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "full-queue-rejects-newcomer",
-        seed: Some(5),
+        seed: Some(59),
         description: "I14: a full queue rejects a light tenant instead of pushing out an entry of the heaviest one",
     },
     Mutant {
         name: "queue-ignores-peers",
-        seed: Some(5),
+        seed: Some(137),
         description: "I16: a gateway ignores its peers' queue heads, so its backlog starves their urgent requests",
     },
     Mutant {
@@ -243,7 +243,7 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "peers-use-every-worker",
-        seed: Some(5),
+        seed: None,
         description: "I19: a gateway leaves slots free for a peer that cannot reach their worker",
     },
     Mutant {
@@ -253,7 +253,7 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "usage-not-reconciled",
-        seed: Some(5),
+        seed: Some(17),
         description: "I19: the gateways' views of a tenant's usage stay different after a partition",
     },
 ];

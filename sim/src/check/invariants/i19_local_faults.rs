@@ -65,6 +65,11 @@ pub(crate) struct UsageAgreement {
 }
 
 impl UsageAgreement {
+    /// Starts tracking a bucket that the gateways last agreed on at the given time.
+    pub(crate) const fn new(agreed_us: u64) -> Self {
+        Self { agreed_us }
+    }
+
     /// Compares the time that the bucket needs to refill at each gateway. A difference of one second corresponds to one
     /// second's allowance. `connected_us` is how long the mesh has been free of faults.
     pub(crate) fn check(

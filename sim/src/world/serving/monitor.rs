@@ -199,12 +199,17 @@ impl World {
         let in_flight = self.serving().in_flight.values().filter(is_known).count();
 
         let name = self.owned_name(node);
+        // The gateways agree until the tenant's first request, because it has no usage yet.
+        let agreement = UsageAgreement::new(self.now_us);
         let tenant = self
             .service()
             .monitor
             .tenants
             .entry(sent.request.tenant)
-            .or_default();
+            .or_insert_with(|| LimitedTenant {
+                agreements: [agreement; 2],
+                ..LimitedTenant::default()
+            });
         tenant.limits = limits.into();
         if !is_settled {
             // Each side of a partition may grant the whole limit.
