@@ -246,7 +246,7 @@ impl Router {
         self.read_parsed(api, body, None)
     }
 
-    /// Does the same as [`Self::read`]. If the caller has parsed this body, its `object` saves one pass over it.
+    /// Reads a request like [`Self::read`]. If the caller has parsed this body, its `object` saves one pass over it.
     #[must_use]
     pub fn read_parsed(
         &self,

@@ -32,7 +32,7 @@ use crate::workers::{Drain, Fleet, Role, Worker};
 
 /// The host of one mesh node.
 ///
-/// It shares individual parts of the router. Holding the whole router would create a reference cycle, because the
+/// The host shares individual parts of the router. Holding the whole router would create a reference cycle, because the
 /// router's sink owns the mesh.
 pub struct MeshHost {
     writer: IndexWriter,

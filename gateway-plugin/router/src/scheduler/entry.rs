@@ -25,7 +25,7 @@ pub(super) struct Entry {
 
     /// Whether the request had a healthy worker at its last review.
     pub(super) has_worker: bool,
-    /// That worker. Checking it first usually saves a search.
+    /// The worker found at the last review. Checking it first usually saves a search.
     known_worker: Option<WorkerNo>,
     /// When the request first passed up a free worker to wait for a preferred one.
     affinity_since_us: Option<u64>,
