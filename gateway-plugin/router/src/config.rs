@@ -82,6 +82,9 @@ pub struct Config {
     pub waiting_max: usize,
     /// How long a request may wait for a free slot or for KV cache headroom.
     pub queue_timeout: Duration,
+    /// The longest wait before load shedding rejects a request. A driver that sends response heads early must do so
+    /// later than this, because SDKs retry only an error status.
+    pub shed_timeout: Duration,
     /// How long a request may wait while its pool has no healthy worker.
     pub cold_start_timeout: Duration,
     /// The time allowed from the first worker selection to the first token, or `None` for no limit.
@@ -131,6 +134,7 @@ impl Config {
             prefill_tokens_min: 512,
             waiting_max: 10_000,
             queue_timeout: Duration::from_secs(600),
+            shed_timeout: Duration::from_secs(5),
             cold_start_timeout: Duration::ZERO,
             first_token_timeout: None,
             retry_started: true,

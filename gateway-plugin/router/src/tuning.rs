@@ -54,7 +54,7 @@ pub struct Tuning {
     /// The KV cache utilization up to which new conversations are admitted. The rest is headroom for active ones to
     /// grow.
     pub admitted_share: f64,
-    /// The additional fraction of the cache that new conversations may use while no request is queued.
+    /// The additional fraction of the cache that started conversations may use, and new ones while no request is queued.
     pub peak_share: f64,
     /// With offloading, new conversations are admitted only while running requests use less than this fraction of the
     /// GPU cache.
@@ -78,18 +78,21 @@ pub struct Tuning {
     pub reserve_token_ms: f64,
     /// The fraction of a pool's throughput that reserving workers may cost.
     pub reserve_cost: f64,
-    /// How much an unexpected cache miss lowers the estimated usable fraction of the caches.
-    pub miss_step: f64,
-    /// The ratio of unexpected misses to hits at which the usable fraction stays constant.
-    pub misses_per_hit: f64,
-    /// Misses are expected once the working set exceeds this multiple of the usable cache size.
-    pub overfull: f64,
-    /// The number of consecutive hits after which a larger usable fraction is tried.
-    pub hits_before_probe: u32,
-    /// How much the usable fraction of the GPU caches falls when their entire capacity is reloaded from host memory.
-    pub load_step: f64,
-    /// The ratio of reloaded tokens to GPU cache hits at which the usable GPU fraction stays constant.
-    pub loads_per_hit: f64,
+    /// The fraction of an engine's time that recomputing live conversations may take before its KV budget is lowered.
+    pub waste_target: f64,
+    /// The relative change of a KV budget per control interval, for each unit of difference from `waste_target`. With 0,
+    /// the budgets follow the prediction alone.
+    pub budget_gain: f64,
+    /// The fraction of a KV cache that running requests should leave free on average, if cache misses are expensive.
+    pub usage_margin: f64,
+    /// The weight of the time that a larger batch would save, against the time that cache hits save.
+    pub batch_weight: f64,
+    /// The time to load a token from host memory or an external store, relative to computing it.
+    pub load_cost: f64,
+    /// The fraction of a GPU's cache up to which a request is cheap, and need not wait for headroom.
+    pub cheap_size: f64,
+    /// The fraction of a pool's memory and prefill time that cheap requests may use without waiting for headroom.
+    pub cheap_share: f64,
 }
 
 impl Tuning {
@@ -123,12 +126,13 @@ impl Tuning {
         engine_wait_ms: 100.0,
         reserve_token_ms: 32.0,
         reserve_cost: 0.09,
-        miss_step: 0.03,
-        misses_per_hit: 0.004,
-        overfull: 1.2,
-        hits_before_probe: 5_000,
-        load_step: 0.03,
-        loads_per_hit: 0.03,
+        waste_target: 0.04,
+        budget_gain: 0.2,
+        usage_margin: 0.25,
+        batch_weight: 1.0,
+        load_cost: 0.1,
+        cheap_size: 0.01,
+        cheap_share: 0.1,
     };
 }
 

@@ -422,6 +422,10 @@ fn library_config(
 
     config.waiting_max = usize::try_from(limits.requests).unwrap_or(usize::MAX);
     config.queue_timeout = limits.queue_timeout;
+    // A stream's response head goes out with its first keep-alive.
+    if !limits.keep_alive_interval.is_zero() {
+        config.shed_timeout = config.shed_timeout.min(limits.keep_alive_interval / 2);
+    }
     config.allowed_networks = engines
         .allowed_networks
         .iter()

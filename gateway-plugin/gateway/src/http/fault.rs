@@ -67,7 +67,7 @@ pub enum Fault {
     NotIsolated,
     /// The tenant is not permitted to send commands to engines.
     CommandForbidden,
-    /// The request queued for `limits.queue_timeout`, or is expected to wait longer than that.
+    /// The request queued for `limits.queue_timeout`, or is expected to wait longer than that or than its client would.
     QueueTimeout,
     /// The request refers to a stored response that its tenant did not create.
     ResponseNotFound,
@@ -200,7 +200,7 @@ impl From<&Rejection> for Fault {
             Rejection::UnknownModel { .. } => Self::ModelNotFound,
             Rejection::TooLong { .. } => Self::ContextLengthExceeded,
             Rejection::QueueFull => Self::Overloaded,
-            Rejection::QueueTimeout => Self::QueueTimeout,
+            Rejection::QueueTimeout | Rejection::Shed => Self::QueueTimeout,
             Rejection::UnknownResponse => Self::ResponseNotFound,
             Rejection::Quarantined { .. } => Self::RequestQuarantined,
             Rejection::NoWorker(_) => Self::NoWorker,

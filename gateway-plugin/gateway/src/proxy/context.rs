@@ -89,8 +89,10 @@ impl RequestContext {
                 .headers_mut()
                 .insert(SHOULD_RETRY, HeaderValue::from_static("false"));
         }
-        if matches!(rejection, Rejection::QueueFull | Rejection::QueueTimeout)
-            && let Some(wait) = dispatch.expected_wait()
+        if matches!(
+            rejection,
+            Rejection::QueueFull | Rejection::QueueTimeout | Rejection::Shed
+        ) && let Some(wait) = dispatch.expected_wait()
         {
             // Add up to 50% jitter, so that clients that were rejected together do not retry together.
             let jitter = f64::from(xxh3_64(request_id.as_bytes()) as u16) / f64::from(u16::MAX);

@@ -45,6 +45,8 @@ pub(super) struct RankMetrics {
     generated_tokens: u64,
     prompt_tokens: u64,
     kv_usage_ppm: Option<u32>,
+    pub(super) queried_tokens: Option<u64>,
+    preemptions: u64,
     /// The tensor-parallel and pipeline-parallel rank of the process that `requests` is taken from.
     process: Option<(u16, u16)>,
     pub(super) is_awake: Option<bool>,
@@ -216,6 +218,18 @@ impl Metrics {
         values.prompt_tokens = values.prompt_tokens.saturating_add(sample.value as u64);
     }
 
+    /// Adds a counter of the tokens that were looked up in the prefix cache to the sample's rank.
+    pub(super) fn add_queries(&mut self, sample: &Sample<'_>) {
+        let sum = self.rank_mut(sample).queried_tokens.get_or_insert(0);
+        *sum = sum.saturating_add(sample.value as u64);
+    }
+
+    /// Records a counter of preemptions. Each process of a rank may report the same ones.
+    pub(super) fn add_preemptions(&mut self, sample: &Sample<'_>) {
+        let values = self.rank_mut(sample);
+        values.preemptions = values.preemptions.max(sample.value as u64);
+    }
+
     /// Records a KV usage gauge, which is a fraction. If a rank has several such gauges, the highest one counts.
     pub(super) fn add_kv_usage(&mut self, sample: &Sample<'_>) {
         let usage_ppm = (sample.value.min(1.0) * 1e6).ceil() as u32;
@@ -261,12 +275,17 @@ impl Metrics {
             .ranks(rank)
             .filter_map(|values| values.requests)
             .reduce(sum_requests);
+        let queried_tokens = self
+            .ranks(rank)
+            .filter_map(|values| values.queried_tokens)
+            .reduce(u64::saturating_add);
         let any_awake = self.ranks(rank).filter_map(|values| values.is_awake).max();
 
         let mut hits = Hits::default();
         let mut generated_tokens = 0_u64;
         let mut prompt_tokens = 0_u64;
         let mut kv_usage_ppm = None;
+        let mut preemptions = 0_u64;
         let mut activity = 0_u64;
         let mut counts_tokens = false;
         for values in self.ranks(rank) {
@@ -274,6 +293,7 @@ impl Metrics {
             generated_tokens = generated_tokens.saturating_add(values.generated_tokens);
             prompt_tokens = prompt_tokens.saturating_add(values.prompt_tokens);
             kv_usage_ppm = values.kv_usage_ppm.max(kv_usage_ppm);
+            preemptions = preemptions.saturating_add(values.preemptions);
             activity = activity.wrapping_add(values.activity);
             counts_tokens |= values.counts_tokens;
         }
@@ -287,6 +307,8 @@ impl Metrics {
             generated_tokens,
             prompt_tokens,
             kv_usage_ppm,
+            queried_tokens,
+            preemptions,
             is_asleep: any_awake == Some(false),
             // Without a per-token counter, an unchanged checksum would not prove a stall.
             progress: counts_tokens.then_some(activity),

@@ -26,6 +26,19 @@ pub struct Report {
     /// The fraction of the KV cache that running requests occupy, in parts per million. Blocks that are merely cached
     /// count as free.
     pub kv_usage_ppm: Option<u32>,
+    /// The prompt tokens that were looked up in the prefix cache since the engine started.
+    pub queried_tokens: Option<u64>,
+    /// How often the engine has interrupted a running request for lack of KV cache; 0 if it does not count that.
+    pub preemptions: u64,
+}
+
+impl Report {
+    /// Returns whether admission control can check its KV budget against these metrics. If not, it relies on its
+    /// prediction.
+    #[must_use]
+    pub const fn supports_feedback(&self) -> bool {
+        self.requests.is_some() && self.kv_usage_ppm.is_some() && self.queried_tokens.is_some()
+    }
 }
 
 /// Cached prompt tokens by the memory that had them.

@@ -118,7 +118,11 @@ fn read_sample(metrics: &mut Metrics, sample: &Sample<'_>) {
         "sglang:num_queue_reqs" => metrics.add_requests(sample, |requests| &mut requests.waiting),
 
         "sglang:token_usage" => metrics.add_kv_usage(sample),
-        "sglang:prompt_tokens_total" => metrics.add_prompt_tokens(sample),
+        "sglang:prompt_tokens_total" => {
+            metrics.add_prompt_tokens(sample);
+            metrics.add_queries(sample);
+        }
+        "sglang:num_retracted_requests_total" => metrics.add_preemptions(sample),
 
         "sglang:lora_pool_slots_used" => {
             let deferral = &mut metrics.rank_mut(sample).deferral;

@@ -31,6 +31,8 @@ pub static VLLM: EngineKind = EngineKind {
         "&name[]=vllm:num_requests_waiting",
         "&name[]=vllm:num_requests_waiting_by_reason",
         "&name[]=vllm:num_requests_kv_fetch_by_stage",
+        "&name[]=vllm:num_preemptions_total",
+        "&name[]=vllm:prefix_cache_queries_total",
         "&name[]=vllm:prefix_cache_hits_total",
         "&name[]=vllm:external_prefix_cache_hits_total",
         "&name[]=vllm:engine_sleep_state",
@@ -112,6 +114,8 @@ fn read_sample(metrics: &mut Metrics, sample: &Sample<'_>) {
         }
         "vllm:lora_requests_info" => read_adapter_demand(metrics, sample),
 
+        "vllm:num_preemptions_total" => metrics.add_preemptions(sample),
+        "vllm:prefix_cache_queries_total" => metrics.add_queries(sample),
         "vllm:prefix_cache_hits_total" => metrics.add_hits(sample, |hits| &mut hits.device_tokens),
         "vllm:external_prefix_cache_hits_total" => {
             metrics.add_hits(sample, |hits| &mut hits.loaded_tokens)

@@ -85,7 +85,7 @@ struct LastScrape {
     received_us: u64,
     requests: u32,
     used_tokens: Option<u64>,
-    kv_usage_ppm: Option<u32>,
+    running: u32,
     progress: Option<u64>,
 }
 
@@ -165,11 +165,20 @@ impl Capacity {
         self.contradictions >= CONTRADICTIONS_MIN
     }
 
-    /// Returns whether the engine reports that running requests alone occupy most of its KV cache.
-    pub(crate) fn has_high_kv_usage(&self) -> bool {
-        const HIGH_USAGE_PPM: u32 = 650_000;
-        self.last_scrape
-            .is_some_and(|last| last.kv_usage_ppm >= Some(HIGH_USAGE_PPM))
+    /// Returns the most KV cache tokens that `load` plausibly needs, judging by the mean request in the last scrape.
+    /// Unlike the reservations, the engine counts a prefix once, however many requests share it.
+    pub(crate) fn pinned_tokens_max(&self, load: Load, now_us: u64) -> Option<u64> {
+        const SAMPLE_MIN: u32 = 3;
+        const TOLERANCE: f64 = 1.1;
+
+        let last = self.last_scrape?;
+        if now_us >= last.received_us + SCRAPE_VALID_US || last.running < SAMPLE_MIN {
+            return None;
+        }
+
+        let mean_tokens = last.used_tokens? as f64 / f64::from(last.running);
+        let tokens = TOLERANCE * mean_tokens * f64::from(load.requests.max(last.running));
+        Some((tokens as u64).saturating_add(load.queued_tokens))
     }
 
     /// Returns the KV cache tokens in use at the last scrape, if the engine had clearly more requests than this gateway
@@ -237,7 +246,7 @@ impl Capacity {
             received_us: now_us,
             requests: requests.all(),
             used_tokens: scrape.used_tokens,
-            kv_usage_ppm: scrape.report.kv_usage_ppm,
+            running: requests.running,
             progress,
         });
 

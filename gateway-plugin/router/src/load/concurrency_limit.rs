@@ -115,11 +115,6 @@ impl ConcurrencyLimit {
         }
     }
 
-    /// Returns whether the last scrape showed a queue in an engine without stated slots.
-    pub(crate) const fn has_queue(&self) -> bool {
-        self.saturated_scrapes > 0
-    }
-
     /// Notes that the limit held a request back. If scrapes have stopped, the window grows without them.
     pub(crate) fn on_full(&mut self, now_us: u64) {
         let since_us = *self.window_full_since_us.get_or_insert(now_us);

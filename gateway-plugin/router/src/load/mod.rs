@@ -8,6 +8,8 @@ mod capacity;
 mod concurrency_limit;
 mod decoding;
 mod external_load;
+mod kv_controller;
+mod kv_meter;
 mod kv_usage;
 mod progress;
 mod reservations;
@@ -21,6 +23,8 @@ pub(crate) use self::capacity::{Capacity, Scrape, SlotClass, SlotQuery};
 use self::decoding::Decoding;
 pub(crate) use self::external_load::Averages;
 use self::external_load::ExternalLoad;
+pub(crate) use self::kv_controller::{Control, KvController};
+pub(crate) use self::kv_meter::{Placement, Reading};
 pub(crate) use self::progress::PrefillRate;
 use self::progress::Progress;
 pub(crate) use self::reservations::ReservationId;
@@ -30,6 +34,7 @@ pub(crate) use self::reservations::ReservationId;
 pub(crate) struct WorkerLoad {
     /// No other lock may be taken while this one is held.
     pub(crate) capacity: Mutex<Capacity>,
+    pub(crate) kv_controller: Mutex<KvController>,
     pending: Mutex<PendingHashes>,
     /// The number of open WebSocket sessions. They hold no reservation.
     pub(crate) websockets: Mutex<u32>,
@@ -42,6 +47,11 @@ impl WorkerLoad {
     /// Returns the sum of this gateway's reservations.
     pub(crate) fn own(&self) -> Load {
         self.capacity.lock().reservations.total()
+    }
+
+    /// Returns the current output of the KV budget's controller.
+    pub(crate) fn kv_control(&self) -> Control {
+        self.kv_controller.lock().control()
     }
 
     /// Returns the load that the worker reports but no connected gateway has sent. `accounted` is the number of tokens

@@ -26,6 +26,7 @@ use crate::index::{Index, IndexWriter};
 use crate::prediction::curves;
 use crate::probes::Owners;
 use crate::quarantine::Quarantine;
+use crate::scheduler;
 use crate::scoring::{AFTER_PLACEMENT_US, Prefixes};
 use crate::tenants::Accounts;
 use crate::workers::{Drain, Fleet, Role, Worker};
@@ -118,15 +119,21 @@ impl MeshHost {
         self.writer.changed(change);
     }
 
-    /// Adds a placement from any gateway to the prefix history and to its pool's cache curve.
+    /// Adds a placement from any gateway to the prefix history, its worker's KV controller and its pool's cache curve.
     fn record_placement(&self, touched: &Touched) {
         let now_us = self.clock.now_us();
         if touched.keyspace.is_kv_cache() {
-            self.prefixes.record(touched, now_us);
+            let history = self.prefixes.record(touched, now_us);
             if let Some(worker) = self.fleet.find(&touched.worker) {
-                self.prefixes
-                    .holders
-                    .record(touched, &worker, &self.index.load(), now_us);
+                let holders = &self.prefixes.holders;
+                scheduler::metrics::count_placement(
+                    &self.fleet.peek(),
+                    &worker,
+                    touched,
+                    history,
+                    holders,
+                );
+                holders.record(touched, &worker, &self.index.load(), now_us);
             }
         }
 

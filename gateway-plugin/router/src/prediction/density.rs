@@ -6,6 +6,9 @@
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use covey_crdt::keyspace::{Keyspace, Unit};
+use covey_crdt::limits::BYTES_PER_TOKEN;
+
 /// Prompts with fewer estimated tokens are ignored, because the chat template dominates their length.
 const TOKENS_MIN: u64 = 256;
 /// The plausible densities, from eight bytes per token to one byte per token plus a template. Outside this range, the
@@ -28,6 +31,15 @@ impl TokenDensity {
     /// Returns the mean density of recent prompts, for estimating cache hits and load.
     pub(crate) fn mean(&self) -> f64 {
         learned(&self.mean).unwrap_or(1.0)
+    }
+
+    /// Returns the mean number of tokens in one of a keyspace's blocks.
+    pub(crate) fn block_tokens(&self, keyspace: &Keyspace) -> f64 {
+        let units = f64::from(keyspace.block_units);
+        match keyspace.unit {
+            Unit::Tokens => units,
+            Unit::Bytes => units * self.mean() / BYTES_PER_TOKEN as f64,
+        }
     }
 
     /// Returns the density of the densest recent prompts, for deciding whether a prompt fits a context window.

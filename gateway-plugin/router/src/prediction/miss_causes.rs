@@ -131,11 +131,19 @@ impl LastHolders {
     ) -> Option<(u32, LastHolder)> {
         let mut depths =
             grid(chain.len() as u32, GRID_BITS).take_while(|depth| *depth > held_blocks);
-        depths.find_map(|depth| {
-            let hash = chain[depth as usize - 1];
-            let entry = self.slot(hash).load(Ordering::Relaxed);
-            (tag(entry) == tag(hash.0)).then_some((depth, LastHolder(entry)))
-        })
+        depths.find_map(|depth| Some((depth, self.find(chain[depth as usize - 1])?)))
+    }
+
+    /// Returns the last holder of the blocks that a placement adds to its worker. Call this before [`Self::record`].
+    pub(crate) fn previous(&self, touched: &Touched) -> Option<LastHolder> {
+        let mut depths =
+            grid(touched.prompt_blocks, GRID_BITS).take_while(|depth| *depth > touched.held_blocks);
+        depths.find_map(|depth| self.find(touched.hash(depth)?))
+    }
+
+    fn find(&self, hash: BlockHash) -> Option<LastHolder> {
+        let entry = self.slot(hash).load(Ordering::Relaxed);
+        (tag(entry) == tag(hash.0)).then_some(LastHolder(entry))
     }
 
     fn slot(&self, hash: BlockHash) -> &AtomicU64 {

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::probe::Probe;
 use super::reads::Reads;
 use crate::engine::{Endpoint, EngineKind, KvEventSource, Report};
+use crate::load::Control;
 use crate::mesh::{VALUE_BYTES_MAX, encode};
 use crate::workers::{Description, ModelCard};
 
@@ -70,6 +71,8 @@ pub(crate) struct Measurement {
     pub(crate) tolerated: u32,
     /// Number of requests up to which heavy keys can fill it, if it is reserved for light ones.
     pub(crate) heavy_limit: Option<f64>,
+    /// The state of the worker's KV budget.
+    pub(crate) kv_control: Control,
     /// How long the scrape took. It may have missed the requests that started in this time.
     pub(crate) scrape_us: u64,
     /// Time on the reader's clock, if the worker has requests. Equal reports can then show a stall.

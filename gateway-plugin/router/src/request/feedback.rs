@@ -3,7 +3,6 @@
 use covey_prompt::{Request, Usage};
 
 use crate::prediction::{Observation, Predictions};
-use crate::scheduler::{ExpectedHit, LiveReuse, SharedScheduler};
 use crate::scoring::Decision;
 use crate::workers::{Pool, Worker};
 
@@ -13,12 +12,8 @@ pub(crate) struct Feedback<'a> {
     pub(crate) decision: &'a Decision,
     pub(crate) worker: &'a Worker,
     pub(crate) pool: &'a Pool,
-    pub(crate) scheduler: &'a SharedScheduler,
     /// Whether the prompt was looked up in events that showed the worker's whole cache.
     pub(crate) had_exact_events: bool,
-    pub(crate) expected_hit: Option<ExpectedHit>,
-    /// Share of the stream's duration before its first token.
-    pub(crate) prefill_share: f64,
     pub(crate) now_us: u64,
     pub(crate) usage: Usage,
 }
@@ -65,11 +60,10 @@ impl Feedback<'_> {
         predictions.record(observation);
         self.worker.observe(observation, self.now_us);
 
-        if let Some(reported_tokens) = reported_tokens {
-            self.record_reuse(reported_tokens);
-            if self.had_exact_events {
-                self.check_events(reported_tokens, block_tokens);
-            }
+        if let Some(reported_tokens) = reported_tokens
+            && self.had_exact_events
+        {
+            self.check_events(reported_tokens, block_tokens);
         }
     }
 
@@ -84,32 +78,6 @@ impl Feedback<'_> {
         } else {
             cached.claimed_tokens
         }
-    }
-
-    /// Tells admission whether the cache has kept a live conversation.
-    fn record_reuse(&self, reported_tokens: u64) {
-        let Some(ExpectedHit { prompt_share, fill }) = self.expected_hit else {
-            return;
-        };
-
-        // An engine with large blocks cannot report the last one.
-        let block_tokens = self.worker.reported_block_tokens().unwrap_or_default();
-        let is_hit = reported_tokens as f64 + f64::from(block_tokens)
-            >= prompt_share * self.usage.prompt_tokens as f64;
-
-        let capacity = self.worker.load.capacity.lock();
-        let reuse = LiveReuse {
-            tenant: self.request.tenant.id,
-            fill,
-            is_hit,
-            prefill_share: self.prefill_share,
-            worker: self.worker.no(),
-            has_engine_queue: capacity.limit.has_queue(),
-            has_high_kv_usage: capacity.has_high_kv_usage(),
-        };
-        drop(capacity);
-
-        self.scheduler.lock().on_reuse(reuse, self.now_us);
     }
 
     /// Tells the pool's self-check whether the worker had more of the prompt than its events showed.

@@ -18,9 +18,7 @@ use crate::clock::Now;
 use crate::prediction::SelfCheck;
 use crate::probes::Probe;
 use crate::quarantine::{self, AttemptEnd, Watch};
-use crate::scheduler::{
-    ExpectedHit, Grant, Limits, Reservation, SharedScheduler, Verdict, WorkerFault,
-};
+use crate::scheduler::{Grant, Limits, Reservation, SharedScheduler, Verdict, WorkerFault};
 use crate::scoring::{
     AFTER_ABORT_US, AFTER_PLACEMENT_US, Attempt, Decision, PendingId, unknown_model,
 };
@@ -57,7 +55,6 @@ pub struct Lease {
     scheduler: SharedScheduler,
     /// `None` once the request no longer counts as load, or if it never did.
     reservation: Option<Reservation>,
-    expected_hit: Option<ExpectedHit>,
     /// The prefill worker whose cache has admitted the request, until the driver asks for it.
     pub(crate) prefill: Unsent,
     pub(crate) permit: Option<Arc<Permit>>,
@@ -132,7 +129,6 @@ impl Lease {
             decision: grant.decision,
             reservation: grant.reservation,
             pending: grant.pending,
-            expected_hit: grant.expected_hit,
             had_exact_events: grant.had_exact_events,
             prefill: Unsent::new(prefill),
             started_us,
@@ -736,22 +732,30 @@ impl Lease {
         }
     }
 
+    /// Tells the scheduler if the client has left without any output, after spending much of its time in the queue.
+    fn report_abandonment(&self) {
+        let queued = self.decision.waited;
+        let total = queued + self.router.clock.since(self.started_us);
+        let was_waiting = !self.has_first_token()
+            && self.response != Response::Withdrawn
+            && self.decision.role.generates();
+
+        if was_waiting && queued * 4 > total {
+            self.scheduler.handle(&self.router, |scheduler, context| {
+                scheduler.on_abort(context, &self.request, total)
+            });
+        }
+    }
+
     /// Passes the usage that the worker reported to the estimators and counters.
     fn record_usage(&self, usage: Usage, end: End) {
-        let now_us = self.router.clock.now_us();
-        let duration_us = now_us.saturating_sub(self.started_us).max(1);
-        let prefill_us = self.time_to_first_token_us().unwrap_or(0);
-
         let feedback = Feedback {
             request: &self.request,
             decision: &self.decision,
             worker: &self.worker,
             pool: &self.pool,
-            scheduler: &self.scheduler,
             had_exact_events: self.had_exact_events,
-            expected_hit: self.expected_hit,
-            prefill_share: prefill_us as f64 / duration_us as f64,
-            now_us,
+            now_us: self.router.clock.now_us(),
             usage,
         };
         feedback.record_length();
@@ -836,6 +840,9 @@ impl Drop for Lease {
         }
 
         let may_return = end == End::Aborted;
+        if may_return {
+            self.report_abandonment();
+        }
         self.end_pending(if may_return { AFTER_ABORT_US } else { 0 });
 
         // After a release, the duration depends on the client.

@@ -33,6 +33,12 @@ pub enum Rejection {
     /// later.
     #[error("The wait for a free worker is too long. Retry later.")]
     QueueTimeout,
+    /// The request starts a new conversation, and other clients of its tenant keep timing out in the queue. The client
+    /// can try again later.
+    #[error(
+        "The model is overloaded, and this request would probably time out in the queue. Retry later."
+    )]
+    Shed,
     /// The request names a stored response that its client has not created. Fault: the client.
     #[error("The response does not exist.")]
     UnknownResponse,
@@ -59,7 +65,7 @@ impl Rejection {
         match self {
             Self::UnknownModel { .. } | Self::UnknownResponse => 404,
             Self::TooLong { .. } | Self::Quarantined { .. } => 400,
-            Self::QueueFull | Self::QueueTimeout => 429,
+            Self::QueueFull | Self::QueueTimeout | Self::Shed => 429,
             Self::NoWorker(_) => 503,
         }
     }

@@ -10,13 +10,14 @@ use covey_crdt::mutant;
 use covey_prompt::{Request, Work};
 
 use super::backoff::Backoffs;
+use super::cheap_budget::CheapBudget;
 use super::context::Context;
 use super::grant::Grant;
-use super::kv_budget::{ExpectedHit, KvBudget};
+use super::horizon::ReuseHorizon;
+use super::kv_budget::KvBudget;
 use super::queue::{Queue, Target};
-use super::rules::{Position, Rules};
+use super::rules::{Passage, Position, Rules};
 use super::submission::Submission;
-use super::working_set::WorkingSet;
 use crate::clock::micros;
 use crate::load::SlotClass;
 use crate::random::mix;
@@ -38,8 +39,9 @@ const SPREAD_MAX: usize = 64;
 /// The scheduler's state that admission reads and updates.
 #[derive(Debug, Default)]
 pub(super) struct AdmissionState {
-    pub(super) working_set: WorkingSet,
+    pub(super) horizon: ReuseHorizon,
     pub(super) backoffs: Backoffs,
+    cheap_budget: CheapBudget,
     /// Until this time, the caches may look emptier than they are, because this gateway has missed updates.
     pub(super) catching_up_until_us: u64,
     /// The number of decisions so far, which drives round robin and the random samples.
@@ -74,6 +76,8 @@ pub(super) struct Hold {
     pub(super) in_grace: Option<WorkerNo>,
     /// Whether the request's conversation would lose its cache during a long wait.
     pub(super) is_warm: bool,
+    /// Whether the mesh has recently served an earlier turn of the conversation, even if that has been evicted since.
+    pub(super) is_started: bool,
     /// Whether the conversation has to give its headroom to another tenant.
     pub(super) is_preempted: bool,
 }
@@ -107,6 +111,7 @@ struct Choice {
     /// What the request waits for if it cannot start after all.
     fallback: Hold,
     reuse: Option<ReuseSample>,
+    passage: Passage,
 }
 
 /// What a request shows about how soon conversations return.
@@ -226,11 +231,13 @@ impl Admission<'_> {
     /// Records and announces an attempt whose capacity is reserved.
     fn commit(&mut self, choice: Choice) -> Grant {
         if let Some(reuse) = choice.reuse {
-            self.state.working_set.record_request(
-                reuse.tokens,
-                reuse.returned_tokens,
-                reuse.pause_us,
-            );
+            self.state
+                .horizon
+                .record_request(reuse.tokens, reuse.returned_tokens, reuse.pause_us);
+        }
+
+        if let Passage::Cheap { cost_us } = choice.passage {
+            self.state.cheap_budget.spend(cost_us, self.context.now_us);
         }
 
         let mut grant = choice.grant;
@@ -256,11 +263,9 @@ impl Admission<'_> {
         };
         let offered = match self.position {
             Position::Offered { worker, .. } => Some(worker),
-            Position::First | Position::Behind => {
-                context
-                    .reserve()
-                    .suggest(self.request.tenant, context.fleet, moment)
-            }
+            Position::First | Position::Behind | Position::Waiting { .. } => context
+                .reserve()
+                .suggest(self.request.tenant, context.fleet, moment),
         };
         let comparison = Comparison {
             router: context.router,
@@ -306,7 +311,7 @@ impl Admission<'_> {
             && needs.in_grace.is_none()
             && !needs.ignores_health;
         let budget = if uses_cache {
-            KvBudget::new(context, &self.state.working_set)
+            KvBudget::new(context, &self.state.horizon)
         } else {
             None
         };
@@ -322,6 +327,7 @@ impl Admission<'_> {
             },
             queue: self.queue,
             backoffs: &self.state.backoffs,
+            cheap_budget: &self.state.cheap_budget,
             kv_budget: budget.filter(|budget| self.is_subject_to(budget, selection)),
             is_light_tenant: is_limited
                 && context
@@ -354,7 +360,7 @@ impl Admission<'_> {
 
         let chosen = &ranking.chosen;
         let footprint = rules.footprint(chosen);
-        let mut grant = Grant::new(
+        let grant = Grant::new(
             context,
             selection.workers.worker(chosen.worker),
             selection.decision(&ranking),
@@ -362,7 +368,6 @@ impl Admission<'_> {
 
         let mut reuse = None;
         if uses_cache && selection.has_lookup() && selection.attempt.number == 1 {
-            grant.expected_hit = budget.and_then(|budget| expected_hit(selection, chosen, &budget));
             reuse = Some(ReuseSample {
                 tokens: footprint.own,
                 returned_tokens: selection
@@ -376,6 +381,9 @@ impl Admission<'_> {
         }
 
         Ok(Choice {
+            passage: rules
+                .pass_kv_budget(&grant.worker, footprint)
+                .unwrap_or(Passage::Fits),
             grant,
             class: is_limited.then(|| rules.slot_class(footprint)),
             fallback: hold_for(Wait::Slot, &rules, chosen),
@@ -395,8 +403,8 @@ impl Admission<'_> {
         // Without the mesh, a running conversation can look new, and a mesh fault must not delay it (I11). So hold only
         // a request that would have waited anyway: a new conversation behind others.
         let is_history_current = self.context.now_us < self.state.catching_up_until_us;
-        let is_new = self.request.prompt.is_first_turn
-            || (is_history_current && selection.known_tokens() <= selection.query.shared_tokens);
+        let is_new =
+            self.request.prompt.is_first_turn || (is_history_current && !selection.is_started());
         is_new && self.position != Position::First && self.queue.own().needing_headroom() > 0
     }
 
@@ -507,6 +515,7 @@ impl Hold {
             affinity_us: None,
             in_grace: None,
             is_warm: false,
+            is_started: false,
             is_preempted: false,
         }
     }
@@ -520,6 +529,7 @@ fn hold_for(lacking: Wait, rules: &Rules<'_>, best: &Scored) -> Hold {
 
     let mut hold = Hold::new(lacking, workers.model);
     hold.in_grace = workers.needs.in_grace;
+    hold.is_started = workers.model.has_admission && rules.selection.is_started();
     hold.target.context_tokens = pool.context_class(workers.needs.context_tokens);
     if workers.needs.only.is_some() {
         hold.target.worker = Some(worker.id_hash());
@@ -531,7 +541,12 @@ fn hold_for(lacking: Wait, rules: &Rules<'_>, best: &Scored) -> Hold {
     // A new conversation needs headroom when its turn comes, even if there is some now.
     let footprint = rules.footprint(best);
     hold.is_warm = footprint.is_warm && lacking == Wait::Slot;
-    if !hold.is_warm {
+    let is_cheap = lacking == Wait::Slot
+        && matches!(
+            rules.pass_kv_budget(worker, footprint),
+            Ok(Passage::Cheap { .. })
+        );
+    if !hold.is_warm && !is_cheap {
         // Any prompt must fit into an empty cache.
         let cache_tokens = index
             .worker(best.worker)
@@ -638,33 +653,6 @@ fn suits_reserve(rules: &Rules<'_>, candidate: &Scored) -> bool {
         Some(limit) => requests < limit,
         None => !rules.is_light_tenant,
     }
-}
-
-/// Returns the cache hit that the chosen worker should report, if the request continues a live conversation there.
-fn expected_hit(
-    selection: &Selection<'_>,
-    chosen: &Scored,
-    budget: &KvBudget<'_>,
-) -> Option<ExpectedHit> {
-    let sources = &selection.query.sources;
-    let shared = selection.query.shared_tokens;
-    let known = selection.known_tokens();
-    // Use the placement, because KV events would hide a conversation that was evicted too early.
-    let placed = chosen.cached.placed_tokens;
-
-    let is_holder = placed > shared && placed == sources.placed.deepest_tokens();
-    let is_live = known > shared && selection.history.pause_us <= budget.protection.horizon_us;
-    if !is_holder || !is_live || !budget.is_mesh_wide() {
-        return None;
-    }
-
-    // If the placement was cut short, only the missing end shows whether the cache is larger than stated.
-    let threshold = placed.midpoint(if placed < known { known } else { shared });
-    let cache = budget.cache(selection.workers.worker(chosen.worker))?;
-    Some(ExpectedHit {
-        prompt_share: threshold as f64 / sources.tokens() as f64,
-        fill: cache.working_set / cache.size * budget.protection.usable,
-    })
 }
 
 /// Returns `false` if waiting is pointless, because the workers are healthy but have all failed the request.

@@ -20,6 +20,10 @@ pub(super) struct Entry {
     pub(super) hold: Hold,
     pub(super) waker: Waker,
     pub(super) joined_us: u64,
+    /// When load shedding rejects the request.
+    pub(super) shed_us: Option<u64>,
+    /// The part of the ticket's age that the request has not really waited.
+    pub(super) head_start_us: u64,
     /// The entry's key in the scheduler's timers.
     pub(super) review_us: u64,
 
@@ -40,6 +44,8 @@ impl Entry {
             hold,
             waker: Waker::noop().clone(),
             joined_us: now_us,
+            shed_us: None,
+            head_start_us: 0,
             review_us: now_us,
             has_worker: false,
             known_worker: None,
@@ -148,6 +154,7 @@ impl Entry {
             self.submission.place.deadline_us,
             Some(self.submission.worker_deadline_us),
             self.affinity_until_us,
+            self.shed_us,
         ];
         let earliest_us = deadlines
             .into_iter()

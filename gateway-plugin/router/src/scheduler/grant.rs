@@ -7,7 +7,6 @@ use covey_mesh::input::Load;
 use covey_prompt::{Request, Work};
 
 use super::context::Context;
-use super::kv_budget::ExpectedHit;
 use crate::load::{ReservationId, SlotClass};
 use crate::scoring::{Decision, PendingId, has_exact_feed};
 use crate::workers::{Pool, Role, Worker};
@@ -60,7 +59,6 @@ pub(crate) struct Grant {
     /// `None` for a request that does not run the model.
     pub(crate) reservation: Option<Reservation>,
     pub(crate) pending: Option<PendingId>,
-    pub(crate) expected_hit: Option<ExpectedHit>,
     /// Whether the prompt was looked up in KV events that showed the worker's whole cache.
     pub(crate) had_exact_events: bool,
     /// The grant for a separate prefill worker.
@@ -84,7 +82,6 @@ impl Grant {
             decision: Arc::new(decision),
             reservation: None,
             pending: None,
-            expected_hit: None,
             had_exact_events,
             prefill: None,
         }
@@ -153,6 +150,12 @@ impl Grant {
             .scored_tokens
             .min(decision.prediction.claimed_tokens);
         let uncached_tokens = (decision.prompt_tokens - cached_tokens).min(prompt_tokens);
+
+        // A new conversation that follows a request with the same prefix, such as a sibling rollout, adds only the rest.
+        let mut shared_tokens = decision.shared_tokens;
+        if request.prompt.is_first_turn {
+            shared_tokens = shared_tokens.max(decision.prediction.pending_tokens);
+        }
         let hides_first_token = generates && request.api.is_some() && !request.is_stream;
 
         Load {
@@ -164,7 +167,7 @@ impl Grant {
                 0
             },
             context_tokens: prompt_tokens.saturating_mul(sequences.into()),
-            pinned_tokens: prompt_tokens.saturating_sub(decision.shared_tokens),
+            pinned_tokens: prompt_tokens.saturating_sub(shared_tokens),
         }
     }
 

@@ -1,8 +1,8 @@
 //! [`KvBudget`] computes how much of each KV cache the live conversations occupy, and how much headroom is left.
 //!
 //! A block is *live* if a running request needs it, or if it was used within the pool's [reuse
-//! horizon](super::working_set). Reservations show the former. Placements show the latter, and count a shared prefix
-//! once. The engine's metrics bound both (I17).
+//! horizon](super::horizon). Reservations show the former. Placements show the latter, and count a shared prefix
+//! once. The engine's metrics bound both, and a [controller](crate::load::KvController) scales the budget (I17).
 //!
 //! Upholds I15: without a budget, LRU would evict each conversation just before its next turn, and the resulting cache
 //! misses would keep the queues long after the overload has ended.
@@ -10,13 +10,10 @@
 use std::sync::atomic::Ordering;
 
 use covey_crdt::change::AgeProfile;
-use covey_crdt::keyspace::Unit;
-use covey_crdt::limits::BYTES_PER_TOKEN;
 use covey_mesh::input::Load;
 
 use super::context::Context;
-use super::working_set::{Protection, WorkingSet};
-use crate::engine::Hits;
+use super::horizon::{Protection, ReuseHorizon};
 use crate::workers::{Role, Worker};
 
 /// If unreachable gateways send more than this share of the requests, the placements say too little about the caches.
@@ -46,30 +43,26 @@ enum Basis {
 /// The state of one cache, in tokens.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Cache {
-    /// What the cache really holds.
+    /// The controller's factor for the stated sizes.
+    pub(super) scale: f64,
+    /// The scaled size of the whole cache, and of its part on the GPU.
     pub(super) size: f64,
+    pub(super) device_size: f64,
+    /// The working set as a fraction of the stated size. With host memory, the fuller of the two tiers counts.
+    pub(super) fill: f64,
     pub(super) working_set: f64,
     /// The part of the working set that running requests occupy.
     pub(super) pinned: f64,
     /// The longest new conversation that fits.
     pub(super) headroom: f64,
-    /// Additional headroom for a burst, which is available only while no request is queued.
+    /// Additional headroom for started conversations. New ones may use it only while no request is queued.
     pub(super) burst_headroom: f64,
-}
-
-/// The cache hit that the next turn of a live conversation should get. A miss shows that the budget is too large.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ExpectedHit {
-    /// The cached fraction of the prompt that counts as a hit. A token count would depend on the estimated prompt size.
-    pub(crate) prompt_share: f64,
-    /// The worker's working set as a fraction of its stated cache size.
-    pub(crate) fill: f64,
 }
 
 impl<'a> KvBudget<'a> {
     /// Returns `None` if protecting the pool's caches would gain nothing.
-    pub(super) fn new(context: &'a Context<'a>, working_set: &WorkingSet) -> Option<Self> {
-        let protection = working_set.protection()?;
+    pub(super) fn new(context: &'a Context<'a>, horizon: &ReuseHorizon) -> Option<Self> {
+        let protection = horizon.protection()?;
         let view = context.router.link.view();
         let gateways = f64::from(view.gateways());
         let external_share = context.pool.state.averages.external_share();
@@ -111,14 +104,17 @@ impl<'a> KvBudget<'a> {
         };
 
         let (pinned, working_set) = self.pinned_and_live_tokens(worker);
-        let size = stated as f64 * self.protection.usable;
+        let scale = worker.load.kv_control().scale;
+        let size = stated as f64 * scale;
+        let device_size = device.min(stated) as f64 * scale;
+        let mut fill = working_set / stated as f64;
         let mut headroom = pool.tuning.admitted_share * size - working_set;
-        let mut burst_headroom = pool.tuning.peak_share * size;
 
         // Host memory keeps conversations between turns. Running ones need the GPU, or are reloaded for every turn.
         if device < stated {
-            headroom = headroom.min(self.device_budget(device as f64) - pinned);
-            burst_headroom = pool.tuning.peak_share * device as f64;
+            let tuning = &pool.tuning;
+            headroom = headroom.min(tuning.device_share * device_size - pinned);
+            fill = fill.max(pinned / device as f64 * tuning.admitted_share / tuning.device_share);
         }
         if let Basis::OwnShare(share) = self.basis {
             headroom = (headroom + pinned) * share - pinned;
@@ -141,22 +137,20 @@ impl<'a> KvBudget<'a> {
                 .lock()
                 .used_tokens_if_unaccounted(peers, self.context.now_us)
             {
-                headroom = headroom.min(pool.tuning.admitted_share * size - used as f64);
+                headroom = headroom.min(pool.tuning.admitted_share * size - used as f64 * scale);
             }
         }
 
         Some(Cache {
+            scale,
             size,
+            device_size,
+            fill,
             working_set,
             pinned,
             headroom,
-            burst_headroom,
+            burst_headroom: pool.tuning.peak_share * device_size,
         })
-    }
-
-    /// Returns the tokens that running requests may occupy on the GPU of a worker with host memory.
-    fn device_budget(&self, device_tokens: f64) -> f64 {
-        self.context.pool.tuning.device_share * self.protection.device_usable * device_tokens
     }
 
     fn pinned_and_live_tokens(&self, worker: &Worker) -> (f64, f64) {
@@ -170,6 +164,10 @@ impl<'a> KvBudget<'a> {
         }
 
         let now_us = self.context.now_us;
+        if let Some(measured) = capacity.pinned_tokens_max(load, now_us) {
+            load.pinned_tokens = load.pinned_tokens.min(measured);
+        }
+
         let horizon_us = self.protection.horizon_us;
         let mut recent = self.placed_tokens(worker, now_ms, horizon_us);
 
@@ -190,18 +188,13 @@ impl<'a> KvBudget<'a> {
 
     /// Returns the tokens that were placed at a worker during the last `period_us`.
     fn placed_tokens(&self, worker: &Worker, now_ms: u64, period_us: u64) -> f64 {
-        let since_ms = now_ms.saturating_sub(period_us / 1_000);
+        let density = &self.context.pool.state.density;
         let profiles = self.context.index.profiles(worker.no());
 
         let mut tokens = 0.0;
         for (keyspace, profile) in profiles.filter(|(keyspace, _)| keyspace.is_kv_cache()) {
-            let tokens_per_unit = match keyspace.unit {
-                Unit::Tokens => 1.0,
-                Unit::Bytes => self.context.pool.state.density.mean() / BYTES_PER_TOKEN as f64,
-            };
-            tokens += blocks_used_since(profile, since_ms)
-                * f64::from(keyspace.block_units)
-                * tokens_per_unit;
+            tokens +=
+                blocks_used_in(profile, now_ms, period_us / 1_000) * density.block_tokens(keyspace);
         }
         tokens
     }
@@ -215,32 +208,6 @@ impl<'a> KvBudget<'a> {
         let service_us = self.context.pool.state.service_us() as f64;
         let older_share = (-(self.protection.horizon_us as f64) / service_us).exp();
         before_first_token as f64 + decoding as f64 * older_share
-    }
-
-    /// Learns how much a GPU holds from the new cache hits of a worker with host memory.
-    pub(super) fn learn_device_size(
-        &self,
-        worker: &Worker,
-        mut hits: Hits,
-        working_set: &mut WorkingSet,
-    ) {
-        let pool = self.context.pool;
-        let device = worker.device_tokens.load(Ordering::Relaxed) as f64;
-        let Some(cache) = self.cache(worker) else {
-            return;
-        };
-        if !(1.0..cache.size).contains(&device) {
-            return;
-        }
-
-        // With long pauses, reloads are what host memory is for. At a low load, they say nothing about the budget.
-        if cache.working_set > pool.tuning.overfull * device
-            || cache.pinned < self.device_budget(device) / 2.0
-        {
-            hits.device_tokens = hits.device_tokens.saturating_add(hits.loaded_tokens);
-            hits.loaded_tokens = 0;
-        }
-        working_set.record_hits(hits, device * pool.workers().len() as f64, &pool.tuning);
     }
 
     /// Returns the working set as a fraction of the pool's caches.
@@ -272,7 +239,7 @@ pub(super) fn refill_time_us(context: &Context<'_>) -> Option<f64> {
             return None;
         }
         if let Some(record) = context.index.worker(worker.no()) {
-            tokens += record.capacity_tokens? as f64;
+            tokens += record.capacity_tokens? as f64 * worker.load.kv_control().scale.min(1.0);
             count += 1.0;
         }
     }
@@ -281,12 +248,22 @@ pub(super) fn refill_time_us(context: &Context<'_>) -> Option<f64> {
     (count > 0.0).then(|| 1e6 * (tokens / count) / tokens_per_s)
 }
 
-/// Returns the number of blocks that were used after `since_ms`. The profile divides the blocks into equal slices by
-/// age and records the time at the middle of each, so this interpolates between two slices.
-fn blocks_used_since(profile: &AgeProfile, since_ms: u64) -> f64 {
+/// Returns the number of blocks that were used in the last `period_ms`. The profile divides the blocks into equal slices
+/// by age and records the time at the middle of each, so this interpolates between two slices.
+fn blocks_used_in(profile: &AgeProfile, now_ms: u64, period_ms: u64) -> f64 {
+    let since_ms = now_ms.saturating_sub(period_ms);
     let older_slices = profile
         .used_ms
         .partition_point(|used_ms| *used_ms <= since_ms);
+    if older_slices == 0 && profile.free_blocks == 0 {
+        // Coverage is cut to the stated size. Extrapolate, or a budget above that size would never be reached. The square
+        // root allows for blocks that were used more than once.
+        let covered_ms = now_ms
+            .saturating_sub(profile.used_ms[0])
+            .max(period_ms / 16)
+            .max(1);
+        return f64::from(profile.blocks) * (period_ms as f64 / covered_ms as f64).sqrt();
+    }
     if older_slices == 0 {
         return f64::from(profile.blocks);
     }

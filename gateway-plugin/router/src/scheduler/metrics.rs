@@ -5,14 +5,62 @@
 
 use std::sync::atomic::Ordering;
 
+use covey_crdt::change::Touched;
+
 use crate::Router;
 use crate::engine::Report;
-use crate::load::Scrape;
+use crate::load::{Placement, Scrape};
+use crate::prediction::LastHolders;
 use crate::probes::Measurement;
-use crate::workers::Worker;
+use crate::scoring::History;
+use crate::workers::{FleetSnapshot, Worker};
 
 /// The time allowed for a request to appear in an engine's gauges, and for a scrape to reach the other gateways.
 const SCRAPE_MARGIN_US: u64 = 150_000;
+
+/// Tells a worker's KV controller which cache hit a prompt from any gateway should have had.
+pub(crate) fn count_placement(
+    fleet: &FleetSnapshot,
+    worker: &Worker,
+    touched: &Touched,
+    history: History,
+    holders: &LastHolders,
+) {
+    // A stream is placed again with its output, but then without prompt blocks.
+    if touched.prompt_blocks == 0 {
+        return;
+    }
+    let Some(pool) = fleet.pool_of(worker) else {
+        return;
+    };
+
+    let block_tokens = pool.state.density.block_tokens(&touched.keyspace);
+    let tokens = |blocks: u32| f64::from(blocks.min(touched.prompt_blocks)) * block_tokens;
+    let held_tokens = tokens(touched.held_blocks.max(history.shared_blocks));
+    let mut lost_tokens = (tokens(history.known_blocks) - held_tokens).max(0.0);
+
+    // If the conversation comes from another worker, its miss says nothing about this cache.
+    if lost_tokens > 0.0
+        && let Some(holder) = holders.previous(touched)
+        && holder.worker() != worker.no()
+    {
+        if let Some(previous) = fleet.worker(holder.worker()) {
+            previous
+                .load
+                .kv_controller
+                .lock()
+                .on_move(lost_tokens, history.pause_us);
+        }
+        lost_tokens = 0.0;
+    }
+
+    worker.load.kv_controller.lock().on_placement(Placement {
+        tokens: tokens(touched.prompt_blocks),
+        shared_tokens: tokens(history.shared_blocks.min(touched.held_blocks)),
+        repeated_tokens: held_tokens + lost_tokens - tokens(history.shared_blocks),
+        pause_us: history.pause_us,
+    });
+}
 
 /// Combines a report that this gateway has just read with the gateways' load at that moment.
 pub(crate) fn measure(
@@ -24,6 +72,16 @@ pub(crate) fn measure(
     let now_us = router.clock.now_us();
     let sent = router.link.mesh_load(worker).requests;
 
+    let fleet = router.fleet.peek();
+    if let Some(pool) = fleet.pool_of(worker) {
+        router
+            .schedulers
+            .get(pool)
+            .handle(router, |scheduler, context| {
+                scheduler.on_scrape(context, worker, report, sent)
+            });
+    }
+
     // An idle worker's measurement must not change, or it would cause gossip.
     let is_busy = sent > 0 || report.requests.is_some_and(|requests| requests.all() > 0);
     let mut measurement = Measurement {
@@ -31,11 +89,11 @@ pub(crate) fn measure(
         sent,
         tolerated: 0,
         heavy_limit: None,
+        kv_control: worker.load.kv_control(),
         scrape_us: if is_busy { scrape_us } else { 0 },
         busy_us: is_busy.then_some(now_us),
     };
 
-    let fleet = router.fleet.peek();
     if sent > 0
         && let Some(pool) = fleet.pool_of(worker)
     {
@@ -44,7 +102,7 @@ pub(crate) fn measure(
             .get(pool)
             .lock()
             .admission
-            .working_set
+            .horizon
             .estimates();
         let service_us = estimates.service_us.unwrap_or(pool.state.service_us());
         let competing = report.requests.map_or(sent, |requests| {
@@ -59,31 +117,27 @@ pub(crate) fn measure(
     measurement
 }
 
-/// Applies a measurement from any gateway. Call this before the report replaces the worker's previous one.
+/// Applies a measurement from any gateway.
 pub(crate) fn apply(router: &Router, worker: &Worker, measurement: &Measurement) {
     let now_us = router.clock.now_us();
     let config = router.config.load();
     let report = &measurement.report;
 
-    let mut has_backlog = false;
-    let mut size_factor = 1.0;
-    if let Some(pool) = router.fleet.peek().pool_of(worker) {
-        let scheduler = router.schedulers.get(pool);
-        if report.hits.loaded_tokens > 0
-            && let Some(previous) = worker.last_report()
-        {
-            scheduler.handle(router, |scheduler, context| {
-                scheduler.on_cache_hits(context, worker, report.hits.since(previous.hits))
-            });
-        }
-
-        let scheduler = scheduler.lock();
-        has_backlog = scheduler.queue.all().needing_only_a_slot() > 0;
-        // The usage gauge is a fraction, and the cache may have turned out to be larger than stated.
-        if let Some(protection) = scheduler.admission.working_set.protection() {
-            size_factor = protection.usable.max(1.0);
-        }
-    }
+    let has_backlog = router.fleet.peek().pool_of(worker).is_some_and(|pool| {
+        router
+            .schedulers
+            .get(pool)
+            .lock()
+            .queue
+            .all()
+            .needing_only_a_slot()
+            > 0
+    });
+    worker
+        .load
+        .kv_controller
+        .lock()
+        .adopt(measurement.kv_control);
 
     let device_tokens = config.worker_capacity_tokens.or(report.capacity_tokens);
     worker
@@ -103,8 +157,7 @@ pub(crate) fn apply(router: &Router, worker: &Worker, measurement: &Measurement)
         as_of_us: now_us
             .saturating_sub(measurement.scrape_us)
             .saturating_sub(SCRAPE_MARGIN_US),
-        used_tokens: usage
-            .map(|(ppm, size)| (f64::from(ppm) / 1e6 * size as f64 * size_factor) as u64),
+        used_tokens: usage.map(|(ppm, size)| (f64::from(ppm) / 1e6 * size as f64) as u64),
         sent: measurement.sent,
         target_queue: measurement.tolerated,
         websockets: router.link.websockets(worker),

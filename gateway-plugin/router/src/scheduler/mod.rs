@@ -16,16 +16,19 @@
 //! | Which worker does it get, or what does it wait for? | [`admission`], with [`crate::scoring`] |
 //! | Whose turn is it, across all gateways? | [`queue`] |
 //! | How many requests may a worker run? | [`crate::load`], fed by [`metrics`] |
-//! | How many tokens may a KV cache take? | [`kv_budget`], [`working_set`] |
+//! | How many tokens may a KV cache take? | [`kv_budget`], [`horizon`], [`cheap_budget`] |
+//! | What happens when clients give up? | [`shedding`] |
 //! | How are light tenants and the queue protected? | [`reserve`], [`backoff`] |
 //!
 //! Upholds I18: every attempt holds a reservation, and a request that cannot start keeps its place.
 
 mod admission;
 mod backoff;
+mod cheap_budget;
 mod context;
 mod entry;
 mod grant;
+mod horizon;
 mod kv_budget;
 pub(crate) mod metrics;
 mod offers;
@@ -33,8 +36,8 @@ mod queue;
 mod reserve;
 mod rules;
 mod shared;
+mod shedding;
 mod submission;
-mod working_set;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -52,17 +55,18 @@ use self::context::Context;
 use self::entry::Entry;
 pub(crate) use self::entry::OUTAGE_GRACE_US;
 pub(crate) use self::grant::{Grant, Reservation};
-pub(crate) use self::kv_budget::ExpectedHit;
 use self::kv_budget::{KvBudget, refill_time_us};
 use self::offers::Offers;
 use self::queue::{HEAD_LEN, NewTicket, Opening, Publication, Queue, Round, Ticket, WorkerSet};
 pub(crate) use self::reserve::Reserve;
 use self::rules::Position;
 pub(crate) use self::shared::{QueueHandle, Schedulers, SharedScheduler};
+use self::shedding::{Class, Departure, Shedding};
+use self::submission::fingerprint;
 pub(crate) use self::submission::{Place, Submission};
-pub(crate) use self::working_set::LiveReuse;
-use crate::engine::Hits;
-use crate::load::SlotClass;
+use crate::clock::micros;
+use crate::engine::Report;
+use crate::load::{Reading, SlotClass};
 use crate::mesh::Topic;
 use crate::request::Rejection;
 use crate::scoring::{Attempt, Wait};
@@ -106,6 +110,7 @@ pub(crate) struct Scheduler {
     is_multi_tenant: bool,
 
     queue: Queue,
+    shedding: Shedding,
     /// This gateway's queued requests, by ticket ID.
     entries: Table<u64, Box<Entry>>,
     /// The time of each entry's next review, with its ticket ID.
@@ -129,6 +134,7 @@ impl Scheduler {
             admission: AdmissionState::default(),
             is_multi_tenant: false,
             queue: Queue::new(seed),
+            shedding: Shedding::default(),
             entries: Table::default(),
             timers: BTreeSet::new(),
             decided: Table::default(),
@@ -222,10 +228,28 @@ impl Scheduler {
             None => {
                 let since = self.queue.ticket(id).since;
                 let entry = self.dequeue(id);
+                let request = &entry.submission.request;
                 self.queue
-                    .abandon(entry.submission.fingerprint(), since, context.now_us);
+                    .abandon(fingerprint(request), since, context.now_us);
+
+                // Clients that leave during an outage say nothing about overload.
+                if entry.has_worker {
+                    self.record_departure(
+                        request,
+                        entry.attempt(context.now_us).waited,
+                        context.now_us,
+                    );
+                }
             }
         }
+    }
+
+    /// Records that a client has left after its request was queued and started, but before the first token.
+    pub(crate) fn on_abort(&mut self, context: &Context<'_>, request: &Request, waited: Duration) {
+        let since = self.queue.since(micros(waited), context.now());
+        self.queue
+            .abandon(fingerprint(request), since, context.now_us);
+        self.record_departure(request, waited, context.now_us);
     }
 
     /// Records that an attempt has produced its first token.
@@ -268,9 +292,9 @@ impl Scheduler {
 
     /// Records that an attempt has ended. Returns whether a queued request could use its slot right away.
     fn on_completion(&mut self) -> bool {
-        if self.is_multi_tenant {
+        if self.is_multi_tenant || self.admission.horizon.protection().is_some() {
             self.admission
-                .working_set
+                .horizon
                 .set_service_us(self.pool.state.service_us());
         }
         self.queue.own().needing_only_a_slot() > 0
@@ -289,9 +313,8 @@ impl Scheduler {
                 .get(&worker.no())
                 .copied()
                 .unwrap_or(0);
-            opening.headroom = self
-                .headroom(context, worker, self.kv_budget(context))
-                .min(previous);
+            self.add_headroom(&mut opening, context, worker, self.kv_budget(context));
+            opening.headroom = opening.headroom.min(previous);
         }
 
         let mut offers = self.offers(context, Role::Both);
@@ -307,18 +330,39 @@ impl Scheduler {
         self.apply_offers(context, results);
     }
 
-    /// Records whether the next turn of a live conversation found it in the cache.
-    pub(crate) fn on_reuse(&mut self, reuse: LiveReuse, now_us: u64) {
-        self.admission
-            .working_set
-            .record_reuse(reuse, &self.pool.tuning, now_us);
-    }
+    /// Passes one of this gateway's scrapes to the worker's KV controller. The gateways had `sent` requests in flight.
+    fn on_scrape(&self, context: &Context<'_>, worker: &Worker, report: &Report, sent: u32) {
+        let pool = context.pool;
+        let is_controlled = report.supports_feedback() && pool.tuning.budget_gain > 0.0;
 
-    /// Learns from the cache hits since the previous scrape of a worker with host memory.
-    fn on_cache_hits(&mut self, context: &Context<'_>, worker: &Worker, hits: Hits) {
-        let working_set = &mut self.admission.working_set;
-        if let Some(budget) = KvBudget::new(context, working_set).filter(KvBudget::is_mesh_wide) {
-            budget.learn_device_size(worker, hits, working_set);
+        if is_controlled
+            && let Some(budget) = self.kv_budget(context).filter(KvBudget::is_mesh_wide)
+            && let Some(cache) = budget.cache(worker)
+        {
+            let service_us = self.admission.horizon.estimates().service_us;
+            let pool_rate = &pool.state.prefill_rate;
+            let reading = Reading {
+                report,
+                sent,
+                now_us: context.now_us,
+                fill: cache.fill,
+                has_backlog: self.queue.all().needing_headroom() > 0,
+                // A prompt is placed at its first token, or only at its end if it is not streamed.
+                live_us: budget
+                    .protection
+                    .horizon_us
+                    .saturating_add(service_us.unwrap_or(0).saturating_mul(2)),
+                returning_share: budget.protection.returning_share,
+                prefill_tokens_per_s: pool_rate.least_tokens_per_s()
+                    / worker.load.progress.slowness(pool_rate),
+            };
+            worker
+                .load
+                .kv_controller
+                .lock()
+                .on_scrape(&reading, &pool.tuning);
+        } else {
+            worker.load.kv_controller.lock().suspend();
         }
     }
 
@@ -329,10 +373,14 @@ impl Scheduler {
         self.admission.backoffs.expire(context.now_us);
         self.read_peers(context);
 
+        let is_gone = |fingerprint| self.queue.has_abandoned(fingerprint);
+        self.shedding
+            .on_tick(self.queue.all().len() > 0, is_gone, context.now_us);
+
         if !context.is_stale {
             let is_holding = self.queue.all().needing_headroom() > 0;
             self.admission
-                .working_set
+                .horizon
                 .conclude(&context.pool.tuning, is_holding, || refill_time_us(context));
         }
 
@@ -340,6 +388,7 @@ impl Scheduler {
             let responsive = responsive_workers(context);
             let reviewed = self.review_entries(context, &responsive);
             self.offer_all_capacity(context, &responsive, &reviewed);
+            self.recheck_front(context, &reviewed);
 
             // Update the order only after the round, so that the peers learn of it before the next one.
             if self.is_multi_tenant {
@@ -406,7 +455,7 @@ impl Scheduler {
 
     /// Returns the working set as a fraction of the caches, or `None` if they are not protected.
     pub(crate) fn working_set_ratio(&self, context: &Context<'_>) -> Option<f64> {
-        let budget = KvBudget::new(context, &self.admission.working_set);
+        let budget = KvBudget::new(context, &self.admission.horizon);
         budget.filter(KvBudget::is_mesh_wide)?.utilization()
     }
 
@@ -490,8 +539,14 @@ impl Scheduler {
         mut submission: Submission,
         hold: Hold,
     ) -> Result<u64, Rejection> {
-        // Behind the new conversations, a running one would lose its cache. A retry has had its turn already.
-        let has_precedence = hold.is_warm || submission.number > 1;
+        // Finishing started work comes first: a task that fails midway wastes all its turns. A retry has had its turn.
+        let has_precedence = hold.is_warm || hold.is_started || submission.number > 1;
+        let patience_us = if has_precedence || hold.wait == Wait::Worker {
+            None
+        } else {
+            self.select_for_shedding(context, &submission)
+        };
+
         self.make_place(
             context,
             &submission,
@@ -501,25 +556,37 @@ impl Scheduler {
             self.queue.record_move(context.now_us);
         }
 
+        // A request that may be shed overtakes those that are about to time out, but no started conversation.
+        let limit_us = context.starvation_limit_us();
+        let head_start_us = match patience_us {
+            Some(patience_us) => patience_us
+                .saturating_add(patience_us / 2)
+                .min(limit_us / 5 * 4),
+            None if has_precedence && !hold.is_preempted => limit_us,
+            None => 0,
+        };
+
         let request = &submission.request;
         let new = NewTicket {
             tenant: request.tenant,
             usage: context.usage(request.tenant.id),
             priority: request.priority,
+            is_started: hold.is_started && !hold.is_preempted,
             tokens: hold.tokens,
             target: hold.target,
             since: submission.place.since,
-            head_start_us: if has_precedence {
-                context.starvation_limit_us()
-            } else {
-                crate::micros(submission.waited)
-            },
-            fingerprint: submission.fingerprint(),
+            head_start_us: head_start_us.max(micros(submission.waited)),
+            fingerprint: fingerprint(request),
         };
         let ticket = self.queue.push(new, context.now());
         submission.place.since = Some(ticket.since);
 
         let mut entry = Box::new(Entry::new(submission, hold, context.now_us));
+        entry.head_start_us = head_start_us;
+        entry.shed_us = patience_us.map(|patience_us| {
+            let timeout_us = micros(context.router.config.load().shed_timeout);
+            context.now_us + timeout_us.min(patience_us / 8)
+        });
         if hold.wait != Wait::Worker {
             entry.confirm_worker(context);
         }
@@ -528,6 +595,38 @@ impl Scheduler {
 
         context.router.want_tick();
         Ok(ticket.id)
+    }
+
+    /// Returns the patience of a new conversation's client in microseconds, if the request may be shed.
+    fn select_for_shedding(
+        &mut self,
+        context: &Context<'_>,
+        submission: &Submission,
+    ) -> Option<u64> {
+        let request = &submission.request;
+        let is_enabled = context.model(submission.model())?.has_admission;
+
+        // Without the mesh, a started conversation can look new (I11).
+        let is_history_complete = !context.is_stale && !context.router.link.view().is_partitioned();
+        let is_new = request.prompt.is_first_turn || is_history_complete;
+        // A client that retries wants to keep waiting, and one that has waited may have a response head already.
+        let has_waited =
+            self.queue.has_abandoned(fingerprint(request)) || !submission.waited.is_zero();
+        if !is_enabled || !is_new || has_waited {
+            return None;
+        }
+
+        self.shedding
+            .select(Class::of(request), self.queue.peers_impatient())
+    }
+
+    fn record_departure(&mut self, request: &Request, waited: Duration, now_us: u64) {
+        self.shedding.on_departure(Departure {
+            class: Class::of(request),
+            fingerprint: fingerprint(request),
+            waited_us: micros(waited),
+            at_us: now_us,
+        });
     }
 
     /// Checks that a request may join the queue, and pushes another one out if necessary. Unless `ignores_backlog`, a
@@ -547,7 +646,7 @@ impl Scheduler {
         }
 
         let request = &submission.request;
-        let joins_at_back = !ignores_backlog && !self.queue.has_abandoned(submission.fingerprint());
+        let joins_at_back = !ignores_backlog && !self.queue.has_abandoned(fingerprint(request));
         if joins_at_back
             && self.expected_wait(context, request)
                 > Some(Duration::from_micros(context.queue_timeout_us()))
@@ -585,6 +684,11 @@ impl Scheduler {
     /// Ends a request's wait.
     fn decide(&mut self, id: u64, verdict: Verdict) {
         let entry = self.dequeue(id);
+        if matches!(verdict, Verdict::Granted(_)) && !entry.hold.is_started {
+            self.shedding
+                .on_admission(Class::of(&entry.submission.request));
+        }
+
         self.decided.insert(id, (verdict, entry.submission.place));
         self.wakers.push(entry.waker);
     }
@@ -620,7 +724,7 @@ impl Scheduler {
 
         self.queue.read_peers(
             registers.unwrap_or(&BTreeMap::new()),
-            &mut self.admission.working_set,
+            &mut self.admission.horizon,
             context.now(),
         );
     }
@@ -651,6 +755,10 @@ impl Scheduler {
 
             if !entry.has_worker && is_stranded(entry, context) {
                 self.decide(id, Verdict::Returned);
+                continue;
+            }
+            if entry.shed_us.is_some_and(|shed_us| shed_us <= now_us) {
+                self.decide(id, Verdict::Rejected(Rejection::Shed));
                 continue;
             }
             if has_timed_out {
@@ -705,7 +813,8 @@ impl Scheduler {
 
             let mut opening = self.opening(context, worker);
             if provides_headroom {
-                opening.headroom = self.stable_headroom(context, worker, budget);
+                self.add_headroom(&mut opening, context, worker, budget);
+                opening.headroom = self.stable_headroom(opening);
             }
             if generates || provides_headroom {
                 openings.push(opening);
@@ -727,6 +836,31 @@ impl Scheduler {
         self.apply_offers(context, results);
     }
 
+    /// Looks up the prompts of the `reviewed` tickets again if they are near the front and still need headroom.
+    fn recheck_front(&mut self, context: &Context<'_>, reviewed: &[Ticket]) {
+        if reviewed.is_empty()
+            || !self
+                .kv_budget(context)
+                .is_some_and(|budget| budget.is_mesh_wide())
+            || context.now_us < self.admission.catching_up_until_us
+        {
+            return;
+        }
+
+        let mut offers = self.offers(context, context.pool.cache_role);
+        for ticket in offers.queue.own().in_order().take(HEAD_LEN) {
+            if ticket.tokens > 0
+                && reviewed.contains(ticket)
+                && !offers.entries[&ticket.id].hold.is_preempted
+            {
+                offers.recheck(ticket);
+            }
+        }
+
+        let results = offers.results;
+        self.apply_offers(context, results);
+    }
+
     /// Returns a worker's free slots for queued requests, without any headroom.
     fn opening(&self, context: &Context<'_>, worker: &Worker) -> Opening {
         let class = if self.is_multi_tenant {
@@ -740,6 +874,7 @@ impl Scheduler {
 
         Opening {
             headroom: i64::MIN,
+            growth_headroom: 0,
             id_hash: worker.id_hash(),
             worker: worker.no(),
             slots: context.free_slots(worker, class),
@@ -748,33 +883,33 @@ impl Scheduler {
 
     /// Returns the headroom that a worker has had for two ticks. A request stops counting as load a moment before its
     /// placement appears, and that gap must not be handed out.
-    fn stable_headroom(
-        &mut self,
-        context: &Context<'_>,
-        worker: &Worker,
-        budget: Option<KvBudget<'_>>,
-    ) -> i64 {
-        let headroom = self.headroom(context, worker, budget);
-        let previous = self.previous_headroom.insert(worker.no(), headroom);
-        headroom.min(previous.unwrap_or(0))
+    fn stable_headroom(&mut self, opening: Opening) -> i64 {
+        let previous = self
+            .previous_headroom
+            .insert(opening.worker, opening.headroom);
+        opening.headroom.min(previous.unwrap_or(0))
     }
 
-    fn headroom(
+    fn add_headroom(
         &self,
+        opening: &mut Opening,
         context: &Context<'_>,
         worker: &Worker,
         budget: Option<KvBudget<'_>>,
-    ) -> i64 {
+    ) {
         match budget.and_then(|budget| budget.cache(worker)) {
-            Some(_) if context.now_us < self.admission.catching_up_until_us => 0,
-            Some(cache) => cache.headroom as i64,
-            None => i64::MAX,
+            Some(_) if context.now_us < self.admission.catching_up_until_us => opening.headroom = 0,
+            Some(cache) => {
+                opening.headroom = cache.headroom as i64;
+                opening.growth_headroom = cache.burst_headroom as i64;
+            }
+            None => opening.headroom = i64::MAX,
         }
     }
 
     /// Returns the KV budget for queued requests, unless admission control is off or would gain nothing.
     fn kv_budget<'a>(&self, context: &'a Context<'a>) -> Option<KvBudget<'a>> {
-        let budget = KvBudget::new(context, &self.admission.working_set)?;
+        let budget = KvBudget::new(context, &self.admission.horizon)?;
         context
             .fleet
             .models()
@@ -786,6 +921,7 @@ impl Scheduler {
         Offers {
             context,
             queue: &self.queue,
+            shedding: &self.shedding,
             entries: &self.entries,
             state: &mut self.admission,
             cache_role,
@@ -818,7 +954,9 @@ impl Scheduler {
             .collect();
         let workers = self.usable_workers(context, &tickets);
 
-        let estimates = self.admission.working_set.estimates();
+        self.queue
+            .set_impatient(self.shedding.impatient().collect());
+        let estimates = self.admission.horizon.estimates();
         let topic = Topic::Queue(context.pool.id);
         match self
             .queue

@@ -8,18 +8,52 @@ use super::entry::Entry;
 use super::grant::Grant;
 use super::queue::{Group, Queue, Requests, Ticket};
 use super::rules::Position;
+use super::shedding::{Class, Shedding};
 use crate::workers::{Role, WorkerNo};
 
 /// Answers a round's questions, and collects what came of its offers.
 pub(super) struct Offers<'a> {
     pub(super) context: &'a Context<'a>,
     pub(super) queue: &'a Queue,
+    pub(super) shedding: &'a Shedding,
     pub(super) entries: &'a Table<u64, Box<Entry>>,
     pub(super) state: &'a mut AdmissionState,
     /// The role of the workers that provide headroom in this round.
     pub(super) cache_role: Role,
     /// The results by ticket ID. The scheduler applies them afterwards, because the round is reading the queue.
     pub(super) results: Vec<(u64, Result<Grant, NotStarted>)>,
+}
+
+impl Offers<'_> {
+    /// Starts a request before its turn if it has become cheap, or if most of its prompt has been cached meanwhile.
+    pub(super) fn recheck(&mut self, ticket: &Ticket) {
+        let position = Position::Waiting {
+            tokens: ticket.tokens,
+        };
+        if let Some(Ok(grant)) = self.try_start(ticket, position) {
+            self.results.push((ticket.id, Ok(grant)));
+        }
+    }
+
+    /// Returns `None` if the request's model has left the pool.
+    fn try_start(
+        &mut self,
+        ticket: &Ticket,
+        position: Position,
+    ) -> Option<Result<Grant, NotStarted>> {
+        let now_us = self.context.now_us;
+        let entry = &self.entries[&ticket.id];
+        let admission = Admission {
+            context: self.context,
+            queue: self.queue,
+            state: self.state,
+            request: &entry.submission.request,
+            model: self.context.model(entry.submission.model())?,
+            position,
+            affinity_waited_us: entry.affinity_waited_us(now_us),
+        };
+        Some(admission.try_start(&entry.submission, &entry.attempt(now_us)))
+    }
 }
 
 impl Requests for Offers<'_> {
@@ -45,33 +79,43 @@ impl Requests for Offers<'_> {
         }
     }
 
-    fn is_starving(&self, ticket: &Ticket) -> bool {
+    fn is_starving(&self, ticket: &Ticket, worker: WorkerNo) -> bool {
         let context = self.context;
-        let limit_us = context.starvation_limit_us();
-        let interval_us = context
-            .eviction_interval_us(ticket.tokens.into())
-            .min(limit_us);
+        let entry = &self.entries[&ticket.id];
+        let waited_us = self
+            .queue
+            .age_us(ticket, context.now())
+            .saturating_sub(entry.head_start_us);
 
-        self.queue.age_us(ticket, context.now()) >= limit_us
-            && self.queue.standstill_us(context.now_us) >= interval_us
+        // A few cache misses cost less than a task that fails midway.
+        let class = Class::of(&entry.submission.request);
+        if ticket.is_started
+            && let Some(wait_us_max) = self
+                .shedding
+                .started_wait_us_max(class, self.queue.peers_impatient())
+            && waited_us >= wait_us_max
+        {
+            return true;
+        }
+
+        let limit_us = context.starvation_limit_us();
+        if waited_us < limit_us {
+            return false;
+        }
+
+        // Such admissions evict live conversations. The more those are worth, the more strictly they are rationed.
+        let worker = context.fleet.worker(worker);
+        let worth = worker.map_or(1.0, |worker| worker.load.kv_control().reuse_time.min(1.0));
+        let interval_us = context.eviction_interval_us(ticket.tokens.into()) as f64 * worth * worth;
+        self.queue.standstill_us(context.now_us) >= limit_us.min(interval_us as u64)
     }
 
     fn offer(&mut self, ticket: &Ticket, worker: WorkerNo) -> Option<WorkerNo> {
-        let now_us = self.context.now_us;
-        let entry = &self.entries[&ticket.id];
-        let admission = Admission {
-            context: self.context,
-            queue: self.queue,
-            state: self.state,
-            request: &entry.submission.request,
-            model: self.context.model(entry.submission.model())?,
-            position: Position::Offered {
-                worker,
-                has_headroom: ticket.tokens > 0,
-            },
-            affinity_waited_us: entry.affinity_waited_us(now_us),
+        let position = Position::Offered {
+            worker,
+            has_headroom: ticket.tokens > 0,
         };
-        let result = admission.try_start(&entry.submission, &entry.attempt(now_us));
+        let result = self.try_start(ticket, position)?;
 
         // Headroom is taken from the prefill worker, if there is one.
         let started_on = result.as_ref().ok().map(|grant| match &grant.prefill {

@@ -7,8 +7,9 @@
 //! [`Tuning`](crate::Tuning). A rule runs under the scheduler's lock for several workers per request, so keep it cheap.
 
 use super::backoff::Backoffs;
+use super::cheap_budget::{self, CheapBudget};
 use super::context::Context;
-use super::kv_budget::KvBudget;
+use super::kv_budget::{Cache, KvBudget};
 use super::queue::{Group, Queue};
 use crate::load::SlotClass;
 use crate::scoring::{Scored, Selection, Wait};
@@ -26,6 +27,9 @@ pub(super) enum Position {
     First,
     /// The request has just arrived, and others are waiting ahead of it.
     Behind,
+    /// The request is near the front of the queue, waiting for this many tokens of headroom. It may need less by now,
+    /// because a request with the same prefix has started.
+    Waiting { tokens: u32 },
     /// The request is queued, and its turn has come at this worker. With `has_headroom`, it was also given KV budget.
     Offered {
         worker: WorkerNo,
@@ -44,6 +48,16 @@ pub(super) struct Footprint {
     pub(super) is_warm: bool,
 }
 
+/// Why the KV budget lets a request start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Passage {
+    Fits,
+    /// The request is cheap, and takes this cost out of the [`CheapBudget`].
+    Cheap {
+        cost_us: u64,
+    },
+}
+
 /// Everything that the rules may consult about one request.
 pub(super) struct Rules<'a> {
     pub(super) context: &'a Context<'a>,
@@ -52,6 +66,7 @@ pub(super) struct Rules<'a> {
     pub(super) position: Position,
     pub(super) queue: &'a Queue,
     pub(super) backoffs: &'a Backoffs,
+    pub(super) cheap_budget: &'a CheapBudget,
     /// `None` if the request is exempt from the KV budget.
     pub(super) kv_budget: Option<KvBudget<'a>>,
     /// Whether the request's tenant uses much less of the pool than the others.
@@ -67,19 +82,54 @@ impl Rules<'_> {
         let worker = self.selection.workers.worker(candidate.worker);
         let footprint = self.footprint(candidate);
 
-        if !self.fits_kv_budget(worker, footprint) {
-            return Err(Wait::Headroom);
-        }
+        let passage = self.pass_kv_budget(worker, footprint)?;
+        let goes_first = footprint.is_warm || passage != Passage::Fits;
 
         let free_slots = self.context.free_slots(worker, self.slot_class(footprint));
         let may_start = free_slots > 0
-            && self.respects_queue_order(worker, footprint, free_slots)
+            && self.respects_queue_order(worker, goes_first, free_slots)
             && self.respects_backoff(worker);
         if may_start { Ok(()) } else { Err(Wait::Slot) }
     }
 
-    /// A request must not evict live conversations (I15).
-    fn fits_kv_budget(&self, worker: &Worker, footprint: Footprint) -> bool {
+    /// A request must not evict live conversations (I15), unless it is so small that this hardly matters.
+    pub(super) fn pass_kv_budget(
+        &self,
+        worker: &Worker,
+        footprint: Footprint,
+    ) -> Result<Passage, Wait> {
+        let Some(budget) = self.kv_budget else {
+            return Ok(Passage::Fits);
+        };
+        let Some(cache) = budget.cache(worker) else {
+            return Ok(Passage::Fits);
+        };
+        if self.fits_cache(worker, footprint, &cache) {
+            return Ok(Passage::Fits);
+        }
+
+        // A warm request is held only if running requests fill the cache, and it would add all of its own tokens to them.
+        let tokens = if footprint.is_warm {
+            footprint.own
+        } else {
+            footprint.uncached
+        };
+        let horizon_us = budget.protection.horizon_us;
+        match cheap_budget::cost_us(
+            self.context,
+            self.selection.request,
+            tokens,
+            &cache,
+            horizon_us,
+        ) {
+            Some(cost_us) if !self.cheap_budget.is_exhausted(self.context.now_us) => {
+                Ok(Passage::Cheap { cost_us })
+            }
+            Some(_) | None => Err(Wait::Headroom),
+        }
+    }
+
+    fn fits_cache(&self, worker: &Worker, footprint: Footprint, cache: &Cache) -> bool {
         let was_given_headroom = self.position
             == Position::Offered {
                 worker: worker.no(),
@@ -88,9 +138,12 @@ impl Rules<'_> {
         if was_given_headroom {
             return true;
         }
-        let Some(cache) = self.kv_budget.and_then(|budget| budget.cache(worker)) else {
-            return true;
-        };
+
+        // A shared prefix is charged once. Its other requests follow at once, while it is still cached.
+        if let Position::Waiting { tokens } = self.position {
+            return footprint.uncached < u64::from(tokens / 2)
+                && footprint.uncached as f64 <= cache.headroom;
+        }
 
         let is_behind =
             self.position == Position::Behind && self.waiting_groups(worker).next().is_some();
@@ -117,14 +170,14 @@ impl Rules<'_> {
     }
 
     /// A request must not take a slot that an earlier request is waiting for (I16).
-    fn respects_queue_order(&self, worker: &Worker, footprint: Footprint, free_slots: u32) -> bool {
+    fn respects_queue_order(&self, worker: &Worker, goes_first: bool, free_slots: u32) -> bool {
         let is_last_slot = free_slots == 1;
 
         match self.position {
             Position::First => true,
-            Position::Behind => {
-                // Requests that wait for headroom will need a slot too. Only a running conversation goes before them.
-                let yields_to_all = is_last_slot && !footprint.is_warm;
+            Position::Behind | Position::Waiting { .. } => {
+                // Requests that wait for headroom will need a slot too. Only warm and cheap requests go before them.
+                let yields_to_all = is_last_slot && !goes_first;
                 !self
                     .waiting_groups(worker)
                     .any(|group| yields_to_all || !group.needs_headroom)

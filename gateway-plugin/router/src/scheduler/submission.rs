@@ -62,11 +62,11 @@ impl Submission {
             waited_for: self.waited_for,
         }
     }
+}
 
-    /// Returns a hash of the tenant and the prompt, by which a client's retry is recognized.
-    pub(super) fn fingerprint(&self) -> u64 {
-        let key = &self.request.prompt.key;
-        let tip = key.chain().last().map_or(0, |hash| hash.0);
-        mix(mix(self.request.tenant.id ^ tip) ^ key.length().units())
-    }
+/// Returns a hash of the tenant and the prompt, by which a client's retry is recognized.
+pub(super) fn fingerprint(request: &Request) -> u64 {
+    let key = &request.prompt.key;
+    let tip = key.chain().last().map_or(0, |hash| hash.0);
+    mix(mix(request.tenant.id ^ tip) ^ key.length().units())
 }

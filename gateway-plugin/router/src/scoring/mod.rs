@@ -28,7 +28,7 @@ pub use self::eviction::eviction_cost;
 pub use self::pending::PendingCounts;
 pub(crate) use self::pending::{AFTER_ABORT_US, AFTER_PLACEMENT_US, PendingId, PendingPrompts};
 pub use self::policy::{Policy, RoutingMode, UnknownName};
-pub(crate) use self::prefixes::Prefixes;
+pub(crate) use self::prefixes::{History, Prefixes};
 pub(crate) use self::score::{Ranking, Scored, Workers};
 pub use self::selection::ENGINE_START_MAX;
 pub(crate) use self::selection::{Comparison, Selection, in_grace, unknown_model};

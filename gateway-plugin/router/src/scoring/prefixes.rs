@@ -66,8 +66,8 @@ impl Prefixes {
         }
     }
 
-    /// Records where a placement branched from its worker's cache, and where it ends.
-    pub(crate) fn record(&self, touched: &Touched, now_us: u64) {
+    /// Records where a placement branched from its worker's cache, and where it ends. Returns its history until now.
+    pub(crate) fn record(&self, touched: &Touched, now_us: u64) -> History {
         let held = touched.held_blocks.min(touched.prompt_blocks);
         if let Some(branch) = touched.hash(held) {
             let weight = if touched.blocks() > held {
@@ -78,15 +78,15 @@ impl Prefixes {
             self.count_branch(branch, weight, now_us);
         }
 
-        let shared_blocks = self
-            .history(|depth| touched.hash(depth), touched.blocks(), held, now_us)
-            .shared_blocks;
+        let history = self.history(|depth| touched.hash(depth), touched.blocks(), held, now_us);
         for hash in grid(touched.blocks(), GRID_BITS)
             .take(ENDS_PER_CHAIN)
             .filter_map(|depth| touched.hash(depth))
         {
-            self.ends.set(hash, Entry::new(hash, now_us, shared_blocks));
+            self.ends
+                .set(hash, Entry::new(hash, now_us, history.shared_blocks));
         }
+        history
     }
 
     /// Returns the history of a prompt. `held_blocks` is the longest prefix that any worker has cached.

@@ -255,6 +255,11 @@ impl<'a> Selection<'a> {
             .reusable_tokens(self.history.known_blocks)
     }
 
+    /// Returns whether the request continues a conversation that the mesh has recently served.
+    pub(crate) fn is_started(&self) -> bool {
+        self.known_tokens() > self.query.shared_tokens || self.attempt.only.is_some()
+    }
+
     /// Returns where the prompt was computed before.
     fn origin(&self, chosen: &Scored) -> MissEvidence {
         let workers = self.workers;

@@ -53,6 +53,11 @@ pub(super) fn metrics(report: &Report) -> Reply {
             "vllm:iteration_tokens_total_count {}",
             report.progress.unwrap_or(0)
         ),
+        format!("vllm:num_preemptions_total {}", report.preemptions),
+        format!(
+            "vllm:prefix_cache_queries_total {}",
+            report.queried_tokens.unwrap_or(0)
+        ),
         format!("vllm:prefix_cache_hits_total {}", report.hits.device_tokens),
         format!(
             "vllm:external_prefix_cache_hits_total {}",

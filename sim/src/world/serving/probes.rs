@@ -211,6 +211,8 @@ impl World {
             generated_tokens: stats.generated_tokens,
             prompt_tokens: stats.prompt_tokens,
             kv_usage_ppm: Some((stats.kv_usage() * 1e6).ceil() as u32),
+            queried_tokens: Some(stats.queried_tokens),
+            preemptions: stats.preempted,
             hits: Hits {
                 device_tokens: stats.hit_tokens,
                 loaded_tokens: stats.external_hit_tokens,

@@ -5,7 +5,8 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 
 use super::fair_queue::Ticket;
-use crate::scheduler::working_set::Estimates;
+use crate::scheduler::horizon::Estimates;
+use crate::scheduler::shedding::{CLASSES_MAX, Impatient};
 
 /// The number of tickets that a gateway publishes.
 pub(crate) const HEAD_LEN: usize = 16;
@@ -33,6 +34,8 @@ pub(super) struct Head {
     /// Incremented whenever the first request that needs headroom gets it, so that peers can see the queue move.
     pub(super) moves: u64,
     pub(super) estimates: Estimates,
+    /// The classes whose clients the writer has seen abandon the queue.
+    pub(super) impatient: Vec<Impatient>,
 }
 
 impl Head {
@@ -42,6 +45,7 @@ impl Head {
         let mut head: Self = rmp_serde::from_slice(bytes).unwrap_or_default();
         head.tickets.truncate(HEAD_LEN);
         head.abandoned.truncate(HEAD_LEN);
+        head.impatient.truncate(CLASSES_MAX);
 
         let skew = now.saturating_sub(head.written);
         if skew.unsigned_abs() > SKEW_US_MAX {

@@ -24,7 +24,8 @@ pub(super) use self::fair_queue::{FairQueue, Group, Target, Ticket};
 use self::head::Head;
 pub(super) use self::head::{HEAD_LEN, WorkerSet};
 pub(super) use self::round::{Assigned, Opening, Requests, Round};
-use super::working_set::{Estimates, WorkingSet};
+use super::horizon::{Estimates, ReuseHorizon};
+use super::shedding::Impatient;
 use crate::clock::Now;
 use crate::mesh::encode;
 use crate::random::mix;
@@ -49,6 +50,7 @@ pub(super) struct NewTicket {
     pub(super) usage: f64,
     pub(super) priority: i32,
     pub(super) tokens: u32,
+    pub(super) is_started: bool,
     pub(super) target: Target,
     /// The [`Ticket::since`] from the request's previous stay in the queue.
     pub(super) since: Option<i64>,
@@ -185,6 +187,7 @@ impl Queue {
             tenant: new.tenant.id,
             priority_min: new.tenant.priority_min,
             tokens: new.tokens,
+            is_started: new.is_started,
             target: new.target,
         };
         let len_before = self.tenant_len(ticket.tenant);
@@ -239,6 +242,23 @@ impl Queue {
     pub(super) fn abandon(&mut self, fingerprint: u64, since: i64, now_us: u64) {
         self.keep_place(fingerprint, since, now_us);
         self.head.set_abandoned(fingerprint, Some(since));
+    }
+
+    /// Returns the [`Ticket::since`] of a request that has waited for `waited_us`.
+    pub(super) fn since(&self, waited_us: u64, now: Now) -> i64 {
+        self.clock.peek(now).saturating_sub_unsigned(waited_us)
+    }
+
+    /// Sets the classes that this gateway publishes as abandoning the queue.
+    pub(super) fn set_impatient(&mut self, classes: Vec<Impatient>) {
+        self.head.impatient = classes;
+    }
+
+    /// Returns the classes that the peers have seen abandon the queue.
+    pub(super) fn peers_impatient(&self) -> impl Iterator<Item = Impatient> {
+        self.peers
+            .values()
+            .flat_map(|peer| peer.head.impatient.iter().copied())
     }
 
     fn keep_place(&mut self, fingerprint: u64, since: i64, now_us: u64) {
@@ -376,7 +396,7 @@ impl Queue {
     pub(super) fn read_peers(
         &mut self,
         registers: &BTreeMap<ReplicaId, Arc<[u8]>>,
-        working_set: &mut WorkingSet,
+        horizon: &mut ReuseHorizon,
         now: Now,
     ) {
         self.abandoned.retain(|_, place| now.us < place.expires_us);
@@ -394,7 +414,7 @@ impl Queue {
             let has_changed = !Arc::ptr_eq(&peer.register, register);
             if has_changed {
                 self.read_head(peer, register, now);
-                working_set.adopt(&peer.head.estimates);
+                horizon.adopt(&peer.head.estimates);
             }
             if has_changed || peer.skipped_until_us > 0 {
                 self.merge_tickets(*replica_id, peer, now.us);

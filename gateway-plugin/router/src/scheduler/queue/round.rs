@@ -31,6 +31,8 @@ pub(crate) struct Opening {
     pub(crate) id_hash: u64,
     pub(crate) worker: WorkerNo,
     pub(crate) slots: u32,
+    /// The additional headroom for started conversations, in tokens.
+    pub(crate) growth_headroom: i64,
 }
 
 /// What a round needs to know about the requests behind the tickets.
@@ -42,7 +44,7 @@ pub(crate) trait Requests {
     fn request_filter(&self, ticket: &Ticket) -> impl Fn(WorkerNo) -> bool;
 
     /// Returns whether one of this gateway's requests has waited so long that it may start without headroom.
-    fn is_starving(&self, ticket: &Ticket) -> bool;
+    fn is_starving(&self, ticket: &Ticket, worker: WorkerNo) -> bool;
 
     /// Offers a worker to one of this gateway's requests. Returns the worker on which the request has started, which can
     /// be a better one, or `None` if it keeps waiting.
@@ -221,10 +223,16 @@ impl<'a, R: Requests> Round<'a, R> {
 
     fn may_take_headroom(&mut self, ticket: &Ticket, opening: Opening) -> bool {
         let is_first = std::mem::take(&mut self.is_first_for_headroom);
+        let mut headroom = opening.headroom;
+        if ticket.is_started {
+            headroom = headroom.saturating_add(opening.growth_headroom);
+        }
 
         // Only a request's own gateway decides that it is starving, because the gateways' speed estimates differ.
-        opening.headroom >= ticket.tokens.into()
-            || (is_first && self.queue.is_own(ticket) && self.requests.is_starving(ticket))
+        headroom >= ticket.tokens.into()
+            || (is_first
+                && self.queue.is_own(ticket)
+                && self.requests.is_starving(ticket, opening.worker))
     }
 
     /// Returns the usable worker with the most headroom. A ticket that needs only a slot gets the one with the least.

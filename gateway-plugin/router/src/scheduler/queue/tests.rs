@@ -15,6 +15,7 @@ const fn tenant(id: u64, priority_min: i32) -> Tenant {
 
 fn request(tenant: Tenant, priority: i32, tokens: u32) -> NewTicket {
     NewTicket {
+        is_started: false,
         tenant,
         priority,
         tokens,
@@ -42,7 +43,7 @@ impl Requests for Accepting<'_> {
         |worker| self.gateway.unreachable != Some(worker.0)
     }
 
-    fn is_starving(&self, ticket: &Ticket) -> bool {
+    fn is_starving(&self, ticket: &Ticket, _: WorkerNo) -> bool {
         let queue = &self.gateway.queue;
         queue.age_us(ticket, self.now) >= 100_000_000
             && queue.standstill_us(self.now.us) >= 1_000 * u64::from(ticket.tokens)
@@ -88,6 +89,7 @@ impl Gateway {
 
     fn run_round(&mut self, slots: u32, headroom: &[i64], now: Now) -> Vec<Ticket> {
         let openings = (0..).zip(headroom).map(|(worker, &headroom)| Opening {
+            growth_headroom: 0,
             headroom,
             id_hash: worker.into(),
             worker: WorkerNo(worker),
@@ -173,7 +175,7 @@ impl Mesh {
             let now = gateway.now(self.ms);
             gateway
                 .queue
-                .read_peers(&peers, &mut WorkingSet::default(), now);
+                .read_peers(&peers, &mut ReuseHorizon::default(), now);
             started.extend(gateway.run_round(slots, headroom, now));
         }
 
@@ -361,6 +363,7 @@ fn the_expected_wait_follows_the_drain_rate_and_the_fair_order() {
 #[test]
 fn the_largest_head_fits_a_register() {
     let ticket = Ticket {
+        is_started: false,
         priority: i32::MIN,
         since: i64::MIN,
         id: u64::MAX,
@@ -408,7 +411,7 @@ fn a_request_stays_in_the_queue_if_a_peer_with_the_same_ticket_leaves() {
     )];
     gateway.queue.read_peers(
         &clone.into(),
-        &mut WorkingSet::default(),
+        &mut ReuseHorizon::default(),
         gateway.now(mesh.ms),
     );
     assert_eq!(mesh.drain(), [0]);

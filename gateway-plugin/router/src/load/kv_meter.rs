@@ -1,0 +1,281 @@
+//! [`KvMeter`] is the sensor of the [KV budget's controller](super::kv_controller). It compares the cache hits that an
+//! engine counts with those that its prompts should have had.
+//!
+//! The placements show the prompts of all gateways, so responses need not report their usage. Scrapes are combined into
+//! [`Interval`]s in which each running conversation has about one turn, so the loop adapts to the engine's speed.
+
+use crate::engine::Report;
+
+/// The bounds for the length of an interval, in seconds.
+const INTERVAL_S_MIN: f64 = 2.0;
+const INTERVAL_S_MAX: f64 = 30.0;
+/// The fewest prompts that complete an interval early.
+const PROMPTS_MIN: u32 = 8;
+/// The weight that the token counts keep from one interval to the next. Engines and placements count a prompt at
+/// different times, and the resulting errors cancel out over a few intervals.
+const DECAY: f64 = 0.6;
+
+/// A prompt that a worker has computed, in tokens as the gateways estimate them.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Placement {
+    pub(crate) tokens: f64,
+    /// The cached part of a prefix that many conversations share.
+    pub(crate) shared_tokens: f64,
+    /// The rest of what earlier requests contained, even if it has been evicted since.
+    pub(crate) repeated_tokens: f64,
+    /// The time since the repeated tokens were last used.
+    pub(crate) pause_us: u64,
+}
+
+/// A scrape, with what the scheduler knew at that time.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Reading<'a> {
+    pub(crate) report: &'a Report,
+    pub(crate) now_us: u64,
+    /// The requests that all gateways had in flight at the worker.
+    pub(crate) sent: u32,
+    /// The predicted working set as a fraction of the stated cache size.
+    pub(crate) fill: f64,
+    /// Whether requests are waiting for headroom at any gateway.
+    pub(crate) has_backlog: bool,
+    /// The longest time between two placements of a live conversation.
+    pub(crate) live_us: u64,
+    /// The fraction of the pool's prompt tokens that return within the reuse horizon, apart from shared prefixes.
+    pub(crate) returning_share: f64,
+    pub(crate) prefill_tokens_per_s: f64,
+}
+
+/// What was measured during one interval. Times are fractions of the engine's time.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Interval {
+    pub(super) seconds: f64,
+    /// The mean of [`Reading::fill`].
+    pub(super) fill: f64,
+    /// The mean KV usage gauge.
+    pub(super) usage: f64,
+    /// The mean fraction of the cache that the gateways' requests need, including those that are queued for memory.
+    pub(super) demand: f64,
+    pub(super) has_preemptions: bool,
+    pub(super) has_backlog: bool,
+    pub(super) prefill_time: f64,
+    /// The time that recomputing all live conversations would take. It exceeds 1 if cache hits are essential.
+    pub(super) reuse_time: f64,
+    /// The fraction of live conversations' tokens that were not on the GPU. Negative if older ones hit too.
+    pub(super) miss_rate: f64,
+    /// The fraction of the misses that were loaded from host memory or an external store instead of being recomputed.
+    pub(super) loaded_share: f64,
+}
+
+/// The measurements of one worker.
+#[derive(Debug, Default)]
+pub(super) struct KvMeter {
+    /// `None` unless this gateway is measuring the worker.
+    current: Option<Current>,
+    /// Decaying sums over the completed intervals.
+    totals: Totals,
+    loaded_share: f64,
+}
+
+/// The interval that is being measured.
+#[derive(Debug, Default)]
+struct Current {
+    first_report: Report,
+    started_us: u64,
+    live_us: u64,
+    last_fill: f64,
+    prompts: u32,
+    placed: PlacedTokens,
+    /// The number of scrapes, and the sums of their gauges.
+    scrapes: u32,
+    fill: f64,
+    usage: f64,
+    demand: f64,
+    has_backlog: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct PlacedTokens {
+    all: f64,
+    shared: f64,
+    live: f64,
+    /// The live tokens that other workers had to recompute.
+    moved: f64,
+}
+
+#[derive(Debug, Default)]
+struct Totals {
+    seconds: f64,
+    placed: PlacedTokens,
+    /// The engine's counters, in real tokens.
+    prompts: f64,
+    queried: f64,
+    on_device: f64,
+    loaded: f64,
+}
+
+impl KvMeter {
+    pub(super) fn on_placement(&mut self, placement: Placement) {
+        let Some(current) = &mut self.current else {
+            return;
+        };
+
+        current.prompts = current.prompts.saturating_add(1);
+        current.placed.all += placement.tokens;
+        current.placed.shared += placement.shared_tokens;
+        if placement.pause_us <= current.live_us {
+            current.placed.live += placement.repeated_tokens;
+        }
+    }
+
+    pub(super) fn on_move(&mut self, tokens: f64, pause_us: u64) {
+        /// Conversations leave an emptier cache because of the load, and not because they were evicted.
+        const EVICTING_FILL: f64 = 0.9;
+
+        if let Some(current) = &mut self.current
+            && pause_us <= current.live_us
+            && current.last_fill > EVICTING_FILL
+        {
+            current.placed.moved += tokens;
+        }
+    }
+
+    /// Forgets the token counts. The next scrape starts a new interval.
+    pub(super) fn restart(&mut self) {
+        self.current = None;
+        self.totals = Totals::default();
+    }
+
+    /// Records a scrape, and returns the interval that it completes.
+    pub(super) fn on_scrape(&mut self, reading: &Reading<'_>) -> Option<Interval> {
+        let report = reading.report;
+        let Some(current) = self
+            .current
+            .as_mut()
+            .filter(|current| current.is_continued_by(report))
+        else {
+            self.restart();
+            self.current = Some(Current::new(reading));
+            return None;
+        };
+        current.add(reading);
+
+        let seconds = reading.now_us.saturating_sub(current.started_us) as f64 / 1e6;
+        let running = report.requests?.running;
+        let has_enough_prompts = current.prompts >= running.max(PROMPTS_MIN);
+        if seconds < INTERVAL_S_MIN || (seconds < INTERVAL_S_MAX && !has_enough_prompts) {
+            return None;
+        }
+
+        // An idle worker's control must not change, or it would cause gossip.
+        let ended = std::mem::replace(current, Current::new(reading));
+        if ended.prompts == 0 && reading.sent == 0 {
+            return None;
+        }
+
+        self.totals.add(&ended, report, seconds);
+        Some(self.summarize(&ended, reading, seconds))
+    }
+
+    fn summarize(&mut self, ended: &Current, reading: &Reading<'_>, seconds: f64) -> Interval {
+        /// A lower miss rate says nothing about where missing tokens come from.
+        const SIGNIFICANT_MISS_RATE: f64 = 0.03;
+
+        let totals = &self.totals;
+        let placed = totals.placed;
+
+        // Convert the engine's tokens to estimated ones, so that a wrong size for images or text cancels out.
+        let estimated_per_token = placed.all / totals.prompts.max(totals.queried).max(1.0);
+        let not_on_device = (totals.queried - totals.on_device) * estimated_per_token;
+        let loaded = totals.loaded * estimated_per_token;
+        let computed = not_on_device - loaded;
+
+        let own = placed.all - placed.shared;
+        let missed = not_on_device - (own - placed.live) + placed.moved;
+        let reusable = (own * reading.returning_share).max(1.0);
+        let miss_rate = (missed / reusable).clamp(-1.0, 1.0);
+        if miss_rate > SIGNIFICANT_MISS_RATE {
+            self.loaded_share = (loaded / missed).min(1.0);
+        }
+
+        let computable = (reading.prefill_tokens_per_s * totals.seconds).max(computed);
+        let scrapes = f64::from(ended.scrapes);
+        Interval {
+            seconds,
+            fill: ended.fill / scrapes,
+            usage: ended.usage / scrapes,
+            demand: ended.demand / scrapes,
+            has_preemptions: reading.report.preemptions > ended.first_report.preemptions,
+            has_backlog: ended.has_backlog,
+            prefill_time: computed / computable,
+            reuse_time: reusable / computable,
+            miss_rate,
+            loaded_share: self.loaded_share,
+        }
+    }
+}
+
+impl Current {
+    fn new(reading: &Reading<'_>) -> Self {
+        Self {
+            first_report: reading.report.clone(),
+            started_us: reading.now_us,
+            live_us: reading.live_us,
+            last_fill: reading.fill,
+            ..Self::default()
+        }
+    }
+
+    /// Returns `false` if the engine has restarted, which resets its counters.
+    fn is_continued_by(&self, report: &Report) -> bool {
+        report.boot_id == self.first_report.boot_id
+            && report.queried_tokens >= self.first_report.queried_tokens
+    }
+
+    fn add(&mut self, reading: &Reading<'_>) {
+        /// With a lower KV usage, requests are queued for compute or slots rather than for memory.
+        const FULL_USAGE: f64 = 0.8;
+
+        let usage = f64::from(reading.report.kv_usage_ppm.unwrap_or(0)) / 1e6;
+        let requests = reading.report.requests.unwrap_or_default();
+        let needing_memory = if usage >= FULL_USAGE {
+            requests.all()
+        } else {
+            requests.running
+        };
+
+        // Other clients' requests do not count, or the gateways would give up the whole cache to them.
+        let own_share =
+            f64::from(reading.sent.min(requests.all())) / f64::from(requests.all().max(1));
+        let usage_per_request = usage / f64::from(requests.running.max(1));
+
+        self.last_fill = reading.fill;
+        self.scrapes += 1;
+        self.fill += reading.fill;
+        self.usage += usage;
+        self.demand += usage_per_request * f64::from(needing_memory) * own_share;
+        self.has_backlog |= reading.has_backlog;
+    }
+}
+
+impl Totals {
+    fn add(&mut self, ended: &Current, last: &Report, seconds: f64) {
+        let first = &ended.first_report;
+        let hits = last.hits.since(first.hits);
+        let prompts = last.prompt_tokens.saturating_sub(first.prompt_tokens);
+        let queried = last.queried_tokens.unwrap_or(0) - first.queried_tokens.unwrap_or(0);
+
+        for (total, new) in [
+            (&mut self.seconds, seconds),
+            (&mut self.placed.all, ended.placed.all),
+            (&mut self.placed.shared, ended.placed.shared),
+            (&mut self.placed.live, ended.placed.live),
+            (&mut self.placed.moved, ended.placed.moved),
+            (&mut self.prompts, prompts as f64),
+            (&mut self.queried, queried as f64),
+            (&mut self.on_device, hits.device_tokens as f64),
+            (&mut self.loaded, hits.loaded_tokens as f64),
+        ] {
+            *total = *total * DECAY + new;
+        }
+    }
+}
