@@ -30,4 +30,6 @@ pub use sizing::{
     SloVerdict, Trial, add_sensitivity, size,
 };
 pub use statistics::deviation;
-pub use workload_swarm::{RandomComparison, RandomComparisonError, compare_random_scenario};
+pub use workload_swarm::{
+    RandomComparison, RandomComparisonError, Standings, compare_random_scenario, random_scenario,
+};

@@ -408,7 +408,7 @@ impl Period {
     }
 
     /// Averages each metric over the runs that have a value for it.
-    fn mean(runs: &[Self]) -> Self {
+    pub(super) fn mean(runs: &[Self]) -> Self {
         let mean = |field: fn(&Self) -> Option<f64>| mean(runs.iter().filter_map(field));
         let count =
             |field: fn(&Self) -> f64| runs.iter().map(field).sum::<f64>() / runs.len() as f64;

@@ -16,6 +16,7 @@ use anyhow::Result;
 use clap::Args;
 use covey_sim::check::mutant_search::{HEADER, MutantSearch, search_all};
 use covey_sim::check::swarm::{Batch, DETERMINISM_CHECK_INTERVAL, Report, run_traced, swarm_by};
+use covey_sim::compare::{Method, RandomComparison, random_scenario};
 use covey_sim::scenario::file::quantity::duration;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
@@ -58,6 +59,19 @@ pub struct SwarmArgs {
         requires = "workloads"
     )]
     save: PathBuf,
+    /// With --workloads, the comma-separated methods to compare Covey with; throughput is shown relative to the first
+    /// [default: no-admission, round-robin, least-load, hash, stick-table, covey-events]
+    #[arg(
+        long,
+        value_name = "METHODS",
+        value_delimiter = ',',
+        hide_possible_values = true,
+        requires = "workloads"
+    )]
+    compare: Option<Vec<Method>>,
+    /// With --workloads, print this seed's scenario file instead of running seeds
+    #[arg(long, value_name = "SEED", requires = "workloads", conflicts_with_all = ["seeds", "json"])]
+    print_scenario: Option<u64>,
 }
 
 /// The output of `--json`.
@@ -85,8 +99,17 @@ struct FailureJson<'a> {
 /// Fails if the requested mutant is not in this build, or if `--workloads` cannot save a scenario.
 pub fn swarm(args: &SwarmArgs) -> Result<ExitCode> {
     if args.workloads {
+        let methods = args
+            .compare
+            .as_deref()
+            .unwrap_or(&RandomComparison::DEFAULT_METHODS);
+        if let Some(seed) = args.print_scenario {
+            print(&random_scenario(seed, methods)?);
+            return Ok(ExitCode::SUCCESS);
+        }
+
         let seeds = args.seeds.clone().unwrap_or(DEFAULT_WORKLOAD_SEEDS);
-        return workload_swarm::run(&batch(args, seeds), &args.save, args.json);
+        return workload_swarm::run(&batch(args, seeds), methods, &args.save, args.json);
     }
 
     let searches = search_mutants(args)?;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use covey_sim::compare::{compare, compare_random_scenario};
+use covey_sim::compare::{Method, compare, compare_random_scenario};
 use covey_sim::scenario::file::{Description, Overrides};
 
 #[test]
@@ -28,11 +28,18 @@ fn each_file_meets_its_expectations_with_its_first_seed() {
 
 #[test]
 fn the_workload_swarm_reports_a_loss_only_if_there_is_one() {
-    let mut comparison = compare_random_scenario(2).unwrap();
+    let mut comparison = compare_random_scenario(2, &[Method::NoAdmission]).unwrap();
     assert_eq!(comparison.loss(), None);
-    comparison.covey.tpot_median_s = Some(1.0);
-    comparison.load = 0.5;
-    assert!(comparison.loss().unwrap().contains("per output token"));
-    comparison.covey.goodput_ratio = Some(0.9);
-    assert!(comparison.loss().unwrap().starts_with("goodput 90.0 %"));
+
+    let passing = comparison.standings().clone();
+    let mut losing = passing.clone();
+    losing.covey.turns_per_min = Some(1.0);
+
+    // The reruns overrule the first run.
+    comparison.first_run = losing.clone();
+    comparison.reruns = Some(passing);
+    assert_eq!(comparison.loss(), None);
+
+    comparison.reruns = Some(losing);
+    assert!(comparison.loss().unwrap().starts_with("throughput 1 "));
 }
