@@ -138,11 +138,16 @@ impl Engine {
     /// requests are about to compute count as cached on the device.
     #[must_use]
     pub fn hit(&self, job: &Job) -> Hit {
-        self.expected_hit(&job.blocks(self.config.block_tokens), job.prompt_tokens())
+        self.expected_hit(&job.blocks(self.config.block_tokens), job)
     }
 
     /// Implements [`Self::hit`] for a prompt that is already split into blocks.
-    fn expected_hit(&self, chain: &Chain, prompt_tokens: u32) -> Hit {
+    fn expected_hit(&self, chain: &Chain, job: &Job) -> Hit {
+        if job.bypasses_cache {
+            return Hit::default();
+        }
+
+        let prompt_tokens = job.prompt_tokens();
         let block_tokens = self.config.block_tokens;
         let is_cached =
             |tier, group, index: u32| self.will_be_cached(tier, group, chain.key(index as usize));
@@ -223,7 +228,7 @@ impl Engine {
 
         let mut request = Sequence::new(id, job, &self.config, self.request_tokens_max);
         request.ready_at.us = now.us.saturating_add(self.config.costs.request_overhead_us);
-        let hit = self.expected_hit(request.chain(), prompt_tokens);
+        let hit = self.expected_hit(request.chain(), &request.job);
         request.announce(&mut self.upcoming, hit.device_tokens..upcoming_end);
 
         self.backlog
@@ -526,6 +531,14 @@ impl Engine {
         let prompt_tokens = request.job.prompt_tokens();
         // Tokens received from a prefill worker start out as computed, and count as device hits.
         let cached_tokens = hit.tokens().max(request.computed);
+        self.events.push_back(Event::Admitted {
+            id: request.id,
+            cached_tokens,
+        });
+
+        if request.job.bypasses_cache {
+            return;
+        }
 
         self.stats.queried_tokens += u64::from(prompt_tokens);
         self.stats.hit_tokens += u64::from(cached_tokens - hit.loaded_tokens());
@@ -533,11 +546,6 @@ impl Engine {
             self.stats.external_queried_tokens += u64::from(prompt_tokens - hit.device_tokens);
             self.stats.external_hit_tokens += u64::from(hit.loaded_tokens());
         }
-
-        self.events.push_back(Event::Admitted {
-            id: request.id,
-            cached_tokens,
-        });
     }
 
     /// Returns the blocks that each request holds.

@@ -19,6 +19,8 @@ pub struct Job {
     output_tokens: u32,
     /// Whether the prompt's KV blocks come from a prefill worker (P/D disaggregation).
     is_received: bool,
+    /// Whether the engine skips the prefix cache lookup.
+    pub(crate) bypasses_cache: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,6 +66,7 @@ impl Job {
             prompt_tokens: prompt.len() as u32,
             output_tokens: response.len() as u32,
             is_received: false,
+            bypasses_cache: false,
         }
     }
 
@@ -83,6 +86,7 @@ impl Job {
             prompt_tokens: prompt_tokens.max(1),
             output_tokens: output_tokens.max(1),
             is_received: false,
+            bypasses_cache: false,
         }
     }
 
@@ -100,6 +104,16 @@ impl Job {
     pub fn prompt_only(self) -> Self {
         Self {
             output_tokens: 1,
+            ..self
+        }
+    }
+
+    /// Makes the engine compute the whole prompt, as vLLM does for `prompt_logprobs`. Other jobs can still reuse the
+    /// computed blocks.
+    #[must_use]
+    pub fn bypassing_cache(self) -> Self {
+        Self {
+            bypasses_cache: true,
             ..self
         }
     }

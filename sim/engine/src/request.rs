@@ -313,6 +313,10 @@ impl Sequence {
 
     /// Looks up the request's context in the device cache, in host memory and in the external store.
     fn find_hit(&self, pool: &BlockPool, host: &HostPool) -> Hit {
+        if self.job.bypasses_cache {
+            return Hit::default();
+        }
+
         let mut hit = self.find_hit_with(pool, |group, key| host.contains(group, key));
 
         if let Some(store) = &self.external_store {

@@ -153,6 +153,9 @@ pub struct ClientPlan {
     /// Whether streaming responses come without token counts.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub omits_stream_usage: bool,
+    /// Whether engines skip the prefix cache lookup for these requests.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub bypasses_cache: bool,
     /// Bytes of text per token, or `None` if clients send token IDs.
     pub bytes_per_token: Option<f64>,
     /// How long a client waits for output before abandoning an attempt.
@@ -204,6 +207,7 @@ impl Default for ClientPlan {
             has_session_ids: true,
             streaming: 1.0,
             omits_stream_usage: false,
+            bypasses_cache: false,
             bytes_per_token: None,
             timeout_ms: None,
             on_failure: OnFailure::default(),

@@ -25,9 +25,10 @@ fn gateway_statistics(keys: &str) -> RoutingStats {
 
 #[test]
 fn a_gateway_sees_cached_tokens_only_if_the_response_includes_them() {
+    assert_eq!(gateway_statistics("").measured, 0);
+
     for (keys, is_reported) in [
         ("workload.streaming = '100%'", true),
-        ("engine.omit_cached_tokens = true", false),
         (
             "workload = { streaming = '100%', stream_usage = false }",
             false,
@@ -37,7 +38,12 @@ fn a_gateway_sees_cached_tokens_only_if_the_response_includes_them() {
             true,
         ),
     ] {
-        assert_eq!(gateway_statistics(keys).measured > 0, is_reported, "{keys}");
+        let keys = format!("engine.omit_cached_tokens = false\n{keys}");
+        assert_eq!(
+            gateway_statistics(&keys).measured > 0,
+            is_reported,
+            "{keys}"
+        );
     }
 }
 
@@ -128,4 +134,17 @@ fn random_routing_is_uniform_and_ignores_the_previous_request() {
         .windows(2)
         .filter(|pair| pair[0].worker == pair[1].worker);
     assert!(is_a_quarter(repeats.count()));
+}
+
+#[test]
+fn requests_that_bypass_the_cache_are_neither_queries_nor_hits() {
+    let [run] = results(&[
+        SMALL_FLEET,
+        RANDOM,
+        "workload = { bypass_cache = true, sessions = '2/s' }",
+    ]);
+
+    assert_eq!(run.whole.errors, 0.0);
+    assert_eq!(run.whole.cache_hit_rate, Some(0.0));
+    assert_eq!(run.groups[0].engines.prefix_cache_hit_rate, None);
 }

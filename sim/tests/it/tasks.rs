@@ -135,6 +135,23 @@ fn the_first_failed_turn_decides_the_outcome_of_a_task() {
 }
 
 #[test]
+fn a_task_whose_first_turn_the_gateway_rejects_is_turned_away() {
+    let [run] = results(&["
+        gateways = 1
+        workers = 1
+        compare = ['covey']
+        warmup = '0s'
+        duration = '30s'
+        engine = { slots = 1, queue = 1 }
+        advanced.serving.gateway_waiting_max = 1
+        workload = { kind = 'uniform', sessions = '10/s', on_failure = 'abandon' }"]);
+
+    assert!(run.whole.tasks_turned_away > 100.0, "{:?}", run.whole);
+    assert!(run.whole.tasks_finished > 0.0);
+    assert_eq!(run.whole.tasks_abandoned, 0.0);
+}
+
+#[test]
 fn expectations_measure_the_workload_that_they_name() {
     let rest = "[[workload]]\nkind = 'uniform'\nprompt_tokens = 10\noutput_tokens = 1\nclients = 1\ntotal_sessions = 9
         [expect]\ntasks_finished = '== 11'

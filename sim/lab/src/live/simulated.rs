@@ -46,6 +46,7 @@ pub(super) fn scenario(options: &Options, clients: usize, sessions: usize) -> St
         prefill_tokens_per_s = {prefill_tokens_per_s}
         decode_step = '{decode_step_ms}ms'
         chunk_tokens = {chunk_tokens}
+        omit_cached_tokens = false
         attention_tokens = 0
         decode_read_tokens_per_s = 0"
     )

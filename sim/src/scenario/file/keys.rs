@@ -187,6 +187,9 @@ pub(super) struct WorkloadKeys {
     /// Whether streaming clients request token counts with `stream_options.include_usage`. Otherwise, gateways see
     /// neither the prompt length nor the cached tokens of a stream. Default: `true`.
     pub(super) stream_usage: Option<bool>,
+    /// Whether engines compute the whole prompt without a cache lookup, as vLLM does for `prompt_logprobs`. Such prompts
+    /// still fill the cache, but count as neither cache queries nor hits. Default: `false`.
+    pub(super) bypass_cache: Option<bool>,
     /// Bytes of text per token. Gateways initially assume 4, and learn the actual ratio from responses. Default: `3.6`.
     pub(super) bytes_per_token: Option<f64>,
     /// Whether clients send token IDs instead of text. Default: `false`.
@@ -395,7 +398,7 @@ pub(super) struct EngineKeys {
     /// The GPU KV cache size that the engine reports to gateways. Default: the actual size.
     pub(super) reported_cache_tokens: Option<u64>,
     /// Whether responses leave out `cached_tokens`, like vLLM without `--enable-prompt-tokens-details`. Default:
-    /// `false`.
+    /// `true`.
     pub(super) omit_cached_tokens: bool,
 }
 
@@ -434,7 +437,7 @@ impl Default for EngineKeys {
             external_store_tokens: 0,
             external_store_tokens_per_s: None,
             reported_cache_tokens: None,
-            omit_cached_tokens: false,
+            omit_cached_tokens: true,
         }
     }
 }

@@ -65,6 +65,8 @@ impl Origin {
                 setting: setting.clone(),
             });
         }
+
+        origin.file_migration.drop_removed_keys(&mut document);
         Ok((document, origin))
     }
 

@@ -1,4 +1,4 @@
-//! Backward compatibility for renamed scenario keys and routing methods.
+//! Backward compatibility for renamed or removed scenario keys, and renamed routing methods.
 //!
 //! Old names are replaced right after the TOML is parsed, so the rest of the parser only sees current names. A *path*
 //! identifies a key within a file, such as `workload[1].tenant`. The top level has the empty path.
@@ -23,6 +23,18 @@ const RENAMES: &[Rename] = &[
     Rename::method("mesh-events", "covey-events"),
 ];
 
+/// Tuning parameters that no longer exist. They are ignored with a warning.
+const REMOVED_TUNING_KEYS: [&str; 6] = [
+    "miss_step",
+    "misses_per_hit",
+    "overfull",
+    "hits_before_probe",
+    "load_step",
+    "loads_per_hit",
+];
+/// JSON pointers to the tuning tables of a scenario file and of a saved plan.
+const TUNING_TABLES: [&str; 2] = ["/tuning", "/advanced/serving/tuning"];
+
 /// The keys whose values are routing methods.
 const METHOD_PATHS: [&str; 2] = ["compare", "advanced.serving.method"];
 
@@ -31,6 +43,7 @@ const METHOD_PATHS: [&str; 2] = ["compare", "advanced.serving.method"];
 pub struct Rename {
     scope: Scope,
     old: &'static str,
+    /// Empty for a removed key.
     new: &'static str,
 }
 
@@ -41,6 +54,8 @@ enum Scope {
     Table(&'static str),
     /// As a routing method.
     Method,
+    /// As a tuning parameter that has no replacement.
+    RemovedTuning,
 }
 
 impl Rename {
@@ -76,6 +91,12 @@ impl fmt::Display for Rename {
             Scope::Table("") => write!(f, "the scenario key `{old}`")?,
             Scope::Table(table) => write!(f, "the scenario key `{old}` in [{table}]")?,
             Scope::Method => write!(f, "the method name `{old}`")?,
+            Scope::RemovedTuning => {
+                return write!(
+                    f,
+                    "the scenario key `{old}` in [tuning] no longer has an effect; remove it"
+                );
+            }
         }
         write!(f, " is deprecated; use `{new}` instead")
     }
@@ -127,6 +148,25 @@ impl Migration {
             Value::Null | Value::Bool(_) | Value::Number(_) => {}
         }
         Ok(())
+    }
+
+    /// Drops the tuning parameters that no longer exist from a whole document.
+    pub(super) fn drop_removed_keys(&mut self, document: &mut Value) {
+        for pointer in TUNING_TABLES {
+            let Some(Value::Object(table)) = document.pointer_mut(pointer) else {
+                continue;
+            };
+
+            for old in REMOVED_TUNING_KEYS {
+                if table.remove(old).is_some() {
+                    self.applied.insert(Rename {
+                        scope: Scope::RemovedTuning,
+                        old,
+                        new: "",
+                    });
+                }
+            }
+        }
     }
 
     /// Renames the keys directly inside the table at `path`.

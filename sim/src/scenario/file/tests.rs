@@ -521,6 +521,24 @@ fn each_old_name_is_reported_once_and_only_where_it_was_renamed() {
 }
 
 #[test]
+fn removed_tuning_keys_are_ignored_with_a_warning() {
+    for table in ["tuning", "advanced.serving.tuning"] {
+        let kept = format!("{table}.busy_weight = 3.0");
+        let removed = format!("{table}.overfull=99");
+        let in_file = parse_with(&format!("{kept}\n{removed}"), &[]).expect(table);
+        let in_override = parse_with(&kept, &[&removed]).expect(table);
+
+        for (scenario, warnings) in [in_file, in_override] {
+            assert_eq!(scenario, parse(&kept).expect(table));
+            assert_eq!(
+                warnings,
+                ["the scenario key `overfull` in [tuning] no longer has an effect; remove it"]
+            );
+        }
+    }
+}
+
+#[test]
 fn an_invalid_override_is_reported_under_the_name_that_it_uses() {
     for (file, option) in [
         ("slo.target = '5%'", "goodput.share=7"),

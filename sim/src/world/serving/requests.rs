@@ -216,7 +216,11 @@ impl World {
 
         let gateway = node.and_then(|node| self.slots[node].gateway.as_ref());
         let timeout_ms = clients.plan(&sent).timeout_ms;
-        let job = sent.request.job(sent.served as u64, clients.block_tokens);
+        let mut job = sent.request.job(sent.served as u64, clients.block_tokens);
+        if clients.plan(&sent).bypasses_cache {
+            job = job.bypassing_cache();
+        }
+
         let has_tokenizer = self.feeds.is_some();
         let submitted = gateway.map(|gateway| {
             Exchange::new(

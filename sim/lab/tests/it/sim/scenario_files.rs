@@ -321,7 +321,7 @@ async fn the_playback_shows_requests_and_killed_workers_and_can_be_played_again(
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(
         folder.path().join("f.toml"),
-        format!("{FLEET}compare = ['covey']"),
+        format!("{FLEET}compare = ['covey']\nengine.omit_cached_tokens = false"),
     )
     .unwrap();
     let recording = recording_of(folder.path(), &["run", "f.toml", "--watch"]).await;

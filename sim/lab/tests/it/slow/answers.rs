@@ -55,7 +55,8 @@ fn the_causes_of_computed_tokens_are_within_5_points_of_the_truth() {
         "workload = { kind = 'documents', sessions = '2/s' }\nengine.cache_tokens = 100_000",
         "workload = { kind = 'agents', sessions = '5/s' }\nfault = [{ slow = 'w0..w1', factor = 10, at = '125s', for = '40s' }]",
     ] {
-        watch(180, keys, |snapshot, world| {
+        let keys = format!("{keys}\nengine.omit_cached_tokens = false");
+        watch(180, &keys, |snapshot, world| {
             if world.now_us() < 180_000_000 {
                 return;
             }
