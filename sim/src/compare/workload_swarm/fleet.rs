@@ -42,7 +42,7 @@ impl RandomFleet {
             2
         };
 
-        let sessions = random.log_uniform_int(20, 48) / traffic.rollouts();
+        let sessions = random.log_uniform_int(18, 40) / traffic.rollouts();
         let session_tokens =
             (sessions * traffic.session_tokens() / workers).max(2 * traffic.longest_context());
         let cache_tokens = session_tokens + traffic.popular_prefix_tokens();

@@ -36,7 +36,7 @@ impl RandomTraffic {
             turns: random.log_uniform_int(3, 12),
             prefixes: random.log_uniform_int(1, 8),
             shared: random.log_uniform_int(100, 2_000),
-            prompt: random.log_uniform_int(1_500, 8_000),
+            prompt: random.log_uniform_int(1_500, 6_000),
             followup: random.log_uniform_int(50, 400),
             output: random.log_uniform_int(50, 200),
             rollouts: 1,
