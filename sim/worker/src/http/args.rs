@@ -33,6 +33,9 @@ pub struct WorkerArgs {
     /// Leave cached_tokens out of responses, as vLLM does by default
     #[arg(long, conflicts_with = "fixed_responses")]
     pub omit_cached_tokens: bool,
+    /// Tokens per stream event, like vLLM's option of the same name. The first token is always sent at once
+    #[arg(long, value_name = "TOKENS", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    pub stream_interval: u32,
     /// Maximum context length, counting prompt and response. Default: the longest request that fits into the cache
     #[arg(long, value_name = "TOKENS")]
     pub max_model_len: Option<u64>,
@@ -91,7 +94,10 @@ pub struct WorkerArgs {
 
 impl WorkerArgs {
     /// Returns the engine configuration that every data-parallel rank uses.
-    pub(super) fn engine_config(&self) -> Result<EngineConfig, WorkerError> {
+    ///
+    /// # Errors
+    /// If the cache options are invalid.
+    pub fn engine_config(&self) -> Result<EngineConfig, WorkerError> {
         Ok(EngineConfig {
             cache_tokens: self.cache_tokens,
             block_tokens: self.block_tokens,

@@ -59,6 +59,8 @@ struct DriverState {
     truth_waiters: Vec<oneshot::Sender<(KvTruth, f64)>>,
     /// The event channel of each unfinished request. The response length limits how far a channel can grow.
     event_senders: HashMap<RequestId, mpsc::UnboundedSender<Event>>,
+    /// After the first token, a request gets one event per this many tokens.
+    stream_interval: u32,
 }
 
 impl Driver {
@@ -74,6 +76,7 @@ impl Driver {
             history: None,
             truth_waiters: Vec::new(),
             event_senders: HashMap::new(),
+            stream_interval: 1,
         };
 
         let driver = Self {
@@ -88,6 +91,11 @@ impl Driver {
 
     pub(super) const fn config(&self) -> &EngineConfig {
         &self.config
+    }
+
+    /// Sets the number of tokens per token event.
+    pub(super) fn set_stream_interval(&self, tokens: u32) {
+        self.lock().stream_interval = tokens;
     }
 
     pub(super) fn has_manual_clock(&self) -> bool {
@@ -250,6 +258,13 @@ impl DriverState {
         }
 
         while let Some(event) = self.engine.poll_event() {
+            if let Event::Token { emitted, .. } = event
+                && emitted > 1
+                && !emitted.is_multiple_of(self.stream_interval)
+            {
+                continue;
+            }
+
             let (Event::Finished { id }
             | Event::Admitted { id, .. }
             | Event::Token { id, .. }

@@ -62,6 +62,7 @@ pub use self::driver::History;
 pub use self::error::ApiError;
 pub use self::kv::{BindError, KvArgs};
 pub use self::manual_clock::ManualClock;
+pub use self::template::IMAGE_TOKENS;
 pub use self::transfer::Mode;
 
 use self::driver::Driver;
@@ -154,6 +155,9 @@ impl Worker {
         let (drivers, channels): (Vec<_>, Vec<_>) = (0..args.data_parallel_size)
             .map(|_| Driver::new(config.clone()))
             .unzip();
+        for driver in &drivers {
+            driver.set_stream_interval(args.stream_interval);
+        }
 
         let context_tokens = args.max_model_len.unwrap_or(config.request_tokens_max());
         let server = Server {

@@ -102,7 +102,7 @@ impl Reply {
         Ok(body)
     }
 
-    /// Returns a stream with one event per token.
+    /// Returns a stream with one event for each token event of the driver.
     pub(super) fn into_stream(self) -> Response {
         let events = stream::unfold(self, |mut reply| async {
             let bytes = reply.next_events().await?;
@@ -175,14 +175,19 @@ impl Reply {
         text
     }
 
-    /// Returns the events that end a stream: the finish reason, the usage if requested, and `[DONE]`.
+    /// Returns the events that end a stream: any unsent text, the finish reason, the usage if requested, and `[DONE]`.
     fn final_events(&mut self) -> String {
+        let mut text = String::new();
+        if self.sent_bytes < self.request.response.text.len() {
+            text = self.token_events(self.request.job.output_tokens());
+        }
+
         let choice = match self.request.route {
             Route::Chat => json!({"index": 0, "delta": {}}),
             Route::Text => json!({"index": 0, "text": ""}),
         };
         let choice = self.with_token_ids(choice, self.request.job.output_tokens());
-        let mut text = self.chunk(choice, Some(self.request.response.finish_reason));
+        text.push_str(&self.chunk(choice, Some(self.request.response.finish_reason)));
 
         if self.request.include_usage {
             let mut usage = self.envelope(self.chunk_object(), &[]);

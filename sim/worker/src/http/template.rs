@@ -5,8 +5,13 @@
 
 use std::fmt::Write as _;
 
+use covey_engine::TOKEN_BYTES;
 use serde::Deserialize;
 use serde_json::Value;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// The length of every image in a prompt, whatever its size, as in Gemma 3.
+pub const IMAGE_TOKENS: usize = 256;
 
 /// An OpenAI chat message. Fields that do not affect the prompt are ignored.
 #[derive(Clone, Debug, Deserialize)]
@@ -22,7 +27,9 @@ pub(super) struct Message {
 /// The client sent content that the template cannot render. Each variant holds the message's index.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RenderError {
-    #[error("messages[{0}].content has a part that is not text: only text is supported")]
+    #[error(
+        "messages[{0}].content has a part that is not text or an image URL: other parts are not supported"
+    )]
     NonTextPart(usize),
     #[error("messages[{0}].content must be a string or a list of text parts")]
     WrongType(usize),
@@ -63,13 +70,18 @@ impl Message {
         Ok(())
     }
 
-    /// Appends the content, which may be absent, a string, or a list of text parts.
+    /// Appends the content, which may be absent, a string, or a list of text and image parts.
     fn render_content(&self, index: usize, text: &mut String) -> Result<(), RenderError> {
         match &self.content {
             Value::Null => {}
             Value::String(content) => text.push_str(content),
             Value::Array(parts) => {
                 for part in parts {
+                    if let Some(url) = part["image_url"]["url"].as_str() {
+                        text.push_str(&image_placeholder(url));
+                        continue;
+                    }
+
                     let part_text = part["text"]
                         .as_str()
                         .ok_or(RenderError::NonTextPart(index))?;
@@ -82,6 +94,12 @@ impl Message {
         }
         Ok(())
     }
+}
+
+/// Returns [`IMAGE_TOKENS`] tokens of text that identify an image.
+fn image_placeholder(url: &str) -> String {
+    let hash = format!("{:016x}", xxh3_64(url.as_bytes()));
+    hash.repeat(IMAGE_TOKENS * TOKEN_BYTES / hash.len())
 }
 
 #[cfg(test)]
