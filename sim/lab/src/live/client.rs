@@ -214,14 +214,7 @@ impl Client {
 
         let sent = Instant::now();
         let mut response = open(request).await?;
-        let mut parser = ResponseParser::default();
-        while let Some(bytes) = response
-            .chunk()
-            .await
-            .map_err(|error| Failure::Truncated(cause(&error)))?
-        {
-            parser.push(&bytes, sent.elapsed())?;
-        }
+        let parser = ResponseParser::read(&mut response, sent).await?;
         parser.finish(chat.expected_response, response.headers())
     }
 
@@ -304,7 +297,7 @@ fn excerpt(bytes: &[u8]) -> String {
 
 /// An incremental parser for a response body: either server-sent events, or one JSON object without a newline.
 #[derive(Debug, Default)]
-struct ResponseParser {
+pub(super) struct ResponseParser {
     /// The bytes received since the last newline.
     partial_line: Vec<u8>,
     /// The time to first token, once any text has arrived.
@@ -320,6 +313,19 @@ struct ResponseParser {
 }
 
 impl ResponseParser {
+    /// Reads the whole response to a request that was sent at `sent`.
+    pub(super) async fn read(response: &mut Response, sent: Instant) -> Result<Self, Failure> {
+        let mut parser = Self::default();
+        while let Some(bytes) = response
+            .chunk()
+            .await
+            .map_err(|error| Failure::Truncated(cause(&error)))?
+        {
+            parser.push(&bytes, sent.elapsed())?;
+        }
+        Ok(parser)
+    }
+
     /// Appends a chunk that arrived `elapsed` after the request was sent, and parses the lines that it completes.
     fn push(&mut self, bytes: &[u8], elapsed: Duration) -> Result<(), Failure> {
         self.elapsed = elapsed;
@@ -366,8 +372,8 @@ impl ResponseParser {
         Ok(())
     }
 
-    /// Checks that the response is complete and matches `script`, and returns its measurements.
-    fn finish(mut self, script: &str, headers: &HeaderMap) -> Result<Reply, Failure> {
+    /// Checks that the response is complete and matches `script`, and returns its time to first token.
+    pub(super) fn verify(&mut self, script: &str) -> Result<Duration, Failure> {
         // Without `[DONE]`, the remaining bytes must be a non-streaming response. Anything else was truncated.
         if !self.is_done {
             let body = std::mem::take(&mut self.partial_line);
@@ -388,9 +394,13 @@ impl ResponseParser {
                 "the response contains no text".to_owned(),
             ));
         };
+        Ok(ttft)
+    }
 
+    /// Verifies the response against `script`, and returns its measurements.
+    fn finish(mut self, script: &str, headers: &HeaderMap) -> Result<Reply, Failure> {
         Ok(Reply {
-            ttft,
+            ttft: self.verify(script)?,
             prompt_tokens: self.token_count("/prompt_tokens")?,
             cached_tokens: self.token_count("/prompt_tokens_details/cached_tokens")?,
             worker: parse_header(headers, "x-covey-worker"),

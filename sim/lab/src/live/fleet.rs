@@ -22,7 +22,7 @@ use super::haproxy::Haproxy;
 use super::load::Targets;
 use super::method::Method;
 use super::setup::{Envoys, Setup};
-use super::{MODEL, command};
+use super::{MODEL, command, vllm_admission};
 use crate::launch::{
     Engine, Envoy, Gateway, Mesh, Settings, Switch, Wait, free_address, write_private,
 };
@@ -165,9 +165,13 @@ impl Fleet {
             }
         } else {
             for _ in 0..setup.gateways() {
-                let router = setup
-                    .method
-                    .start_third_party(program(setup)?, active_urls)?;
+                let mut program = program(setup)?;
+                if setup.method == Method::VllmAdmission {
+                    let engine = self.engines[0].args.engine_config()?;
+                    program.args(vllm_admission::flags(&engine));
+                }
+
+                let router = setup.method.start_third_party(program, active_urls)?;
                 self.gateways.push(router);
             }
         }

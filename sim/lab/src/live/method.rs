@@ -37,6 +37,8 @@ pub(super) enum Method {
     VllmRouter,
     /// Several vllm-router instances that hash a session header
     VllmSessions,
+    /// Several vllm-router instances with calibrated admission control. Each session is pinned to one instance
+    VllmAdmission,
     /// One sglang-router with its cache-aware policy
     SglangRouter,
     /// One sglang-router that pins each session to the least-loaded engine
@@ -66,6 +68,7 @@ impl Method {
             Self::VllmRouter => "vllm-router",
             Self::SglangRouter => "sglang-router",
             Self::VllmSessions => "vllm-sessions",
+            Self::VllmAdmission => "vllm-admission",
             Self::SglangSessions => "sglang-sessions",
             Self::Smg => "smg",
             Self::SmgSessions => "smg-sessions",
@@ -110,7 +113,7 @@ impl Method {
     pub(super) fn balance(self) -> BalancingPolicy {
         if self == Self::StickTable {
             BalancingPolicy::StickTable
-        } else if self == Self::Sticky {
+        } else if matches!(self, Self::Sticky | Self::VllmAdmission) {
             BalancingPolicy::RandomPerSession
         } else {
             BalancingPolicy::Random
@@ -121,6 +124,7 @@ impl Method {
     pub(super) const fn session_header(self) -> Option<&'static str> {
         match self {
             Self::VllmSessions | Self::Haproxy => Some("x-session-id"),
+            Self::VllmAdmission => Some("x-claude-code-session-id"),
             Self::SglangSessions | Self::SmgSessions => Some("x-smg-routing-key"),
             Self::Covey
             | Self::Off
@@ -142,8 +146,10 @@ impl Method {
     /// If it is not installed.
     pub(super) fn program(self, options: &Options) -> Result<PathBuf> {
         match self {
-            Self::VllmRouter | Self::VllmSessions => in_routers_dir("vllm-router", options)
-                .context("vllm-router is not installed; run `make benchmark` to install it"),
+            Self::VllmRouter | Self::VllmSessions | Self::VllmAdmission => {
+                in_routers_dir("vllm-router", options)
+                    .context("vllm-router is not installed; run `make benchmark` to install it")
+            }
             Self::SglangRouter | Self::SglangSessions => in_routers_dir("sglang-router", options)
                 .context("sglang-router is not installed; run `make benchmark` to install it"),
             Self::Smg | Self::SmgSessions => {

@@ -24,6 +24,7 @@ mod run;
 mod setup;
 mod simulated;
 mod tracer;
+mod vllm_admission;
 
 use std::ffi::OsStr;
 use std::os::unix::process::CommandExt as _;

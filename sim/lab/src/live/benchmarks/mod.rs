@@ -2,6 +2,7 @@
 //!
 //! This module is behind the `benchmarks` Cargo feature, which `make benchmark-build` enables.
 
+mod admission;
 mod arrivals;
 mod costs;
 mod cpu;
@@ -26,6 +27,8 @@ use tokio::runtime::Builder;
 pub enum Command {
     /// Compare Covey with other routers under the same load
     Benchmark(Box<routers::BenchmarkArgs>),
+    /// Play the admission control scenarios with real processes, and check Covey's targets
+    Admission(Box<admission::AdmissionArgs>),
     /// Measure CPU time per request for Covey, nginx and other routers
     Cpu(Box<cpu::CpuArgs>),
     /// Measure memory per stream and CPU time per token for Covey and nginx, with many slow streams
@@ -57,6 +60,7 @@ impl Command {
         runtime.block_on(async {
             match self {
                 Self::Benchmark(args) => routers::run(args).await,
+                Self::Admission(args) => admission::run(args).await,
                 Self::Cpu(args) => cpu::run(args).await,
                 Self::Streams(args) => streams::run(args).await,
                 Self::Idle(args) => idle::run(args).await,
