@@ -28,6 +28,8 @@ pub(crate) struct Options<'a> {
     pub(crate) host_tier: Option<HostTier>,
     /// Names of the LoRA adapters to create and load. Only for vLLM.
     pub(crate) adapters: &'a [&'a str],
+    /// Whether the engine omits `cached_tokens` and publishes no KV events, as it does by default. Only for vLLM.
+    pub(crate) has_default_reporting: bool,
 }
 
 /// The offloading of blocks to host memory: see `host_tier.py`.
@@ -46,6 +48,7 @@ impl<'a> Options<'a> {
             has_nixl: false,
             host_tier: None,
             adapters: &[],
+            has_default_reporting: false,
         }
     }
 }
@@ -93,8 +96,10 @@ impl Installation {
         command
             .args(["--served-model-name", options.model.name])
             .args(["--host", "127.0.0.1", "--port", &ports.http.to_string()])
-            .args(["--dtype", &options.model.dtype()])
-            .args(["--kv-events-config", &events.to_string()]);
+            .args(["--dtype", &options.model.dtype()]);
+        if !options.has_default_reporting {
+            command.args(["--kv-events-config", &events.to_string()]);
+        }
         if !options.model.has_weights() {
             command.args(["--load-format", "dummy"]);
         }
@@ -120,7 +125,7 @@ impl Installation {
                 "--num-gpu-blocks-override={}",
                 options.cache_blocks
             ))
-            .args(["--enforce-eager", "--enable-prompt-tokens-details"])
+            .arg("--enforce-eager")
             // Saves one process, and its imports. On a CPU, vLLM ignores the option without the variable.
             .args(["--distributed-executor-backend", "uni"])
             .env("VLLM_ENABLE_V1_MULTIPROCESSING", "0")
@@ -142,6 +147,9 @@ impl Installation {
             // Responses can be retrieved and continued.
             .env("VLLM_ENABLE_RESPONSES_API_STORE", "1")
             .env("VLLM_NO_USAGE_STATS", "1");
+        if !options.has_default_reporting {
+            command.arg("--enable-prompt-tokens-details");
+        }
         if !options.adapters.is_empty() {
             command.args(["--enable-lora", "--lora-modules"]);
             for name in options.adapters {
