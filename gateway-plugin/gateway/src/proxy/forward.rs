@@ -273,7 +273,8 @@ async fn route_request(
         Some(api) if can_start_early => api,
         _ => {
             let dispatch = router.dispatch(request).with_permit(permit);
-            return send_with_retries(context.clone(), dispatch, outgoing).await;
+            // Without the box, streams would carry space for this future in addition to their own boxed copy.
+            return Box::pin(send_with_retries(context.clone(), dispatch, outgoing)).await;
         }
     };
 
@@ -619,4 +620,28 @@ fn add_decision_headers(response: &mut Response, decision: &Decision) {
     headers.insert(headers::PREDICTED, decision.chosen.predicted_tokens.into());
     headers.insert(headers::LOOKUP_US, decision.lookup_us.into());
     headers.insert(headers::REASON, headers::value(decision.reason.name()));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn future_bytes<A, B, C, F: Future>(_function: impl Fn(A, B, C) -> F) -> usize {
+        size_of::<F>()
+    }
+
+    /// hyper gives each connection several buffers of 8 KiB or more, whose pages mostly stay untouched. If a buffer
+    /// reuses the memory of a finished future instead, all of its pages are resident for the whole stream.
+    #[test]
+    fn request_futures_do_not_share_a_size_class_with_connection_buffers() {
+        /// mimalloc's largest size class below 8 KiB.
+        const BYTES_MAX: usize = 7 << 10;
+
+        for bytes in [future_bytes(handle), future_bytes(send_with_retries)] {
+            assert!(
+                bytes <= BYTES_MAX,
+                "a future takes {bytes} bytes: box its largest part"
+            );
+        }
+    }
 }

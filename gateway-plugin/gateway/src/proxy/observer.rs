@@ -39,8 +39,9 @@ enum FailedLease {
 pub(crate) struct Observer {
     context: RequestContext,
     worker: Arc<Worker>,
-    /// `None` once the attempt has ended.
-    lease: Option<Lease>,
+    /// `None` once the attempt has ended. The lease is boxed, because each async function that takes the observer by
+    /// value stores another copy of it.
+    lease: Option<Box<Lease>>,
     attempt: Arc<Attempt>,
     status: Option<u16>,
     /// Set if the attempt failed before any output, so that it may be retried on another worker.
@@ -65,7 +66,7 @@ impl Observer {
             last_token: None,
             context: context.clone(),
             worker: Arc::clone(lease.worker()),
-            lease: Some(lease),
+            lease: Some(Box::new(lease)),
         }
     }
 
@@ -202,7 +203,9 @@ impl Observer {
     /// Maps a 500 to 503 if its body shows that the engine merely refused the request.
     pub(super) fn effective_status(&self, status: StatusCode, body: &[u8]) -> StatusCode {
         let is_refusal = |lease: &Lease| lease.output().is_refusal(body);
-        if status == StatusCode::INTERNAL_SERVER_ERROR && self.lease.iter().any(is_refusal) {
+        if status == StatusCode::INTERNAL_SERVER_ERROR
+            && self.lease.as_deref().is_some_and(is_refusal)
+        {
             StatusCode::SERVICE_UNAVAILABLE
         } else {
             status
@@ -420,7 +423,7 @@ impl Observer {
     /// Records the attempt's result and whether it may be retried. Returns the lease for the caller to finish, or
     /// `None` if the attempt had already ended.
     fn record_end(&mut self, ending: Ending) -> Option<Lease> {
-        let lease = self.lease.take()?;
+        let lease = *self.lease.take()?;
         self.stage = Span::none();
         let output = lease.output();
 
