@@ -737,7 +737,7 @@ impl Lease {
         let queued = self.decision.waited;
         let total = queued + self.router.clock.since(self.started_us);
         let was_waiting = !self.has_first_token()
-            && self.response != Response::Withdrawn
+            && (self.response == Response::Awaited || self.is_accepted())
             && self.decision.role.generates();
 
         if was_waiting && queued * 4 > total {

@@ -19,6 +19,7 @@ use covey_router::{Rejection, Router};
 
 use super::super::{Checks, World};
 use super::exchange::{Exchange, token_key};
+use crate::check::invariants::i14_shedding::Timeouts;
 use crate::check::invariants::{Published, Query, QueueOccupancy, Unrouted, check_unrouted};
 use crate::scenario::{Fault, WorkerRole};
 use crate::workload::{MODEL, RequestForm};
@@ -38,6 +39,7 @@ pub(super) struct Audit {
     recent: VecDeque<Query>,
     /// The last time during recovery that any engine had a request.
     busy_us: u64,
+    pub(super) timeouts: Timeouts,
 }
 
 impl Audit {
@@ -172,6 +174,20 @@ impl World {
         let Some((node, router)) = self.audited_router(node) else {
             return;
         };
+
+        if *rejection == Rejection::Shed {
+            let service = self.serving();
+            let request = &service.in_flight[&request_id];
+            let name = self.slots[node].name.as_str();
+            let violation = service.audit.timeouts.check_shed(
+                name,
+                request.sent.request.tenant,
+                request.arrived_us,
+            );
+
+            self.outcome.violations.extend(violation);
+            return self.increment_counter("request-shed");
+        }
 
         if *rejection == Rejection::QueueFull {
             // Include woken requests: one that waited for a cold start occupies its place until it is polled again.

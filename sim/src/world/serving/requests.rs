@@ -274,6 +274,16 @@ impl World {
     pub(super) fn time_out(&mut self, request_id: usize) {
         if self.service().in_flight.contains_key(&request_id) && !self.has_output(request_id) {
             self.increment_counter("request-abandoned");
+
+            let now_us = self.now_us;
+            let service = self.service();
+            let request = &service.in_flight[&request_id];
+            service.audit.timeouts.record(
+                request.sent.request.tenant,
+                now_us - request.arrived_us,
+                now_us,
+            );
+
             let node = self.in_flight(request_id).node;
             if let Some(gateway) = node.and_then(|node| self.slots[node].gateway.as_mut()) {
                 gateway.keeps_pending_until_us = self.now_us + PENDING_AFTER_ABORT_US;
