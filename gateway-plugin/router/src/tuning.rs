@@ -54,7 +54,7 @@ pub struct Tuning {
     /// The KV cache utilization up to which new conversations are admitted. The rest is headroom for active ones to
     /// grow.
     pub admitted_share: f64,
-    /// The additional fraction of the cache that started conversations may use, and new ones while no request is queued.
+    /// The additional fraction of the cache that new conversations may use while no request is queued.
     pub peak_share: f64,
     /// With offloading, new conversations are admitted only while running requests use less than this fraction of the
     /// GPU cache.
@@ -126,11 +126,11 @@ impl Tuning {
         engine_wait_ms: 100.0,
         reserve_token_ms: 32.0,
         reserve_cost: 0.09,
-        waste_target: 0.04,
-        budget_gain: 0.2,
+        waste_target: 0.03,
+        budget_gain: 0.25,
         usage_margin: 0.25,
         batch_weight: 1.0,
-        load_cost: 0.1,
+        load_cost: 0.25,
         cheap_size: 0.01,
         cheap_share: 0.1,
     };

@@ -34,7 +34,7 @@ const BINDING_SHARE: f64 = 0.5;
 const THRASHING_FACTOR: f64 = 4.0;
 /// The [`Control::reuse_time`] from which the whole [`Tuning::usage_margin`] is kept free.
 const HIGH_STAKE: f64 = 1.8;
-/// While cache hits matter, one increase takes at most this fraction of the free memory.
+/// While cache hits matter, one increase takes at most this fraction of the spare capacity.
 const APPROACH: f64 = 0.15;
 /// The time constant with which an unused budget returns to the stated size, in seconds.
 const RETURN_S: f64 = 300.0;
@@ -159,7 +159,9 @@ impl Control {
             tuning.admitted_share
         };
         let is_binding = interval.fill >= binding_share * self.scale;
-        let may_increase = is_binding && free_memory > 0.0 && !is_congested;
+        // An engine that is busy with prefills gains nothing from more requests, however much memory it has.
+        let spare = free_memory.min(usage_target - interval.prefill_time);
+        let may_increase = is_binding && spare > 0.0 && !is_congested;
         let increases = std::mem::take(&mut self.increases);
 
         // With this scale, a working set that fills the budget would bring the KV usage to its target.
@@ -168,14 +170,14 @@ impl Control {
         if is_congested && free_memory < 0.0 && fitting < self.scale {
             self.scale = (self.scale * fitting).sqrt();
         } else if is_batch_too_small && may_increase {
-            self.scale *= 1.0 + (free_memory / 2.0).min(STEP_MAX);
+            self.scale *= 1.0 + (spare / 2.0).min(STEP_MAX);
         } else if wasted_time > tuning.waste_target && !is_batch_too_small {
             self.decrease(interval.fill, wasted_time, tuning);
         } else if may_increase {
             if wasted_time < tuning.waste_target / 2.0 {
                 self.increases = increases.saturating_add(1);
             }
-            self.increase(free_memory, wasted_time, tuning);
+            self.increase(spare, wasted_time, tuning);
         } else if !is_binding {
             self.scale = self.scale.powf((-interval.seconds / RETURN_S).exp());
         }
@@ -207,10 +209,10 @@ impl Control {
         self.scale = (self.scale * (1.0 - step.min(STEP_MAX))).max(fill);
     }
 
-    fn increase(&mut self, free_memory: f64, wasted_time: f64, tuning: &Tuning) {
+    fn increase(&mut self, spare: f64, wasted_time: f64, tuning: &Tuning) {
         let acceleration = 1.0 + (f64::from(self.increases) / INTERVALS_TO_DOUBLE).powi(2);
         let step = tuning.budget_gain * (tuning.waste_target - wasted_time.max(0.0));
-        self.scale *= 1.0 + (step * acceleration).min(free_memory * APPROACH);
+        self.scale *= 1.0 + (step * acceleration).min(spare * APPROACH);
     }
 }
 

@@ -111,6 +111,8 @@ struct Totals {
     queried: f64,
     on_device: f64,
     loaded: f64,
+    /// The tokens that may miss in a cache of any size.
+    uncertain: f64,
 }
 
 impl KvMeter {
@@ -190,7 +192,8 @@ impl KvMeter {
         let computed = not_on_device - loaded;
 
         let own = placed.all - placed.shared;
-        let missed = not_on_device - (own - placed.live) + placed.moved;
+        let expected = own - placed.live + totals.uncertain * estimated_per_token;
+        let missed = not_on_device - expected + placed.moved;
         let reusable = (own * reading.returning_share).max(1.0);
         let miss_rate = (missed / reusable).clamp(-1.0, 1.0);
         if miss_rate > SIGNIFICANT_MISS_RATE {
@@ -264,7 +267,12 @@ impl Totals {
         let prompts = last.prompt_tokens.saturating_sub(first.prompt_tokens);
         let queried = last.queried_tokens.unwrap_or(0) - first.queried_tokens.unwrap_or(0);
 
+        // Chat templates and recurrent layers often prevent the reuse of outputs, and a prompt's last block is incomplete.
+        let outputs = last.generated_tokens.saturating_sub(first.generated_tokens) as f64;
+        let remainders = f64::from(ended.prompts) * f64::from(last.block_tokens.unwrap_or(0)) / 2.0;
+
         for (total, new) in [
+            (&mut self.uncertain, outputs + remainders),
             (&mut self.seconds, seconds),
             (&mut self.placed.all, ended.placed.all),
             (&mut self.placed.shared, ended.placed.shared),

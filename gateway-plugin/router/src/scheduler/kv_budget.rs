@@ -55,7 +55,7 @@ pub(super) struct Cache {
     pub(super) pinned: f64,
     /// The longest new conversation that fits.
     pub(super) headroom: f64,
-    /// Additional headroom for started conversations. New ones may use it only while no request is queued.
+    /// Additional headroom for a burst, which is available only while no request is queued.
     pub(super) burst_headroom: f64,
 }
 

@@ -313,8 +313,9 @@ impl Scheduler {
                 .get(&worker.no())
                 .copied()
                 .unwrap_or(0);
-            self.add_headroom(&mut opening, context, worker, self.kv_budget(context));
-            opening.headroom = opening.headroom.min(previous);
+            opening.headroom = self
+                .headroom(context, worker, self.kv_budget(context))
+                .min(previous);
         }
 
         let mut offers = self.offers(context, Role::Both);
@@ -571,7 +572,6 @@ impl Scheduler {
             tenant: request.tenant,
             usage: context.usage(request.tenant.id),
             priority: request.priority,
-            is_started: hold.is_started && !hold.is_preempted,
             tokens: hold.tokens,
             target: hold.target,
             since: submission.place.since,
@@ -813,8 +813,7 @@ impl Scheduler {
 
             let mut opening = self.opening(context, worker);
             if provides_headroom {
-                self.add_headroom(&mut opening, context, worker, budget);
-                opening.headroom = self.stable_headroom(opening);
+                opening.headroom = self.stable_headroom(context, worker, budget);
             }
             if generates || provides_headroom {
                 openings.push(opening);
@@ -874,7 +873,6 @@ impl Scheduler {
 
         Opening {
             headroom: i64::MIN,
-            growth_headroom: 0,
             id_hash: worker.id_hash(),
             worker: worker.no(),
             slots: context.free_slots(worker, class),
@@ -883,27 +881,27 @@ impl Scheduler {
 
     /// Returns the headroom that a worker has had for two ticks. A request stops counting as load a moment before its
     /// placement appears, and that gap must not be handed out.
-    fn stable_headroom(&mut self, opening: Opening) -> i64 {
-        let previous = self
-            .previous_headroom
-            .insert(opening.worker, opening.headroom);
-        opening.headroom.min(previous.unwrap_or(0))
-    }
-
-    fn add_headroom(
-        &self,
-        opening: &mut Opening,
+    fn stable_headroom(
+        &mut self,
         context: &Context<'_>,
         worker: &Worker,
         budget: Option<KvBudget<'_>>,
-    ) {
+    ) -> i64 {
+        let headroom = self.headroom(context, worker, budget);
+        let previous = self.previous_headroom.insert(worker.no(), headroom);
+        headroom.min(previous.unwrap_or(0))
+    }
+
+    fn headroom(
+        &self,
+        context: &Context<'_>,
+        worker: &Worker,
+        budget: Option<KvBudget<'_>>,
+    ) -> i64 {
         match budget.and_then(|budget| budget.cache(worker)) {
-            Some(_) if context.now_us < self.admission.catching_up_until_us => opening.headroom = 0,
-            Some(cache) => {
-                opening.headroom = cache.headroom as i64;
-                opening.growth_headroom = cache.burst_headroom as i64;
-            }
-            None => opening.headroom = i64::MAX,
+            Some(_) if context.now_us < self.admission.catching_up_until_us => 0,
+            Some(cache) => cache.headroom as i64,
+            None => i64::MAX,
         }
     }
 

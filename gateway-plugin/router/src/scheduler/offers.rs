@@ -89,7 +89,8 @@ impl Requests for Offers<'_> {
 
         // A few cache misses cost less than a task that fails midway.
         let class = Class::of(&entry.submission.request);
-        if ticket.is_started
+        if entry.hold.is_started
+            && !entry.hold.is_preempted
             && let Some(wait_us_max) = self
                 .shedding
                 .started_wait_us_max(class, self.queue.peers_impatient())

@@ -29,8 +29,6 @@ pub(crate) struct Ticket {
     pub(crate) priority_min: i32,
     /// The KV cache headroom that the request needs, in tokens. With 0, it needs only a slot.
     pub(crate) tokens: u32,
-    /// Whether the request continues a conversation, and may therefore use the headroom that is kept for growth.
-    pub(crate) is_started: bool,
     pub(crate) target: Target,
 }
 

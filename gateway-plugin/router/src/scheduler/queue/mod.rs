@@ -50,7 +50,6 @@ pub(super) struct NewTicket {
     pub(super) usage: f64,
     pub(super) priority: i32,
     pub(super) tokens: u32,
-    pub(super) is_started: bool,
     pub(super) target: Target,
     /// The [`Ticket::since`] from the request's previous stay in the queue.
     pub(super) since: Option<i64>,
@@ -187,7 +186,6 @@ impl Queue {
             tenant: new.tenant.id,
             priority_min: new.tenant.priority_min,
             tokens: new.tokens,
-            is_started: new.is_started,
             target: new.target,
         };
         let len_before = self.tenant_len(ticket.tenant);

@@ -31,8 +31,6 @@ pub(crate) struct Opening {
     pub(crate) id_hash: u64,
     pub(crate) worker: WorkerNo,
     pub(crate) slots: u32,
-    /// The additional headroom for started conversations, in tokens.
-    pub(crate) growth_headroom: i64,
 }
 
 /// What a round needs to know about the requests behind the tickets.
@@ -223,13 +221,9 @@ impl<'a, R: Requests> Round<'a, R> {
 
     fn may_take_headroom(&mut self, ticket: &Ticket, opening: Opening) -> bool {
         let is_first = std::mem::take(&mut self.is_first_for_headroom);
-        let mut headroom = opening.headroom;
-        if ticket.is_started {
-            headroom = headroom.saturating_add(opening.growth_headroom);
-        }
 
         // Only a request's own gateway decides that it is starving, because the gateways' speed estimates differ.
-        headroom >= ticket.tokens.into()
+        opening.headroom >= ticket.tokens.into()
             || (is_first
                 && self.queue.is_own(ticket)
                 && self.requests.is_starving(ticket, opening.worker))

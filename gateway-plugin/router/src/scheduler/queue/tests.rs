@@ -15,7 +15,6 @@ const fn tenant(id: u64, priority_min: i32) -> Tenant {
 
 fn request(tenant: Tenant, priority: i32, tokens: u32) -> NewTicket {
     NewTicket {
-        is_started: false,
         tenant,
         priority,
         tokens,
@@ -89,7 +88,6 @@ impl Gateway {
 
     fn run_round(&mut self, slots: u32, headroom: &[i64], now: Now) -> Vec<Ticket> {
         let openings = (0..).zip(headroom).map(|(worker, &headroom)| Opening {
-            growth_headroom: 0,
             headroom,
             id_hash: worker.into(),
             worker: WorkerNo(worker),
@@ -363,7 +361,6 @@ fn the_expected_wait_follows_the_drain_rate_and_the_fair_order() {
 #[test]
 fn the_largest_head_fits_a_register() {
     let ticket = Ticket {
-        is_started: false,
         priority: i32::MIN,
         since: i64::MIN,
         id: u64::MAX,
