@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use clap::{Parser, Subcommand};
 
 pub use self::tools::{
-    AdminArgs, DiffArgs, DoctorArgs, ExplainArgs, QuarantineArgs, QuarantineCommand, RecordArgs,
-    StatusArgs, TraceArgs, WorkersArgs, WorkersCommand,
+    AccessArgs, AdminArgs, DiffArgs, DoctorArgs, ExplainArgs, QuarantineArgs, QuarantineCommand,
+    RecordArgs, StatusArgs, TraceArgs, WorkersArgs, WorkersCommand,
 };
 use super::gateway::GatewayArgs;
 use super::init::InitArgs;
@@ -86,7 +86,7 @@ mod tests {
             let Command::Workers(args) = cli.command else {
                 panic!("another command");
             };
-            assert_eq!(args.gateways.admin, ["a:1", "b:2"]);
+            assert_eq!(args.access.gateways.admin, ["a:1", "b:2"]);
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::admin::quarantine::QuarantineEntry;
 /// # Errors
 /// Returns [`ToolError`] if the token file is unreadable, or the gateway does not respond or rejects the change.
 pub async fn quarantine(args: &QuarantineArgs) -> Result<String, ToolError> {
-    let client = AdminClient::new(args.gateways.first(), args.timeout)?;
+    let client = AdminClient::new(args.access.gateways.first(), args.access.timeout)?;
 
     match &args.command {
         QuarantineCommand::List { json } => {
@@ -26,7 +26,7 @@ pub async fn quarantine(args: &QuarantineArgs) -> Result<String, ToolError> {
             }
         }
         QuarantineCommand::Clear { id, all } => {
-            let token = read_token(args.token_file.as_deref())?;
+            let token = read_token(args.access.token_file.as_deref())?;
             let body = json!({"id": id, "all": all});
             let reply = client
                 .post("/quarantine/clear", token.as_deref(), &body)

@@ -27,7 +27,7 @@ const OUTAGE_MAX: Duration = Duration::from_secs(30);
 /// # Errors
 /// Returns [`ToolError`] if the token file is unreadable, or the gateway does not respond or rejects the change.
 pub async fn workers(args: &WorkersArgs) -> Result<String, ToolError> {
-    let client = AdminClient::new(args.gateways.first(), args.timeout)?;
+    let client = AdminClient::new(args.access.gateways.first(), args.access.timeout)?;
     let (action, body) = match &args.command {
         WorkersCommand::List { json } => return list(&client, *json).await,
         WorkersCommand::Add { worker } => ("add", json!({"worker": worker})),
@@ -38,7 +38,7 @@ pub async fn workers(args: &WorkersArgs) -> Result<String, ToolError> {
         WorkersCommand::Remove { worker } => ("remove", json!({"worker": worker})),
     };
 
-    let token = read_token(args.token_file.as_deref())?;
+    let token = read_token(args.access.token_file.as_deref())?;
     let path = format!("/workers/{action}");
     let should_wait = matches!(args.command, WorkersCommand::Drain { wait: true, .. });
     let retry_for = if should_wait {

@@ -34,6 +34,26 @@ impl AdminArgs {
     }
 }
 
+/// Flags shared by the commands whose subcommands can change the mesh's state.
+#[derive(Debug, Args)]
+pub struct AccessArgs {
+    /// Any gateway in the mesh.
+    #[command(flatten)]
+    pub gateways: AdminArgs,
+    /// File containing the admin token (see `admin.token_file`). By default, admin ports on a loopback address need no
+    /// token.
+    #[arg(
+        long,
+        global = true,
+        env = "COVEY_ADMIN_TOKEN_FILE",
+        value_name = "FILE"
+    )]
+    pub token_file: Option<PathBuf>,
+    /// How long to wait for a response (seconds, or with a unit: ms, s, m, h).
+    #[arg(long, global = true, default_value = "3s", value_parser = parse_duration, value_name = "TIME")]
+    pub timeout: Duration,
+}
+
 /// Flags of `covey status`.
 #[derive(Debug, Args)]
 pub struct StatusArgs {
@@ -181,21 +201,9 @@ pub struct QuarantineArgs {
     /// The subcommand to run.
     #[command(subcommand)]
     pub command: QuarantineCommand,
-    /// Any gateway in the mesh.
+    /// How to reach the admin API.
     #[command(flatten)]
-    pub gateways: AdminArgs,
-    /// File containing the admin token (see `admin.token_file`). By default, admin ports on a loopback address need no
-    /// token.
-    #[arg(
-        long,
-        global = true,
-        env = "COVEY_ADMIN_TOKEN_FILE",
-        value_name = "FILE"
-    )]
-    pub token_file: Option<PathBuf>,
-    /// How long to wait for a response (seconds, or with a unit: ms, s, m, h).
-    #[arg(long, global = true, default_value = "3s", value_parser = parse_duration, value_name = "TIME")]
-    pub timeout: Duration,
+    pub access: AccessArgs,
 }
 
 /// A `covey quarantine` subcommand.
@@ -224,21 +232,9 @@ pub struct WorkersArgs {
     /// The subcommand to run.
     #[command(subcommand)]
     pub command: WorkersCommand,
-    /// Any gateway in the mesh.
+    /// How to reach the admin API.
     #[command(flatten)]
-    pub gateways: AdminArgs,
-    /// File containing the admin token (see `admin.token_file`). By default, admin ports on a loopback address need no
-    /// token.
-    #[arg(
-        long,
-        global = true,
-        env = "COVEY_ADMIN_TOKEN_FILE",
-        value_name = "FILE"
-    )]
-    pub token_file: Option<PathBuf>,
-    /// How long to wait for a response (seconds, or with a unit: ms, s, m, h).
-    #[arg(long, global = true, default_value = "3s", value_parser = parse_duration, value_name = "TIME")]
-    pub timeout: Duration,
+    pub access: AccessArgs,
 }
 
 /// A `covey workers` subcommand.
