@@ -557,12 +557,17 @@ async fn attempt(
             return Ok((retryable, decision));
         };
         if rules.ignores_salt(|| Some(engine)) {
+            lease.withdraw();
             context.record.rejected(Fault::NotIsolated);
             return Ok((AttemptOutcome::fatal(Fault::NotIsolated), decision));
         }
     }
 
-    let mut prefilled = match prefill::start(context, dispatch, outgoing, &mut lease).await {
+    let started = prefill::start(context, dispatch, outgoing, &mut lease).await;
+    if started.is_err() {
+        lease.withdraw();
+    }
+    let mut prefilled = match started {
         Ok(prefilled) => prefilled,
         Err(Stopped::Rejected(rejection)) => return Err(NotSent::Rejected(rejection)),
         Err(Stopped::Broken) => return Ok((AttemptOutcome::fatal(Fault::Broken), decision)),
@@ -578,6 +583,7 @@ async fn attempt(
             .is_some_and(|remaining| remaining.is_zero())
     {
         // The prefill used up the first-token timeout. Fail here, so that the decode worker is not blamed.
+        lease.withdraw();
         context.record.rejected(Fault::FirstTokenTimeout);
         return Ok((AttemptOutcome::fatal(Fault::FirstTokenTimeout), decision));
     }

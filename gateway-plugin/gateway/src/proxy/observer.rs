@@ -360,16 +360,16 @@ impl Observer {
             warn!(worker = %self.worker.id(), fault = fault.name(), "a worker failed a request: {detail}");
         }
 
-        let Some(lease) = self.keep_for_retry(lease, Ending::Failed(fault)) else {
+        let Some(mut lease) = self.keep_for_retry(lease, Ending::Failed(fault)) else {
             return;
         };
         match fault {
             Fault::Connect => lease.fail(Failure::Unreachable),
             Fault::WorkerUnauthorized => lease.fail(Failure::Unauthorized),
+            // Nothing was sent, so the tenant pays nothing.
+            Fault::Resources | Fault::UriTooLong => lease.withdraw(),
             // The worker is not to blame, so release the lease without affecting its health.
-            Fault::Resources
-            | Fault::Transfer
-            | Fault::UriTooLong
+            Fault::Transfer
             | Fault::BodyIncomplete
             | Fault::BodyTooLarge
             | Fault::BodyUnreadable

@@ -508,8 +508,10 @@ impl Lease {
                 rejects_key.fetch_or(status == 401, Ordering::Relaxed);
             }
             Failure::Broken => self.blame_worker(),
-            // A failed KV transfer does not by itself count against the decode worker.
-            Failure::Transfer { .. } => {}
+            // The decode worker's own error status already makes the attempt free, and must still count against it.
+            Failure::Transfer { .. } if self.is_rejected() => {}
+            // The decode worker never received the prompt's KV blocks, so it is not blamed and the tenant pays nothing.
+            Failure::Transfer { .. } => self.withdraw(),
         }
     }
 

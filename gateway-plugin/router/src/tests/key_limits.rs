@@ -298,3 +298,28 @@ fn a_prompt_cannot_hide_behind_a_short_one() {
         assert_used(&mut mesh, expected);
     }
 }
+
+#[test]
+fn a_failed_kv_transfer_uses_no_token_quota() {
+    let mesh = Gateways::new(1);
+    let router = &mesh.all[0].router;
+
+    // The quota covers about four of these requests.
+    for _ in 0..20 {
+        let permit = enter(&mesh, 0, limits([0, 0, 1_000])).expect("the quota should be unused");
+        let request = router.read(Some(Api::Completions), br#"{"prompt":"hello"}"#);
+        permit
+            .reserve(&request)
+            .expect("the quota should be unused");
+
+        let mut dispatch = router.dispatch(request).with_permit(Some(permit.into()));
+        let Poll::Ready(Ok(lease)) = dispatch.poll_lease(&mut Context::from_waker(Waker::noop()))
+        else {
+            panic!("no worker")
+        };
+        lease.fail(Failure::Transfer {
+            is_prefill_at_fault: true,
+            may_have_started: false,
+        });
+    }
+}
