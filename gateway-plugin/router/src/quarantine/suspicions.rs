@@ -182,6 +182,15 @@ impl Suspicions {
         self.peers
             .retain(|_, peer| now < peer.received + INVESTIGATION_TIMEOUT);
 
+        // A live peer would have reported progress by now. Trials that have survived hold up nothing, so they stay.
+        for peer in self.peers.values_mut() {
+            if now >= peer.received + 2 * ISOLATION {
+                peer.published
+                    .trials
+                    .retain(|trial| trial.stage == Stage::Survived);
+            }
+        }
+
         for own in self.trials.values_mut() {
             if own.trial.stage == Stage::Running && now >= own.since + ISOLATION {
                 own.trial.stage = Stage::Survived;
@@ -282,5 +291,36 @@ impl Suspicions {
             strikes: strikes.take(PUBLISHED_STRIKES_MAX).collect(),
             trials,
         }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_frozen_peers_trials_soon_stop_holding_up_requests() {
+        let trials = [Stage::Announced, Stage::Running, Stage::Survived].map(|stage| Trial {
+            request: Fingerprint {
+                tenant: 0,
+                body_hash: 0,
+            },
+            attempt: AttemptId(stage as u64),
+            engine: EngineId(0),
+            stage,
+        });
+        let register = encode(&Published {
+            strikes: Vec::new(),
+            trials: trials.to_vec(),
+        });
+        let mut suspicions = Suspicions::default();
+        suspicions.receive(ReplicaId(1), &register, Duration::ZERO);
+
+        suspicions.expire(ISOLATION);
+        assert_eq!(suspicions.trials().count(), 3);
+
+        suspicions.expire(2 * ISOLATION);
+        let stages: Vec<_> = suspicions.trials().map(|trial| trial.stage).collect();
+        assert_eq!(stages, [Stage::Survived]);
     }
 }
