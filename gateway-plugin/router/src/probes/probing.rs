@@ -369,6 +369,18 @@ impl Probing {
 
     /// Records whether an endpoint could be read, and withdraws what this gateway can no longer vouch for.
     pub(super) fn record_read(&mut self, probe: Probe, error: Option<ReadError>) {
+        // Whatever refused this endpoint may have refused the server info too, which is otherwise read only rarely.
+        let was_refused = self.timers[probe as usize]
+            .error
+            .is_some_and(|previous| !previous.is_transient());
+        if was_refused
+            && error.is_none()
+            && probe != Probe::ServerInfo
+            && self.own.reads.has_failed(Probe::ServerInfo)
+        {
+            self.want_soon(Probe::ServerInfo);
+        }
+
         let timer = &mut self.timers[probe as usize];
         timer.error = error;
         timer.failures = if error.is_some() {
