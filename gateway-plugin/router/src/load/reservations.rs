@@ -57,16 +57,18 @@ struct Entry {
 }
 
 impl Entry {
-    /// Returns whether the request's prompt must have been in the KV cache during the scrape.
-    fn was_running(&self, evidence: &Evidence) -> bool {
+    /// Returns whether the request's prompt must have been in the KV cache during the scrape. `newer` is the number
+    /// of this gateway's requests that reached the engine after this one.
+    fn was_running(&self, newer: usize, evidence: &Evidence) -> bool {
         if let Some(first_token_us) = self.first_token_us {
             return first_token_us <= evidence.as_of_us;
         }
 
-        // A non-streaming request shows no first token, but it is running if the engine has no queue.
+        // A non-streaming request shows no first token. Engines start requests in arrival order, so it is running if
+        // the newer requests account for the engine's whole queue.
         self.estimate.non_streaming_tokens > 0
             && self.started_us <= evidence.as_of_us
-            && evidence.requests.waiting == 0
+            && evidence.requests.waiting as usize <= newer
     }
 }
 
@@ -219,11 +221,15 @@ impl Reservations {
 
     /// Corrects the KV cache tokens of the running requests.
     fn bound_tokens(&mut self, used_tokens: u64, evidence: &Evidence) {
-        let mut running: Vec<&mut Entry> = self
-            .entries
-            .values_mut()
-            .filter(|entry| entry.was_running(evidence))
-            .collect();
+        let mut running = Vec::new();
+        let mut newer = 0;
+        for entry in self.entries.values_mut().rev() {
+            let has_arrived = entry.started_us <= evidence.as_of_us;
+            if entry.was_running(newer, evidence) {
+                running.push(entry);
+            }
+            newer += usize::from(has_arrived);
+        }
 
         // A paused peer still announces requests that have ended. They must not be deducted from this gateway's.
         let peers = evidence.peers;
