@@ -318,6 +318,13 @@ impl Dispatch {
         matches!(self.stage, Stage::Queued { .. })
     }
 
+    /// Returns whether the request is queued, and would take any eligible worker rather than wait for a particular one.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn awaits_any_worker(&self) -> bool {
+        matches!(&self.stage, Stage::Queued { handle, .. } if handle.awaits_any_worker())
+    }
+
     /// Returns whether the request is waiting for the quarantine rather than for the scheduler.
     #[must_use]
     #[doc(hidden)]
@@ -579,7 +586,7 @@ impl Dispatch {
     fn submission(&self, is_cold_start: bool, now_us: u64) -> Submission {
         let config = self.router.config.load();
         let next = self.retries.next();
-        let wants_prefill = self.holder.is_none() && self.prefill.is_wanted(&self.request, &config);
+        let wants_prefill = self.prefill.is_wanted(&self.request, &config);
 
         // The time that earlier attempts spent at their workers does not count towards the queue timeout.
         let mut place = self.place;

@@ -18,6 +18,7 @@ use super::rules::{Position, Rules};
 use super::submission::Submission;
 use super::working_set::WorkingSet;
 use crate::clock::micros;
+use crate::config::Transfer;
 use crate::load::SlotClass;
 use crate::random::mix;
 use crate::request::Rejection;
@@ -139,6 +140,7 @@ impl Admission<'_> {
 
         let mut prefill = None;
         if self.context.pool.cache_role == Role::Prefill
+            && attempt.only.is_none()
             && let Some(tried) = &submission.tried_prefill
         {
             match self.choose(
@@ -168,6 +170,10 @@ impl Admission<'_> {
             (result, _) => result?,
         };
 
+        if prefill.is_none() {
+            prefill = self.choose_required_prefill(submission, attempt, &choice, checks.limits)?;
+        }
+
         // If the second reservation fails, dropping the first one releases it.
         self.reserve(&mut choice)?;
         if let Some(mut prefill) = prefill {
@@ -175,6 +181,48 @@ impl Admission<'_> {
             choice.grant.prefill = Some(Box::new(self.commit(prefill)));
         }
         Ok(self.commit(choice))
+    }
+
+    /// Chooses a prefill worker if the `chosen` worker cannot compute the prompt itself. In a pool with mixed roles, or
+    /// for a request that is bound to a worker, this is not known in advance. Holds the request if all are full.
+    fn choose_required_prefill(
+        &mut self,
+        submission: &Submission,
+        attempt: &Attempt<'_>,
+        chosen: &Choice,
+        limits: Limits,
+    ) -> Result<Option<Choice>, NotStarted> {
+        let Some(tried) = &submission.tried_prefill else {
+            return Ok(None);
+        };
+        if chosen.grant.decision.role != Role::Decode
+            || self.context.router.config.load().transfer != Transfer::Sglang
+        {
+            return Ok(None);
+        }
+
+        let prefill_attempt = Attempt {
+            role: Role::Prefill,
+            tried,
+            only: None,
+            ..*attempt
+        };
+        let checks = Checks {
+            limits,
+            uses_kv_budget: false,
+            waits_for_health: false,
+        };
+        match self.choose(&prefill_attempt, checks) {
+            Ok(prefill) => Ok(Some(prefill)),
+            Err(NotStarted::Held(hold)) if self.has_worker_for(attempt) => {
+                Err(NotStarted::Held(Hold {
+                    affinity_us: hold.affinity_us,
+                    ..chosen.fallback
+                }))
+            }
+            // The driver gets the rejection when it asks for the prefill worker.
+            Err(_) => Ok(None),
+        }
     }
 
     /// Returns whether any healthy worker is eligible for an attempt, however busy it is.
@@ -449,6 +497,11 @@ impl Admission<'_> {
 
     /// Returns how much longer the request should wait for the `full` worker instead of starting on the `free` one.
     fn affinity_wait_us(&self, rules: &Rules<'_>, full: &Scored, free: &Scored) -> u64 {
+        // The queue does not wait for unhealthy workers, so passing up the free one would fail the request (I11).
+        if rules.selection.workers.needs.ignores_health {
+            return 0;
+        }
+
         let pool = self.context.pool;
         let query = &rules.selection.query;
         let saved_tokens = full.cached.tokens.saturating_sub(free.cached.tokens);

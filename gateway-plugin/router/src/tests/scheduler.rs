@@ -92,6 +92,47 @@ fn a_refused_request_keeps_its_place_and_the_refusing_worker_does_not_drain_the_
     assert!(poll(&mut queued[0]).is_some());
 }
 
+#[test]
+fn a_replacement_prefill_waits_for_a_full_prefill_worker() {
+    for has_mixed_roles in [false, true] {
+        let mut config = with_one_slot_each(3 + usize::from(has_mixed_roles));
+        config.transfer = crate::config::Transfer::Sglang;
+        config.workers[0].role = Role::Prefill;
+        config.workers[1].role = Role::Prefill;
+        config.workers[2].role = Role::Decode;
+        config.workers[2].slots = Some(100);
+        let mut rig = Rig::new(config);
+        let router = Arc::clone(&rig.router);
+        let _busy = has_mixed_roles.then(|| fill(&router, &worker(&router, "w3")));
+
+        let mut running = Vec::new();
+        for _ in 0..2 * LIMIT {
+            let mut dispatch =
+                router.dispatch(router.read(Some(Api::Completions), br#"{"prompt":"x"}"#));
+            let mut decode = poll(&mut dispatch).expect("a decode worker");
+            let prefill = dispatch.prefill(&mut decode).expect("a prefill worker");
+            running.push((dispatch, decode, prefill));
+        }
+
+        let (mut dispatch, decode, prefill) = running.remove(0);
+        drop(prefill);
+        let failure = Failure::Transfer {
+            is_prefill_at_fault: true,
+            may_have_started: false,
+        };
+        assert!(dispatch.retry(decode, failure));
+        assert!(
+            poll(&mut dispatch).is_none(),
+            "the other prefill worker is full"
+        );
+
+        drop(running);
+        (0..3).for_each(|_| rig.wait_ms(20));
+        let mut decode = poll(&mut dispatch).expect("the retry should start");
+        assert!(matches!(dispatch.prefill(&mut decode), Ok(Some(_))));
+    }
+}
+
 /// The worst case for a scheduler: half of the workers are free, but no queued request can use them. Comparing every
 /// request with every free worker would take ten million eligibility checks.
 #[test]
