@@ -143,6 +143,8 @@ impl Dispatch {
 
             match ready!(self.screening.poll_lease(&self.router, lease, cx))? {
                 Screened::Cleared(lease) => return Poll::Ready(Ok(lease)),
+                // A request that was queued keeps its place, even if the crashes have left no worker for now.
+                Screened::Released => _ = self.begin_outage(),
                 Screened::Unhealthy(lease) => {
                     self.router.probes().record_unreachable(lease.worker());
                     if !self.retry(lease, Failure::Unreachable) {

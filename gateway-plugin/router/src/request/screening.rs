@@ -22,6 +22,8 @@ pub(super) enum Screened {
     Cleared(Lease),
     /// The worker has failed its health check, and the lease is withdrawn.
     Unhealthy(Lease),
+    /// The lease was given back, because the request has to wait until earlier crashes are confirmed.
+    Released,
 }
 
 /// One request's wait for the quarantine.
@@ -67,7 +69,7 @@ impl Screening {
         self.held.get()
     }
 
-    /// Completes when the request may be sent to the lease's worker. Until then, keeps the lease.
+    /// Completes when the request may be sent to the lease's worker. Keeps the lease while a trial is being prepared.
     pub(super) fn poll_lease(
         &mut self,
         router: &Router,
@@ -75,6 +77,15 @@ impl Screening {
         cx: &Context<'_>,
     ) -> Poll<Result<Screened, Rejection>> {
         let verdict = lease.screen();
+
+        // A confirmation can take many seconds. Meanwhile, the lease would block a slot and make an idle engine look stalled.
+        if verdict == Verdict::Wait
+            && router.quarantine.screen_request(lease.request()) == Verdict::Wait
+        {
+            lease.withdraw();
+            return Poll::Ready(Ok(Screened::Released));
+        }
+
         let Poll::Ready(result) = self.poll_verdict(router, verdict, cx) else {
             self.held = Unsent::new(Some(lease));
             return Poll::Pending;
