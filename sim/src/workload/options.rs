@@ -42,6 +42,8 @@ pub enum RequestForm {
     IgnoredText(u16),
     /// Runs the model without generating, like an embedding or scoring request.
     Computation,
+    /// Crashes the engine that computes it. To the quarantine, all such requests from one tenant are copies of each other.
+    Crashing,
 }
 
 impl RequestForm {

@@ -22,6 +22,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 use covey_crdt::id::ReplicaId;
+use covey_crdt::mutant;
 use covey_prompt::Request;
 use parking_lot::Mutex;
 use tracing::{info, warn};
@@ -326,6 +327,10 @@ impl Quarantine {
 
     /// Applies a peer's [`Topic::Crashes`] register.
     pub(crate) fn receive_crashes(&self, value: &[u8]) {
+        if mutant::is_active("crashes-not-shared") {
+            return;
+        }
+
         self.update(|state, now| state.ledger.receive(value, now));
         self.fleet.tick_wanted.raise();
     }

@@ -1,20 +1,25 @@
 //! I19: local faults stay local, and the gateways agree again after a fault.
 //!
 //! A gateway whose own path to a worker is sound must know what the worker serves and be willing to use it, whatever
-//! its peers experience. That it really uses the worker's free slots is checked in [`super::i16_queues`].
+//! its peers experience. That it really uses the worker's free slots is checked by [`IdleWorker`] and in
+//! [`super::i16_queues`].
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use covey_router::workers::{Description, Ineligible};
 
 use super::Violation;
 
-/// The time after a fault within which the gateways must agree on workers and on each tenant's usage.
+/// The time after a fault within which the gateways must agree on workers, quarantines and each tenant's usage.
 pub(crate) const AGREEMENT_US: u64 = 10_000_000;
 /// How long a worker can stay ejected after it failed a request: the longest ejection and the slow start after it.
 pub(crate) const EJECTION_US_MAX: u64 = 90_000_000;
-/// Charges in transit cause brief differences, so the gateways only need to agree once in this time.
+/// Updates in transit cause brief differences, so the gateways only need to agree once in this time.
 const DISAGREEMENT_US_MAX: u64 = 2_000_000;
+/// How long a gateway may leave a worker idle for peers that cannot reach it. This must be less than the 1.5 s after
+/// which the queue skips a peer that leaves capacity unused, or that fallback would hide the loss.
+const IDLE_US_MAX: u64 = 1_000_000;
 
 /// Checks that gateway `name` does not avoid a worker that has given it no reason to.
 pub(crate) fn check_eligibility(
@@ -56,6 +61,62 @@ pub(crate) fn check_description(
         believed.context_tokens, believed.slots
     );
     Some(Violation::new("I19", message))
+}
+
+/// An uninterrupted period in which a worker has no requests, although the one gateway that can use it has some queued.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct IdleWorker {
+    idle_us: u64,
+}
+
+impl IdleWorker {
+    /// Records that gateway `name` has left the worker idle for another `elapsed_us`.
+    pub(crate) fn record(
+        &mut self,
+        name: &str,
+        worker: usize,
+        elapsed_us: u64,
+    ) -> Option<Violation> {
+        self.idle_us += elapsed_us;
+        if self.idle_us <= IDLE_US_MAX {
+            return None;
+        }
+
+        let message = format!(
+            "{name} has queued requests, but left w{worker} idle for {} ms for peers that cannot reach it",
+            self.idle_us / 1_000
+        );
+        Some(Violation::new("I19", message))
+    }
+}
+
+/// Tracks whether the gateways agree on which requests are quarantined.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct QuarantineAgreement {
+    agreed_us: u64,
+}
+
+impl QuarantineAgreement {
+    /// Compares the request IDs in each gateway's quarantine. `connected_us` is how long the mesh has been free of faults.
+    pub(crate) fn check(
+        &mut self,
+        quarantined: &[BTreeSet<String>],
+        connected_us: u64,
+        now_us: u64,
+    ) -> Option<Violation> {
+        if quarantined.windows(2).all(|pair| pair[0] == pair[1]) {
+            self.agreed_us = now_us;
+        }
+        if connected_us < AGREEMENT_US || now_us - self.agreed_us < DISAGREEMENT_US_MAX {
+            return None;
+        }
+
+        let message = format!(
+            "the gateways have been connected for {} ms, but quarantine different requests: {quarantined:?}",
+            connected_us / 1_000
+        );
+        Some(Violation::new("I19", message))
+    }
 }
 
 /// Tracks whether the gateways agree on one of a tenant's token buckets.

@@ -181,6 +181,7 @@ impl Plan {
         }
 
         workloads.extend(self.draw_misleading_tenant(engine));
+        workloads.extend(self.draw_crashing_tenant());
         for (tenant, workload) in (1..).zip(&mut workloads) {
             workload.client.key = Some(tenant);
             workload.client.priority_min = Some(workload.client.priority);
@@ -212,6 +213,16 @@ impl Plan {
             streaming: if random.chance(0.7) { 1.0 } else { 0.0 },
             ..ClientPlan::default()
         };
+        Some(workload)
+    }
+
+    /// Sometimes draws a tenant that keeps sending a request that crashes engines.
+    fn draw_crashing_tenant(&self) -> Option<Traffic> {
+        let mut random = self.enable_with_chance("crashing request", 0.06)?;
+        let per_s = random.between(3, 10) as f64 / 10.0;
+
+        let mut workload = Traffic::new(Sessions::Short, Arrivals::Rate { per_s });
+        workload.client.form = RequestForm::Crashing;
         Some(workload)
     }
 

@@ -35,6 +35,8 @@ pub(super) struct Audit {
     requests: BTreeMap<usize, RequestState>,
     /// Maps each engine block key to the hash that gateways use. Never iterated, so hash order cannot affect a run.
     pub(super) mesh_hashes: HashMap<BlockKey, BlockHash>,
+    /// The number of engine crashes that requests have caused.
+    pub(super) crashes: usize,
     recent: VecDeque<Query>,
     /// The last time during recovery that any engine had a request.
     busy_us: u64,
@@ -216,7 +218,7 @@ impl World {
 
     /// Returns whether engines have stopped or changed their boot IDs at least three times.
     fn has_had_three_crashes(&self) -> bool {
-        let mut crashes = 0;
+        let mut crashes = self.serving().audit.crashes;
         for event in self
             .plan
             .events
@@ -255,6 +257,27 @@ impl World {
         }
     }
 
+    /// Remembers how gateways hash a request's blocks, so that feeds can be compared with the engine's cache. Call this
+    /// before submitting the request: an engine can cache one sequence's blocks, and then refuse the next sequence.
+    pub(super) fn audit_blocks(&mut self, request_id: usize) {
+        if self.options.checks == Checks::Off || self.feeds.is_none() {
+            return;
+        }
+
+        let service = self.service();
+        let request = &service.in_flight[&request_id];
+        let model = &service.clients.plan(&request.sent).model;
+        let block_tokens = service.clients.block_tokens;
+        let key = token_key(model, block_tokens, &request.job.token_ids());
+
+        let blocks = request.job.chain(block_tokens);
+        let keys = blocks.iter().map(|block| block.key);
+        service
+            .audit
+            .mesh_hashes
+            .extend(keys.zip(key.chain().iter().copied()));
+    }
+
     /// Records that an engine accepted a request, along with the blocks that the engine will compute for it.
     pub(super) fn audit_sent(&mut self, request_id: usize, node: Option<usize>, worker: usize) {
         if self.options.checks == Checks::Off {
@@ -266,7 +289,6 @@ impl World {
         let worker = self.worker_ids.get(worker);
         let router = self.audited_router(node).map(|(_, router)| router);
         let incarnation = router.map(|router| router.link().incarnation(&worker));
-        let has_events = self.feeds.is_some();
 
         let service = self.service();
         let request = &service.in_flight[&request_id];
@@ -274,18 +296,6 @@ impl World {
         let Some(exchange) = &request.exchange else {
             return;
         };
-
-        // Remember how gateways hash these blocks, so that feeds can be compared with the engine's cache.
-        if has_events {
-            let model = &service.clients.plan(&request.sent).model;
-            let block_tokens = service.clients.block_tokens;
-            let key = token_key(model, block_tokens, &request.job.token_ids());
-            let blocks = request.job.chain(block_tokens);
-            let keys = blocks.iter().map(|block| block.key);
-            audit
-                .mesh_hashes
-                .extend(keys.zip(key.chain().iter().copied()));
-        }
 
         // Keep the request as a query for the lookup checks.
         let key = exchange.key();
@@ -329,6 +339,7 @@ impl World {
                 RequestForm::IgnoredSequences(_) => Some("request-ignored-sequences"),
                 RequestForm::IgnoredText(_) => Some("request-ignored-text"),
                 RequestForm::Computation => Some("request-computation"),
+                RequestForm::Crashing => Some("request-crashing"),
             },
         ];
 

@@ -19,6 +19,10 @@ use super::super::{Checks, GroupGauges, World};
 use super::Signal;
 use super::requests::Reply;
 use crate::scenario::{PathFault, WorkerGroup};
+use crate::workload::RequestForm;
+
+/// How long an engine takes to restart after a request has crashed it.
+const CRASH_RESTART_MS: u64 = 1_500;
 
 /// A fault between one gateway and a worker.
 #[derive(Clone, Copy, Debug)]
@@ -181,6 +185,7 @@ impl World {
             return Err(Failure::Unreachable);
         }
 
+        self.audit_blocks(request_id);
         let mut submitted = Ok(());
         for (index, id) in self.sequence_ids(request_id).enumerate() {
             if index > 0 {
@@ -271,6 +276,18 @@ impl World {
         request.is_some_and(|request| request.worker == Some(worker))
     }
 
+    /// Returns whether computing a sequence crashes its engine. Like all faults, this ends when the recovery begins.
+    fn crashes_engine(&self, id: RequestId, worker: usize) -> bool {
+        let service = self.serving();
+        let Some(request) = service.in_flight.get(&(id.0 as usize)) else {
+            return false;
+        };
+
+        service.clients.plan(&request.sent).form == RequestForm::Crashing
+            && request.worker == Some(worker)
+            && !self.is_recovering
+    }
+
     /// Advances an engine to the current time, which it returns. If checks are enabled, records the cache contents
     /// after each KV event batch.
     fn advance(&mut self, worker: usize) -> MonoTime {
@@ -333,6 +350,10 @@ impl World {
 
         for event in events {
             match event {
+                Event::Token { id, .. } if self.crashes_engine(id, worker) => {
+                    self.service().audit.crashes += 1;
+                    return self.kill_workers(worker..worker + 1, CRASH_RESTART_MS);
+                }
                 Event::Admitted { id, cached_tokens } => {
                     self.record_cached(id.0 as usize, cached_tokens)
                 }

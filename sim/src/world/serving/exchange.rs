@@ -84,6 +84,10 @@ impl Exchange {
         let plan = clients.plan(sent);
         let (mut routed, response) = read_request(router, sent, clients, has_tokenizer);
 
+        if plan.form == RequestForm::Crashing {
+            // The quarantine recognizes the copies of a request by this hash.
+            routed.body_hash = Some(0);
+        }
         routed.sequences = plan.form.claimed_sequences();
         routed.is_stream = sent.is_stream;
         routed.session = request.session;
@@ -138,6 +142,10 @@ impl Exchange {
         self.dispatch.is_queued()
     }
 
+    pub(super) fn awaits_any_worker(&self) -> bool {
+        self.dispatch.awaits_any_worker()
+    }
+
     pub(super) const fn awaits_quarantine(&self) -> bool {
         self.dispatch.awaits_quarantine()
     }
@@ -161,6 +169,15 @@ impl Exchange {
             .any(|lease| Arc::ptr_eq(lease.worker(), worker))
     }
 
+    /// Returns the decision of a lease on this router's `worker` that the quarantine is holding back.
+    pub(super) fn held_decision_on(&self, worker: &Arc<Worker>) -> Option<&Decision> {
+        let lease = self
+            .dispatch
+            .held_leases()
+            .find(|lease| Arc::ptr_eq(lease.worker(), worker))?;
+        Some(lease.decision())
+    }
+
     /// Returns how long to wait for a silent worker that has not produced any output.
     pub(super) fn patience(&self, worker: &Worker) -> Patience {
         self.dispatch.patience(worker)
@@ -170,7 +187,13 @@ impl Exchange {
     pub(super) fn select(&mut self) -> Poll<Result<WorkerId, Rejection>> {
         self.waiter.is_woken.store(false, Ordering::Relaxed);
         let waker = Waker::from(Arc::clone(&self.waiter));
+        let was_queued = self.is_queued();
         let polled = self.dispatch.poll_lease(&mut Context::from_waker(&waker));
+
+        // A request that gives its lease back to wait for the quarantine returns to the queue like a retry.
+        if was_queued && self.awaits_quarantine() {
+            self.is_first_attempt = false;
+        }
 
         // If the quarantine holds back a lease, the router may retry the request on its own.
         if let Some(held) = self.dispatch.held_leases().next() {

@@ -18,7 +18,7 @@ use crate::check::invariants::i16_queues::{Circumstance, QueueWait};
 use crate::check::invariants::i17_estimates::{CORRECTION_US, RecentLoad, Size};
 use crate::check::invariants::i18_reservations::{self, Grant};
 use crate::check::invariants::i19_local_faults::{
-    self, AGREEMENT_US, EJECTION_US_MAX, UsageAgreement,
+    self, AGREEMENT_US, EJECTION_US_MAX, IdleWorker, QuarantineAgreement, UsageAgreement,
 };
 use crate::check::invariants::{PROPAGATION_US, Violation};
 use crate::scenario::{Fault, PathFault, Plan, WorkerRole};
@@ -39,6 +39,11 @@ pub(super) struct Monitor {
     inactive_us: BTreeMap<usize, u64>,
     /// When a gateway last had a reason to eject a worker, by gateway and worker.
     failed_us: BTreeMap<(usize, usize), u64>,
+    /// When each worker was last missing from some gateway's list.
+    unlisted_us: BTreeMap<usize, u64>,
+    /// The workers that a gateway leaves idle while its peers cannot use them, by gateway and worker.
+    idle_workers: BTreeMap<(usize, usize), IdleWorker>,
+    quarantines: QuarantineAgreement,
     engine_loads: BTreeMap<usize, RecentLoad>,
     /// When each worker last had a request that looks larger than it is.
     misled_us: BTreeMap<usize, u64>,
@@ -121,9 +126,16 @@ impl World {
     fn has_reached(&self, node: usize, worker: usize, for_us: u64) -> bool {
         let engine = &self.engines[worker];
         let inactive_us = self.monitor().inactive_us.get(&node).copied().unwrap_or(0);
+        let unlisted_us = self
+            .monitor()
+            .unlisted_us
+            .get(&worker)
+            .copied()
+            .unwrap_or(0);
         let since_us = self.serving().servers[worker]
             .undisturbed_since_us(node)
-            .max(inactive_us);
+            .max(inactive_us)
+            .max(unlisted_us);
 
         since_us + for_us <= self.now_us
             && !engine.is_down
@@ -177,6 +189,12 @@ impl World {
                     .pools()
                     .any(|pool| pool.waiting_for_headroom() > 0)
             })
+    }
+
+    /// Records that a gateway has started. A restart can be too quick for any tick to see the gateway stopped.
+    pub(super) fn monitor_start(&mut self, node: usize) {
+        let now_us = self.now_us;
+        self.service().monitor.inactive_us.insert(node, now_us);
     }
 
     /// Checks a request that has passed its tenant's rate limits (I16).
@@ -359,7 +377,9 @@ impl World {
             }
         }
         self.check_queued_requests();
+        self.check_idle_workers();
         self.check_tenant_usage();
+        self.check_quarantines();
     }
 
     fn record_faults(&mut self) {
@@ -382,6 +402,12 @@ impl World {
                         .failed_us
                         .insert((node, worker), now_us);
                 }
+            }
+        }
+
+        for worker in 0..self.plan.workers {
+            if self.engines[worker].listed_by != u64::MAX {
+                self.service().monitor.unlisted_us.insert(worker, now_us);
             }
         }
 
@@ -484,7 +510,17 @@ impl World {
             }
         }
 
-        let load = router.worker(&self.worker_ids.get(worker))?.local_load();
+        // An attempt that waits for the quarantine has a reservation, but the engine has not seen it yet.
+        let entry = router.worker(&self.worker_ids.get(worker))?;
+        for request in service.in_flight.values() {
+            if let Some(decision) = request.exchange.as_ref()?.held_decision_on(&entry) {
+                unverified.sequences +=
+                    u64::from(service.clients.plan(&request.sent).form.claimed_sequences());
+                unverified.kv_tokens += decision.prompt_tokens;
+            }
+        }
+
+        let load = entry.local_load();
         let counted = Size {
             sequences: load.requests.into(),
             kv_tokens: load.pinned_tokens,
@@ -553,6 +589,87 @@ impl World {
                 queued.wait.record_busy(SAMPLE_US);
             }
         }
+    }
+
+    /// Checks that no gateway keeps a worker idle for peers that cannot use it (I19).
+    fn check_idle_workers(&mut self) {
+        let mut previous = std::mem::take(&mut self.service().monitor.idle_workers);
+        if !self.is_mesh_settled() || self.is_headroom_awaited() {
+            return;
+        }
+
+        for worker in 0..self.plan.workers {
+            let Some(node) = self.sole_claimant(worker) else {
+                continue;
+            };
+
+            let mut idle = previous.remove(&(node, worker)).unwrap_or_default();
+            let violation = idle.record(self.slots[node].name.as_str(), worker, SAMPLE_US);
+            self.outcome.violations.extend(violation);
+            self.service()
+                .monitor
+                .idle_workers
+                .insert((node, worker), idle);
+        }
+    }
+
+    /// Returns the gateway that should be using an idle worker, if other gateways have waiting requests too, but all of
+    /// them know that they cannot reach the worker.
+    fn sole_claimant(&self, worker: usize) -> Option<usize> {
+        let id = self.worker_ids.get(worker);
+        let is_cut_off = |node: usize| {
+            self.path_fault(Some(node), worker).is_some()
+                && self
+                    .router(node)
+                    .and_then(|router| router.worker(&id))
+                    .is_some_and(|entry| entry.health().is_down())
+        };
+        if !(0..self.slots.len()).any(is_cut_off) || self.attempts_on(worker).next().is_some() {
+            return None;
+        }
+
+        let mut claimant = None;
+        let mut has_cut_off_peer = false;
+        let mut has_suitable_request = false;
+        for request in self.serving().in_flight.values() {
+            let exchange = request.exchange.as_ref()?;
+            if !exchange.is_waiting() {
+                continue;
+            }
+
+            let node = request.node?;
+            if is_cut_off(node) {
+                has_cut_off_peer = true;
+                continue;
+            }
+            // The quarantine can hold reservations on a worker that looks idle.
+            if *claimant.get_or_insert(node) != node || exchange.awaits_quarantine() {
+                return None;
+            }
+            has_suitable_request |= exchange.is_first_attempt()
+                && exchange.awaits_any_worker()
+                && self.is_suitable(request, worker);
+        }
+
+        claimant.filter(|_| has_cut_off_peer && has_suitable_request)
+    }
+
+    /// Checks that the gateways agree on the quarantined requests (I19).
+    fn check_quarantines(&mut self) {
+        let mut quarantined = Vec::new();
+        for router in (0..self.slots.len()).filter_map(|node| self.router(node)) {
+            let entries = router.quarantine().entries();
+            quarantined.push(entries.into_iter().map(|entry| entry.id).collect());
+        }
+
+        let now_us = self.now_us;
+        let connected_us = self.connected_us();
+        let violation =
+            self.service()
+                .monitor
+                .quarantines
+                .check(&quarantined, connected_us, now_us);
+        self.outcome.violations.extend(violation);
     }
 
     /// Checks that the gateways agree on each tenant's usage (I19).

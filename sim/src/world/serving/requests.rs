@@ -61,11 +61,11 @@ impl InFlight {
         }
     }
 
-    /// Returns whether the request is waiting at its router, and has never had a worker.
+    /// Returns whether the request is waiting for the scheduler, and has never had a worker.
     pub(super) fn awaits_first_attempt(&self) -> bool {
-        self.exchange
-            .as_ref()
-            .is_some_and(|exchange| exchange.is_waiting() && exchange.is_first_attempt())
+        self.exchange.as_ref().is_some_and(|exchange| {
+            exchange.is_waiting() && exchange.is_first_attempt() && !exchange.awaits_quarantine()
+        })
     }
 }
 

@@ -71,6 +71,7 @@ impl World {
         }
         gateway.wall_clock = wall_clock;
         self.slots[node].gateway = Some(gateway);
+        self.monitor_start(node);
     }
 
     /// Returns a gateway's router, unless the gateway is stopped or suspended.

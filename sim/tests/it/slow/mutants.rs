@@ -241,3 +241,22 @@ fn gateways_overload_workers_only_without_load_registers() {
         "{is_active:?} and {sound:?}"
     );
 }
+
+/// Few random plans put a healthy gateway's requests behind the backlog of a gateway that has lost a worker.
+#[test]
+fn leaving_a_worker_to_a_peer_that_cannot_reach_it_violates_i19() {
+    let text = include_str!("../../../scenarios/regressions/backlog-at-cut-off-gateway.toml");
+    let scenario = Scenario::parse(text, Path::new("backlog.toml"), Overrides::default())
+        .expect("a valid file");
+
+    let outcome = mutant::with("peers-use-every-worker", || {
+        covey_sim::world::run(&scenario.plan)
+    });
+    assert_eq!(
+        outcome
+            .violations
+            .first()
+            .map(|violation| violation.invariant),
+        Some("I19")
+    );
+}
