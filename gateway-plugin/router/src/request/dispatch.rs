@@ -143,6 +143,8 @@ impl Dispatch {
 
             match ready!(self.screening.poll_lease(&self.router, lease, cx))? {
                 Screened::Cleared(lease) => return Poll::Ready(Ok(lease)),
+                // A request that was queued keeps its place, even if the crashes have left no worker for now.
+                Screened::Released => _ = self.begin_outage(),
                 Screened::Unhealthy(lease) => {
                     self.router.probes().record_unreachable(lease.worker());
                     if !self.retry(lease, Failure::Unreachable) {
@@ -316,6 +318,13 @@ impl Dispatch {
     #[doc(hidden)]
     pub const fn is_queued(&self) -> bool {
         matches!(self.stage, Stage::Queued { .. })
+    }
+
+    /// Returns whether the request is queued, and would take any eligible worker rather than wait for a particular one.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn awaits_any_worker(&self) -> bool {
+        matches!(&self.stage, Stage::Queued { handle, .. } if handle.awaits_any_worker())
     }
 
     /// Returns whether the request is waiting for the quarantine rather than for the scheduler.
@@ -579,7 +588,7 @@ impl Dispatch {
     fn submission(&self, is_cold_start: bool, now_us: u64) -> Submission {
         let config = self.router.config.load();
         let next = self.retries.next();
-        let wants_prefill = self.holder.is_none() && self.prefill.is_wanted(&self.request, &config);
+        let wants_prefill = self.prefill.is_wanted(&self.request, &config);
 
         // The time that earlier attempts spent at their workers does not count towards the queue timeout.
         let mut place = self.place;
