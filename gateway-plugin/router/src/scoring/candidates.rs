@@ -251,7 +251,8 @@ impl Workers for Candidates<'_> {
     fn evicted(&self, worker: WorkerNo, after_tokens: u64, tokens: u64) -> f64 {
         let tokens = after_tokens..after_tokens.saturating_add(tokens);
         self.keyspace.map_or(0.0, |keyspace| {
-            eviction_cost(self.index, worker, keyspace, tokens)
+            let density = self.model.pool().state.density.mean();
+            eviction_cost(self.index, worker, keyspace, tokens, density)
         })
     }
 

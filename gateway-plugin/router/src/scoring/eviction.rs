@@ -14,24 +14,34 @@ use crate::workers::WorkerNo;
 /// its capacity is unknown.
 ///
 /// `tokens` is a range within everything that enters the cache from now on. For example, `100..150` stands for 50
-/// tokens that are queued behind 100 others.
+/// tokens that are queued behind 100 others. `density` is the number of tokens in four bytes of text.
 #[must_use]
 pub fn eviction_cost(
     index: &IndexSnapshot,
     worker: WorkerNo,
     keyspace: &Arc<Keyspace>,
     tokens: Range<u64>,
+    density: f64,
 ) -> f64 {
     let Some((profile, reuse_ages)) = index.ages(worker, keyspace) else {
         return 0.0;
     };
-    let block_tokens = match keyspace.unit {
+
+    // Coverage is cut as if a token had four bytes. With denser text, coverage therefore still lists old blocks that the
+    // engine has evicted, and the free space is negative. With sparser text, the engine keeps blocks that coverage has
+    // dropped, and the oldest covered blocks stand in for them.
+    let assumed_block_tokens = match keyspace.unit {
         Unit::Tokens => f64::from(keyspace.block_units),
         Unit::Bytes => f64::from(keyspace.block_units) / BYTES_PER_TOKEN as f64,
     };
+    let block_tokens = match keyspace.unit {
+        Unit::Tokens => assumed_block_tokens,
+        Unit::Bytes => assumed_block_tokens * density.max(1.0),
+    };
+    let excess_tokens = f64::from(profile.blocks) * (block_tokens - assumed_block_tokens);
+    let free_tokens = f64::from(profile.free_blocks) * assumed_block_tokens - excess_tokens;
 
     // New tokens fill the free space first. Positions are in LRU order, with 0 for the least recently used token.
-    let free_tokens = f64::from(profile.free_blocks) * block_tokens;
     let mut position = (tokens.start as f64 - free_tokens).max(0.0);
     let end = tokens.end as f64 - free_tokens;
 

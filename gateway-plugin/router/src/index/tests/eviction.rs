@@ -80,7 +80,7 @@ impl Rig {
     /// Returns the cost at worker 0. All numbers are blocks.
     fn evicted(&self, after: u64, blocks: u64) -> f64 {
         let tokens = after * BLOCK_TOKENS..(after + blocks) * BLOCK_TOKENS;
-        crate::eviction_cost(&self.index.load(), WorkerNo(0), &keyspace(0), tokens)
+        crate::eviction_cost(&self.index.load(), WorkerNo(0), &keyspace(0), tokens, 1.0)
             / BLOCK_TOKENS as f64
     }
 
@@ -131,13 +131,37 @@ fn the_cost_is_near_the_sum_over_all_evicted_blocks() {
 }
 
 #[test]
+fn dense_text_fills_a_cache_sooner() {
+    let mut rig = Rig::new(Some(130));
+    rig.place(0, chain(0, 100), 0);
+
+    for (density, evicted_blocks) in [(0.5, 10.0), (1.0, 10.0), (1.25, 35.0), (2.0, 40.0)] {
+        let tokens = 0..40 * BLOCK_TOKENS;
+        let cost = crate::eviction_cost(
+            &rig.index.load(),
+            WorkerNo(0),
+            &keyspace(0),
+            tokens,
+            density,
+        );
+        assert_eq!(cost / BLOCK_TOKENS as f64, evicted_blocks, "{density}");
+    }
+}
+
+#[test]
 fn capacities_watermarks_and_restarts_change_the_cost_at_once() {
     let mut rig = Rig::new(None);
     rig.place(0, chain(0, 100), 0);
     assert_eq!(rig.evicted(0, 1 << 30), 0.0, "the capacity is unknown");
     rig.set_capacity(0, Some(130));
     assert_eq!([rig.evicted(0, 30), rig.evicted(20, 30)], [0.0, 20.0]);
-    let other = crate::eviction_cost(&rig.index.load(), WorkerNo(0), &keyspace(1), 0..1 << 20);
+    let other = crate::eviction_cost(
+        &rig.index.load(),
+        WorkerNo(0),
+        &keyspace(1),
+        0..1 << 20,
+        1.0,
+    );
     assert_eq!(other, 0.0, "another keyspace");
 
     let (id, all) = (worker(0), LruRank::through(at(0)));
