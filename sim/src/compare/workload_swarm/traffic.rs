@@ -148,9 +148,10 @@ impl RandomTraffic {
         self.prompt = random.log_uniform_int(50, 500);
         self.followup = random.log_uniform_int(30, 100);
         self.turns = random.between(3, 6);
-        self.image_tokens = random.log_uniform_int(64, 256);
+        self.output = random.log_uniform_int(150, 300);
+        self.image_tokens = random.log_uniform_int(48, 192);
 
-        let size_kb = random.between(30, 90);
+        let size_kb = random.between(20, 60);
         let tokens = self.image_tokens;
         let _ = writeln!(
             self.toml,
