@@ -3,7 +3,7 @@
 
 .DEFAULT_GOAL := help
 .PHONY: help demo dashboard docs reference test test-build check slow-tests page-tests check-costs checks lint verify fix mutants coverage fuzz soak \
-  benchmark benchmark-build race cpu chart fit-engines suite goodput bench bench-baselines bench-rivals dist image cargo release
+  benchmark benchmark-admission benchmark-build race cpu chart fit-engines suite goodput bench bench-baselines bench-rivals dist image cargo release
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 PROGRAMS := -p covey-gateway --bin covey -p covey-lab --bin covey-sim
@@ -124,6 +124,14 @@ benchmark: benchmark-build ## Compare Covey with HAProxy, SMG, vllm-router and s
 	-@.ci/install smg
 	-@.ci/install haproxy
 	@PATH="$(CURDIR)/target/tools/smg/bin:$$PATH:$(CURDIR)/target/tools/haproxy/bin" $(SIM) live benchmark --routers "$(CURDIR)/target/tools/routers/bin" $(ARGS)
+	@if [ -z "$(ARGS)" ] && [ -x target/tools/routers/bin/vllm-router ]; then \
+	  $(ADMISSION) --scenarios base,side-calls --methods covey,vllm-admission --gateways 1,3; \
+	fi
+
+ADMISSION = $(SIM) live admission --routers "$(CURDIR)/target/tools/routers/bin"
+benchmark-admission: benchmark-build ## Check admission control's targets with real gateways
+	-@.ci/install routers
+	@$(ADMISSION) $(ARGS)
 
 race: benchmark
 	@echo "warning: \`make race\` has been renamed to \`make benchmark\`" >&2

@@ -168,7 +168,7 @@ impl Fleet {
                 let mut program = program(setup)?;
                 if setup.method == Method::VllmAdmission {
                     let engine = self.engines[0].args.engine_config()?;
-                    program.args(vllm_admission::flags(&engine));
+                    program.args(vllm_admission::flags(&engine, setup.vllm_sessions_max));
                 }
 
                 let router = setup.method.start_third_party(program, active_urls)?;

@@ -207,7 +207,7 @@ impl Method {
             "launch --log-level=warn --policy=cache_aware"
         } else if self == Self::SglangSessions {
             "launch --log-level=warn --policy=manual --assignment-mode=min_load"
-        } else if self == Self::VllmSessions {
+        } else if matches!(self, Self::VllmSessions | Self::VllmAdmission) {
             "--log-level=warning --policy=consistent_hash"
         } else {
             "--log-level=warning --policy=cache_aware"

@@ -36,6 +36,8 @@ pub(super) struct Setup<'a> {
     pub(super) trace_file: Option<&'a Path>,
     /// Additional settings for Covey gateways.
     pub(super) settings: &'a [&'a str],
+    /// How many sessions each vllm-router instance may admit per worker, or `None` for its default.
+    pub(super) vllm_sessions_max: Option<usize>,
 }
 
 impl<'a> Setup<'a> {
@@ -53,6 +55,7 @@ impl<'a> Setup<'a> {
             has_fixed_responses: false,
             trace_file: None,
             settings: &[],
+            vllm_sessions_max: None,
         }
     }
 

@@ -5,8 +5,9 @@
 use covey_engine::EngineConfig;
 use serde_json::json;
 
-/// Returns the flags that enable admission control for workers with this engine.
-pub(super) fn flags(engine: &EngineConfig) -> [String; 2] {
+/// Returns the flags that enable admission control for workers with this engine. `sessions_max` limits the
+/// sessions that the instance keeps active on each worker.
+pub(super) fn flags(engine: &EngineConfig, sessions_max: Option<usize>) -> [String; 2] {
     let costs = &engine.costs;
     let step_s = (engine.decode_step_us + costs.step_overhead_us) as f64 / 1e6;
     let token_s = reciprocal(engine.prefill_tokens_per_s.into());
@@ -18,6 +19,17 @@ pub(super) fn flags(engine: &EngineConfig) -> [String; 2] {
         // Identify programs by the session header.
         "enable_key": "auto",
         "token_capacity_per_dp_rank": engine.cache_tokens,
+        // Zero selects the default limit.
+        "max_active_programs_per_target": sessions_max.unwrap_or(0),
+
+        // Of the combinations that we tried, this one had the highest throughput with agents that pause briefly.
+        "binding_strategy": "reasoning_token_balance",
+        "global_queue": true,
+        "max_acting_ttl_seconds": 2,
+        "metrics_interval_seconds": 0.25,
+        "enable_batch_gain_admission": false,
+        "admission_waiting_request_threshold": 4,
+
         "prefill_cost_model": {
             "intercept_seconds": costs.request_overhead_us as f64 / 1e6,
             "linear_seconds_per_1k_tokens": token_s * 1e3,

@@ -19,7 +19,7 @@ use crate::live::client::Client;
 use crate::live::fleet::{ADMIN_TIMEOUT, Fleet};
 use crate::live::method::Method;
 use crate::live::setup::Setup;
-use crate::live::{MODEL, Options};
+use crate::live::{MODEL, Options, up_to};
 
 /// Tokens per stream event. Forwarding every token would take more CPU time than everything else.
 const STREAM_INTERVAL_TOKENS: u32 = 64;
@@ -39,6 +39,10 @@ pub(super) struct TrialOptions {
     /// Directory that contains vllm-router
     #[arg(long, value_name = "DIR")]
     routers: Option<PathBuf>,
+    /// Active sessions per worker that several vllm-router instances divide among themselves, because they share no
+    /// state. The default suits the base scenario
+    #[arg(long, default_value_t = 15, value_parser = up_to(10_000))]
+    vllm_sessions: usize,
 }
 
 /// A case whose processes are ready. Dropping it stops them.
@@ -65,6 +69,7 @@ impl Trial {
             }
         }
 
+        let sessions_per_instance = options.vllm_sessions.div_ceil(case.gateways);
         let engine = &engines.first().context("set `workers` to at least 1")?.args;
         let options = Options {
             gateways: case.gateways,
@@ -83,7 +88,10 @@ impl Trial {
                 settings: &["admission_control.'*' = false"],
                 ..Setup::new(&options, Method::Covey)
             },
-            Router::VllmAdmission => Setup::new(&options, Method::VllmAdmission),
+            Router::VllmAdmission => Setup {
+                vllm_sessions_max: (case.gateways > 1).then_some(sessions_per_instance),
+                ..Setup::new(&options, Method::VllmAdmission)
+            },
         };
         let fleet = Fleet::with_engines(engines, &setup, &Client::new()?).await?;
         if case.method == Router::Covey {
