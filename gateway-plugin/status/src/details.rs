@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use covey_crdt::id::WorkerId;
 use covey_router::Router;
-use covey_router::engine::{EngineKind, UNTRACKED};
+use covey_router::engine::{EngineKind, Report, SGLANG, UNTRACKED, VLLM};
 use covey_router::prediction::{Diagnosis, FeedState, Mismatch};
 use covey_router::workers::{Ineligible, ModelCard, Pool, Worker};
 use serde::{Deserialize, Serialize};
@@ -126,10 +126,14 @@ impl WorkerDetails {
             .and_then(|layout| settings?.missing_for(layout));
 
         // The base model is unknown until the worker responds.
-        let advice = match base_model {
+        let mut advice = match base_model {
             Some(_) => engine_advice(description.engine, &diagnosis),
             None => Vec::new(),
         };
+        if let Some(report) = worker.last_report() {
+            advice.extend(admission_advice(description.engine, &report));
+        }
+
         let failing_probes = worker
             .probe_failures()
             .into_iter()
@@ -200,6 +204,39 @@ fn engine_advice(engine: &EngineKind, diagnosis: &Diagnosis) -> Vec<String> {
     }
     notes.extend(engine.advice.caveat.map(str::to_owned));
     notes
+}
+
+/// Explains which metrics closed-loop admission control lacks, and what to do. Returns `None` if it lacks none.
+fn admission_advice(engine: &'static EngineKind, report: &Report) -> Option<String> {
+    if report.supports_feedback() {
+        return None;
+    }
+
+    let mut missing = Vec::new();
+    if report.kv_usage_ppm.is_none() {
+        missing.push("KV usage gauge");
+    }
+    if report.requests.is_none() {
+        missing.push("request gauges");
+    }
+    if report.queried_tokens.is_none() {
+        missing.push("prefix cache counters");
+    }
+
+    let remedy = if *engine == VLLM || *engine == SGLANG {
+        format!(
+            "if this lasts after the worker has served a request, {}, and check that no proxy filters /metrics",
+            engine.advice.metrics
+        )
+    } else {
+        "check that engines.capacity_tokens is the real cache size, and compare the throughput with \
+         `admission_control` on and off"
+            .to_owned()
+    };
+    Some(format!(
+        "admission control falls back to Covey's own prediction, because metrics are missing ({}): {remedy}",
+        missing.join(", ")
+    ))
 }
 
 /// A pool's size, queue and tokenization settings.
@@ -315,7 +352,24 @@ impl SelfCheckView {
 
 #[cfg(test)]
 mod tests {
+    use covey_router::engine::Requests;
+
     use super::*;
+
+    #[test]
+    fn admission_advice_names_only_the_missing_metrics() {
+        let mut report = Report {
+            requests: Some(Requests::default()),
+            kv_usage_ppm: Some(0),
+            ..Report::default()
+        };
+        let advice = admission_advice(&SGLANG, &report).expect("a metric is missing");
+        assert!(advice.contains("(prefix cache counters)"), "{advice}");
+        assert!(advice.contains("--enable-metrics"), "{advice}");
+
+        report.queried_tokens = Some(0);
+        assert_eq!(admission_advice(&SGLANG, &report), None);
+    }
 
     #[test]
     fn the_flattened_parts_of_a_worker_share_no_key() {

@@ -149,6 +149,8 @@ async fn an_unknown_server_gets_cache_routing_and_doctor_lists_what_is_unknown()
         "unknown: its context length",
         "unknown: its slots",
         "unknown: its cache size",
+        "admission control falls back to Covey's own prediction",
+        "(KV usage gauge, request gauges, prefix cache counters): check that engines.capacity_tokens",
     ];
     until_doctor(&gateway, &texts).await;
 }
