@@ -37,7 +37,7 @@ fn prefill_workers_and_the_device_of_a_hybrid_model_are_protected() {
         ),
         (
             AGENTS.replace("engine = {", hybrid),
-            "compare = ['covey']\ntuning.load_step = 0",
+            "compare = ['covey']\ntuning.budget_gain = 0",
             1.1,
         ),
     ] {

@@ -117,7 +117,14 @@ fn read_sample(metrics: &mut Metrics, sample: &Sample<'_>) {
         "sglang:num_running_reqs" => metrics.add_requests(sample, |requests| &mut requests.running),
         "sglang:num_queue_reqs" => metrics.add_requests(sample, |requests| &mut requests.waiting),
 
-        "sglang:token_usage" => metrics.add_kv_usage(sample),
+        "sglang:token_usage" => {
+            metrics.add_kv_usage(sample);
+
+            // The prompt counter appears only with the first request, and never for a single rank.
+            if sample.label("dp_rank").is_none() {
+                metrics.rank_mut(sample).queried_tokens.get_or_insert(0);
+            }
+        }
         "sglang:prompt_tokens_total" => {
             metrics.add_prompt_tokens(sample);
             metrics.add_queries(sample);

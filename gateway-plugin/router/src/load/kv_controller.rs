@@ -10,7 +10,7 @@
 //! | a full cache, with a queue or preemptions | falls to what really fits |
 //! | a batch so small that it costs more than cache misses would | rises quickly, and the misses are accepted |
 //! | that too much time goes into recomputing live conversations | falls in proportion to that time |
-//! | none of these, and the budget is used up | rises slowly, and faster the longer nothing goes wrong |
+//! | none of these, and the budget is used up | recovers quickly to just below where it last fell, and then probes slowly |
 //! | none of these, and the budget is not needed | returns to the stated cache size |
 //!
 //! The gateway that scrapes a worker runs the controller, and shares the [`Control`] along with the metrics (I16).
@@ -36,6 +36,10 @@ const THRASHING_FACTOR: f64 = 4.0;
 const HIGH_STAKE: f64 = 1.8;
 /// While cache hits matter, one increase takes at most this fraction of the spare capacity.
 const APPROACH: f64 = 0.15;
+/// The budget recovers quickly up to this fraction of the scale at which the waste began.
+const SAFE_SHARE: f64 = 0.92;
+/// The time between two steps back to the stated size while nothing can be measured, in microseconds.
+const SUSPENDED_STEP_US: u64 = 30_000_000;
 /// The time constant with which an unused budget returns to the stated size, in seconds.
 const RETURN_S: f64 = 300.0;
 /// The time constant with which accepted misses are questioned again, in seconds.
@@ -58,8 +62,12 @@ pub(crate) struct Control {
     /// The miss rate that remained even with a small batch. A lower budget would not prevent these misses, or not at
     /// a reasonable price: the cause may be a chat template, large blocks, or a tenant that bypasses the cache (I14).
     accepted_miss_rate: f64,
+    /// The scale that is probably free of waste, like TCP's slow start threshold.
+    safe_scale: f64,
     /// The consecutive increases that have caused no waste.
     increases: u32,
+    /// Whether there has been such an increase since the last decrease.
+    has_risen: bool,
 }
 
 impl Default for Control {
@@ -70,7 +78,9 @@ impl Default for Control {
             reuse_time: 1.0,
             demand: 0.5,
             accepted_miss_rate: 0.0,
+            safe_scale: SAFE_SHARE,
             increases: 0,
+            has_risen: false,
         }
     }
 }
@@ -80,6 +90,8 @@ impl Default for Control {
 pub(crate) struct KvController {
     control: Control,
     meter: KvMeter,
+    /// The start of the current step back to the stated size.
+    suspended_us: Option<u64>,
 }
 
 impl KvController {
@@ -99,6 +111,7 @@ impl KvController {
 
     /// Records one of this gateway's scrapes, and adjusts the budget if that completes an interval.
     pub(crate) fn on_scrape(&mut self, reading: &Reading<'_>, tuning: &Tuning) {
+        self.suspended_us = None;
         if let Some(interval) = self.meter.on_scrape(reading) {
             self.control.update(&interval, tuning);
             if std::env::var_os("KVDEBUG").is_some() {
@@ -113,19 +126,28 @@ impl KvController {
         }
     }
 
-    /// Discards the current interval, because its metrics cannot be compared with the placements.
-    pub(crate) fn suspend(&mut self) {
+    /// Records a scrape whose metrics cannot be compared with the placements. A busy worker's budget then returns to the
+    /// stated size, so that a correction cannot outlive its evidence. An idle one's stays, or it would cause gossip.
+    pub(crate) fn suspend(&mut self, is_busy: bool, now_us: u64) {
         self.meter.restart();
+
+        let elapsed_us = now_us.saturating_sub(*self.suspended_us.get_or_insert(now_us));
+        if is_busy && elapsed_us >= SUSPENDED_STEP_US && self.control.epoch > 0 {
+            self.suspended_us = Some(now_us);
+            self.control.epoch = self.control.epoch.saturating_add(1);
+            self.control.return_to_stated_size(elapsed_us as f64 / 1e6);
+        }
     }
 
     /// Continues from another gateway's control, if it is valid and newer.
     pub(crate) fn adopt(&mut self, other: Control) {
         let is_valid = SCALES.contains(&other.scale)
             && (0.0..=1.0).contains(&other.accepted_miss_rate)
-            && (other.reuse_time + other.demand).is_finite();
+            && (other.reuse_time + other.demand + other.safe_scale).is_finite();
 
         if is_valid && other > self.control {
             self.control = other;
+            self.suspended_us = None;
             self.meter.restart();
         }
     }
@@ -140,7 +162,8 @@ impl Control {
         // All times are fractions of the engine's time.
         let miss_cost = 1.0 - interval.loaded_share * (1.0 - tuning.load_cost);
         let time_at_stake = interval.reuse_time * miss_cost;
-        let saved_time = time_at_stake * (1.0 - self.accepted_miss_rate);
+        // Of a working set that exceeds the cache, only a part can hit.
+        let saved_time = time_at_stake * (1.0 - self.accepted_miss_rate) / self.scale.max(1.0);
         let is_batch_too_small = saved_time < batch_gain(interval, tuning);
 
         self.update_accepted_misses(interval, is_batch_too_small);
@@ -169,20 +192,30 @@ impl Control {
 
         if is_congested && free_memory < 0.0 && fitting < self.scale {
             self.scale = (self.scale * fitting).sqrt();
+            self.safe_scale = self.safe_scale.min(self.scale);
         } else if is_batch_too_small && may_increase {
             self.scale *= 1.0 + (spare / 2.0).min(STEP_MAX);
         } else if wasted_time > tuning.waste_target && !is_batch_too_small {
+            if self.has_risen {
+                self.safe_scale = self.safe_scale.midpoint(self.scale * SAFE_SHARE);
+            }
+            self.has_risen = false;
             self.decrease(interval.fill, wasted_time, tuning);
         } else if may_increase {
             if wasted_time < tuning.waste_target / 2.0 {
                 self.increases = increases.saturating_add(1);
+                self.has_risen = true;
             }
             self.increase(spare, wasted_time, tuning);
         } else if !is_binding {
-            self.scale = self.scale.powf((-interval.seconds / RETURN_S).exp());
+            self.return_to_stated_size(interval.seconds);
         }
 
         self.scale = self.scale.clamp(*SCALES.start(), *SCALES.end());
+    }
+
+    fn return_to_stated_size(&mut self, seconds: f64) {
+        self.scale = self.scale.powf((-seconds / RETURN_S).exp());
     }
 
     fn update_accepted_misses(&mut self, interval: &Interval, is_batch_too_small: bool) {
@@ -212,7 +245,13 @@ impl Control {
     fn increase(&mut self, spare: f64, wasted_time: f64, tuning: &Tuning) {
         let acceleration = 1.0 + (f64::from(self.increases) / INTERVALS_TO_DOUBLE).powi(2);
         let step = tuning.budget_gain * (tuning.waste_target - wasted_time.max(0.0));
-        self.scale *= 1.0 + (step * acceleration).min(spare * APPROACH);
+        let recovery = if self.increases > 0 {
+            WEIGHT * (self.safe_scale / self.scale - 1.0)
+        } else {
+            0.0
+        };
+
+        self.scale *= 1.0 + (step * acceleration).max(recovery).min(spare * APPROACH);
     }
 }
 

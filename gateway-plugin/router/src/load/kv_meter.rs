@@ -14,6 +14,9 @@ const PROMPTS_MIN: u32 = 8;
 /// The weight that the token counts keep from one interval to the next. Engines and placements count a prompt at
 /// different times, and the resulting errors cancel out over a few intervals.
 const DECAY: f64 = 0.6;
+/// A decode step reads all weights from memory. In that time, a data center GPU could prefill at least this many tokens,
+/// whatever the model: it is the ridge point of the [roofline model](https://doi.org/10.1145/1498765.1498785).
+const TOKENS_PER_STEP: f64 = 150.0;
 
 /// A prompt that a worker has computed, in tokens as the gateways estimate them.
 #[derive(Clone, Copy, Debug)]
@@ -43,6 +46,8 @@ pub(crate) struct Reading<'a> {
     /// The fraction of the pool's prompt tokens that return within the reuse horizon, apart from shared prefixes.
     pub(crate) returning_share: f64,
     pub(crate) prefill_tokens_per_s: f64,
+    /// Whether that rate is only a lower bound, because no long prompt has been streamed.
+    pub(crate) is_rate_rough: bool,
 }
 
 /// What was measured during one interval. Times are fractions of the engine's time.
@@ -87,6 +92,8 @@ struct Current {
     placed: PlacedTokens,
     /// The number of scrapes, and the sums of their gauges.
     scrapes: u32,
+    running: f64,
+    waiting: f64,
     fill: f64,
     usage: f64,
     demand: f64,
@@ -111,6 +118,8 @@ struct Totals {
     queried: f64,
     on_device: f64,
     loaded: f64,
+    /// The decode steps, extrapolated to an engine that is never idle.
+    steps: f64,
     /// The tokens that may miss in a cache of any size.
     uncertain: f64,
 }
@@ -174,6 +183,10 @@ impl KvMeter {
             return None;
         }
 
+        // A conversation that is evicted while it waits in the engine was live too. Little's law gives that wait.
+        let queue_s = ended.waiting / f64::from(ended.scrapes) * seconds / f64::from(ended.prompts.max(1));
+        current.live_us = current.live_us.saturating_add((2e6 * queue_s) as u64);
+
         self.totals.add(&ended, report, seconds);
         Some(self.summarize(&ended, reading, seconds))
     }
@@ -186,21 +199,30 @@ impl KvMeter {
         let placed = totals.placed;
 
         // Convert the engine's tokens to estimated ones, so that a wrong size for images or text cancels out.
-        let estimated_per_token = placed.all / totals.prompts.max(totals.queried).max(1.0);
+        let prompts = totals.prompts.max(totals.queried).max(1.0);
+        let estimated_per_token = placed.all / prompts;
         let not_on_device = (totals.queried - totals.on_device) * estimated_per_token;
         let loaded = totals.loaded * estimated_per_token;
-        let computed = not_on_device - loaded;
+
+        // Prompts that bypass the prefix cache take time, but are neither hits nor misses.
+        let queried_share = totals.queried / prompts;
+        let computed = (not_on_device - loaded).max(0.0) + placed.all * (1.0 - queried_share);
 
         let own = placed.all - placed.shared;
-        let expected = own - placed.live + totals.uncertain * estimated_per_token;
+        let expected = (own - placed.live) * queried_share + totals.uncertain * estimated_per_token;
         let missed = not_on_device - expected + placed.moved;
-        let reusable = (own * reading.returning_share).max(1.0);
+        let reusable = (own * queried_share * reading.returning_share).max(1.0);
         let miss_rate = (missed / reusable).clamp(-1.0, 1.0);
         if miss_rate > SIGNIFICANT_MISS_RATE {
             self.loaded_share = (loaded / missed).min(1.0);
         }
 
-        let computable = (reading.prefill_tokens_per_s * totals.seconds).max(computed);
+        let mut computable_min = computed;
+        if reading.is_rate_rough {
+            computable_min += totals.steps * TOKENS_PER_STEP;
+        }
+        let computable = (reading.prefill_tokens_per_s * totals.seconds).max(computable_min);
+
         let scrapes = f64::from(ended.scrapes);
         Interval {
             seconds,
@@ -253,6 +275,8 @@ impl Current {
 
         self.last_fill = reading.fill;
         self.scrapes += 1;
+        self.running += f64::from(requests.running);
+        self.waiting += f64::from(requests.waiting);
         self.fill += reading.fill;
         self.usage += usage;
         self.demand += usage_per_request * f64::from(needing_memory) * own_share;
@@ -271,7 +295,10 @@ impl Totals {
         let outputs = last.generated_tokens.saturating_sub(first.generated_tokens) as f64;
         let remainders = f64::from(ended.prompts) * f64::from(last.block_tokens.unwrap_or(0)) / 2.0;
 
+        let batch_size = ended.running.max(1.0) / f64::from(ended.scrapes);
+
         for (total, new) in [
+            (&mut self.steps, outputs / batch_size),
             (&mut self.uncertain, outputs + remainders),
             (&mut self.seconds, seconds),
             (&mut self.placed.all, ended.placed.all),

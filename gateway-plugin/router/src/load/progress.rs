@@ -93,6 +93,11 @@ impl PrefillRate {
         self.long.tokens_per_s()
     }
 
+    /// Returns whether a recent stream has given a precise measurement. Otherwise, the rate includes decode time.
+    pub(crate) fn is_precise(&self, now_us: u64) -> bool {
+        now_us < self.has_streams_until_us.load(Ordering::Relaxed)
+    }
+
     /// Returns the measured rate, or else the best known lower bound. A lower guess would overstate the cost of a miss.
     pub(crate) fn least_tokens_per_s(&self) -> f64 {
         self.tokens_per_s().unwrap_or_else(|| {
@@ -202,7 +207,7 @@ impl Progress {
     /// Records that `tokens` left the queue because their request ended. The request was aborted or has also spent time
     /// decoding, so this is a rough measurement, which is used only in pools without recent streams.
     pub(crate) fn ended(&self, tokens: u64, pool: &PrefillRate, now_us: u64) {
-        if now_us >= pool.has_streams_until_us.load(Ordering::Relaxed) {
+        if !pool.is_precise(now_us) {
             self.measure(tokens, pool, now_us);
         }
     }

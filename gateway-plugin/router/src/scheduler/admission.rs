@@ -43,6 +43,8 @@ pub(super) struct AdmissionState {
     pub(super) horizon: ReuseHorizon,
     pub(super) backoffs: Backoffs,
     cheap_budget: CheapBudget,
+    /// Whether any gateway is shedding load. Requests then wait here instead of in the engines, which serve the oldest first.
+    pub(super) is_shedding: bool,
     /// Until this time, the caches may look emptier than they are, because this gateway has missed updates.
     pub(super) catching_up_until_us: u64,
     /// The number of decisions so far, which drives round robin and the random samples.
@@ -376,6 +378,7 @@ impl Admission<'_> {
             queue: self.queue,
             backoffs: &self.state.backoffs,
             cheap_budget: &self.state.cheap_budget,
+            is_shedding: self.state.is_shedding,
             kv_budget: budget.filter(|budget| self.is_subject_to(budget, selection)),
             is_light_tenant: is_limited
                 && context

@@ -164,7 +164,10 @@ impl Scheduler {
             affinity_waited_us: 0,
         };
         let verdict = match admission.try_start(&submission, &submission.attempt()) {
-            Ok(grant) => Verdict::Granted(grant),
+            Ok(grant) => {
+                self.queue.take_abandoned(|| fingerprint(request));
+                Verdict::Granted(grant)
+            }
             Err(NotStarted::Rejected(rejection)) => Verdict::Rejected(rejection),
             Err(NotStarted::Held(hold)) => match self.enqueue(context, submission, hold) {
                 Ok(id) => return Arrival::Queued(id),
@@ -234,11 +237,12 @@ impl Scheduler {
 
                 // Clients that leave during an outage say nothing about overload.
                 if entry.has_worker {
-                    self.record_departure(
-                        request,
-                        entry.attempt(context.now_us).waited,
-                        context.now_us,
-                    );
+                    self.record_departure(Departure {
+                        class: Class::of(request),
+                        fingerprint: Some(fingerprint(request)),
+                        waited_us: micros(entry.attempt(context.now_us).waited),
+                        at_us: context.now_us,
+                    });
                 }
             }
         }
@@ -249,7 +253,7 @@ impl Scheduler {
         let since = self.queue.since(micros(waited), context.now());
         self.queue
             .abandon(fingerprint(request), since, context.now_us);
-        self.record_departure(request, waited, context.now_us);
+        self.record_departure(Departure { class: Class::of(request), fingerprint: None, waited_us: micros(waited), at_us: context.now_us });
     }
 
     /// Records that an attempt has produced its first token.
@@ -356,6 +360,7 @@ impl Scheduler {
                 returning_share: budget.protection.returning_share,
                 prefill_tokens_per_s: pool_rate.least_tokens_per_s()
                     / worker.load.progress.slowness(pool_rate),
+                is_rate_rough: !pool_rate.is_precise(context.now_us),
             };
             worker
                 .load
@@ -363,7 +368,7 @@ impl Scheduler {
                 .lock()
                 .on_scrape(&reading, &pool.tuning);
         } else {
-            worker.load.kv_controller.lock().suspend();
+            worker.load.kv_controller.lock().suspend(sent > 0, context.now_us);
         }
     }
 
@@ -377,6 +382,7 @@ impl Scheduler {
         let is_gone = |fingerprint| self.queue.has_abandoned(fingerprint);
         self.shedding
             .on_tick(self.queue.all().len() > 0, is_gone, context.now_us);
+        self.admission.is_shedding = self.shedding.impatient().chain(self.queue.peers_impatient()).any(|class| class.is_shedding);
 
         if !context.is_stale {
             let is_holding = self.queue.all().needing_headroom() > 0;
@@ -620,13 +626,21 @@ impl Scheduler {
             .select(Class::of(request), self.queue.peers_impatient())
     }
 
-    fn record_departure(&mut self, request: &Request, waited: Duration, now_us: u64) {
-        self.shedding.on_departure(Departure {
-            class: Class::of(request),
-            fingerprint: fingerprint(request),
-            waited_us: micros(waited),
-            at_us: now_us,
-        });
+    /// Counts a departure, unless other clients of its class have waited twice as long. Such a client has changed its mind
+    /// or is unusually impatient, and the others must not be shed because of it.
+    fn record_departure(&mut self, departure: Departure) {
+        let Class { tenant, priority } = departure.class;
+        let long_ago_us = departure.at_us.saturating_sub(2 * departure.waited_us);
+        let is_outlasted = self
+            .queue
+            .own()
+            .with_priority(tenant, priority)
+            .take(HEAD_LEN)
+            .any(|ticket| self.entries[&ticket.id].joined_us < long_ago_us);
+
+        if !is_outlasted {
+            self.shedding.on_departure(departure);
+        }
     }
 
     /// Checks that a request may join the queue, and pushes another one out if necessary. Unless `ignores_backlog`, a
@@ -862,7 +876,7 @@ impl Scheduler {
 
     /// Returns a worker's free slots for queued requests, without any headroom.
     fn opening(&self, context: &Context<'_>, worker: &Worker) -> Opening {
-        let class = if self.is_multi_tenant {
+        let class = if self.is_multi_tenant || self.admission.is_shedding {
             SlotClass::MultiTenant {
                 skips_queue: false,
                 may_use_reserve: false,

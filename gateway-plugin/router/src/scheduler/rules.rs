@@ -67,6 +67,7 @@ pub(super) struct Rules<'a> {
     pub(super) queue: &'a Queue,
     pub(super) backoffs: &'a Backoffs,
     pub(super) cheap_budget: &'a CheapBudget,
+    pub(super) is_shedding: bool,
     /// `None` if the request is exempt from the KV budget.
     pub(super) kv_budget: Option<KvBudget<'a>>,
     /// Whether the request's tenant uses much less of the pool than the others.
@@ -235,7 +236,7 @@ impl Rules<'_> {
     /// Returns which concurrency limits apply to the request.
     pub(super) fn slot_class(&self, footprint: Footprint) -> SlotClass {
         // The tenant limits follow the metrics, which are out of date for an unhealthy worker.
-        if self.selection.request.tenant.is_single_tenant
+        if (self.selection.request.tenant.is_single_tenant && !self.is_shedding)
             || self.selection.workers.needs.ignores_health
         {
             return SlotClass::SingleTenant;

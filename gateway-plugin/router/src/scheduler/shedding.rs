@@ -41,12 +41,14 @@ const EXEMPT_ONE_IN: u64 = 10;
 /// The most classes and the most unconfirmed departures that are tracked.
 pub(super) const CLASSES_MAX: usize = 64;
 const DEPARTURES_MAX: usize = 4_096;
+/// The most classes of one tenant, which must not crowd out the others by varying its priority (I14).
+const TENANT_CLASSES_MAX: usize = 4;
 
 /// The requests that are shed together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Class {
-    tenant: u64,
-    priority: i32,
+    pub(super) tenant: u64,
+    pub(super) priority: i32,
 }
 
 impl Class {
@@ -64,15 +66,15 @@ pub(super) struct Impatient {
     class: Class,
     /// How long its clients wait before they leave.
     patience_us: u64,
-    is_shedding: bool,
+    pub(super) is_shedding: bool,
 }
 
 /// A client that has left before its first token.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Departure {
     pub(super) class: Class,
-    /// Identifies the client's retry.
-    pub(super) fingerprint: u64,
+    /// Identifies the client's retry, which undoes the departure. `None` if a worker's time has already been wasted.
+    pub(super) fingerprint: Option<u64>,
     pub(super) waited_us: u64,
     pub(super) at_us: u64,
 }
@@ -126,7 +128,7 @@ impl Shedding {
             .unconfirmed
             .pop_front_if(|departure| now_us >= departure.at_us + RETRY_US_MAX)
         {
-            if is_gone(departure.fingerprint) {
+            if departure.fingerprint.is_none_or(&is_gone) {
                 self.count(departure);
             }
         }
@@ -144,7 +146,9 @@ impl Shedding {
     }
 
     fn count(&mut self, departure: Departure) {
-        if self.records.len() == CLASSES_MAX && !self.records.contains_key(&departure.class) {
+        let tenant_classes = self.records.keys().filter(|class| class.tenant == departure.class.tenant);
+        let is_full = self.records.len() == CLASSES_MAX || tenant_classes.count() == TENANT_CLASSES_MAX;
+        if is_full && !self.records.contains_key(&departure.class) {
             return;
         }
 

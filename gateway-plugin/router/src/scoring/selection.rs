@@ -257,7 +257,8 @@ impl<'a> Selection<'a> {
 
     /// Returns whether the request continues a conversation that the mesh has recently served.
     pub(crate) fn is_started(&self) -> bool {
-        self.known_tokens() > self.query.shared_tokens || self.attempt.only.is_some()
+        let is_known = self.known_tokens() > self.query.shared_tokens;
+        (is_known && !self.request.prompt.is_first_turn) || self.attempt.only.is_some()
     }
 
     /// Returns where the prompt was computed before.

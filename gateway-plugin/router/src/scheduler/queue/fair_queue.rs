@@ -16,7 +16,7 @@ const SAMPLED_TENANTS: usize = 64;
 const COUNTED_PRIORITIES: usize = 64;
 
 /// A queued request, as all gateways see it. The field order defines the order within a tenant.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Ticket {
     /// Lower values are more urgent.
     pub(crate) priority: i32,
@@ -118,6 +118,21 @@ impl FairQueue {
         self.by_tenant
             .get(&tenant)
             .map_or(0, |queue| queue.tickets.len())
+    }
+
+    /// Returns a tenant's tickets with one priority, in order.
+    pub(crate) fn with_priority(&self, tenant: u64, priority: i32) -> impl Iterator<Item = &Ticket> {
+        let first = Ticket {
+            priority,
+            since: i64::MIN,
+            ..Ticket::default()
+        };
+
+        self.by_tenant
+            .get(&tenant)
+            .into_iter()
+            .flat_map(move |queue| queue.tickets.range(first..))
+            .take_while(move |ticket| ticket.priority == priority)
     }
 
     /// Returns the newest of a tenant's least urgent tickets.

@@ -169,14 +169,25 @@ impl Queue {
         self.abandoned.contains_key(&fingerprint)
     }
 
+    /// Removes the abandoned place of a client that has come back, and returns its [`Ticket::since`].
+    pub(super) fn take_abandoned(&mut self, fingerprint: impl FnOnce() -> u64) -> Option<i64> {
+        if self.abandoned.is_empty() {
+            return None;
+        }
+
+        let fingerprint = fingerprint();
+        let place = self.abandoned.remove(&fingerprint)?;
+        self.head.set_abandoned(fingerprint, None);
+        Some(place.since)
+    }
+
     pub(super) fn push(&mut self, new: NewTicket, now: Now) -> Ticket {
         let arrival = self.clock.read(now);
         let mut since = arrival.saturating_sub_unsigned(new.head_start_us);
         if let Some(previous) = new.since {
             since = previous;
-        } else if let Some(place) = self.abandoned.remove(&new.fingerprint) {
-            since = since.min(place.since);
-            self.head.set_abandoned(new.fingerprint, None);
+        } else if let Some(inherited) = self.take_abandoned(|| new.fingerprint) {
+            since = since.min(inherited);
         }
 
         let ticket = Ticket {
