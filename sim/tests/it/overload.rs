@@ -59,7 +59,6 @@ fn a_wrong_cache_size_does_no_harm_and_is_corrected() {
         (80_000, "72", 1.5),
     ] {
         let keys = format!("gateways = 2\nassumed_cache_tokens = {tokens}");
-        // Doubling the usable share takes 1,400 hits.
         let agents = AGENTS.replace("240s", "360s").replace("120s", "240s");
         let both = results(&[&keys, BOTH, &agents.replace("72", clients)]);
         let [with, without] = both.map(|it| it.whole.throughput_per_s.unwrap());

@@ -10,7 +10,7 @@
 //! | a full cache, with a queue or preemptions | falls to what really fits |
 //! | a batch so small that it costs more than cache misses would | rises quickly, and the misses are accepted |
 //! | that too much time goes into recomputing live conversations | falls in proportion to that time |
-//! | none of these, and the budget is used up | recovers quickly to just below where it last fell, and then probes slowly |
+//! | none of these, and the budget is used up | recovers quickly to its usual level, and then probes slowly |
 //! | none of these, and the budget is not needed | returns to the stated cache size |
 //!
 //! The gateway that scrapes a worker runs the controller, and shares the [`Control`] along with the metrics (I16).
@@ -32,12 +32,14 @@ const INTERVALS_TO_DOUBLE: f64 = 6.0;
 const BINDING_SHARE: f64 = 0.5;
 /// This multiple of the tolerated waste cannot be explained by noise.
 const THRASHING_FACTOR: f64 = 4.0;
+/// If the waste falls below this fraction of its previous value, the last decrease was enough.
+const FADING_RATIO: f64 = 0.8;
 /// The [`Control::reuse_time`] from which the whole [`Tuning::usage_margin`] is kept free.
 const HIGH_STAKE: f64 = 1.8;
 /// While cache hits matter, one increase takes at most this fraction of the spare capacity.
 const APPROACH: f64 = 0.15;
-/// The budget recovers quickly up to this fraction of the scale at which the waste began.
-const SAFE_SHARE: f64 = 0.92;
+/// The weight of one interval in [`Control::usual_scale`].
+const USUAL_WEIGHT: f64 = 0.035;
 /// The time between two steps back to the stated size while nothing can be measured, in microseconds.
 const SUSPENDED_STEP_US: u64 = 30_000_000;
 /// The time constant with which an unused budget returns to the stated size, in seconds.
@@ -62,12 +64,12 @@ pub(crate) struct Control {
     /// The miss rate that remained even with a small batch. A lower budget would not prevent these misses, or not at
     /// a reasonable price: the cause may be a chat template, large blocks, or a tenant that bypasses the cache (I14).
     accepted_miss_rate: f64,
-    /// The scale that is probably free of waste, like TCP's slow start threshold.
-    safe_scale: f64,
+    /// The fraction of the previous interval that went into avoidable misses.
+    wasted_time: f64,
+    /// The long-term average of the scale. Decreases tend to overshoot, so the budget recovers quickly up to this level.
+    usual_scale: f64,
     /// The consecutive increases that have caused no waste.
     increases: u32,
-    /// Whether there has been such an increase since the last decrease.
-    has_risen: bool,
 }
 
 impl Default for Control {
@@ -78,9 +80,9 @@ impl Default for Control {
             reuse_time: 1.0,
             demand: 0.5,
             accepted_miss_rate: 0.0,
-            safe_scale: SAFE_SHARE,
+            wasted_time: 0.0,
+            usual_scale: 1.0,
             increases: 0,
-            has_risen: false,
         }
     }
 }
@@ -143,7 +145,8 @@ impl KvController {
     pub(crate) fn adopt(&mut self, other: Control) {
         let is_valid = SCALES.contains(&other.scale)
             && (0.0..=1.0).contains(&other.accepted_miss_rate)
-            && (other.reuse_time + other.demand + other.safe_scale).is_finite();
+            && (other.reuse_time + other.demand + other.wasted_time + other.usual_scale)
+                .is_finite();
 
         if is_valid && other > self.control {
             self.control = other;
@@ -163,7 +166,9 @@ impl Control {
         let miss_cost = 1.0 - interval.loaded_share * (1.0 - tuning.load_cost);
         let time_at_stake = interval.reuse_time * miss_cost;
         // Of a working set that exceeds the cache, only a part can hit.
-        let saved_time = time_at_stake * (1.0 - self.accepted_miss_rate) / self.scale.max(1.0);
+        let saved_time =
+            self.reuse_time.max(interval.reuse_time) * miss_cost * (1.0 - self.accepted_miss_rate)
+                / self.scale.max(1.0);
         let is_batch_too_small = saved_time < batch_gain(interval, tuning);
 
         self.update_accepted_misses(interval, is_batch_too_small);
@@ -192,26 +197,23 @@ impl Control {
 
         if is_congested && free_memory < 0.0 && fitting < self.scale {
             self.scale = (self.scale * fitting).sqrt();
-            self.safe_scale = self.safe_scale.min(self.scale);
+            self.usual_scale = self.usual_scale.min(self.scale);
         } else if is_batch_too_small && may_increase {
             self.scale *= 1.0 + (spare / 2.0).min(STEP_MAX);
         } else if wasted_time > tuning.waste_target && !is_batch_too_small {
-            if self.has_risen {
-                self.safe_scale = self.safe_scale.midpoint(self.scale * SAFE_SHARE);
-            }
-            self.has_risen = false;
             self.decrease(interval.fill, wasted_time, tuning);
         } else if may_increase {
             if wasted_time < tuning.waste_target / 2.0 {
                 self.increases = increases.saturating_add(1);
-                self.has_risen = true;
             }
             self.increase(spare, wasted_time, tuning);
         } else if !is_binding {
             self.return_to_stated_size(interval.seconds);
         }
 
+        self.wasted_time = wasted_time;
         self.scale = self.scale.clamp(*SCALES.start(), *SCALES.end());
+        self.usual_scale += USUAL_WEIGHT * (self.scale - self.usual_scale);
     }
 
     fn return_to_stated_size(&mut self, seconds: f64) {
@@ -229,7 +231,10 @@ impl Control {
 
     fn decrease(&mut self, fill: f64, wasted_time: f64, tuning: &Tuning) {
         // A lower budget takes effect only as conversations end. Until then, lowering it further would be integral windup.
-        if fill >= self.scale {
+        // The stated size is always a safe place to return to.
+        let is_fading = wasted_time < FADING_RATIO * self.wasted_time;
+        let floor = if is_fading { 1.0 } else { fill.min(1.0) };
+        if self.scale <= floor {
             return;
         }
 
@@ -239,19 +244,18 @@ impl Control {
         }
 
         let step = tuning.budget_gain * (wasted_time - tuning.waste_target);
-        self.scale = (self.scale * (1.0 - step.min(STEP_MAX))).max(fill);
+        self.scale = (self.scale * (1.0 - step.min(STEP_MAX))).max(floor);
     }
 
     fn increase(&mut self, spare: f64, wasted_time: f64, tuning: &Tuning) {
         let acceleration = 1.0 + (f64::from(self.increases) / INTERVALS_TO_DOUBLE).powi(2);
-        let step = tuning.budget_gain * (tuning.waste_target - wasted_time.max(0.0));
-        let recovery = if self.increases > 0 {
-            WEIGHT * (self.safe_scale / self.scale - 1.0)
-        } else {
-            0.0
-        };
+        let mut step =
+            tuning.budget_gain * (tuning.waste_target - wasted_time.max(0.0)) * acceleration;
+        if self.increases > 0 {
+            step = step.max(WEIGHT * (self.usual_scale.min(1.0) / self.scale - 1.0));
+        }
 
-        self.scale *= 1.0 + (step * acceleration).max(recovery).min(spare * APPROACH);
+        self.scale *= 1.0 + step.min(spare * APPROACH);
     }
 }
 
@@ -260,4 +264,127 @@ impl Control {
 fn batch_gain(interval: &Interval, tuning: &Tuning) -> f64 {
     let decode_or_idle_time = (1.0 - interval.prefill_time).max(0.0);
     tuning.batch_weight * decode_or_idle_time * (1.0 - interval.usage)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A worker with a backlog, at which cache hits are essential and none are lost.
+    const HEALTHY: Interval = Interval {
+        seconds: 3.0,
+        fill: 0.8,
+        usage: 0.4,
+        demand: 0.4,
+        has_preemptions: false,
+        has_backlog: true,
+        prefill_time: 0.3,
+        reuse_time: 2.5,
+        miss_rate: 0.0,
+        loaded_share: 0.0,
+    };
+
+    /// Runs the loop against an `engine`, which maps the working set to what is measured. The working set follows the
+    /// budget with a delay. Returns its mean in the steady state, as a fraction of the stated cache size.
+    fn steady_fill(control: &mut Control, engine: impl Fn(f64) -> Interval) -> f64 {
+        let tuning = Tuning::DEFAULT;
+        let mut fill = 0.8;
+        let mut fills = Vec::new();
+
+        for _ in 0..400 {
+            fill += 0.3 * (tuning.admitted_share * control.scale - fill);
+            control.update(
+                &Interval {
+                    fill,
+                    ..engine(fill)
+                },
+                &tuning,
+            );
+            fills.push(fill);
+        }
+        fills[200..].iter().sum::<f64>() / 200.0
+    }
+
+    /// Returns an engine whose cache has `real_size` times the stated size.
+    fn cache_of(real_size: f64) -> impl Fn(f64) -> Interval {
+        move |fill| Interval {
+            miss_rate: (2.0 * (fill / real_size - 1.0)).clamp(0.0, 1.0),
+            ..HEALTHY
+        }
+    }
+
+    #[test]
+    fn the_working_set_settles_near_the_real_cache_size() {
+        for real_size in [0.25, 0.5, 1.0, 2.0] {
+            let share = steady_fill(&mut Control::default(), cache_of(real_size)) / real_size;
+
+            assert!((0.85..1.05).contains(&share), "{real_size}: {share}");
+        }
+    }
+
+    #[test]
+    fn the_budget_recovers_once_the_misses_end() {
+        let mut control = Control::default();
+        steady_fill(&mut control, cache_of(0.25));
+
+        assert!(steady_fill(&mut control, cache_of(1.0)) > 0.85);
+    }
+
+    #[test]
+    fn cheap_misses_are_accepted_for_a_larger_batch() {
+        let fill = steady_fill(&mut Control::default(), |fill| Interval {
+            usage: fill / 4.0,
+            demand: fill / 4.0,
+            reuse_time: 0.1,
+            ..cache_of(1.0)(fill)
+        });
+
+        assert!((3.0..4.2).contains(&fill), "{fill}");
+    }
+
+    #[test]
+    fn preemptions_lower_the_budget_even_without_misses() {
+        let fill = steady_fill(&mut Control::default(), |fill| Interval {
+            usage: (2.0 * fill).min(1.0),
+            demand: 2.0 * fill,
+            has_preemptions: fill > 0.5,
+            ..HEALTHY
+        });
+
+        assert!((0.3..0.5).contains(&fill), "{fill}");
+    }
+
+    #[test]
+    fn a_correction_expires_without_measurements_but_not_while_the_worker_is_idle() {
+        let mut controller = KvController::default();
+        steady_fill(&mut controller.control, cache_of(0.25));
+        let corrected = controller.control();
+
+        controller.suspend(false, 0);
+        controller.suspend(false, 3_600_000_000);
+        assert_eq!(controller.control(), corrected);
+
+        controller.suspend(true, 3_601_000_000);
+        assert!(controller.control().scale > 0.99);
+    }
+
+    #[test]
+    fn only_a_newer_and_valid_control_is_adopted() {
+        let control = |epoch, scale| Control {
+            epoch,
+            scale,
+            ..Control::default()
+        };
+        let mut controller = KvController::default();
+
+        for other in [
+            control(5, 0.5),
+            control(4, 2.0),
+            control(6, f64::NAN),
+            control(7, 0.0),
+        ] {
+            controller.adopt(other);
+        }
+        assert_eq!(controller.control(), control(5, 0.5));
+    }
 }

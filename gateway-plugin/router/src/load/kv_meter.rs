@@ -14,9 +14,11 @@ const PROMPTS_MIN: u32 = 8;
 /// The weight that the token counts keep from one interval to the next. Engines and placements count a prompt at
 /// different times, and the resulting errors cancel out over a few intervals.
 const DECAY: f64 = 0.6;
-/// A decode step reads all weights from memory. In that time, a data center GPU could prefill at least this many tokens,
+/// A decode step reads all weights from memory. In that time, a data center GPU could prefill about this many tokens,
 /// whatever the model: it is the ridge point of the [roofline model](https://doi.org/10.1145/1498765.1498785).
-const TOKENS_PER_STEP: f64 = 150.0;
+const TOKENS_PER_STEP: f64 = 250.0;
+/// An engine that never has a queue spends at most this fraction of its time on prefills.
+const UNQUEUED_PREFILL_TIME_MAX: f64 = 0.7;
 
 /// A prompt that a worker has computed, in tokens as the gateways estimate them.
 #[derive(Clone, Copy, Debug)]
@@ -46,7 +48,7 @@ pub(crate) struct Reading<'a> {
     /// The fraction of the pool's prompt tokens that return within the reuse horizon, apart from shared prefixes.
     pub(crate) returning_share: f64,
     pub(crate) prefill_tokens_per_s: f64,
-    /// Whether that rate is only a lower bound, because no long prompt has been streamed.
+    /// Whether that rate may be far off, because no long prompt has been streamed.
     pub(crate) is_rate_rough: bool,
 }
 
@@ -94,6 +96,7 @@ struct Current {
     scrapes: u32,
     running: f64,
     waiting: f64,
+    scrapes_with_queue: u32,
     fill: f64,
     usage: f64,
     demand: f64,
@@ -112,12 +115,15 @@ struct PlacedTokens {
 #[derive(Debug, Default)]
 struct Totals {
     seconds: f64,
+    seconds_with_queue: f64,
+    placements: f64,
     placed: PlacedTokens,
     /// The engine's counters, in real tokens.
     prompts: f64,
     queried: f64,
     on_device: f64,
     loaded: f64,
+    outputs: f64,
     /// The decode steps, extrapolated to an engine that is never idle.
     steps: f64,
     /// The tokens that may miss in a cache of any size.
@@ -184,7 +190,8 @@ impl KvMeter {
         }
 
         // A conversation that is evicted while it waits in the engine was live too. Little's law gives that wait.
-        let queue_s = ended.waiting / f64::from(ended.scrapes) * seconds / f64::from(ended.prompts.max(1));
+        let queue_s =
+            ended.waiting / f64::from(ended.scrapes) * seconds / f64::from(ended.prompts.max(1));
         current.live_us = current.live_us.saturating_add((2e6 * queue_s) as u64);
 
         self.totals.add(&ended, report, seconds);
@@ -217,12 +224,7 @@ impl KvMeter {
             self.loaded_share = (loaded / missed).min(1.0);
         }
 
-        let mut computable_min = computed;
-        if reading.is_rate_rough {
-            computable_min += totals.steps * TOKENS_PER_STEP;
-        }
-        let computable = (reading.prefill_tokens_per_s * totals.seconds).max(computable_min);
-
+        let computable = totals.computable_tokens(computed, reading);
         let scrapes = f64::from(ended.scrapes);
         Interval {
             seconds,
@@ -277,6 +279,7 @@ impl Current {
         self.scrapes += 1;
         self.running += f64::from(requests.running);
         self.waiting += f64::from(requests.waiting);
+        self.scrapes_with_queue += u32::from(requests.waiting > 0);
         self.fill += reading.fill;
         self.usage += usage;
         self.demand += usage_per_request * f64::from(needing_memory) * own_share;
@@ -285,6 +288,22 @@ impl Current {
 }
 
 impl Totals {
+    /// Returns the tokens that the engine could have prefilled in all its time, given that it has prefilled `computed`.
+    fn computable_tokens(&self, computed: f64, reading: &Reading<'_>) -> f64 {
+        /// With shorter outputs, a request's duration shows the prefill rate well enough.
+        const DECODING_TOKENS_MIN: f64 = 4.0;
+
+        let is_decoding = self.outputs > DECODING_TOKENS_MIN * self.placements;
+        let estimate = if reading.is_rate_rough && is_decoding {
+            computed + self.steps * TOKENS_PER_STEP
+        } else {
+            reading.prefill_tokens_per_s * self.seconds
+        };
+
+        let queue_share = self.seconds_with_queue / self.seconds;
+        estimate.max(computed / queue_share.max(UNQUEUED_PREFILL_TIME_MAX))
+    }
+
     fn add(&mut self, ended: &Current, last: &Report, seconds: f64) {
         let first = &ended.first_report;
         let hits = last.hits.since(first.hits);
@@ -295,12 +314,16 @@ impl Totals {
         let outputs = last.generated_tokens.saturating_sub(first.generated_tokens) as f64;
         let remainders = f64::from(ended.prompts) * f64::from(last.block_tokens.unwrap_or(0)) / 2.0;
 
+        let queue_share = f64::from(ended.scrapes_with_queue) / f64::from(ended.scrapes);
         let batch_size = ended.running.max(1.0) / f64::from(ended.scrapes);
 
         for (total, new) in [
+            (&mut self.placements, f64::from(ended.prompts)),
+            (&mut self.outputs, outputs),
             (&mut self.steps, outputs / batch_size),
             (&mut self.uncertain, outputs + remainders),
             (&mut self.seconds, seconds),
+            (&mut self.seconds_with_queue, seconds * queue_share),
             (&mut self.placed.all, ended.placed.all),
             (&mut self.placed.shared, ended.placed.shared),
             (&mut self.placed.live, ended.placed.live),
@@ -312,5 +335,144 @@ impl Totals {
         ] {
             *total = *total * DECAY + new;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::Requests;
+
+    /// Ten seconds in which ten conversations repeat 900 of their 1,000 estimated tokens.
+    #[derive(Clone, Copy)]
+    struct Traffic {
+        pause_us: u64,
+        /// What the engine counts for all prompts together.
+        prompt_tokens: u64,
+        queried_tokens: u64,
+        hit_tokens: u64,
+        waiting: u32,
+    }
+
+    const ALL_HIT: Traffic = Traffic {
+        pause_us: 1_000_000,
+        prompt_tokens: 10_000,
+        queried_tokens: 10_000,
+        hit_tokens: 9_000,
+        waiting: 0,
+    };
+
+    fn reading(report: &Report, now_us: u64) -> Reading<'_> {
+        Reading {
+            report,
+            now_us,
+            sent: 4,
+            fill: 0.8,
+            has_backlog: true,
+            live_us: 5_000_000,
+            returning_share: 0.9,
+            prefill_tokens_per_s: 2_000.0,
+            is_rate_rough: false,
+        }
+    }
+
+    /// Returns the last of twenty equal intervals.
+    fn measure(meter: &mut KvMeter, traffic: Traffic) -> Interval {
+        let mut report = Report {
+            requests: Some(Requests {
+                running: 4,
+                waiting: traffic.waiting,
+                ..Requests::default()
+            }),
+            ..Report::default()
+        };
+
+        let mut last = None;
+        for count in 0..20 {
+            for _ in 0..10 {
+                meter.on_placement(Placement {
+                    tokens: 1_000.0,
+                    shared_tokens: 0.0,
+                    repeated_tokens: 900.0,
+                    pause_us: traffic.pause_us,
+                });
+            }
+
+            report.prompt_tokens = count * traffic.prompt_tokens;
+            report.queried_tokens = Some(count * traffic.queried_tokens);
+            report.hits.device_tokens = count * traffic.hit_tokens;
+            last = meter.on_scrape(&reading(&report, count * 10_000_000));
+        }
+        last.expect("the interval should be complete")
+    }
+
+    fn miss_percent(traffic: Traffic) -> i32 {
+        (100.0 * measure(&mut KvMeter::default(), traffic).miss_rate).round() as i32
+    }
+
+    #[test]
+    fn only_live_conversations_count_as_misses() {
+        let all_miss = Traffic {
+            hit_tokens: 0,
+            ..ALL_HIT
+        };
+        let late = Traffic {
+            pause_us: 20_000_000,
+            ..all_miss
+        };
+
+        assert_eq!(miss_percent(ALL_HIT), 0);
+        assert_eq!(miss_percent(all_miss), 100);
+        assert_eq!(miss_percent(late), 0);
+        assert_eq!(
+            miss_percent(Traffic {
+                waiting: 20,
+                ..late
+            }),
+            100,
+            "waiting in the engine is not a pause"
+        );
+    }
+
+    #[test]
+    fn a_wrong_token_estimate_cancels_out() {
+        let overestimated = Traffic {
+            prompt_tokens: 2_000,
+            queried_tokens: 2_000,
+            hit_tokens: 900,
+            ..ALL_HIT
+        };
+
+        assert_eq!(miss_percent(overestimated), 50);
+    }
+
+    #[test]
+    fn prompts_that_bypass_the_cache_take_time_but_do_not_miss() {
+        let bypassing = Traffic {
+            queried_tokens: 0,
+            hit_tokens: 0,
+            ..ALL_HIT
+        };
+        let interval = measure(&mut KvMeter::default(), bypassing);
+
+        assert_eq!(miss_percent(bypassing), 0);
+        assert!(
+            interval.prefill_time > 0.49 && interval.reuse_time < 0.01,
+            "{interval:?}"
+        );
+    }
+
+    #[test]
+    fn reset_counters_start_a_new_measurement() {
+        let mut meter = KvMeter::default();
+        measure(
+            &mut meter,
+            Traffic {
+                hit_tokens: 0,
+                ..ALL_HIT
+            },
+        );
+
+        assert!(measure(&mut meter, ALL_HIT).miss_rate.abs() < 1e-9);
     }
 }

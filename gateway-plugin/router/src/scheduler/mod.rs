@@ -253,7 +253,12 @@ impl Scheduler {
         let since = self.queue.since(micros(waited), context.now());
         self.queue
             .abandon(fingerprint(request), since, context.now_us);
-        self.record_departure(Departure { class: Class::of(request), fingerprint: None, waited_us: micros(waited), at_us: context.now_us });
+        self.record_departure(Departure {
+            class: Class::of(request),
+            fingerprint: None,
+            waited_us: micros(waited),
+            at_us: context.now_us,
+        });
     }
 
     /// Records that an attempt has produced its first token.
@@ -368,7 +373,11 @@ impl Scheduler {
                 .lock()
                 .on_scrape(&reading, &pool.tuning);
         } else {
-            worker.load.kv_controller.lock().suspend(sent > 0, context.now_us);
+            worker
+                .load
+                .kv_controller
+                .lock()
+                .suspend(sent > 0, context.now_us);
         }
     }
 
@@ -382,7 +391,11 @@ impl Scheduler {
         let is_gone = |fingerprint| self.queue.has_abandoned(fingerprint);
         self.shedding
             .on_tick(self.queue.all().len() > 0, is_gone, context.now_us);
-        self.admission.is_shedding = self.shedding.impatient().chain(self.queue.peers_impatient()).any(|class| class.is_shedding);
+        self.admission.is_shedding = self
+            .shedding
+            .impatient()
+            .chain(self.queue.peers_impatient())
+            .any(|class| class.is_shedding);
 
         if !context.is_stale {
             let is_holding = self.queue.all().needing_headroom() > 0;

@@ -11,6 +11,13 @@ use super::rules::Position;
 use super::shedding::{Class, Shedding};
 use crate::workers::{Role, WorkerNo};
 
+/// Cache hits are essential if recomputing all live conversations would take this fraction of the engines' time.
+const ESSENTIAL_REUSE_TIME: f64 = 0.75;
+/// How steeply a long wait outweighs cache hits that are not essential.
+const AGING_EXPONENT: f64 = 4.0;
+/// The number of workers from which the worth of cache hits is estimated.
+const SAMPLED_WORKERS: usize = 16;
+
 /// Answers a round's questions, and collects what came of its offers.
 pub(super) struct Offers<'a> {
     pub(super) context: &'a Context<'a>,
@@ -79,7 +86,7 @@ impl Requests for Offers<'_> {
         }
     }
 
-    fn is_starving(&self, ticket: &Ticket, worker: WorkerNo) -> bool {
+    fn is_starving(&self, ticket: &Ticket) -> bool {
         let context = self.context;
         let entry = &self.entries[&ticket.id];
         let waited_us = self
@@ -105,9 +112,11 @@ impl Requests for Offers<'_> {
         }
 
         // Such admissions evict live conversations. The more those are worth, the more strictly they are rationed.
-        let worker = context.fleet.worker(worker);
-        let worth = worker.map_or(1.0, |worker| worker.load.kv_control().reuse_time.min(1.0));
-        let interval_us = context.eviction_interval_us(ticket.tokens.into()) as f64 * worth * worth;
+        // As the queue timeout approaches, only cache hits that are essential justify a rejection.
+        let worth = hit_worth(context);
+        let urgency = AGING_EXPONENT * waited_us as f64 / limit_us.max(1) as f64;
+        let interval_us =
+            context.eviction_interval_us(ticket.tokens.into()) as f64 * worth.powf(urgency);
         self.queue.standstill_us(context.now_us) >= limit_us.min(interval_us as u64)
     }
 
@@ -126,4 +135,18 @@ impl Requests for Offers<'_> {
         self.results.push((ticket.id, result));
         started_on
     }
+}
+
+/// Returns how much the pool's throughput depends on cache hits, from 0 to 1.
+fn hit_worth(context: &Context<'_>) -> f64 {
+    let mut reuse_time = 0.0;
+    let mut count = 0;
+    for worker in context
+        .healthy_workers(context.pool.cache_role)
+        .take(SAMPLED_WORKERS)
+    {
+        reuse_time += worker.load.kv_control().reuse_time;
+        count += 1;
+    }
+    (reuse_time / f64::from(count.max(1)) / ESSENTIAL_REUSE_TIME).min(1.0)
 }

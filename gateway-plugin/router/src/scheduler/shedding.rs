@@ -146,8 +146,12 @@ impl Shedding {
     }
 
     fn count(&mut self, departure: Departure) {
-        let tenant_classes = self.records.keys().filter(|class| class.tenant == departure.class.tenant);
-        let is_full = self.records.len() == CLASSES_MAX || tenant_classes.count() == TENANT_CLASSES_MAX;
+        let tenant_classes = self
+            .records
+            .keys()
+            .filter(|class| class.tenant == departure.class.tenant);
+        let is_full =
+            self.records.len() == CLASSES_MAX || tenant_classes.count() == TENANT_CLASSES_MAX;
         if is_full && !self.records.contains_key(&departure.class) {
             return;
         }
@@ -212,5 +216,100 @@ impl Shedding {
 
         self.arrivals += 1;
         (!self.arrivals.is_multiple_of(EXEMPT_ONE_IN)).then_some(patience_us)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CLASS: Class = Class {
+        tenant: 1,
+        priority: 0,
+    };
+    const SECOND_US: u64 = 1_000_000;
+
+    /// Lets ten clients leave after waiting for 30 s, `gap_us` apart.
+    fn leave(shedding: &mut Shedding, class: Class, gap_us: u64) {
+        for number in 0..10 {
+            shedding.on_departure(Departure {
+                class,
+                fingerprint: Some(number),
+                waited_us: 30 * SECOND_US,
+                at_us: SECOND_US + number * gap_us,
+            });
+        }
+    }
+
+    fn tick_with_backlog(
+        shedding: &mut Shedding,
+        seconds: std::ops::Range<u64>,
+        do_clients_retry: bool,
+    ) {
+        for second in seconds {
+            shedding.on_tick(true, |_| !do_clients_retry, second * SECOND_US);
+        }
+    }
+
+    fn shed_percent(shedding: &mut Shedding, class: Class) -> usize {
+        (0..100)
+            .filter_map(|_| shedding.select(class, std::iter::empty()))
+            .count()
+    }
+
+    #[test]
+    fn a_class_is_shed_only_while_its_own_clients_leave() {
+        let mut shedding = Shedding::default();
+        leave(&mut shedding, CLASS, SECOND_US);
+        tick_with_backlog(&mut shedding, 0..20, false);
+
+        assert_eq!(shed_percent(&mut shedding, CLASS), 90);
+        assert_eq!(shed_percent(&mut shedding, Class { tenant: 2, ..CLASS }), 0);
+        assert_eq!(
+            shed_percent(
+                &mut shedding,
+                Class {
+                    priority: 1,
+                    ..CLASS
+                }
+            ),
+            0
+        );
+
+        let at_peer = Shedding::default().select(CLASS, shedding.impatient());
+        assert_eq!(at_peer, Some(30 * SECOND_US));
+
+        tick_with_backlog(&mut shedding, 20..100, false);
+        assert_eq!(shed_percent(&mut shedding, CLASS), 0);
+    }
+
+    #[test]
+    fn neither_retries_nor_a_stopped_batch_job_start_shedding() {
+        for (gap_us, do_clients_retry) in [(SECOND_US, true), (1_000, false)] {
+            let mut shedding = Shedding::default();
+            leave(&mut shedding, CLASS, gap_us);
+            tick_with_backlog(&mut shedding, 0..20, do_clients_retry);
+
+            assert_eq!(shed_percent(&mut shedding, CLASS), 0);
+        }
+    }
+
+    #[test]
+    fn a_tenant_with_many_priorities_does_not_crowd_out_others() {
+        let mut shedding = Shedding::default();
+        for priority in 0..100 {
+            leave(
+                &mut shedding,
+                Class {
+                    tenant: 2,
+                    priority,
+                },
+                SECOND_US,
+            );
+        }
+        leave(&mut shedding, CLASS, SECOND_US);
+        tick_with_backlog(&mut shedding, 0..20, false);
+
+        assert_eq!(shed_percent(&mut shedding, CLASS), 90);
     }
 }

@@ -95,6 +95,23 @@ fn a_new_conversation_waits_until_live_ones_end_although_its_prefix_is_cached() 
 }
 
 #[test]
+fn cheap_requests_pass_a_queue_until_their_budget_is_used_up() {
+    let agents = Agents::new(12, Some(17_500));
+    let mut long = agents.send(99);
+    assert!(poll(&mut long).is_none());
+
+    let mut passed = 0;
+    for conversation in 100..300 {
+        let question = Request::hashed(turn(0, conversation, 200));
+        if let Some(lease) = poll(&mut agents.rig.router.dispatch(question)) {
+            lease.expect("a worker").finish(End::Completed);
+            passed += 1;
+        }
+    }
+    assert!((1..50).contains(&passed), "{passed}");
+}
+
+#[test]
 fn nothing_waits_if_there_is_room_or_the_size_is_unknown_or_admission_is_off() {
     for capacity_tokens in [Some(30_000), None] {
         assert!(poll(&mut Agents::new(12, capacity_tokens).send(99)).is_some());

@@ -121,7 +121,11 @@ impl FairQueue {
     }
 
     /// Returns a tenant's tickets with one priority, in order.
-    pub(crate) fn with_priority(&self, tenant: u64, priority: i32) -> impl Iterator<Item = &Ticket> {
+    pub(crate) fn with_priority(
+        &self,
+        tenant: u64,
+        priority: i32,
+    ) -> impl Iterator<Item = &Ticket> {
         let first = Ticket {
             priority,
             since: i64::MIN,

@@ -42,7 +42,7 @@ pub(crate) trait Requests {
     fn request_filter(&self, ticket: &Ticket) -> impl Fn(WorkerNo) -> bool;
 
     /// Returns whether one of this gateway's requests has waited so long that it may start without headroom.
-    fn is_starving(&self, ticket: &Ticket, worker: WorkerNo) -> bool;
+    fn is_starving(&self, ticket: &Ticket) -> bool;
 
     /// Offers a worker to one of this gateway's requests. Returns the worker on which the request has started, which can
     /// be a better one, or `None` if it keeps waiting.
@@ -224,9 +224,7 @@ impl<'a, R: Requests> Round<'a, R> {
 
         // Only a request's own gateway decides that it is starving, because the gateways' speed estimates differ.
         opening.headroom >= ticket.tokens.into()
-            || (is_first
-                && self.queue.is_own(ticket)
-                && self.requests.is_starving(ticket, opening.worker))
+            || (is_first && self.queue.is_own(ticket) && self.requests.is_starving(ticket))
     }
 
     /// Returns the usable worker with the most headroom. A ticket that needs only a slot gets the one with the least.

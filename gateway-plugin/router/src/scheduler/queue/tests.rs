@@ -42,7 +42,7 @@ impl Requests for Accepting<'_> {
         |worker| self.gateway.unreachable != Some(worker.0)
     }
 
-    fn is_starving(&self, ticket: &Ticket, _: WorkerNo) -> bool {
+    fn is_starving(&self, ticket: &Ticket) -> bool {
         let queue = &self.gateway.queue;
         queue.age_us(ticket, self.now) >= 100_000_000
             && queue.standstill_us(self.now.us) >= 1_000 * u64::from(ticket.tokens)

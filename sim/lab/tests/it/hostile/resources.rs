@@ -415,6 +415,35 @@ async fn only_model_work_waits_for_full_engines_and_only_until_its_timeout() {
     }
 }
 
+/// SDKs retry only if the status says so, and a keep-alive would commit a stream to status 200.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shed_stream_gets_429_before_any_keep_alive() {
+    let worker = full_worker(|_: &Recorded| vec![Step::Await]).await;
+    let gateway = Tenants::start(&[&worker], &[]).await;
+    until_slots_are_known(&worker).await;
+    let _running: Vec<_> = (0..SLOTS)
+        .map(|_| tokio::spawn(gateway.chat(A, "hi").send()))
+        .collect();
+    until("the engine is full", || posts(&worker).len() == SLOTS).await;
+
+    for number in 0..60 {
+        let messages =
+            json!([{ "role": "user", "content": format!("question {number} ").repeat(50) }]);
+        let body = json!({ "messages": messages, "stream": true }).to_string();
+        let request = gateway
+            .post(B, CHAT, body)
+            .timeout(std::time::Duration::from_millis(1_100));
+
+        if let Ok(response) = request.send().await {
+            assert!(number >= 4, "a few timeouts should not start shedding");
+            assert_eq!(response.status(), 429);
+            assert!(response.headers().contains_key("retry-after"));
+            return;
+        }
+    }
+    panic!("the clients keep timing out, but none is shed");
+}
+
 /// Compares the CPU time of two gateways, so the speed of the machine does not matter.
 #[tokio::test(flavor = "multi_thread")]
 #[cfg(target_os = "linux")]

@@ -1,0 +1,122 @@
+//! Admission control must do no harm to short questions, rollouts, started tasks, or clients with timeouts.
+
+use covey_sim::compare::Results;
+
+use crate::routing::results;
+
+/// A fleet whose caches hold about 24 conversations. It ends with a workload that each test completes.
+const FLEET: &str = r#"
+gateways = 2
+workers = 2
+warmup = "120s"
+duration = "300s"
+engine = { cache_tokens = 40_000, prefill_tokens_per_s = 5_000 }
+
+[[workload]]
+name = "agents"
+prefixes = 1
+shared_tokens = 200
+prompt_tokens = 2_000
+followup_tokens = 100
+output_tokens = "30..90"
+"#;
+const OVERLOAD: &str = "clients = 72\nturns = '4..14'\npause = { mean = '300ms' }";
+const OTHERS: &str = "[[workload]]\nname = 'others'\nshared_tokens = 0\noutput_tokens = 30";
+
+fn run(method: &str, parts: &[&str]) -> Results {
+    let [results] = results(&[&format!("compare = ['{method}']"), FLEET, &parts.join("\n")]);
+    results
+}
+
+fn turns_per_min(results: &Results) -> f64 {
+    results.whole.turns_per_min.unwrap()
+}
+
+#[test]
+fn short_questions_do_not_wait_behind_new_conversations() {
+    let results = run(
+        "covey",
+        &[
+            OVERLOAD,
+            OTHERS,
+            "sessions = '30/min'\nprompt_tokens = 100\nturns = 1",
+        ],
+    );
+
+    let agents = results.workloads[0].whole;
+    let questions = results.workloads[1].whole;
+    assert!(agents.first_turn_ttft_median_s > Some(10.0), "{agents:?}");
+    assert!(questions.ttft_p90_s < Some(2.0), "{questions:?}");
+}
+
+#[test]
+fn a_flood_of_cheap_requests_does_not_evict_the_agents() {
+    let results = run(
+        "covey",
+        &[
+            OVERLOAD,
+            OTHERS,
+            "clients = 200\nprompt_tokens = 300\nturns = 1",
+        ],
+    );
+
+    let agents = results.workloads[0].whole;
+    assert!(agents.followup_cache_hit_rate > Some(0.75), "{agents:?}");
+}
+
+#[test]
+fn rollouts_are_charged_once_for_their_prompt() {
+    let rollouts = ["clients = 10\nrollouts = 8\nturns = '4..8'\npause = { mean = '1s' }"];
+
+    let with = turns_per_min(&run("covey", &rollouts));
+    let without = turns_per_min(&run("no-admission", &rollouts));
+    assert!(with >= 0.95 * without, "{with} and {without}");
+}
+
+#[test]
+fn started_tasks_finish_although_slow_tools_let_them_be_evicted() {
+    let tasks = run(
+        "covey",
+        &[
+            "sessions = '1.5/s'\nturns = '8..14'\npause = { median = '300ms', sigma = 1.8 }",
+            "timeout = '30s'\non_failure = 'abandon'",
+        ],
+    )
+    .whole;
+
+    assert!(tasks.tasks_turned_away > 20.0, "{tasks:?}");
+    assert!(
+        tasks.tasks_abandoned < 0.03 * tasks.tasks_finished,
+        "{tasks:?}"
+    );
+}
+
+#[test]
+fn shedding_keeps_the_workers_useful_when_clients_time_out() {
+    for client in ["streaming = '100%'", "streaming = '0%'", "retries = 2"] {
+        let requests = ["sessions = '6/s'\nturns = 1\ntimeout = '20s'", client];
+
+        let with = turns_per_min(&run("covey", &requests));
+        let without = turns_per_min(&run("no-admission", &requests));
+        assert!(
+            with >= 1.35 * without && with > 150.0,
+            "{client}: {with} and {without}"
+        );
+    }
+}
+
+#[test]
+fn patient_clients_are_not_shed_because_others_cancel() {
+    let results = run(
+        "covey",
+        &[
+            OVERLOAD,
+            OTHERS,
+            "sessions = '30/min'\nprompt_tokens = 2_000\nturns = 1\ntimeout = '2s'",
+        ],
+    );
+
+    let agents = results.workloads[0].whole;
+    assert!(results.workloads[1].whole.errors > 50.0);
+    assert!(agents.errors == 0.0, "{agents:?}");
+}
