@@ -99,7 +99,7 @@ fn shedding_keeps_the_workers_useful_when_clients_time_out() {
         let with = turns_per_min(&run("covey", &requests));
         let without = turns_per_min(&run("no-admission", &requests));
         assert!(
-            with >= 1.35 * without && with > 150.0,
+            with >= 1.2 * without && with > 220.0,
             "{client}: {with} and {without}"
         );
     }

@@ -10,8 +10,8 @@
 //! | a full cache, with a queue or preemptions | falls to what really fits |
 //! | a batch so small that it costs more than cache misses would | rises quickly, and the misses are accepted |
 //! | that too much time goes into recomputing live conversations | falls in proportion to that time |
-//! | none of these, and the budget is used up | recovers quickly to its usual level, and then probes slowly |
-//! | none of these, and the budget is not needed | returns to the stated cache size |
+//! | none of these, and the budget is used up | rises: quickly up to the stated size, slowly beyond, and hardly at all near the last collapse |
+//! | none of these, and the budget is not needed or the engine is fully loaded | returns to the stated cache size |
 //!
 //! The gateway that scrapes a worker runs the controller, and shares the [`Control`] along with the metrics (I16).
 
@@ -30,22 +30,32 @@ const STEP_MAX: f64 = 0.25;
 const INTERVALS_TO_DOUBLE: f64 = 6.0;
 /// The fraction of the budget that must be in use before it can be the reason why requests wait.
 const BINDING_SHARE: f64 = 0.5;
-/// This multiple of the tolerated waste cannot be explained by noise.
-const THRASHING_FACTOR: f64 = 4.0;
 /// If the waste falls below this fraction of its previous value, the last decrease was enough.
 const FADING_RATIO: f64 = 0.8;
-/// The [`Control::reuse_time`] from which the whole [`Tuning::usage_margin`] is kept free.
+/// The [`Control::reuse_time`] at which [`Tuning::usage_margin`] applies, and the largest multiple of that margin.
 const HIGH_STAKE: f64 = 1.8;
+const STAKE_MAX: f64 = 1.35;
 /// While cache hits matter, one increase takes at most this fraction of the spare capacity.
-const APPROACH: f64 = 0.15;
-/// The weight of one interval in [`Control::usual_scale`].
-const USUAL_WEIGHT: f64 = 0.035;
+const APPROACH: f64 = 0.1;
+/// The miss rate from which a cache counts as collapsed, and the good intervals that separate two collapses.
+const COLLAPSE_MISS_RATE: f64 = 0.25;
+const COLLAPSE_GAP_INTERVALS: u32 = 4;
+/// At this miss rate, the budget may fall to this fraction of the working set at once.
+const TOTAL_MISS_RATE: f64 = 0.95;
+const TOTAL_MISS_SHARE: f64 = 0.65;
+/// A collapse sets [`Control::ceiling`] to this fraction of the scale.
+const CEILING_SHARE: f64 = 0.89;
+/// The ceiling's initial growth per interval, and the intervals after which that growth has doubled.
+const CEILING_GROWTH: f64 = 0.0003;
+const CEILING_INTERVALS_TO_DOUBLE: f64 = 80.0;
 /// The time between two steps back to the stated size while nothing can be measured, in microseconds.
 const SUSPENDED_STEP_US: u64 = 30_000_000;
 /// The time constant with which an unused budget returns to the stated size, in seconds.
 const RETURN_S: f64 = 300.0;
 /// The time constant with which accepted misses are questioned again, in seconds.
 const ACCEPTED_MEMORY_S: f64 = 1_200.0;
+/// The highest demand that enters its average, so that one long queue is soon forgotten.
+const DEMAND_MAX: f64 = 1.25;
 /// The weight of one interval in the moving averages.
 const WEIGHT: f64 = 0.3;
 
@@ -58,7 +68,9 @@ pub(crate) struct Control {
     pub(crate) scale: f64,
     /// The moving average of the time that recomputing all live conversations would take, as a fraction of the engine's
     /// time.
-    pub(crate) reuse_time: f64,
+    reuse_time: f64,
+    /// The moving average of the fraction of the engine's time that goes into prefills.
+    prefill_time: f64,
     /// The moving average of the fraction of the cache that requests in flight need.
     demand: f64,
     /// The miss rate that remained even with a small batch. A lower budget would not prevent these misses, or not at
@@ -66,8 +78,11 @@ pub(crate) struct Control {
     accepted_miss_rate: f64,
     /// The fraction of the previous interval that went into avoidable misses.
     wasted_time: f64,
-    /// The long-term average of the scale. Decreases tend to overshoot, so the budget recovers quickly up to this level.
-    usual_scale: f64,
+    /// The limit for probing. Recovery from a collapse is slow, so the budget keeps its distance from the last one.
+    ceiling: f64,
+    intervals_since_collapse: u32,
+    /// The scale in the last interval that was free of waste.
+    healthy_scale: f64,
     /// The consecutive increases that have caused no waste.
     increases: u32,
 }
@@ -78,10 +93,13 @@ impl Default for Control {
             epoch: 0,
             scale: 1.0,
             reuse_time: 1.0,
+            prefill_time: 0.5,
             demand: 0.5,
             accepted_miss_rate: 0.0,
             wasted_time: 0.0,
-            usual_scale: 1.0,
+            ceiling: *SCALES.end(),
+            intervals_since_collapse: 0,
+            healthy_scale: 1.0,
             increases: 0,
         }
     }
@@ -108,7 +126,7 @@ impl KvController {
 
     /// Records that another worker has recomputed a conversation that was last served here `pause_us` ago.
     pub(crate) fn on_move(&mut self, tokens: f64, pause_us: u64) {
-        self.meter.on_move(tokens, pause_us);
+        self.meter.on_move(tokens, pause_us, self.control.scale);
     }
 
     /// Records one of this gateway's scrapes, and adjusts the budget if that completes an interval.
@@ -116,15 +134,6 @@ impl KvController {
         self.suspended_us = None;
         if let Some(interval) = self.meter.on_scrape(reading) {
             self.control.update(&interval, tuning);
-            if std::env::var_os("KVDEBUG").is_some() {
-                eprintln!(
-                    "{:x} t={} {:.2?} {:.2?}",
-                    (self as *const Self as usize >> 6) & 0xfff,
-                    reading.now_us / 1_000_000,
-                    interval,
-                    self.control
-                );
-            }
         }
     }
 
@@ -144,8 +153,13 @@ impl KvController {
     /// Continues from another gateway's control, if it is valid and newer.
     pub(crate) fn adopt(&mut self, other: Control) {
         let is_valid = SCALES.contains(&other.scale)
+            && SCALES.contains(&other.ceiling)
             && (0.0..=1.0).contains(&other.accepted_miss_rate)
-            && (other.reuse_time + other.demand + other.wasted_time + other.usual_scale)
+            && (other.healthy_scale
+                + other.reuse_time
+                + other.prefill_time
+                + other.demand
+                + other.wasted_time)
                 .is_finite();
 
         if is_valid && other > self.control {
@@ -157,27 +171,48 @@ impl KvController {
 }
 
 impl Control {
+    /// Returns the time to recompute a conversation, relative to the engine time that its turn takes otherwise. It counts
+    /// for more if the running requests leave memory in which conversations can be kept.
+    pub(crate) fn relative_miss_cost(&self) -> f64 {
+        self.reuse_time / ((1.0 - self.prefill_time) * self.demand.min(1.0)).max(0.1)
+    }
+
     fn update(&mut self, interval: &Interval, tuning: &Tuning) {
         self.epoch = self.epoch.saturating_add(1);
         self.reuse_time += WEIGHT * (interval.reuse_time - self.reuse_time);
-        self.demand += WEIGHT * (interval.demand.min(1.25) - self.demand);
+        self.prefill_time += WEIGHT * (interval.prefill_time - self.prefill_time);
+        self.demand += WEIGHT * (interval.demand.min(DEMAND_MAX) - self.demand);
 
-        // All times are fractions of the engine's time.
+        // All times are fractions of the engine's time. Of a working set that exceeds the cache, only a part can hit.
         let miss_cost = 1.0 - interval.loaded_share * (1.0 - tuning.load_cost);
-        let time_at_stake = interval.reuse_time * miss_cost;
-        // Of a working set that exceeds the cache, only a part can hit.
         let saved_time =
             self.reuse_time.max(interval.reuse_time) * miss_cost * (1.0 - self.accepted_miss_rate)
                 / self.scale.max(1.0);
         let is_batch_too_small = saved_time < batch_gain(interval, tuning);
 
         self.update_accepted_misses(interval, is_batch_too_small);
-        let wasted_time = time_at_stake * (interval.miss_rate - self.accepted_miss_rate);
+        self.update_ceiling(interval, is_batch_too_small);
 
-        // The more there is to lose, the more of the cache is kept free for conversations to grow.
-        let stake = (self.reuse_time / HIGH_STAKE).min(1.0).powi(2);
-        let usage_target = 1.0 - tuning.usage_margin * stake;
-        let free_memory = usage_target - self.demand;
+        let wasted_time =
+            interval.reuse_time * miss_cost * (interval.miss_rate - self.accepted_miss_rate);
+        self.adjust_scale(interval, wasted_time, is_batch_too_small, tuning);
+
+        if wasted_time <= tuning.waste_target {
+            self.healthy_scale = self.scale;
+        }
+        self.wasted_time = wasted_time;
+    }
+
+    /// Applies the first matching rule from the table at the top of this file.
+    fn adjust_scale(
+        &mut self,
+        interval: &Interval,
+        wasted_time: f64,
+        is_batch_too_small: bool,
+        tuning: &Tuning,
+    ) {
+        let usage_target = self.usage_target(tuning);
+        let spare = self.spare_capacity(usage_target);
         let is_congested = interval.has_preemptions || interval.demand > tuning.pinned_share;
 
         // Even without a queue, a budget that is used up diverts requests to worse workers.
@@ -187,33 +222,51 @@ impl Control {
             tuning.admitted_share
         };
         let is_binding = interval.fill >= binding_share * self.scale;
-        // An engine that is busy with prefills gains nothing from more requests, however much memory it has.
-        let spare = free_memory.min(usage_target - interval.prefill_time);
         let may_increase = is_binding && spare > 0.0 && !is_congested;
         let increases = std::mem::take(&mut self.increases);
 
         // With this scale, a working set that fills the budget would bring the KV usage to its target.
         let fitting = interval.fill / interval.demand * usage_target / tuning.admitted_share;
 
-        if is_congested && free_memory < 0.0 && fitting < self.scale {
+        if is_congested && self.demand > usage_target && fitting < self.scale {
             self.scale = (self.scale * fitting).sqrt();
-            self.usual_scale = self.usual_scale.min(self.scale);
         } else if is_batch_too_small && may_increase {
             self.scale *= 1.0 + (spare / 2.0).min(STEP_MAX);
         } else if wasted_time > tuning.waste_target && !is_batch_too_small {
-            self.decrease(interval.fill, wasted_time, tuning);
+            self.decrease(interval, wasted_time, tuning);
         } else if may_increase {
             if wasted_time < tuning.waste_target / 2.0 {
                 self.increases = increases.saturating_add(1);
             }
             self.increase(spare, wasted_time, tuning);
+        } else if spare < 0.0 && self.scale > 1.0 {
+            // Without this, random dips in the load would ratchet the budget upwards.
+            self.scale = (self.scale * (1.0 + spare * APPROACH)).max(1.0);
         } else if !is_binding {
             self.return_to_stated_size(interval.seconds);
         }
 
-        self.wasted_time = wasted_time;
         self.scale = self.scale.clamp(*SCALES.start(), *SCALES.end());
-        self.usual_scale += USUAL_WEIGHT * (self.scale - self.usual_scale);
+    }
+
+    /// Returns the KV usage to aim for. The more there is to lose, the more is kept free for conversations to grow.
+    fn usage_target(&self, tuning: &Tuning) -> f64 {
+        let stake = self.reuse_time / HIGH_STAKE;
+        let margins = stake.powi(2).min(stake.sqrt()).min(STAKE_MAX);
+        1.0 - tuning.usage_margin * margins
+    }
+
+    /// Returns the unused fraction of the engine's memory or prefill time, whichever is less. It can be negative.
+    fn spare_capacity(&self, usage_target: f64) -> f64 {
+        /// Below this scale, a high prefill time comes from refilling the cache after a decrease.
+        const RECOVERED_SCALE: f64 = 0.95;
+
+        let prefill_time_max = if self.scale < RECOVERED_SCALE {
+            1.0
+        } else {
+            usage_target
+        };
+        (usage_target - self.demand).min(prefill_time_max - self.prefill_time)
     }
 
     fn return_to_stated_size(&mut self, seconds: f64) {
@@ -229,18 +282,40 @@ impl Control {
         }
     }
 
-    fn decrease(&mut self, fill: f64, wasted_time: f64, tuning: &Tuning) {
+    fn update_ceiling(&mut self, interval: &Interval, is_batch_too_small: bool) {
+        /// A working set that exceeds the budget by more than this ratio says nothing about the budget.
+        const OVERFILL_MAX: f64 = 1.1;
+
+        if is_batch_too_small {
+            self.ceiling = *SCALES.end();
+        } else if interval.miss_rate - self.accepted_miss_rate > COLLAPSE_MISS_RATE {
+            let is_new =
+                std::mem::take(&mut self.intervals_since_collapse) >= COLLAPSE_GAP_INTERVALS;
+            if is_new && interval.fill < OVERFILL_MAX * self.healthy_scale {
+                self.ceiling = CEILING_SHARE * self.healthy_scale;
+            }
+        } else {
+            self.intervals_since_collapse = self.intervals_since_collapse.saturating_add(1);
+            let age = f64::from(self.intervals_since_collapse) / CEILING_INTERVALS_TO_DOUBLE;
+            self.ceiling *= 1.0 + CEILING_GROWTH * (1.0 + age * age);
+        }
+
+        self.ceiling = self.ceiling.clamp(*SCALES.start(), *SCALES.end());
+    }
+
+    fn decrease(&mut self, interval: &Interval, wasted_time: f64, tuning: &Tuning) {
+        // If nothing hits, the working set is far too large, and not just a little.
+        let mut fill = interval.fill;
+        if interval.miss_rate - self.accepted_miss_rate > TOTAL_MISS_RATE {
+            fill *= TOTAL_MISS_SHARE;
+        }
+
         // A lower budget takes effect only as conversations end. Until then, lowering it further would be integral windup.
         // The stated size is always a safe place to return to.
         let is_fading = wasted_time < FADING_RATIO * self.wasted_time;
         let floor = if is_fading { 1.0 } else { fill.min(1.0) };
         if self.scale <= floor {
             return;
-        }
-
-        // Skip the part of the budget that is not even in use.
-        if wasted_time > THRASHING_FACTOR * tuning.waste_target {
-            self.scale = self.scale.min(fill / tuning.admitted_share);
         }
 
         let step = tuning.budget_gain * (wasted_time - tuning.waste_target);
@@ -252,10 +327,11 @@ impl Control {
         let mut step =
             tuning.budget_gain * (tuning.waste_target - wasted_time.max(0.0)) * acceleration;
         if self.increases > 0 {
-            step = step.max(WEIGHT * (self.usual_scale.min(1.0) / self.scale - 1.0));
+            step = step.max(WEIGHT * (self.ceiling.min(1.0) / self.scale - 1.0));
         }
 
-        self.scale *= 1.0 + step.min(spare * APPROACH);
+        let raised = self.scale * (1.0 + step.min(spare * APPROACH));
+        self.scale = raised.min(self.ceiling).max(self.scale);
     }
 }
 

@@ -144,13 +144,16 @@ impl KvMeter {
         }
     }
 
-    pub(super) fn on_move(&mut self, tokens: f64, pause_us: u64) {
+    pub(super) fn on_move(&mut self, tokens: f64, pause_us: u64, scale: f64) {
         /// Conversations leave an emptier cache because of the load, and not because they were evicted.
         const EVICTING_FILL: f64 = 0.9;
+        /// Above this scale, they also leave because the coverage is cut to the stated size.
+        const SCALE_MAX: f64 = 1.25;
 
         if let Some(current) = &mut self.current
             && pause_us <= current.live_us
             && current.last_fill > EVICTING_FILL
+            && scale < SCALE_MAX
         {
             current.placed.moved += tokens;
         }

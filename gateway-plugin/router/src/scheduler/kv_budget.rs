@@ -255,15 +255,6 @@ fn blocks_used_in(profile: &AgeProfile, now_ms: u64, period_ms: u64) -> f64 {
     let older_slices = profile
         .used_ms
         .partition_point(|used_ms| *used_ms <= since_ms);
-    if older_slices == 0 && profile.free_blocks == 0 {
-        // Coverage is cut to the stated size. Extrapolate, or a budget above that size would never be reached. The square
-        // root allows for blocks that were used more than once.
-        let covered_ms = now_ms
-            .saturating_sub(profile.used_ms[0])
-            .max(period_ms / 16)
-            .max(1);
-        return f64::from(profile.blocks) * (period_ms as f64 / covered_ms as f64).sqrt();
-    }
     if older_slices == 0 {
         return f64::from(profile.blocks);
     }

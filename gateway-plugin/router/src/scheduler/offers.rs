@@ -11,10 +11,10 @@ use super::rules::Position;
 use super::shedding::{Class, Shedding};
 use crate::workers::{Role, WorkerNo};
 
-/// Cache hits are essential if recomputing all live conversations would take this fraction of the engines' time.
-const ESSENTIAL_REUSE_TIME: f64 = 0.75;
+/// Cache hits are essential if a miss takes this many times as long as the rest of a turn.
+const ESSENTIAL_MISS_COST: f64 = 1.7;
 /// How steeply a long wait outweighs cache hits that are not essential.
-const AGING_EXPONENT: f64 = 4.0;
+const AGING_EXPONENT: f64 = 2.5;
 /// The number of workers from which the worth of cache hits is estimated.
 const SAMPLED_WORKERS: usize = 16;
 
@@ -139,14 +139,14 @@ impl Requests for Offers<'_> {
 
 /// Returns how much the pool's throughput depends on cache hits, from 0 to 1.
 fn hit_worth(context: &Context<'_>) -> f64 {
-    let mut reuse_time = 0.0;
+    let mut miss_cost = 0.0;
     let mut count = 0;
     for worker in context
         .healthy_workers(context.pool.cache_role)
         .take(SAMPLED_WORKERS)
     {
-        reuse_time += worker.load.kv_control().reuse_time;
+        miss_cost += worker.load.kv_control().relative_miss_cost();
         count += 1;
     }
-    (reuse_time / f64::from(count.max(1)) / ESSENTIAL_REUSE_TIME).min(1.0)
+    (miss_cost / f64::from(count.max(1)) / ESSENTIAL_MISS_COST).min(1.0)
 }
