@@ -7,6 +7,7 @@
 //!
 //! | The engine's metrics show | The budget |
 //! |---|---|
+//! | that almost every live conversation misses | falls well below the working set at once |
 //! | a full cache, with a queue or preemptions | falls to what really fits |
 //! | a batch so small that it costs more than cache misses would | rises quickly, and the misses are accepted |
 //! | that too much time goes into recomputing live conversations | falls in proportion to that time |
@@ -40,9 +41,11 @@ const APPROACH: f64 = 0.1;
 /// The miss rate from which a cache counts as collapsed, and the good intervals that separate two collapses.
 const COLLAPSE_MISS_RATE: f64 = 0.25;
 const COLLAPSE_GAP_INTERVALS: u32 = 4;
-/// At this miss rate, the budget may fall to this fraction of the working set at once.
-const TOTAL_MISS_RATE: f64 = 0.95;
-const TOTAL_MISS_SHARE: f64 = 0.65;
+/// A collapse is total at this miss rate and this multiple of the tolerated waste.
+const TOTAL_MISS_RATE: f64 = 0.9;
+const TOTAL_WASTE_FACTOR: f64 = 6.0;
+/// The fraction of the working set to which a total collapse cuts the scale.
+const TOTAL_MISS_SHARE: f64 = 0.7;
 /// A collapse sets [`Control::ceiling`] to this fraction of the scale.
 const CEILING_SHARE: f64 = 0.89;
 /// The ceiling's initial growth per interval, and the intervals after which that growth has doubled.
@@ -227,13 +230,17 @@ impl Control {
 
         // With this scale, a working set that fills the budget would bring the KV usage to its target.
         let fitting = interval.fill / interval.demand * usage_target / tuning.admitted_share;
+        let is_total_collapse = interval.miss_rate - self.accepted_miss_rate > TOTAL_MISS_RATE
+            && wasted_time > TOTAL_WASTE_FACTOR * tuning.waste_target;
 
-        if is_congested && self.demand > usage_target && fitting < self.scale {
+        if is_total_collapse && !is_batch_too_small {
+            self.scale = self.scale.min(interval.fill * TOTAL_MISS_SHARE);
+        } else if is_congested && self.demand > usage_target && fitting < self.scale {
             self.scale = (self.scale * fitting).sqrt();
         } else if is_batch_too_small && may_increase {
             self.scale *= 1.0 + (spare / 2.0).min(STEP_MAX);
         } else if wasted_time > tuning.waste_target && !is_batch_too_small {
-            self.decrease(interval, wasted_time, tuning);
+            self.decrease(interval.fill, wasted_time, tuning);
         } else if may_increase {
             if wasted_time < tuning.waste_target / 2.0 {
                 self.increases = increases.saturating_add(1);
@@ -303,13 +310,7 @@ impl Control {
         self.ceiling = self.ceiling.clamp(*SCALES.start(), *SCALES.end());
     }
 
-    fn decrease(&mut self, interval: &Interval, wasted_time: f64, tuning: &Tuning) {
-        // If nothing hits, the working set is far too large, and not just a little.
-        let mut fill = interval.fill;
-        if interval.miss_rate - self.accepted_miss_rate > TOTAL_MISS_RATE {
-            fill *= TOTAL_MISS_SHARE;
-        }
-
+    fn decrease(&mut self, fill: f64, wasted_time: f64, tuning: &Tuning) {
         // A lower budget takes effect only as conversations end. Until then, lowering it further would be integral windup.
         // The stated size is always a safe place to return to.
         let is_fading = wasted_time < FADING_RATIO * self.wasted_time;
