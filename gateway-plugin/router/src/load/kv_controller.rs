@@ -57,6 +57,8 @@ const SUSPENDED_STEP_US: u64 = 30_000_000;
 const RETURN_S: f64 = 300.0;
 /// The time constant with which accepted misses are questioned again, in seconds.
 const ACCEPTED_MEMORY_S: f64 = 1_200.0;
+/// The fraction of a busy engine's time by which cache hits must beat a larger batch.
+const DOUBT_MAX: f64 = 0.33;
 /// The highest demand that enters its average, so that one long queue is soon forgotten.
 const DEMAND_MAX: f64 = 1.25;
 /// The weight of one interval in the moving averages.
@@ -188,10 +190,14 @@ impl Control {
 
         // All times are fractions of the engine's time. Of a working set that exceeds the cache, only a part can hit.
         let miss_cost = 1.0 - interval.loaded_share * (1.0 - tuning.load_cost);
+        let reuse_time = self.reuse_time.max(interval.reuse_time);
         let saved_time =
-            self.reuse_time.max(interval.reuse_time) * miss_cost * (1.0 - self.accepted_miss_rate)
-                / self.scale.max(1.0);
-        let is_batch_too_small = saved_time < batch_gain(interval, tuning);
+            reuse_time * miss_cost * (1.0 - self.accepted_miss_rate) / self.scale.max(1.0);
+        let batch_gain = batch_gain(interval, tuning);
+
+        // Admission control never saves all hits, and it shrinks the batch further. If in doubt, requests should not wait.
+        let doubt = tuning.batch_weight * (interval.usage / 2.0).min(DOUBT_MAX);
+        let is_batch_too_small = saved_time < batch_gain || reuse_time < batch_gain + doubt;
 
         self.update_accepted_misses(interval, is_batch_too_small);
         self.update_ceiling(interval, is_batch_too_small);
