@@ -124,9 +124,9 @@ benchmark: benchmark-build ## Compare Covey with HAProxy, SMG, vllm-router and s
 	-@.ci/install smg
 	-@.ci/install haproxy
 	@PATH="$(CURDIR)/target/tools/smg/bin:$$PATH:$(CURDIR)/target/tools/haproxy/bin" $(SIM) live benchmark --routers "$(CURDIR)/target/tools/routers/bin" $(ARGS)
-	@if [ -z "$(ARGS)" ] && [ -x target/tools/routers/bin/vllm-router ]; then \
-	  $(ADMISSION) --scenarios base,side-calls --methods covey,vllm-admission --gateways 1,3; \
-	fi
+ifeq ($(ARGS),)
+	@[ ! -x target/tools/routers/bin/vllm-router ] || $(ADMISSION) --scenarios base,side-calls --methods covey,vllm-admission --gateways 1,3
+endif
 
 ADMISSION = $(SIM) live admission --routers "$(CURDIR)/target/tools/routers/bin"
 benchmark-admission: benchmark-build ## Check admission control's targets with real gateways
