@@ -36,6 +36,8 @@ pub(super) struct Scraper {
     full_page: Option<Metrics>,
     /// The boot ID of an engine process that turned out not to support the short page.
     lacks_short_page: Option<String>,
+    /// Whether the current scrape began with the short page. The engine's kind can become known in the middle of one.
+    has_tried_short_page: bool,
     /// Ranks that discarded their cache when they went to sleep.
     discarded: BTreeSet<WorkerId>,
     has_ever_succeeded: bool,
@@ -101,6 +103,7 @@ impl Scraper {
             _ => FULL_PAGE_PATH,
         };
 
+        self.has_tried_short_page = path != FULL_PAGE_PATH;
         self.state = State::AwaitingReply;
         self.started_us = engine.now_us();
         self.baselines = Baseline::of_all_ranks(engine);
@@ -116,7 +119,7 @@ impl Scraper {
     ) {
         let page = reply.read(Metrics::from_response);
         let result = if path == FULL_PAGE_PATH {
-            page.and_then(|metrics| self.accept_full_page(engine, metrics))
+            page.and_then(|metrics| self.accept_full_page(metrics))
         } else {
             match page.map(|short| short.fill_missing_from(self.full_page.as_ref()?)) {
                 Ok(Some(metrics)) => Ok(metrics),
@@ -141,11 +144,7 @@ impl Scraper {
         }
     }
 
-    fn accept_full_page(
-        &mut self,
-        engine: &Engine,
-        metrics: Metrics,
-    ) -> Result<Metrics, ReadError> {
+    fn accept_full_page(&mut self, metrics: Metrics) -> Result<Metrics, ReadError> {
         // An empty page is valid Prometheus text, but it must not pass for a restart.
         if metrics.report(None) == Metrics::parse("").report(None) {
             return Err(ReadError::Empty);
@@ -153,7 +152,7 @@ impl Scraper {
 
         // If the full page still matches the previous one, a restart cannot explain why the short page failed. The
         // engine or a proxy does not support it, so stop trying.
-        if engine.kind().short_metrics.is_some()
+        if self.has_tried_short_page
             && let Some(previous) = &self.full_page
             && metrics.clone().fill_missing_from(previous).is_some()
         {

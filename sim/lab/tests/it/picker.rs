@@ -522,6 +522,17 @@ async fn a_request_that_crashes_three_endpoints_is_quarantined() {
             .find(|worker| worker.address.to_string() == endpoints[0]);
         selected.expect("a known worker").state().health = 503;
         envoy.respond("503", None).await;
+
+        // Otherwise, the next attempt could hit the same endpoint, which would not be another crash.
+        until("the crash is noticed", || {
+            let workers = picker.workers();
+            workers
+                .iter()
+                .filter(|worker| worker.health().is_down())
+                .count()
+                > crashes
+        })
+        .await;
     }
 
     assert_eq!(
