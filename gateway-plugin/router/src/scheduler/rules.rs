@@ -140,8 +140,13 @@ impl Rules<'_> {
             return true;
         }
 
-        // A shared prefix is charged once. Its other requests follow at once, while it is still cached.
         if let Position::Waiting { tokens } = self.position {
+            // The cache has shrunk, or the request was sized for a larger one. Waiting cannot free any more.
+            if cache.working_set == 0.0 && f64::from(tokens) > cache.headroom {
+                return true;
+            }
+
+            // A shared prefix is charged once. Its other requests follow at once, while it is still cached.
             return footprint.uncached < u64::from(tokens / 2)
                 && footprint.uncached as f64 <= cache.headroom;
         }
