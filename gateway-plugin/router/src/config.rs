@@ -93,6 +93,8 @@ pub struct Config {
     pub retry_started: bool,
     /// How long a request that has crashed engines is refused. Zero disables the quarantine.
     pub quarantine_duration: Duration,
+    /// How long the autoscaling signal keeps its earlier value during an outage. Zero disables this.
+    pub autoscaling_hold: Duration,
     /// Timeout for connecting to a worker.
     pub connect_timeout: Duration,
     /// The interval between a worker's health checks.
@@ -104,6 +106,8 @@ pub struct Config {
 impl Config {
     /// Default of [`Self::quarantine_duration`]. It leaves large models enough time to load again.
     pub const QUARANTINE_DURATION: Duration = Duration::from_mins(10);
+    /// Default of [`Self::autoscaling_hold`].
+    pub const AUTOSCALING_HOLD: Duration = Duration::from_hours(1);
     /// Default of [`Self::health_interval`].
     pub const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -139,6 +143,7 @@ impl Config {
             first_token_timeout: None,
             retry_started: true,
             quarantine_duration: Self::QUARANTINE_DURATION,
+autoscaling_hold: Self::AUTOSCALING_HOLD,
             connect_timeout: Duration::from_secs(2),
             health_interval: Self::HEALTH_INTERVAL,
             probe_interval: Duration::from_secs(3),

@@ -435,6 +435,7 @@ fn library_config(
     config.first_token_timeout = limits.first_token_timeout;
     config.retry_started = limits.retry_started;
     config.quarantine_duration = limits.quarantine_duration;
+    config.autoscaling_hold = settings.autoscaling_hold;
     config.connect_timeout = limits.connect_timeout;
     config.health_interval = limits.health_interval;
     config.probe_interval = limits.probe_interval;

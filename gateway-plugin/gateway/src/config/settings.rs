@@ -49,6 +49,9 @@ pub struct Settings {
     pub admission_control: BTreeMap<String, bool>,
     /// The service level objective.
     pub slo: SloSettings,
+    /// How long the number of needed workers keeps its earlier value during an outage.
+    #[serde(deserialize_with = "duration_or_zero")]
+    pub autoscaling_hold: Duration,
     /// A custom header that carries the session ID.
     pub session_header: Option<String>,
     /// Additional paths that clients can use.
@@ -108,6 +111,7 @@ impl Default for Settings {
             routing_mode: BTreeMap::new(),
             admission_control: BTreeMap::new(),
             slo: SloSettings::default(),
+autoscaling_hold: covey::Config::AUTOSCALING_HOLD,
             session_header: None,
             allow_paths: Vec::new(),
             expose_decisions: false,

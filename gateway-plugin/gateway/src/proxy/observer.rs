@@ -92,6 +92,11 @@ impl Observer {
             .is_some_and(|lease| !lease.has_first_token() && !lease.output().is_partial())
     }
 
+    /// Returns whether the response has no output yet, and comes from a worker that has recently given empty answers.
+    pub(super) fn may_stay_empty(&self) -> bool {
+        self.lease.as_deref().is_some_and(Lease::may_stay_empty)
+    }
+
     /// Returns why the attempt failed, if it may be retried on another worker.
     pub(super) const fn failure(&self) -> Option<Failure> {
         self.failure
@@ -336,9 +341,13 @@ impl Observer {
 
         // Flush a final event that lacks its terminating blank line.
         lease.read(b"", true);
+        // A response that is held back is read in full, so a missing body is empty too. The picker may see no body.
+        let is_held = matches!(self.failed_lease, FailedLease::Keep(_));
+        let is_empty = lease.has_blank_body() || (is_held && lease.lacks_output());
         let ending = match lease.output() {
             output if output.has_error() => Ending::Failed(Fault::Broken),
             output if output.is_partial() => Ending::Unread,
+            _ if is_empty => Ending::Empty,
             _ => Ending::Completed,
         };
 
@@ -429,6 +438,7 @@ impl Observer {
 
         // Only attempts without any output can be retried.
         self.failure = match (ending, output.error_status()) {
+            (Ending::Empty, _) => Some(Failure::Empty),
             _ if lease.has_first_token() => None,
             (Ending::Refused, _) => self.status.map(Failure::Status),
             (_, Some(status)) => Some(Failure::Status(status)),

@@ -82,6 +82,8 @@ pub(crate) struct AttemptResult {
 pub(crate) enum Ending {
     /// The response is complete.
     Completed,
+    /// The response is complete, but has no output.
+    Empty,
     /// The client disconnected.
     Aborted,
     /// The worker failed.
@@ -96,6 +98,7 @@ impl Ending {
     pub(super) const fn name(self) -> &'static str {
         match self {
             Self::Completed => "completed",
+            Self::Empty => "empty",
             Self::Aborted => "aborted",
             Self::Failed(_) => "failed",
             Self::Refused => "refused",

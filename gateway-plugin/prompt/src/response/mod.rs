@@ -327,6 +327,16 @@ impl Output {
         self.has_begun
     }
 
+    /// Returns whether the response so far certainly contains neither generated output nor an error.
+    #[must_use]
+    pub fn is_blank(&self) -> bool {
+        self.output_events == 0
+            && self.api.is_some()
+            && !self.is_partial
+            && !self.has_error()
+            && self.meter().is_some_and(|meter| !meter.has_output())
+    }
+
     /// Returns whether the stream contained its final event.
     #[must_use]
     pub const fn is_done(&self) -> bool {

@@ -81,6 +81,11 @@ impl Reservations {
         self.entries.len()
     }
 
+    /// Returns when the oldest request started.
+    pub(crate) fn oldest_start_us(&self) -> Option<u64> {
+        self.entries.values().next().map(|entry| entry.started_us)
+    }
+
     /// Adds a reservation. It counts as at most `sequences_max` requests until a scrape confirms more.
     pub(super) fn add(
         &mut self,

@@ -228,11 +228,13 @@ impl Probes<'_> {
         let reported = report.requests.map_or(0, |requests| requests.all());
         // A stalled engine's gauges freeze too, so this gateway's own requests also count as load. Its peers' requests
         // do not, because they may never have reached the engine (I19).
-        let has_sent = worker.local_load().requests > 0;
+        let timeout_us = micros(router.config.load().stall_timeout());
+        let oldest_start_us = worker.load.capacity.lock().reservations.oldest_start_us();
+        // An engine rejects invalid requests without computing anything, so a request counts only after some time.
+        let has_sent = oldest_start_us.is_some_and(|start_us| now_us >= start_us + timeout_us / 20);
         // The requests of a decode worker can still be at their prefill workers.
         let is_loaded = reported > websockets || (has_sent && worker.role() != Role::Decode);
 
-        let timeout_us = micros(router.config.load().stall_timeout());
         self.apply(
             worker,
             health.record_counters(report, started_at.is_some(), is_loaded, timeout_us, now_us),
@@ -493,6 +495,8 @@ impl Probes<'_> {
         match transition {
             Transition::Up => info!(worker = %id, url, "worker is up"),
             Transition::Down => {
+                // The outage explains the failures that preceded it.
+                worker.success_rate.reset();
                 warn!(worker = %id, url, "worker is down: it cannot be reached or fails its health checks, so this gateway does not send requests to it")
             }
             Transition::Asleep => {

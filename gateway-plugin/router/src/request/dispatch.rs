@@ -18,7 +18,7 @@ use super::demands::Demand;
 use super::lease::Lease;
 use super::prefill::PrefillPlan;
 use super::rejection::Rejection;
-use super::retry::{Failure, Retries};
+use super::retry::{Failure, Retries, Suspect};
 use super::screening::{Screened, Screening};
 use super::waiting_room::Seat;
 use crate::Router;
@@ -207,14 +207,29 @@ impl Dispatch {
 
     /// Ends an attempt that has failed before the client has received any of its output. Returns whether the request
     /// should be sent again, with another [`Self::lease`].
-    pub fn retry(&mut self, lease: Lease, failure: Failure) -> bool {
-        lease.fail(failure);
+    pub fn retry(&mut self, mut lease: Lease, failure: Failure) -> bool {
+        if failure != Failure::Empty {
+            lease.fail(failure);
+            return self.plan_retry(failure);
+        }
 
+        // An empty answer is charged to the tenant and becomes coverage only if the client receives it.
+        let will_retry = self.plan_retry(failure);
+        if will_retry {
+            lease.withdraw();
+        }
+        lease.fail(failure);
+        will_retry
+    }
+
+    /// Decides whether the request is sent again after this failure, and excludes the workers that would fail it too.
+    fn plan_retry(&mut self, failure: Failure) -> bool {
         let may_repeat = self.may_repeat(failure) && self.retries.has_attempts_left();
         if let Some(tip) = self.request.prompt.key.chain().last()
             && self.retries.has_broken_twice()
         {
-            let broken = self.retries.suspects().iter().chain(&self.current);
+            let suspects = self.retries.suspects().iter().map(|suspect| &suspect.worker);
+let broken = suspects.chain(&self.current);
             broken.for_each(|worker| worker.ejection.blame_request(tip.0));
         }
         if !may_repeat {
@@ -242,29 +257,50 @@ impl Dispatch {
                 self.exclude_transfer(&worker, is_prefill_at_fault, &fleet, model);
             }
             _ if failure.may_have_started() => {
-                self.retries.suspect(&worker);
+                self.retries.suspect(&worker, failure);
                 // The ranks of an engine die and shut down together.
                 self.retries.exclude_engine(&worker, &fleet);
             }
-            Failure::Status(_) | Failure::Unauthorized | Failure::Broken => {
+            Failure::Status(_) | Failure::Unauthorized | Failure::Broken | Failure::Empty => {
                 if failure == Failure::Unauthorized {
-                    self.retries.suspect(&worker);
+                    self.retries.suspect(&worker, failure);
                 }
                 // An engine that shuts down, or rejects the key, does so at all its ranks.
                 if matches!(failure, Failure::Status(503) | Failure::Unauthorized)
-                    && self.has_other_engine(&worker, &fleet, model)
+&& worker.spec().ranks > 1
+ && self.has_other_engine(&worker, &fleet, model)
                 {
                     self.retries.exclude_engine(&worker, &fleet);
                 }
 
-                let request = &self.request;
-                let withdraw = || withdraw_retry(&self.router, model.pool(), request);
-                return self
-                    .retries
-                    .after_refusal(failure, request, &worker, model, withdraw);
+                return self.plan_after_refusal(Suspect { worker, failure }, &fleet, model);
             }
         }
         true
+    }
+
+    /// Decides whether a request that a worker has refused, or answered without output, goes to another worker.
+    fn plan_after_refusal(&mut self, refusal: Suspect, fleet: &FleetSnapshot, model: &Model) -> bool {
+        let worker = Arc::clone(&refusal.worker);
+        let can_ask_another = refusal.failure.is_doubtful() && self.has_other_engine(&worker, fleet, model);
+
+        let request = &self.request;
+        let now_us = self.router.clock.now_us();
+        let mut is_sampled = false;
+        let sample = |retries: &Retries| {
+            // A second opinion settles the matter, unless it comes from a worker that has failed valid requests.
+            let is_open = retries.suspects().is_empty() || worker.success_rate.score() > 0;
+            is_sampled = can_ask_another && is_open && worker.success_rate.sample_doubt(request.tenant.id, now_us);
+            is_sampled
+        };
+        let withdraw = || withdraw_retry(&self.router, model.pool(), request);
+        let will_retry = self.retries.after_refusal(refusal, request, model, sample, withdraw);
+
+        // The ranks of an engine share their settings, so they would give the same answer.
+        if is_sampled {
+            self.retries.exclude_engine(&worker, fleet);
+        }
+        will_retry
     }
 
     /// Starts the grace period of a request that has lost its connection after waiting in the queue. Returns whether the
@@ -825,13 +861,13 @@ impl Dispatch {
         self.demand.is_some()
     }
 
-    /// Returns whether the worker is one of several ranks, and another engine could take the request.
+    /// Returns whether an engine other than this worker's could take the request.
     fn has_other_engine(&self, worker: &Worker, fleet: &FleetSnapshot, model: &Model) -> bool {
         let spec = worker.spec();
         let next = self.retries.next();
         let ranks = fleet.workers_at_url(&spec.url).map(|rank| rank.no());
         let tried = &Vec::from_iter(ranks.chain(next.tried.iter().copied()));
-        spec.ranks > 1 && self.has_healthy(fleet, model, &Attempt { tried, ..next })
+        self.has_healthy(fleet, model, &Attempt { tried, ..next })
     }
 
     /// Returns whether the request's conversation can continue at a drained worker. It need not wait for the others.

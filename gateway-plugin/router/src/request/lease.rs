@@ -12,7 +12,7 @@ use covey_prompt::{Completion, Output, Request, TokenCounts, TokenMeter, Usage, 
 use super::computed_prompt::ComputedPrompt;
 use super::feedback::Feedback;
 use super::rejection::Rejection;
-use super::retry::Failure;
+use super::retry::{Failure, Suspect};
 use crate::Router;
 use crate::clock::Now;
 use crate::prediction::SelfCheck;
@@ -23,7 +23,7 @@ use crate::scoring::{
     AFTER_ABORT_US, AFTER_PLACEMENT_US, Attempt, Decision, PendingId, unknown_model,
 };
 use crate::tenants::{Permit, WORK_DECAY_S};
-use crate::workers::{ALL_CLIENTS, Pool, Role, Worker, WorkerSpec};
+use crate::workers::{ALL_CLIENTS, Defect, Pool, Role, Worker, WorkerSpec};
 
 /// The assumed output rate of one sequence whose tokens the gateway cannot see.
 const UNSEEN_TOKENS_PER_S: u64 = 20;
@@ -73,7 +73,9 @@ pub struct Lease {
     /// Whether the lease counts as one of the worker's WebSocket sessions, however it ends.
     is_websocket: bool,
     /// Workers that have failed the request before. They were at fault if this one serves it.
-    suspects: Vec<Arc<Worker>>,
+    suspects: Vec<Suspect>,
+    /// Whether the driver has reported [`Failure::Empty`].
+ is_reported_empty: bool,
     /// `None` if the quarantine ignores this attempt, or already knows how it ended.
     watch: Option<Watch>,
     /// How the request ends when the lease is dropped.
@@ -140,6 +142,7 @@ impl Lease {
             first_token_us: None,
             is_websocket: false,
             suspects: Vec::new(),
+is_reported_empty: false,
             end: End::Aborted,
         };
 
@@ -353,6 +356,34 @@ impl Lease {
         self.first_token_us.is_some()
     }
 
+    /// Returns whether the request asks for output, but the response has had none so far.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn lacks_output(&self) -> bool {
+        // A single token, as monitors and scoring requests ask for, often has no text.
+        self.output.is_blank()
+            && self.request.work == Work::Generation
+            && self.decision.role.generates()
+            && self.request.output_tokens_max() != Some(self.request.sequences.into())
+    }
+
+    /// Returns whether the body so far has no output. A driver that passes no body never has an empty answer.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn has_blank_body(&self) -> bool {
+        self.first_read_us.is_some() && self.lacks_output()
+    }
+
+    /// Returns whether the driver should hold back a response that has begun but has no output yet, because the worker
+    /// has recently given empty answers. The request could then still be tried elsewhere.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn may_stay_empty(&self) -> bool {
+        self.lacks_output()
+            && self.request.is_repeatable
+            && self.worker.success_rate.expects_empty_answers(self.started_us)
+    }
+
     /// Records the status of the response.
     pub fn responded(&mut self, status: u16) {
         self.response = Response::Received(status);
@@ -392,6 +423,9 @@ impl Lease {
         if is_generating {
             self.prompt_computed();
             self.charge_progress();
+            if !self.suspects.is_empty() && !self.lacks_output() {
+                self.confirm_suspects();
+            }
         }
         // At the end of the response, one placement for the prompt and the output is sufficient.
         if is_generating && self.output.output_events() > 0 && !is_last && !self.output.is_done() {
@@ -452,6 +486,7 @@ impl Lease {
     /// Only the first call has an effect.
     pub fn first_token(&mut self) {
         self.prompt_computed();
+        self.confirm_suspects();
         self.place_prompt();
     }
 
@@ -504,6 +539,12 @@ impl Lease {
                 rejects_key.fetch_or(status == 401, Ordering::Relaxed);
             }
             Failure::Broken => self.blame_worker(),
+            Failure::Empty => {
+                self.is_reported_empty = true;
+                if self.response != Response::Withdrawn {
+                    self.end = End::Completed;
+                }
+            }
             // The decode worker's own error status already makes the attempt free, and must still count against it.
             Failure::Transfer { .. } if self.is_rejected() => {}
             // The decode worker never received the prompt's KV blocks, so it is not blamed and the tenant pays nothing.
@@ -566,7 +607,7 @@ impl Lease {
     }
 
     /// Records the workers that have failed the request before.
-    pub(crate) fn follows(&mut self, suspects: &[Arc<Worker>]) {
+    pub(crate) fn follows(&mut self, suspects: &[Suspect]) {
         self.suspects.extend_from_slice(suspects);
     }
 
@@ -611,19 +652,53 @@ impl Lease {
         }
     }
 
+    /// Counts the earlier attempts against their workers, because this worker serves the same request.
+    fn confirm_suspects(&mut self) {
+        let now_us = self.router.clock.now_us();
+
+        for Suspect { worker, failure } in std::mem::take(&mut self.suspects) {
+            if !failure.is_doubtful()
+                && let Some(scope) = worker.ejection.confirm(self.ejection_scope(), now_us)
+            {
+                let why = "fails requests that other workers serve";
+                self.router.probes().eject(&worker, &self.pool, scope, why);
+            }
+            self.lower_success_rate(&worker, failure.defect(), now_us);
+        }
+    }
+
+    /// Counts a failure that the request has not caused, and ejects the worker if it has become an outlier.
+    fn lower_success_rate(&self, worker: &Worker, defect: Defect, now_us: u64) {
+        let scope = worker.success_rate.record_failure(defect, self.ejection_scope(), now_us);
+        if worker.ejection.is_ejected(scope, now_us) {
+            return;
+        }
+
+        let fleet = self.router.fleet.peek();
+        let pool = fleet.resolve(self.pool.workers()).map(|member| &member.success_rate);
+        if worker.success_rate.is_outlier(pool) {
+            let why = format!("fails far more requests than its pool ({defect})");
+            self.router.probes().eject(worker, &self.pool, scope, &why);
+        }
+    }
+
+    /// Records an empty answer. From a healthy worker, it excuses the workers that gave the same answer.
+    fn record_empty_answer(&self, now_us: u64) {
+        self.worker.success_rate.record_empty_answer(now_us);
+
+        if self.worker.success_rate.score() == 0 {
+            for suspect in &self.suspects {
+                suspect.worker.success_rate.excuse_empty_answers();
+            }
+        }
+    }
+
     fn prompt_computed(&mut self) {
         if self.has_first_token() {
             return;
         }
         let now_us = self.router.clock.now_us();
         self.first_token_us = Some(now_us);
-
-        for worker in std::mem::take(&mut self.suspects) {
-            if let Some(scope) = worker.ejection.confirm(self.ejection_scope(), now_us) {
-                let why = "fails requests that other workers serve";
-                self.router.probes().eject(&worker, &self.pool, scope, why);
-            }
-        }
 
         let Some(reservation) = &self.reservation else {
             return;
@@ -711,10 +786,15 @@ impl Lease {
 
     /// Counts the request for or against its worker. This waits for the end, because a stream can fail after its head.
     fn record_result(&self, end: End, now_us: u64) {
+        if self.is_reported_empty || (end == End::Completed && self.has_blank_body()) {
+            return self.record_empty_answer(now_us);
+        }
+
         let failure = match (self.error_status(), end) {
             _ if self.response.rejects_key() => Some(Failure::Unauthorized),
-            (Some(status), _) => (status >= 500).then_some(Failure::Status(status)),
-            (None, End::Aborted) => return,
+            (Some(status @ 500..), _) => Some(Failure::Status(status)),
+            // A client error shows neither that the worker works nor that it fails.
+            (Some(_), _) | (None, End::Aborted) => return,
             (None, End::Completed) => None,
             (None, End::Failed) => Some(Failure::Broken),
         };
@@ -726,11 +806,17 @@ impl Lease {
         }
         if failure.is_none() {
             self.worker.ejection.succeeded(now_us);
+            self.worker.success_rate.record_success();
         } else if let Some(scope) = self.worker.ejection.failed(self.ejection_scope(), now_us) {
             let why = "failed several requests in a row";
             self.router
                 .probes()
                 .eject(&self.worker, &self.pool, scope, why);
+        }
+
+        // A stream that breaks cannot be tried elsewhere, but its output shows that the request was valid.
+        if failure == Some(Failure::Broken) && self.has_first_token() {
+            self.lower_success_rate(&self.worker, Defect::Broken, now_us);
         }
     }
 

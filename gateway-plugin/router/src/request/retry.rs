@@ -2,7 +2,7 @@
 //!
 //! The client receives nothing before the first output, so the same rules cover all failures until then:
 //!
-//! - A client error is passed through.
+//! - A client error or an empty answer is passed through, apart from a sample that outlier detection tries elsewhere.
 //! - A refused request has not started, so it goes to another worker.
 //! - An attempt that may have started is repeated once. If that attempt breaks too, the request is the likely cause.
 //!
@@ -15,7 +15,7 @@ use covey_prompt::{Request, Work};
 
 use crate::probes::Probe;
 use crate::scoring::Attempt;
-use crate::workers::{FleetSnapshot, Model, Worker, WorkerNo};
+use crate::workers::{Defect, FleetSnapshot, Model, Worker, WorkerNo};
 
 /// The maximum number of attempts per request.
 const ATTEMPTS_MAX: u32 = 8;
@@ -33,6 +33,8 @@ pub enum Failure {
     Unauthorized,
     /// The connection broke after the request was sent, or the worker is dead.
     Broken,
+    /// The response is complete and successful, but has no output.
+    Empty,
     /// A decode worker did not receive the KV blocks of its prefill worker.
     Transfer {
         /// Whether it is certain that the decode worker is not the cause.
@@ -43,6 +45,25 @@ pub enum Failure {
 }
 
 impl Failure {
+    /// Returns whether only another worker's response can show if the worker or the request is at fault.
+    pub(super) const fn is_doubtful(self) -> bool {
+        match self {
+            Self::Status(status) => status < 500 && status != 429,
+            Self::Empty => true,
+            Self::Unreachable | Self::Unauthorized | Self::Broken | Self::Transfer { .. } => false,
+        }
+    }
+
+    /// Describes the failure for the worker's success rate.
+    pub(super) const fn defect(self) -> Defect {
+        match self {
+            Self::Status(status) => Defect::Status(status),
+            Self::Unauthorized => Defect::KeyRejected,
+            Self::Empty => Defect::Empty,
+            Self::Unreachable | Self::Broken | Self::Transfer { .. } => Defect::Broken,
+        }
+    }
+
     /// Returns whether a crash of the engine could explain the failure. A proxy in front of the engine reports a crash
     /// with 503, like overload.
     pub(super) const fn may_be_crash(self) -> bool {
@@ -55,13 +76,20 @@ impl Failure {
         match self {
             // With 501, the engine lacks a feature. 529 is Anthropic's status for overload.
             Self::Status(status) => status >= 500 && !matches!(status, 501 | 503 | 529),
-            Self::Unreachable | Self::Unauthorized => false,
+            Self::Unreachable | Self::Unauthorized | Self::Empty => false,
             Self::Broken => true,
             Self::Transfer {
                 may_have_started, ..
             } => may_have_started,
         }
     }
+}
+
+/// A worker that has failed a request, and is at fault if a later attempt succeeds.
+#[derive(Clone, Debug)]
+pub(crate) struct Suspect {
+    pub(crate) worker: Arc<Worker>,
+    pub(crate) failure: Failure,
 }
 
 /// The attempts of one request.
@@ -71,8 +99,7 @@ pub(crate) struct Retries {
     rejections: u32,
     /// Attempts that have failed after they may have started.
     broken: u32,
-    /// Workers that are at fault if a later attempt succeeds.
-    suspects: Vec<Arc<Worker>>,
+    suspects: Vec<Suspect>,
     /// Workers that must not get the request again.
     tried: Vec<WorkerNo>,
     /// The shortest context length that has not rejected the request, in tokens.
@@ -115,12 +142,13 @@ impl Retries {
         self.broken >= 2
     }
 
-    pub(crate) fn suspects(&self) -> &[Arc<Worker>] {
+    pub(crate) fn suspects(&self) -> &[Suspect] {
         &self.suspects
     }
 
-    pub(crate) fn suspect(&mut self, worker: &Arc<Worker>) {
-        self.suspects.push(Arc::clone(worker));
+    pub(crate) fn suspect(&mut self, worker: &Arc<Worker>, failure: Failure) {
+        let worker = Arc::clone(worker);
+        self.suspects.push(Suspect { worker, failure });
     }
 
     /// Counts a failed attempt that may have started. Returns whether the request can be sent again.
@@ -158,44 +186,51 @@ impl Retries {
     }
 
     /// Returns whether a request that the worker has refused goes to another one, and excludes those that would answer
-    /// the same.
+    /// the same. `sample` decides whether a doubtful answer is cross-checked, and `withdraw` asks the retry budget.
     pub(crate) fn after_refusal(
         &mut self,
-        failure: Failure,
+        refusal: Suspect,
         request: &Request,
-        worker: &Worker,
         model: &Model,
+        sample: impl FnOnce(&Self) -> bool,
         withdraw: impl FnOnce() -> bool,
     ) -> bool {
-        let is_bound = request.stored_response.is_some();
-        let has_longer_context =
-            worker.context_tokens() < model.context_tokens().unwrap_or(u64::MAX);
-        let may_succeed_elsewhere = match failure {
-            // Another worker would report that the stored response does not exist.
-            Failure::Status(429 | 503 | 529) | Failure::Unauthorized => !is_bound,
-            // The length estimate may have been too low. The message is not read, because engines word it
-            // differently, and an invalid request costs a second worker nearly nothing.
-            Failure::Status(400) => has_longer_context && !is_bound,
-            // The worker may have unloaded the adapter or changed its model since it has described itself.
-            Failure::Status(404)
-                if request.api.is_some() && request.model.is_some() && !is_bound =>
-            {
-                worker.request_probe(Probe::Models);
-                true
-            }
-            Failure::Status(_)
-            | Failure::Unreachable
-            | Failure::Broken
-            | Failure::Transfer { .. } => false,
-        };
+        // Another worker would report that the stored response does not exist.
+        if request.stored_response.is_some() {
+            return false;
+        }
+
+        let Suspect { worker, failure } = &refusal;
+        // The length estimate may have been too low. The message is not read, because engines word it differently, and
+        // an invalid request costs a second worker nearly nothing.
+        let may_be_too_long = *failure == Failure::Status(400)
+            && worker.context_tokens() < model.context_tokens().unwrap_or(u64::MAX);
+        // The worker may have unloaded the adapter or changed its model since it has described itself.
+        let may_lack_model = *failure == Failure::Status(404) && request.api.is_some() && request.model.is_some();
+        if may_lack_model {
+            worker.request_probe(Probe::Models);
+        }
+
+        let is_inference = matches!(request.work, Work::Generation | Work::Computation);
+        let can_cross_check = failure.is_doubtful() && is_inference && request.is_repeatable;
+        let may_succeed_elsewhere = may_be_too_long
+            || may_lack_model
+            || matches!(failure, Failure::Status(429 | 503 | 529) | Failure::Unauthorized)
+            || (can_cross_check && sample(self));
         if !may_succeed_elsewhere || self.rejections >= REJECTIONS_MAX || !withdraw() {
             return false;
         }
 
         self.rejections += 1;
         self.exclude(worker);
-        if failure == Failure::Status(400) {
+        if may_be_too_long {
             self.context_tokens_min = worker.context_tokens() + 1;
+        }
+
+        // A shorter context and an unloaded adapter are known differences between workers, not defects.
+        let is_excused = may_be_too_long || (may_lack_model && model.card().is_adapter);
+        if can_cross_check && !is_excused {
+            self.suspects.push(refusal);
         }
         true
     }

@@ -3,7 +3,8 @@
 //!
 //! A worker that fails immediately looks idle, so it would otherwise attract requests. The rules follow
 //! [Envoy](https://www.envoyproxy.io/docs/envoy/latest/intro/arch_overview/upstream/outlier).
-//! [`Fleet::eject`](super::Fleet::eject) limits how much of a pool can be ejected.
+//! [`Fleet::eject`](super::Fleet::eject) limits how much of a pool can be ejected. A worker with a low
+//! [success rate](super::success_rate) is ejected in the same way.
 //!
 //! A request can cause its own failure, so one tenant's failures eject the worker only for that tenant (I14). A retry
 //! reveals more: if it succeeds, the original failure counts twice. If it breaks too, further failures of the same
@@ -115,12 +116,22 @@ impl Ejection {
         duration_us
     }
 
+    /// Returns whether the worker is currently ejected for the whole scope.
+    pub(crate) fn is_ejected(&self, scope: u64, now_us: u64) -> bool {
+        now_us < self.until_us(scope)
+    }
+
+    /// Returns whether the worker has been ejected for any tenant, and has not recovered since.
+    pub(crate) fn was_ejected(&self) -> bool {
+        self.until_us.load(Ordering::Relaxed) > 0
+    }
+
     /// Returns whether the worker is ejected for the whole scope, or about to be.
     pub(crate) fn is_failing(&self, scope: u64, now_us: u64) -> bool {
         let is_in_scope =
             [ALL_CLIENTS, scope].contains(&self.failure_scope.load(Ordering::Relaxed));
         (is_in_scope && self.failures.load(Ordering::Relaxed) >= FAILURES_MAX)
-            || now_us < self.until_us(scope)
+            || self.is_ejected(scope, now_us)
     }
 
     /// Readmits the worker at once, unless it is ejected for tenants outside the scope.

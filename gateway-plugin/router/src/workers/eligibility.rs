@@ -62,7 +62,7 @@ pub enum Ineligible {
     Down,
     /// The worker has requests but makes no progress.
     Stalled,
-    /// Outlier detection has ejected the worker after consecutive failures.
+    /// Outlier detection has ejected the worker because it keeps failing requests.
     Ejected,
     /// The worker has already failed this request, or the request is bound to another worker.
     Excluded,

@@ -5,7 +5,7 @@
 //! - A [`Pool`] consists of the workers that serve one base model. [`Models`] maps the model, alias or adapter name in
 //!   a request to its pool.
 //! - `eligibility` decides whether a worker can get a request. It considers active health checks ([`Health`]), outlier
-//!   detection (`ejection`) and an operator's [`Drain`].
+//!   detection (`ejection`, `success_rate`) and an operator's [`Drain`].
 //!
 //! Requests read an immutable [`FleetSnapshot`] without locking, and changes publish a modified copy. A [`WorkerNo`] is
 //! reused once nothing refers to its worker, which keeps tables and bitsets small (I9).
@@ -19,6 +19,7 @@ mod models;
 mod pool;
 mod snapshot;
 mod spec;
+mod success_rate;
 mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,6 +46,7 @@ pub use self::models::{Model, Models};
 pub use self::pool::Pool;
 pub use self::snapshot::FleetSnapshot;
 pub use self::spec::{InvalidWorker, Role, WorkerSpec, is_localhost};
+pub use self::success_rate::Defect;
 pub use self::worker::{Worker, WorkerNo};
 use crate::config::Config;
 pub use crate::engine::ModelCard;

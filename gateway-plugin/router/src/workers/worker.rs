@@ -18,6 +18,7 @@ use super::description::Description;
 use super::ejection::Ejection;
 use super::health::Health;
 use super::spec::{Role, WorkerSpec};
+use super::success_rate::{Defect, SuccessRate};
 use crate::config::Config;
 use crate::engine::Report;
 use crate::load::{PrefillRate, WorkerLoad};
@@ -56,6 +57,7 @@ pub struct Worker {
     prefill_rate: ArcSwap<PrefillRate>,
     health: Health,
     pub(crate) ejection: Ejection,
+    pub(crate) success_rate: SuccessRate,
     pub(crate) load: WorkerLoad,
     pub(crate) feed_lag: FeedLag,
     pub(crate) corrections: Corrections,
@@ -123,6 +125,7 @@ impl Worker {
             prefill_rate: ArcSwap::default(),
             health: Health::default(),
             ejection: Ejection::default(),
+success_rate: SuccessRate::default(),
             load: WorkerLoad::default(),
             feed_lag: FeedLag::default(),
             corrections: Corrections::new(id_hash),
@@ -263,6 +266,13 @@ impl Worker {
     #[must_use]
     pub fn rejects_key(&self) -> bool {
         self.ejection.rejects_key.load(Ordering::Relaxed)
+    }
+
+    /// Returns how the worker fails, if it keeps failing requests that other workers serve. `now_us` is on the router's
+    /// clock.
+    #[must_use]
+    pub fn lasting_defect(&self, now_us: u64) -> Option<Defect> {
+        self.success_rate.lasting_defect(self.ejection.was_ejected(), now_us)
     }
 
     /// Returns the load that this gateway has at the worker.
@@ -426,6 +436,7 @@ impl Worker {
         if !was_listed || old.url != spec.url {
             self.health.reset();
             self.ejection.reset();
+self.success_rate.reset();
             let mut reported = self.reported.lock();
             // Keep the feed's block size: the feed belongs to the ID, and the mesh only reports when it changes.
             *reported = Reported {
@@ -518,6 +529,7 @@ impl Worker {
         if before.is_some() && !is_same_engine {
             // Observations of the previous process do not apply to this one.
             self.detector().forget();
+self.success_rate.reset();
             self.corrections.forget();
         }
 

@@ -13,6 +13,8 @@ pub(super) struct Event {
     /// The index of the sequence that the event belongs to, if the event has one.
     pub(super) sequence: Option<u64>,
     pub(super) has_error: bool,
+    /// Whether the event has any generated text, reasoning, tool call or token ID.
+    pub(super) has_output: bool,
     text: TextEstimate,
     reasoning: TextEstimate,
     reasoning_content: TextEstimate,
@@ -48,13 +50,20 @@ impl Event {
                 Value::StringStart,
             ) => self.has_text_field = true,
             (Field::Content | Field::Delta | Field::Text, Value::StringPart(text)) => {
-                self.text.add(text)
+                self.has_output |= !text.is_empty();
+                self.text.add(text);
             }
-            (Field::Reasoning, Value::StringPart(text)) => self.reasoning.add(text),
-            (Field::ReasoningContent, Value::StringPart(text)) => self.reasoning_content.add(text),
+            (Field::Reasoning, Value::StringPart(text)) => {
+                self.has_output |= !text.is_empty();
+                self.reasoning.add(text);
+            }
+            (Field::ReasoningContent, Value::StringPart(text)) => {
+                self.has_output |= !text.is_empty();
+                self.reasoning_content.add(text);
+            }
             (Field::Boundary, Value::StringStart) => self.is_boundary = true,
             (Field::Error, Value::StringPart(_)) => self.has_error = true,
-            (Field::TokenId, Value::Integer(_)) => self.token_ids += 1,
+            (Field::TokenId, Value::Integer(_)) => {self.has_output = true; self.token_ids += 1;}
             (Field::LogprobToken, Value::StringStart) => self.logprob_tokens += 1,
             (Field::SequenceIndex, Value::Integer(index)) => self.sequence = Some(index),
             (Field::Count(count), Value::Integer(amount)) => {

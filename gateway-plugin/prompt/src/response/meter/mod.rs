@@ -146,6 +146,11 @@ impl TokenMeter {
         self.totals.has_events
     }
 
+    /// Returns whether the client has received any generated output, whatever the usage report says.
+    pub(super) const fn has_output(&self) -> bool {
+        self.totals.has_output || self.event.has_output
+    }
+
     /// Returns whether the response contains an error message.
     #[must_use]
     pub const fn has_error(&self) -> bool {
@@ -193,6 +198,7 @@ struct Totals {
     response: Tally,
     sequences: Vec<Tally>,
     has_events: bool,
+    has_output: bool,
     has_error: bool,
 }
 
@@ -209,6 +215,7 @@ impl Totals {
     /// Adds an event to the tally of its sequence, or to that of the whole response if it has no sequence index.
     fn add(&mut self, sequence: Option<u64>, event: &Event) {
         self.has_events = true;
+        self.has_output |= event.has_output;
         self.has_error |= event.has_error;
 
         match sequence {
