@@ -285,6 +285,38 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 4m, exp_samples: []}
       - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyOverload", severity="critical"}', value: 1}]}
+  - name: slowdown
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="slowdown", severity="critical"}', values: '1x5'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="slowdown", severity="critical"}', values: '1x5'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveySlowdown", severity="critical"}', value: 1}]}
+  - name: tenant_failing
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="tenant_failing", severity="warning"}', values: '1x1'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="tenant_failing", severity="warning"}', values: '1x1'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 0m, exp_samples: []}
+      - {expr: *firing, eval_time: 1m, exp_samples: [{labels: '{alertname="CoveyTenantFailing", severity="warning"}', value: 1}]}
+  - name: worker_failing
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="worker_failing", severity="warning"}', values: '1x1'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="worker_failing", severity="warning"}', values: '1x1'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 0m, exp_samples: []}
+      - {expr: *firing, eval_time: 1m, exp_samples: [{labels: '{alertname="CoveyWorkerFailing", severity="warning"}', value: 1}]}
+  - name: crash_loop
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="crash_loop", severity="warning"}', values: '1x2'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="crash_loop", severity="warning"}', values: '1x2'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 1m, exp_samples: []}
+      - {expr: *firing, eval_time: 2m, exp_samples: [{labels: '{alertname="CoveyCrashLoop", severity="warning"}', value: 1}]}
   - name: worker_slow
     interval: 1m
     input_series:

@@ -104,15 +104,28 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }}: requests are failing"
-          description: "At least 5 % of the requests for a model end with an error that their clients did not cause, or their clients time out before the first token."
+          description: "At least 5 % of the requests for a model end with a server error, time out before the first token, or have begun to get a 4xx status or an empty answer."
           action: "`covey status` shows the cause. If it reports an overload, add workers. Otherwise, read the gateway and worker logs."
           runbook: "gateway-plugin/docs/runbook.md#requests_failing"
+          where: *where
+          since: *since
+      - alert: CoveySlowdown
+        expr: >-
+          covey:incidents:max{kind="slowdown"}
+          unless on (job) covey:incidents:max{kind=~"no_worker|requests_failing"}
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }}: a model's workers have become much slower"
+          description: "The latency is at least three times what it was at a similar load."
+          action: "Roll back what has changed. `covey status` lists the restarts and reloads that came before."
+          runbook: "gateway-plugin/docs/runbook.md#slowdown"
           where: *where
           since: *since
       - alert: CoveyOverload
         expr: >-
           covey:incidents:max{kind="overload"}
-          unless on (job) covey:incidents:max{kind=~"no_worker|requests_failing"}
+          unless on (job) covey:incidents:max{kind=~"no_worker|requests_failing|slowdown"}
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -120,6 +133,41 @@ groups:
           description: "Requests are queued for too long, or miss the SLO twice as often as it allows."
           action: "Add workers, or lower the load. `covey status` shows how many workers the traffic needs."
           runbook: "gateway-plugin/docs/runbook.md#overload"
+          where: *where
+          since: *since
+      - alert: CoveyTenantFailing
+        expr: >-
+          covey:incidents:max{kind="tenant_failing"}
+          unless on (job) covey:incidents:max{kind=~"no_worker|requests_failing"}
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: a tenant's requests have begun to fail"
+          description: "At least 5 % of the tenant's requests fail, although they used to succeed. Other tenants are served."
+          action: "Check the tenant's key, models and limits. `covey status` shows the most common error."
+          runbook: "gateway-plugin/docs/runbook.md#tenant_failing"
+          where: *where
+          since: *since
+      - alert: CoveyWorkerFailing
+        expr: covey:incidents:max{kind="worker_failing"}
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: workers fail requests that other workers serve"
+          description: "The requests are retried elsewhere if possible, so the pool has less capacity."
+          action: "Compare the engine's flags, version and log with those of a healthy worker."
+          runbook: "gateway-plugin/docs/runbook.md#worker_failing"
+          where: *where
+          since: *since
+      - alert: CoveyCrashLoop
+        expr: covey:incidents:max{kind="crash_loop"}
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: workers keep restarting"
+          description: "Each restart breaks running streams and empties a cache."
+          action: "Read the log of the engine's previous run. `covey workers drain` takes the worker out."
+          runbook: "gateway-plugin/docs/runbook.md#crash_loop"
           where: *where
           since: *since
       - alert: CoveyWorkerSlow

@@ -60,6 +60,7 @@ nav:
       - gateways.md
       - engines.md
       - operations.md
+      - health.md
       - failures.md
       - autoscaling.md
       - sizing.md

@@ -13,6 +13,7 @@ use covey_router::Router;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
+use crate::admin::handover::BaselineExchange;
 use crate::config::{Config, ConfigError, ConfigSource};
 use crate::discovery::Services;
 use crate::http::budgets::Budgets;
@@ -36,6 +37,7 @@ pub struct Gateway {
     pub(crate) reloader: Arc<Reloader>,
     pub(crate) services: Arc<Services>,
     pub(crate) telemetry: Arc<Telemetry>,
+    pub(crate) baselines: BaselineExchange,
 }
 
 impl Gateway {
@@ -68,6 +70,7 @@ impl Gateway {
             budgets,
             services: Arc::clone(&services),
             rotation: Mutex::new(Rotation::new(&initial)),
+            telemetry: Arc::clone(&telemetry),
         });
 
         Self {
@@ -77,6 +80,7 @@ impl Gateway {
             reloader,
             services,
             telemetry,
+            baselines: BaselineExchange::default(),
         }
     }
 

@@ -143,7 +143,7 @@ impl Config {
             first_token_timeout: None,
             retry_started: true,
             quarantine_duration: Self::QUARANTINE_DURATION,
-autoscaling_hold: Self::AUTOSCALING_HOLD,
+            autoscaling_hold: Self::AUTOSCALING_HOLD,
             connect_timeout: Duration::from_secs(2),
             health_interval: Self::HEALTH_INTERVAL,
             probe_interval: Duration::from_secs(3),

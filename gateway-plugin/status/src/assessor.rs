@@ -13,9 +13,11 @@ use covey_mesh::input::RoutingStats;
 use covey_mesh::status::Status;
 
 use super::GatewayView;
+use super::changes::ChangeKind;
 use super::convergence::{mesh_out_of_sync_reason, out_of_sync_reason};
-use super::findings::failures::{self, FailureContext};
 use super::findings::links::Links;
+use super::findings::surges::Surges;
+use super::findings::symptoms::PoolSymptoms;
 use super::findings::{Finding, replicas, reported, settings};
 use super::incident::Incident;
 use super::incident_kind::IncidentKind;
@@ -36,6 +38,8 @@ const NO_SUCCESS_WITH_WORKERS_MS: u64 = 4 * NO_SUCCESS_MS;
 const LATE_FAILURES_MS: u64 = 3_000;
 /// How long to remember that a pool had no workers. This only needs to exceed the window of request results.
 const OUTAGE_RETENTION_MS: u64 = 3_600_000;
+/// If nothing has ever succeeded, this many client errors per minute rule out the verdict "served".
+const UNEXPLAINED_ERRORS_MIN: u64 = 10;
 
 /// The gateway that builds the snapshot.
 #[derive(Clone, Copy, Debug)]
@@ -80,6 +84,7 @@ pub(super) struct Assessor {
     /// A monotonic clock that advances with the snapshot timestamps.
     pub(super) now_ms: u64,
     pub(super) traffic: Traffic,
+    pub(super) surges: Surges,
     pub(super) mesh: StableVerdict<Verdict>,
     pub(super) serving: StableVerdict<Serving>,
     tracker: Tracker,
@@ -95,9 +100,22 @@ impl Assessor {
             None => mesh_out_of_sync_reason(evidence.gateways),
         };
 
+        let limits_have_changed =
+            self.traffic
+                .changes
+                .preceded(ChangeKind::KeysChanged, "", self.now_ms);
+        self.surges
+            .update(&self.traffic.results, limits_have_changed);
+
         let mut findings = reported::findings(evidence.reporters);
         self.remember_outages(&findings);
         findings.extend(self.failure_findings(evidence));
+        self.traffic.hold_needed_workers(|pool| {
+            findings
+                .iter()
+                .any(|finding| finding.fails_requests && finding.affects(pool))
+        });
+
         findings.append(&mut self.traffic.findings);
         findings.extend(mesh_findings(evidence, out_of_sync.as_deref()));
 
@@ -125,11 +143,21 @@ impl Assessor {
 
     /// Returns the incidents, worst first, for a snapshot with the timestamp `t_ms`.
     pub(super) fn incidents(&self, t_ms: u64) -> Vec<Incident> {
-        self.tracker
-            .incidents(self.now_ms)
-            .into_iter()
-            .map(|(finding, duration_ms)| finding.to_incident(t_ms.saturating_sub(duration_ms)))
-            .collect()
+        let timestamp = |at_ms: u64| t_ms.saturating_sub(self.now_ms - at_ms);
+
+        let mut incidents = Vec::new();
+        for (finding, duration_ms) in self.tracker.incidents(self.now_ms) {
+            let mut incident = finding.to_incident(t_ms.saturating_sub(duration_ms));
+            if finding.kind.shows_changes() {
+                let start_ms = self.now_ms.saturating_sub(duration_ms);
+                incident.changes =
+                    self.traffic
+                        .changes
+                        .before(&finding.subject, start_ms, timestamp);
+            }
+            incidents.push(incident);
+        }
+        incidents
     }
 
     /// Returns the findings that have become incidents, worst first.
@@ -161,7 +189,12 @@ impl Assessor {
             .collect();
         let already_failing: Vec<&str> = self
             .active_incidents()
-            .filter(|incident| incident.kind == IncidentKind::RequestsFailing)
+            .filter(|incident| {
+                matches!(
+                    incident.kind,
+                    IncidentKind::RequestsFailing | IncidentKind::TenantFailing
+                )
+            })
             .map(|incident| incident.subject.as_str())
             .collect();
 
@@ -171,12 +204,16 @@ impl Assessor {
             let total_outage_ms = self.without_workers_ms.get("");
             let last_outage_ms = pool_outage_ms.max(total_outage_ms);
 
-            let context = FailureContext {
+            let symptoms = PoolSymptoms {
+                pool,
+                results,
+                surges: &self.surges,
+                models: evidence.pools,
                 ignore_before_ms: last_outage_ms.map_or(0, |at_ms| at_ms + LATE_FAILURES_MS),
                 is_incident: already_failing.contains(&pool.as_str()),
                 ejected: &ejected,
             };
-            findings.extend(failures::finding(results, pool, window, context));
+            findings.extend(symptoms.finding(window));
         }
         findings
     }
@@ -239,12 +276,15 @@ impl Assessor {
 
         let failures: Vec<&Finding> = self
             .active_incidents()
-            .filter(|incident| incident.kind.fails_requests())
+            .filter(|incident| incident.fails_requests)
             .collect();
         if let Some(worst) = failures.first() {
+            // A pool without traffic is no consolation. It may be the failing model under a new name.
+            let is_lack_of_workers = worst.kind == IncidentKind::NoWorker;
             let affects_all_pools = evidence
                 .pools
                 .iter()
+                .filter(|pool| is_lack_of_workers || pool.results.goodput_ratio.is_some())
                 .all(|pool| failures.iter().any(|failure| failure.affects(&pool.name)));
             let verdict = if affects_all_pools
                 && self.are_all_requests_failing(worst.kind, evidence.reporters)
@@ -256,13 +296,28 @@ impl Assessor {
             return (verdict, worst.text.summary.clone());
         }
 
-        let overload = self
-            .active_incidents()
-            .find(|incident| incident.kind == IncidentKind::Overload);
-        match overload {
-            Some(overload) => (Serving::Slow, overload.text.summary.clone()),
-            None => self.verdict_from_workers(evidence),
+        let slowness = self.active_incidents().find(|incident| {
+            matches!(
+                incident.kind,
+                IncidentKind::Slowdown | IncidentKind::Overload
+            )
+        });
+        if let Some(slowness) = slowness {
+            return (Serving::Slow, slowness.text.summary.clone());
         }
+
+        // Without any earlier success, locked-out clients cannot be told from scanners.
+        if !self.surges.has_served() {
+            let minute = self.traffic.results.sum(None, MINUTE_MS);
+            let failed = minute.client_errors + minute.empty;
+            if failed >= UNEXPLAINED_ERRORS_MIN {
+                let reason = format!(
+                    "no request has succeeded yet, and {failed} got a 4xx status or an empty answer in the last minute"
+                );
+                return (Serving::Unknown, reason);
+            }
+        }
+        self.verdict_from_workers(evidence)
     }
 
     /// Returns the serving verdict when no incident affects it: `Served` if any worker is eligible, or else `Waiting`.
@@ -323,7 +378,7 @@ impl Assessor {
     /// Returns whether every request in the last `window_ms` failed, or `None` if there were no requests.
     fn all_failed_within(&self, window_ms: u64) -> Option<bool> {
         let recent = self.traffic.results.sum(None, window_ms);
-        (recent.slo_requests() > 0).then_some(recent.failed() == recent.slo_requests())
+        (recent.completed() + recent.failed() > 0).then_some(recent.completed() == 0)
     }
 }
 

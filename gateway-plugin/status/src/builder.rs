@@ -18,9 +18,9 @@ use super::groups::{self, Comparison};
 use super::reports::Reporter;
 use super::worker::WorkerView;
 use super::{
-    FaultView, GatewayView, LAST_SEEN_MS_MAX, LinkView, MeshSnapshot, ModelView, REPORT_MS_MAX,
-    SCHEMA, ServingView, Source, VERSION, Verdict, VerdictView, WorkerResults, events, gateways,
-    workers,
+    Baseline, FaultView, GatewayView, LAST_SEEN_MS_MAX, LinkView, MeshSnapshot, ModelView,
+    REPORT_MS_MAX, SCHEMA, Scope, ServingView, Source, VERSION, Verdict, VerdictView,
+    WorkerResults, events, gateways, workers,
 };
 
 /// The window over which the catch-up rate of a lagging replica is measured.
@@ -102,7 +102,11 @@ impl SnapshotBuilder {
             self.assessor.now_ms += input.t_ms.saturating_sub(previous.t_ms);
         }
         let traffic = &mut self.assessor.traffic;
-        traffic.update(self.assessor.now_ms, &reporters, input.pools, input.workers);
+        traffic.read_reports(self.assessor.now_ms, &reporters);
+        traffic
+            .changes
+            .observe_gateways(&gateways, &reporters, self.assessor.now_ms);
+        traffic.update(input.t_ms, input.pools, input.workers);
         let workers = workers::rows(
             input.view,
             &gateways,
@@ -139,6 +143,17 @@ impl SnapshotBuilder {
         self.assessor.traffic.workers.clone()
     }
 
+    /// Returns the usual failure rates of up to `count` pools and tenants, for a peer that has just started.
+    #[must_use]
+    pub fn export_baselines(&self, count: usize) -> Vec<(Scope, Baseline)> {
+        self.assessor.surges.export(count)
+    }
+
+    /// Adopts a peer's baselines, so that failures that began before this gateway started are not taken for normal.
+    pub fn import_baselines(&mut self, baselines: Vec<(Scope, Baseline)>) {
+        self.assessor.surges.import(baselines, self.assessor.now_ms);
+    }
+
     /// Puts the finished parts together, and assigns the next sequence number.
     fn assemble(
         &mut self,
@@ -166,7 +181,7 @@ impl SnapshotBuilder {
             },
             verdict,
             incidents: self.assessor.incidents(input.t_ms),
-            results: traffic.results.pool_view(None),
+            results: traffic.total.clone(),
             models: traffic.models.clone(),
             tenants,
             tenants_hidden,

@@ -6,6 +6,7 @@
 //! converges even if the hardware differs from the constants assumed here.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use covey_router::Slo;
 use serde::{Deserialize, Serialize};
@@ -39,6 +40,16 @@ const STEADY_QUEUE_TOLERANCE: f64 = 0.05;
 const DEMAND_MIN: f64 = 1.01;
 /// The highest ratio of offered to served traffic. Without a cap, client retries could inflate it indefinitely.
 const DEMAND_MAX: f64 = 4.0;
+/// A queue shows a lack of workers only if this fraction of them is busy, or this fraction of the caches is in use.
+const SATURATED_FRACTION_MIN: f64 = 0.5;
+/// Batches up to this size add little to a decode step, so spreading them over more workers cannot speed them up.
+const SMALL_BATCH_MAX: f64 = 16.0;
+/// The batch size that an engine is assumed to handle until it has shown more.
+const PROVEN_BATCH_MIN: f64 = 8.0;
+/// Requests that run longer than this hold their slots for too long to undo a wrong scale-in quickly.
+const LONG_REQUEST_S: f64 = 30.0;
+/// The fraction of the current workers that keeps a pool's size, once the recording rule has added its 20 % margin.
+pub(crate) const STEADY_FRACTION: f64 = 0.83;
 
 /// A pool's utilization over the last minute, and the size that it should be scaled to.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -55,6 +66,21 @@ pub struct Headroom {
     /// The best worker to remove when scaling in: a slow or failing one, or else the one with the fewest cached tokens
     /// reused. `None` if the pool has only one worker.
     pub cheapest_worker: Option<String>,
+    /// Whether `needed_workers` is held at its value from before an outage.
+    #[serde(default)]
+    pub is_held: bool,
+    /// Whether the engines would miss the SLO's TPOT limit even without load, so that more workers cannot help.
+    #[serde(default)]
+    pub is_slo_unreachable: bool,
+}
+
+impl Headroom {
+    pub(crate) fn idle() -> Self {
+        Self {
+            limit: "compute".to_owned(),
+            ..Self::default()
+        }
+    }
 }
 
 /// What the local router currently knows about a pool's resources.
@@ -64,16 +90,22 @@ pub struct Usage {
     pub(crate) prefill_tokens_per_s: Option<f64>,
     /// How many requests one engine can run concurrently.
     pub(crate) slots: Option<u32>,
+    /// The `autoscaling_hold` setting, or `None` if the local router does not know the pool.
+    pub(crate) hold: Option<Duration>,
 }
 
 /// A pool's state at one moment.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Sample {
     pub(crate) at_ms: u64,
     /// The number of workers that can take requests.
     pub(crate) workers: f64,
     /// The number of requests queued in gateways and engines.
     pub(crate) waiting: f64,
+    /// The number of requests that engines are running.
+    pub(crate) running: f64,
+    /// The number of workers that have any requests.
+    pub(crate) busy_workers: f64,
     pub(crate) usage: Usage,
 }
 
@@ -82,6 +114,8 @@ pub(crate) struct Sample {
 pub(crate) struct Estimator {
     /// The samples from the last minute, oldest first.
     samples: VecDeque<Sample>,
+    /// The largest mean batch size that the pool's workers have run.
+    proven_batch: f64,
 }
 
 impl Estimator {
@@ -89,6 +123,16 @@ impl Estimator {
         self.samples
             .retain(|old| sample.at_ms - old.at_ms <= MINUTE_MS);
         self.samples.push_back(sample);
+        self.proven_batch = self
+            .proven_batch
+            .max(sample.running / sample.busy_workers.max(1.0));
+    }
+
+    /// Returns the mean number of requests that were running in the last seconds.
+    pub(crate) fn running_now(&self) -> f64 {
+        let latest_ms = self.samples.back().map_or(0, |sample| sample.at_ms);
+        self.mean(|sample| (latest_ms - sample.at_ms <= BACKLOG_MS).then_some(sample.running))
+            .unwrap_or(0.0)
     }
 
     /// Estimates the headroom from `counts`, which covers the last `seconds`. Returns `None` if the pool has no
@@ -97,9 +141,24 @@ impl Estimator {
         let latest = self.samples.back().filter(|sample| sample.workers > 0.0)?;
         let workers = self.mean(|sample| Some(sample.workers))?;
 
-        // Little's law gives the mean number of running requests. No more workers than that can have been active.
-        let running = (counts.prefill_us + counts.decode_us) as f64 / 1e6 / seconds;
-        let active_workers = running.min(workers);
+        // Little's law gives the mean number of running requests, but only from those that have finished. It misses long
+        // requests at first, and then counts their whole duration in one minute. The samples bound both errors.
+        let finished_running = (counts.prefill_us + counts.decode_us) as f64 / 1e6 / seconds;
+        let peak_running = self
+            .samples
+            .iter()
+            .map(|sample| sample.running)
+            .fold(0.0, f64::max);
+        let sampled_running = self.mean(|sample| Some(sample.running))?;
+        let is_mostly_unfinished = self.running_now() > 2.0 * finished_running.max(1.0);
+        let running = if is_mostly_unfinished {
+            self.running_now()
+        } else {
+            finished_running
+                .min(peak_running + 1.0)
+                .max(sampled_running)
+        };
+        let active_workers = finished_running.min(workers);
 
         // Express the load as a number of fully used workers, once by time and once by request slots.
         let utilization = compute_utilization(counts, seconds * active_workers, latest.usage);
@@ -111,23 +170,31 @@ impl Estimator {
 
         // Solve TPOT = step / (1 − u) for the utilization at which the slower requests just meet the SLO.
         let step_ms = (1.0 - utilization) * counts.tpot_ms().unwrap_or(0.0);
-        let target_utilization =
-            (1.0 - TPOT_SPREAD * step_ms / slo.tpot_ms).clamp(COMPUTE_MIN, COMPUTE_MAX);
-        let needed_for_compute =
-            (load_by_time / target_utilization).max(load_by_slots / COMPUTE_MAX);
+        let is_slo_unreachable = step_ms > slo.tpot_ms && running <= SMALL_BATCH_MAX * workers;
+        let target_utilization = if is_slo_unreachable {
+            COMPUTE_MAX
+        } else {
+            (1.0 - TPOT_SPREAD * step_ms / slo.tpot_ms).clamp(COMPUTE_MIN, COMPUTE_MAX)
+        };
 
-        // If the caches are thrashing, the evicted conversations need space as well.
+        // If the cost of the running requests or the engines' slots are unknown, rely only on what workers have done.
+        let has_long_requests = running * seconds > LONG_REQUEST_S * counts.offered() as f64;
+        let needed_for_running =
+            if is_mostly_unfinished || (has_long_requests && latest.usage.slots.is_none()) {
+                running / self.proven_batch.max(PROVEN_BATCH_MIN)
+            } else {
+                0.0
+            };
+        let needed_for_compute = (load_by_time / target_utilization)
+            .max(load_by_slots / COMPUTE_MAX)
+            .max(needed_for_running);
+
         let full_caches =
             self.mean(|sample| Some(sample.usage.cache_utilization? * sample.workers));
-        let needed_to_stop_thrashing =
-            match fraction(counts.thrashed_tokens, counts.looked_up_tokens) {
-                Some(thrashed) if thrashed >= WASTED_FRACTION_MIN => workers * (1.0 + thrashed),
-                _ => 0.0,
-            };
-        let needed_for_cache =
-            (full_caches.unwrap_or(0.0) / CACHE_MAX).max(needed_to_stop_thrashing);
+        let needed_for_cache = needed_for_cache(counts, full_caches.unwrap_or(0.0), workers);
 
-        let needed_min = self.needed_under_overload(counts, slo, workers, running);
+        let needed_min =
+            self.needed_under_overload(counts, slo, workers, running, is_slo_unreachable);
         let bottleneck = if needed_for_cache > needed_for_compute {
             "cache"
         } else {
@@ -139,12 +206,21 @@ impl Estimator {
             needed_workers: rounded(needed_for_compute.max(needed_for_cache).max(needed_min)),
             limit: bottleneck.to_owned(),
             cheapest_worker: None,
+            is_held: false,
+            is_slo_unreachable,
         })
     }
 
     /// Returns a lower bound on the workers needed if the pool is saturated or missing its SLO, and 0 otherwise.
     /// `running` is the mean number of running requests.
-    fn needed_under_overload(&self, counts: &Counts, slo: &Slo, workers: f64, running: f64) -> f64 {
+    fn needed_under_overload(
+        &self,
+        counts: &Counts,
+        slo: &Slo,
+        workers: f64,
+        running: f64,
+        is_slo_unreachable: bool,
+    ) -> f64 {
         // A pool with a persistent queue is full, whatever the bottleneck is.
         let demand = self.demand(counts, running);
         if demand > 1.0 {
@@ -155,7 +231,12 @@ impl Estimator {
         let misses = counts.slow + counts.unserved();
         let error_budget = (1.0 - slo.target) * counts.slo_requests() as f64;
         if misses >= SLO_MISSES_MIN && misses as f64 > error_budget {
-            return workers.min(running);
+            let fraction = if is_slo_unreachable {
+                STEADY_FRACTION
+            } else {
+                1.0
+            };
+            return fraction * workers.min(running);
         }
         0.0
     }
@@ -171,7 +252,11 @@ impl Estimator {
             .iter()
             .filter(|sample| latest.at_ms - sample.at_ms <= BACKLOG_MS)
             .all(|sample| sample.waiting >= sample.workers.max(1.0));
-        if !is_saturated {
+
+        // If requests wait for particular workers while the others are idle, new workers would be idle too.
+        let busy_fraction = latest.busy_workers / latest.workers;
+        let used_fraction = busy_fraction.max(latest.usage.cache_utilization.unwrap_or(0.0));
+        if !is_saturated || used_fraction < SATURATED_FRACTION_MIN {
             return 1.0;
         }
 
@@ -205,21 +290,25 @@ impl Estimator {
     }
 }
 
+/// Returns how many workers' caches the traffic needs, given that it currently fills `full_caches` of them.
+fn needed_for_cache(counts: &Counts, full_caches: f64, workers: f64) -> f64 {
+    // If the caches are thrashing, the evicted conversations need space as well.
+    let needed_to_stop_thrashing = match fraction(counts.thrashed_tokens, counts.looked_up_tokens) {
+        Some(thrashed) if thrashed >= WASTED_FRACTION_MIN => workers * (1.0 + thrashed),
+        _ => 0.0,
+    };
+    (full_caches / CACHE_MAX).max(needed_to_stop_thrashing)
+}
+
 /// Estimates *u*, the fraction of active time spent on prefill and on reading contexts. `active_s` is the time during
 /// which workers had requests, summed over all workers.
 fn compute_utilization(counts: &Counts, active_s: f64, usage: Usage) -> f64 {
-    let completed = counts.good + counts.slow;
-    if completed == 0 || active_s <= 0.0 {
+    let Some(context_tokens) = counts.context_tokens() else {
+        return 0.0;
+    };
+    if active_s <= 0.0 {
         return 0.0;
     }
-
-    // Each of these counters may miss some prompt tokens, so the largest is the best estimate. On average, a decoding
-    // request's context is its prompt plus half of its output.
-    let prompt_tokens = counts
-        .looked_up_tokens
-        .max(counts.prompt_tokens)
-        .max(counts.computed_tokens);
-    let context_tokens = (prompt_tokens + counts.output_tokens / 2) as f64 / completed as f64;
 
     // The length of a decode step, as a multiple of its fixed cost.
     let batch_size = counts.decode_us as f64 / 1e6 / active_s;
@@ -271,6 +360,8 @@ mod tests {
                 at_ms: second * 1_000,
                 workers: 8.0,
                 waiting: waiting(second) as f64,
+                running: minute.duration_us() as f64 / 60e6,
+                busy_workers: 8.0,
                 usage: Usage::default(),
             };
             estimator.record(sample);

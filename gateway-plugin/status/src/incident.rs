@@ -29,6 +29,19 @@ pub struct Incident {
     pub effect: String,
     /// What the operator should do.
     pub action: String,
+    /// The restarts and reloads that shortly preceded the problem, oldest first.
+    #[serde(default)]
+    pub changes: Vec<Change>,
+}
+
+/// A restart, a reload or another change that may have caused an [`Incident`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
+pub struct Change {
+    /// When the change was noticed.
+    pub t_ms: u64,
+    /// A description, such as "workers w0, w1 restarted".
+    pub text: String,
 }
 
 /// How urgent an incident is. More urgent levels sort first.

@@ -56,8 +56,30 @@ incident_kinds! {
     /// At least 5 % of a model's requests are failing.
     RequestsFailing = critical(CONFIRMED_MS);
 
+    /// A pool is several times slower than it was at a similar load.
+    Slowdown = critical(LASTING_MS);
+
     /// A model's requests are queued for too long, or miss the SLO twice as often as it allows.
     Overload = critical(LASTING_MS);
+
+    /// At least 5 % of a tenant's requests have begun to fail, while the other tenants are served.
+    TenantFailing = warning(CONFIRMED_MS);
+
+    /// Workers fail requests that other workers serve. Subject: their model. Names and count: the workers. Detail: how
+    /// they fail.
+    WorkerFailing = warning(REPORTED_MS).reported(|reports| Text::new(
+        format!(
+            "{} {} requests that other workers serve, with {}",
+            reports.workers_phrase(),
+            plural(reports.count, "fails", "fail"),
+            reports.detail
+        ),
+        "Requests are retried elsewhere if possible. Failing workers are ejected, unless they are more than half of the pool.",
+        "Compare the engine's flags, version and log with those of a healthy worker. `covey workers drain` stops further attempts.",
+    ));
+
+    /// Workers keep restarting.
+    CrashLoop = warning(CONFIRMED_MS);
 
     /// Some workers are several times slower than the rest of their pool.
     // The delay is short, because slow requests have already taken a long time to finish.
@@ -221,11 +243,29 @@ impl IncidentKind {
         matches!(self, Self::NoWorker | Self::RequestsFailing)
     }
 
+    /// Returns whether a deployment is a likely cause, so that the preceding changes are worth showing.
+    pub(crate) const fn shows_changes(self) -> bool {
+        matches!(
+            self,
+            Self::NoWorker
+                | Self::RequestsFailing
+                | Self::Slowdown
+                | Self::TenantFailing
+                | Self::WorkerFailing
+                | Self::CrashLoop
+                | Self::WorkerSlow
+        )
+    }
+
     /// Returns whether the symptoms come and go with the traffic.
     pub(crate) fn varies_with_traffic(self) -> bool {
         matches!(
             self,
-            Self::Overload | Self::WorkerSlow | Self::NoisyTenant | Self::CacheMisses
+            Self::Slowdown
+                | Self::Overload
+                | Self::WorkerSlow
+                | Self::NoisyTenant
+                | Self::CacheMisses
         )
     }
 

@@ -8,7 +8,8 @@
 //! | What does a gateway report about itself? | [`own`] |
 //! | What is shown? | `snapshot`, `worker`, `models`, `details` |
 //! | How is a snapshot built? | `builder`, from `gateways`, `groups`, `workers`, `feeds`, `traffic`, `events` |
-//! | What do clients experience, and how many workers do they need? | `results`, `speeds`, `headroom` |
+//! | What do clients experience, and how many workers do they need? | `results`, `speeds`, `headroom`, `scaling_hold` |
+//! | What has restarted or changed? | `engine_history`, `changes` |
 //! | Which incidents exist, and how do I add one? | `incident_kind` |
 //! | When is a problem an incident? | `findings`, then `tracker` |
 //! | Are requests served, and has the mesh converged? | `assessor`, `convergence`, `verdict` |
@@ -17,8 +18,10 @@
 pub mod archive;
 mod assessor;
 mod builder;
+mod changes;
 mod convergence;
 mod details;
+mod engine_history;
 mod events;
 mod feeds;
 mod findings;
@@ -34,6 +37,7 @@ pub mod own;
 mod reference;
 mod reports;
 mod results;
+mod scaling_hold;
 mod secret_problem;
 mod snapshot;
 mod speeds;
@@ -48,16 +52,20 @@ mod workers;
 
 pub use assessor::Viewer;
 pub use builder::{SnapshotBuilder, SnapshotInput};
+pub use changes::KEYS_SETTING;
 pub use convergence::{LAG_MS_MAX, out_of_sync_reason};
 pub use covey_mesh::status::LAST_SEEN_MS_MAX;
 pub use details::{PoolDetails, SelfCheckView, WorkerDetails};
+pub use engine_history::EngineReading;
+pub use findings::baseline::Baseline;
 pub use findings::settings::{SECRETS_SETTING, VERSION_SETTING};
+pub use findings::surges::Scope;
 pub use headroom::{Headroom, Usage};
-pub use incident::{Incident, Severity, Text};
+pub use incident::{Change, Incident, Severity, Text};
 pub use incident_kind::IncidentKind;
 pub use models::{CurveView, ModelView, TenantView};
 pub use results::counts::QueueView;
-pub use results::view::{MissCauses, PhasesView, ResultsView, UnstablePrefix};
+pub use results::view::{MissCauses, OUTCOMES, PhasesView, ResultsView, UnstablePrefix};
 pub use secret_problem::SecretProblem;
 pub use snapshot::*;
 pub use text::{phase_name, sync_state};

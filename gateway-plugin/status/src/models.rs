@@ -5,7 +5,7 @@ use covey_router::workers::{ModelCard, Worker};
 use covey_router::{Router, Slo};
 use serde::{Deserialize, Serialize};
 
-use crate::headroom::{Headroom, Usage};
+use crate::headroom::{Headroom, STEADY_FRACTION, Usage};
 use crate::results::counts::QueueView;
 use crate::results::view::ResultsView;
 
@@ -29,13 +29,15 @@ pub struct ModelView {
     pub slo: Slo,
     /// The requests currently queued in all gateways and engines.
     pub queue: QueueView,
-    /// The autoscaling signals. `None` if there is no eligible worker, or requests are running but none has finished.
+    /// The autoscaling signals. `None` if they can neither be estimated nor held at an earlier value.
     pub headroom: Option<Headroom>,
     /// The router's input to the `headroom` estimate.
     #[serde(skip)]
     pub usage: Usage,
     /// The cache curve. `None` until there is enough traffic, or if the workers' cache sizes are unknown.
     pub curve: Option<CurveView>,
+    /// One sentence on whether more cache memory would help, which takes both `headroom` and `curve` into account.
+    pub cache_advice: Option<String>,
 }
 
 /// A cache curve: the hit rate that a pool's recent traffic would get from one shared LRU cache, at several sizes.
@@ -83,6 +85,7 @@ impl ModelView {
                     .or_else(|| router.pinned_ratio(pool)),
                 prefill_tokens_per_s: pool.prefill_tokens_per_s(),
                 slots: eligible.iter().filter_map(|worker| worker.slots()).max(),
+                hold: Some(router.config().autoscaling_hold),
             };
 
             views.push(Self {
@@ -95,6 +98,7 @@ impl ModelView {
                     ..QueueView::default()
                 },
                 headroom: None,
+                cache_advice: None,
                 usage,
                 routing_mode: base_model
                     .map_or_else(String::new, |model| model.routing_mode().to_string()),
@@ -103,6 +107,41 @@ impl ModelView {
             });
         }
         views
+    }
+
+    /// Says whether more cache memory would help. The curve alone is misleading while admission control protects the
+    /// hit rate, because requests then wait instead of missing the cache.
+    pub(crate) fn advise_on_cache(&self) -> Option<&'static str> {
+        /// The smallest gain in hit rate that is worth more memory.
+        const GAIN_MIN: f64 = 0.03;
+
+        let cache_bound = self
+            .headroom
+            .as_ref()
+            .filter(|headroom| headroom.limit == "cache");
+        let is_full = |headroom: &Headroom| {
+            headroom.needed_workers > STEADY_FRACTION * self.eligible_workers as f64
+        };
+        if self.queue.waiting_for_kv_cache > 0 || cache_bound.is_some_and(is_full) {
+            return Some(
+                "More cache memory would help, because active conversations fill the caches.",
+            );
+        }
+
+        let points = &self.curve.as_ref()?.points;
+        let (_, current) = points.iter().find(|(multiple, _)| *multiple >= 1.0)?;
+        Some(
+            if points
+                .iter()
+                .any(|(_, hit_ratio)| hit_ratio - current >= GAIN_MIN)
+            {
+                "More cache memory would raise the hit rate."
+            } else if cache_bound.is_some() {
+                "The caches are large enough now, but will fill up first if traffic grows."
+            } else {
+                "More cache memory would not help."
+            },
+        )
     }
 }
 

@@ -306,6 +306,11 @@ pub struct ListedWorker {
     pub results: Option<ResultsView>,
     /// For a slow worker, its time per token as a multiple of the pool's median.
     pub slowness: Option<f64>,
+    /// How long the engine has been running. `None` if it is down, or its start time is unknown.
+    pub uptime_ms: Option<u64>,
+    /// How many restarts this gateway has seen in the last hour.
+    #[serde(default)]
+    pub restarts: u32,
     /// Whether replicas disagree on the worker's coverage.
     pub differs: bool,
     /// The worker's feed, or `None` if no gateway has KV events from it.

@@ -9,13 +9,18 @@ use std::sync::Arc;
 
 use covey_crdt::id::WorkerId;
 
-use crate::findings::failures::ABANDONED_MIN;
+use crate::changes::{ChangeKind, ChangeLog};
+use crate::engine_history::{CacheCounters, EngineHistory};
+use crate::findings::history::{self, SpeedHistory};
+use crate::findings::symptoms::ABANDONED_MIN;
 use crate::findings::{Finding, latency};
 use crate::headroom::{Estimator, Headroom, Sample};
 use crate::models::{ModelView, TenantView};
 use crate::reports::Reporter;
+use crate::results::counts::Counts;
 use crate::results::view::{ResultsView, rounded};
 use crate::results::{MINUTE_MS, Results};
+use crate::scaling_hold::ScalingHold;
 use crate::speeds::{self, SlowWorker};
 use crate::worker::WorkerView;
 
@@ -26,13 +31,16 @@ const BUSIEST_TENANTS: usize = 48;
 /// Below this utilization, the KV caches cannot be the reason that requests are queued.
 const CACHE_PRESSURE_MIN: f64 = 0.5;
 
-/// The results of every worker that had requests in the last minute, keyed by worker ID. Cheap to clone.
+/// The recent results and restarts of every worker, keyed by worker ID. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct WorkerResults(pub(crate) Arc<BTreeMap<String, WorkerStats>>);
 
 #[derive(Debug, Default)]
 pub(crate) struct WorkerStats {
-    pub(crate) results: ResultsView,
+    /// `None` if the worker had no requests in the last minute.
+    pub(crate) results: Option<ResultsView>,
+    pub(crate) uptime_ms: Option<u64>,
+    pub(crate) restarts: u32,
     /// For a slow worker, its latency as a multiple of the pool's median.
     pub(crate) slowdown: Option<f64>,
 }
@@ -45,59 +53,175 @@ pub(crate) struct Traffic {
     pub(crate) models: Vec<ModelView>,
     pub(crate) workers: WorkerResults,
     pub(crate) findings: Vec<Finding>,
-    estimators: BTreeMap<String, Estimator>,
+    /// The results of all requests.
+    pub(crate) total: ResultsView,
+    pub(crate) changes: ChangeLog,
+    engines: EngineHistory,
+    pools: BTreeMap<String, PoolHistory>,
+}
+
+/// What is remembered about a pool between snapshots.
+#[derive(Debug, Default)]
+struct PoolHistory {
+    estimator: Estimator,
+    hold: ScalingHold,
+    speeds: SpeedHistory,
 }
 
 impl Traffic {
-    /// Adds the gateways' newest results, and recomputes `models`, `workers` and `findings`.
+    /// Adds the gateways' newest results. `now_ms` must come from a monotonic clock.
+    pub(crate) fn read_reports(&mut self, now_ms: u64, reporters: &[Reporter<'_>]) {
+        self.results.update(now_ms, reporters);
+        for gateway in &self.results.reloaded {
+            self.changes
+                .record(ChangeKind::GatewayReloaded, None, gateway, now_ms);
+        }
+    }
+
+    /// Recomputes `total`, `models`, `workers` and `findings` for the snapshot with the timestamp `t_ms`.
     pub(crate) fn update(
         &mut self,
-        now_ms: u64,
-        reporters: &[Reporter<'_>],
+        t_ms: u64,
         pools: &[ModelView],
         workers: &BTreeMap<WorkerId, WorkerView>,
     ) {
-        self.results.update(now_ms, reporters);
-        let results = &self.results;
+        let now_ms = self.results.now_ms;
+        self.engines
+            .update(workers.values(), &mut self.changes, now_ms);
+        self.findings = history::crash_loops(&self.engines);
 
-        let mut worker_stats = BTreeMap::new();
-        for (id, window) in &results.workers {
-            let stats = WorkerStats {
-                results: results.view(window),
-                slowdown: None,
-            };
-            worker_stats.insert(id.to_string(), stats);
-        }
+        let mut worker_stats = self.worker_stats(workers, t_ms);
+        let mut models = self.all_pools(pools);
+        self.pools.retain(|name, _| models.contains_key(name));
 
-        let mut models = all_pools(results, pools);
-        let mut eligible = eligible_by_pool(workers);
-        self.estimators.retain(|name, _| models.contains_key(name));
-        self.findings.clear();
-
+        let mut by_pool = workers_by_pool(workers);
         for (name, pool) in &mut models {
-            let workers = eligible.remove(name.as_str()).unwrap_or_default();
-            pool.results = results.pool_view(Some(name));
-            add_gateway_queues(pool, results);
+            let mut members = by_pool.remove(name.as_str()).unwrap_or_default();
+            pool.results = self.pool_results(Some(name), members.iter().copied());
 
-            let estimator = self.estimators.entry(name.clone()).or_default();
-            pool.headroom = estimate_headroom(estimator, results, pool, &workers);
-
-            let slow = slow_workers(results, &workers);
-            for worker in &slow {
+            members.retain(|worker| worker.ineligible.is_none());
+            for worker in self.assess_pool(pool, &members) {
                 let stats = worker_stats.entry(worker.id.to_owned()).or_default();
                 stats.slowdown = Some(rounded(worker.slowdown));
             }
-            // When scaling in, a slow worker should be the first to go.
-            if let (Some(headroom), Some(worker)) = (&mut pool.headroom, slow.first()) {
-                headroom.cheapest_worker = Some(worker.id.to_owned());
-            }
-
-            self.findings
-                .extend(latency::findings(results, pool, &slow));
         }
 
+        self.total = self.pool_results(None, workers.values());
         self.models = models.into_values().collect();
         self.workers = WorkerResults(Arc::new(worker_stats));
+    }
+
+    /// Holds the autoscaling signals of the pools whose requests are failing.
+    pub(crate) fn hold_needed_workers(&mut self, is_failing: impl Fn(&str) -> bool) {
+        for pool in &mut self.models {
+            if let Some(history) = self.pools.get_mut(&pool.name) {
+                let minute = self.results.sum(Some(&pool.name), MINUTE_MS);
+                history.hold.apply(
+                    &mut pool.headroom,
+                    is_failing(&pool.name),
+                    &minute,
+                    self.results.now_ms,
+                );
+            }
+        }
+    }
+
+    /// Fills in a pool's queue and headroom, and adds its latency findings. Returns those of its eligible `workers` that
+    /// are slow.
+    fn assess_pool<'a>(
+        &mut self,
+        pool: &mut ModelView,
+        workers: &[&'a WorkerView],
+    ) -> Vec<SlowWorker<'a>> {
+        let results = &self.results;
+        let history = self.pools.entry(pool.name.clone()).or_default();
+        if let Some(duration) = pool.usage.hold {
+            history.hold.duration = duration;
+        }
+
+        add_gateway_queues(pool, results);
+        pool.headroom = estimate_headroom(&mut history.estimator, results, pool, workers);
+        pool.cache_advice = pool.advise_on_cache().map(str::to_owned);
+
+        // When scaling in, a slow worker should be the first to go.
+        let slow = slow_workers(results, workers);
+        if let (Some(headroom), Some(worker)) = (&mut pool.headroom, slow.first()) {
+            headroom.cheapest_worker = Some(worker.id.to_owned());
+        }
+
+        // A few slow workers also raise the pool's mean latency, but they have their own incident.
+        let slowdown = history.speeds.update(
+            results,
+            pool,
+            history.estimator.running_now(),
+            &self.changes,
+        );
+        let slowdown = if slow.is_empty() { slowdown } else { None };
+        self.findings
+            .extend(latency::findings(results, pool, &slow, slowdown.is_some()));
+        self.findings.extend(slowdown);
+        slow
+    }
+
+    /// Returns the statistics of the local workers, and of all other workers that had requests.
+    fn worker_stats(
+        &self,
+        workers: &BTreeMap<WorkerId, WorkerView>,
+        t_ms: u64,
+    ) -> BTreeMap<String, WorkerStats> {
+        let mut all = BTreeMap::new();
+        for WorkerView { id, .. } in workers.values() {
+            let stats = WorkerStats {
+                uptime_ms: self.engines.uptime_ms(id, t_ms),
+                restarts: self.engines.restarts(id),
+                ..WorkerStats::default()
+            };
+            all.insert(id.clone(), stats);
+        }
+
+        for (id, window) in &self.results.workers {
+            let mut view = self.results.view(window);
+            fill_in_hit_rate(&mut view, &window.minute, self.engines.cache_counters(id));
+            all.entry(id.to_string()).or_default().results = Some(view);
+        }
+        all
+    }
+
+    /// Returns the results of a pool with these workers, or of all requests if `pool` is `None`.
+    fn pool_results<'a>(
+        &self,
+        pool: Option<&str>,
+        workers: impl Iterator<Item = &'a WorkerView>,
+    ) -> ResultsView {
+        // A decode worker counts the blocks that it receives as cache hits.
+        let counters = workers
+            .filter(|worker| worker.role != "decode")
+            .map(|worker| self.engines.cache_counters(&worker.id))
+            .fold(CacheCounters::default(), CacheCounters::plus);
+
+        let mut view = self.results.pool_view(pool);
+        fill_in_hit_rate(&mut view, &self.results.sum(pool, MINUTE_MS), counters);
+        view
+    }
+
+    /// Returns the local pools by name, plus a blank entry for each other pool that has results or a held signal.
+    fn all_pools(&self, local: &[ModelView]) -> BTreeMap<String, ModelView> {
+        let with_results = self.results.pools.keys().map(ToString::to_string);
+        let held = self
+            .pools
+            .iter()
+            .filter(|(_, history)| history.hold.is_holding(self.results.now_ms));
+        let names = with_results.chain(held.map(|(name, _)| name.clone()));
+
+        // Later entries overwrite earlier ones with the same name.
+        names
+            .map(|name| ModelView {
+                name,
+                ..ModelView::default()
+            })
+            .chain(local.iter().cloned())
+            .map(|pool| (pool.name.clone(), pool))
+            .collect()
     }
 
     /// Returns a clause to append to the serving verdict if most of some tenant's requests fail.
@@ -113,7 +237,7 @@ impl Traffic {
             return None;
         }
 
-        let fate = if counts.broken > counts.unserved() {
+        let fate = if counts.failed() > 2 * counts.unserved() {
             "end in an error"
         } else {
             "time out or are rejected"
@@ -149,26 +273,20 @@ impl Traffic {
     }
 }
 
-/// Returns the local pools by name, plus a blank entry for each pool that appears only in the results.
-fn all_pools(results: &Results, local: &[ModelView]) -> BTreeMap<String, ModelView> {
-    let empty_views = results.pools.keys().map(|name| ModelView {
-        name: name.to_string(),
-        ..ModelView::default()
-    });
-    // Later entries overwrite earlier ones with the same name.
-    empty_views
-        .chain(local.iter().cloned())
-        .map(|pool| (pool.name.clone(), pool))
-        .collect()
+/// Uses the engines' counters for the cache hit rate, unless responses have reported it for most prompt tokens.
+fn fill_in_hit_rate(view: &mut ResultsView, counts: &Counts, counters: CacheCounters) {
+    let is_reported = 2 * counts.prompt_tokens > counts.all_prompt_tokens();
+    if !is_reported && let Some(hit_ratio) = counters.hit_ratio() {
+        view.cache_hit_ratio = Some(rounded(hit_ratio));
+        view.cache_hits_from_engines = true;
+    }
 }
 
-/// Groups the workers that can take requests by pool name.
-fn eligible_by_pool(workers: &BTreeMap<WorkerId, WorkerView>) -> BTreeMap<&str, Vec<&WorkerView>> {
+/// Groups workers by pool name.
+fn workers_by_pool(workers: &BTreeMap<WorkerId, WorkerView>) -> BTreeMap<&str, Vec<&WorkerView>> {
     let mut by_pool: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for worker in workers.values() {
-        if worker.ineligible.is_none()
-            && let Some(pool) = &worker.pool
-        {
+        if let Some(pool) = &worker.pool {
             by_pool.entry(pool.as_str()).or_default().push(worker);
         }
     }
@@ -192,19 +310,20 @@ fn estimate_headroom(
     pool: &mut ModelView,
     workers: &[&WorkerView],
 ) -> Option<Headroom> {
+    // A request that is at a prefill worker also counts at its decode worker.
+    let generating = workers.iter().filter(|worker| worker.role != "prefill");
+    let in_engines: u64 = generating.map(|worker| worker.requests).sum();
+
     estimator.record(Sample {
+        running: in_engines.saturating_sub(pool.queue.queued_at_engines.into()) as f64,
+        busy_workers: workers.iter().filter(|worker| worker.requests > 0).count() as f64,
         at_ms: results.now_ms,
         workers: pool.eligible_workers as f64,
         waiting: pool.queue.total().into(),
         usage: std::mem::take(&mut pool.usage),
     });
 
-    // Requests are counted when they finish. A pool that is busy with long responses must not be mistaken for idle.
     let minute = results.sum(Some(&pool.name), MINUTE_MS);
-    if minute.slo_requests() == 0 && workers.iter().any(|worker| worker.requests > 0) {
-        return None;
-    }
-
     let mut headroom =
         estimator.headroom(&minute, results.observed_seconds(MINUTE_MS), &pool.slo)?;
     headroom.cheapest_worker = cheapest_to_remove(results, workers);

@@ -59,13 +59,13 @@ pub enum Serving {
     Served,
     /// No worker is available, but none has failed: they are all starting, drained or asleep.
     Waiting,
-    /// Requests are served, but are queued for too long or miss the SLO.
+    /// Requests are served, but are queued for too long, miss the SLO, or are much slower than before.
     Slow,
     /// Some requests fail, or some models have no worker.
     Failing,
     /// All requests fail.
     Outage,
-    /// No gateway reports its requests.
+    /// No gateway reports its requests, or all of them so far were rejected as invalid.
     #[default]
     #[serde(other)]
     Unknown,

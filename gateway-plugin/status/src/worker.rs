@@ -11,6 +11,8 @@ use covey_router::workers::{Ineligible, ModelCard, Worker};
 use covey_router::{Role, Router};
 use serde::{Deserialize, Serialize};
 
+use crate::engine_history::EngineReading;
+
 /// A worker, as one gateway sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
@@ -42,6 +44,9 @@ pub struct WorkerView {
     pub requests: u64,
     /// The prompt tokens awaiting prefill, from all live gateways.
     pub queued_tokens: u64,
+    /// The input from which restarts and the engine's own cache hit rate are derived.
+    #[serde(skip)]
+    pub engine: EngineReading,
 }
 
 impl WorkerView {
@@ -65,9 +70,8 @@ impl WorkerView {
 
         // A configured cache size overrides the one that the engine reports.
         let configured_capacity = router.config().worker_capacity_tokens;
-        let probed_capacity = worker
-            .last_report()
-            .and_then(|report| report.capacity_tokens);
+        let report = worker.last_report();
+        let probed_capacity = report.as_ref().and_then(|report| report.capacity_tokens);
         let capacity_source = match (configured_capacity, probed_capacity) {
             (Some(_), _) => Some("configured"),
             (None, Some(_)) => Some("probed"),
@@ -90,6 +94,7 @@ impl WorkerView {
             capacity_source: capacity_source.map(str::to_owned),
             requests: router.link().in_flight(worker).into(),
             queued_tokens: load.queued_tokens,
+            engine: report.map(EngineReading::from).unwrap_or_default(),
         }
     }
 
@@ -133,7 +138,7 @@ pub enum WorkerState {
     Down,
     /// The worker has requests but is making no progress.
     Stalled,
-    /// Outlier detection ejected the worker after several consecutive failures.
+    /// Outlier detection ejected the worker because it keeps failing requests.
     Ejected,
 }
 

@@ -124,7 +124,9 @@ impl Candidate<'_> {
         let coverage = self.reports.coverage.iter();
         ListedWorker {
             coverage: coverage.map(|report| report.map(coverage_view)).collect(),
-            results: stats.map(|stats| stats.results.clone()),
+            results: stats.and_then(|stats| stats.results.clone()),
+            uptime_ms: stats.and_then(|stats| stats.uptime_ms),
+            restarts: stats.map_or(0, |stats| stats.restarts),
             slowness: stats.and_then(|stats| stats.slowdown),
             ..self.row
         }
@@ -197,6 +199,7 @@ fn candidates<'a>(
 fn merged_view(id: &WorkerId, local: Option<&WorkerView>, mesh: &MeshView) -> WorkerView {
     let mut worker = local.cloned().unwrap_or_default();
     worker.id = id.to_string();
+    worker.engine = Default::default();
 
     let load = mesh.loads.get(id).copied().unwrap_or_default();
     worker.requests = load.requests.into();
@@ -222,14 +225,14 @@ fn top_rows(
 
         // Floats are not `Ord`, but non-negative ones sort the same way as their bit patterns.
         let value = order
-            .and_then(|order| order.sort_value(&stats?.results))
+            .and_then(|order| order.sort_value(stats?.results.as_ref()?))
             .map(f64::to_bits);
 
         // Reasons to list a worker, most important first.
         let relevance = [
             row.view.id == search_text,
             row.view.has_problem(),
-            stats.is_some_and(|stats| stats.slowdown.is_some()),
+            stats.is_some_and(|stats| stats.slowdown.is_some() || stats.restarts > 1),
             row.differs,
             row.view.state.is_some_and(|state| state != WorkerState::Up),
         ];

@@ -3,7 +3,6 @@
 //! Each gateway stores only the decisions that it made, and lists them at `/decisions`. `/decisions/ID` and
 //! `/api/requests` query all gateways over the mesh (scatter-gather), so an operator can ask any of them.
 
-use std::cmp::Reverse;
 use std::sync::Arc;
 
 use axum::Json;
@@ -15,10 +14,11 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
+use super::handover::Handover;
 use super::printable::{printable, printable_report};
 use crate::gateway::Gateway;
 use crate::telemetry::decisions::{
-    DecisionView, DecisionsReport, PER_REQUEST_MAX, RequestRow, text,
+    DecisionView, DecisionsReport, Order, PER_REQUEST_MAX, RequestRow, text,
 };
 
 /// Number of decisions listed by default.
@@ -117,15 +117,7 @@ pub(crate) struct RequestsQuery {
     order: Order,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-enum Order {
-    #[default]
-    Recent,
-    Slow,
-}
-
-/// Lists the newest or slowest requests across all gateways, along with the gateways that did not respond.
+/// Lists the newest, slowest or failed requests across all gateways, along with the gateways that did not respond.
 pub(crate) async fn serve_requests(
     State(gateway): State<Arc<Gateway>>,
     Query(query): Query<RequestsQuery>,
@@ -133,11 +125,7 @@ pub(crate) async fn serve_requests(
     let (mut requests, unresponsive_peers) =
         query_all_gateways::<RequestRow>(&gateway, PeerQuery::List(query.order)).await;
 
-    requests.sort_by_key(|request| match query.order {
-        Order::Slow => Reverse(request.silence_ms),
-        Order::Recent => Reverse(request.unix_ms),
-    });
-    requests.truncate(REQUESTS_MAX);
+    query.order.select(&mut requests, REQUESTS_MAX);
 
     Json(serde_json::json!({"requests": requests, "unanswered": unresponsive_peers}))
         .into_response()
@@ -145,16 +133,18 @@ pub(crate) async fn serve_requests(
 
 /// A query from one gateway to another. Queries and responses are JSON, so that later versions can add fields.
 #[derive(Debug, Serialize, Deserialize)]
-enum PeerQuery {
+pub(super) enum PeerQuery {
     /// Asks for the [`DecisionView`]s with this request ID.
     Request(String),
     /// Asks for the first [`RequestRow`]s in this order.
     List(Order),
+    /// Asks for a [`Handover`].
+    Handover,
 }
 
 /// Runs a query locally and on every peer. Returns the combined results, and the names of the peers that sent no usable
 /// response.
-async fn query_all_gateways<T: DeserializeOwned>(
+pub(super) async fn query_all_gateways<T: DeserializeOwned>(
     gateway: &Arc<Gateway>,
     query: PeerQuery,
 ) -> (Vec<T>, Vec<String>) {
@@ -198,8 +188,9 @@ async fn run_query(gateway: &Arc<Gateway>, query: &[u8]) -> Vec<u8> {
 
         match query? {
             PeerQuery::List(order) => {
-                serde_json::to_vec(&decisions.rows(&name, order == Order::Slow, REQUESTS_MAX))
+                serde_json::to_vec(&decisions.rows(&name, order, REQUESTS_MAX))
             }
+            PeerQuery::Handover => Handover::encode(&gateway),
             PeerQuery::Request(id) => {
                 let mut found = decisions.for_request(&id);
                 for decision in &mut found {

@@ -14,7 +14,7 @@ use covey_mesh_net::{LinkFailure, NetSnapshot, RefusalCause, SavedState, WireVer
 use covey_router::Outcome;
 use covey_status::own::{LocalProblems, RecentIncrease, problem, shared_settings, short_hash};
 use covey_status::text::plural;
-use covey_status::{IncidentKind, SECRETS_SETTING, VERSION_SETTING};
+use covey_status::{IncidentKind, KEYS_SETTING, SECRETS_SETTING, VERSION_SETTING};
 use strum::VariantArray as _;
 
 use crate::config::{ClientProtocol, Service};
@@ -118,7 +118,7 @@ fn settings(gateway: &Gateway) -> Vec<(&'static str, String)> {
 
     // An endpoint picker has no API keys, because Envoy handles authentication.
     if config.protocol == ClientProtocol::Gateway {
-        settings.push(("keys", gateway.frontend.keys.summary()));
+        settings.push((KEYS_SETTING, gateway.frontend.keys.summary()));
     }
 
     let version = format!("{} ({})", env!("CARGO_PKG_VERSION"), WireVersions::local());

@@ -8,6 +8,7 @@ mod assessment;
 pub(crate) mod decisions;
 pub(crate) mod doctor;
 mod guard;
+pub(crate) mod handover;
 mod local_report;
 pub(crate) mod printable;
 pub(crate) mod quarantine;

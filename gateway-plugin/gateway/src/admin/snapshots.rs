@@ -179,6 +179,7 @@ fn record_snapshot(
         silent_ms: viewer.silent_ms,
     };
 
+    gateway.baselines.synchronize(builder);
     let snapshot = builder.snapshot(SnapshotInput {
         t_ms: unix_ms(),
         source: source(gateway),

@@ -166,6 +166,10 @@ fn spawn_background_tasks(gateway: &Arc<Gateway>, history: &Arc<History>) -> Joi
         move || admin::decisions::serve_peer_queries(Arc::clone(&gateway))
     }));
 
+    if gateway.mesh().bound_address().is_some() {
+        tasks.spawn(admin::handover::fetch(Arc::clone(gateway)));
+    }
+
     tasks.spawn(admin::snapshots::record(
         Arc::clone(gateway),
         Arc::clone(history),

@@ -18,6 +18,10 @@ pub(super) fn text(incidents: &[Incident], now_ms: u64) -> String {
         let _ = writeln!(text, "{}: {}", incident.severity.name(), incident.summary);
         let _ = writeln!(text, "  where:  {}", incident.location);
         let _ = writeln!(text, "  since:  {age} ago");
+        for change in &incident.changes {
+            let age = duration(now_ms.saturating_sub(change.t_ms));
+            let _ = writeln!(text, "  after:  {} ({age} ago)", change.text);
+        }
         let _ = writeln!(text, "  effect: {}", incident.effect);
         let _ = writeln!(text, "  to do:  {}\n", incident.action);
     }

@@ -124,6 +124,9 @@ fn results(assessment: &Assessment) -> String {
     }
 
     let _ = writeln!(text, "{}", results_text::LEGEND);
+    if let Some(outcomes) = results_text::outcomes(&assessment.results) {
+        let _ = writeln!(text, "{outcomes}");
+    }
     for note in shown.iter().flat_map(results_text::notes) {
         let _ = writeln!(text, "{note}");
     }

@@ -111,7 +111,7 @@ impl Default for Settings {
             routing_mode: BTreeMap::new(),
             admission_control: BTreeMap::new(),
             slo: SloSettings::default(),
-autoscaling_hold: covey::Config::AUTOSCALING_HOLD,
+            autoscaling_hold: covey::Config::AUTOSCALING_HOLD,
             session_header: None,
             allow_paths: Vec::new(),
             expose_decisions: false,

@@ -6,6 +6,7 @@
 //! Upholds I9 (resources are bounded) and I14 (no tenant can monopolize a gateway).
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -50,6 +51,8 @@ pub(crate) struct ConnectionPermit {
     number: u64,
     evicted: Arc<Notify>,
     protection: OnceLock<Allocation>,
+    /// The client's address, once the listener has set it.
+    pub(crate) peer: Option<IpAddr>,
 }
 
 impl Connections {
@@ -106,6 +109,7 @@ impl Connections {
             number,
             evicted,
             protection: OnceLock::new(),
+            peer: None,
         })
     }
 }

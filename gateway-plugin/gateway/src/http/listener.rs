@@ -141,8 +141,10 @@ async fn accept_until_stopped<F: Future<Output = ()> + Send + 'static>(
 ) {
     loop {
         let admitted = async {
-            let (stream, _) = listener.accept().await?;
-            io::Result::Ok((stream, Arc::new(connections.admit().await)))
+            let (stream, peer) = listener.accept().await?;
+            let mut permit = connections.admit().await;
+            permit.peer = Some(peer.ip());
+            io::Result::Ok((stream, Arc::new(permit)))
         };
         let admitted = tokio::select! {
             admitted = admitted => admitted,

@@ -33,6 +33,7 @@ use crate::http::fault::Fault;
 use crate::http::routes;
 use crate::proxy::forward::delay_error;
 use crate::proxy::frontend::Frontend;
+use crate::telemetry::arrival::Arrival;
 use crate::telemetry::record::RequestRecord;
 
 /// The stream is over: Envoy closed it, or the picker responded to the client directly.
@@ -161,10 +162,16 @@ impl Exchange {
     ) -> Result<(), Closed> {
         let received = Received::new(head, metadata);
         let route = routes::resolve(&received.path, &self.frontend.config.load().allowed_paths);
+        let arrival = Arrival {
+            method: &received.method,
+            path: &received.path,
+            route,
+            headers: &received.headers,
+            peer: None,
+        };
         self.record = Some(RequestRecord::start(
             &self.frontend.telemetry,
-            route.api(),
-            &received.headers,
+            &arrival,
             None,
         ));
         self.check_size(received.content_length().unwrap_or_default())

@@ -43,6 +43,7 @@ use crate::http::keys::Key;
 use crate::http::routes::{self, Endpoint, Route};
 use crate::http::upload::{self, Buffer, Upload};
 use crate::lifecycle::{Lifecycle, Readiness};
+use crate::telemetry::arrival::Arrival;
 use crate::telemetry::record::RequestRecord;
 use crate::telemetry::spans;
 
@@ -119,7 +120,14 @@ async fn forward(
     let authentication = frontend.keys.find(request.headers());
     let key = authentication.as_ref().ok().and_then(Option::as_ref);
     let usage = key.map(|key| Arc::clone(&key.usage));
-    let record = RequestRecord::start(&frontend.telemetry, route.api(), request.headers(), usage);
+    let arrival = Arrival {
+        method: request.method(),
+        path: request.uri().path(),
+        route,
+        headers: request.headers(),
+        peer: connection.peer,
+    };
+    let record = RequestRecord::start(&frontend.telemetry, &arrival, usage);
 
     let admitted = if route == Route::Rejected {
         Err(rejected(request.method(), request.uri().path()))

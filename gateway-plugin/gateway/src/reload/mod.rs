@@ -18,6 +18,7 @@ use crate::config::{Config, ConfigError, ConfigSource, MeshKeys, SharedConfig};
 use crate::discovery::Services;
 use crate::http::budgets::Budgets;
 use crate::http::keys::Keys;
+use crate::telemetry::record::Telemetry;
 
 const SECRETS_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -31,6 +32,7 @@ pub(crate) struct Reloader {
     pub(crate) budgets: Arc<Budgets>,
     pub(crate) services: Arc<Services>,
     pub(crate) rotation: Mutex<Rotation>,
+    pub(crate) telemetry: Arc<Telemetry>,
 }
 
 impl Reloader {
@@ -95,6 +97,7 @@ impl Reloader {
         }
 
         self.services.reloaded.notify_one();
+        self.telemetry.results.lock().record_reload();
         Ok(needs_restart)
     }
 

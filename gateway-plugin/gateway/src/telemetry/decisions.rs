@@ -3,17 +3,20 @@
 //! Storing a decision swaps one pointer, so requests never block. Entries hold worker names and token counts, never
 //! prompt text. New entries overwrite the oldest, which keeps memory bounded (I9).
 
+mod row;
 pub(crate) mod text;
 mod view;
 
 use std::cmp::Reverse;
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
+use parking_lot::Mutex;
 
-pub(crate) use self::view::RequestRow;
+pub(crate) use self::row::{Order, RequestRow};
 pub use self::view::{
     CandidateView, DecisionView, DecisionsReport, IndexVersion, ResponseView, ShadowView,
     SourcesView,
@@ -26,12 +29,17 @@ pub(crate) const PER_REQUEST_MAX: usize = 32;
 /// How far back the list of slowest requests looks.
 const SLOW_AGE_MAX: Duration = Duration::from_secs(600);
 
+/// How many failed requests of each importance are kept.
+const FAILURES_MAX: usize = 50;
+
 /// A ring buffer of the most recent routing decisions.
 #[derive(Debug)]
 pub struct Decisions {
     slots: Box<[ArcSwapOption<Attempt>]>,
     /// The total number of decisions ever stored, which determines the next slot to overwrite.
     count: AtomicU64,
+    /// The latest failed requests, which successes must not overwrite. Those that are only noise have the second queue.
+    failures: [Mutex<VecDeque<RequestRow>>; 2],
 }
 
 impl Decisions {
@@ -40,6 +48,7 @@ impl Decisions {
         Self {
             slots: (0..capacity).map(|_| ArcSwapOption::empty()).collect(),
             count: AtomicU64::new(0),
+            failures: Default::default(),
         }
     }
 
@@ -57,6 +66,14 @@ impl Decisions {
         }
     }
 
+    /// Stores a failed request, unless the capacity is 0.
+    pub(super) fn store_failure(&self, mut row: RequestRow, is_noise: bool) {
+        row.is_noise = is_noise;
+        let mut failures = self.failures[usize::from(is_noise)].lock();
+        failures.push_front(row);
+        failures.truncate(FAILURES_MAX.min(self.capacity()));
+    }
+
     /// Returns a request's decisions, oldest first. There is one per worker tried.
     #[must_use]
     pub fn for_request(&self, id: &str) -> Vec<DecisionView> {
@@ -71,23 +88,40 @@ impl Decisions {
         })
     }
 
-    /// Returns up to `count` rows for the dashboard: the newest requests or, with `slowest`, the recent requests that
-    /// waited longest for their first output.
-    pub(crate) fn rows(&self, gateway: &str, slowest: bool, count: usize) -> Vec<RequestRow> {
-        let mut attempts: Vec<_> = self
-            .newest_first()
-            .take(if slowest { usize::MAX } else { count })
-            .collect();
-        if slowest {
-            attempts.retain(|attempt| attempt.started.elapsed() < SLOW_AGE_MAX);
-            attempts.sort_by_cached_key(|attempt| Reverse(attempt.silence()));
+    /// Returns up to `count` rows for the dashboard.
+    pub(crate) fn rows(&self, gateway: &str, order: Order, count: usize) -> Vec<RequestRow> {
+        let mut rows = Vec::new();
+        for failures in &self.failures {
+            rows.extend(failures.lock().iter().cloned());
         }
 
-        attempts
-            .iter()
-            .take(count)
-            .map(|attempt| RequestRow::from_attempt(gateway, attempt))
-            .collect()
+        let attempts: Vec<_> = match order {
+            Order::Failed => Vec::new(),
+            Order::Recent => {
+                // The failures that reached a worker are among the attempts.
+                rows.retain(|row| row.worker.is_none());
+                self.newest_first().take(count).collect()
+            }
+            Order::Slow => {
+                rows.clear();
+                let mut attempts: Vec<_> = self.newest_first().collect();
+                attempts.retain(|attempt| attempt.started.elapsed() < SLOW_AGE_MAX);
+                attempts.sort_by_cached_key(|attempt| Reverse(attempt.silence()));
+                attempts
+            }
+        };
+        rows.extend(
+            attempts
+                .iter()
+                .take(count)
+                .map(|attempt| RequestRow::from_attempt(attempt)),
+        );
+
+        order.select(&mut rows, count);
+        for row in &mut rows {
+            gateway.clone_into(&mut row.gateway);
+        }
+        rows
     }
 
     fn newest_first(&self) -> impl Iterator<Item = Arc<Attempt>> {

@@ -6,6 +6,7 @@
 //!
 //! Metrics that requests update are declared in `counters`. Metrics that are read at scrape time are in `metrics`.
 
+pub(crate) mod arrival;
 pub(crate) mod attempt;
 pub(crate) mod counters;
 pub(crate) mod decisions;

@@ -9,19 +9,20 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use axum::http::{HeaderMap, Response};
+use axum::http::Response;
 use covey::{Api, Lease, Request, Work};
 use covey_router::workers::ModelCard;
 use covey_router::{Decision, Router};
-use covey_status::own::{FinishedRequest, LocalResults, RequestOutcome};
+use covey_status::own::{Caller, Familiarity, FinishedRequest, LocalResults, RequestOutcome};
 use parking_lot::Mutex;
 use tracing::info;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::ACCESS_TARGET;
+use super::arrival::Arrival;
 use super::attempt::Attempt;
 use super::counters::{Counters, CountersByModel};
-use super::decisions::Decisions;
+use super::decisions::{Decisions, RequestRow};
 use super::repeats::RepeatDetector;
 use super::spans::Spans;
 use super::summary::{RequestDetails, Summary, Target};
@@ -30,6 +31,7 @@ use crate::config::Config;
 use crate::http::fault::Fault;
 use crate::http::keys::KeyUsage;
 use crate::http::request_id::{RequestId, RequestIds};
+use crate::http::routes::Route;
 use crate::traffic::recorders::Recorders;
 use crate::traffic::sample::Sample;
 
@@ -76,6 +78,8 @@ pub(crate) struct RequestRecord {
     pub(crate) spans: Spans,
     route: &'static str,
     key: Option<Arc<KeyUsage>>,
+    /// `None` unless the request may be meant for inference.
+    caller: Option<Caller>,
     arrived: Instant,
     details: Mutex<RequestDetails>,
     /// The request's block hashes, while `covey trace` is recording.
@@ -86,19 +90,24 @@ impl RequestRecord {
     /// Starts recording a request that just arrived. `key` is the tenant's API key, if authentication is enabled.
     pub(crate) fn start(
         telemetry: &Arc<Telemetry>,
-        api: Option<Api>,
-        headers: &HeaderMap,
+        arrival: &Arrival<'_>,
         key: Option<Arc<KeyUsage>>,
     ) -> Arc<Self> {
-        let route = api.map_or(OTHER_ROUTE, Api::path);
+        let route = arrival.route.api().map_or(OTHER_ROUTE, Api::path);
+        let mut details = RequestDetails::default();
+        if arrival.route == Route::Rejected {
+            details.target = Target::UnknownPath(excerpt(arrival.path));
+        }
+
         Arc::new(Self {
             telemetry: Arc::clone(telemetry),
-            id: telemetry.request_ids.for_request(headers),
-            spans: Spans::new(route, headers),
+            id: telemetry.request_ids.for_request(arrival.headers),
+            spans: Spans::new(route, arrival.headers),
+            caller: arrival.caller(),
             route,
             key,
             arrived: Instant::now(),
-            details: Mutex::default(),
+            details: Mutex::new(details),
             sample: Mutex::default(),
         })
     }
@@ -119,6 +128,7 @@ impl RequestRecord {
             .map(|model| model.card());
         *self.sample.lock() = Sample::start(&self.telemetry.recorders, card, request);
 
+        let requested_model = request.model.as_deref().unwrap_or_default();
         let mut details = self.details.lock();
         details.model = card.map(ModelCard::id);
         details.sequences = request.sequences.into();
@@ -128,9 +138,9 @@ impl RequestRecord {
         details.target = match card {
             _ if matches!(request.work, Work::Information | Work::Administration) => Target::NoWork,
             Some(card) => Target::Pool(card.base.clone()),
-            None if models.pools().next().is_none() => Target::NoPools,
-            None => Target::UnknownModel,
+            None => Target::UnknownModel(excerpt(requested_model)),
         };
+        details.model_hash = Some(xxh3_64(requested_model.as_bytes()));
         details.is_stream = request.is_stream;
         details.tokenize_us = request.prompt.tokenize_us;
     }
@@ -151,7 +161,7 @@ impl RequestRecord {
         details
             .model
             .get_or_insert_with(|| ModelCard::base(&decision.model).id());
-        if matches!(details.target, Target::NoPools | Target::UnknownModel) {
+        if matches!(details.target, Target::UnknownModel(_)) {
             details.target = Target::Pool(decision.model.clone());
         }
         details.attempts.push(Arc::clone(&attempt));
@@ -202,25 +212,45 @@ impl RequestRecord {
                     .compare(tenant_hash, fingerprints, decision);
         }
 
-        let is_rejected = matches!(
-            ended.outcome,
-            RequestOutcome::Broken(_) | RequestOutcome::Shed(_) | RequestOutcome::RateLimited
-        );
-        let mut results = self.telemetry.results.lock();
-        match &summary.details.target {
-            Target::Pool(model) => results.count(Some(model), &ended),
-            Target::NoPools => results.count(None, &ended),
-            // An inference request that was rejected before parsing still counts, although its model is unknown.
-            Target::Unread if is_rejected && self.route != OTHER_ROUTE => {
-                results.count_without_model(&ended)
+        let pool = match &summary.details.target {
+            Target::Pool(model) => Some(model),
+            Target::Unread | Target::UnknownPath(_) | Target::UnknownModel(_) | Target::NoWork => {
+                None
             }
-            Target::Unread | Target::UnknownModel | Target::NoWork => return,
+        };
+        let mut results = self.telemetry.results.lock();
+        let mut familiarity = Familiarity::Stranger;
+        if let Some(mut caller) = self.caller {
+            caller.model = summary.details.model_hash;
+            familiarity = results.count_from(&caller, pool, &ended, unix_ms());
+        } else if pool.is_some() || matches!(ended.outcome, RequestOutcome::Invalid(_)) {
+            results.count(pool, &ended);
         }
 
         for attempt in &summary.details.attempts {
-            if let Some(ended) = summary.for_worker(attempt) {
+            if pool.is_some()
+                && let Some(ended) = summary.for_worker(attempt)
+            {
+                let ended = FinishedRequest {
+                    familiarity,
+                    ..ended
+                };
                 results.count_attempt(&attempt.decision.chosen.worker, &ended);
             }
+        }
+        drop(results);
+
+        if let Some(error) = ended.outcome.error() {
+            let row = RequestRow::from_failure(&self.id, ended.tenant, summary, error);
+            let is_noise = match ended.outcome {
+                RequestOutcome::Invalid(_) => familiarity == Familiarity::Stranger,
+                RequestOutcome::RateLimited | RequestOutcome::Disconnected => true,
+                RequestOutcome::Completed
+                | RequestOutcome::Broken(_)
+                | RequestOutcome::Shed(_)
+                | RequestOutcome::Empty => false,
+            };
+            self.telemetry.decisions.store_failure(row, is_noise);
         }
     }
 
@@ -273,4 +303,13 @@ impl Drop for RequestRecord {
             self.log(&summary);
         }
     }
+}
+
+/// Returns the start of a name that a client has chosen, for error descriptions.
+fn excerpt(name: &str) -> String {
+    const CHARS_MAX: usize = 80;
+    name.chars()
+        .filter(|char| !char.is_control())
+        .take(CHARS_MAX)
+        .collect()
 }

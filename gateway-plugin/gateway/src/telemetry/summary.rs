@@ -3,7 +3,6 @@
 //! A request makes one *attempt* per worker. With prefill/decode disaggregation, one attempt prefills the prompt and
 //! another *generates* the output. Otherwise, the generating attempt does both.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -22,6 +21,8 @@ pub(super) struct RequestDetails {
     /// The model's ID, if it is a known model. Arbitrary names from clients must not become metric labels.
     pub(super) model: Option<String>,
     pub(super) target: Target,
+    /// A hash of the requested model name, once the body has been parsed.
+    pub(super) model_hash: Option<u64>,
     pub(super) slo: Slo,
     pub(super) fingerprints: Option<Fingerprints>,
     /// The number of output sequences. They are generated in parallel, so decode speed is measured per sequence.
@@ -66,11 +67,11 @@ pub(super) enum Target {
     Unread,
     /// The pool of this base model.
     Pool(ModelName),
-    /// The gateway has no worker pools at all, so a failure cannot be blamed on the model name.
-    NoPools,
-    /// Not counted, because a client must not be able to trigger an incident by requesting a nonexistent model.
-    UnknownModel,
-    /// Not counted, because the request runs no inference.
+    /// The gateway does not forward this path.
+    UnknownPath(String),
+    /// No worker serves the model with this name.
+    UnknownModel(String),
+    /// The request runs no inference.
     NoWork,
 }
 
@@ -85,8 +86,8 @@ pub(crate) struct Summary<'a> {
     /// The HTTP status to report. Differs from the status sent to the client if a stream ended early.
     pub(crate) status: u16,
     pub(super) fault: Option<Fault>,
-    /// The failure cause, unless the request succeeded or the client was at fault.
-    error: Option<Cow<'static, str>>,
+    /// Describes the error status, as in `401 invalid_api_key`. Empty after a success.
+    error: String,
     pub(crate) tokens: Tokens,
     /// The time to first token (TTFT) since arrival, for streaming requests only.
     pub(crate) first_token: Option<Duration>,
@@ -129,7 +130,7 @@ impl<'a> Summary<'a> {
             prefill,
             status,
             fault,
-            error: gateway_error(status, fault),
+            error: describe_error(status, fault, &details.target),
             tokens,
             first_token: first_token_at.map(|first| first - arrived),
             tpot,
@@ -147,16 +148,15 @@ impl<'a> Summary<'a> {
 
     /// Returns the result as the client experienced it, for the model and tenant statistics.
     pub(super) fn for_client(&self) -> FinishedRequest<'_> {
-        let outcome = match (self.error.as_deref(), self.status) {
-            // The gateway shed the request under overload.
-            (Some(error), 429) => RequestOutcome::Shed(error),
-            (Some(error), _) => RequestOutcome::Broken(error),
-            (None, CLIENT_CLOSED) => RequestOutcome::Disconnected,
-            (None, ..400) => RequestOutcome::Completed,
-            // The tenant exceeded a rate limit or quota.
-            (None, _) if self.fault == Some(Fault::KeyLimit) => RequestOutcome::RateLimited,
-            (None, 429) => RequestOutcome::Shed("status 429"),
-            (None, _) => RequestOutcome::Invalid,
+        let is_empty = self.generating.and_then(Attempt::ending) == Some(Ending::Empty);
+        let outcome = match self.status {
+            ..300 if is_empty => RequestOutcome::Empty,
+            ..300 => RequestOutcome::Completed,
+            CLIENT_CLOSED => RequestOutcome::Disconnected,
+            429 if self.fault == Some(Fault::KeyLimit) => RequestOutcome::RateLimited,
+            429 => RequestOutcome::Shed(&self.error),
+            500.. => RequestOutcome::Broken(&self.error),
+            _ => RequestOutcome::Invalid(&self.error),
         };
 
         let duration = self.duration();
@@ -185,9 +185,10 @@ impl<'a> Summary<'a> {
         let outcome = match result.ending {
             Ending::Completed | Ending::Unread => RequestOutcome::Completed,
             Ending::Aborted => RequestOutcome::Disconnected,
-            // A status below 500 blames the request, not the worker.
-            Ending::Refused if result.status < Some(500) => RequestOutcome::Invalid,
-            Ending::Refused | Ending::Failed(_) => RequestOutcome::Broken(""),
+            Ending::Empty => RequestOutcome::Empty,
+            Ending::Refused if result.status < Some(500) => RequestOutcome::Invalid("status 4xx"),
+            Ending::Refused => RequestOutcome::Broken("status 5xx"),
+            Ending::Failed(fault) => RequestOutcome::Broken(fault.name()),
         };
 
         Some(FinishedRequest {
@@ -207,15 +208,17 @@ impl<'a> Summary<'a> {
     }
 }
 
-/// Returns the failure cause if the gateway or a worker was at fault, rather than the client.
-fn gateway_error(status: u16, fault: Option<Fault>) -> Option<Cow<'static, str>> {
-    match (status, fault) {
-        // A 429 counts only if it was caused by overload, not by a tenant's rate limit.
-        (429, Some(fault @ (Fault::Overloaded | Fault::QueueTimeout))) | (500.., Some(fault)) => {
-            Some(fault.name().into())
+/// Describes an error status with its cause. A worker's message is left out, because it may quote the prompt.
+fn describe_error(status: u16, fault: Option<Fault>, target: &Target) -> String {
+    match (fault, target) {
+        _ if status < 300 => String::new(),
+        (Some(fault @ Fault::ModelNotFound), Target::UnknownModel(name)) => {
+            format!("{status} {} ({name})", fault.name())
         }
-        (500.., None) => Some(format!("status {status}").into()),
-        _ => None,
+        (Some(fault), _) => format!("{status} {}", fault.name()),
+        (None, Target::UnknownPath(path)) => format!("{status} unknown_url ({path})"),
+        (None, Target::Pool(_) | Target::NoWork) => format!("{status} from the worker"),
+        (None, Target::Unread | Target::UnknownModel(_)) => format!("status {status}"),
     }
 }
 

@@ -228,8 +228,12 @@ impl Dispatch {
         if let Some(tip) = self.request.prompt.key.chain().last()
             && self.retries.has_broken_twice()
         {
-            let suspects = self.retries.suspects().iter().map(|suspect| &suspect.worker);
-let broken = suspects.chain(&self.current);
+            let suspects = self
+                .retries
+                .suspects()
+                .iter()
+                .map(|suspect| &suspect.worker);
+            let broken = suspects.chain(&self.current);
             broken.for_each(|worker| worker.ejection.blame_request(tip.0));
         }
         if !may_repeat {
@@ -267,8 +271,8 @@ let broken = suspects.chain(&self.current);
                 }
                 // An engine that shuts down, or rejects the key, does so at all its ranks.
                 if matches!(failure, Failure::Status(503) | Failure::Unauthorized)
-&& worker.spec().ranks > 1
- && self.has_other_engine(&worker, &fleet, model)
+                    && worker.spec().ranks > 1
+                    && self.has_other_engine(&worker, &fleet, model)
                 {
                     self.retries.exclude_engine(&worker, &fleet);
                 }
@@ -280,9 +284,15 @@ let broken = suspects.chain(&self.current);
     }
 
     /// Decides whether a request that a worker has refused, or answered without output, goes to another worker.
-    fn plan_after_refusal(&mut self, refusal: Suspect, fleet: &FleetSnapshot, model: &Model) -> bool {
+    fn plan_after_refusal(
+        &mut self,
+        refusal: Suspect,
+        fleet: &FleetSnapshot,
+        model: &Model,
+    ) -> bool {
         let worker = Arc::clone(&refusal.worker);
-        let can_ask_another = refusal.failure.is_doubtful() && self.has_other_engine(&worker, fleet, model);
+        let can_ask_another =
+            refusal.failure.is_doubtful() && self.has_other_engine(&worker, fleet, model);
 
         let request = &self.request;
         let now_us = self.router.clock.now_us();
@@ -290,11 +300,15 @@ let broken = suspects.chain(&self.current);
         let sample = |retries: &Retries| {
             // A second opinion settles the matter, unless it comes from a worker that has failed valid requests.
             let is_open = retries.suspects().is_empty() || worker.success_rate.score() > 0;
-            is_sampled = can_ask_another && is_open && worker.success_rate.sample_doubt(request.tenant.id, now_us);
+            is_sampled = can_ask_another
+                && is_open
+                && worker.success_rate.sample_doubt(request.tenant.id, now_us);
             is_sampled
         };
         let withdraw = || withdraw_retry(&self.router, model.pool(), request);
-        let will_retry = self.retries.after_refusal(refusal, request, model, sample, withdraw);
+        let will_retry = self
+            .retries
+            .after_refusal(refusal, request, model, sample, withdraw);
 
         // The ranks of an engine share their settings, so they would give the same answer.
         if is_sampled {

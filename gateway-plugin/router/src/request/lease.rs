@@ -75,7 +75,7 @@ pub struct Lease {
     /// Workers that have failed the request before. They were at fault if this one serves it.
     suspects: Vec<Suspect>,
     /// Whether the driver has reported [`Failure::Empty`].
- is_reported_empty: bool,
+    is_reported_empty: bool,
     /// `None` if the quarantine ignores this attempt, or already knows how it ended.
     watch: Option<Watch>,
     /// How the request ends when the lease is dropped.
@@ -142,7 +142,7 @@ impl Lease {
             first_token_us: None,
             is_websocket: false,
             suspects: Vec::new(),
-is_reported_empty: false,
+            is_reported_empty: false,
             end: End::Aborted,
         };
 
@@ -381,7 +381,10 @@ is_reported_empty: false,
     pub fn may_stay_empty(&self) -> bool {
         self.lacks_output()
             && self.request.is_repeatable
-            && self.worker.success_rate.expects_empty_answers(self.started_us)
+            && self
+                .worker
+                .success_rate
+                .expects_empty_answers(self.started_us)
     }
 
     /// Records the status of the response.
@@ -669,13 +672,17 @@ is_reported_empty: false,
 
     /// Counts a failure that the request has not caused, and ejects the worker if it has become an outlier.
     fn lower_success_rate(&self, worker: &Worker, defect: Defect, now_us: u64) {
-        let scope = worker.success_rate.record_failure(defect, self.ejection_scope(), now_us);
+        let scope = worker
+            .success_rate
+            .record_failure(defect, self.ejection_scope(), now_us);
         if worker.ejection.is_ejected(scope, now_us) {
             return;
         }
 
         let fleet = self.router.fleet.peek();
-        let pool = fleet.resolve(self.pool.workers()).map(|member| &member.success_rate);
+        let pool = fleet
+            .resolve(self.pool.workers())
+            .map(|member| &member.success_rate);
         if worker.success_rate.is_outlier(pool) {
             let why = format!("fails far more requests than its pool ({defect})");
             self.router.probes().eject(worker, &self.pool, scope, &why);

@@ -206,7 +206,8 @@ impl Retries {
         let may_be_too_long = *failure == Failure::Status(400)
             && worker.context_tokens() < model.context_tokens().unwrap_or(u64::MAX);
         // The worker may have unloaded the adapter or changed its model since it has described itself.
-        let may_lack_model = *failure == Failure::Status(404) && request.api.is_some() && request.model.is_some();
+        let may_lack_model =
+            *failure == Failure::Status(404) && request.api.is_some() && request.model.is_some();
         if may_lack_model {
             worker.request_probe(Probe::Models);
         }
@@ -215,7 +216,10 @@ impl Retries {
         let can_cross_check = failure.is_doubtful() && is_inference && request.is_repeatable;
         let may_succeed_elsewhere = may_be_too_long
             || may_lack_model
-            || matches!(failure, Failure::Status(429 | 503 | 529) | Failure::Unauthorized)
+            || matches!(
+                failure,
+                Failure::Status(429 | 503 | 529) | Failure::Unauthorized
+            )
             || (can_cross_check && sample(self));
         if !may_succeed_elsewhere || self.rejections >= REJECTIONS_MAX || !withdraw() {
             return false;

@@ -125,7 +125,7 @@ impl Worker {
             prefill_rate: ArcSwap::default(),
             health: Health::default(),
             ejection: Ejection::default(),
-success_rate: SuccessRate::default(),
+            success_rate: SuccessRate::default(),
             load: WorkerLoad::default(),
             feed_lag: FeedLag::default(),
             corrections: Corrections::new(id_hash),
@@ -272,7 +272,8 @@ success_rate: SuccessRate::default(),
     /// clock.
     #[must_use]
     pub fn lasting_defect(&self, now_us: u64) -> Option<Defect> {
-        self.success_rate.lasting_defect(self.ejection.was_ejected(), now_us)
+        self.success_rate
+            .lasting_defect(self.ejection.was_ejected(), now_us)
     }
 
     /// Returns the load that this gateway has at the worker.
@@ -436,7 +437,7 @@ success_rate: SuccessRate::default(),
         if !was_listed || old.url != spec.url {
             self.health.reset();
             self.ejection.reset();
-self.success_rate.reset();
+            self.success_rate.reset();
             let mut reported = self.reported.lock();
             // Keep the feed's block size: the feed belongs to the ID, and the mesh only reports when it changes.
             *reported = Reported {
@@ -529,7 +530,7 @@ self.success_rate.reset();
         if before.is_some() && !is_same_engine {
             // Observations of the previous process do not apply to this one.
             self.detector().forget();
-self.success_rate.reset();
+            self.success_rate.reset();
             self.corrections.forget();
         }
 

@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 
 use super::Finding;
-use super::failures::are_others_served;
+use super::symptoms::are_others_served;
 use crate::headroom::WASTED_FRACTION_MIN;
 use crate::incident::Text;
 use crate::incident_kind::IncidentKind;
@@ -33,11 +33,13 @@ const DOMINANCE: u64 = 3;
 /// Fewer wasted tokens per window than this are ignored, because they cost an engine less than a second.
 const WASTED_TOKENS_MIN: f64 = 10_000.0;
 
-/// Returns every reason for which the pool's requests are currently slow.
+/// Returns every reason for which the pool's requests are currently slow. `has_slowed` says whether its engines have
+/// become slower, which has an incident of its own.
 pub(crate) fn findings(
     results: &Results,
     pool: &ModelView,
     slow: &[SlowWorker<'_>],
+    has_slowed: bool,
 ) -> Vec<Finding> {
     let name = pool.name.as_str();
     let recent = results.sum(Some(name), RECENT_MS);
@@ -56,7 +58,7 @@ pub(crate) fn findings(
     let is_contained = dominant.is_some_and(|(tenant, _)| are_others_served(results, name, tenant));
 
     let mut findings = Vec::new();
-    if is_overloaded && !is_contained {
+    if is_overloaded && !is_contained && (!has_slowed || has_backlog(pool)) {
         findings.push(overload(pool, slo_miss_rate));
     }
     findings.extend(slow_workers(name, slow));
@@ -144,7 +146,13 @@ fn overload(pool: &ModelView, slo_miss_rate: Option<f64>) -> Finding {
         .headroom
         .as_ref()
         .map_or(0, |headroom| headroom.needed_workers.ceil() as usize);
-    let action = if needed > available {
+    let is_slo_unreachable = pool
+        .headroom
+        .as_ref()
+        .is_some_and(|headroom| headroom.is_slo_unreachable);
+    let action = if is_slo_unreachable && !has_backlog(pool) {
+        "More workers would not help, because the engines are too slow even at a low load. Check their settings and hardware, or relax the limits in `[slo]`.".to_owned()
+    } else if needed > available {
         format!(
             "Add workers: this traffic needs about {needed}, but the pool has {available}. {alternative}"
         )

@@ -5,14 +5,19 @@
 //! - [`replicas`] detects problems with individual gateways.
 //! - [`settings`] detects configuration drift between gateways.
 //! - [`reported`] merges the problems that each gateway detected locally.
-//! - [`failures`] and [`latency`] detect problems that clients experience.
+//! - [`symptoms`] detects traffic that has begun to fail, with the help of [`surges`] and [`baseline`].
+//! - [`history`] compares pools and workers with their own past.
+//! - [`latency`] explains why requests are slow.
 
-pub(super) mod failures;
+pub(super) mod baseline;
+pub(super) mod history;
 pub(super) mod latency;
 pub(super) mod links;
 pub(super) mod replicas;
 pub(super) mod reported;
 pub(super) mod settings;
+pub(super) mod surges;
+pub(super) mod symptoms;
 
 use super::incident::{Incident, OUT_OF_SYNC_EFFECT, Text};
 use super::incident_kind::IncidentKind;
@@ -35,6 +40,10 @@ pub(super) struct Finding {
     /// How long the problem is known to have lasted.
     pub(super) duration_ms: u64,
     pub(super) text: Text,
+    /// Whether the problem fails enough requests to change the serving verdict.
+    pub(super) fails_requests: bool,
+    /// The IDs of all affected workers. Empty if they are not all known.
+    pub(super) workers: Vec<String>,
 }
 
 impl Finding {
@@ -45,6 +54,8 @@ impl Finding {
             subject: subject.to_owned(),
             location,
             duration_ms: 0,
+            fails_requests: kind.fails_requests(),
+            workers: Vec::new(),
             text,
         }
     }
@@ -63,14 +74,20 @@ impl Finding {
     /// inhibition rule in Alertmanager.
     pub(super) fn explains(&self, other: &Self) -> bool {
         use IncidentKind::{
-            CacheMisses, DiscoveryFailed, EventsUnread, GatewaySilent, Lagging, MeshFull, NoSeed,
-            NoWorker, Overload, PairCut, Partition, PredictionsWrong, Refused, RequestsFailing,
-            SelfCheckFailed, SettingsDiffer, WorkerDown, WorkerStalled,
+            CacheMisses, CrashLoop, DiscoveryFailed, EventsUnread, GatewaySilent, Lagging,
+            MeshFull, NoSeed, NoWorker, Overload, PairCut, Partition, PredictionsWrong, Refused,
+            RequestsFailing, SelfCheckFailed, SettingsDiffer, TenantFailing, WorkerDown,
+            WorkerFailing, WorkerStalled,
         };
 
         let is_same_pool = self.affects(&other.subject);
         match (self.kind, other.kind) {
-            (NoWorker, RequestsFailing | Overload | WorkerDown | WorkerStalled) => is_same_pool,
+            (NoWorker, RequestsFailing | Overload | WorkerDown | WorkerStalled)
+            | (NoWorker | RequestsFailing, TenantFailing) => is_same_pool,
+            (CrashLoop, WorkerDown | WorkerFailing) => {
+                !other.workers.is_empty()
+                    && other.workers.iter().all(|id| self.workers.contains(id))
+            }
             // When a gateway has no workers at all, that incident already quotes the discovery error.
             (NoWorker, DiscoveryFailed) => self.subject.is_empty(),
             // A gateway that is denied entry to the mesh looks isolated.
@@ -98,6 +115,7 @@ impl Finding {
             since_ms,
             effect: self.text.effect.clone(),
             action: self.text.action.clone(),
+            changes: Vec::new(),
         }
     }
 

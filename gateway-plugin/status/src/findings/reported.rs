@@ -40,8 +40,11 @@ pub(crate) fn findings(reporters: &[Reporter<'_>]) -> Vec<Finding> {
         }
 
         let location = describe_location(kind, reports, reporters.len());
-        findings
-            .push(Finding::new(kind, subject, location, text).with_duration(reports.duration_ms));
+        let mut finding = Finding::new(kind, subject, location, text);
+        if reports.names.len() == reports.count {
+            finding.workers = reports.names.iter().map(ToString::to_string).collect();
+        }
+        findings.push(finding.with_duration(reports.duration_ms));
     }
     findings
 }

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use covey_mesh::input::sanitize_text;
 use covey_router::{Decision, MissesByCause, Slo, Wait, micros};
 
+use super::clients::Familiarity;
 use crate::results::counts::Counts;
+use crate::results::errors::FailureClass;
 
 /// Caps a request's token counts, so that a worker that reports absurd numbers cannot saturate the totals.
 const TOKENS_MAX: u64 = 1 << 30;
@@ -31,8 +32,24 @@ pub enum RequestOutcome<'a> {
     Disconnected,
     /// The tenant exceeded a rate limit or quota.
     RateLimited,
-    /// The request was invalid.
-    Invalid,
+    /// The request was answered with this 3xx or 4xx error.
+    Invalid(&'a str),
+    /// The response was successful, but had no output.
+    Empty,
+}
+
+impl<'a> RequestOutcome<'a> {
+    /// Describes what went wrong, or returns `None` for a complete response.
+    #[must_use]
+    pub const fn error(self) -> Option<&'a str> {
+        match self {
+            Self::Completed => None,
+            Self::Broken(error) | Self::Shed(error) | Self::Invalid(error) => Some(error),
+            Self::Disconnected => Some("the client disconnected"),
+            Self::RateLimited => Some("429 key_limit"),
+            Self::Empty => Some("empty response"),
+        }
+    }
 }
 
 /// A finished request. All durations are measured from its arrival.
@@ -46,6 +63,8 @@ pub struct FinishedRequest<'a> {
     pub slo: Slo,
     /// How the request ended.
     pub outcome: RequestOutcome<'a>,
+    /// Decides whether a 4xx status or an empty answer counts as a failure.
+    pub familiarity: Familiarity,
     /// The time spent in the gateway's queue.
     pub queue_time: Duration,
     /// The time to first token (TTFT). Only streaming responses have one.
@@ -70,7 +89,16 @@ impl FinishedRequest<'_> {
             requests: 1,
             ..Counts::default()
         };
-        self.count_outcome(&mut counts);
+        if let Some(class) = self.count_outcome(&mut counts)
+            && let Some(error) = self.outcome.error()
+        {
+            counts.errors.record(class, error, 1);
+        }
+
+        // An invalid request says nothing about latency or load, and its client decides how long the upload takes.
+        if matches!(self.outcome, RequestOutcome::Invalid(_)) {
+            return counts;
+        }
         self.count_latency(&mut counts);
         self.count_prompt(&mut counts);
 
@@ -85,23 +113,33 @@ impl FinishedRequest<'_> {
         counts
     }
 
-    /// Sets the counter for the request's outcome. Invalid requests and ordinary cancellations have none.
-    fn count_outcome(&self, counts: &mut Counts) {
-        match self.outcome {
-            RequestOutcome::Completed if self.is_within_slo() => counts.good = 1,
-            RequestOutcome::Completed => counts.slow = 1,
-            RequestOutcome::Broken(error) => {
-                counts.broken = 1;
-                counts.last_error = sanitize_text(error);
+    /// Sets the counter for the request's outcome, and returns how the request has failed.
+    fn count_outcome(&self, counts: &mut Counts) -> Option<FailureClass> {
+        let doubtful = match self.familiarity {
+            Familiarity::KnownRequest => Some(FailureClass::Refused),
+            Familiarity::KnownClient => Some(FailureClass::Unfamiliar),
+            Familiarity::Stranger => None,
+        };
+        let (counter, class) = match self.outcome {
+            RequestOutcome::Completed if self.is_within_slo() => (&mut counts.good, None),
+            RequestOutcome::Completed => (&mut counts.slow, None),
+            RequestOutcome::Broken(_) => (&mut counts.broken, Some(FailureClass::Broken)),
+            RequestOutcome::Shed(_) => (&mut counts.shed, Some(FailureClass::Shed)),
+            RequestOutcome::Disconnected if self.is_abandoned() => {
+                (&mut counts.abandoned, Some(FailureClass::Abandoned))
             }
-            RequestOutcome::Shed(error) => {
-                counts.shed = 1;
-                counts.last_error = sanitize_text(error);
+            RequestOutcome::Disconnected => (&mut counts.cancelled, Some(FailureClass::Cancelled)),
+            RequestOutcome::RateLimited => {
+                (&mut counts.rate_limited, Some(FailureClass::RateLimited))
             }
-            RequestOutcome::Disconnected if self.is_abandoned() => counts.abandoned = 1,
-            RequestOutcome::RateLimited => counts.rate_limited = 1,
-            RequestOutcome::Disconnected | RequestOutcome::Invalid => {}
-        }
+            RequestOutcome::Invalid(_) => (&mut counts.client_errors, doubtful),
+            RequestOutcome::Empty => (&mut counts.empty, doubtful),
+        };
+
+        *counter = 1;
+        counts.refused = u64::from(class == Some(FailureClass::Refused));
+        counts.unfamiliar = u64::from(class == Some(FailureClass::Unfamiliar));
+        class
     }
 
     /// Returns whether the client gave up waiting for the first token.
@@ -129,6 +167,7 @@ impl FinishedRequest<'_> {
             None => (self.duration, output_tokens),
         };
 
+        counts.unstreamed = u64::from(self.first_token.is_none() && output_tokens > 1);
         counts.output_tokens = decoded_tokens;
         counts.queue_us = micros(self.queue_time);
         counts.prefill_us = micros(decode_start.saturating_sub(self.queue_time));

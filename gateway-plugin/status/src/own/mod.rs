@@ -3,6 +3,7 @@
 //! This module needs only a router, so the simulator uses it too. All values stay within the size limits of
 //! [`RoutingStats`](covey_mesh::input::RoutingStats).
 
+pub(crate) mod clients;
 mod ended;
 mod problems;
 mod results;
@@ -10,6 +11,7 @@ mod settings;
 mod workers;
 
 pub use crate::incident_kind::problem;
+pub use clients::{Caller, Familiarity, LastServed, ServedClients};
 pub use ended::{FinishedRequest, RequestOutcome};
 pub use problems::{LocalProblems, RecentIncrease, warnings};
 pub use results::LocalResults;

@@ -14,7 +14,8 @@ use covey_router::workers::ModelCard;
 use covey_router::{ANY_MODEL, Router};
 use smol_str::{SmolStr, ToSmolStr as _};
 
-use super::ended::FinishedRequest;
+use super::clients::{Caller, Familiarity, LastServed, ServedClients};
+use super::ended::{FinishedRequest, RequestOutcome};
 use crate::results::SUBJECTS_MAX;
 use crate::results::counts::{Counts, QueueView, Row, Subject};
 
@@ -35,10 +36,10 @@ pub struct LocalResults {
     next_batch_us: u64,
     /// Whether the latest batch reported any queued requests.
     had_queues: bool,
-    /// The pool that the latest request went to.
-    last_pool: Option<SmolStr>,
-    /// The pool that each tenant's latest request went to.
-    last_pool_by_tenant: BTreeMap<SmolStr, SmolStr>,
+    /// Whether the next batch must report a reload.
+    has_reloaded: bool,
+    /// The clients that were recently served.
+    pub clients: ServedClients,
 }
 
 /// The counts that a subject has accumulated since it was last sent.
@@ -50,28 +51,54 @@ struct Unsent {
 }
 
 impl LocalResults {
-    /// Counts a request toward its pool and its tenant. `pool` is the base model, or `None` if the gateway has no
-    /// pools.
+    /// Counts a request toward its pool and its tenant. `pool` is the base model, or `None` if the request reached none.
     pub fn count(&mut self, pool: Option<&ModelName>, ended: &FinishedRequest<'_>) {
-        let pool = pool.map_or(ANY_MODEL.into(), pool_name);
-        if let Some(tenant) = ended.tenant
-            && self.last_pool_by_tenant.len() < SUBJECTS_MAX
-        {
-            self.last_pool_by_tenant.insert(tenant.into(), pool.clone());
-        }
-        self.last_pool = Some(pool.clone());
-
-        self.count_for(pool, ended);
+        self.count_for(pool.map(pool_name), ended);
     }
 
-    /// Counts a request that was rejected before its model was parsed. The request is attributed to the pool that its
-    /// tenant used last, which spreads the rejections over the pools in proportion to their traffic.
-    pub fn count_without_model(&mut self, ended: &FinishedRequest<'_>) {
-        let pool = ended
-            .tenant
-            .and_then(|tenant| self.last_pool_by_tenant.get(tenant))
-            .or(self.last_pool.as_ref());
-        self.count_for(pool.cloned().unwrap_or(ANY_MODEL.into()), ended);
+    /// Counts a request like [`Self::count`], but also compares it with the requests that recently succeeded. Returns
+    /// how familiar it was. `now_ms` is the Unix time.
+    ///
+    /// If a known client's request reaches no pool, it counts toward the pool and the tenant of its last success. An
+    /// outage therefore stays with the affected model, even if the model or the key no longer exists.
+    pub fn count_from(
+        &mut self,
+        caller: &Caller,
+        pool: Option<&ModelName>,
+        ended: &FinishedRequest<'_>,
+        now_ms: u64,
+    ) -> Familiarity {
+        let pool = pool.map(pool_name);
+        if ended.outcome == RequestOutcome::Completed
+            && let Some(pool) = pool
+        {
+            let served = LastServed {
+                at_ms: now_ms,
+                pool,
+                tenant: ended.tenant.map(SmolStr::from),
+            };
+            self.clients.record(caller, &served);
+            self.count_for(Some(served.pool), ended);
+            return Familiarity::KnownRequest;
+        }
+
+        let Some((familiarity, served)) = self.clients.find(caller, now_ms) else {
+            self.count_for(pool, ended);
+            return Familiarity::Stranger;
+        };
+        let served = served.clone();
+        let attributed = FinishedRequest {
+            familiarity,
+            tenant: ended.tenant.or(served.tenant.as_deref()),
+            ..*ended
+        };
+        self.count_for(Some(pool.unwrap_or(served.pool)), &attributed);
+        familiarity
+    }
+
+    /// Makes the next batch tell all gateways that this one has reloaded its settings.
+    pub const fn record_reload(&mut self) {
+        self.has_reloaded = true;
     }
 
     /// Counts one attempt toward its worker. The durations in `ended` must be measured from when the attempt was sent.
@@ -99,8 +126,15 @@ impl LocalResults {
         self.batches.iter().cloned().collect()
     }
 
-    fn count_for(&mut self, pool: SmolStr, ended: &FinishedRequest<'_>) {
+    fn count_for(&mut self, pool: Option<SmolStr>, ended: &FinishedRequest<'_>) {
         let counts = ended.counts();
+        let pool = match pool {
+            Some(pool) => pool,
+            // The gateway's own failures must be able to raise an incident, whoever sent the request.
+            None if counts.broken + counts.shed > 0 => ANY_MODEL.into(),
+            None => return self.add(Subject::Unrouted, &counts),
+        };
+
         if let Some(tenant) = ended.tenant {
             self.add(
                 Subject::Tenant(pool.clone(), sanitize_text(tenant)),
@@ -113,7 +147,7 @@ impl LocalResults {
     /// Adds to a subject's unsent counts. Once the table is full, new tenants and workers are ignored.
     pub(crate) fn add(&mut self, subject: Subject, counts: &Counts) {
         let is_accepted = self.unsent.len() < SUBJECTS_MAX
-            || matches!(subject, Subject::Pool(_))
+            || matches!(subject, Subject::Pool(_) | Subject::Unrouted)
             || self.unsent.contains_key(&subject);
         if !is_accepted {
             return;
@@ -130,12 +164,15 @@ impl LocalResults {
     pub(crate) fn pack(&mut self, queues: Vec<Row>) {
         // After the queues drain, one more batch is needed to tell the peers so.
         let had_queues = std::mem::replace(&mut self.had_queues, !queues.is_empty());
-        if self.unsent.is_empty() && queues.is_empty() && !had_queues {
+        if self.unsent.is_empty() && queues.is_empty() && !had_queues && !self.has_reloaded {
             return;
         }
         self.seq += 1;
 
         let mut bytes = Vec::new();
+        if std::mem::take(&mut self.has_reloaded) {
+            try_append(&mut bytes, &Row::Reloaded, BATCH_BYTES_MAX);
+        }
         for row in &queues {
             try_append(&mut bytes, row, QUEUE_BYTES_MAX);
         }
@@ -166,7 +203,7 @@ impl LocalResults {
     fn unsent_by_priority(&self) -> impl Iterator<Item = (&Subject, &Counts)> {
         let mut entries = Vec::with_capacity(self.unsent.len());
         for (subject, Unsent { since_seq, counts }) in &self.unsent {
-            let is_pool = matches!(subject, Subject::Pool(_));
+            let is_pool = matches!(subject, Subject::Pool(_) | Subject::Unrouted);
             let age = self.seq - since_seq;
             let priority = (is_pool, age * age * counts.requests);
             entries.push((Reverse(priority), subject, counts));

@@ -9,7 +9,7 @@ use covey_crdt::id::WorkerId;
 use covey_mesh::input::Problem;
 use covey_router::ENGINE_START_MAX;
 use covey_router::prediction::Mismatch;
-use covey_router::workers::{Ineligible, ModelCard, Pool, Worker};
+use covey_router::workers::{Defect, Ineligible, ModelCard, Pool, Worker};
 use covey_router::{ANY_MODEL, Router};
 
 use crate::incident_kind::{IncidentKind, problem};
@@ -119,8 +119,13 @@ impl WorkerProblems {
         for worker in workers {
             let id = worker.id();
             let eligibility = router.eligibility(worker);
-            if worker.rejects_key() && matches!(eligibility, Ok(()) | Err(Ineligible::Ejected)) {
-                group.unauthorized.push(id.to_string());
+            if matches!(eligibility, Ok(()) | Err(Ineligible::Ejected)) {
+                if worker.rejects_key() {
+                    group.unauthorized.push(id.to_string());
+                } else if let Some(defect) = worker.lasting_defect(router.clock().now_us()) {
+                    group.failing.push(id.to_string());
+                    group.defect.get_or_insert(defect);
+                }
             }
             if router.probes().is_blocked(worker) {
                 group.blocked.push(id.to_string());
@@ -158,6 +163,10 @@ struct GroupHealth {
     stalled: Vec<String>,
     /// Workers that reject the gateway's API key.
     unauthorized: Vec<String>,
+    /// Workers that keep failing requests that other workers serve.
+    failing: Vec<String>,
+    /// How the first worker in `failing` fails.
+    defect: Option<Defect>,
     /// Workers that only other gateways can probe.
     blocked: Vec<String>,
     /// Workers whose reported cache hits disagree with the router's predictions.
@@ -182,6 +191,14 @@ impl GroupHealth {
             problem_if_any(IncidentKind::WorkerDown, model, &self.down),
             problem_if_any(IncidentKind::WorkerStalled, model, &self.stalled),
             problem_if_any(IncidentKind::WorkerUnauthorized, model, &self.unauthorized),
+            self.defect.map(|defect| {
+                problem(
+                    IncidentKind::WorkerFailing,
+                    model,
+                    &self.failing,
+                    &defect.to_string(),
+                )
+            }),
             problem_if_any(IncidentKind::ProbesBlocked, model, &self.blocked),
         ];
         problems.into_iter().flatten()

@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use smol_str::SmolStr;
 
+use super::errors::{Errors, FailureClass};
+
 /// Counters saturate at this value, so that adding several cannot overflow whatever a worker or a peer reports.
 const COUNT_MAX: u64 = 1 << 56;
 /// The histogram resolution. Every value is within 4.5 % of its bucket's midpoint.
@@ -21,6 +23,8 @@ pub(crate) enum Subject {
     Tenant(SmolStr, SmolStr),
     /// A worker, identified by its ID.
     Worker(SmolStr),
+    /// The requests that belong to no pool, such as those of scanners.
+    Unrouted,
 }
 
 /// One entry in a batch. A batch is a plain concatenation of encoded rows.
@@ -30,6 +34,8 @@ pub(crate) enum Row {
     Ended(Subject, Box<Counts>),
     /// A pool's queue at the sending gateway. Empty queues have no row.
     Queue(SmolStr, QueueView),
+    /// The sending gateway has reloaded its settings.
+    Reloaded,
 }
 
 /// How many requests are currently queued for a pool.
@@ -78,8 +84,8 @@ macro_rules! counts {
         #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
         #[serde(default)]
         pub(crate) struct Counts {
-            /// The error code of the latest failure.
-            pub(crate) last_error: SmolStr,
+            /// The most common errors.
+            pub(crate) errors: Errors,
             /// The time to first token of streaming requests. An abandoned request contributes the time that it waited.
             pub(crate) ttft: Histogram,
             $($(#[$doc])* pub(crate) $name: u64,)*
@@ -90,9 +96,7 @@ macro_rules! counts {
             pub(crate) fn add(&mut self, later: &Self) {
                 $(self.$name = self.$name.saturating_add(later.$name).min(COUNT_MAX);)*
                 self.ttft.merge(&later.ttft);
-                if !later.last_error.is_empty() {
-                    self.last_error.clone_from(&later.last_error);
-                }
+                self.errors.merge(&later.errors);
             }
         }
     };
@@ -113,6 +117,18 @@ counts! {
     abandoned,
     /// Requests rejected by their tenant's rate limit or quota.
     rate_limited,
+    /// Requests that completed without any output.
+    empty,
+    /// Requests that got a 3xx or 4xx status, other than for overload or rate limits.
+    client_errors,
+    /// Requests whose client disconnected, apart from the `abandoned` ones.
+    cancelled,
+    /// Those of `empty` and `client_errors` that are [`FailureClass::Refused`].
+    refused,
+    /// Those of `empty` and `client_errors` that are [`FailureClass::Unfamiliar`].
+    unfamiliar,
+    /// Requests that generated output without streaming it, so that their first token was not observed.
+    unstreamed,
     /// Requests that started a conversation, or recomputed most of one.
     conversations,
 
@@ -171,9 +187,48 @@ impl Counts {
         sum
     }
 
-    /// Returns the number of requests that passed the rate limits.
+    /// Returns the number of requests that were valid and passed the rate limits.
     pub(crate) const fn offered(&self) -> u64 {
-        self.requests.saturating_sub(self.rate_limited)
+        self.requests
+            .saturating_sub(self.rate_limited + self.client_errors)
+    }
+
+    pub(crate) const fn completed(&self) -> u64 {
+        self.good + self.slow
+    }
+
+    /// Returns the number of requests that failed in any of these ways.
+    pub(crate) fn failures(&self, classes: &[FailureClass]) -> u64 {
+        let count = |class: &FailureClass| match class {
+            FailureClass::Broken => self.broken,
+            FailureClass::Shed => self.shed,
+            FailureClass::Abandoned => self.abandoned,
+            FailureClass::Refused => self.refused,
+            FailureClass::Unfamiliar => self.unfamiliar,
+            FailureClass::Cancelled => self.cancelled,
+            FailureClass::RateLimited => self.rate_limited,
+        };
+        classes.iter().map(count).sum()
+    }
+
+    /// Returns whether first tokens were observed for at least half of the responses.
+    pub(crate) const fn is_mostly_streamed(&self) -> bool {
+        2 * self.unstreamed <= self.offered()
+    }
+
+    /// Returns the best estimate of all prompt tokens. Each of these counters may miss some.
+    pub(crate) fn all_prompt_tokens(&self) -> u64 {
+        self.looked_up_tokens
+            .max(self.prompt_tokens)
+            .max(self.computed_tokens)
+    }
+
+    /// Returns the mean context length during decoding: the prompt plus half of the output.
+    pub(crate) fn context_tokens(&self) -> Option<f64> {
+        ratio(
+            self.all_prompt_tokens() + self.output_tokens / 2,
+            self.completed(),
+        )
     }
 
     /// Returns the number of requests that failed for lack of capacity.
@@ -181,13 +236,14 @@ impl Counts {
         self.shed + self.abandoned
     }
 
+    /// Returns the number of failed requests. Cancellations, rate limits and the errors of strangers are excluded.
     pub(crate) const fn failed(&self) -> u64 {
-        self.broken + self.unserved()
+        self.broken + self.unserved() + self.refused + self.unfamiliar
     }
 
     /// Returns the number of requests that the SLO applies to. Invalid, cancelled and rate-limited ones are excluded.
     pub(crate) const fn slo_requests(&self) -> u64 {
-        self.good + self.slow + self.failed()
+        self.completed() + self.broken + self.unserved()
     }
 
     /// Returns the combined end-to-end duration of all requests.

@@ -5,6 +5,7 @@
 //! Peers supply the subject names, so the number of subjects is capped (I9: memory is bounded).
 
 pub(crate) mod counts;
+pub(crate) mod errors;
 pub(crate) mod view;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -22,7 +23,7 @@ pub(crate) const RATE_MS: u64 = 10_000;
 /// The window for all other values, long enough to be meaningful under light traffic.
 pub(crate) const MINUTE_MS: u64 = 60_000;
 /// The bucket width for tenants and workers. There can be thousands of them, so their windows slide in coarse steps.
-const STEP_MS: u64 = 10_000;
+pub(crate) const STEP_MS: u64 = 10_000;
 /// The time that one batch covers.
 const BATCH_MS: u64 = 1_000;
 /// Maximum number of pools that are tracked separately.
@@ -83,6 +84,10 @@ pub(crate) struct Results {
     /// Keyed by pool and tenant name.
     pub(crate) tenants: BTreeMap<(SmolStr, SmolStr), Window>,
     pub(crate) workers: BTreeMap<SmolStr, Window>,
+    /// The requests that belong to no pool.
+    unrouted: Window,
+    /// The gateways whose batches in the latest update reported a reload.
+    pub(crate) reloaded: Vec<String>,
     gateways: BTreeMap<String, LastBatch>,
     /// When the first report arrived.
     started_ms: Option<u64>,
@@ -103,6 +108,7 @@ impl Results {
     pub(crate) fn update(&mut self, now_ms: u64, reporters: &[Reporter<'_>]) {
         debug_assert!(now_ms >= self.now_ms, "the clock must be monotonic");
         self.now_ms = now_ms;
+        self.reloaded.clear();
 
         for reporter in reporters {
             self.started_ms.get_or_insert(now_ms);
@@ -116,6 +122,7 @@ impl Results {
         self.pools.retain(|_, window| window.expire(now_ms));
         self.tenants.retain(|_, window| window.expire(now_ms));
         self.workers.retain(|_, window| window.expire(now_ms));
+        self.unrouted.expire(now_ms);
     }
 
     /// Adds the batches in a gateway's report that have not been counted yet.
@@ -136,7 +143,7 @@ impl Results {
         for batch in batches {
             if batch.seq > last.seq {
                 last.seq = batch.seq;
-                last.queues = self.read_batch(&batch.bytes);
+                last.queues = self.read_batch(reporter.name, &batch.bytes);
             }
         }
 
@@ -145,14 +152,15 @@ impl Results {
     }
 
     /// Adds a batch's counts to the windows, and returns its queues by pool. Stops at the first undecodable row.
-    fn read_batch(&mut self, bytes: &[u8]) -> BTreeMap<SmolStr, QueueView> {
+    fn read_batch(&mut self, gateway: &str, bytes: &[u8]) -> BTreeMap<SmolStr, QueueView> {
         let mut decoder = rmp_serde::Deserializer::from_read_ref(bytes);
         decoder.set_max_depth(NESTING_MAX);
 
         let mut queues = BTreeMap::new();
         while let Ok(row) = Row::deserialize(&mut decoder) {
             match row {
-                Row::Ended(subject, counts) => self.add(&subject, *counts),
+                Row::Ended(subject, counts) => self.add(&subject, &counts),
+                Row::Reloaded => self.reloaded.push(gateway.to_owned()),
                 Row::Queue(pool, queue) => {
                     queues.insert(pool, queue);
                 }
@@ -161,23 +169,23 @@ impl Results {
         queues
     }
 
-    /// Adds counts to a subject's window. All strings come from a peer, so `short_text` truncates and sanitizes them.
-    fn add(&mut self, subject: &Subject, mut counts: Counts) {
-        counts.last_error = sanitize_text(&counts.last_error);
+    /// Adds counts to a subject's window. All strings come from a peer, so they are truncated and sanitized.
+    fn add(&mut self, subject: &Subject, counts: &Counts) {
         let step_start_ms = self.now_ms - self.now_ms % STEP_MS;
 
         match subject {
             Subject::Pool(name) => {
                 let fits = self.pools.len() < POOLS_MAX || self.pools.contains_key(name);
                 let name = sanitize_text(if fits { name } else { OTHER_POOLS });
-                add_bounded(&mut self.pools, name, self.now_ms, &counts);
+                add_bounded(&mut self.pools, name, self.now_ms, counts);
             }
             Subject::Tenant(pool, name) => {
                 let key = (sanitize_text(pool), sanitize_text(name));
-                add_bounded(&mut self.tenants, key, step_start_ms, &counts);
+                add_bounded(&mut self.tenants, key, step_start_ms, counts);
             }
+            Subject::Unrouted => self.unrouted.add(self.now_ms, counts),
             Subject::Worker(id) => {
-                add_bounded(&mut self.workers, sanitize_text(id), step_start_ms, &counts)
+                add_bounded(&mut self.workers, sanitize_text(id), step_start_ms, counts)
             }
         }
     }
@@ -201,7 +209,7 @@ impl Results {
             .map(|((_, name), window)| (name.as_str(), window))
     }
 
-    /// Sums the last `period_ms` for one pool, or for all pools if `pool` is `None`.
+    /// Sums the last `period_ms` for one pool, or for all requests if `pool` is `None`.
     pub(crate) fn sum(&self, pool: Option<&str>, period_ms: u64) -> Counts {
         let mut sum = Counts::default();
         for (name, window) in &self.pools {
@@ -213,16 +221,22 @@ impl Results {
                 _ => sum.add(&window.sum_last(self.now_ms, period_ms)),
             }
         }
+
+        if pool.is_none() {
+            sum.add(&self.unrouted.sum_last(self.now_ms, period_ms));
+        }
         sum
     }
 
-    /// Returns the results for one pool, or for all pools if `pool` is `None`.
+    /// Returns the results for one pool, or for all requests if `pool` is `None`.
     pub(crate) fn pool_view(&self, pool: Option<&str>) -> ResultsView {
         let short = ResultsView::new(&self.sum(pool, RATE_MS), self.observed_seconds(RATE_MS));
         let long = ResultsView::new(&self.sum(pool, MINUTE_MS), self.observed_seconds(MINUTE_MS));
         ResultsView {
             requests_per_s: short.requests_per_s,
             failed_ratio: short.failed_ratio,
+            outcomes_per_s: short.outcomes_per_s,
+            top_error: short.top_error,
             ..long
         }
     }

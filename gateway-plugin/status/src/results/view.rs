@@ -1,8 +1,23 @@
 //! [`ResultsView`] turns raw request counters into the rates, latencies and cache statistics that operators see.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use super::counts::{Counts, fraction, ratio};
+use super::errors::FailureClass;
+
+/// The ways in which a request can end, as named in [`ResultsView::outcomes_per_s`].
+pub const OUTCOMES: [&str; 8] = [
+    "completed",
+    "empty",
+    "client_error",
+    "server_error",
+    "overloaded",
+    "timed_out",
+    "cancelled",
+    "rate_limited",
+];
 
 /// Statistics for the requests of a model, tenant or worker that finished in the last minute, across all gateways.
 ///
@@ -11,9 +26,14 @@ use super::counts::{Counts, fraction, ratio};
 #[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(default)]
 pub struct ResultsView {
-    /// The request rate. For models and the overall total, this and `failed_ratio` cover only the last 10 s.
+    /// The request rate. For models and the overall total, this and the next three fields cover only the last 10 s.
     pub requests_per_s: f64,
-    /// The fraction of requests that were abandoned, or failed through no fault of the client.
+    /// The request rate for each of the [`OUTCOMES`] that occurred.
+    pub outcomes_per_s: BTreeMap<String, f64>,
+    /// The most common error among the failed requests, such as `401 invalid_api_key`.
+    pub top_error: Option<String>,
+    /// The fraction of requests that failed or were abandoned. A 4xx status or an empty answer counts only if its
+    /// client was recently served.
     pub failed_ratio: Option<f64>,
     /// The fraction of requests whose client disconnected after waiting at least 2 s for the first token.
     pub abandoned_ratio: Option<f64>,
@@ -25,10 +45,12 @@ pub struct ResultsView {
     pub ttft_p50_ms: Option<f64>,
     /// The 99th percentile of the time to first token.
     pub ttft_p99_ms: Option<f64>,
-    /// The mean time per output token.
+    /// The mean time per output token. For requests that are not streamed, this includes the prefill.
     pub tpot_ms: Option<f64>,
     /// The cache hit rate: the fraction of prompt tokens that workers reported as cached.
     pub cache_hit_ratio: Option<f64>,
+    /// Whether `cache_hit_ratio` comes from the engines' counters, because most responses report no cached tokens.
+    pub cache_hits_from_engines: bool,
     /// The mean number of requests that were queued or running.
     pub concurrency: f64,
     /// Prefill throughput, counting only the prompt tokens that missed the cache.
@@ -67,9 +89,9 @@ pub struct MissCauses {
 pub struct PhasesView {
     /// Time in the gateway's queue.
     pub queue: f64,
-    /// Time from leaving the queue to the first token. Only streaming requests reveal this.
-    pub first_token: f64,
-    /// Time until the response was complete.
+    /// Time from leaving the queue to the first token. `None` if most requests are not streamed.
+    pub first_token: Option<f64>,
+    /// The remaining time until the response was complete.
     pub decoding: f64,
 }
 
@@ -86,12 +108,20 @@ pub struct UnstablePrefix {
 impl ResultsView {
     /// Computes the statistics from counters that cover a period of `seconds`.
     pub(crate) fn new(counts: &Counts, seconds: f64) -> Self {
+        use FailureClass::{Broken, Refused, Shed, Unfamiliar};
+        let top_error = counts
+            .errors
+            .most_common(&[Broken, Shed, Refused, Unfamiliar]);
+
         Self {
+            outcomes_per_s: outcome_rates(counts, seconds),
+            top_error: top_error.map(str::to_owned),
+            cache_hits_from_engines: false,
             requests_per_s: rounded(counts.requests as f64 / seconds),
             failed_ratio: rounded_fraction(counts.failed(), counts.requests),
             abandoned_ratio: rounded_fraction(counts.abandoned, counts.requests),
             rate_limited_ratio: rounded_fraction(counts.rate_limited, counts.requests),
-            goodput_ratio: rounded_fraction(counts.good, counts.slo_requests()),
+            goodput_ratio: rounded_fraction(counts.good, counts.completed() + counts.failed()),
             ttft_p50_ms: counts.ttft.quantile_ms(0.5).map(rounded),
             ttft_p99_ms: counts.ttft.quantile_ms(0.99).map(rounded),
             tpot_ms: counts.tpot_ms().map(rounded),
@@ -132,13 +162,22 @@ impl MissCauses {
 }
 
 impl PhasesView {
-    /// Averages over the requests that passed the rate limits. Returns `None` if there were none.
+    /// Averages over the valid requests that passed the rate limits. Returns `None` if there were none.
     fn from_counts(counts: &Counts) -> Option<Self> {
         let requests = counts.offered();
+        let engine_us = ratio(counts.prefill_us + counts.decode_us, requests)?;
+
+        // Requests that hide their first token are assumed to have reached it as fast as the others.
+        let first_token_us = if counts.is_mostly_streamed() {
+            Some(ratio(counts.prefill_us, requests - counts.unstreamed)?.min(engine_us))
+        } else {
+            None
+        };
+
         Some(Self {
             queue: rounded(ratio(counts.queue_us, requests)? / 1e3),
-            first_token: rounded(ratio(counts.prefill_us, requests)? / 1e3),
-            decoding: rounded(ratio(counts.decode_us, requests)? / 1e3),
+            first_token: first_token_us.map(|us| rounded(us / 1e3)),
+            decoding: rounded((engine_us - first_token_us.unwrap_or(0.0)) / 1e3),
         })
     }
 }
@@ -157,6 +196,26 @@ impl UnstablePrefix {
             position_tokens: counts.unstable_position_sum / counts.unstable_prompts,
         })
     }
+}
+
+fn outcome_rates(counts: &Counts, seconds: f64) -> BTreeMap<String, f64> {
+    let by_outcome: [u64; OUTCOMES.len()] = [
+        counts.completed(),
+        counts.empty,
+        counts.client_errors,
+        counts.broken,
+        counts.shed,
+        counts.abandoned,
+        counts.cancelled,
+        counts.rate_limited,
+    ];
+
+    OUTCOMES
+        .into_iter()
+        .zip(by_outcome)
+        .filter(|(_, count)| *count > 0)
+        .map(|(outcome, count)| (outcome.to_owned(), rounded(count as f64 / seconds)))
+        .collect()
 }
 
 fn rounded_fraction(part: u64, whole: u64) -> Option<f64> {

@@ -43,6 +43,7 @@ mod operator;
 mod ops;
 #[cfg(feature = "full")]
 mod otel;
+mod outliers;
 mod pass_through;
 mod paths;
 mod picker;

@@ -257,7 +257,7 @@ impl World {
             self.increment_counter("request-rate-limited");
             return self.end_request(
                 request_id,
-                AttemptOutcome::Unserved(RequestOutcome::Shed("rate_limited")),
+                AttemptOutcome::Unserved(RequestOutcome::RateLimited),
             );
         }
 

@@ -2,7 +2,7 @@
 //! output token (TPOT) and cache hit rate, plus notes on each model's capacity.
 
 use covey_status::text::{duration, plural};
-use covey_status::{Headroom, ModelView, ResultsView, TenantView};
+use covey_status::{Headroom, ModelView, OUTCOMES, ResultsView, TenantView};
 
 /// Explanation of the columns.
 pub(super) const LEGEND: &str = "All gateways, last minute. Model request and failure rates: last 10 s. The hit rate counts prompt tokens.";
@@ -51,6 +51,25 @@ pub(super) fn row(name: &str, results: &ResultsView) -> [String; 7] {
     ]
 }
 
+/// Lists the rates of all outcomes that occurred, and the most common error. Returns `None` if there were no requests.
+pub(super) fn outcomes(results: &ResultsView) -> Option<String> {
+    let mut parts = Vec::new();
+    for outcome in OUTCOMES {
+        if let Some(rate) = results.outcomes_per_s.get(outcome) {
+            parts.push(format!("{rate:.1} {}", outcome.replace('_', " ")));
+        }
+    }
+    if parts.is_empty() {
+        return None;
+    }
+
+    let line = format!("all requests/s by outcome: {}", parts.join(", "));
+    Some(match &results.top_error {
+        Some(error) => format!("{line}; most common error: {error}"),
+        None => line,
+    })
+}
+
 /// Returns one-line notes on a model's queues, latency, cache and capacity. Notes without data are omitted.
 pub(super) fn notes(model: &ModelView) -> Vec<String> {
     let ModelView {
@@ -68,11 +87,16 @@ pub(super) fn notes(model: &ModelView) -> Vec<String> {
         ));
     }
     if let Some(phases) = results.time_ms {
+        let queue = time(phases.queue);
+        let rest = time(phases.decoding);
+        notes.push(match phases.first_token.map(time) {
+            Some(first_token) => format!("mean latency for {name}: {queue} in the queue, {first_token} to the engine's first token, {rest} decoding"),
+            None => format!("mean latency for {name}: {queue} in the queue, {rest} in the engine"),
+        });
+    }
+    if results.cache_hits_from_engines {
         notes.push(format!(
-            "mean latency for {name}: {} in the queue, {} to the engine's first token, {} decoding",
-            time(phases.queue),
-            time(phases.first_token),
-            time(phases.decoding)
+            "the cache hit rate for {name} comes from the engines' counters"
         ));
     }
 
@@ -117,6 +141,9 @@ pub(super) fn notes(model: &ModelView) -> Vec<String> {
             points.join(", ")
         ));
     }
+    if let Some(advice) = &model.cache_advice {
+        notes.push(format!("{name}: {advice}"));
+    }
 
     notes
 }
@@ -134,6 +161,7 @@ fn capacity_note(model: &ModelView, headroom: &Headroom) -> String {
     );
 
     match &headroom.cheapest_worker {
+        _ if headroom.is_held => format!("{note}; held at the value from before the outage"),
         Some(id) if needed < model.eligible_workers => format!("{note}; cheapest to remove: {id}"),
         _ => note,
     }

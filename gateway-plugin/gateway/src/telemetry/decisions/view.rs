@@ -10,7 +10,6 @@ use std::time::Duration;
 use covey_router::Candidate;
 use covey_router::index::Version;
 use covey_router::prediction::CheckState;
-use covey_router::workers::ModelCard;
 use serde::{Deserialize, Serialize};
 
 use crate::telemetry::attempt::{Attempt, Ending};
@@ -168,53 +167,6 @@ pub struct DecisionsReport {
     pub decisions: Vec<DecisionView>,
 }
 
-/// A row in the dashboard's request list.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct RequestRow {
-    pub(crate) gateway: String,
-    id: String,
-    pub(crate) unix_ms: u64,
-    model: String,
-    tenant: Option<String>,
-    worker: String,
-    /// How the attempt ended, or `None` while it is in flight.
-    ending: Option<String>,
-    prompt_tokens: u64,
-    cached_tokens: Option<u64>,
-    queue_ms: u64,
-    /// The time to first token, excluding `queue_ms`.
-    ttft_ms: Option<u64>,
-    /// How long the client waited for its first output, including `queue_ms`.
-    pub(crate) silence_ms: u64,
-    reason: String,
-}
-
-impl RequestRow {
-    /// Summarizes an attempt. The worker's prompt token count is preferred over the gateway's estimate.
-    pub(super) fn from_attempt(gateway: &str, attempt: &Attempt) -> Self {
-        let decision = &attempt.decision;
-        let response = response(attempt);
-
-        Self {
-            gateway: gateway.to_owned(),
-            id: attempt.request_id.to_string(),
-            unix_ms: attempt.unix_ms,
-            model: ModelCard::base(&decision.model).id(),
-            tenant: attempt.tenant.as_deref().map(str::to_owned),
-            worker: decision.chosen.worker.to_string(),
-            ending: attempt.ending().map(|ending| ending.name().to_owned()),
-            prompt_tokens: response
-                .reported_prompt_tokens
-                .unwrap_or(decision.prompt_tokens),
-            cached_tokens: response.reported_cached_tokens,
-            queue_ms: millis(decision.waited),
-            ttft_ms: response.ttft_ms,
-            silence_ms: millis(attempt.silence()),
-            reason: decision.reason.name().to_owned(),
-        }
-    }
-}
-
 fn candidate_view(candidate: &Candidate) -> CandidateView {
     CandidateView {
         worker: candidate.worker.to_string(),
@@ -304,7 +256,7 @@ fn sources(attempt: &Attempt) -> SourcesView {
 }
 
 /// Describes the worker's response so far.
-fn response(attempt: &Attempt) -> ResponseView {
+pub(super) fn response(attempt: &Attempt) -> ResponseView {
     let first_token = attempt.first_token.get();
     let result = attempt.result.get();
     let ending = attempt.ending();
@@ -329,6 +281,6 @@ fn response(attempt: &Attempt) -> ResponseView {
     }
 }
 
-fn millis(time: Duration) -> u64 {
+pub(super) fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }

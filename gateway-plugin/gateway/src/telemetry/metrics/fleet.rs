@@ -5,7 +5,7 @@
 
 use std::fmt::Error;
 
-use covey_status::{MeshSnapshot, ModelView, ResultsView};
+use covey_status::{MeshSnapshot, ModelView, OUTCOMES, ResultsView};
 
 use crate::telemetry::page::Page;
 
@@ -15,7 +15,12 @@ type Row<'a> = (Vec<(&'a str, &'a str)>, &'a ResultsView);
 type Value = fn(&ResultsView) -> Option<f64>;
 
 /// The gauges exported for every model, tenant and worker, as (name suffix, help text, value).
-const RESULTS: [(&str, &str, Value); 8] = [
+const RESULTS: [(&str, &str, Value); 9] = [
+    (
+        "output_tokens_per_second",
+        "Output tokens per second",
+        |results| Some(results.output_tokens_per_s),
+    ),
     (
         "requests_per_second",
         "Finished requests per second (last 10 s for models)",
@@ -60,6 +65,16 @@ const RESULTS: [(&str, &str, Value); 8] = [
 
 /// Writes the statistics for all models, tenants and workers in the snapshot.
 pub(super) fn write(page: &mut Page<'_>, snapshot: &MeshSnapshot) -> Result<(), Error> {
+    let outcomes = OUTCOMES.map(|outcome| {
+        let rate = snapshot.results.outcomes_per_s.get(outcome);
+        (vec![("outcome", outcome)], rate.copied().unwrap_or(0.0))
+    });
+    page.escaped_gauges(
+        "covey_fleet_requests_per_second",
+        "Requests per second by outcome, including those that reach no pool; whole mesh, last 10 s",
+        outcomes,
+    )?;
+
     let mut models = Vec::new();
     for model in &snapshot.models {
         models.push((vec![("model", &*model.name)], &model.results));
@@ -119,11 +134,11 @@ fn write_breakdowns(page: &mut Page<'_>, subject: &str, rows: &[Row<'_>]) -> Res
         }
         if let Some(times) = results.time_ms {
             for (phase, ms) in [
-                ("queue", times.queue),
+                ("queue", Some(times.queue)),
                 ("first_token", times.first_token),
-                ("decoding", times.decoding),
+                ("decoding", Some(times.decoding)),
             ] {
-                phases.push((with_label(("phase", phase)), ms / 1e3));
+                phases.extend(ms.map(|ms| (with_label(("phase", phase)), ms / 1e3)));
             }
         }
     }

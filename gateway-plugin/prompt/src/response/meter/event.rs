@@ -63,7 +63,10 @@ impl Event {
             }
             (Field::Boundary, Value::StringStart) => self.is_boundary = true,
             (Field::Error, Value::StringPart(_)) => self.has_error = true,
-            (Field::TokenId, Value::Integer(_)) => {self.has_output = true; self.token_ids += 1;}
+            (Field::TokenId, Value::Integer(_)) => {
+                self.has_output = true;
+                self.token_ids += 1;
+            }
             (Field::LogprobToken, Value::StringStart) => self.logprob_tokens += 1,
             (Field::SequenceIndex, Value::Integer(index)) => self.sequence = Some(index),
             (Field::Count(count), Value::Integer(amount)) => {

@@ -1,6 +1,8 @@
 //! Incidents, verdicts and results of a constructed mesh of five gateways, second by second.
 
 mod clients;
+mod history;
+mod symptoms;
 
 use std::time::Duration;
 
@@ -16,6 +18,8 @@ use crate::results::counts::{QueueView, Row};
 use crate::{IncidentKind, Serving};
 
 const NAMES: [&str; 5] = ["gw-0", "gw-1", "gw-2", "gw-3", "gw-4"];
+/// The `autoscaling_hold` setting.
+const HOLD: Duration = Duration::from_mins(10);
 
 /// A mesh as `gw-0` sees it.
 #[derive(Default)]
@@ -142,6 +146,10 @@ impl Rig {
             name: "m".to_owned(),
             workers: 4,
             eligible_workers: 4,
+            usage: crate::Usage {
+                hold: Some(HOLD),
+                ..Default::default()
+            },
             ..ModelView::default()
         }];
         for _ in 0..seconds {
@@ -272,7 +280,7 @@ fn lasting_failures_are_an_incident_and_a_burst_is_not() {
     rig.traffic = (10, 2);
     let snapshot = rig.run(9);
     assert_eq!(listed(snapshot), [("requests_failing", "model m")]);
-    let what = "20 % of requests are failing; the last error was `broken`";
+    let what = "20 % of requests are failing; the most common error is `broken`";
     assert_eq!(snapshot.serving.reason, what);
     assert_eq!(
         rig.heal().0,

@@ -1,6 +1,7 @@
 //! Tests that take long or need other tools. `make test` skips them, and `make check` runs them.
 
 mod answers;
+mod deployments;
 mod docs;
 #[cfg(feature = "benchmarks")]
 mod events;

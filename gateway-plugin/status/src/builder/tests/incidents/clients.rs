@@ -6,7 +6,7 @@ use super::*;
 use crate::results::counts::{Counts, Subject};
 
 /// Returns a stream of 100 tokens.
-fn stream(key: Option<&str>, first_token_ms: u64, token_ms: u64) -> FinishedRequest<'_> {
+pub(super) fn stream(key: Option<&str>, first_token_ms: u64, token_ms: u64) -> FinishedRequest<'_> {
     FinishedRequest {
         tenant: key,
         first_token: Some(Duration::from_millis(first_token_ms)),
@@ -38,7 +38,7 @@ fn after(queue: Option<QueueView>, mut second: impl FnMut(&mut Rig)) -> MeshSnap
     rig.snapshots.pop().expect("it has run")
 }
 
-fn state(snapshot: &MeshSnapshot) -> (Serving, Vec<&str>) {
+pub(super) fn state(snapshot: &MeshSnapshot) -> (Serving, Vec<&str>) {
     (
         snapshot.serving.verdict,
         snapshot
@@ -229,7 +229,11 @@ fn percentiles_are_within_5_percent_and_the_phases_add_up() {
         );
         let time = results.time_ms.expect("requests");
         assert_eq!(
-            [time.queue, time.first_token, time.decoding],
+            [
+                time.queue,
+                time.first_token.expect("streams"),
+                time.decoding
+            ],
             [0.98, (98 + ms) as f64 / 50.0, 2_000.0]
         );
     }
@@ -260,7 +264,10 @@ fn thousands_of_keys_and_workers_give_bounded_reports_that_lose_no_request() {
         (snapshot.tenants.len(), snapshot.tenants_hidden),
         (64, 5_002 - 64)
     );
-    assert_eq!(rig.builder.worker_results().0.len(), 2_000);
+    assert_eq!(
+        rig.builder.worker_results().0.len(),
+        2_000 + rig.workers.len()
+    );
     assert!(
         rig.stats[1]
             .batches
@@ -272,8 +279,8 @@ fn thousands_of_keys_and_workers_give_bounded_reports_that_lose_no_request() {
 #[test]
 fn absurd_batches_of_a_peer_give_a_valid_snapshot() {
     let huge = format!(
-        r#"["a\nb", [[255, 4294967295], [0, 0]]{}]"#,
-        format!(", {}", u64::MAX).repeat(28)
+        r#"[[["Broken", "a\nb", 18446744073709551615]], [[255, 4294967295], [0, 0]]{}]"#,
+        format!(", {}", u64::MAX).repeat(34)
     );
     let huge: Counts = serde_json::from_str(&huge).expect("all counters");
     let snapshot = after(queue(u32::MAX, u32::MAX), |rig| {

@@ -3,7 +3,7 @@
 //!
 //! Each `for:` of the rules is reduced to two seconds, and each `interval:` to one.
 
-mod server;
+pub(super) mod server;
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use serde_json::Value;
 use self::server::{Prometheus, Sample};
 use crate::kit::*;
 
-const RULES: &str = include_str!("../../../../../../gateway-plugin/ops/covey.rules.yml");
+pub(super) const RULES: &str = include_str!("../../../../../../gateway-plugin/ops/covey.rules.yml");
 const DASHBOARD: &str = include_str!("../../../../../../gateway-plugin/ops/covey.grafana.json");
 
 /// Panels that have no data in a healthy mesh that routes by its coverage.

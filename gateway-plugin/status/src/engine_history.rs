@@ -1,0 +1,252 @@
+//! [`EngineHistory`] follows each worker's engine over time: its restarts, its uptime and its cache counters.
+//!
+//! A restart shows as a new process start time in the metrics. For engines that report none, a worker counts as
+//! restarted when it comes back up. Clearing a cache is not a restart, although it starts a new incarnation.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use covey_router::engine::{Report, UNTRACKED};
+
+use crate::changes::{ChangeKind, ChangeLog};
+use crate::results::counts::fraction;
+use crate::results::{MINUTE_MS, STEP_MS};
+use crate::worker::WorkerView;
+
+/// How long restarts are counted.
+const RESTARTS_MS: u64 = 3_600_000;
+/// How long a worker that is no longer listed is remembered. Discovery may drop a crashed worker until it is back.
+const UNLISTED_MS: u64 = 900_000;
+/// This many restarts within [`CRASH_LOOP_MS`] are a crash loop.
+const CRASH_LOOP_RESTARTS: usize = 3;
+const CRASH_LOOP_MS: u64 = 1_200_000;
+/// Earlier start times cannot be Unix times of running engines.
+const START_MS_MIN: u64 = 1_000_000_000_000;
+
+/// The values in an engine's latest metrics whose changes matter.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EngineReading {
+    /// Identifies the engine's process. `None` if the engine does not reveal its restarts.
+    pub(crate) boot_id: Option<String>,
+    pub(crate) cache: Option<CacheCounters>,
+}
+
+/// The prompt tokens that an engine looked up in its prefix cache, and those that it found.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct CacheCounters {
+    pub(crate) queried_tokens: u64,
+    pub(crate) hit_tokens: u64,
+}
+
+/// What is known about each worker's past, by worker ID. Times are on the assessor's monotonic clock.
+#[derive(Debug, Default)]
+pub(crate) struct EngineHistory {
+    now_ms: u64,
+    engines: BTreeMap<String, Engine>,
+}
+
+#[derive(Debug, Default)]
+struct Engine {
+    pool: Option<String>,
+    listed_ms: u64,
+    reading: EngineReading,
+    /// Whether the worker is up. `None` until it has been up once.
+    is_up: Option<bool>,
+    restarts_ms: VecDeque<u64>,
+    /// The increase of the cache counters in each step of the last minute.
+    cache_steps: VecDeque<(u64, CacheCounters)>,
+}
+
+/// A worker that keeps restarting.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CrashLoop<'a> {
+    pub(crate) id: &'a str,
+    pub(crate) pool: &'a str,
+    /// The mean time between the latest restarts.
+    pub(crate) interval_ms: u64,
+}
+
+impl From<Report> for EngineReading {
+    fn from(report: Report) -> Self {
+        let hit_tokens = report
+            .hits
+            .device_tokens
+            .saturating_add(report.hits.loaded_tokens);
+        Self {
+            cache: report.queried_tokens.map(|queried_tokens| CacheCounters {
+                queried_tokens,
+                hit_tokens,
+            }),
+            boot_id: (report.boot_id != UNTRACKED).then_some(report.boot_id),
+        }
+    }
+}
+
+impl EngineReading {
+    /// Returns the Unix time at which the engine's process started, if its boot ID is that.
+    fn start_ms(&self) -> Option<u64> {
+        let seconds: f64 = self.boot_id.as_ref()?.parse().ok()?;
+        let start_ms = (seconds * 1e3) as u64;
+        (start_ms >= START_MS_MIN).then_some(start_ms)
+    }
+}
+
+impl CacheCounters {
+    pub(crate) const fn plus(self, other: Self) -> Self {
+        Self {
+            queried_tokens: self.queried_tokens.saturating_add(other.queried_tokens),
+            hit_tokens: self.hit_tokens.saturating_add(other.hit_tokens),
+        }
+    }
+
+    pub(crate) fn hit_ratio(self) -> Option<f64> {
+        fraction(self.hit_tokens, self.queried_tokens)
+    }
+
+    /// Returns the increase since an earlier reading, or `None` if the counters were reset.
+    fn since(self, earlier: Self) -> Option<Self> {
+        Some(Self {
+            queried_tokens: self.queried_tokens.checked_sub(earlier.queried_tokens)?,
+            hit_tokens: self.hit_tokens.checked_sub(earlier.hit_tokens)?,
+        })
+    }
+}
+
+impl EngineHistory {
+    /// Records the current workers, and logs those that are new or have restarted.
+    pub(crate) fn update<'a>(
+        &mut self,
+        workers: impl Iterator<Item = &'a WorkerView>,
+        changes: &mut ChangeLog,
+        now_ms: u64,
+    ) {
+        self.now_ms = now_ms;
+
+        for worker in workers {
+            let engine = self.engines.entry(worker.id.clone()).or_default();
+            if engine.observe(worker, now_ms) {
+                // The restart concerns the pool that the worker served before, even if it now serves another.
+                changes.record(
+                    ChangeKind::WorkerRestarted,
+                    engine.pool.as_deref(),
+                    &worker.id,
+                    now_ms,
+                );
+            }
+
+            if worker.pool.is_some() && worker.pool != engine.pool {
+                // The workers that a gateway finds when it starts are not news.
+                if engine.pool.is_none() && now_ms > STEP_MS {
+                    changes.record(
+                        ChangeKind::WorkerAdded,
+                        worker.pool.as_deref(),
+                        &worker.id,
+                        now_ms,
+                    );
+                }
+                engine.pool.clone_from(&worker.pool);
+            }
+        }
+
+        self.engines
+            .retain(|_, engine| now_ms - engine.listed_ms < UNLISTED_MS);
+    }
+
+    /// Returns how often a worker has restarted in the last hour.
+    pub(crate) fn restarts(&self, id: &str) -> u32 {
+        self.engines
+            .get(id)
+            .map_or(0, |engine| engine.restarts_ms.len() as u32)
+    }
+
+    /// Returns how long a worker has been running at the Unix time `t_ms`, or `None` if it is down or that is unknown.
+    pub(crate) fn uptime_ms(&self, id: &str, t_ms: u64) -> Option<u64> {
+        let engine = self.engines.get(id)?;
+        if engine.is_up != Some(true) {
+            return None;
+        }
+
+        let reported_ms = engine
+            .reading
+            .start_ms()
+            .and_then(|start_ms| t_ms.checked_sub(start_ms));
+        reported_ms.or_else(|| Some(self.now_ms - engine.restarts_ms.back()?))
+    }
+
+    /// Returns how much a worker's cache counters have grown in the last minute.
+    pub(crate) fn cache_counters(&self, id: &str) -> CacheCounters {
+        let steps = self
+            .engines
+            .get(id)
+            .into_iter()
+            .flat_map(|engine| &engine.cache_steps);
+        steps.fold(CacheCounters::default(), |sum, (_, step)| sum.plus(*step))
+    }
+
+    /// Returns the workers that keep restarting. A crash loop ends when three restarts in a row have failed to occur.
+    pub(crate) fn crash_loops(&self) -> impl Iterator<Item = CrashLoop<'_>> {
+        self.engines.iter().filter_map(|(id, engine)| {
+            let last_ms = engine.restarts_ms.back()?;
+            let span_ms = last_ms
+                - engine
+                    .restarts_ms
+                    .iter()
+                    .nth_back(CRASH_LOOP_RESTARTS - 1)?;
+            let interval_ms = span_ms / (CRASH_LOOP_RESTARTS as u64 - 1);
+
+            let is_looping = span_ms <= CRASH_LOOP_MS
+                && self.now_ms - last_ms < (3 * interval_ms).max(MINUTE_MS);
+            let pool = engine.pool.as_deref().unwrap_or_default();
+            is_looping.then_some(CrashLoop {
+                id,
+                pool,
+                interval_ms,
+            })
+        })
+    }
+}
+
+impl Engine {
+    /// Records a worker's current state. Returns whether its engine has restarted.
+    fn observe(&mut self, worker: &WorkerView, now_ms: u64) -> bool {
+        self.listed_ms = now_ms;
+        self.restarts_ms
+            .retain(|at_ms| now_ms - at_ms < RESTARTS_MS);
+        self.cache_steps
+            .retain(|(at_ms, _)| now_ms - at_ms < MINUTE_MS);
+
+        let is_back_up = self.is_up == Some(false) && worker.up == Some(true);
+        if worker.up == Some(true) || self.is_up.is_some() {
+            self.is_up = worker.up.or(self.is_up);
+        }
+
+        // Several processes behind one address take turns to answer. Only the youngest one is followed.
+        let reading = &worker.engine;
+        if reading.start_ms() < self.reading.start_ms() {
+            return false;
+        }
+
+        let has_restarted = match (&self.reading.boot_id, &reading.boot_id) {
+            (Some(before), Some(now)) => before != now,
+            (Some(_), None) => return false,
+            (None, _) => is_back_up,
+        };
+        if has_restarted {
+            self.restarts_ms.push_back(now_ms);
+        } else if let Some(increase) = reading
+            .cache
+            .and_then(|cache| cache.since(self.reading.cache?))
+        {
+            self.add_cache_step(increase, now_ms - now_ms % STEP_MS);
+        }
+
+        self.reading.clone_from(reading);
+        has_restarted
+    }
+
+    fn add_cache_step(&mut self, increase: CacheCounters, step_ms: u64) {
+        match self.cache_steps.back_mut() {
+            Some((last_ms, sum)) if *last_ms == step_ms => *sum = sum.plus(increase),
+            _ => self.cache_steps.push_back((step_ms, increase)),
+        }
+    }
+}

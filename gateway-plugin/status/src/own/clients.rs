@@ -1,0 +1,135 @@
+//! [`ServedClients`] remembers who was recently served, to tell a locked-out client from a scanner.
+//!
+//! Both get status 401 or 404, but only the client's failures are an outage. The table holds hashes, never keys or
+//! addresses, and evicts the least recently served entries (I9: memory is bounded).
+
+use lru::LruCache;
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+/// How long a client counts as recently served. A mistake made in a quiet night must still be noticed in the morning.
+pub(crate) const SERVED_RETENTION_MS: u64 = 24 * 3_600_000;
+/// The maximum number of entries. A client with one key, path and model takes four.
+const ENTRIES_MAX: usize = 32_768;
+
+/// Hashes that identify who sent a request, and what it asked for.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Caller {
+    /// Where the request came from, such as the client's address and user agent.
+    pub source: u64,
+    /// The API key that the request presented, whether or not it is valid.
+    pub key: Option<u64>,
+    /// The request's path.
+    pub path: u64,
+    /// The requested model, or `None` if the request was rejected before its body was parsed.
+    pub model: Option<u64>,
+}
+
+impl Caller {
+    /// Returns the table entry for this path and `model`, when requested by `client`.
+    fn request_hash(&self, client: u64, model: Option<u64>) -> u64 {
+        let combine = |seed, value: u64| xxh3_64_with_seed(&value.to_le_bytes(), seed);
+        let on_path = combine(client, self.path);
+        model.map_or(on_path, |model| combine(on_path, model))
+    }
+}
+
+/// How closely a failed request resembles one that recently succeeded.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Familiarity {
+    /// Neither the request's key nor its source was recently served.
+    #[default]
+    Stranger,
+    /// The key or the source was recently served, but with another key, path or model.
+    KnownClient,
+    /// The same client was recently served on this path and model.
+    KnownRequest,
+}
+
+/// A client's latest successful request.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct LastServed {
+    /// A Unix time, so that another gateway can interpret it.
+    pub(super) at_ms: u64,
+    pub(super) pool: SmolStr,
+    pub(super) tenant: Option<SmolStr>,
+}
+
+/// The clients that this gateway has recently served.
+#[derive(Debug)]
+pub struct ServedClients(LruCache<u64, LastServed>);
+
+impl ServedClients {
+    /// Records a successful request.
+    pub(super) fn record(&mut self, caller: &Caller, served: &LastServed) {
+        // Without authentication, clients send placeholder keys that do not identify them.
+        let client = match (caller.key, &served.tenant) {
+            (Some(key), Some(_)) => key,
+            _ => caller.source,
+        };
+        self.insert(caller.request_hash(client, caller.model), served.clone());
+        self.insert(caller.request_hash(client, None), served.clone());
+        self.insert(client, served.clone());
+
+        // Many tenants can share a source, so that entry names none.
+        let anonymous = LastServed {
+            tenant: None,
+            ..served.clone()
+        };
+        self.insert(caller.source, anonymous);
+    }
+
+    /// Returns the recent success that resembles a request most closely, or `None` for a stranger.
+    pub(super) fn find(&self, caller: &Caller, now_ms: u64) -> Option<(Familiarity, &LastServed)> {
+        let lookup = |hash: u64| {
+            let served = self.0.peek(&hash)?;
+            (now_ms.saturating_sub(served.at_ms) < SERVED_RETENTION_MS).then_some(served)
+        };
+        let clients = || caller.key.into_iter().chain([caller.source]);
+
+        if let Some(served) =
+            clients().find_map(|client| lookup(caller.request_hash(client, caller.model)))
+        {
+            return Some((Familiarity::KnownRequest, served));
+        }
+        Some((Familiarity::KnownClient, clients().find_map(lookup)?))
+    }
+
+    /// Returns up to `count` entries for a peer that has just started, most recent first.
+    #[must_use]
+    pub fn export(&self, count: usize) -> Vec<(u64, LastServed)> {
+        self.0
+            .iter()
+            .take(count)
+            .map(|(hash, served)| (*hash, served.clone()))
+            .collect()
+    }
+
+    /// Adds the entries that a peer has exported, unless this gateway knows of later successes.
+    pub fn import(&mut self, entries: Vec<(u64, LastServed)>) {
+        for (hash, served) in entries.into_iter().rev() {
+            if self
+                .0
+                .peek(&hash)
+                .is_none_or(|known| known.at_ms < served.at_ms)
+            {
+                self.insert(hash, served);
+            }
+        }
+    }
+
+    fn insert(&mut self, hash: u64, served: LastServed) {
+        self.0.put(hash, served);
+        if self.0.len() > ENTRIES_MAX {
+            self.0.pop_lru();
+        }
+    }
+}
+
+impl Default for ServedClients {
+    fn default() -> Self {
+        // A bounded `LruCache` would allocate its whole table at once.
+        Self(LruCache::unbounded())
+    }
+}

@@ -1,0 +1,108 @@
+//! Workers that answer valid requests with a 4xx status or without output are ejected. Invalid requests eject nobody.
+
+use std::time::{Duration, Instant};
+
+use covey_router::workers::Ineligible;
+use serde_json::{Value, json};
+
+use crate::kit::*;
+
+pub(crate) fn bad_request() -> Vec<Step> {
+    let error = r#"{"error": {"message": "tool choice requires --tool-call-parser"}}"#;
+    vec![reply("400 Bad Request", "application/json", error)]
+}
+
+/// Returns a stream that has only a role and a finish reason.
+pub(crate) fn empty_stream() -> Vec<Step> {
+    let role = json!({"choices": [{"index": 0, "delta": {"role": "assistant", "content": ""}}]});
+    vec![
+        sse_head(),
+        raw(&format!("data: {role}\n\n")),
+        Step::Pause(Duration::from_millis(2)),
+        raw(&finish("stop")),
+        raw(DONE),
+    ]
+}
+
+fn ejected(gateway: &TestGateway) -> Vec<String> {
+    let workers = gateway.workers().into_iter();
+    workers
+        .filter(|worker| gateway.router().eligibility(worker) == Err(Ineligible::Ejected))
+        .map(|worker| worker.id().to_string())
+        .collect()
+}
+
+async fn is_answered(gateway: &TestGateway, body: &Value) -> bool {
+    let text = gateway.chat(body).await.text().await;
+    text.is_ok_and(|text| text.contains("\"hi\""))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_worker_that_fails_valid_requests_is_ejected_and_few_clients_notice() {
+    for (name, is_stream, response) in [
+        ("400", false, bad_request()),
+        ("redirect", true, vec![reply("302 Found", "text/html", "")]),
+        ("empty stream", true, empty_stream()),
+        ("empty content", false, vec![chat_json("")]),
+        (
+            "empty body",
+            false,
+            vec![reply("200 OK", "application/json", "")],
+        ),
+        (
+            "web page",
+            false,
+            vec![reply("200 OK", "text/html", "<h1>It works</h1>")],
+        ),
+    ] {
+        let workers = FakeWorker::fleet(&[MODEL; 3]).await;
+        workers[1].state().response = Some(response);
+        let gateway = gateway_for(&workers, &["policy = 'round-robin'"]).await;
+
+        let mut unanswered = 0;
+        let mut sent = 0;
+        while ejected(&gateway) != ["w1"] {
+            sent += 1;
+            assert!(sent < 100, "{name}: {:?}", accepted(&workers));
+            let body = chat_body(&format!("question {sent}"), is_stream);
+            unanswered += u32::from(!is_answered(&gateway, &body).await);
+        }
+        assert!(unanswered <= 6, "{name}: {unanswered} requests failed");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn invalid_requests_that_all_reach_one_worker_do_not_eject_it() {
+    for response in [bad_request(), vec![chat_json("")]] {
+        let workers = FakeWorker::fleet(&[MODEL; 4]).await;
+        let gateway = gateway_for(&workers, &[]).await;
+        let body = chat(MODEL, 1, 2_000);
+        worker_of(&gateway, &body).await;
+
+        for worker in &workers {
+            worker.state().response = Some(response.clone());
+        }
+        let start = Instant::now();
+        for _ in 0..60 {
+            assert!(!is_answered(&gateway, &body).await);
+            assert_eq!(ejected(&gateway), [""; 0]);
+        }
+
+        let retries = accepted(&workers).iter().sum::<usize>() as u64 - 61;
+        let sampled_max = workers.len() as u64 * (start.elapsed().as_secs() + 1);
+        assert!((1..=sampled_max).contains(&retries), "{retries} retries");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_with_side_effects_are_not_cross_checked() {
+    let workers = FakeWorker::fleet(&[MODEL; 2]).await;
+    workers[0].state().response = Some(bad_request());
+    let gateway = gateway_for(&workers, &["policy = 'round-robin'"]).await;
+
+    let body = json!({"model": MODEL, "input": "hi", "tools": [{"type": "mcp"}]});
+    for _ in 0..20 {
+        status_of(gateway.post("/v1/responses").json(&body)).await;
+    }
+    assert_eq!(accepted(&workers), [10, 10]);
+}
