@@ -4,6 +4,11 @@
 export const SCHEMA = "covey-mesh-snapshot";
 export const VERSION = 5;
 
+export type Change = {
+  t_ms: number,
+  text: string,
+};
+
 export type CoverageView = [number, number, string, number | null, number | null, number];
 
 export type CurveView = {
@@ -78,6 +83,7 @@ export type Headroom = {
   compute_utilization: number,
   cache_utilization: number | null,
   needed_workers: number,
+  is_held: boolean,
   limit: string,
   cheapest_worker: string | null,
 };
@@ -90,6 +96,8 @@ export type Incident = {
   since_ms: number,
   effect: string,
   action: string,
+  changes: Array<Change>,
+  runbook: string,
 };
 
 export type LinkView = [boolean, number | null, number | null, number | null, number | null, number | null];
@@ -97,6 +105,8 @@ export type LinkView = [boolean, number | null, number | null, number | null, nu
 export type ListedWorker = {
   results: ResultsView | null,
   slowness: number | null,
+  uptime_ms: number | null,
+  restarts: number,
   differs: boolean,
   feed: FeedView | null,
   coverage: Array<CoverageView | null>,
@@ -154,13 +164,14 @@ export type ModelView = {
   queue: QueueView,
   headroom: Headroom | null,
   curve: CurveView | null,
+  cache_advice: string | null,
 };
 
 export type Phase = "joining" | "clean" | "dirty";
 
 export type PhasesView = {
   queue: number,
-  first_token: number,
+  first_token: number | null,
   decoding: number,
 };
 
@@ -197,6 +208,8 @@ export type ReplicaView = {
 
 export type ResultsView = {
   requests_per_s: number,
+  outcomes_per_s: { [key in string]?: number },
+  top_error: string | null,
   failed_ratio: number | null,
   abandoned_ratio: number | null,
   rate_limited_ratio: number | null,
@@ -205,6 +218,7 @@ export type ResultsView = {
   ttft_p99_ms: number | null,
   tpot_ms: number | null,
   cache_hit_ratio: number | null,
+  cache_hits_from_engines: boolean,
   concurrency: number,
   computed_tokens_per_s: number,
   output_tokens_per_s: number,
