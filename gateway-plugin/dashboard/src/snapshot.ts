@@ -1,6 +1,7 @@
 // Parses and validates the gateway's JSON responses, most importantly the mesh snapshot.
 //
 // The snapshot types are generated from `gateway-plugin/status`, which documents the fields. Unknown values are `null`.
+// Recordings from older gateways lack the fields that are checked as `optional`, so their readers need a fallback.
 import { SCHEMA, VERSION, type FoundWorkers, type MeshSnapshot as GeneratedSnapshot } from './snapshot.generated';
 import {
   nonNegative,
@@ -118,7 +119,10 @@ const RESULTS = fields({
   ...sameType(['ttft_p50_ms', 'ttft_p99_ms', 'tpot_ms'], nullable(nonNegative)),
   ...sameType(['shadow_selected_hit_ratio', 'shadow_covey_hit_ratio'], nullable(nonNegative)),
   miss_causes: nullable(fields(sameType(['new', 'evicted', 'elsewhere', 'lost'], nonNegative))),
-  time_ms: nullable(fields(sameType(['queue', 'first_token', 'decoding'], nonNegative))),
+  outcomes_per_s: optional(record(nonNegative)),
+  top_error: optional(nullable(text)),
+  cache_hits_from_engines: optional(boolean),
+  time_ms: nullable(fields({ queue: nonNegative, first_token: nullable(nonNegative), decoding: nonNegative })),
   unstable_prefix: nullable(fields({ ratio: nonNegative, position_tokens: nonNegative })),
 });
 
@@ -135,11 +139,15 @@ const WORKER = fields({
   feed: optional(nullable(FEED)),
   coverage: list(nullable(COVERAGE_ROW)),
   results: nullable(RESULTS),
+  uptime_ms: optional(nullable(nonNegative)),
+  restarts: optional(nonNegative),
   slowness: nullable(nonNegative),
 });
 
 const INCIDENT = fields({
   ...sameType(['kind', 'severity', 'what', 'where', 'effect', 'action'], text),
+  changes: optional(list(fields({ t_ms: safeInteger, text }))),
+  runbook: optional(text),
   since_ms: safeInteger,
 });
 
@@ -150,6 +158,7 @@ const MODEL = fields({
   routing_mode: text,
   results: RESULTS,
   curve: nullable(fields({ capacity_tokens: nonNegative, points: list(tuple(nonNegative, nonNegative)) })),
+  cache_advice: optional(nullable(text)),
   slo: fields(sameType(['ttft_ms', 'ttft_per_1000_tokens_ms', 'tpot_ms', 'target'], nonNegative)),
   queue: fields(sameType(['gateways', 'for_kv_cache', 'overdue', 'engines'], nonNegative)),
   headroom: nullable(
@@ -157,6 +166,7 @@ const MODEL = fields({
       compute_utilization: nonNegative,
       cache_utilization: nullable(nonNegative),
       needed_workers: nonNegative,
+      is_held: optional(boolean),
       limit: text,
       cheapest_worker: nullable(text),
     }),
@@ -249,22 +259,25 @@ export function parseFoundWorkers(value: unknown): FoundWorkers | null {
   return FOUND_WORKERS(value) === null ? (value as FoundWorkers) : null;
 }
 
-/** One request and its routing decision. */
+/** One request and its routing decision. A request that never reached a worker has no decision. */
 export interface RequestView {
   gateway: string;
   id: string;
   unix_ms: number;
-  model: string;
+  model: string | null;
   tenant: string | null;
-  worker: string;
+  worker: string | null;
   /** How the request ended, or `null` while it is in flight. */
   ending: string | null;
-  prompt_tokens: number;
+  /** The HTTP status, or `null` while the request is in flight or if its worker never responded. */
+  status?: number | null;
+  error?: string | null;
+  prompt_tokens: number | null;
   cached_tokens: number | null;
   queue_ms: number;
   /** The time to first token, not counting `queue_ms`. */
   ttft_ms: number | null;
-  reason: string;
+  reason: string | null;
 }
 
 /** The response from `/api/requests`. */
@@ -275,10 +288,12 @@ export interface FoundRequests {
 }
 
 const REQUEST = fields({
-  ...sameType(['gateway', 'id', 'model', 'worker', 'reason'], text),
-  ...sameType(['tenant', 'ending'], nullable(text)),
-  ...sameType(['unix_ms', 'prompt_tokens', 'queue_ms'], nonNegative),
-  ...sameType(['cached_tokens', 'ttft_ms'], nullable(nonNegative)),
+  ...sameType(['gateway', 'id'], text),
+  ...sameType(['model', 'tenant', 'worker', 'reason', 'ending'], nullable(text)),
+  ...sameType(['unix_ms', 'queue_ms'], nonNegative),
+  ...sameType(['prompt_tokens', 'cached_tokens', 'ttft_ms'], nullable(nonNegative)),
+  status: optional(nullable(nonNegative)),
+  error: optional(nullable(text)),
 });
 
 /** Validates the response from `/api/requests`. Returns an error message if it is invalid. */

@@ -10,7 +10,7 @@ export function gateway(name: string, overrides: Partial<GatewayView> = {}): Gat
 
 export function worker(id: string, coverage: (CoverageView | null)[], overrides: Partial<ListedWorker> = {}): ListedWorker {
   return {
-    pool: null, role: 'both', incarnation: 0, state: null, ineligible: null, has_events: false, feed: null,
+    pool: null, role: 'both', incarnation: 0, state: null, ineligible: null, has_events: false, feed: null, uptime_ms: null, restarts: 0,
     id, url: null, up: null, capacity_tokens: null, capacity_source: null, requests: 0, queued_tokens: 0, differs: false, results: null, slowness: null, coverage, ...overrides,
   };
 }
@@ -25,7 +25,7 @@ export function cell(linked: boolean, lag: number | null = 0): LinkView {
 
 export function results(overrides: Partial<ResultsView> = {}): ResultsView {
   return {
-    requests_per_s: 0, failed_ratio: null, ttft_p50_ms: null, ttft_p99_ms: null, cache_hit_ratio: null,
+    requests_per_s: 0, failed_ratio: null, ttft_p50_ms: null, ttft_p99_ms: null, cache_hit_ratio: null, outcomes_per_s: {}, top_error: null, cache_hits_from_engines: false,
     abandoned_ratio: null, rate_limited_ratio: null, goodput_ratio: null, tpot_ms: null, concurrency: 0, computed_tokens_per_s: 0, output_tokens_per_s: 0,
     miss_causes: null, time_ms: null, unstable_prefix: null, shadow_selected_hit_ratio: null, shadow_covey_hit_ratio: null, ...overrides,
   };
@@ -33,7 +33,7 @@ export function results(overrides: Partial<ResultsView> = {}): ResultsView {
 
 export function model(overrides: Partial<ModelView> = {}): ModelView {
   return {
-    name: 'm', workers: 4, eligible_workers: 4, routing_mode: 'on', results: results(), headroom: null, curve: null,
+    name: 'm', workers: 4, eligible_workers: 4, routing_mode: 'on', results: results(), headroom: null, curve: null, cache_advice: null,
     slo: { ttft_ms: 10_000, ttft_per_1000_tokens_ms: 500, tpot_ms: 500, target: 0.9 },
     queue: { gateways: 0, for_kv_cache: 0, overdue: 0, engines: 0 }, ...overrides,
   };

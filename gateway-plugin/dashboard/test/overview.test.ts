@@ -1,7 +1,7 @@
 import { describe, expect, it } from 'vitest';
 
 import { Cursor } from '../src/cursor';
-import { ASPECTS, headroom, missesSlo, cacheSizing } from '../src/overview/aspects';
+import { ASPECTS, headroom, latency, missesSlo, cacheSizing } from '../src/overview/aspects';
 import { connected } from '../src/overview/verdicts';
 import { bars } from '../src/panels/clocks';
 import { parseSnapshot } from '../src/snapshot';
@@ -10,12 +10,26 @@ import { model, results, snapshot } from './made';
 
 describe('a model', () => {
   const withCurve = (ratios: number[]) => model({ curve: { capacity_tokens: 1, points: ratios.map((ratio, at) => [2 ** (at - 2), ratio]) } });
-  const needing = (needed_workers: number) => model({ headroom: { compute_utilization: 0.5, cache_utilization: null, needed_workers, limit: 'compute', cheapest_worker: 'w7' } });
+  const needing = (needed_workers: number) => model({ headroom: { compute_utilization: 0.5, cache_utilization: null, needed_workers, is_held: false, limit: 'compute', cheapest_worker: 'w7' } });
 
   it('shows no second hit ratio in its cache curve', () => {
     const texts = ['−36 points', '−16 points', '+11 points', '+14 points'].map((text) => ({ text }));
-    expect(cacheSizing(withCurve([0.4, 0.6, 0.76, 0.87, 0.9]))).toMatchObject({ bars: texts, note: 'More memory would add hits.' });
-    expect(cacheSizing(withCurve([0.7, 0.8, 0.9, 0.9, 0.92]))).toMatchObject({ note: 'More memory would not help.' });
+    expect(cacheSizing(withCurve([0.4, 0.6, 0.76, 0.87, 0.9]))).toMatchObject({ bars: texts, note: '' });
+  });
+  it("shows the gateway's cache advice, with or without a curve", () => {
+    expect(cacheSizing({ ...withCurve([0.7, 0.8, 0.9]), cache_advice: 'Advice.' })).toMatchObject({ note: 'Advice.' });
+    expect(cacheSizing(model({ cache_advice: 'Advice.' }))).toBe('Advice.');
+  });
+  it('names a bottleneck only if it has too few workers', () => {
+    expect([4.1, 2].map((needed) => JSON.stringify(headroom(needing(needed))).includes('Limited by'))).toEqual([true, false]);
+  });
+  it('gives no scaling advice while its estimate is held', () => {
+    const held = model({ eligible_workers: 0, headroom: { ...needing(3).headroom!, is_held: true } });
+    expect(headroom(held)).toMatchObject({ value: '3', bars: [{}, {}], note: expect.stringContaining('before the outage') });
+  });
+  it('has an unknown time to first token without streaming', () => {
+    const aspect = latency(model({ results: results({ time_ms: { queue: 5, first_token: null, decoding: 900 } }) }));
+    expect(aspect).toMatchObject({ bars: [{}, { label: 'Engine, total' }, { text: 'unknown (not streamed)' }] });
   });
   it('rounds the needed workers up, and names none to remove if it has too few', () => {
     expect(headroom(needing(4.1))).toMatchObject({ value: '5', isAlarm: true });

@@ -6,6 +6,9 @@ const MULTIPLES = [0.25, 0.5, 1, 2, 4];
 const CURVES = [[0.41, 0.6, 0.76, 0.87, 0.9], [0.7, 0.86, 0.91, 0.91, 0.92]];
 const KEYS = ['agents', 'support-bot', 'search'];
 const ROWS_MAX = 64;
+const REJECTED = {
+  ending: 'rejected', status: 404, error: 'model_not_found <img src=x>', model: null, worker: null, reason: null, prompt_tokens: null, cached_tokens: null, ttft_ms: null,
+};
 const SEPARATE = 'No requests fail. A conversation that moves between these gateways may miss the cache.';
 
 /** Returns these parts for the present state of a `FakeMesh`. */
@@ -16,7 +19,7 @@ export function answers(mesh) {
   const requests_per_s = pools.reduce((sum, { results: of }) => sum + of.requests_per_s, 0);
   return {
     serving: { ...serving, since_ms: mesh.start_ms },
-    incidents: incidents(mesh),
+    incidents: incidents(mesh).map((incident) => ({ changes: [], runbook: `https://covey.example/runbook#${incident.kind}`, ...incident })),
     results: { ...results(mesh, 0), requests_per_s },
     models: pools,
     tenants: Array.from({ length: Math.min(tenants, ROWS_MAX) }, (_, at) => tenant(mesh, at)),
@@ -30,6 +33,8 @@ export function results({ t, story: { shadow, outage } }, at) {
   const requests_per_s = (42 + 5 * wave) / (at + 1);
   return {
     requests_per_s, concurrency: 3 * requests_per_s, computed_tokens_per_s: 410 * requests_per_s, output_tokens_per_s: 120 * requests_per_s,
+    outcomes_per_s: outage ? { server_error: 0.8 * requests_per_s, timed_out: 0.2 * requests_per_s } : { completed: 0.95 * requests_per_s, cancelled: 0.05 * requests_per_s },
+    top_error: outage ? '503 no_worker' : null, cache_hits_from_engines: shadow,
     failed_ratio: outage ? 1 : 0, abandoned_ratio: 0, rate_limited_ratio: 0, goodput_ratio: outage ? 0 : at === 4 ? 0.62 : 0.98 + 0.01 * wave,
     ttft_p50_ms: 184 + 20 * wave + 50 * at, ttft_p99_ms: 820 + 90 * wave + 90 * at, tpot_ms: 22 + 2 * wave,
     cache_hit_ratio: CURVES[at % CURVES.length][2] + 0.02 * wave,
@@ -48,7 +53,8 @@ function model(mesh, at) {
     name: modelName(at), workers, eligible_workers: mesh.story.outage ? 0 : workers, routing_mode: mesh.story.shadow ? 'shadow' : 'on', results: results(mesh, at),
     slo: { ttft_ms: 10_000, ttft_per_1000_tokens_ms: 500, tpot_ms: 500, target: 0.9 },
     queue: { gateways: waiting, for_kv_cache: 0, overdue: 0, engines: Math.min(2, waiting) },
-    headroom: { compute_utilization: 0.52, cache_utilization: 0.7, needed_workers: 0.7 * workers, limit: 'cache', cheapest_worker: 'w3' },
+    headroom: { compute_utilization: 0.52, cache_utilization: 0.7, needed_workers: 0.7 * workers, is_held: mesh.story.outage, limit: 'cache', cheapest_worker: 'w3' },
+    cache_advice: 'More cache memory would let fewer workers serve this load.',
     curve: { capacity_tokens: 180_000 * workers, points: MULTIPLES.map((multiple, nth) => [multiple, CURVES[at % CURVES.length][nth]]) },
   };
 }
@@ -63,7 +69,9 @@ export function requests(mesh, order) {
   const request = (_, at) => ({
     gateway: mesh.pieces[at % mesh.n].name, id: at === 1 ? '<img src=x>/?#' : `${order}-${mesh.seq}-${at}`, unix_ms: mesh.start_ms + mesh.t - 130 * at,
     model: NAMES[0], tenant: KEYS[at % 4] ?? null, worker: `w${at % mesh.workers.length}`, reason: 'cache', ending: at === 0 ? null : 'completed',
+    status: at === 0 ? null : 200, error: null,
     prompt_tokens: 2000 + 90 * at, cached_tokens: at === 0 ? null : 1600, queue_ms: order === 'slow' ? 9000 - 100 * at : 0, ttft_ms: at === 0 ? null : 180 + at,
+    ...(order === 'failed' || at === 5 ? REJECTED : {}),
   });
   return { requests: Array.from({ length: 50 }, request), unanswered: mesh.isCut(mesh.lonely) ? [mesh.pieces[mesh.lonely].name] : [] };
 }
@@ -79,6 +87,7 @@ function incidents(mesh) {
   const since_ms = mesh.start_ms;
   return [{
     kind: 'no_worker', severity: 'critical', what: `No worker is left for model ${NAMES[0]}: 6 are down or stalled`, where: `w0, w1, w2 and 3 more, seen from all ${mesh.n} gateways`, since_ms,
+    changes: [{ t_ms: since_ms, text: 'gw-1 reloaded its configuration' }, { t_ms: since_ms, text: 'w0 restarted' }],
     effect: `Every request for model ${NAMES[0]} fails.`, action: 'Start the engines again, and read their logs. If they run, check the network between gateways and workers.',
   }, ...cut, {
     kind: 'discovery_failed', severity: 'warning', what: 'Discovery of the workers of engines.inference-production-europe-west4.svc.cluster.local has failed: no such name', where: 'gw-2', since_ms,

@@ -189,7 +189,7 @@ export class FakeMesh {
     return {
       id: worker.id, url: `http://10.0.0.${at + 10}:8000`, up: true, capacity_tokens: at === 5 ? null : 180_000, capacity_source: at === 5 ? null : 'probed',
       requests: Math.floor(this.next() * 6), queued_tokens: Math.floor(this.next() * 4000), differs, feed: at === 5 ? null : this.feed(worker, at),
-      results: at === 5 ? null : results(this, at), slowness: at === 4 ? 9.6 : null,
+      results: at === 5 ? null : results(this, at), slowness: at === 4 ? 9.6 : null, uptime_ms: at === 5 ? null : this.t + (at === 2 ? 0 : 7_200_000), restarts: at === 2 ? 4 : 0,
       coverage: this.pieces.map((piece, row) => (piece.phase === 'joining' || this.isCut(row) ? null : [1, worker.blocks - (differs && row === 1 ? 40 : 0), differs && row === 1 ? 'b'.repeat(16) : 'a'.repeat(16), worker.watermark === null ? null : this.start_ms + worker.watermark, this.start_ms + worker.newest - Math.round(this.next() * 20), 0])),
     };
   }

@@ -4,8 +4,6 @@ import type { Term } from '../glossary';
 import { MISS_CAUSES } from '../results';
 import type { ModelView, ResultsView } from '../snapshot';
 
-/** The smallest gain worth reporting, in percentage points. The estimate can be off by up to 2 points. */
-const POINTS_MIN = 3;
 const FRACTIONS: Record<number, string> = { 0.25: '¼', 0.5: '½' };
 const CAUSE_LABELS = {
   new: 'New content',
@@ -42,7 +40,7 @@ export const ASPECTS: AspectSpec[] = [
   { term: 'latency', title: 'Latency breakdown', window: 'mean per request, last minute', compute: latency },
   { term: 'cache misses', title: 'Cache misses by cause', window: 'last minute', compute: cacheMisses },
   { term: 'headroom', title: 'Headroom', window: 'at the current load', compute: headroom },
-  { term: 'cache curve', title: 'Cache sizing', window: 'hit rate, about the last 20 min', compute: cacheSizing },
+  { term: 'cache curve', title: 'Cache sizing', window: 'about the last 20 min', compute: cacheSizing },
 ];
 
 export function missesSlo({ results, slo }: ModelView): boolean {
@@ -77,20 +75,21 @@ function goodput(model: ModelView): Aspect {
 }
 
 /** Splits the mean request duration into queueing, time to first token and decoding. */
-function latency({ results: { time_ms }, queue }: ModelView): Aspect | string {
+export function latency({ results: { time_ms }, queue }: ModelView): Aspect | string {
   if (!time_ms) return 'No request has completed.';
 
-  const total_ms = time_ms.queue + time_ms.first_token + time_ms.decoding;
+  const total_ms = time_ms.queue + (time_ms.first_token ?? 0) + time_ms.decoding;
   const bar = (label: string, ms: number): Bar => ({
     label,
     text: duration(Math.round(ms)),
     fraction: ms && ms / total_ms,
   });
-  const bars = [
-    bar('Gateway queue', time_ms.queue),
-    bar('Engine, first token', time_ms.first_token),
-    bar('Decoding', time_ms.decoding),
-  ];
+  const bars = [bar('Gateway queue', time_ms.queue)];
+  if (time_ms.first_token === null) {
+    bars.push(bar('Engine, total', time_ms.decoding), { label: 'First token', text: 'unknown (not streamed)' });
+  } else {
+    bars.push(bar('Engine, first token', time_ms.first_token), bar('Decoding', time_ms.decoding));
+  }
 
   const note = queue.for_kv_cache > 0 ? `Requests waiting for KV cache headroom: ${count(queue.for_kv_cache)}.` : '';
   return { value: duration(total_ms), unit: 'per request', bars, note };
@@ -112,21 +111,23 @@ function cacheMisses({ results }: ModelView): Aspect | string {
 export function headroom(model: ModelView): Aspect | string {
   if (!model.headroom) return 'Not measured yet.';
 
-  const { compute_utilization, cache_utilization, needed_workers, limit, cheapest_worker } = model.headroom;
+  const { compute_utilization, cache_utilization, needed_workers, is_held, limit, cheapest_worker } = model.headroom;
   const needed = Math.ceil(needed_workers);
-  const bars = [
-    fractionBar('Compute in use', compute_utilization),
-    fractionBar('KV cache in use', cache_utilization),
-    { label: 'Limited by', text: limit },
-  ];
+  const bars = [fractionBar('Compute in use', compute_utilization), fractionBar('KV cache in use', cache_utilization)];
 
+  // During an outage, the estimate is outdated, so it supports no advice about the bottleneck or about scaling down.
   const isAlarm = lacksWorkers(model);
-  if (cheapest_worker !== null && !isAlarm) bars.push({ label: 'Cheapest to remove', text: cheapest_worker });
+  if (!is_held) {
+    if (isAlarm) bars.push({ label: 'Limited by', text: limit });
+    else if (cheapest_worker !== null) bars.push({ label: 'Cheapest to remove', text: cheapest_worker });
+  }
+
   return {
     value: count(needed),
     unit: `${pluralize(needed, 'worker')} needed, ${count(model.eligible_workers)} available`,
     isAlarm,
     bars,
+    note: is_held ? 'The workers needed are held at their value from before the outage.' : '',
   };
 }
 
@@ -134,25 +135,25 @@ export function headroom(model: ModelView): Aspect | string {
  * Shows how the hit rate would change with other cache sizes. Only the differences are printed: the curve covers a
  * longer window than the measured hit rate, so its absolute values would seem to contradict it.
  */
-export function cacheSizing({ curve }: ModelView): Aspect | string {
+export function cacheSizing({ curve, cache_advice }: ModelView): Aspect | string {
   const currentRate = curve?.points.find(([multiple]) => multiple === 1)?.[1];
-  if (!curve || currentRate === undefined) return 'No estimate yet: this needs more traffic and known cache sizes.';
+  if (!curve || currentRate === undefined)
+    return cache_advice ?? 'No estimate yet: this needs more traffic and known cache sizes.';
 
   const gain = (ratio: number): number => Math.round((ratio - currentRate) * 100);
   const bars = curve.points
     .filter(([multiple]) => multiple !== 1)
     .map(([multiple, ratio]) => ({
-      label: `${FRACTIONS[multiple] ?? multiple}× memory`,
+      label: `Hit rate, ${FRACTIONS[multiple] ?? multiple}× cache`,
       text: formatGain(gain(ratio)),
       fraction: ratio,
     }));
 
-  const wouldHelp = curve.points.some(([, ratio]) => gain(ratio) >= POINTS_MIN);
   return {
     value: count(curve.capacity_tokens),
     unit: 'tokens of cache now',
     bars,
-    note: `More memory would ${wouldHelp ? 'add hits' : 'not help'}.`,
+    note: cache_advice ?? '',
   };
 }
 

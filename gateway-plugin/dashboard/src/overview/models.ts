@@ -107,7 +107,7 @@ class Tile {
     attr(this.root, 'data-alarm', aspect.isAlarm ? 'true' : null);
 
     // Rebuild the bars only if they changed visibly.
-    const key = aspect.bars.map(({ text, fraction }) => `${text} ${fraction?.toFixed(2)}`).join();
+    const key = aspect.bars.map(({ label, text, fraction }) => `${label} ${text} ${fraction?.toFixed(2)}`).join();
     if (key !== this.drawnKey) this.bars.replaceChildren(...aspect.bars.map(createBar));
     this.drawnKey = key;
   }
