@@ -4,12 +4,14 @@ import { el } from './dom';
 export const TERMS = {
   // Requests.
   serving:
-    'Served: workers are available and few requests fail. Waiting: all workers are starting, drained or asleep. Slow: requests are queueing or missing the SLO. Failing: some requests fail. Outage: all requests fail.',
+    'Served: workers are available and few requests fail. Waiting: all workers are starting, drained or asleep. Slow: requests are queueing or missing the SLO. Failing: some requests fail. Outage: all requests fail. Unknown: there is no data, or no request has succeeded yet.',
   requests:
-    'Requests finished per second, across all gateways. A request also counts as failed if its client disconnects after waiting 2 s or more for the first token.',
+    'Requests finished per second, across all gateways. Client error: status 3xx or 4xx. Empty: status 2xx without output. Overloaded: shed by a gateway. Timed out: the client gave up before the first token. Client errors and empty responses count as failed only for clients that were recently served, and rate limiting never does.',
+  'output tokens': 'Tokens generated per second, across all models.',
+  tpot: 'Time per output token (TPOT). For non-streaming requests, TPOT includes the prefill, because the gateway cannot see the first token.',
   ttft: 'Time to first token (TTFT), measured from the arrival of a streaming request. Half of all requests are faster than p50, and 99 % are faster than p99.',
   'cache hit rate':
-    'The fraction of prompt tokens that workers found in their KV cache, and did not have to recompute.',
+    'The fraction of prompt tokens that workers found in their KV cache, and did not have to recompute. If responses do not report token usage, the rate comes from engine counters.',
   queue:
     'Requests queued in a gateway until a worker has a free slot or KV cache headroom, and requests queued inside an engine.',
   goodput:
@@ -24,7 +26,7 @@ export const TERMS = {
   shadow:
     'In shadow mode, Covey does not route by cache contents. It predicts the cache hit rate for the worker that it would have selected, and for the one that was selected.',
   'cache curve':
-    'An estimate of how the cache hit rate would change with more or less cache memory, treating the pool as one shared cache.',
+    'An estimate of how the cache hit rate would change with more or less cache memory, treating the pool as one shared cache. The bars show only the hit rate, not how many requests fit into the cache at once.',
   accuracy: 'The cached tokens that workers reported, divided by the cached tokens that gateways predicted.',
   'in flight': 'Requests that have started but not finished, across all live gateways.',
   imbalance: "The busiest worker's load divided by the mean load. 1× means perfectly balanced.",

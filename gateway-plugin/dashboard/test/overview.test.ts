@@ -2,6 +2,7 @@ import { describe, expect, it } from 'vitest';
 
 import { Cursor } from '../src/cursor';
 import { ASPECTS, headroom, latency, missesSlo, cacheSizing } from '../src/overview/aspects';
+import { CHARTS } from '../src/overview/chart';
 import { connected } from '../src/overview/verdicts';
 import { bars } from '../src/panels/clocks';
 import { parseSnapshot } from '../src/snapshot';
@@ -64,4 +65,11 @@ it('the clock measurements of 63 gateways are one bar', () => {
 it('an incident without an action is rejected', () => {
   const incident = { kind: 'k', severity: 'warning', what: '', where: '', since_ms: 0, effect: '' };
   expect(parseSnapshot(JSON.stringify({ ...snapshot(1, 0), incidents: [incident] }))).toMatch(/incidents\[0\]\.action is missing/);
+});
+
+it('an omitted outcome is zero, but is unknown in a recording without outcomes', () => {
+  const store = new Store();
+  for (const [index, outcomes_per_s] of [{ empty: 2 }, {}, undefined].entries()) store.push({ ...snapshot(index, index), results: results({ outcomes_per_s }) });
+  const empty = CHARTS[0]?.lines.find(({ label }) => label === 'empty');
+  expect(store.entries.map((entry) => empty?.value(entry))).toEqual([2, 0, null]);
 });

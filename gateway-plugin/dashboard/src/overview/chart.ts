@@ -1,6 +1,6 @@
 // The overview's charts, aggregated over all models. Each shows its values at the cursor, and marks events.
 import { font } from '../canvas';
-import { attr, el, fact, setFact, type Fact } from '../dom';
+import { attr, el, fact, setFact, setText, type Fact } from '../dom';
 import { count, duration, percent, rate, wholePercent } from '../format';
 import { TERMS } from '../glossary';
 import { legendKey } from '../legend';
@@ -8,20 +8,20 @@ import { LinePlot, type LineSpec, type PlotSpec } from '../lineplot';
 import type { Scene } from '../panel';
 import { SYMBOLS, worstLevel } from '../panels/events';
 import { timePoints, valuesAt } from '../series';
-import type { EventView } from '../snapshot';
+import type { EventView, ResultsView } from '../snapshot';
 import type { Entry } from '../store';
 import { theme } from '../theme';
 import { TimePanel, timeScale, type Seek } from '../timepanel';
 
-const HEIGHT = 124;
+const HEIGHT = 104;
 /** Events closer together than this share one mark. */
 const MARK_PX = 10;
 const DASH = [4, 3];
 
 interface Line extends LineSpec {
   value(entry: Entry): number | null;
-  /** Overrides the text shown for the value at the cursor. */
-  text?(entry: Entry): string;
+  /** Whether to hide the line while it is zero throughout the visible time range. */
+  isOptional?: boolean;
 }
 
 interface ChartSpec extends Pick<PlotSpec, 'formatTick' | 'max' | 'softMax'> {
@@ -31,12 +31,30 @@ interface ChartSpec extends Pick<PlotSpec, 'formatTick' | 'max' | 'softMax'> {
   window: string;
   format(value: number | null): string;
   lines: Line[];
+  /** Returns a remark about the values at the cursor, or an empty string. */
+  note?(results: ResultsView): string;
+}
+
+/** Returns the line for one request outcome. The rate is unknown in recordings that have no outcomes. */
+function outcomeLine(outcome: string, style: LineSpec): Line {
+  return {
+    ...style,
+    isOptional: true,
+    value: ({ snapshot: { results } }) => (results.outcomes_per_s ? (results.outcomes_per_s[outcome] ?? 0) : null),
+  };
+}
+
+function describeFailures({ failed_ratio, top_error }: ResultsView): string {
+  const parts = [];
+  if (failed_ratio !== null) parts.push(`${percent(failed_ratio)} count as failed`);
+  if (top_error) parts.push(`most common error: ${top_error}`);
+  return parts.join(' · ');
 }
 
 export const CHARTS: ChartSpec[] = [
   {
     id: 'rate',
-    title: 'Requests',
+    title: 'Requests by outcome',
     hint: TERMS.requests,
     window: 'last 10 s',
     format: rate,
@@ -44,13 +62,27 @@ export const CHARTS: ChartSpec[] = [
     softMax: 1,
     lines: [
       { label: 'all', colour: 0, fill: true, value: ({ snapshot }) => snapshot.results.requests_per_s },
-      {
-        label: 'failed',
-        colour: 4,
-        dash: DASH,
-        value: ({ snapshot: { results } }) => results.failed_ratio && results.failed_ratio * results.requests_per_s,
-        text: ({ snapshot }) => percent(snapshot.results.failed_ratio),
-      },
+      outcomeLine('completed', { label: 'completed', colour: 2 }),
+      outcomeLine('server_error', { label: 'server error', colour: 4 }),
+      outcomeLine('client_error', { label: 'client error', colour: 1, dash: DASH }),
+      outcomeLine('empty', { label: 'empty', colour: 3 }),
+      outcomeLine('overloaded', { label: 'overloaded', colour: 4, dash: DASH }),
+      outcomeLine('timed_out', { label: 'timed out', colour: 3, dash: DASH }),
+      outcomeLine('rate_limited', { label: 'rate limited', colour: 1 }),
+      outcomeLine('cancelled', { label: 'cancelled', colour: 0, dash: DASH }),
+    ],
+    note: describeFailures,
+  },
+  {
+    id: 'output',
+    title: 'Output tokens',
+    hint: TERMS['output tokens'],
+    window: 'last minute',
+    format: rate,
+    formatTick: rate,
+    softMax: 10,
+    lines: [
+      { label: 'generated', colour: 0, fill: true, value: ({ snapshot }) => snapshot.results.output_tokens_per_s },
     ],
   },
   {
@@ -67,6 +99,16 @@ export const CHARTS: ChartSpec[] = [
     ],
   },
   {
+    id: 'tpot',
+    title: 'Time per output token',
+    hint: TERMS.tpot,
+    window: 'last minute',
+    format: duration,
+    formatTick: duration,
+    softMax: 10,
+    lines: [{ label: 'mean', colour: 0, fill: true, value: ({ snapshot }) => snapshot.results.tpot_ms }],
+  },
+  {
     id: 'cached',
     title: 'Cache hit rate',
     hint: TERMS['cache hit rate'],
@@ -77,6 +119,7 @@ export const CHARTS: ChartSpec[] = [
     lines: [
       { label: 'of prompt tokens', colour: 0, fill: true, value: ({ snapshot }) => snapshot.results.cache_hit_ratio },
     ],
+    note: (results) => (results.cache_hits_from_engines ? 'from engine counters' : ''),
   },
   {
     id: 'queue',
@@ -101,6 +144,7 @@ interface Mark {
 export class Chart extends TimePanel {
   private readonly lines: LinePlot;
   private readonly facts: [Line, Fact][];
+  private readonly note = el('p', { class: 'note' });
   private marks: Mark[] = [];
 
   constructor(
@@ -121,7 +165,8 @@ export class Chart extends TimePanel {
 
     this.legend.append(spec.window);
     this.plot.prepend(this.lines.root);
-    this.body.prepend(el('dl', { class: 'facts' }, ...this.facts.map(([, { root }]) => root)));
+    const readouts = el('dl', { class: 'facts' }, ...this.facts.map(([, { root }]) => root));
+    this.body.prepend(el('div', { class: 'readouts' }, readouts, this.note));
 
     // Hovering over a mark shows its events as a native tooltip.
     this.plot.addEventListener('pointermove', ({ clientX }) => {
@@ -138,14 +183,19 @@ export class Chart extends TimePanel {
 
     const points = timePoints(store, window.from_ms, window.to_ms);
     this.marks = eventMarks(scene, width);
-    this.lines.draw(
-      scene,
-      width,
-      points.map(({ t_ms }) => t_ms),
-      this.spec.lines.map(({ value }) => valuesAt(points, value)),
-    );
-    for (const [line, readout] of this.facts)
-      setFact(readout, line.text?.(entry) ?? this.spec.format(line.value(entry)));
+
+    const series = [];
+    for (const [line, readout] of this.facts) {
+      const values = valuesAt(points, line.value);
+      const isHidden = line.isOptional === true && !values.some(Boolean);
+      series.push(isHidden ? values.fill(null) : values);
+      readout.root.hidden = isHidden;
+      setFact(readout, this.spec.format(line.value(entry)));
+    }
+
+    const times = points.map(({ t_ms }) => t_ms);
+    this.lines.draw(scene, width, times, series);
+    setText(this.note, this.spec.note?.(entry.snapshot.results) ?? '');
     return null;
   }
 }
