@@ -1,6 +1,7 @@
 // Routes and tables.
 import { expect, it } from 'vitest';
 
+import { hasFailed } from '../src/panels/requests';
 import { withLoad } from '../src/panels/tenants';
 import { readRoute, writeRoute, type Route } from '../src/route';
 import { parseFoundRequests } from '../src/snapshot';
@@ -37,4 +38,10 @@ it('the load fraction counts tenants that are not listed', () => {
 
 it('an invalid list of requests is rejected', () => {
   expect(parseFoundRequests({ requests: [{}], unanswered: [] })).toContain('requests[0].gateway is missing');
+});
+
+it.each<[string | null, number | null, boolean]>([
+  ['completed', 200, false], [null, null, false], ['completed', 400, true], ['empty', 200, true], ['failed', null, true],
+])('ending %s with status %s is a failure: %s', (ending, status, expected) => {
+  expect(hasFailed({ ending, status })).toBe(expected);
 });

@@ -1,5 +1,5 @@
-// Lists recent or slow requests from all gateways, and explains the routing decision for a selected one. Snapshots do
-// not contain individual requests, so this page polls a live gateway.
+// Lists recent, slow or failed requests from all gateways, and explains the routing decision for a selected one.
+// Snapshots do not contain individual requests, so this page polls a live gateway.
 import { el, setText } from '../dom';
 import { count, duration, modelName, moment, wholePercent } from '../format';
 import { Panel, type Scene } from '../panel';
@@ -9,6 +9,7 @@ import { Table, numeric, type Column } from '../table';
 
 /** The polling interval. It is long because every poll makes the gateway query all its peers. */
 const POLL_MS = 5000;
+const FAILED_ENDINGS = ['failed', 'refused', 'rejected', 'empty'];
 
 const COLUMNS: Column<RequestView>[] = [
   { name: 'id', label: 'Request', text: ({ id }) => id },
@@ -18,21 +19,18 @@ const COLUMNS: Column<RequestView>[] = [
     value: ({ unix_ms }) => unix_ms,
     text: ({ unix_ms }) => moment(unix_ms, false, false),
   },
+  { name: 'ending', label: 'Result', text: ({ ending }) => ending ?? 'in flight', isAlarm: hasFailed },
+  { name: 'status', label: 'Status', text: ({ status }) => String(status ?? '–'), isAlarm: hasFailed },
+  { name: 'error', label: 'Error', text: ({ error }) => error ?? '–' },
   { name: 'gateway', label: 'Gateway', text: ({ gateway }) => gateway },
-  { name: 'model', label: 'Model', text: ({ model }) => modelName(model) },
+  { name: 'model', label: 'Model', text: ({ model }) => modelName(model ?? '–') },
   { name: 'tenant', label: 'Tenant', text: ({ tenant }) => tenant ?? '–' },
-  { name: 'worker', label: 'Worker', text: ({ worker }) => worker },
-  { name: 'reason', label: 'Reason', text: ({ reason }) => reason },
+  { name: 'worker', label: 'Worker', text: ({ worker }) => worker ?? '–' },
+  { name: 'reason', label: 'Reason', text: ({ reason }) => reason ?? '–' },
   { name: 'prompt', label: 'Prompt', note: 'tokens', ...numeric(({ prompt_tokens }) => prompt_tokens, count) },
   { name: 'cached', label: 'Hit rate', note: 'cache', ...numeric(cacheHitRate, wholePercent) },
   { name: 'waited', label: 'Queue', note: 'in gateway', ...numeric(({ queue_ms }) => queue_ms, duration) },
   { name: 'first', label: 'TTFT', note: 'after queue', ...numeric(({ ttft_ms }) => ttft_ms, duration) },
-  {
-    name: 'ending',
-    label: 'Result',
-    text: ({ ending }) => ending ?? 'in flight',
-    isAlarm: ({ ending }) => ending === 'failed' || ending === 'refused',
-  },
 ];
 
 export class Requests extends Panel {
@@ -42,6 +40,7 @@ export class Requests extends Panel {
     { 'aria-label': 'Listed requests' },
     el('option', { value: 'recent' }, 'Most recent'),
     el('option', { value: 'slow' }, 'Slowest'),
+    el('option', { value: 'failed' }, 'Failures only'),
   );
   private readonly input = el('input', {
     type: 'search',
@@ -53,7 +52,7 @@ export class Requests extends Panel {
     label: 'Requests',
     columns: COLUMNS,
     id: rowId,
-    onSelect: (request) => void this.explain(request.id, rowId(request)),
+    onSelect: (request) => void this.explain(request.id, request),
   });
   private readonly title = el('h3', { id: 'request-title' });
   private readonly text = el('pre', { class: 'scroll', tabindex: 0 });
@@ -111,15 +110,15 @@ export class Requests extends Panel {
   }
 
   /** Opens the explanation for a request. `row` is the table row to highlight, if the request was picked there. */
-  private async explain(id: string, row: string | null): Promise<void> {
+  private async explain(id: string, row: RequestView | null): Promise<void> {
     this.selectedId = id;
-    this.table.highlight(row);
+    this.table.highlight(row && rowId(row));
     setText(this.title, `Request ${id}`);
     setText(this.text, 'Querying the gateways.');
     this.details.hidden = false;
     this.details.focus();
 
-    const text = await fetchExplanation(id);
+    const text = row?.worker === null ? describeRejection(row) : await fetchExplanation(id);
     if (this.selectedId === id) setText(this.text, text);
   }
 
@@ -137,8 +136,16 @@ function rowId({ gateway, unix_ms, id }: RequestView): string {
   return `${gateway} ${unix_ms} ${id}`;
 }
 
+export function hasFailed({ ending, status }: Pick<RequestView, 'ending' | 'status'>): boolean {
+  return FAILED_ENDINGS.includes(ending ?? '') || (status ?? 0) >= 300;
+}
+
+function describeRejection({ status, error }: RequestView): string {
+  return `This request never reached a worker, so there is no routing decision.\nStatus: ${status ?? '–'}\nError: ${error ?? '–'}`;
+}
+
 function cacheHitRate({ cached_tokens, prompt_tokens }: RequestView): number | null {
-  return cached_tokens === null || prompt_tokens === 0 ? null : Math.min(1, cached_tokens / prompt_tokens);
+  return cached_tokens === null || !prompt_tokens ? null : Math.min(1, cached_tokens / prompt_tokens);
 }
 
 function statusLine(result: FoundRequests | string): string {

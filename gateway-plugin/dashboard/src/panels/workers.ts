@@ -1,7 +1,7 @@
 // The workers page: a sortable table, a search across the whole fleet, and the selected worker's details.
 import { el, setText } from '../dom';
 import { describeFeed } from '../feeds';
-import { count } from '../format';
+import { count, duration } from '../format';
 import { TERMS } from '../glossary';
 import { Panel, type Scene } from '../panel';
 import { resultColumns } from '../results';
@@ -32,6 +32,14 @@ const COLUMNS: Column<ListedWorker>[] = [
   },
   ...resultColumns(),
   { name: 'flight', label: 'In flight', note: 'requests, now', ...numeric(({ requests }) => requests, count) },
+  { name: 'uptime', label: 'Uptime', lowestFirst: true, ...numeric(({ uptime_ms }) => uptime_ms ?? null, duration) },
+  {
+    name: 'restarts',
+    label: 'Restarts',
+    note: 'last hour',
+    hint: 'The restarts that this gateway has seen in the last hour.',
+    ...numeric(({ restarts }) => restarts ?? null, count),
+  },
   {
     name: 'feed',
     label: 'KV events',
