@@ -2,6 +2,7 @@
 import assert from 'node:assert/strict';
 import { after, before, test } from 'node:test';
 
+import { recorded } from '../tools/fake-snapshots.mjs';
 import { serve } from '../tools/fake.mjs';
 import { PAGES, details, launch, open, visit } from './browser.mjs';
 
@@ -71,10 +72,21 @@ test('an outage comes first, and four incidents fit', async () => {
   await on({ outage: true }, SCREEN, async (page) => {
     assert.deepEqual((await texts(page, '.card .word')).slice(0, 2), ['Outage', 'Partitioned']);
     assert.equal(await onScreen(page, '.incident'), 4);
-    assert.match((await texts(page, '.incident'))[0], /^No worker is left[\s\S]*since 0\ss \(30\ss\)\s+Where\s+w0[\s\S]*Effect\s+Every[\s\S]*What to do\s+Start/);
+    assert.match((await texts(page, '.incident'))[0], /^No worker is left[\s\S]*since 0\ss \(30\ss\)\s*Runbook\s+Where\s+w0[\s\S]*Effect\s+Every[\s\S]*What to do\s+Start[\s\S]*Preceded by: gw-1 reloaded/);
     assert.deepEqual(await texts(page, '.incident code'), ['block_bytes', 'block_bytes']);
     await visit(page, 'convergence');
     assert.match((await texts(page, '#verdict'))[0], /Connected\s+3 of 4/);
+  });
+});
+
+test('only HTTPS runbook URLs become links', async () => {
+  const snapshots = recorded({ seconds: 1, outage: true });
+  const { incidents } = snapshots.at(-1);
+  incidents[1].runbook = 'javascript:alert(1)';
+  delete incidents[2].runbook;
+  delete incidents[2].changes;
+  await on({ snapshots }, SCREEN, async (page) => {
+    assert.deepEqual(await page.locator('.incident a[href]').evaluateAll((links) => links.map(({ href }) => href)), [incidents[0].runbook]);
   });
 });
 

@@ -2,7 +2,7 @@
 import { attr, el, setRich, setText } from '../dom';
 import { duration, moment } from '../format';
 import type { Scene } from '../panel';
-import type { Incident } from '../snapshot';
+import type { Change, Incident } from '../snapshot';
 import { icon } from './card';
 
 export class Incidents {
@@ -44,6 +44,23 @@ function heading(count: number): string {
   return count === 1 ? '1 incident' : `${count} incidents, worst first`;
 }
 
+export function runbookLink(): HTMLElement {
+  return el('a', { class: 'runbook', target: '_blank', rel: 'noreferrer', hidden: true }, 'Runbook');
+}
+
+/** Points a link at a runbook entry. Recordings are untrusted, so anything but an HTTPS URL hides the link. */
+export function setRunbook(link: HTMLElement, url = ''): void {
+  link.hidden = !url.startsWith('https://');
+  attr(link, 'href', link.hidden ? null : url);
+}
+
+/** Lists the restarts and reloads that preceded an incident. Returns an empty string if there were none. */
+export function describeChanges(changes: Change[] | undefined, simulated: boolean): string {
+  if (!changes?.length) return '';
+  const texts = changes.map(({ t_ms, text }) => `${text} (${moment(t_ms, simulated, false)})`);
+  return `Preceded by: ${texts.join('; ')}`;
+}
+
 class IncidentRow {
   readonly root: HTMLElement;
   private readonly what = el('h3', { class: 'what' });
@@ -51,6 +68,8 @@ class IncidentRow {
   private readonly since = el('span', { class: 'since' });
   private readonly effect = el('dd', { class: 'effect' });
   private readonly action = el('dd', { class: 'action' });
+  private readonly changes = el('p', { class: 'changes' });
+  private readonly runbook = runbookLink();
 
   constructor({ kind, severity }: Incident) {
     const word = severity === 'critical' ? 'critical' : 'warning';
@@ -64,9 +83,10 @@ class IncidentRow {
         {},
         icon(word),
         this.what,
-        el('p', {}, el('span', { class: 'severity' }, severity), ' since ', this.since),
+        el('p', {}, el('span', { class: 'severity' }, severity), ' since ', this.since, this.runbook),
       ),
       el('dl', {}, labelled('Where', this.where), labelled('Effect', this.effect), labelled('What to do', this.action)),
+      this.changes,
     );
   }
 
@@ -79,5 +99,7 @@ class IncidentRow {
     );
     setRich(this.effect, incident.effect);
     setRich(this.action, incident.action);
+    setText(this.changes, describeChanges(incident.changes, simulated));
+    setRunbook(this.runbook, incident.runbook);
   }
 }
