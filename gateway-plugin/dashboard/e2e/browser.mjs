@@ -55,7 +55,7 @@ export async function until(page, what, deadline, wanted) {
 const firstScreen = (page) => page.evaluate(() => ({
   serving: document.querySelector('#serving').dataset.word,
   verdict: document.querySelector('#verdict').dataset.word,
-  connected: document.querySelector('#verdict dd').textContent,
+  reason: document.querySelector('#verdict .why').textContent,
   incidents: [...document.querySelectorAll('.incident')].map((row) => ({
     kind: row.dataset.kind,
     isOnScreen: row.offsetHeight > 0 && row.getBoundingClientRect().bottom <= innerHeight,

@@ -40,7 +40,7 @@ async function withFleet({ fleet: options, prepare }, body) {
     fleet.talk(5);
     const { page, close } = await open(browser, fleet.gateways[0].admin, SCREEN);
     try {
-      await until(page, 'a healthy start', performance.now() + SETTLED_MS, (shown) => isGood(shown) && shown.incidents.length === 0 && shown.connected === '5 of 5' && fleet.answered >= 10);
+      await until(page, 'a healthy start', performance.now() + SETTLED_MS, (shown) => isGood(shown) && shown.incidents.length === 0 && shown.reason === '5 gateways agree' && fleet.answered >= 10);
       await body(fleet, page);
     } finally {
       await close();
@@ -71,7 +71,7 @@ async function check(fault, number, fleet, page) {
   const healing = performance.now();
   await fault.heal(fleet);
   // Other incidents can report for a minute that a gateway was stalled.
-  await until(page, 'healing', healing + SETTLED_MS, (shown) => isGood(shown) && shown.connected === '5 of 5' && !shown.incidents.some(({ kind }) => kind in fault.incidents));
+  await until(page, 'healing', healing + SETTLED_MS, (shown) => isGood(shown) && shown.reason === '5 gateways agree' && !shown.incidents.some(({ kind }) => kind in fault.incidents));
   const healed = seconds(healing);
   await pause(AFTERWARDS_MS);
   const verdicts = await page.evaluate(() => globalThis.verdicts);

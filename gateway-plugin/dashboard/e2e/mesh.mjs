@@ -8,7 +8,7 @@ import { after, before, test } from 'node:test';
 import { details, launch, open, visit, word } from './browser.mjs';
 import { Fleet, pause } from './fleet.mjs';
 
-const PANELS = ['matrix', 'ribbon', 'propagation', 'cuts', 'traffic', 'clocks', 'routing', 'events'];
+const PANELS = ['matrix', 'ribbon', 'propagation', 'cuts', 'traffic', 'gateways', 'routing', 'events'];
 const SEEN_MS = 2000;
 /** Verdicts have hysteresis: the other gateways must confirm the loss, and it must last for 2 s. The limit is that of all incidents. */
 const VERDICT_MS = 10_000;
@@ -39,7 +39,8 @@ const shown = (page, name) => page.evaluate((gateway) => {
 }, name);
 
 async function tables(page) {
-  await visit(page, 'convergence');
+  await details(page);
+  await page.locator('#ribbon').scrollIntoViewIfNeeded();
   for (const panel of ['matrix', 'ribbon']) {
     const table = page.locator(`#${panel} details`);
     if (!(await table.evaluate((of) => of.open))) await table.locator('summary').click();

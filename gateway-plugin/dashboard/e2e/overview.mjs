@@ -49,12 +49,13 @@ const misplaced = (page) => page.evaluate(() => {
   });
 });
 
-test('the first screen has the verdicts, four charts, and the aspects of a single model', async () => {
+test('the first screen has the verdicts above the playback controls, and six charts', async () => {
   await on({}, { ...SCREEN, hash: '#t=10' }, async (page) => {
     assert.deepEqual(await texts(page, '.card .word'), ['Served', 'Converged']);
     assert.deepEqual(await texts(page, '#incidents'), ['No incidents']);
-    assert.deepEqual([await onScreen(page, '.charts canvas'), await onScreen(page, '.aspect')], [4, 5]);
-    assert.deepEqual((await texts(page, '.charts dd')).map((text) => text.replace(/\s/, ' ')), ['46.5/s', '0 %', '202 ms', '901 ms', '77.8 %', '6', '2']);
+    assert.equal(await onScreen(page, '.charts canvas'), 6);
+    assert.ok((await page.locator('#serving').boundingBox()).y < (await page.locator('.timebar').boundingBox()).y);
+    assert.deepEqual((await texts(page, '.charts dd:visible')).map((text) => text.replace(/\s/, ' ')), ['46.5/s', '44.2/s', '2.3/s', '5578/s', '202 ms', '901 ms', '24 ms', '77.8 %', '6', '2']);
     assert.match((await texts(page, '[data-aspect="headroom"]'))[0], /5 workers needed, 6 available[\s\S]*Cheapest to remove\s+w3/);
     assert.equal(await page.locator('#models table').isVisible(), false, 'the numbers of the charts appear once');
   });
@@ -75,7 +76,7 @@ test('an outage comes first, and four incidents fit', async () => {
     assert.match((await texts(page, '.incident'))[0], /^No worker is left[\s\S]*since 0\ss \(30\ss\)\s*Runbook\s+Where\s+w0[\s\S]*Effect\s+Every[\s\S]*What to do\s+Start[\s\S]*Preceded by: gw-1 reloaded/);
     assert.deepEqual(await texts(page, '.incident code'), ['block_bytes', 'block_bytes']);
     await visit(page, 'convergence');
-    assert.match((await texts(page, '#verdict'))[0], /Connected\s+3 of 4/);
+    assert.match((await texts(page, '#summary h2'))[0], /gw-4 is cut off/);
   });
 });
 
@@ -120,7 +121,7 @@ test('nothing overlaps or scrolls sideways at 390 px, in light and dark, with 5 
 test('terms are explained by keyboard and by touch', async () => {
   await on({}, { ...PHONE, touch: true }, async (page) => {
     const tip = page.locator('.tip');
-    await page.locator('#verdict h2 .term').focus();
+    await page.locator('.runbook').focus();
     await page.keyboard.press('Tab');
     assert.match(await tip.innerText(), /^Requests finished per second/);
     await page.keyboard.press('Escape');
@@ -142,6 +143,8 @@ test('without a connection, no answer is good', async () => {
     await page.waitForSelector('#app[data-connection="broken"]');
     assert.deepEqual(await texts(page, '.card .word'), ['Unknown', 'Unknown']);
     assert.equal(await page.locator('#incidents').isVisible(), false);
+    await visit(page, 'convergence');
+    assert.equal(await page.getAttribute('.diagnosis', 'data-word'), 'unknown');
   } finally {
     await close();
   }

@@ -5,9 +5,9 @@ import { after, before, test } from 'node:test';
 
 import { recorded } from '../tools/fake-snapshots.mjs';
 import { serve } from '../tools/fake.mjs';
-import { details, launch, open, visit, word } from './browser.mjs';
+import { details, launch, open, word } from './browser.mjs';
 
-const PANELS = ['matrix', 'ribbon', 'propagation', 'cuts', 'traffic', 'clocks', 'routing', 'events'];
+const PANELS = ['matrix', 'ribbon', 'propagation', 'cuts', 'traffic', 'gateways', 'routing', 'events'];
 let browser;
 before(async () => { browser = await launch(); });
 after(async () => { await browser?.close(); });
@@ -43,7 +43,7 @@ test('every panel has data, at 2, 8 and 64 gateways, without scrolling sideways'
         await page.locator(`#${panel}`).scrollIntoViewIfNeeded();
         await page.waitForSelector(`#${panel}[data-state="ok"]`, { timeout: 5000 });
       }
-      for (const canvas of ['#matrix .stage canvas', '#ribbon canvas[role=img]', '#propagation canvas', '#cuts canvas', '#clocks canvas', '#traffic canvas', '#routing canvas']) {
+      for (const canvas of ['#matrix .stage canvas', '#ribbon canvas[role=img]', '#propagation canvas', '#cuts canvas', '#traffic canvas', '#routing canvas']) {
         assert.ok((await painted(page, canvas)) >= 2, `${canvas} is drawn at ${gateways} gateways and ${width} px`);
       }
       const [wide, room] = await page.evaluate(() => [document.documentElement.scrollWidth, document.documentElement.clientWidth]);
@@ -136,7 +136,7 @@ test('the page can be used with the keyboard', async () => {
         return `${on.closest('.panel, .card')?.id ?? on.closest('nav, header')?.className ?? ''}${outlined ? '' : ' WITHOUT A VISIBLE FOCUS'}`;
       }));
     }
-    for (const place of ['top', 'tabs', 'verdict', 'timebar', 'matrix', 'ribbon', 'clocks', 'events']) assert.ok(reached.has(place), `${place} is reached by Tab: ${[...reached]}`);
+    for (const place of ['top', 'tabs', 'verdict', 'timebar', 'matrix', 'ribbon', 'gateways', 'events']) assert.ok(reached.has(place), `${place} is reached by Tab: ${[...reached]}`);
     assert.deepEqual([...reached].filter((place) => place.includes('WITHOUT')), []);
   });
 });
@@ -157,6 +157,7 @@ test('one of 2,000 workers is found and opened with keys, on a phone', async () 
 
 test('the matrix can be read with keys and as a table', async () => {
   await on({ playback: true }, { hash: '#/convergence?t=33' }, async (page) => {
+    await details(page);
     const canvas = page.locator('#matrix .stage canvas');
     await page.locator('.live, .timebar select').first().focus();
     await canvas.focus();
@@ -174,7 +175,7 @@ test('the matrix can be read with keys and as a table', async () => {
 
 test('a click on the ribbon or an event moves the cursor', async () => {
   await on({ playback: true }, {}, async (page) => {
-    await visit(page, 'convergence');
+    await details(page);
     await page.locator('#ribbon').scrollIntoViewIfNeeded();
     const box = await page.locator('#ribbon canvas[role=img]').boundingBox();
     await page.mouse.click(box.x + box.width * 0.5, box.y + 10);
@@ -185,6 +186,19 @@ test('a click on the ribbon or an event moves the cursor', async () => {
     assert.equal(new URL(page.url()).hash, '#/convergence?t=40');
     await page.locator('#events input').fill('gw-2 replica ID');
     assert.equal(await page.locator('#events li button').count(), 1);
+  });
+});
+
+test('the convergence page names the one of 64 gateways that is cut off, and its history moves the cursor', async () => {
+  await on({ playback: true, snapshots: recorded({ gateways: 64, seconds: 30, every_ms: 2000 }) }, { hash: '#/convergence?t=30' }, async (page) => {
+    const rows = page.locator('#gateways tbody tr');
+    assert.match(await text(page, '#summary h2'), /^Network partition: gw-64 is cut off/);
+    assert.match(await rows.first().innerText(), /^gw-64\s+Unreachable/);
+    await page.getByRole('button', { name: 'Show the other 52 (52 in sync)' }).click();
+    assert.equal(await rows.count(), 64);
+
+    await page.locator('.history').first().click();
+    await page.locator('#summary h2', { hasText: 'All 64 gateways are in sync' }).waitFor();
   });
 });
 

@@ -57,7 +57,7 @@ class App {
       this.cursor.playing = false;
       this.cursor.seek(t_ms);
     });
-  private readonly pages = new Pages(this.seek, () => this.scheduleDraw());
+  private readonly pages: Pages;
   private readonly timeBar: TimeBar;
   private readonly title = el('span', { class: 'label' });
   private readonly status = el('span', { class: 'status', role: 'status' }, 'connecting');
@@ -91,6 +91,7 @@ class App {
       },
       setSpan: (span_ms) => this.moveCursor(() => this.window.resize(span_ms)),
     });
+    this.pages = new Pages(this.timeBar.root, this.seek, () => this.scheduleDraw());
 
     this.buildLayout();
     document.addEventListener('keydown', (event) => this.onKey(event));
@@ -122,7 +123,7 @@ class App {
     header.append(this.reloadButton, this.createThemePicker());
     this.reloadButton.addEventListener('click', () => location.reload());
 
-    this.root.append(skipLink, header, this.timeBar.root, this.banner, this.pages.root, this.createFooter());
+    this.root.append(skipLink, header, this.banner, this.pages.root, this.createFooter());
     this.pages.show(readRoute(location.hash).page);
     this.watchViewport();
   }

@@ -6,6 +6,7 @@
 // A worker's "coverage" is the set of blocks that a replica believes it has cached. When the cache is full, the replica
 // makes a "cut": it raises the worker's "watermark", and drops all blocks last used before that time. Replicas that
 // have applied the same updates must have the same watermarks, so any difference is reported as a "mismatch".
+import { HealthTracker, type GatewayHealth } from './convergence/health';
 import { pluralize } from './format';
 import { sum } from './series';
 import type { CoverageView, GatewayView, MeshSnapshot, Phase, RepairView, RoutingView, TrafficView } from './snapshot';
@@ -47,6 +48,7 @@ export interface Rate {
 /** The values derived for one snapshot. `null` means unknown. */
 export interface Derived {
   lanes: Map<string, Lane>;
+  health: Map<string, GatewayHealth>;
   /** A histogram of the propagation delays of the updates applied since the previous snapshot. */
   propagation: number[] | null;
   /** Mesh traffic per second, summed over all reporting gateways. */
@@ -120,6 +122,7 @@ export function imbalance(values: number[]): number | null {
 
 /** Derives values from consecutive snapshots. Use one instance per snapshot sequence. */
 export class Deriver {
+  private readonly health = new HealthTracker();
   private lastReports = new Map<string, LastReport>();
   /** The last known coverage, keyed by worker ID and then by gateway name. */
   private coverage = new Map<string, Map<string, CoverageView>>();
@@ -130,6 +133,7 @@ export class Deriver {
   next(snapshot: MeshSnapshot, t_ms = snapshot.t_ms): Derived {
     const derived: Derived = {
       lanes: new Map(snapshot.gateways.map((gateway) => [gateway.name, lane(gateway)])),
+      health: this.health.next(snapshot, t_ms),
       propagation: null,
       traffic: null,
       applied: null,

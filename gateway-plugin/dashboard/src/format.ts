@@ -79,24 +79,17 @@ export function wholePercent(ratio: number | null): string {
   return ratio === null ? '–' : `${Math.round(ratio * 100)}${THIN}%`;
 }
 
-/** Formats a clock offset with an explicit sign and an optional error margin, such as "+3 ± 0.4 ms". */
-export function signed(ms: number, error_ms: number | null = null): string {
+/** Formats a clock offset with an explicit sign, such as "+3 ms". */
+export function signed(ms: number): string {
   const magnitude = Math.abs(ms);
   const inSeconds = magnitude >= 10_000;
   const value = digits(inSeconds ? magnitude / 1000 : Math.round(magnitude * 10) / 10);
 
-  let margin = '';
-  if (error_ms !== null) {
-    const error = inSeconds ? error_ms / 1000 : error_ms;
-    margin = ` ± ${digits(Math.max(0.01, Math.round(error * 100) / 100))}`;
-  }
-
-  let sign = '';
+  let sign = '±';
   if (ms > 0) sign = '+';
   else if (ms < 0) sign = MINUS;
-  else if (error_ms === null) sign = '±';
 
-  return `${sign}${value}${margin}${THIN}${inSeconds ? 's' : 'ms'}`;
+  return `${sign}${value}${THIN}${inSeconds ? 's' : 'ms'}`;
 }
 
 const pad = (value: number, width = 2): string => String(value).padStart(width, '0');

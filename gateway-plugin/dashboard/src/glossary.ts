@@ -39,8 +39,6 @@ export const TERMS = {
   update:
     'A single change to the shared state, such as "this worker now has this prompt". The protocol calls it an op.',
   lag: 'Replication lag: how many updates one gateway is behind another, and for how long.',
-  connected:
-    'The gateways that this gateway can reach, directly or through others. Gateways that have shut down are not counted.',
   'state group': 'Gateways whose replicas are in sync share a letter and a colour. A is the largest group.',
 
   // Workers.

@@ -3,6 +3,7 @@ import 'uplot/dist/uPlot.min.css';
 import './style.css';
 import './table.css';
 import './overview/overview.css';
+import './convergence/convergence.css';
 
 import { start } from './app';
 

@@ -1,12 +1,13 @@
 // The five pages and their tabs. To save CPU, only the current page's panels are drawn, and only near the viewport.
 import type { Connection } from './connection';
+import { Gateways } from './convergence/gateways';
+import { Summary } from './convergence/summary';
 import { attr, el, setText } from './dom';
 import { CHARTS, Chart } from './overview/chart';
 import { Incidents } from './overview/incidents';
 import { Models } from './overview/models';
 import { Verdicts, crashMessage } from './overview/verdicts';
 import type { Panel, Scene } from './panel';
-import { Clocks } from './panels/clocks';
 import { Cuts } from './panels/cuts';
 import { Events } from './panels/events';
 import { Matrix } from './panels/matrix';
@@ -23,6 +24,7 @@ import type { Seek } from './timepanel';
 export class Pages {
   private readonly verdicts = new Verdicts();
   private readonly incidents = new Incidents();
+  private readonly summary = new Summary();
   private readonly panels: Panel[] = [];
   private readonly content: Record<PageName, HTMLElement[]>;
   private readonly incidentBadge = el('span', { class: 'count', title: 'Incidents', hidden: true });
@@ -31,15 +33,18 @@ export class Pages {
   );
   private readonly page = el('div', { class: 'page' });
   readonly nav = el('nav', { class: 'tabs', 'aria-label': 'Pages' }, ...this.tabs);
-  readonly root = el('main', { tabindex: -1 }, this.verdicts.root, this.page);
+  readonly root = el('main', { tabindex: -1 });
   /** Set when panels have just been revealed, before the browser reports which of them are in view. */
   private isRevealed = false;
 
   /** Creates all panels. `seek` moves the time cursor, and `scheduleDraw` requests a call to `draw`. */
   constructor(
+    timeBar: HTMLElement,
     seek: Seek,
     private readonly scheduleDraw: () => void,
   ) {
+    this.root.append(this.verdicts.root, timeBar, this.page);
+
     const events = this.register(new Events(seek));
     const charts = el('div', { class: 'charts' }, ...CHARTS.map((spec) => this.register(new Chart(spec, seek))));
 
@@ -68,7 +73,7 @@ export class Pages {
   /** Marks everything as unreliable after the page has crashed. */
   showCrash(why: string, connection: Connection): void {
     this.verdicts.waiting(crashMessage(why));
-    this.incidents.root.hidden = this.incidentBadge.hidden = true;
+    this.summary.root.hidden = this.incidents.root.hidden = this.incidentBadge.hidden = true;
     for (const panel of this.panels) panel.showState(connection, 0);
   }
 
@@ -85,6 +90,7 @@ export class Pages {
     );
     setText(this.incidentBadge, String(incidents.length));
     if (this.incidents.root.isConnected) this.incidents.draw(scene);
+    if (this.summary.root.isConnected) this.summary.draw(scene);
 
     for (const panel of this.panels) {
       if (!panel.root.isConnected || panel.root.closest('details:not([open])')) continue;
@@ -117,24 +123,28 @@ export class Pages {
     return panel.root;
   }
 
-  /** Creates the convergence panels, followed by the protocol details, which start out collapsed. */
+  /** Creates the summary and the gateway table, followed by the protocol details, which start out collapsed. */
   private buildConvergencePage(seek: Seek): HTMLElement[] {
     const column = (...panels: Panel[]): HTMLElement =>
       el('div', { class: 'column' }, ...panels.map((panel) => this.register(panel)));
-    const main = el('div', { class: 'panels' }, column(new Matrix()), column(new Ribbon(seek), new Propagation(seek)));
 
     const details = el(
       'details',
       { id: 'details' },
-      el('summary', {}, 'Protocol details', el('span', {}, 'predictions, clocks, evictions, repair and traffic')),
+      el(
+        'summary',
+        {},
+        'Protocol details',
+        el('span', {}, 'for debugging Covey: lag between pairs, propagation delay, evictions and repair traffic'),
+      ),
       el(
         'div',
         { class: 'panels' },
-        column(new Routing(seek), new Clocks()),
-        column(new Cuts(seek), new Traffic(seek)),
+        column(new Matrix(), new Routing(seek)),
+        column(new Ribbon(seek), new Propagation(seek), new Cuts(seek), new Traffic(seek)),
       ),
     );
     details.addEventListener('toggle', () => this.reveal());
-    return [main, details];
+    return [this.summary.root, this.register(new Gateways(seek)), details];
   }
 }

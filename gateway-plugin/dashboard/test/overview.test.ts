@@ -3,8 +3,6 @@ import { describe, expect, it } from 'vitest';
 import { Cursor } from '../src/cursor';
 import { ASPECTS, headroom, latency, missesSlo, cacheSizing } from '../src/overview/aspects';
 import { CHARTS } from '../src/overview/chart';
-import { connected } from '../src/overview/verdicts';
-import { bars } from '../src/panels/clocks';
 import { parseSnapshot } from '../src/snapshot';
 import { Store } from '../src/store';
 import { model, results, snapshot } from './made';
@@ -55,11 +53,6 @@ describe('a playback', () => {
     cursor.start();
     expect(cursor.index()).toBe(1);
   });
-  it('does not count the other side of a partition as connected', () => expect(connected({ ...snapshot(1, 0).verdict, seen: 5, missing: 3 })).toBe('5 of 8'));
-});
-
-it('the clock measurements of 63 gateways are one bar', () => {
-  expect(bars(Array.from({ length: 63 }, (_, ms) => ({ from: '', ms, half_ms: 1 })))).toEqual([{ ms: 31, half_ms: 32 }]);
 });
 
 it('an incident without an action is rejected', () => {

@@ -5,7 +5,6 @@ import { bytes, count, duration, moment, percent, signed, ticks, tiny, TICKS_MAX
 import { describeFeed } from '../src/feeds';
 import { parseSnapshot, parseInfo, parseRecording, type FeedView, type MeshSnapshot } from '../src/snapshot';
 import { isCurrent, isUnreachable, linkState, displayOrder } from '../src/order';
-import { estimates } from '../src/panels/clocks';
 import { matchesFilter } from '../src/panels/events';
 import { laneRuns } from '../src/panels/ribbon';
 import { Store } from '../src/store';
@@ -88,14 +87,6 @@ describe('the ribbon', () => {
   });
 });
 
-describe('clocks', () => {
-  it('are converted to offsets from the median', () => {
-    const of = snapshot(1, 0, [gateway('a', { clock_ahead_ms: -2, links: [null, [true, 0, 0, 0, 800, 5]] }), gateway('b', { links: [[true, 0, 0, 0, 800, -5], null] })]);
-    expect(estimates(of, 1)).toEqual([{ from: 'a', ms: 3, half_ms: 0.4 }]);
-    expect(estimates(of, 0)).toEqual([]);
-  });
-});
-
 describe('events', () => {
   it('are found by all words, and by level', () => {
     const of = event('no recent exchange', { gateway: 'gw-4', kind: 'link', level: 'warn' });
@@ -175,7 +166,7 @@ describe('text', () => {
     expect([3, 250, 1250, 42_900, 243_000, 7_500_000].map((value) => plain(duration(value)))).toEqual(['3 ms', '250 ms', '1.3 s', '42 s', '4 min 3 s', '2 h 5 min']);
     expect([percent(null), plain(percent(0.5)), plain(percent(1))]).toEqual(['–', '50.0 %', '100 %']);
     expect([signed(3), signed(-1.25), signed(0)].map(plain)).toEqual(['+3 ms', '−1.3 ms', '±0 ms']);
-    expect([signed(420, 0.345), signed(0, 0.5), signed(-12_500, 3)].map(plain)).toEqual(['+420 ± 0.35 ms', '0 ± 0.5 ms', '−12.5 ± 0.01 s']);
+    expect(plain(signed(-12_500))).toBe('−12.5 s');
     expect(plain(moment(12_500, true))).toBe('12.50 s');
   });
   it('has ticks at round times', () => {

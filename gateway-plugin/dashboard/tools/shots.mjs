@@ -41,12 +41,12 @@ try {
   await fleet.workers[1].process.kill();
   await pause(8000);
   await shot(browser, admin, 'cut-off-dark', { scheme: 'dark', selector: '.incident[data-kind="partition"]' });
+  await shot(browser, `${admin}#/convergence`, 'convergence');
   fleet.switch.heal();
   await fleet.startWorker(fleet.workers[1]);
   // The results cover the last minute, and the timeline still shows the partition.
   await pause(65_000);
   await shot(browser, admin, 'light', { selector: '[data-aspect="cache curve"] li' });
-  await shot(browser, `${admin}#/convergence`, 'convergence');
   for (const name of ['workers', 'tenants', 'requests']) await shot(browser, `${admin}#/${name}`, name, { height: 560 });
   await shot(browser, admin, 'dark', { scheme: 'dark' });
   await shot(browser, admin, 'narrow', { width: 390, height: 844, scale: 2 });

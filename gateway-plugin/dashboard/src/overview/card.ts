@@ -1,5 +1,5 @@
-// A verdict card: a question, a one-word answer, the reason, and optional supporting numbers.
-import { attr, el, factList, setRich, setText, svg, type Fact } from '../dom';
+// A verdict card: a question, a one-word answer, and the reason.
+import { attr, el, setRich, setText, svg } from '../dom';
 
 /** SVG paths for the icons. Every answer has a distinct shape, so that its meaning does not depend on colour. */
 const SHAPES = {
@@ -52,14 +52,13 @@ export class Card {
   private readonly why = el('p', { class: 'why' }, 'Waiting for the first snapshot.');
   private readonly past = el('span', { class: 'past', hidden: true });
 
-  constructor(id: string, question: HTMLElement, facts: Fact[] = []) {
+  constructor(id: string, question: HTMLElement) {
     this.root = el(
       'section',
       { id, class: 'card', 'aria-labelledby': `${id}-title`, 'data-word': 'unknown' },
       el('header', {}, el('h2', { id: `${id}-title` }, question), this.past),
       el('p', { class: 'answer', role: 'status' }, this.icon, this.word),
       this.why,
-      factList({ class: 'facts' }, facts),
     );
   }
 

@@ -1,21 +1,15 @@
 // The two verdict cards: whether requests are being served, and whether the gateways' replicas have converged.
 import type { Connection } from '../connection';
-import { attr, el, fact, setFact } from '../dom';
-import { count, duration, moment, pluralize } from '../format';
+import { el } from '../dom';
+import { moment } from '../format';
 import { explain } from '../glossary';
 import type { Scene } from '../panel';
-import type { VerdictView } from '../snapshot';
 import { verdictClass } from '../theme';
 import { Card, unknown, type Answer } from './card';
 
 export class Verdicts {
-  private readonly facts = {
-    connected: fact(explain('connected', 'Connected')),
-    lag: fact(explain('lag', 'Max lag')),
-    converged: fact('Converged'),
-  };
   private readonly serving = new Card('serving', explain('serving', 'Are requests served?'));
-  private readonly mesh = new Card('verdict', explain('mesh', 'Has the mesh converged?'), Object.values(this.facts));
+  private readonly mesh = new Card('verdict', explain('mesh', 'Are the gateways in sync?'));
   readonly root = el('div', { class: 'cards' }, this.serving.root, this.mesh.root);
 
   waiting(why: string): void {
@@ -28,11 +22,6 @@ export class Verdicts {
     const past = isPast ? moment(snapshot.t_ms, simulated) : null;
     this.serving.show(displayedVerdict(snapshot.serving, connection, isPast, quiet_ms), past);
     this.mesh.show(displayedVerdict(verdict, connection, isPast, quiet_ms), past);
-
-    setFact(this.facts.connected, connected(verdict));
-    attr(this.facts.connected.root, 'data-alarm', verdict.missing > 0 ? 'true' : null);
-    setFact(this.facts.lag, ...lag(verdict));
-    setFact(this.facts.converged, convergedTime(verdict, snapshot.t_ms));
   }
 }
 
@@ -54,21 +43,4 @@ export function displayedVerdict(
   if (connection.kind === 'broken' && !isPast)
     return unknown(`Disconnected, last snapshot ${Math.floor(quiet_ms / 1000)} s ago: ${word}. ${why}`);
   return { word: verdictClass(word), text: word.charAt(0).toUpperCase() + word.slice(1), why };
-}
-
-export function connected({ seen, missing }: VerdictView): string {
-  return seen + missing === 0 ? '–' : `${seen} of ${seen + missing}`;
-}
-
-export function lag({ worst_lag_ops: updates, worst_lag_ms: ms }: VerdictView): [value: string, note: string] {
-  if (updates === null) return ['unknown', ''];
-  if (updates === 0) return ['none', ''];
-  return [`${count(updates)} ${pluralize(updates, 'update')}`, ms === null ? '' : `for ${duration(ms)}`];
-}
-
-/** Says how long the mesh has been converged, when it is expected to converge, or when it last was. */
-export function convergedTime({ word, since_ms, converged_ms, eta_ms }: VerdictView, t_ms: number): string {
-  if (word === 'converged') return `for ${duration(Math.max(0, t_ms - since_ms))}`;
-  if (word === 'converging' && eta_ms !== null) return `in about ${duration(eta_ms)}`;
-  return converged_ms === null ? 'not yet' : `${duration(Math.max(0, t_ms - converged_ms))} ago`;
 }

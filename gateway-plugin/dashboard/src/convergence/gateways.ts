@@ -1,0 +1,215 @@
+// The gateway table: one row per gateway, worst first, with its condition, the evidence for it, and its history.
+import { attr, el, setText } from '../dom';
+import { duration, moment, pluralize } from '../format';
+import { TERMS } from '../glossary';
+import { compareNames } from '../order';
+import { icon } from '../overview/card';
+import { Panel, type Scene } from '../panel';
+import type { Entry } from '../store';
+import type { Seek } from '../timepanel';
+import { describeOffset, describeUpdates } from './diagnosis';
+import { CONDITIONS, LAG_MS_MAX, type Condition, type GatewayHealth } from './health';
+import { describeStart } from './summary';
+
+/** How many rows are shown until the user asks for all. */
+const ROWS_MAX = 12;
+const OFFSET_SHOWN_MS = 100;
+const WORST_FIRST = Object.keys(CONDITIONS);
+
+interface Column {
+  label: string;
+  text(gateway: GatewayHealth, scene: Scene, peers: number): string;
+  /** The conditions that this column is the evidence for. The cell is highlighted while one of them applies. */
+  explains: Condition[];
+}
+
+const COLUMNS: Column[] = [
+  { label: 'Since', text: describeStart, explains: [] },
+  { label: 'Behind by', text: describeLag, explains: ['lagging', 'syncing'] },
+  {
+    label: 'Connection',
+    text: (gateway, _, peers) => describeConnection(gateway, peers),
+    explains: ['isolated', 'unreachable', 'link_down'],
+  },
+  { label: 'Clock', text: describeClock, explains: ['wrong_clock'] },
+];
+
+export class Gateways extends Panel {
+  private readonly tbody = el('tbody');
+  private readonly historyTitle = el('th', { scope: 'col' });
+  private readonly toggle = el('button', { type: 'button', class: 'more' });
+  private readonly faults = el('p', { class: 'quiet' });
+  private rows = new Map<string, GatewayRow>();
+  private showsAll = false;
+  private scene: Scene | null = null;
+
+  constructor(private readonly seek: Seek) {
+    super('gateways', 'Gateways', TERMS.mesh);
+    const labels = ['Gateway', 'State', ...COLUMNS.map(({ label }) => label)];
+    const header = el('tr', {}, ...labels.map((label) => el('th', { scope: 'col' }, label)), this.historyTitle);
+    this.legend.append(
+      'Each gateway keeps its own index of what the workers have cached, and sends updates to the others.',
+    );
+    this.body.append(el('table', {}, el('thead', {}, header), this.tbody), this.toggle, this.faults);
+
+    this.toggle.addEventListener('click', () => {
+      this.showsAll = !this.showsAll;
+      if (this.scene) this.draw(this.scene);
+    });
+  }
+
+  protected paint(scene: Scene): string | null {
+    this.scene = scene;
+    const { entry, store, window, simulated, snapshot } = scene;
+    const gateways = [...entry.derived.health.values()].sort(compareHealth);
+    if (gateways.length === 0) return 'No gateway is running.';
+
+    const peers = gateways.filter(({ condition }) => condition !== 'left').length - 1;
+    const isSplit = gateways.some(({ condition }) => condition === 'unreachable');
+    const entries = store.entriesToDraw(window.from_ms, window.to_ms);
+
+    // Reuse the existing rows, so that a text selection survives new snapshots.
+    const previous = this.rows;
+    this.rows = new Map();
+    for (const gateway of this.showsAll ? gateways : gateways.slice(0, ROWS_MAX)) {
+      const row = previous.get(gateway.name) ?? new GatewayRow((fraction) => this.seekTo(fraction));
+      row.draw(gateway, scene, peers, isSplit);
+      row.drawHistory(periods(entries, gateway.name), scene);
+      this.rows.set(gateway.name, row);
+    }
+    const haveRowsChanged = [...previous.keys()].join() !== [...this.rows.keys()].join();
+    if (haveRowsChanged) this.tbody.replaceChildren(...[...this.rows.values()].map(({ root }) => root));
+
+    const range = [window.from_ms, window.to_ms].map((t_ms) => moment(t_ms, simulated, false));
+    setText(this.historyTitle, `History, ${range.join(' to ')}`);
+    this.toggle.hidden = gateways.length <= ROWS_MAX;
+    setText(this.toggle, this.showsAll ? 'Show fewer' : `Show the other ${describeCounts(gateways.slice(ROWS_MAX))}`);
+    this.faults.hidden = snapshot.faults.length === 0;
+    setText(this.faults, `Simulated faults: ${snapshot.faults.map(({ text }) => text).join('; ')}`);
+    return null;
+  }
+
+  override moveCursor(scene: Scene): void {
+    // While following a live stream, the cursor line is moved out of sight.
+    const position = scene.cursor.live ? -10 : windowPercent(scene.cursor.t_ms(), scene);
+    this.tbody.style.setProperty('--cursor', `${position}%`);
+  }
+
+  private seekTo(fraction: number): void {
+    if (!this.scene) return;
+    const { from_ms, to_ms } = this.scene.window;
+    this.seek(from_ms + fraction * (to_ms - from_ms));
+  }
+}
+
+class GatewayRow {
+  private readonly name = el('span');
+  private readonly viewerNote = el('small');
+  private readonly state = el('td', { class: 'state' });
+  private readonly cells = COLUMNS.map((column) => ({ column, cell: el('td', { 'data-label': column.label }) }));
+  private readonly history = el('div', { class: 'history' });
+  readonly root = el(
+    'tr',
+    {},
+    el('th', { scope: 'row' }, this.name, this.viewerNote),
+    this.state,
+    ...this.cells.map(({ cell }) => cell),
+    el('td', {}, this.history),
+  );
+
+  /** `onSeek` receives the position of a click in the history, from 0 to 1. */
+  constructor(onSeek: (fraction: number) => void) {
+    this.history.addEventListener('pointerup', ({ clientX, button }) => {
+      const { left, width } = this.history.getBoundingClientRect();
+      if (button === 0) onSeek((clientX - left) / width);
+    });
+  }
+
+  /** `isSplit` says that some gateways are unreachable, so that nobody is known to be in sync with the whole mesh. */
+  draw(gateway: GatewayHealth, scene: Scene, peers: number, isSplit: boolean): void {
+    const style = CONDITIONS[gateway.condition];
+    const label = isSplit && gateway.condition === 'in_sync' ? 'In sync on this side' : style.label;
+    attr(this.root, 'data-word', style.word);
+    setText(this.name, gateway.name);
+    setText(this.viewerNote, gateway.name === scene.snapshot.source.viewer ? ' this gateway' : '');
+    if (this.state.textContent !== label) this.state.replaceChildren(icon(style.icon), label);
+
+    for (const { column, cell } of this.cells) {
+      setText(cell, column.text(gateway, scene, peers));
+      cell.classList.toggle('evidence', column.explains.includes(gateway.condition));
+    }
+  }
+
+  drawHistory(history: Period[], scene: Scene): void {
+    const bars = history.map(({ condition, from_ms, to_ms }) => {
+      const { label, word } = CONDITIONS[condition];
+      const title = `${label} for ${duration(to_ms - from_ms)}`;
+      const bar = el('span', { role: 'img', title, 'data-word': word, 'data-label': label });
+      bar.style.left = `${windowPercent(from_ms, scene)}%`;
+      bar.style.right = `${100 - windowPercent(to_ms, scene)}%`;
+      return bar;
+    });
+    this.history.replaceChildren(...bars);
+  }
+}
+
+interface Period {
+  condition: Condition;
+  from_ms: number;
+  to_ms: number;
+}
+
+/** Run-length encodes a gateway's conditions. No period covers a time without snapshots. */
+export function periods(entries: Entry[], name: string): Period[] {
+  const found: Period[] = [];
+  let open: Period | undefined;
+
+  for (const { t_ms, gap, derived } of entries) {
+    if (gap) open = undefined;
+    if (open) open.to_ms = t_ms;
+
+    const condition = derived.health.get(name)?.condition;
+    if (condition === open?.condition) continue;
+    open = condition && { condition, from_ms: t_ms, to_ms: t_ms };
+    if (open) found.push(open);
+  }
+  return found;
+}
+
+function windowPercent(t_ms: number, { window: { from_ms, to_ms } }: Scene): number {
+  return 100 * Math.max(0, Math.min(1, (t_ms - from_ms) / Math.max(1, to_ms - from_ms)));
+}
+
+function compareHealth(one: GatewayHealth, other: GatewayHealth): number {
+  return (
+    WORST_FIRST.indexOf(one.condition) - WORST_FIRST.indexOf(other.condition) || compareNames(one.name, other.name)
+  );
+}
+
+/** Counts gateways by condition, as in "52 (2 lagging, 50 in sync)". */
+function describeCounts(gateways: GatewayHealth[]): string {
+  const counts = Object.entries(CONDITIONS).flatMap(([name, { label }]) => {
+    const { length } = gateways.filter(({ condition }) => condition === name);
+    return length === 0 ? [] : [`${length} ${label.toLowerCase()}`];
+  });
+  return `${gateways.length} (${counts.join(', ')})`;
+}
+
+function describeLag({ lag, condition }: GatewayHealth): string {
+  if (!lag) return condition === 'in_sync' || condition === 'left' ? '–' : 'unknown';
+  if (lag.ms < LAG_MS_MAX) return condition === 'syncing' ? 'unknown' : 'less than 1 s';
+  return lag.updates === 0 ? duration(lag.ms) : `${duration(lag.ms)}, ${describeUpdates(lag.updates)}`;
+}
+
+function describeConnection({ silent_ms, connectedPeers }: GatewayHealth, peers: number): string {
+  if (silent_ms !== null) return `silent for ${duration(silent_ms)}`;
+  if (connectedPeers === null) return '–';
+  return peers === 0 ? 'no peers' : `${connectedPeers} of ${peers} ${pluralize(peers, 'peer')}`;
+}
+
+function describeClock({ condition, clock_ahead_ms }: GatewayHealth): string {
+  if (clock_ahead_ms === null) return '–';
+  // Small offsets are within the measurement error, and would only distract.
+  const isNegligible = condition !== 'wrong_clock' && Math.abs(clock_ahead_ms) < OFFSET_SHOWN_MS;
+  return isNegligible ? 'OK' : describeOffset(clock_ahead_ms);
+}
