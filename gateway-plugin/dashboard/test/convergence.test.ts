@@ -77,6 +77,9 @@ describe('a gateway', () => {
     state.verdict.missing = 2;
     expect(conditions(state)).toEqual(['isolated', 'unreachable', 'unreachable']);
   });
+  it('is not called unreachable while it is still connecting', () => {
+    expect(conditions(mesh({ link: (_, to) => to === 2 && cell(false) }))[2]).toBe('unknown');
+  });
   it('is reachable through a third gateway', () => {
     expect(conditions(mesh({ word: 'partitioned', link: (from, to) => from + to === 2 && SILENT }))).toEqual(['link_down', 'in_sync', 'link_down']);
   });

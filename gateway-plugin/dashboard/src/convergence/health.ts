@@ -89,8 +89,8 @@ function observe(snapshot: MeshSnapshot, gateway: GatewayView, index: number, re
 
   if (!reachable.has(index)) {
     const silent_ms = Math.min(...[...reachable].map((listener) => silence_ms(gateways[listener], index)));
-    // A gateway that nobody has heard from yet is probably still starting.
-    if (silent_ms === Infinity) return { ...unmeasured, condition: 'unknown' };
+    // A gateway that nobody has heard from yet, or that was just announced, is probably still connecting.
+    if (silent_ms === Infinity || silent_ms <= SILENT_MS_MAX) return { ...unmeasured, condition: 'unknown' };
     return { ...unmeasured, condition: 'unreachable', silent_ms };
   }
   if (isStale(gateway)) return { ...unmeasured, condition: 'unknown' };
