@@ -59,6 +59,9 @@ describe('the diagnosis', () => {
   ])('is "%s"', (expected, options) => {
     expect(diagnoses(options).map(({ headline }) => headline.replaceAll('\u202f', ' '))).toEqual([expected]);
   });
+  it('puts a broken link before the lag that it may cause', () => {
+    expect(diagnoses({ word: 'partitioned', link: lastLags, kinds: ['pair_cut'] })).toMatchObject([{ headline: 'pair_cut' }, {}]);
+  });
   it('advises a restart only after a lag has lasted', () => {
     expect(diagnoses({ word: 'converging', link: lastLags })[0]?.action).toMatch(/^Wait/);
     expect(diagnoses({ word: 'converging', link: lastLags, kinds: ['lagging'] })[0]?.action).toMatch(/restart/);

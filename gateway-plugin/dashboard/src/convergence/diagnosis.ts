@@ -78,7 +78,11 @@ export function diagnose(state: State, gateways: GatewayHealth[]): Diagnosis[] {
   for (const incident of incidents) {
     if (!diagnoses.some((diagnosis) => diagnosis.incident === incident)) diagnoses.push(fromIncident(incident, state));
   }
-  return diagnoses.length > 0 ? diagnoses : [withoutKnownProblem(state, members)];
+  if (diagnoses.length === 0) return [withoutKnownProblem(state, members)];
+
+  // Gateways that are catching up come last, because any of the other problems may be the cause.
+  const rank = ({ style }: Diagnosis): number => Number(style.word === 'converging');
+  return diagnoses.sort((one, other) => rank(one) - rank(other));
 }
 
 export function unknownState(detail: string): Diagnosis {
