@@ -39,7 +39,7 @@ const conditions = (state: MeshSnapshot) => health(state).map(({ condition }) =>
 const diagnoses = (options: Mesh) => diagnose(mesh(options), health(mesh(options)));
 const lastLags: Mesh['link'] = (from) => from === 2 && LATE;
 const cutAt = (first: number): Mesh['link'] => (from, to) => (from < first) !== (to < first) && SILENT;
-const slowClock = { clock: 'behind', clock_ahead_ms: -29_999 };
+const slowClock = { clock: 'behind', clock_ahead_ms: -30_000 };
 
 describe('the diagnosis', () => {
   it.each<[string, Mesh]>([

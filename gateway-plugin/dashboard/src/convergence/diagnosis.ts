@@ -96,10 +96,7 @@ export function unknownState(detail: string): Diagnosis {
 }
 
 export function describeOffset(ahead_ms: number): string {
-  // Round to the displayed precision, so that an offset of 29.999 s reads as 30 s.
-  const size_ms = Math.abs(ahead_ms);
-  const rounded_ms = size_ms < 9950 ? size_ms : Math.round(size_ms / 1000) * 1000;
-  return `${duration(rounded_ms)} ${ahead_ms > 0 ? 'fast' : 'slow'}`;
+  return `${duration(Math.abs(ahead_ms))} ${ahead_ms > 0 ? 'fast' : 'slow'}`;
 }
 
 export function describeUpdates(updates: number): string {
