@@ -62,7 +62,8 @@ it('an incident without an action is rejected', () => {
 
 it('an omitted outcome is zero, but is unknown in a recording without outcomes', () => {
   const store = new Store();
-  for (const [index, outcomes_per_s] of [{ empty: 2 }, {}, undefined].entries()) store.push({ ...snapshot(index, index), results: results({ outcomes_per_s }) });
+  const outcomes: (Record<string, number> | undefined)[] = [{ empty: 2 }, {}, undefined];
+  for (const [index, outcomes_per_s] of outcomes.entries()) store.push({ ...snapshot(index, index), results: results({ outcomes_per_s }) });
   const empty = CHARTS[0]?.lines.find(({ label }) => label === 'empty');
   expect(store.entries.map((entry) => empty?.value(entry))).toEqual([2, 0, null]);
 });
