@@ -51,7 +51,7 @@ $(PAGE)/node_modules/.package-lock.json: $(PAGE)/package-lock.json
 
 # The build fails after it has written this file if the page is too large.
 .DELETE_ON_ERROR:
-$(PAGE)/dist/index.html.gz: $(PAGE)/node_modules/.package-lock.json $(shell find $(PAGE)/src $(PAGE)/test $(PAGE)/tools $(PAGE)/*.*)
+$(PAGE)/dist/index.html.gz: $(PAGE)/node_modules/.package-lock.json gateway-plugin/docs/runbook.md $(shell find $(PAGE)/src $(PAGE)/test $(PAGE)/tools $(PAGE)/*.*)
 	cd $(PAGE) && npm run build --silent
 
 docs: ## Build the documentation site into target/site (needs Python 3.11)

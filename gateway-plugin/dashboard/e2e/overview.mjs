@@ -80,14 +80,18 @@ test('an outage comes first, and four incidents fit', async () => {
   });
 });
 
-test('only HTTPS runbook URLs become links', async () => {
+test('each incident links to its entry in the bundled runbook', async () => {
   const snapshots = recorded({ seconds: 1, outage: true });
   const { incidents } = snapshots.at(-1);
-  incidents[1].runbook = 'javascript:alert(1)';
-  delete incidents[2].runbook;
   delete incidents[2].changes;
   await on({ snapshots }, SCREEN, async (page) => {
-    assert.deepEqual(await page.locator('.incident a[href]').evaluateAll((links) => links.map(({ href }) => href)), [incidents[0].runbook]);
+    const links = await page.locator('.incident a[href]').evaluateAll((anchors) => anchors.map(({ href }) => href));
+    assert.equal(links.length, incidents.length);
+    for (const [index, link] of links.entries()) {
+      const { kind } = incidents[index];
+      assert.ok(link.endsWith(`#${kind}`));
+      assert.ok((await (await fetch(link)).text()).includes(`id="${kind}"`), link);
+    }
   });
 });
 

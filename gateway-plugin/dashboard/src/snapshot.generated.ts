@@ -83,9 +83,10 @@ export type Headroom = {
   compute_utilization: number,
   cache_utilization: number | null,
   needed_workers: number,
-  is_held: boolean,
   limit: string,
   cheapest_worker: string | null,
+  is_held: boolean,
+  is_slo_unreachable: boolean,
 };
 
 export type Incident = {
@@ -97,7 +98,6 @@ export type Incident = {
   effect: string,
   action: string,
   changes: Array<Change>,
-  runbook: string,
 };
 
 export type LinkView = [boolean, number | null, number | null, number | null, number | null, number | null];
@@ -208,7 +208,7 @@ export type ReplicaView = {
 
 export type ResultsView = {
   requests_per_s: number,
-  outcomes_per_s: { [key in string]?: number },
+  outcomes_per_s: { [key in string]: number },
   top_error: string | null,
   failed_ratio: number | null,
   abandoned_ratio: number | null,

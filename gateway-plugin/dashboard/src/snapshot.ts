@@ -147,7 +147,6 @@ const WORKER = fields({
 const INCIDENT = fields({
   ...sameType(['kind', 'severity', 'what', 'where', 'effect', 'action'], text),
   changes: optional(list(fields({ t_ms: safeInteger, text }))),
-  runbook: optional(text),
   since_ms: safeInteger,
 });
 

@@ -30,7 +30,7 @@ function mesh({ size = 3, word = 'converged', kinds = [], last, link }: Mesh, t_
 
   const made = snapshot(t_ms, t_ms, gateways);
   made.verdict.word = word;
-  made.incidents = kinds.map((kind) => ({ kind, severity: 'warning', what: kind, where: '', since_ms: 10_000, effect: '', action: '', changes: [], runbook: '' }));
+  made.incidents = kinds.map((kind) => ({ kind, severity: 'warning', what: kind, where: '', since_ms: 10_000, effect: '', action: '', changes: [] }));
   return made;
 }
 

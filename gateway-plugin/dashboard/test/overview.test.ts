@@ -9,7 +9,7 @@ import { model, results, snapshot } from './made';
 
 describe('a model', () => {
   const withCurve = (ratios: number[]) => model({ curve: { capacity_tokens: 1, points: ratios.map((ratio, at) => [2 ** (at - 2), ratio]) } });
-  const needing = (needed_workers: number) => model({ headroom: { compute_utilization: 0.5, cache_utilization: null, needed_workers, is_held: false, limit: 'compute', cheapest_worker: 'w7' } });
+  const needing = (needed_workers: number) => model({ headroom: { compute_utilization: 0.5, cache_utilization: null, needed_workers, is_held: false, is_slo_unreachable: false, limit: 'compute', cheapest_worker: 'w7' } });
 
   it('shows no second hit ratio in its cache curve', () => {
     const texts = ['−36 points', '−16 points', '+11 points', '+14 points'].map((text) => ({ text }));

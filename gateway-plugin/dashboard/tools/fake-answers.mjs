@@ -19,7 +19,7 @@ export function answers(mesh) {
   const requests_per_s = pools.reduce((sum, { results: of }) => sum + of.requests_per_s, 0);
   return {
     serving: { ...serving, since_ms: mesh.start_ms },
-    incidents: incidents(mesh).map((incident) => ({ changes: [], runbook: `https://covey.example/runbook#${incident.kind}`, ...incident })),
+    incidents: incidents(mesh).map((incident) => ({ changes: [], ...incident })),
     results: { ...results(mesh, 0), requests_per_s },
     models: pools,
     tenants: Array.from({ length: Math.min(tenants, ROWS_MAX) }, (_, at) => tenant(mesh, at)),

@@ -63,7 +63,7 @@ class DiagnosisCard {
     setText(this.since, lasted ? `since ${describeStart(lasted, scene)}` : '');
     setText(this.measured, lasted ? describeResults(lasted.for_ms, scene) : '');
     setText(this.changes, describeChanges(incident?.changes, scene.simulated));
-    setRunbook(this.runbook, incident?.runbook);
+    setRunbook(this.runbook, incident?.kind);
   }
 }
 

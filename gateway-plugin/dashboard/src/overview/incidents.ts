@@ -1,4 +1,5 @@
 // The incident list, worst first. Each row says what is wrong, where, since when, what the effect is, and what to do.
+import runbookUrl from 'virtual:runbook';
 import { attr, el, setRich, setText } from '../dom';
 import { duration, moment } from '../format';
 import type { Scene } from '../panel';
@@ -48,10 +49,10 @@ export function runbookLink(): HTMLElement {
   return el('a', { class: 'runbook', target: '_blank', rel: 'noreferrer', hidden: true }, 'Runbook');
 }
 
-/** Points a link at a runbook entry. Recordings are untrusted, so anything but an HTTPS URL hides the link. */
-export function setRunbook(link: HTMLElement, url = ''): void {
-  link.hidden = !url.startsWith('https://');
-  attr(link, 'href', link.hidden ? null : url);
+/** Points a link at the runbook entry for a kind of incident, or hides the link if there is no incident. */
+export function setRunbook(link: HTMLElement, kind: string | undefined): void {
+  link.hidden = kind === undefined;
+  attr(link, 'href', kind === undefined ? null : `${runbookUrl}#${kind}`);
 }
 
 /** Lists the restarts and reloads that preceded an incident. Returns an empty string if there were none. */
@@ -100,6 +101,6 @@ class IncidentRow {
     setRich(this.effect, incident.effect);
     setRich(this.action, incident.action);
     setText(this.changes, describeChanges(incident.changes, simulated));
-    setRunbook(this.runbook, incident.runbook);
+    setRunbook(this.runbook, incident.kind);
   }
 }

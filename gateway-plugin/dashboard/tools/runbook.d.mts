@@ -1,0 +1,4 @@
+// Types for the runbook plugin.
+import type { Plugin } from 'vite';
+
+export function runbook(): Plugin;
