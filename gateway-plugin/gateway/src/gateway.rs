@@ -13,7 +13,6 @@ use covey_router::Router;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use crate::admin::handover::BaselineExchange;
 use crate::config::{Config, ConfigError, ConfigSource};
 use crate::discovery::Services;
 use crate::http::budgets::Budgets;
@@ -23,6 +22,7 @@ use crate::proxy::frontend::Frontend;
 use crate::proxy::readers::ParserPool;
 use crate::proxy::upstream::Upstream;
 use crate::reload::{Reloader, Rotation};
+use crate::telemetry::baselines::BaselineExchange;
 use crate::telemetry::record::Telemetry;
 use crate::telemetry::{Counters, Decisions};
 

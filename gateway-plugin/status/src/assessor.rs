@@ -348,7 +348,13 @@ impl Assessor {
             return (Serving::Waiting, reason);
         }
 
-        let tenant_note = self.traffic.unserved_tenant_note().unwrap_or_default();
+        let tenant_incident = self
+            .active_incidents()
+            .find(|incident| incident.kind == IncidentKind::TenantFailing);
+        let tenant_note = match tenant_incident {
+            Some(incident) => format!("; but {}", incident.text.summary),
+            None => self.traffic.unserved_tenant_note().unwrap_or_default(),
+        };
         let subject_and_verb = plural(total, "worker is accepting", "workers are accepting");
         let reason = format!(
             "{eligible} of {total} {subject_and_verb} requests{starting_note}{tenant_note}"

@@ -5,10 +5,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use covey_router::engine::{Report, UNTRACKED};
-
 use crate::changes::{ChangeKind, ChangeLog};
-use crate::results::counts::fraction;
+use crate::engine_reading::{CacheCounters, EngineReading};
 use crate::results::{MINUTE_MS, STEP_MS};
 use crate::worker::WorkerView;
 
@@ -19,23 +17,6 @@ const UNLISTED_MS: u64 = 900_000;
 /// This many restarts within [`CRASH_LOOP_MS`] are a crash loop.
 const CRASH_LOOP_RESTARTS: usize = 3;
 const CRASH_LOOP_MS: u64 = 1_200_000;
-/// Earlier start times cannot be Unix times of running engines.
-const START_MS_MIN: u64 = 1_000_000_000_000;
-
-/// The values in an engine's latest metrics whose changes matter.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct EngineReading {
-    /// Identifies the engine's process. `None` if the engine does not reveal its restarts.
-    pub(crate) boot_id: Option<String>,
-    pub(crate) cache: Option<CacheCounters>,
-}
-
-/// The prompt tokens that an engine looked up in its prefix cache, and those that it found.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct CacheCounters {
-    pub(crate) queried_tokens: u64,
-    pub(crate) hit_tokens: u64,
-}
 
 /// What is known about each worker's past, by worker ID. Times are on the assessor's monotonic clock.
 #[derive(Debug, Default)]
@@ -49,6 +30,7 @@ struct Engine {
     pool: Option<String>,
     listed_ms: u64,
     reading: EngineReading,
+    read_ms: u64,
     /// Whether the worker is up. `None` until it has been up once.
     is_up: Option<bool>,
     restarts_ms: VecDeque<u64>,
@@ -63,52 +45,6 @@ pub(crate) struct CrashLoop<'a> {
     pub(crate) pool: &'a str,
     /// The mean time between the latest restarts.
     pub(crate) interval_ms: u64,
-}
-
-impl From<Report> for EngineReading {
-    fn from(report: Report) -> Self {
-        let hit_tokens = report
-            .hits
-            .device_tokens
-            .saturating_add(report.hits.loaded_tokens);
-        Self {
-            cache: report.queried_tokens.map(|queried_tokens| CacheCounters {
-                queried_tokens,
-                hit_tokens,
-            }),
-            boot_id: (report.boot_id != UNTRACKED).then_some(report.boot_id),
-        }
-    }
-}
-
-impl EngineReading {
-    /// Returns the Unix time at which the engine's process started, if its boot ID is that.
-    fn start_ms(&self) -> Option<u64> {
-        let seconds: f64 = self.boot_id.as_ref()?.parse().ok()?;
-        let start_ms = (seconds * 1e3) as u64;
-        (start_ms >= START_MS_MIN).then_some(start_ms)
-    }
-}
-
-impl CacheCounters {
-    pub(crate) const fn plus(self, other: Self) -> Self {
-        Self {
-            queried_tokens: self.queried_tokens.saturating_add(other.queried_tokens),
-            hit_tokens: self.hit_tokens.saturating_add(other.hit_tokens),
-        }
-    }
-
-    pub(crate) fn hit_ratio(self) -> Option<f64> {
-        fraction(self.hit_tokens, self.queried_tokens)
-    }
-
-    /// Returns the increase since an earlier reading, or `None` if the counters were reset.
-    fn since(self, earlier: Self) -> Option<Self> {
-        Some(Self {
-            queried_tokens: self.queried_tokens.checked_sub(earlier.queried_tokens)?,
-            hit_tokens: self.hit_tokens.checked_sub(earlier.hit_tokens)?,
-        })
-    }
 }
 
 impl EngineHistory {
@@ -219,16 +155,16 @@ impl Engine {
             self.is_up = worker.up.or(self.is_up);
         }
 
-        // Several processes behind one address take turns to answer. Only the youngest one is followed.
+        // Several processes behind one address take turns to answer. The youngest one is followed while it does.
         let reading = &worker.engine;
-        if reading.start_ms() < self.reading.start_ms() {
+        if reading.start_ms() < self.reading.start_ms() && now_ms - self.read_ms < MINUTE_MS {
             return false;
         }
+        self.read_ms = now_ms;
 
         let has_restarted = match (&self.reading.boot_id, &reading.boot_id) {
             (Some(before), Some(now)) => before != now,
-            (Some(_), None) => return false,
-            (None, _) => is_back_up,
+            (None, _) | (_, None) => is_back_up,
         };
         if has_restarted {
             self.restarts_ms.push_back(now_ms);

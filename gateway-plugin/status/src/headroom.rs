@@ -114,7 +114,7 @@ pub(crate) struct Sample {
 pub(crate) struct Estimator {
     /// The samples from the last minute, oldest first.
     samples: VecDeque<Sample>,
-    /// The largest mean batch size that the pool's workers have run.
+    /// The largest mean batch size that the pool's workers have sustained with long requests.
     proven_batch: f64,
 }
 
@@ -123,9 +123,6 @@ impl Estimator {
         self.samples
             .retain(|old| sample.at_ms - old.at_ms <= MINUTE_MS);
         self.samples.push_back(sample);
-        self.proven_batch = self
-            .proven_batch
-            .max(sample.running / sample.busy_workers.max(1.0));
     }
 
     /// Returns the mean number of requests that were running in the last seconds.
@@ -137,8 +134,13 @@ impl Estimator {
 
     /// Estimates the headroom from `counts`, which covers the last `seconds`. Returns `None` if the pool has no
     /// workers.
-    pub(crate) fn headroom(&self, counts: &Counts, seconds: f64, slo: &Slo) -> Option<Headroom> {
-        let latest = self.samples.back().filter(|sample| sample.workers > 0.0)?;
+    pub(crate) fn headroom(
+        &mut self,
+        counts: &Counts,
+        seconds: f64,
+        slo: &Slo,
+    ) -> Option<Headroom> {
+        let latest = *self.samples.back().filter(|sample| sample.workers > 0.0)?;
         let workers = self.mean(|sample| Some(sample.workers))?;
 
         // Little's law gives the mean number of running requests, but only from those that have finished. It misses long
@@ -181,6 +183,12 @@ impl Estimator {
         let has_long_requests = running * seconds > LONG_REQUEST_S * counts.offered() as f64;
         let needed_for_running =
             if is_mostly_unfinished || (has_long_requests && latest.usage.slots.is_none()) {
+                let busy_workers = self
+                    .samples
+                    .iter()
+                    .map(|sample| sample.busy_workers)
+                    .fold(1.0, f64::max);
+                self.proven_batch = self.proven_batch.max(running / busy_workers);
                 running / self.proven_batch.max(PROVEN_BATCH_MIN)
             } else {
                 0.0

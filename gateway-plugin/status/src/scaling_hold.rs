@@ -18,6 +18,7 @@ pub(crate) struct ScalingHold {
     /// Pairs of a time and the workers needed then, for the last minute.
     recent: VecDeque<(u64, f64)>,
     outage: Option<Outage>,
+    was_failing: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -47,17 +48,22 @@ impl ScalingHold {
         self.recent.retain(|(at_ms, _)| now_ms - at_ms < MINUTE_MS);
         if let Some(headroom) = estimate
             && headroom.needed_workers > 0.0
-            && !is_failing
         {
             self.recent.push_back((now_ms, headroom.needed_workers));
         }
 
-        if is_failing && self.outage.is_none() {
-            let needed_workers = self
-                .recent
-                .iter()
-                .map(|(_, needed)| *needed)
-                .reduce(f64::max);
+        // The setting limits each hold, but a lasting minor failure must not use up the hold for a later outage.
+        let is_mostly_served = minute.completed() > minute.failed() + minute.rate_limited;
+        let was_failing = std::mem::replace(&mut self.was_failing, is_failing);
+        let is_holding = self.is_holding(now_ms);
+        if is_failing && (!was_failing || (is_mostly_served && !is_holding)) {
+            let still_held = if is_holding {
+                self.outage.and_then(|outage| outage.needed_workers)
+            } else {
+                None
+            };
+            let recent = self.recent.iter().map(|(_, needed)| *needed);
+            let needed_workers = recent.chain(still_held).reduce(f64::max);
             self.outage = Some(Outage {
                 start_ms: now_ms,
                 unserved_ms: now_ms,

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use covey_crdt::id::WorkerId;
 
 use crate::changes::{ChangeKind, ChangeLog};
-use crate::engine_history::{CacheCounters, EngineHistory};
+use crate::engine_history::EngineHistory;
+use crate::engine_reading::CacheCounters;
 use crate::findings::history::{self, SpeedHistory};
 use crate::findings::symptoms::ABANDONED_MIN;
 use crate::findings::{Finding, latency};

@@ -11,7 +11,7 @@ use covey_router::workers::{Ineligible, ModelCard, Worker};
 use covey_router::{Role, Router};
 use serde::{Deserialize, Serialize};
 
-use crate::engine_history::EngineReading;
+use crate::engine_reading::EngineReading;
 
 /// A worker, as one gateway sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

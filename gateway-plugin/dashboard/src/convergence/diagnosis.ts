@@ -113,7 +113,7 @@ function explainUnreachable({ affected, others, incident }: Evidence): Explanati
       detail:
         'No messages pass between the two sides, so neither learns where the other sends prompts. A crash of the whole other side would look the same.',
       effect:
-        'Some may be slower. Each side keeps serving, but a conversation that changes sides may miss the cache, or get a 404 for a stored response.',
+        'Yes, some. Every running gateway keeps serving, but a conversation that changes sides may be slower, and gets a 404 if it uses previous_response_id.',
       action,
     };
   }
@@ -185,7 +185,7 @@ function catchUpAction({ affected, others, incident }: Evidence): string {
   const suspects = affected.length > others.length ? 'all gateways' : names(affected);
   const checks = `the CPU load, packet loss and log on ${suspects}`;
   if (incident || affected.some(({ for_ms }) => for_ms >= CATCH_UP_MS))
-    return `Check ${checks}. If a gateway makes no progress, restart it so that it copies a fresh index.`;
+    return `Check ${checks}. If a gateway is no closer after a minute, restart it so that it copies a fresh index.`;
   return `Wait: gateways normally catch up within ${duration(CATCH_UP_MS)}. If this takes longer, check ${checks}.`;
 }
 

@@ -10,11 +10,9 @@ use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use covey_status::text::list;
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
+use serde::Deserialize;
 
-use super::handover::Handover;
+use super::peer_queries::{PeerQuery, REQUESTS_MAX, query_all_gateways};
 use super::printable::{printable, printable_report};
 use crate::gateway::Gateway;
 use crate::telemetry::decisions::{
@@ -25,8 +23,6 @@ use crate::telemetry::decisions::{
 const LIST_LEN_DEFAULT: usize = 20;
 /// The maximum number of decisions that `/decisions` lists.
 const LIST_LEN_MAX: usize = 1_000;
-/// The maximum number of requests that the dashboard lists, across all gateways.
-const REQUESTS_MAX: usize = 50;
 /// The prefix of the error message for an unknown request ID. The admin client checks for it.
 pub(crate) const NO_DECISION: &str = "no decision";
 
@@ -129,77 +125,4 @@ pub(crate) async fn serve_requests(
 
     Json(serde_json::json!({"requests": requests, "unanswered": unresponsive_peers}))
         .into_response()
-}
-
-/// A query from one gateway to another. Queries and responses are JSON, so that later versions can add fields.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) enum PeerQuery {
-    /// Asks for the [`DecisionView`]s with this request ID.
-    Request(String),
-    /// Asks for the first [`RequestRow`]s in this order.
-    List(Order),
-    /// Asks for a [`Handover`].
-    Handover,
-}
-
-/// Runs a query locally and on every peer. Returns the combined results, and the names of the peers that sent no usable
-/// response.
-pub(super) async fn query_all_gateways<T: DeserializeOwned>(
-    gateway: &Arc<Gateway>,
-    query: PeerQuery,
-) -> (Vec<T>, Vec<String>) {
-    let query = serde_json::to_vec(&query).expect("plain data should serialize to JSON");
-    let (local, peers) = tokio::join!(
-        run_query(gateway, &query),
-        gateway.mesh().query_peers(&query)
-    );
-
-    let mut results = serde_json::from_slice::<Vec<T>>(&local).unwrap_or_default();
-    let mut unresponsive_peers = Vec::new();
-    for (peer, response) in peers {
-        match response.and_then(|json| serde_json::from_slice::<Vec<T>>(&json).ok()) {
-            Some(items) => results.extend(items),
-            None => unresponsive_peers.push(peer.to_string()),
-        }
-    }
-
-    (results, unresponsive_peers)
-}
-
-/// Responds to queries from peers, one at a time, until the task is aborted.
-pub(crate) async fn serve_peer_queries(gateway: Arc<Gateway>) {
-    loop {
-        let request = gateway.mesh().question().await;
-        let response = run_query(&gateway, &request.bytes).await;
-        request.respond(&response);
-    }
-}
-
-/// Runs an encoded [`PeerQuery`] against the local decisions and returns a JSON array. Returns no bytes if the query
-/// cannot be parsed, for example because it comes from a newer version.
-async fn run_query(gateway: &Arc<Gateway>, query: &[u8]) -> Vec<u8> {
-    let gateway = Arc::clone(gateway);
-    let query = serde_json::from_slice(query);
-
-    // A query may scan all stored decisions, which must not block a request thread.
-    let scan = spawn_blocking(move || {
-        let decisions = gateway.decisions();
-        let name = gateway.router().config().mesh.name.to_string();
-
-        match query? {
-            PeerQuery::List(order) => {
-                serde_json::to_vec(&decisions.rows(&name, order, REQUESTS_MAX))
-            }
-            PeerQuery::Handover => Handover::encode(&gateway),
-            PeerQuery::Request(id) => {
-                let mut found = decisions.for_request(&id);
-                for decision in &mut found {
-                    decision.gateway = Some(name.clone());
-                }
-                serde_json::to_vec(&found)
-            }
-        }
-    });
-
-    scan.await.ok().and_then(Result::ok).unwrap_or_default()
 }

@@ -3,25 +3,15 @@
 //! Otherwise, a rolling update that locks all clients out would also erase the evidence, and they would look like
 //! scanners. The [`Handover`] is a one-time copy that affects only health reports. It is not replicated state.
 
-use std::sync::Arc;
-use std::time::Duration;
-
 use covey_status::own::LastServed;
-use covey_status::{Baseline, Scope, SnapshotBuilder};
-use parking_lot::Mutex;
+use covey_status::{Baseline, Scope};
 use serde::{Deserialize, Serialize};
-use tokio::time::sleep;
 
-use super::decisions::{PeerQuery, query_all_gateways};
 use crate::gateway::Gateway;
 
 const CLIENTS_MAX: usize = 768;
-const BASELINES_MAX: usize = 128;
 /// A response to a peer must stay below 128 KiB.
 const BYTES_MAX: usize = 120 << 10;
-/// Peers are asked this many times, with pauses that double. Links to them come up one after another.
-const ROUNDS: u32 = 8;
-const FIRST_PAUSE: Duration = Duration::from_millis(125);
 
 /// One gateway's knowledge of the traffic that usually succeeds.
 #[derive(Debug, Serialize, Deserialize)]
@@ -30,22 +20,18 @@ pub(super) struct Handover {
     baselines: Vec<(Scope, Baseline)>,
 }
 
-/// Passes baselines to and from the task that builds the snapshots.
-#[derive(Debug, Default)]
-pub(crate) struct BaselineExchange {
-    current: Mutex<Vec<(Scope, Baseline)>>,
-    received: Mutex<Vec<(Scope, Baseline)>>,
-}
-
-impl BaselineExchange {
-    /// Gives the builder the baselines that have arrived from peers, and takes a copy of its own.
-    pub(super) fn synchronize(&self, builder: &mut SnapshotBuilder) {
-        builder.import_baselines(std::mem::take(&mut self.received.lock()));
-        *self.current.lock() = builder.export_baselines(BASELINES_MAX);
-    }
-}
-
 impl Handover {
+    /// Adds a peer's knowledge to this gateway's.
+    pub(super) fn apply(self, gateway: &Gateway) {
+        gateway
+            .telemetry
+            .results
+            .lock()
+            .clients
+            .import(self.clients);
+        gateway.baselines.received.lock().extend(self.baselines);
+    }
+
     /// Returns this gateway's handover as a JSON array with one element.
     pub(super) fn encode(gateway: &Gateway) -> serde_json::Result<Vec<u8>> {
         let mut handover = Self {
@@ -60,32 +46,6 @@ impl Handover {
             }
             handover.clients.truncate(handover.clients.len() / 2);
             handover.baselines.truncate(handover.baselines.len() / 2);
-        }
-    }
-}
-
-/// Fetches the peers' handovers, and returns once every known peer has answered or half a minute has passed.
-pub(crate) async fn fetch(gateway: Arc<Gateway>) {
-    for round in 0..ROUNDS {
-        sleep(FIRST_PAUSE * (1 << round)).await;
-
-        let (handovers, _) = query_all_gateways::<Handover>(&gateway, PeerQuery::Handover).await;
-        // The first handover is this gateway's own.
-        let answered = handovers.len().saturating_sub(1);
-        for handover in handovers.into_iter().skip(1) {
-            gateway
-                .telemetry
-                .results
-                .lock()
-                .clients
-                .import(handover.clients);
-            gateway.baselines.received.lock().extend(handover.baselines);
-        }
-
-        let status = gateway.status().await;
-        let peers = status.peers.iter().filter(|peer| !peer.left).count();
-        if answered >= peers.max(1) {
-            return;
         }
     }
 }

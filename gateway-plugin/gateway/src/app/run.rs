@@ -163,11 +163,11 @@ fn spawn_background_tasks(gateway: &Arc<Gateway>, history: &Arc<History>) -> Joi
 
     tasks.spawn(supervise("peer questions", {
         let gateway = Arc::clone(gateway);
-        move || admin::decisions::serve_peer_queries(Arc::clone(&gateway))
+        move || admin::peer_queries::serve_peer_queries(Arc::clone(&gateway))
     }));
 
     if gateway.mesh().bound_address().is_some() {
-        tasks.spawn(admin::handover::fetch(Arc::clone(gateway)));
+        tasks.spawn(admin::peer_queries::fetch_handovers(Arc::clone(gateway)));
     }
 
     tasks.spawn(admin::snapshots::record(

@@ -43,6 +43,9 @@ pub(crate) trait Protocol: Send + Sync + 'static {
         outbox: Arc<Outbox>,
         stopped: impl Future<Output = ()> + Send,
     ) -> impl Future<Output = ()> + Send;
+
+    /// Reports that a client has rejected the certificate, or does not speak TLS.
+    fn on_failed_handshake(&self, _permit: &ConnectionPermit) {}
 }
 
 /// The settings and limits of a port.
@@ -104,7 +107,13 @@ impl Listener {
         let accepted = async { TlsAcceptor::from(tls).accept(stream).await.map(Box::new) };
         match timeout(HANDSHAKE_TIMEOUT, Box::pin(accepted)).await {
             Ok(Ok(stream)) => protocol.serve(stream, permit, outbox, stopped).await,
-            Ok(Err(error)) => debug!("a TLS handshake failed: {error}"),
+            Ok(Err(error)) => {
+                debug!("a TLS handshake failed: {error}");
+                // A TCP health check closes the connection without a handshake, which gives another kind of error.
+                if error.kind() == io::ErrorKind::InvalidData {
+                    protocol.on_failed_handshake(&permit);
+                }
+            }
             Err(_) => debug!("a TLS handshake took too long"),
         }
     }

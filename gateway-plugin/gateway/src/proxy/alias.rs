@@ -17,22 +17,29 @@ struct ModelField<'a> {
     model: &'a RawValue,
 }
 
-/// If the model in a JSON body or multipart form is an alias, replaces it with the model it points to.
-pub(crate) fn resolve(body: &mut Vec<u8>, aliases: &BTreeMap<String, ModelName>) {
+/// If the model in a JSON body or multipart form is an alias, replaces it with the model it points to, and returns the
+/// alias.
+pub(crate) fn resolve<'a>(
+    body: &mut Vec<u8>,
+    aliases: &'a BTreeMap<String, ModelName>,
+) -> Option<&'a str> {
     if aliases.is_empty() {
-        return;
+        return None;
     }
 
     if let Some(range) = covey_prompt::model_in_form(body) {
-        let name = std::str::from_utf8(&body[range.clone()]).ok();
-        if let Some(model) = name.and_then(|name| target(name, aliases)) {
-            replace_range(body, range, model.into_bytes());
-        }
-    } else if let Some((range, model)) = find_in_json(body, aliases) {
-        let model = serde_json::to_vec(&ModelCard::base(model).id())
-            .expect("a string should serialize to JSON");
-        replace_range(body, range, model);
+        let name = std::str::from_utf8(&body[range.clone()]).ok()?;
+        let (alias, model) = aliases.get_key_value(name)?;
+        replace_range(body, range, ModelCard::base(model).id().into_bytes());
+        return Some(alias);
     }
+
+    let (range, name) = model_in_json(body)?;
+    let (alias, model) = aliases.get_key_value(&name)?;
+    let model = serde_json::to_vec(&ModelCard::base(model).id())
+        .expect("a string should serialize to JSON");
+    replace_range(body, range, model);
+    Some(alias)
 }
 
 fn replace_range(body: &mut Vec<u8>, range: Range<usize>, replacement: Vec<u8>) {
@@ -46,17 +53,14 @@ pub(super) fn target(name: &str, aliases: &BTreeMap<String, ModelName>) -> Optio
     Some(ModelCard::base(aliases.get(name)?).id())
 }
 
-/// If the `model` field of a JSON body is an alias, returns the byte range of its value and the model it points to.
-fn find_in_json<'a>(
-    body: &[u8],
-    aliases: &'a BTreeMap<String, ModelName>,
-) -> Option<(Range<usize>, &'a ModelName)> {
+/// Returns the byte range and the value of a JSON body's `model` field.
+fn model_in_json(body: &[u8]) -> Option<(Range<usize>, String)> {
     let field: ModelField<'_> = serde_json::from_slice(body).ok()?;
     let value = field.model.get();
     if value.len() > NAME_BYTES_MAX {
         return None;
     }
-    let model = aliases.get(&serde_json::from_str::<String>(value).ok()?)?;
+    let model = serde_json::from_str(value).ok()?;
 
     // `value` borrows from `body`, so the pointer difference is its offset.
     let start = value.as_ptr().addr() - body.as_ptr().addr();

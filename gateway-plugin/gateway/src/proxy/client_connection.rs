@@ -61,6 +61,11 @@ struct ClientConnection {
 impl Protocol for Frontend {
     const HAS_IDLE_TIMEOUT: bool = true;
 
+    fn on_failed_handshake(&self, permit: &ConnectionPermit) {
+        self.telemetry
+            .count_protocol_error(permit.peer, "failed TLS handshake");
+    }
+
     /// Serves HTTP requests, followed by the WebSocket session if the connection is upgraded.
     async fn serve(
         self: Arc<Self>,
@@ -130,6 +135,11 @@ impl ClientConnection {
 
         if let Some(Err(error)) = result {
             debug!("a client's connection ended: {error}");
+            if error.downcast_ref().is_some_and(hyper::Error::is_parse) {
+                self.frontend
+                    .telemetry
+                    .count_protocol_error(self.permit.peer, "400 invalid HTTP");
+            }
         }
     }
 

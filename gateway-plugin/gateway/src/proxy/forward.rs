@@ -462,6 +462,7 @@ async fn send_with_retries(
             };
 
         let failure = failed.as_ref().map(|failed| failed.failure);
+        let is_cross_check = dispatch.is_cross_checking();
         let will_retry = match failed {
             Some(failed) if outgoing.is_replayable() => {
                 dispatch.retry(*failed.lease, failed.failure)
@@ -479,7 +480,12 @@ async fn send_with_retries(
             failure,
             Some(Failure::Unreachable | Failure::Transfer { .. })
         );
-        if is_informative_error || (last_response.is_none() && !will_retry) {
+        let replaces_response = if is_cross_check {
+            is_served
+        } else {
+            is_informative_error
+        };
+        if replaces_response || (last_response.is_none() && !will_retry) {
             let response = last_response.insert(result.unwrap_or_else(Fault::response));
             if context.frontend.config.load().exposes_decisions {
                 add_decision_headers(response, &decision);

@@ -347,6 +347,7 @@ impl Observer {
         let ending = match lease.output() {
             output if output.has_error() => Ending::Failed(Fault::Broken),
             output if output.is_partial() => Ending::Unread,
+            output if output.is_unfinished_stream() => Ending::Truncated,
             _ if is_empty => Ending::Empty,
             _ => Ending::Completed,
         };
@@ -445,7 +446,14 @@ impl Observer {
             (Ending::Failed(Fault::Connect), _) => Some(Failure::Unreachable),
             (Ending::Failed(Fault::WorkerUnauthorized), _) => Some(Failure::Unauthorized),
             (Ending::Failed(Fault::Broken | Fault::Silent), _) => Some(Failure::Broken),
-            (Ending::Failed(_) | Ending::Completed | Ending::Aborted | Ending::Unread, _) => None,
+            (
+                Ending::Failed(_)
+                | Ending::Truncated
+                | Ending::Completed
+                | Ending::Aborted
+                | Ending::Unread,
+                _,
+            ) => None,
         };
 
         // A decode worker reports transferred blocks as cache hits, so prompt usage is taken from the prefill worker.

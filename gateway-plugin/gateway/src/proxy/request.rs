@@ -86,7 +86,9 @@ fn edit_and_parse(
     record: &RequestRecord,
     mut buffer: Buffer,
 ) -> Result<(Prepared, Checked), Fault> {
-    alias::resolve(&mut buffer.bytes, &frontend.config.load().aliases);
+    if let Some(alias) = alias::resolve(&mut buffer.bytes, &frontend.config.load().aliases) {
+        record.on_alias(alias);
+    }
     let object = Object::parse(&buffer.bytes);
     let mut checked = rules.check(&buffer.bytes, object.as_ref())?;
 

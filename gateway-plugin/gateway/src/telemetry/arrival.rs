@@ -41,6 +41,7 @@ impl Arrival<'_> {
         }
 
         Some(Caller {
+            address: address_hash(self.peer),
             source: self.source(),
             key: presented_key(self.headers).map(xxh3_64),
             path: xxh3_64(self.path.as_bytes()),
@@ -59,12 +60,15 @@ impl Arrival<'_> {
         // The version is left out, because a client that has been upgraded is still the same client.
         let product = header(USER_AGENT).split(|byte| *byte == b'/').next();
 
-        let address = match self.peer {
-            Some(IpAddr::V4(ip)) => xxh3_64(&ip.octets()),
-            Some(IpAddr::V6(ip)) => xxh3_64(&ip.octets()),
-            None => 0,
-        };
-        let origin = xxh3_64_with_seed(header(FORWARDED_FOR), address);
+        let origin = xxh3_64_with_seed(header(FORWARDED_FOR), address_hash(self.peer));
         xxh3_64_with_seed(product.unwrap_or_default(), origin)
+    }
+}
+
+pub(super) fn address_hash(peer: Option<IpAddr>) -> u64 {
+    match peer {
+        Some(IpAddr::V4(ip)) => xxh3_64(&ip.octets()),
+        Some(IpAddr::V6(ip)) => xxh3_64(&ip.octets()),
+        None => 0,
     }
 }

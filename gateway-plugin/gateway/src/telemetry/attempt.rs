@@ -84,6 +84,8 @@ pub(crate) enum Ending {
     Completed,
     /// The response is complete, but has no output.
     Empty,
+    /// The HTTP body is complete, but the stream in it lacks its final event.
+    Truncated,
     /// The client disconnected.
     Aborted,
     /// The worker failed.
@@ -99,6 +101,7 @@ impl Ending {
         match self {
             Self::Completed => "completed",
             Self::Empty => "empty",
+            Self::Truncated => "truncated",
             Self::Aborted => "aborted",
             Self::Failed(_) => "failed",
             Self::Refused => "refused",

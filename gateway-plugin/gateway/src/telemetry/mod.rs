@@ -8,6 +8,7 @@
 
 pub(crate) mod arrival;
 pub(crate) mod attempt;
+pub(crate) mod baselines;
 pub(crate) mod counters;
 pub(crate) mod decisions;
 pub(crate) mod log_limit;

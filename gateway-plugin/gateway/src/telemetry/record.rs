@@ -6,6 +6,7 @@
 //!
 //! A request makes one *attempt* per worker. A *pool* is the set of workers that serve one base model.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -19,7 +20,7 @@ use tracing::info;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::ACCESS_TARGET;
-use super::arrival::Arrival;
+use super::arrival::{Arrival, address_hash};
 use super::attempt::Attempt;
 use super::counters::{Counters, CountersByModel};
 use super::decisions::{Decisions, RequestRow};
@@ -68,6 +69,24 @@ impl Telemetry {
             has_access_log: config.log.access,
             request_ids: RequestIds::new(xxh3_64(seed.as_bytes())),
         }
+    }
+
+    /// Counts a connection on which the client and the gateway did not understand each other as one failed request.
+    pub(crate) fn count_protocol_error(&self, peer: Option<IpAddr>, error: &str) {
+        let address = address_hash(peer);
+        let caller = Caller {
+            address,
+            source: address,
+            ..Caller::default()
+        };
+        let ended = FinishedRequest {
+            outcome: RequestOutcome::Invalid(error),
+            ..FinishedRequest::default()
+        };
+
+        self.results
+            .lock()
+            .count_from(&caller, None, &ended, unix_ms());
     }
 }
 
@@ -119,6 +138,11 @@ impl RequestRecord {
         }
     }
 
+    /// Records the name that the client used for its model, so that the request is recognized if the alias disappears.
+    pub(crate) fn on_alias(&self, alias: &str) {
+        self.details.lock().model_hash = Some(xxh3_64(alias.as_bytes()));
+    }
+
     /// Records the parsed request: its model, its SLO and the pool whose statistics it counts toward.
     pub(crate) fn on_parsed(&self, router: &Router, request: &Request) {
         let fleet = router.fleet_snapshot();
@@ -140,7 +164,9 @@ impl RequestRecord {
             Some(card) => Target::Pool(card.base.clone()),
             None => Target::UnknownModel(excerpt(requested_model)),
         };
-        details.model_hash = Some(xxh3_64(requested_model.as_bytes()));
+        details
+            .model_hash
+            .get_or_insert_with(|| xxh3_64(requested_model.as_bytes()));
         details.is_stream = request.is_stream;
         details.tokenize_us = request.prompt.tokenize_us;
     }

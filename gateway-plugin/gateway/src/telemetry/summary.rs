@@ -15,6 +15,8 @@ use covey_status::trace::CLIENT_CLOSED;
 use super::attempt::{Attempt, Ending, Tokens};
 use crate::http::fault::Fault;
 
+const TRUNCATED: RequestOutcome<'_> = RequestOutcome::Broken("truncated stream");
+
 /// What is known about a request so far.
 #[derive(Default)]
 pub(super) struct RequestDetails {
@@ -148,9 +150,10 @@ impl<'a> Summary<'a> {
 
     /// Returns the result as the client experienced it, for the model and tenant statistics.
     pub(super) fn for_client(&self) -> FinishedRequest<'_> {
-        let is_empty = self.generating.and_then(Attempt::ending) == Some(Ending::Empty);
+        let ending = self.generating.and_then(Attempt::ending);
         let outcome = match self.status {
-            ..300 if is_empty => RequestOutcome::Empty,
+            ..300 if ending == Some(Ending::Empty) => RequestOutcome::Empty,
+            ..300 if ending == Some(Ending::Truncated) => TRUNCATED,
             ..300 => RequestOutcome::Completed,
             CLIENT_CLOSED => RequestOutcome::Disconnected,
             429 if self.fault == Some(Fault::KeyLimit) => RequestOutcome::RateLimited,
@@ -185,6 +188,7 @@ impl<'a> Summary<'a> {
         let outcome = match result.ending {
             Ending::Completed | Ending::Unread => RequestOutcome::Completed,
             Ending::Aborted => RequestOutcome::Disconnected,
+            Ending::Truncated => TRUNCATED,
             Ending::Empty => RequestOutcome::Empty,
             Ending::Refused if result.status < Some(500) => RequestOutcome::Invalid("status 4xx"),
             Ending::Refused => RequestOutcome::Broken("status 5xx"),

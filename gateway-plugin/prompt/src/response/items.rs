@@ -66,7 +66,7 @@ pub(super) fn read_responses_event(event: &Value, completion: &mut Completion) -
     let usage = &response["usage"];
     EventSummary {
         is_aborted: matches!(status, "incomplete" | "cancelled"),
-        has_finish_reason: false,
+        has_finish_reason: true,
         has_begun: true,
         has_output: false,
         has_error: has_error || status == "failed",

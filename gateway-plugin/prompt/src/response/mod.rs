@@ -54,7 +54,7 @@ struct EventSummary {
     has_error: bool,
     /// Whether the engine ended the request early, without reporting an error.
     is_aborted: bool,
-    /// Whether the event is a chunk with a `finish_reason`.
+    /// Whether the event says why the generation has ended.
     has_finish_reason: bool,
     prompt_tokens: Option<u64>,
     cached_tokens: Option<u64>,
@@ -335,6 +335,21 @@ impl Output {
             && !self.is_partial
             && !self.has_error()
             && self.meter().is_some_and(|meter| !meter.has_output())
+    }
+
+    /// Returns whether a stream has output, but nothing that marks its end. A proxy can cut a stream off and still end
+    /// the HTTP body properly.
+    #[must_use]
+    pub fn is_unfinished_stream(&self) -> bool {
+        let has_end = self.is_done || self.has_finish_reason || self.completion.is_finished();
+        !has_end
+            && self.output_events > 0
+            && !self.is_partial
+            && matches!(
+                self.api,
+                Some(Api::Chat | Api::Completions | Api::Messages | Api::Responses)
+            )
+            && self.meter().is_some_and(TokenMeter::has_events)
     }
 
     /// Returns whether the stream contained its final event.

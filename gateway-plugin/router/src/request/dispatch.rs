@@ -38,6 +38,8 @@ const STORED_RESPONSE_WAIT_US: u64 = 200_000;
 /// Bounds of the pause between two tries of a waiting request. It grows with the time that the request has waited.
 const PAUSE_US_MIN: u64 = 10_000;
 const PAUSE_US_MAX: u64 = 250_000;
+/// An empty answer that took longer than this is too expensive to generate again.
+const CROSS_CHECKED_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// Tracks one request across its attempts. A driver takes a [`Lease`], sends the request to its worker, and reports a failure to
 /// [`Self::retry`]. Dropping the dispatch removes the request from all queues.
@@ -61,6 +63,7 @@ pub struct Dispatch {
     current: Option<Arc<Worker>>,
     first_attempt_us: Option<u64>,
     retries: Retries,
+    is_cross_checking: bool,
     screening: Screening,
     prefill: PrefillPlan,
     permit: Option<Arc<Permit>>,
@@ -95,6 +98,7 @@ impl Dispatch {
             current: None,
             first_attempt_us: None,
             retries: Retries::default(),
+            is_cross_checking: false,
             screening: Screening::default(),
             prefill: PrefillPlan::default(),
             permit: None,
@@ -213,11 +217,12 @@ impl Dispatch {
             return self.plan_retry(failure);
         }
 
-        // An empty answer is charged to the tenant and becomes coverage only if the client receives it.
-        let will_retry = self.plan_retry(failure);
-        if will_retry {
-            lease.withdraw();
-        }
+        // The engine has run the request, so repeating it must be allowed and cheap. A stored response would exist twice.
+        let may_repeat = self.router.config.load().retry_started
+            && !self.request.is_stored
+            && lease.age() < CROSS_CHECKED_AGE_MAX;
+        let will_retry = may_repeat && self.plan_retry(failure);
+        lease.is_cross_checked = will_retry;
         lease.fail(failure);
         will_retry
     }
@@ -312,6 +317,7 @@ impl Dispatch {
 
         // The ranks of an engine share their settings, so they would give the same answer.
         if is_sampled {
+            self.is_cross_checking = true;
             self.retries.exclude_engine(&worker, fleet);
         }
         will_retry
@@ -329,6 +335,13 @@ impl Dispatch {
             .outage_deadline_us
             .get_or_insert(now_us + OUTAGE_GRACE_US);
         now_us < *deadline_us
+    }
+
+    /// Returns whether the request is being retried only to check a 4xx status or an empty answer. Unless the retry
+    /// succeeds, the client should get that earlier response.
+    #[must_use]
+    pub const fn is_cross_checking(&self) -> bool {
+        self.is_cross_checking
     }
 
     /// Returns whether the client should not send the failed request again. Either it has broken two workers, and each

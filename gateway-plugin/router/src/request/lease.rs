@@ -76,6 +76,8 @@ pub struct Lease {
     suspects: Vec<Suspect>,
     /// Whether the driver has reported [`Failure::Empty`].
     is_reported_empty: bool,
+    /// Whether the answer is in doubt and tried elsewhere, so that it proves nothing about the cache.
+    pub(super) is_cross_checked: bool,
     /// `None` if the quarantine ignores this attempt, or already knows how it ended.
     watch: Option<Watch>,
     /// How the request ends when the lease is dropped.
@@ -143,6 +145,7 @@ impl Lease {
             is_websocket: false,
             suspects: Vec::new(),
             is_reported_empty: false,
+            is_cross_checked: false,
             end: End::Aborted,
         };
 
@@ -364,6 +367,7 @@ impl Lease {
         self.output.is_blank()
             && self.request.work == Work::Generation
             && self.decision.role.generates()
+            && !self.request.hides_reasoning
             && self.request.output_tokens_max() != Some(self.request.sequences.into())
     }
 
@@ -385,6 +389,11 @@ impl Lease {
                 .worker
                 .success_rate
                 .expects_empty_answers(self.started_us)
+    }
+
+    /// Returns the time since the worker was selected.
+    pub(super) fn age(&self) -> std::time::Duration {
+        self.router.clock.since(self.started_us)
     }
 
     /// Records the status of the response.
@@ -544,9 +553,7 @@ impl Lease {
             Failure::Broken => self.blame_worker(),
             Failure::Empty => {
                 self.is_reported_empty = true;
-                if self.response != Response::Withdrawn {
-                    self.end = End::Completed;
-                }
+                self.end = End::Completed;
             }
             // The decode worker's own error status already makes the attempt free, and must still count against it.
             Failure::Transfer { .. } if self.is_rejected() => {}
@@ -802,6 +809,9 @@ impl Lease {
             (Some(status @ 500..), _) => Some(Failure::Status(status)),
             // A client error shows neither that the worker works nor that it fails.
             (Some(_), _) | (None, End::Aborted) => return,
+            (None, End::Completed) if self.output.is_unfinished_stream() => {
+                return self.lower_success_rate(&self.worker, Defect::Broken, now_us);
+            }
             (None, End::Completed) => None,
             (None, End::Failed) => Some(Failure::Broken),
         };
@@ -927,7 +937,7 @@ impl Drop for Lease {
         if let Some(usage) = usage {
             self.record_usage(usage, end);
         }
-        if self.is_computed(end) {
+        if self.is_computed(end) && !self.is_cross_checked {
             let output = std::mem::take(&mut self.output).into_completion();
             // The output of a prefill worker is not part of the conversation.
             self.place(usage, (self.decision.role == Role::Both).then_some(output));

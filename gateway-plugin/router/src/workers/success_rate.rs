@@ -26,6 +26,9 @@ const UNCHECKED_DOUBTS: u32 = 3;
 const CHECK_INTERVAL_US: u64 = 1_000_000;
 /// Tenants are hashed to this many sampling timers, so that one tenant's invalid requests cannot take all samples.
 const TIMERS: usize = 8;
+/// Failures concern all tenants once they have alternated this often between tenants. A single failure of a bystander
+/// must not let one tenant eject a worker for everyone (I14).
+const TENANT_CHANGES_MIN: u32 = 3;
 /// How long doubts and failures stay relevant. This outlasts the longest ejection, during which nothing new is learned.
 const MEMORY_US: u64 = 150_000_000;
 /// Failures must span this long before they are reported. A crash or a shutdown causes only a burst.
@@ -79,8 +82,9 @@ struct FailureSeries {
     first_us: u64,
     last_us: u64,
     last_defect: Defect,
-    /// The tenant whose requests failed, or [`ALL_CLIENTS`] if there were several.
-    scope: u64,
+    last_tenant: u64,
+    /// How often a failure belonged to another tenant than the one before.
+    tenant_changes: u32,
 }
 
 impl SuccessRate {
@@ -94,18 +98,21 @@ impl SuccessRate {
     pub(crate) fn record_failure(&self, defect: Defect, tenant: u64, now_us: u64) -> u64 {
         let mut history = self.history.lock();
         let earlier = self.current_series(&history, now_us);
-        let is_single_tenant = earlier.is_none_or(|series| series.scope == tenant);
-        let scope = if is_single_tenant {
-            tenant
-        } else {
-            ALL_CLIENTS
-        };
+        if earlier.is_none() {
+            self.reset();
+        }
+        let tenant_changes = earlier.map_or(0, |series| {
+            series
+                .tenant_changes
+                .saturating_add((series.last_tenant != tenant).into())
+        });
 
         history.failures = Some(FailureSeries {
             first_us: earlier.map_or(now_us, |series| series.first_us),
             last_us: now_us,
             last_defect: defect,
-            scope,
+            last_tenant: tenant,
+            tenant_changes,
         });
 
         match defect {
@@ -113,7 +120,12 @@ impl SuccessRate {
             Defect::Empty => self.push(0b1, 1),
             Defect::Status(_) | Defect::KeyRejected | Defect::Broken => self.push(0b11, 2),
         }
-        scope
+
+        if tenant_changes >= TENANT_CHANGES_MIN {
+            ALL_CLIENTS
+        } else {
+            tenant
+        }
     }
 
     /// Records an empty answer, whether or not it could be cross-checked.
@@ -193,7 +205,7 @@ impl SuccessRate {
         (is_frequent && is_lasting).then_some(series.last_defect)
     }
 
-    /// Forgets the failures, because the engine has restarted or was replaced.
+    /// Forgets the failures, because they are old or the engine has restarted.
     pub(crate) fn reset(&self) {
         self.window.store(0, Ordering::Relaxed);
     }

@@ -21,12 +21,16 @@ const ODDS_FACTOR: f64 = 2.0;
 /// In a surge, failures per second are at least this multiple of the usual rate. Otherwise, a constant trickle of
 /// errors would look like a surge whenever the other traffic ends.
 const RATE_FACTOR: f64 = 1.5;
+/// To start a surge, the failures must also exceed the usual rate by this many standard deviations.
+const RATE_DEVIATIONS: f64 = 5.0;
 /// Fewer failures than this could be one person's typos.
 const FAILURES_MIN: f64 = 5.0;
 /// Failures are learned only after this delay, so that the start of an outage can be recognized first.
 const LEARNING_DELAY_MS: u64 = 30_000;
 /// How many requests the usual mix is based on. It does not age while there is no traffic.
 const MIX_REQUESTS_MAX: f64 = 2_000.0;
+/// The shortest period over which a peak rate is measured.
+const RATE_SECONDS_MIN: f64 = 10.0;
 /// The time constant of the usual rates.
 const RATE_SECONDS_MAX: f64 = 120.0;
 /// The periods in which a drop in successes is looked for. The short one reacts sooner.
@@ -47,6 +51,8 @@ pub(super) enum Surge {
 pub struct Baseline {
     mix: Tally,
     rates: Tally,
+    /// The highest usual success rate so far, which does not fade while the client is idle.
+    pub(super) peak_per_s: f64,
     /// Requests from this time on have not been learned yet.
     #[serde(skip)]
     learned_until_ms: u64,
@@ -105,6 +111,11 @@ impl Baseline {
             return Surge::None;
         }
 
+        let expected = usual_per_s * recent.seconds;
+        if failures < expected + RATE_DEVIATIONS * expected.sqrt() {
+            return Surge::Possible;
+        }
+
         let separate = log_likelihood(failures, recent.completed)
             + log_likelihood(usual_failures, self.mix.completed);
         let pooled = log_likelihood(
@@ -155,7 +166,10 @@ impl Baseline {
                 end_ms = *at_ms;
                 break;
             }
-            self.mix.add(counts);
+            // A trickle of errors through a quiet night says nothing about their share in normal traffic.
+            if window.minute.completed() > 0 {
+                self.mix.add(counts);
+            }
             self.rates.add(counts);
         }
 
@@ -163,6 +177,9 @@ impl Baseline {
         self.rates.seconds += (self.learned_until_ms - start_ms) as f64 / 1e3;
         self.rates.shrink(RATE_SECONDS_MAX / self.rates.seconds);
         self.mix.shrink(MIX_REQUESTS_MAX / self.mix.completed);
+        self.peak_per_s = self
+            .peak_per_s
+            .max(self.rates.completed / self.rates.seconds.max(RATE_SECONDS_MIN));
     }
 }
 

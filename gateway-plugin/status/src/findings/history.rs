@@ -47,7 +47,7 @@ pub(crate) struct SpeedHistory {
 struct Speed {
     at_ms: u64,
     tpot_ms: Option<f64>,
-    /// The median time to first token. `None` if queueing may have contributed to it.
+    /// The median time to first token. `None` if queueing or client timeouts may have contributed to it.
     ttft_ms: Option<f64>,
     is_streamed: bool,
     output_tokens_per_request: f64,
@@ -169,7 +169,7 @@ impl Speed {
             } else {
                 counts.tpot_ms()
             },
-            ttft_ms: if had_queue || !is_streamed {
+            ttft_ms: if had_queue || !is_streamed || counts.abandoned > 0 {
                 None
             } else {
                 counts.ttft.quantile_ms(0.5)

@@ -17,8 +17,12 @@ use crate::results::{Results, STEP_MS, SUBJECTS_MAX, Window};
 
 /// The drop in successes, in standard deviations, that shows displacement.
 const DROP_MIN: f64 = 3.0;
+/// The drop at which learning pauses until the case is clear.
+const SUSPECTED_DROP_MIN: f64 = 1.5;
 /// Replaces [`DROP_MIN`] during a surge, so that it does not flap.
 const LASTING_DROP_MIN: f64 = 1.0;
+/// A new rate limit stays a problem while it admits less than this fraction of the usual successes.
+const THROTTLED_FRACTION: f64 = 0.1;
 /// The classes that are compared with the baseline. Overload has rules of its own.
 const COMPARED: [FailureClass; 5] = [Broken, Refused, Unfamiliar, Cancelled, RateLimited];
 
@@ -61,6 +65,7 @@ impl Surges {
                             .baseline
                             .success_drop(results.tenants.get(key).unwrap_or(&idle), results)
                     })
+                    .filter(|drop| *drop >= DROP_MIN)
                     .fold(baseline.success_drop(window, results), f64::max)
             };
 
@@ -164,11 +169,19 @@ impl Watched {
             let is_harmful = match class {
                 Unfamiliar => window.minute.completed() == 0 || displaces_successes(),
                 Cancelled => displaces_successes(),
-                RateLimited => limits_have_changed && displaces_successes(),
+                RateLimited if limits_have_changed => displaces_successes(),
+                // A limit that has been left in place is intended, unless it lets almost nothing through.
+                RateLimited => {
+                    was_surging
+                        && (window.minute.completed() as f64)
+                            < THROTTLED_FRACTION * 60.0 * self.baseline.successes_per_s()
+                }
                 Broken | Refused | FailureClass::Shed | FailureClass::Abandoned => true,
             };
 
-            is_normal &= !is_harmful;
+            // A small drop takes a whole minute to prove, during which the failures must not be learned.
+            is_normal &= !is_harmful
+                && (class != Unfamiliar || success_drop(&self.baseline) < SUSPECTED_DROP_MIN);
             if is_harmful && is_surging {
                 self.surging.push(class);
             }

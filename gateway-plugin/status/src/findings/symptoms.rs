@@ -13,7 +13,7 @@ use crate::results::counts::{Counts, fraction};
 use crate::results::errors::FailureClass::{
     self, Abandoned, Broken, Cancelled, RateLimited, Shed, Unfamiliar,
 };
-use crate::results::{RATE_MS, Results, Window};
+use crate::results::{MINUTE_MS, RATE_MS, Results, Window};
 use crate::text::{list, model_phrase, plural};
 
 /// The failure rate that starts an incident. The incident ends below half this rate, so that it does not flap.
@@ -23,8 +23,8 @@ const FAILING_MS_MIN: u64 = 3_000;
 /// A pool must go at least this long without a failure to count as recovered.
 const RECOVERED_MS: u64 = 5_000;
 /// Recovery also takes enough successes that the earlier failure rate would have produced this many failures. The
-/// probability of seeing none by luck is e⁻⁵, or less than 1 %.
-const AVOIDED_FAILURES_MIN: f64 = 5.0;
+/// probability of seeing none by luck is e⁻¹⁰, so even a long incident is unlikely to have a gap.
+const AVOIDED_FAILURES_MIN: f64 = 10.0;
 /// A failure rate that rests on fewer failures than this is too noisy to end an incident.
 const STABLE_FAILURES_MIN: u64 = 10;
 /// Fewer abandoned requests per minute than this are ignored, because they could be one person cancelling.
@@ -65,7 +65,7 @@ impl PoolSymptoms<'_> {
             return None;
         }
         let Some(failing) = self.measure(window, self.pool_classes(window)) else {
-            return self.tenant_finding();
+            return self.tenant_finding(window);
         };
 
         let text = self.describe(&failing, "requests");
@@ -143,16 +143,22 @@ impl PoolSymptoms<'_> {
     }
 
     /// Returns one finding for all tenants whose successful traffic has turned into failures.
-    fn tenant_finding(&self) -> Option<Finding> {
+    fn tenant_finding(&self, pool_window: &Window) -> Option<Finding> {
         let mut affected = Vec::new();
         let mut lost_per_s = 0.0;
         for (tenant, window) in self.results.tenants_in(self.pool) {
             if let Some(watched) = self.surges.tenant(self.pool, tenant)
                 && let Some(failing) = self.measure(window, watched.surging.clone())
+// The pool's window has finer buckets, so it shows a recovery sooner.
+&& self.measure_ongoing(pool_window, watched.surging.clone()).is_some()
             {
                 // Lowering one tenant's rate limit may well be intended, so that is only pointed out.
                 if failing.classes != [RateLimited] {
-                    lost_per_s += failing.rate * watched.baseline.successes_per_s();
+                    let failed_per_s = window.minute.failures(&failing.classes) as f64
+                        / self
+                            .results
+                            .observed_seconds(failing.duration_ms.max(RATE_MS));
+                    lost_per_s += failed_per_s.min(failing.rate * watched.baseline.peak_per_s);
                 }
                 affected.push((tenant, failing));
             }
@@ -167,7 +173,8 @@ impl PoolSymptoms<'_> {
         let location = format!("{noun} {} on {}", list(&names), model_phrase(self.pool));
 
         // A tenant is weighed by its earlier successes, so that neither retries nor junk can make it matter more.
-        let pool_per_s = self.surges.pool(self.pool)?.baseline.successes_per_s();
+        let pool_per_s =
+            pool_window.minute.completed() as f64 / self.results.observed_seconds(MINUTE_MS);
         let mut finding = Finding::new(IncidentKind::TenantFailing, self.pool, location, text);
         finding.fails_requests = lost_per_s > FAILURE_RATE_MIN * pool_per_s;
         Some(finding.with_duration(worst.duration_ms))
@@ -175,6 +182,17 @@ impl PoolSymptoms<'_> {
 
     /// Measures the failures of these classes. Returns `None` if they are rare, brief or over.
     fn measure(&self, window: &Window, classes: Vec<FailureClass>) -> Option<Failing> {
+        let threshold = if self.is_incident {
+            FAILURE_RATE_MIN / 2.0
+        } else {
+            FAILURE_RATE_MIN
+        };
+        self.measure_ongoing(window, classes)
+            .filter(|failing| failing.rate >= threshold)
+    }
+
+    /// Measures the failures of these classes, however rare. Returns `None` if they are brief or over.
+    fn measure_ongoing(&self, window: &Window, classes: Vec<FailureClass>) -> Option<Failing> {
         let now_ms = self.results.now_ms;
         let mut failure_times = window
             .buckets
@@ -213,12 +231,7 @@ impl PoolSymptoms<'_> {
         }
 
         let rate = failure_rate(&counts, &classes)?;
-        let threshold = if self.is_incident {
-            FAILURE_RATE_MIN / 2.0
-        } else {
-            FAILURE_RATE_MIN
-        };
-        (rate >= threshold).then_some(Failing {
+        Some(Failing {
             classes,
             rate,
             duration_ms,
@@ -231,11 +244,18 @@ impl PoolSymptoms<'_> {
         let Failing {
             classes, counts, ..
         } = failing;
-        let headline = format!("{:.0} % of {whose} are failing", 100.0 * failing.rate);
 
         let main_class = classes
             .iter()
             .max_by_key(|class| counts.failures(&[**class]));
+
+        // The tables count cancelled and rate-limited requests apart from failed ones.
+        let fate = match main_class {
+            Some(Cancelled) => "being cancelled",
+            Some(RateLimited) => "being rate-limited",
+            _ => "failing",
+        };
+        let headline = format!("{:.0} % of {whose} are {fate}", 100.0 * failing.rate);
         if main_class == Some(&Abandoned) {
             return describe_timeouts(&headline, counts);
         }
@@ -316,7 +336,15 @@ fn describe_timeouts(headline: &str, recent: &Counts) -> Text {
 
 /// Suggests what to check for an error. The gateway crate defines the error codes.
 fn advice(error: &str, ejected: &[String]) -> String {
-    const BY_ERROR: [(&str, &str); 6] = [
+    const BY_ERROR: [(&str, &str); 8] = [
+        (
+            "TLS",
+            "Check the gateways' certificate, and whether clients and gateways agree on using TLS.",
+        ),
+        (
+            "truncated",
+            "Streams end without their final event. Check the timeouts of any proxies in front of the engines.",
+        ),
         (
             "model_not_found",
             "Serve the model under the name that clients use, or map that name to another model with `aliases`. Also check which models their keys allow.",

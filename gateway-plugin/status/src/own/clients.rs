@@ -6,16 +6,18 @@
 use lru::LruCache;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
-use xxhash_rust::xxh3::xxh3_64_with_seed;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// How long a client counts as recently served. A mistake made in a quiet night must still be noticed in the morning.
 pub(crate) const SERVED_RETENTION_MS: u64 = 24 * 3_600_000;
-/// The maximum number of entries. A client with one key, path and model takes four.
+/// The maximum number of entries. A client with one key, path and model takes five.
 const ENTRIES_MAX: usize = 32_768;
 
 /// Hashes that identify who sent a request, and what it asked for.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Caller {
+    /// The client's network address. It is also the `source` of a connection that fails before its first request.
+    pub address: u64,
     /// Where the request came from, such as the client's address and user agent.
     pub source: u64,
     /// The API key that the request presented, whether or not it is valid.
@@ -41,10 +43,10 @@ pub enum Familiarity {
     /// Neither the request's key nor its source was recently served.
     #[default]
     Stranger,
-    /// The key or the source was recently served, but with another key, path or model.
+    /// The source was recently served, but with another key, path or model.
+    KnownSource,
+    /// The tenant was recently served. Without authentication, the source was, on the same path and model.
     KnownClient,
-    /// The same client was recently served on this path and model.
-    KnownRequest,
 }
 
 /// A client's latest successful request.
@@ -58,48 +60,67 @@ pub struct LastServed {
 
 /// The clients that this gateway has recently served.
 #[derive(Debug)]
-pub struct ServedClients(LruCache<u64, LastServed>);
+pub struct ServedClients {
+    served: LruCache<u64, LastServed>,
+    /// Finds the tenant of a key that has been revoked. These hashes could confirm a guessed key, so peers never get them.
+    tenants_by_key: LruCache<u64, u64>,
+}
 
 impl ServedClients {
     /// Records a successful request.
     pub(super) fn record(&mut self, caller: &Caller, served: &LastServed) {
         // Without authentication, clients send placeholder keys that do not identify them.
-        let client = match (caller.key, &served.tenant) {
-            (Some(key), Some(_)) => key,
-            _ => caller.source,
-        };
+        let client = served.tenant.as_deref().map_or(caller.source, tenant_hash);
+        if let Some(key) = caller.key
+            && served.tenant.is_some()
+        {
+            put_bounded(&mut self.tenants_by_key, key, client);
+        }
+
         self.insert(caller.request_hash(client, caller.model), served.clone());
         self.insert(caller.request_hash(client, None), served.clone());
         self.insert(client, served.clone());
 
-        // Many tenants can share a source, so that entry names none.
+        // Many tenants can share a source, so these entries name none.
         let anonymous = LastServed {
             tenant: None,
             ..served.clone()
         };
+        self.insert(caller.address, anonymous.clone());
         self.insert(caller.source, anonymous);
     }
 
     /// Returns the recent success that resembles a request most closely, or `None` for a stranger.
-    pub(super) fn find(&self, caller: &Caller, now_ms: u64) -> Option<(Familiarity, &LastServed)> {
+    pub(super) fn find(
+        &self,
+        caller: &Caller,
+        tenant: Option<&str>,
+        now_ms: u64,
+    ) -> Option<(Familiarity, &LastServed)> {
         let lookup = |hash: u64| {
-            let served = self.0.peek(&hash)?;
+            let served = self.served.peek(&hash)?;
             (now_ms.saturating_sub(served.at_ms) < SERVED_RETENTION_MS).then_some(served)
         };
-        let clients = || caller.key.into_iter().chain([caller.source]);
+        let former_tenant = || self.tenants_by_key.peek(&caller.key?).copied();
+        let tenant = tenant.map(tenant_hash).or_else(former_tenant);
+        let clients = || tenant.into_iter().chain([caller.source]);
 
         if let Some(served) =
             clients().find_map(|client| lookup(caller.request_hash(client, caller.model)))
         {
-            return Some((Familiarity::KnownRequest, served));
+            return Some((Familiarity::KnownClient, served));
         }
-        Some((Familiarity::KnownClient, clients().find_map(lookup)?))
+        // A scanner has no valid key, so a tenant's failures need no further proof.
+        if let Some(served) = tenant.and_then(lookup) {
+            return Some((Familiarity::KnownClient, served));
+        }
+        Some((Familiarity::KnownSource, lookup(caller.source)?))
     }
 
     /// Returns up to `count` entries for a peer that has just started, most recent first.
     #[must_use]
     pub fn export(&self, count: usize) -> Vec<(u64, LastServed)> {
-        self.0
+        self.served
             .iter()
             .take(count)
             .map(|(hash, served)| (*hash, served.clone()))
@@ -110,7 +131,7 @@ impl ServedClients {
     pub fn import(&mut self, entries: Vec<(u64, LastServed)>) {
         for (hash, served) in entries.into_iter().rev() {
             if self
-                .0
+                .served
                 .peek(&hash)
                 .is_none_or(|known| known.at_ms < served.at_ms)
             {
@@ -120,16 +141,27 @@ impl ServedClients {
     }
 
     fn insert(&mut self, hash: u64, served: LastServed) {
-        self.0.put(hash, served);
-        if self.0.len() > ENTRIES_MAX {
-            self.0.pop_lru();
-        }
+        put_bounded(&mut self.served, hash, served);
     }
 }
 
 impl Default for ServedClients {
     fn default() -> Self {
         // A bounded `LruCache` would allocate its whole table at once.
-        Self(LruCache::unbounded())
+        Self {
+            served: LruCache::unbounded(),
+            tenants_by_key: LruCache::unbounded(),
+        }
+    }
+}
+
+fn tenant_hash(name: &str) -> u64 {
+    xxh3_64(name.as_bytes())
+}
+
+fn put_bounded<V>(table: &mut LruCache<u64, V>, hash: u64, value: V) {
+    table.put(hash, value);
+    if table.len() > ENTRIES_MAX {
+        table.pop_lru();
     }
 }

@@ -116,8 +116,8 @@ impl FinishedRequest<'_> {
     /// Sets the counter for the request's outcome, and returns how the request has failed.
     fn count_outcome(&self, counts: &mut Counts) -> Option<FailureClass> {
         let doubtful = match self.familiarity {
-            Familiarity::KnownRequest => Some(FailureClass::Refused),
-            Familiarity::KnownClient => Some(FailureClass::Unfamiliar),
+            Familiarity::KnownClient => Some(FailureClass::Refused),
+            Familiarity::KnownSource => Some(FailureClass::Unfamiliar),
             Familiarity::Stranger => None,
         };
         let (counter, class) = match self.outcome {

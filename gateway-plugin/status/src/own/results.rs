@@ -79,10 +79,10 @@ impl LocalResults {
             };
             self.clients.record(caller, &served);
             self.count_for(Some(served.pool), ended);
-            return Familiarity::KnownRequest;
+            return Familiarity::KnownClient;
         }
 
-        let Some((familiarity, served)) = self.clients.find(caller, now_ms) else {
+        let Some((familiarity, served)) = self.clients.find(caller, ended.tenant, now_ms) else {
             self.count_for(pool, ended);
             return Familiarity::Stranger;
         };

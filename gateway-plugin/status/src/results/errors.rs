@@ -18,9 +18,9 @@ pub(crate) enum FailureClass {
     Shed,
     /// The client gave up waiting for the first token.
     Abandoned,
-    /// A 4xx status or an empty answer, although the same client was recently served on this path and model.
+    /// A 4xx status or an empty answer, for a client that was certainly served before.
     Refused,
-    /// A 4xx status or an empty answer for a recently served client that now uses another key, path or model.
+    /// A 4xx status or an empty answer for a recently served source that now uses another key, path or model.
     Unfamiliar,
     /// The client disconnected early, or in the middle of the response.
     Cancelled,

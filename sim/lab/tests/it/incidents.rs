@@ -204,7 +204,7 @@ async fn only_errors_of_the_fleet_count_as_failed_requests() {
     let information = information.body(json!({"model": MODEL, "prompt": "a"}).to_string());
     information.send().await.expect("answered");
     assert_eq!(gateway.chat(&chat_body("b", false)).await.status(), 500);
-    let is_half = |it: &MeshSnapshot| it.results.failed_ratio == Some(0.5);
-    let snapshot = until_snapshot(&gateway, "one of two requests has failed", is_half).await;
+    let is_third = |it: &MeshSnapshot| it.results.failed_ratio == Some(0.333);
+    let snapshot = until_snapshot(&gateway, "one of three requests has failed", is_third).await;
     assert_eq!(snapshot.models.len(), 1);
 }

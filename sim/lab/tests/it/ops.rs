@@ -201,13 +201,13 @@ async fn series_are_unique_and_have_bounded_labels() {
             assert!(!is_hash && value.len() < 40, "a hash as label: {line}");
         }
     }
-    // A pool has 21 series of the whole mesh, and a worker has 8.
+    // Of the mesh-wide series, a pool has 22, a worker has 9, and the outcomes have 8.
     let fleet = seen
         .extract_if(.., |it| it.starts_with("covey_fleet_"))
         .count();
-    assert!(fleet <= 29, "{fleet}");
+    assert!(fleet <= 39, "{fleet}");
     assert!(
-        seen.len() > 250 && seen.len() < 590,
+        seen.len() > 250 && seen.len() < 594,
         "{} series with one peer and one worker",
         seen.len()
     );

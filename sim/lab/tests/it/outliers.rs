@@ -106,3 +106,28 @@ async fn requests_with_side_effects_are_not_cross_checked() {
     }
     assert_eq!(accepted(&workers), [10, 10]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failed_cross_check_does_not_replace_the_first_response() {
+    let workers = FakeWorker::fleet(&[MODEL; 2]).await;
+    workers[0].state().response = Some(bad_request());
+    workers[1].state().response = Some(vec![reply("429 Too Many Requests", "text/plain", "full")]);
+    let gateway = gateway_for(&workers, &[]).await;
+
+    for number in 0..20 {
+        assert_eq!(gateway.chat(&chat(MODEL, number, 10)).await.status(), 400);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_that_a_proxy_cuts_off_is_a_failure() {
+    let worker = FakeWorker::start(|_| vec![sse_head(), raw(&delta("half"))]).await;
+    let gateway = gateway(&[&worker], &[]).await;
+
+    assert!(!is_answered(&gateway, &chat_body("question", true)).await);
+    gateway
+        .until_page("/api/requests?order=failed", |page| {
+            page.contains("truncated stream")
+        })
+        .await;
+}

@@ -56,6 +56,7 @@ impl RequestRow {
         let error = attempt.ending().and_then(|ending| match ending {
             Ending::Completed | Ending::Unread => None,
             Ending::Empty => Some("empty response"),
+            Ending::Truncated => Some("truncated stream"),
             Ending::Aborted => Some("the client disconnected"),
             Ending::Refused => Some("from the worker"),
             Ending::Failed(fault) => Some(fault.name()),

@@ -272,6 +272,7 @@ fn response_text(response: &ResponseView) -> String {
         "responding" => "in progress".to_owned(),
         "aborted" => "the client disconnected".to_owned(),
         "empty" => "completed without any output".to_owned(),
+        "truncated" => "ended without its final event".to_owned(),
         "unread" => "completed, but compressed, so its token counts are unknown".to_owned(),
         "refused" => format!(
             "rejected with status {}",

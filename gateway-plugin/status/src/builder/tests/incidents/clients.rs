@@ -89,12 +89,18 @@ fn requests_whose_clients_time_out_have_failed() {
 
 #[test]
 fn a_laptop_and_quick_cancellations_are_no_alarm() {
-    let snapshot = after(None, |rig| match rig.second() % 20 {
-        0 => rig.count(0, 1, &stream(None, 90_000, 700)),
-        9 => rig.count(0, 1, &left_after(None, 8_000)),
-        _ => rig.count(0, 5, &left_after(None, 300)),
-    });
-    assert_eq!(state(&snapshot), (Serving::Served, vec![]));
+    // Unlike in `after`, no heavy traffic has succeeded before, which the cancellations could have displaced.
+    let mut rig = Rig::default();
+    rig.set_worker("w0", WorkerState::Up);
+
+    for second in 0..200 {
+        match second % 20 {
+            0 => rig.count(0, 1, &stream(None, 90_000, 700)),
+            9 => rig.count(0, 1, &left_after(None, 8_000)),
+            _ => rig.count(0, 5, &left_after(None, 300)),
+        }
+        assert_eq!(state(rig.run(1)), (Serving::Served, vec![]));
+    }
 }
 
 #[test]

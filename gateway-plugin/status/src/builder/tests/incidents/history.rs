@@ -2,7 +2,7 @@
 
 use super::clients::{state, stream};
 use super::*;
-use crate::engine_history::CacheCounters;
+use crate::engine_reading::CacheCounters;
 use crate::{CurveView, Headroom};
 
 fn idle_rig() -> Rig {

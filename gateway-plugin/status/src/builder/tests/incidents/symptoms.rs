@@ -76,6 +76,7 @@ impl Clients {
             }
 
             let caller = Caller {
+                address: 0,
                 source: 1,
                 key: Some(xxh3_64(tenant.as_bytes())),
                 path: 2,
@@ -284,4 +285,25 @@ fn the_needed_workers_hold_during_an_outage_until_the_setting_runs_out() {
         "the clients have given up"
     );
     assert_eq!(needed(clients.rig.run(HOLD.as_secs())), 0.0);
+}
+
+#[test]
+fn a_key_that_was_removed_in_a_quiet_night_fails_the_verdict_in_the_morning() {
+    let mut clients = Clients::served(0);
+    for _ in 0..1_200 {
+        clients.send("a", |_| {});
+        clients.rig.run(1);
+    }
+
+    let snapshot = clients.after(50, only_for("b", Sent::lock_out));
+    assert_eq!(state(snapshot), (Serving::Failing, vec!["tenant_failing"]));
+}
+
+#[test]
+fn a_lasting_minor_failure_does_not_use_up_the_hold() {
+    let mut clients = Clients::served(0);
+    clients.run(HOLD.as_secs() as usize + 100, |sent| sent.fail_below(20));
+
+    let headroom = &clients.after(120, Sent::lock_out).models[0].headroom;
+    assert!(headroom.as_ref().is_some_and(|headroom| headroom.is_held));
 }

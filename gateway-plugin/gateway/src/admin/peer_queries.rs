@@ -1,0 +1,112 @@
+//! The questions that gateways ask each other over the mesh (scatter-gather), and the task that answers them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use super::handover::Handover;
+use crate::gateway::Gateway;
+use crate::telemetry::decisions::Order;
+
+/// The maximum number of requests that the dashboard lists, across all gateways.
+pub(super) const REQUESTS_MAX: usize = 50;
+/// Peers are asked for a handover this many times, with pauses that double. Links to them come up one after another.
+const ROUNDS: u32 = 8;
+const FIRST_PAUSE: Duration = Duration::from_millis(125);
+
+/// A query from one gateway to another. Queries and responses are JSON, so that later versions can add fields.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum PeerQuery {
+    /// Asks for the decisions with this request ID.
+    Request(String),
+    /// Asks for the first requests in this order.
+    List(Order),
+    /// Asks for a [`Handover`].
+    Handover,
+}
+
+/// Runs a query locally and on every peer. Returns the combined results, and the names of the peers that sent no usable
+/// response.
+pub(super) async fn query_all_gateways<T: DeserializeOwned>(
+    gateway: &Arc<Gateway>,
+    query: PeerQuery,
+) -> (Vec<T>, Vec<String>) {
+    let query = serde_json::to_vec(&query).expect("plain data should serialize to JSON");
+    let (local, peers) = tokio::join!(
+        run_query(gateway, &query),
+        gateway.mesh().query_peers(&query)
+    );
+
+    let mut results = serde_json::from_slice::<Vec<T>>(&local).unwrap_or_default();
+    let mut unresponsive_peers = Vec::new();
+    for (peer, response) in peers {
+        match response.and_then(|json| serde_json::from_slice::<Vec<T>>(&json).ok()) {
+            Some(items) => results.extend(items),
+            None => unresponsive_peers.push(peer.to_string()),
+        }
+    }
+
+    (results, unresponsive_peers)
+}
+
+/// Responds to queries from peers, one at a time, until the task is aborted.
+pub(crate) async fn serve_peer_queries(gateway: Arc<Gateway>) {
+    loop {
+        let request = gateway.mesh().question().await;
+        let response = run_query(&gateway, &request.bytes).await;
+        request.respond(&response);
+    }
+}
+
+/// Runs an encoded [`PeerQuery`] against the local decisions and returns a JSON array. Returns no bytes if the query
+/// cannot be parsed, for example because it comes from a newer version.
+async fn run_query(gateway: &Arc<Gateway>, query: &[u8]) -> Vec<u8> {
+    let gateway = Arc::clone(gateway);
+    let query = serde_json::from_slice(query);
+
+    // A query may scan all stored decisions, which must not block a request thread.
+    let scan = spawn_blocking(move || {
+        let decisions = gateway.decisions();
+        let name = gateway.router().config().mesh.name.to_string();
+
+        match query? {
+            PeerQuery::List(order) => {
+                serde_json::to_vec(&decisions.rows(&name, order, REQUESTS_MAX))
+            }
+            PeerQuery::Handover => Handover::encode(&gateway),
+            PeerQuery::Request(id) => {
+                let mut found = decisions.for_request(&id);
+                for decision in &mut found {
+                    decision.gateway = Some(name.clone());
+                }
+                serde_json::to_vec(&found)
+            }
+        }
+    });
+
+    scan.await.ok().and_then(Result::ok).unwrap_or_default()
+}
+
+/// Fetches the peers' handovers, and returns once every known peer has answered or half a minute has passed.
+pub(crate) async fn fetch_handovers(gateway: Arc<Gateway>) {
+    for round in 0..ROUNDS {
+        sleep(FIRST_PAUSE * (1 << round)).await;
+
+        let (handovers, _) = query_all_gateways::<Handover>(&gateway, PeerQuery::Handover).await;
+        // The first handover is this gateway's own.
+        let answered = handovers.len().saturating_sub(1);
+        for handover in handovers.into_iter().skip(1) {
+            handover.apply(&gateway);
+        }
+
+        let status = gateway.status().await;
+        let peers = status.peers.iter().filter(|peer| !peer.left).count();
+        if answered >= peers.max(1) {
+            return;
+        }
+    }
+}
