@@ -17,6 +17,7 @@ use crate::kit::*;
 /// Lets one of three full workers answer every request with `status`, while hundreds of requests are queued.
 async fn check_failing_worker(status: StatusCode) {
     const REQUESTS: usize = 600;
+    const BURST: usize = 50;
     let engines = Engine::fleet(3, Capacity::DEFAULT).await;
     let (failing, healthy) = engines.split_first().unwrap();
     // With several keys, a worker is ejected only for the tenant whose requests it has failed.
@@ -26,8 +27,11 @@ async fn check_failing_worker(status: StatusCode) {
 
     let mut clients = Clients::of(&gateway);
     engines.iter().for_each(|engine| engine.hold());
-    clients.send(REQUESTS, &Call::new("batch"));
-    clients.until_arrived(&engines).await;
+    // The engines share this test's thread. On a busy machine, one large burst could make them miss health checks.
+    for _ in 0..REQUESTS / BURST {
+        clients.send(BURST, &Call::new("batch"));
+        clients.until_arrived(&engines).await;
+    }
 
     failing.activity().error = Some(status);
     failing.release();
