@@ -187,7 +187,7 @@ impl Assessor {
             .workers_in(WorkerState::Ejected)
             .map(ToString::to_string)
             .collect();
-        let already_failing: Vec<&str> = self
+        let already_failing: Vec<&Finding> = self
             .active_incidents()
             .filter(|incident| {
                 matches!(
@@ -195,7 +195,6 @@ impl Assessor {
                     IncidentKind::RequestsFailing | IncidentKind::TenantFailing
                 )
             })
-            .map(|incident| incident.subject.as_str())
             .collect();
 
         let mut findings = Vec::new();
@@ -210,7 +209,10 @@ impl Assessor {
                 surges: &self.surges,
                 models: evidence.pools,
                 ignore_before_ms: last_outage_ms.map_or(0, |at_ms| at_ms + LATE_FAILURES_MS),
-                is_incident: already_failing.contains(&pool.as_str()),
+                incident: already_failing
+                    .iter()
+                    .find(|incident| incident.subject == pool.as_str())
+                    .map(|incident| incident.kind),
                 ejected: &ejected,
             };
             findings.extend(symptoms.finding(window));

@@ -12,7 +12,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use covey_crdt::change::Coverage;
-use covey_prompt::{Request, Tenant, Work};
+use covey_prompt::{Api, Request, Tenant, Work};
 
 use super::demands::Demand;
 use super::lease::Lease;
@@ -218,8 +218,9 @@ impl Dispatch {
         }
 
         // The engine has run the request, so repeating it must be allowed and cheap. A stored response would exist twice.
+        let is_stored = self.request.api == Some(Api::Responses) && self.request.is_stored;
         let may_repeat = self.router.config.load().retry_started
-            && !self.request.is_stored
+            && !is_stored
             && lease.age() < CROSS_CHECKED_AGE_MAX;
         let will_retry = may_repeat && self.plan_retry(failure);
         lease.is_cross_checked = will_retry;

@@ -82,8 +82,9 @@ impl Finding {
 
         let is_same_pool = self.affects(&other.subject);
         match (self.kind, other.kind) {
-            (NoWorker, RequestsFailing | Overload | WorkerDown | WorkerStalled)
-            | (NoWorker | RequestsFailing, TenantFailing) => is_same_pool,
+            (NoWorker, RequestsFailing | Overload | TenantFailing | WorkerDown | WorkerStalled) => {
+                is_same_pool
+            }
             (CrashLoop, WorkerDown | WorkerFailing) => {
                 !other.workers.is_empty()
                     && other.workers.iter().all(|id| self.workers.contains(id))

@@ -42,8 +42,8 @@ pub(crate) struct PoolSymptoms<'a> {
     pub(crate) models: &'a [ModelView],
     /// Failures before this time belong to another incident.
     pub(crate) ignore_before_ms: u64,
-    /// Whether the failures of the pool or its tenants are already an incident.
-    pub(crate) is_incident: bool,
+    /// The incident that the failures of the pool or its tenants have already raised.
+    pub(crate) incident: Option<IncidentKind>,
     /// The workers that this gateway's outlier detection has ejected.
     pub(crate) ejected: &'a [String],
 }
@@ -138,6 +138,13 @@ impl PoolSymptoms<'_> {
             others.add(&other.sum_last(now_ms, period_ms));
         }
 
+        // Once the whole pool is known to fail, a few lucky requests do not clear the other tenants.
+        if self.incident == Some(IncidentKind::RequestsFailing) {
+            let tenant_rate = failure_rate(&window.minute, &[class]).unwrap_or(0.0);
+            let avoided_failures = others.completed() as f64 * tenant_rate;
+            return failures(&others) == 0 && avoided_failures >= AVOIDED_FAILURES_MIN;
+        }
+
         others.completed() >= OTHER_REQUESTS_MIN
             && failure_rate(&others, &[class]).is_some_and(|rate| rate < FAILURE_RATE_MIN / 2.0)
     }
@@ -182,7 +189,7 @@ impl PoolSymptoms<'_> {
 
     /// Measures the failures of these classes. Returns `None` if they are rare, brief or over.
     fn measure(&self, window: &Window, classes: Vec<FailureClass>) -> Option<Failing> {
-        let threshold = if self.is_incident {
+        let threshold = if self.incident.is_some() {
             FAILURE_RATE_MIN / 2.0
         } else {
             FAILURE_RATE_MIN
@@ -203,7 +210,7 @@ impl PoolSymptoms<'_> {
             .map(|(at_ms, _)| *at_ms);
         let first_ms = failure_times.next()?;
         let last_ms = failure_times.next_back().unwrap_or(first_ms);
-        if last_ms - first_ms < FAILING_MS_MIN && !self.is_incident {
+        if last_ms - first_ms < FAILING_MS_MIN && self.incident.is_none() {
             return None;
         }
 
@@ -212,7 +219,7 @@ impl PoolSymptoms<'_> {
         let quiet_ms = now_ms - last_ms;
         let duration_ms = now_ms - first_ms;
         let mut counts = window.sum_last(now_ms, (duration_ms + 1).min(RATE_MS + quiet_ms));
-        if self.is_incident && counts.failures(&classes) < STABLE_FAILURES_MIN {
+        if self.incident.is_some() && counts.failures(&classes) < STABLE_FAILURES_MIN {
             counts = window.sum_last(now_ms, duration_ms + 1);
         }
 
