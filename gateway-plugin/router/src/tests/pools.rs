@@ -168,6 +168,23 @@ fn a_busy_worker_is_not_replaced_if_only_it_has_the_stored_response() {
 }
 
 #[test]
+fn a_worker_that_rejects_requests_at_once_is_not_stalled() {
+    let (router, now_us) = on_a_clock(serving(&[("a", "m")]));
+    let idle = Report {
+        progress: Some(1),
+        ..Report::default()
+    };
+
+    for _ in 0..10 {
+        advance(&router, &now_us, 3_000);
+        let mut invalid = lease(&router, "m", 10).expect("a worker");
+        report(&router, "a", &idle);
+        assert!(!worker(&router, "a").health().is_stalled());
+        invalid.responded(400);
+    }
+}
+
+#[test]
 fn a_decode_worker_is_not_stalled_while_its_request_is_at_the_prefill_worker() {
     for (role, is_stalled) in [(crate::Role::Both, true), (crate::Role::Decode, false)] {
         let mut config = serving(&[("a", "m")]);

@@ -33,8 +33,9 @@ const MIX_REQUESTS_MAX: f64 = 2_000.0;
 const RATE_SECONDS_MIN: f64 = 10.0;
 /// The time constant of the usual rates.
 const RATE_SECONDS_MAX: f64 = 120.0;
-/// The periods in which a drop in successes is looked for. The short one reacts sooner.
-const DROP_PERIODS_MS: [u64; 2] = [2 * STEP_MS, MINUTE_MS];
+/// The periods in which a drop in successes is looked for, with the standard deviations that each one discounts. The
+/// short period reacts sooner, but gives chance more attempts.
+const DROP_PERIODS: [(u64, f64); 2] = [(2 * STEP_MS, 1.0), (MINUTE_MS, 0.0)];
 
 /// Whether one class of failures has become more common.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -132,14 +133,15 @@ impl Baseline {
     /// Returns by how many standard deviations the recent successes fall short of the usual rate.
     pub(super) fn success_drop(&self, window: &Window, results: &Results) -> f64 {
         let mut largest_drop: f64 = 0.0;
-        for period_ms in DROP_PERIODS_MS {
+        for (period_ms, discount) in DROP_PERIODS {
             // Tenants are counted in coarse steps, so the period starts at a step.
             let covered_ms = period_ms - STEP_MS + results.now_ms % STEP_MS + 1;
             let observed = window.sum_last(results.now_ms, covered_ms).completed() as f64;
             let seconds = results.stepped_seconds(period_ms).min(self.rates.seconds);
 
             let expected = self.successes_per_s() * seconds;
-            largest_drop = largest_drop.max((expected - observed) / expected.max(1.0).sqrt());
+            let drop = (expected - observed) / expected.max(1.0).sqrt();
+            largest_drop = largest_drop.max(drop - discount);
         }
         largest_drop
     }
