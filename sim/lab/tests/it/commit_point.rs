@@ -43,7 +43,14 @@ pub(crate) fn served(path: &str) -> String {
         "/generate" => json!({"text": "hi", "meta_info": {"completion_tokens": 1}}),
         _ => json!({"choices": [{"index": 0, "text": "hi", "delta": {"content": "hi"}}]}),
     };
-    prelude(path, "good") + &event(&token)
+    let end = match path {
+        RESPONSES => {
+            event(&json!({"type": "response.completed", "response": {"status": "completed"}}))
+        }
+        MESSAGES => event(&json!({"type": "message_delta", "delta": {"stop_reason": "end_turn"}})),
+        _ => DONE.to_owned(),
+    };
+    prelude(path, "good") + &event(&token) + &end
 }
 
 fn serves(request: &Recorded) -> Vec<Step> {

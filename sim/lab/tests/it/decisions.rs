@@ -148,7 +148,7 @@ async fn a_rejection_and_the_retry_are_two_decisions_about_one_request() {
     let busy =
         FakeWorker::start(|_| vec![reply("503 Service Unavailable", "application/json", "{}")])
             .await;
-    let good = FakeWorker::start(|_| vec![sse_head(), Step::Send(delta("one").into())]).await;
+    let good = FakeWorker::start(|_| chat_stream(&["one"])).await;
     let gateway = gateway(&[&busy, &good], &["policy = 'round-robin'"]).await;
     // Round robin starts at a random worker. After any response of w1, it is the turn of w0.
     for id in ["first", "r"] {
