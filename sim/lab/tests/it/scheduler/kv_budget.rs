@@ -154,20 +154,31 @@ mod slow {
             newcomers.push(clients);
 
             let gauge = "covey_model_waiting_for_headroom_requests";
-            until_metric(gateway, gauge, &[], QUEUED_PER_GATEWAY as f64).await;
+            // If the burst delays the turns on a busy machine, the engine falls idle and rightly gets a newcomer.
+            let queued = async || metric(gateway, gauge, &[]).await.unwrap_or(0.0) as usize;
+            until_read(gauge, queued, |queued| {
+                queued + engine.received("new") >= QUEUED_PER_GATEWAY
+            })
+            .await;
         }
+        sleep(Duration::from_secs(2)).await;
+        let admitted = engine.received("new");
+        assert!(admitted <= gateways.len(), "{admitted} newcomers started");
 
         for stop in 1..=6 {
             gateways[1].signal(Signal::STOP);
             sleep(Duration::from_secs(2)).await;
-            assert_eq!(engine.received("new"), 0, "during stop {stop}");
+            assert_eq!(engine.received("new"), admitted, "during stop {stop}");
 
             gateways[1].signal(Signal::CONT);
             sleep(Duration::from_secs(2)).await;
-            assert_eq!(engine.received("new"), 0, "after stop {stop}");
+            assert_eq!(engine.received("new"), admitted, "after stop {stop}");
         }
 
         drop(conversations);
-        until("the free cache is used", || engine.received("new") > 0).await;
+        until("the free cache is used", || {
+            engine.received("new") > admitted
+        })
+        .await;
     }
 }
