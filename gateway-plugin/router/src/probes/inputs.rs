@@ -472,8 +472,19 @@ impl Probes<'_> {
 
     /// Ejects a worker, unless too much of its pool is failing. `why` completes the log message "a worker …".
     pub(crate) fn eject(self, worker: &Worker, pool: &Pool, scope: u64, why: &str) {
-        let now_us = self.0.clock.now_us();
-        let Some(duration) = self.0.fleet.eject(worker, pool, scope, now_us) else {
+        self.eject_from(self.0.clock.now_us(), worker, pool, scope, why);
+    }
+
+    /// Ejects a worker for a period that starts at `start_us`, which may be in the past.
+    pub(crate) fn eject_from(
+        self,
+        start_us: u64,
+        worker: &Worker,
+        pool: &Pool,
+        scope: u64,
+        why: &str,
+    ) {
+        let Some(duration) = self.0.fleet.eject(worker, pool, scope, start_us) else {
             return;
         };
 

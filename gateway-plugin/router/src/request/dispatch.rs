@@ -254,6 +254,11 @@ impl Dispatch {
             return false;
         };
 
+        let suspect = Suspect {
+            worker: Arc::clone(&worker),
+            failure,
+            failed_us: self.router.clock.now_us(),
+        };
         let outlasts_outage =
             matches!(failure, Failure::Unreachable | Failure::Broken) && self.begin_outage();
         match failure {
@@ -267,13 +272,13 @@ impl Dispatch {
                 self.exclude_transfer(&worker, is_prefill_at_fault, &fleet, model);
             }
             _ if failure.may_have_started() => {
-                self.retries.suspect(&worker, failure);
+                self.retries.suspect(suspect);
                 // The ranks of an engine die and shut down together.
                 self.retries.exclude_engine(&worker, &fleet);
             }
             Failure::Status(_) | Failure::Unauthorized | Failure::Broken | Failure::Empty => {
                 if failure == Failure::Unauthorized {
-                    self.retries.suspect(&worker, failure);
+                    self.retries.suspect(suspect.clone());
                 }
                 // An engine that shuts down, or rejects the key, does so at all its ranks.
                 if matches!(failure, Failure::Status(503) | Failure::Unauthorized)
@@ -283,7 +288,7 @@ impl Dispatch {
                     self.retries.exclude_engine(&worker, &fleet);
                 }
 
-                return self.plan_after_refusal(Suspect { worker, failure }, &fleet, model);
+                return self.plan_after_refusal(suspect, &fleet, model);
             }
         }
         true

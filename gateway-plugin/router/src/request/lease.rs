@@ -666,23 +666,32 @@ impl Lease {
     fn confirm_suspects(&mut self) {
         let now_us = self.router.clock.now_us();
 
-        for Suspect { worker, failure } in std::mem::take(&mut self.suspects) {
+        for Suspect {
+            worker,
+            failure,
+            failed_us,
+        } in std::mem::take(&mut self.suspects)
+        {
             if !failure.is_doubtful()
                 && let Some(scope) = worker.ejection.confirm(self.ejection_scope(), now_us)
             {
                 let why = "fails requests that other workers serve";
                 self.router.probes().eject(&worker, &self.pool, scope, why);
             }
-            self.lower_success_rate(&worker, failure.defect(), now_us);
+            self.lower_success_rate(&worker, failure.defect(), failed_us);
         }
     }
 
     /// Counts a failure that the request has not caused, and ejects the worker if it has become an outlier.
-    fn lower_success_rate(&self, worker: &Worker, defect: Defect, now_us: u64) {
+    ///
+    /// The ejection is dated from the failure. A retry can be queued for long, and its late success must not keep out a
+    /// worker that has recovered (I19).
+    fn lower_success_rate(&self, worker: &Worker, defect: Defect, failed_us: u64) {
+        let now_us = self.router.clock.now_us();
         let scope = worker
             .success_rate
             .record_failure(defect, self.ejection_scope(), now_us);
-        if worker.ejection.is_ejected(scope, now_us) {
+        if worker.ejection.is_ejected(scope, failed_us) {
             return;
         }
 
@@ -692,7 +701,9 @@ impl Lease {
             .map(|member| &member.success_rate);
         if worker.success_rate.is_outlier(pool) {
             let why = format!("fails far more requests than its pool ({defect})");
-            self.router.probes().eject(worker, &self.pool, scope, &why);
+            self.router
+                .probes()
+                .eject_from(failed_us, worker, &self.pool, scope, &why);
         }
     }
 

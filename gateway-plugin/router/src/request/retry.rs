@@ -90,6 +90,7 @@ impl Failure {
 pub(crate) struct Suspect {
     pub(crate) worker: Arc<Worker>,
     pub(crate) failure: Failure,
+    pub(crate) failed_us: u64,
 }
 
 /// The attempts of one request.
@@ -146,9 +147,8 @@ impl Retries {
         &self.suspects
     }
 
-    pub(crate) fn suspect(&mut self, worker: &Arc<Worker>, failure: Failure) {
-        let worker = Arc::clone(worker);
-        self.suspects.push(Suspect { worker, failure });
+    pub(crate) fn suspect(&mut self, suspect: Suspect) {
+        self.suspects.push(suspect);
     }
 
     /// Counts a failed attempt that may have started. Returns whether the request can be sent again.
@@ -200,7 +200,9 @@ impl Retries {
             return false;
         }
 
-        let Suspect { worker, failure } = &refusal;
+        let Suspect {
+            worker, failure, ..
+        } = &refusal;
         // The length estimate may have been too low. The message is not read, because engines word it differently, and
         // an invalid request costs a second worker nearly nothing.
         let may_be_too_long = *failure == Failure::Status(400)
