@@ -23,6 +23,9 @@ jobs:
       - run: make dist
       # The containers need root.
       - run: sudo env "PATH=$PATH" "HOME=$HOME" CI=true make check-dist
+      - name: Save the image and the chart
+        run: |
+          sudo env "PATH=$PATH" "HOME=$HOME" gateway-plugin/deploy/dist/export.sh
       - uses: actions/upload-artifact@v4
         with:
           name: packages-${{ matrix.runner }}
@@ -30,3 +33,5 @@ jobs:
           path: |
             target/dist/*.tar.gz
             target/dist/*.whl
+            target/dist/*.oci.tar
+            ${{ matrix.runner == 'ubuntu-24.04' && 'target/dist/*.tgz' || '' }}

@@ -1,4 +1,4 @@
-# A tag creates a draft release with the archives and wheels. Nothing is sent to PyPI, crates.io or an image registry.
+# A tag creates a draft release with the archives, wheels, images and the chart. Nothing is sent to PyPI, crates.io or an image registry.
 name: Release
 
 on:
@@ -41,6 +41,6 @@ jobs:
       - env:
           GH_TOKEN: ${{ github.token }}
         run: |
-          (cd packages && sha256sum -- *.tar.gz *.whl > SHA256SUMS)
+          (cd packages && sha256sum -- *.tar.gz *.whl *.oci.tar *.tgz > SHA256SUMS)
           awk -v version="${GITHUB_REF_NAME#v}" '/^## / { is_wanted = $2 == version; next } is_wanted' CHANGELOG.md > notes.md
           gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes-file notes.md packages/*
