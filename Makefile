@@ -3,7 +3,7 @@
 
 .DEFAULT_GOAL := help
 .PHONY: help demo dashboard docs reference test test-build check slow-tests page-tests check-costs checks lint verify fix mutants coverage fuzz soak \
-  benchmark benchmark-admission benchmark-build race cpu chart fit-engines suite goodput bench bench-baselines bench-rivals dist image cargo release
+  benchmark benchmark-admission benchmark-build race cpu chart fit-engines suite goodput bench bench-baselines bench-rivals smg dist image cargo release
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 PROGRAMS := -p covey-gateway --bin covey -p covey-lab --bin covey-sim
@@ -112,8 +112,9 @@ fuzz: cargo ## Fuzz each decoder of outside input (MINUTES=5; needs C++)
 	@.ci/install cargo-fuzz -- sim/fuzz/run.sh $(or $(MINUTES),5) $(ARGS)
 
 # The release programs, with the `covey-sim live` commands that only developers need.
+# Cargo would apply `--features covey-lab/benchmarks` only to that package's dev-dependency on itself.
 benchmark-build: cargo
-	@cargo build --release $(PROGRAMS) --features covey-lab/benchmarks
+	@cargo build --release $(PROGRAMS) --features benchmarks
 
 soak: benchmark-build ## Run gateways under load, overload and restarts (MINUTES=90)
 	@exec $(SIM) live soak --minutes $(or $(MINUTES),90) $(ARGS)
@@ -139,7 +140,8 @@ race: benchmark
 cpu: benchmark-build ## Compare the CPU time per request with nginx and other routers
 	-@.ci/install nginx
 	-@.ci/install routers
-	@PATH="$$PATH:$(CURDIR)/target/tools/nginx/bin" $(SIM) live cpu --routers "$(CURDIR)/target/tools/routers/bin" $(ARGS)
+	-@.ci/install smg
+	@PATH="$(CURDIR)/target/tools/smg/bin:$$PATH:$(CURDIR)/target/tools/nginx/bin" $(SIM) live cpu --routers "$(CURDIR)/target/tools/routers/bin" $(ARGS)
 
 chart: release ## Simulate throughput over load, and draw the chart of the README
 	@$(SIM) run sim/scenarios/benchmarks/throughput.toml --set workload.clients=10,20,40,60,80,100,120,160,240,320 --json | \
@@ -167,6 +169,9 @@ bench-baselines: cargo ## Compare the index with the crate kv-index
 bench-rivals:
 	@echo "warning: \`make bench-rivals\` was renamed to \`make bench-baselines\`" >&2
 	@$(MAKE) --no-print-directory bench-baselines
+
+smg: cargo ## Build SMG with Covey's mesh mode into target/smg (needs protoc)
+	@gateway-plugin/integrations/smg/build.sh $(ARGS)
 
 dist: cargo dashboard ## Build the archive and the wheel into target/dist
 	@gateway-plugin/deploy/dist/build.sh

@@ -24,14 +24,15 @@ static_resources:
                   # Envoy sends the request to the next endpoint of the picker's list.
                   retry_policy: { retry_on: "connect-failure,refused-stream", num_retries: 3 }
           http_filters:
+          # To separate tenants, authenticate clients here, before ext_proc. See "Name the tenant" in envoy.md.
           - name: envoy.filters.http.ext_proc
             typed_config:
               "@type": type.googleapis.com/envoy.extensions.filters.http.ext_proc.v3.ExternalProcessor
               grpc_service: { envoy_grpc: { cluster_name: pickers } }
               # Without a picker, requests go to the workers in turn.
               failure_mode_allow: true
-              # Longest time for which a request waits for a free worker.
-              message_timeout: 60s
+              # Longer than limits.queue_timeout, or a request that has waited this long would bypass admission control.
+              message_timeout: 610s
               processing_mode:
                 request_header_mode: SEND
                 request_body_mode: BUFFERED

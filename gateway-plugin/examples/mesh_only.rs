@@ -1,4 +1,4 @@
-//! Uses only the mesh, as a gateway with its own tokenizer, worker list and routing policy would.
+//! Uses only the prefix matches, as a gateway with its own tokenizer, worker list and routing policy would.
 //!
 //! Each input line holds the token IDs of one prompt. The program prints the worker that it would choose, and how many
 //! of the tokens that worker has cached.
@@ -6,7 +6,10 @@
 use std::error::Error;
 use std::io::{BufRead, Write, stdin, stdout};
 
-use covey::{Coverage, MeshSettings, NetConfig, WorkerSpec, derive_hash_key, load_secret};
+use covey::{
+    Config, End, EngineMetrics, Member, MeshSettings, ModelName, NetConfig, Prompt, Subset,
+    WorkerSpec, derive_hash_key, load_secret,
+};
 
 fn main() -> Result<(), Box<dyn Error>> {
     let args: Vec<_> = std::env::args().skip(1).collect();
@@ -27,33 +30,43 @@ pub(crate) fn run(
     // `covey gateway` derives the same key unless `mesh.hash_key_file` is set.
     let hash_key = derive_hash_key(&secret);
     let net = NetConfig::new("127.0.0.1:0".parse()?, vec![seed.clone()], secret);
-    let coverage = Coverage::start(MeshSettings::new("mesh-only", net, hash_key)?)?;
-    let hasher = coverage.hasher(model, 16)?; // Must match the engines' block size.
 
     let workers: Vec<_> = urls
         .split(',')
         .map(WorkerSpec::parse)
         .collect::<Result<_, _>>()?;
+    let mut config = Config::new(workers.clone());
+    config.mesh = MeshSettings::new("mesh-only", net, hash_key)?;
+    config.models = vec![ModelName::new(model)?];
+    config.tokens.block_tokens = Some(16); // Must match the engines' block size.
+
+    let member = Member::start(config)?;
     for worker in &workers {
-        coverage.add_worker(worker.id.clone(), 1_000_000); // The KV cache size in tokens.
+        member.report_metrics(
+            &worker.id,
+            EngineMetrics::default().with_cache_tokens(1_000_000),
+        );
     }
-    while !coverage.is_ready() {
+    while !member.is_ready() {
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
 
     for (line, next) in input.lines().zip(workers.iter().cycle()) {
         let tokens: Result<Vec<u32>, _> = line?.split_whitespace().map(str::parse).collect();
-        let prompt = hasher.hash(&tokens?);
+        let mut request = member.request(Prompt::tokens(model, &tokens?));
 
         // Choose the worker with the longest cached prefix, and fall back to round robin.
-        let (worker, cached) = match coverage.holders(&prompt).into_iter().next() {
-            Some(holder) => (holder.worker, holder.cached_tokens),
+        let (worker, cached) = match member.prefix_matches(&request).into_iter().next() {
+            Some(best) => (best.worker, best.cached_tokens),
             None => (next.id.clone(), 0),
         };
+
+        request.subset = Some(Subset::of([worker.clone()]));
+        let lease = member.route(request)?;
         writeln!(output, "{worker} {cached}")?; // A real gateway would send the request here.
-        coverage.place(&worker, &prompt);
+        lease.finish(End::Completed);
     }
 
-    coverage.leave().wait();
+    member.leave().wait();
     Ok(())
 }

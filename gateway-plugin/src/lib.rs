@@ -5,33 +5,37 @@
 //! therefore takes microseconds and never waits for the network. You can embed Covey in two ways, and both can share a
 //! mesh with `covey gateway`.
 //!
-//! # Using only the mesh
-//! Use [`Coverage`] if your gateway already has a tokenizer, a worker list and a routing policy. It needs no Cargo
-//! features and no async runtime.
+//! # If your gateway watches its workers
+//! A [`Member`] selects workers and applies admission control. It never contacts a worker, so any transport works. It
+//! needs no Cargo features, and installs no process-wide state.
 //!
 //! ```no_run
-//! # use covey::{Coverage, MeshSettings, NetConfig, WorkerSpec, load_secret, parse_hash_key};
-//! # fn example(tokens: &[u32]) -> Result<(), Box<dyn std::error::Error>> {
+//! # use covey::*;
+//! # async fn example(tokens: &[u32]) -> Result<(), Box<dyn std::error::Error>> {
 //! let seeds = vec!["gateway-1:7080".to_owned()];
 //! let net = NetConfig::new("10.0.1.2:7080".parse()?, seeds, load_secret("mesh.secret".as_ref())?);
 //! let hash_key = parse_hash_key(&std::fs::read("hash.key")?).ok_or("not a key")?;
-//! let coverage = Coverage::start(MeshSettings::new("gateway-2", net, hash_key)?)?;
-//! let worker = WorkerSpec::parse("http://10.0.0.1:8000")?.id;
-//! coverage.add_worker(worker.clone(), 1_000_000);
-//! let hasher = coverage.hasher("my-model", 16)?;
+//!
+//! let worker = WorkerId::new("grpc://10.0.0.1:9000", 0)?;
+//! let mut config = Config::new(vec![WorkerSpec::new(worker.clone())]);
+//! config.models = vec![ModelName::new("my-model")?];
+//! config.mesh = MeshSettings::new("gateway-2", net, hash_key)?;
+//! let member = Member::start(config)?;
+//! member.report_metrics(&worker, EngineMetrics::default().with_cache_tokens(1_000_000));
 //!
 //! // For each request.
-//! let prompt = hasher.hash(tokens);
-//! let holders = coverage.holders(&prompt); // Feed this into your routing policy.
-//! coverage.place(&worker, &prompt); // When a worker has accepted the request.
+//! let request = member.request(Prompt::tokens("my-model", tokens));
+//! let mut lease = member.dispatch(request).lease().await?;
+//! // Send the request to `lease.target().id`, and report its progress.
+//! lease.first_token();
+//! lease.finish(End::Completed);
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! # Using the full router
-//! `Covey`, behind the `routing` feature, also runs health checks, subscribes to KV events and selects a worker for
-//! each request. Your gateway only has to forward the request. If the mesh is unavailable, routing falls back to load
-//! balancing.
+//! # If Covey should watch the workers
+//! `Covey`, behind the `routing` feature, is a member that also runs health checks, reads the metrics of HTTP workers
+//! and subscribes to their KV events. Your gateway only has to forward the request.
 //!
 //! ```no_run
 //! # use covey::{Api, Config, Covey, End, WorkerSpec};
@@ -58,39 +62,45 @@
 
 #[cfg(feature = "routing")]
 mod capture;
-mod coverage;
 mod hash_key;
 mod member;
 #[cfg(feature = "routing")]
 mod runtime;
 mod start_error;
+mod subscribers;
 mod supervisor;
 
 pub use covey_crdt::hash::HashKey;
 pub use covey_crdt::id::{ModelName, WorkerId};
-pub use covey_crdt::scope::Scope;
 pub use covey_mesh_net::{NetConfig, Secrets, StateConfig, derive_hash_key, load_secret};
-pub use covey_prompt::{Api, Request, Subset, Tenant, Work};
+pub use covey_prompt::{Api, Content, Request, Subset, Tenant, Usage, Work};
 #[cfg(feature = "tokens")]
 pub use covey_prompt::{Tokenizer, TokenizerOptions};
 pub use covey_router::{
-    ANY_MODEL, Config, Dispatch, End, Endpoint, Failure, InvalidConfig, KvEventSource, Lease,
-    LimitReached, MeshSettings, Permit, Policy, Quarantine, QuarantinedRequest, RateLimits,
-    Rejection, Role, RoutingMode, TokenSettings, Transfer, WorkerSpec,
+    ANY_MODEL, Config, Dispatch, End, Endpoint, EngineMetrics, Failure, InvalidConfig,
+    KvEventSource, Lease, LimitReached, MeshSettings, Permit, Policy, Quarantine,
+    QuarantinedRequest, RateLimits, Rejection, Role, RoutingMode, TokenSettings, Transfer,
+    WorkerSpec,
 };
 
-pub use self::coverage::{Coverage, HashedPrompt, Holder, PromptHasher};
 pub use self::hash_key::parse_hash_key;
-pub use self::member::Leaving;
+pub use self::member::{Leaving, Member, PrefixMatch, Prompt};
 #[cfg(feature = "routing")]
 pub use self::runtime::Covey;
 pub use self::start_error::StartError;
+pub use self::subscribers::KvEventFeed;
+
+/// The decoded events that [`KvEventFeed::send`] takes.
+pub mod kv_events {
+    pub use covey_crdt::lane::LaneKind;
+    pub use covey_events::{Event, ExtraKey, Medium, Removed, Stored};
+}
 
 /// Internals used by the `covey` binary. Like all hidden items, these are exempt from semantic versioning.
-#[cfg(feature = "routing")]
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::capture::*;
-    pub use crate::runtime::*;
+    pub use crate::subscribers::SubscriberView;
     pub use crate::supervisor::{supervise, supervise_blocking};
+    #[cfg(feature = "routing")]
+    pub use crate::{capture::*, runtime::*};
 }

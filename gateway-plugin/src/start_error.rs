@@ -23,6 +23,9 @@ pub enum StartError {
     /// The mesh could not be started, for example because its address is in use.
     #[error("cannot start the mesh: {0}")]
     Mesh(covey_mesh_net::StartError),
+    /// The operating system refused the thread for the background tasks.
+    #[error("cannot start a thread: {0}")]
+    Thread(std::io::Error),
     /// The HTTP client for health checks could not be created. Check the system's TLS configuration.
     #[error("cannot create the HTTP client: {0}")]
     Client(Box<dyn Error + Send + Sync>),

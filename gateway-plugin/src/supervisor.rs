@@ -20,7 +20,6 @@ const STABLE_AFTER: Duration = Duration::from_secs(60);
 /// Runs the future that `start` returns, and starts a new one after each panic. Returns when one of them completes.
 ///
 /// `start` should rebuild the task's private state, which a panic can leave inconsistent.
-#[cfg(feature = "routing")]
 pub async fn supervise<F: Future<Output = ()>>(task: &'static str, mut start: impl FnMut() -> F) {
     use futures_util::FutureExt as _;
 
@@ -36,10 +35,6 @@ pub async fn supervise<F: Future<Output = ()>>(task: &'static str, mut start: im
 }
 
 /// Calls `run` on the current thread, and calls it again after each panic. Returns when `run` returns.
-#[cfg_attr(
-    not(feature = "routing"),
-    expect(unreachable_pub, reason = "exported only with the runtime")
-)]
 pub fn supervise_blocking(task: &'static str, mut run: impl FnMut()) {
     let mut backoff = Backoff::new(task);
     loop {

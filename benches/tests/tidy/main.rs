@@ -31,7 +31,8 @@ fn files_below(folder: &Path, found: &mut Vec<(String, String)>) {
             .file_name()
             .and_then(|name| name.to_str())
             .unwrap_or_default();
-        if name.starts_with('.') || ["target", "node_modules", "dist", "Cargo.lock"].contains(&name)
+        if name.starts_with('.')
+            || ["target", "node_modules", "dist", "upstream", "Cargo.lock"].contains(&name)
         {
             continue;
         }

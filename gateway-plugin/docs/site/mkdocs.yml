@@ -70,8 +70,10 @@ nav:
       - runbook.md
   - Integrate:
       - Client compatibility: clients.md
+      - keep-your-gateway.md
       - Sidecar: sidecar.md
       - Envoy: envoy.md
+      - Inside SMG: smg.md
       - Rust library: embedding.md
   - Evaluate:
       - benchmarks.md

@@ -32,6 +32,7 @@ pub fn is_forwarded(path: &str) -> bool {
 #[must_use]
 pub fn apply_rules(body: &[u8]) -> Option<Vec<u8>> {
     let key = ApiKey {
+        is_trusted_proxy: false,
         is_only_key: false,
         name: "key".to_owned(),
         secret: Secret::new("secret"),

@@ -57,6 +57,7 @@ impl Gateway {
             router: Arc::clone(covey.router()),
             lifecycle: Arc::clone(&lifecycle),
             keys: Arc::clone(&keys),
+            named_tenants: Default::default(),
             budgets: Arc::clone(&budgets),
             telemetry: Arc::clone(&telemetry),
             upstream: Arc::new(Upstream::new(initial.covey.connect_timeout)),

@@ -8,6 +8,7 @@
 //! - [`http`] has what both front ends need: listeners, TLS, API keys and resource limits.
 //! - [`admin`] is the admin server, and [`cli`] has the commands that query it.
 //! - [`dashboard`] displays [`covey_status`] snapshots, and [`telemetry`] exports metrics, traces and logs.
+//! - `embedded`, behind the feature of that name, offers the admin server to gateways that embed the library.
 //! - `traffic` records requests for replay in the simulator.
 //!
 //! The `dashboard` feature builds the dashboard without the server, so that the simulator can reuse it.
@@ -28,6 +29,8 @@ pub mod config;
 pub mod dashboard;
 #[cfg(feature = "server")]
 mod discovery;
+#[cfg(feature = "embedded")]
+pub mod embedded;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 #[cfg(feature = "server")]

@@ -44,6 +44,9 @@ pub fn main() -> ExitCode {
         let _ = rustix::thread::disable_transparent_huge_pages(true);
     }
 
+    // The Kubernetes client takes its crypto provider from here.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+
     match command_line::parse::<Cli>().command {
         Command::Init(args) => {
             let init = async { cli::init::init(&args).map(|text| (true, text)) };

@@ -59,7 +59,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 pub use self::clock::{Clock, micros};
 pub use self::config::{ANY_MODEL, Config, InvalidConfig, MeshSettings, TokenSettings, Transfer};
-pub use self::engine::{Endpoint, EndpointError, KvEventSource};
+pub use self::engine::{Endpoint, EndpointError, EngineMetrics, KvEventSource};
 pub use self::mesh::{
     DELAY_BOUNDS_MS, MeshEventCounters, MeshEventCounts, MeshHost, MeshLink, Sink, Subscriptions,
     VIEW_AGE_MAX, View,

@@ -4,10 +4,12 @@
 use std::error::Error;
 use std::io;
 use std::pin::pin;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use rustix::io::Errno;
+use rustls::{ClientConfig, ConfigBuilder, RootCertStore, WantsVerifier};
+use rustls_platform_verifier::BuilderVerifierExt as _;
 use tokio::time::timeout;
 
 /// The idle timeout for pooled connections. It is below the engines' 5 s timeout, so that we never reuse a connection
@@ -45,9 +47,7 @@ pub(super) fn new(connect_timeout: Option<Duration>) -> Result<reqwest::Client, 
 pub fn http_client(
     configure: impl Fn(reqwest::ClientBuilder) -> reqwest::ClientBuilder,
 ) -> Result<reqwest::Client, reqwest::Error> {
-    configure(builder())
-        .build()
-        .or_else(|_| configure(builder()).tls_certs_only([]).build())
+    configure(reqwest::Client::builder().tls_backend_preconfigured(tls_config())).build()
 }
 
 /// Checks that this host has the CA certificates needed to connect to `url`. The result is cached, because existing
@@ -56,7 +56,8 @@ pub fn http_client(
 /// # Errors
 /// Returns a message for the operator if the URL uses HTTPS and the host has no CA certificates.
 pub fn check_ca_bundle(url: &str) -> Result<(), &'static str> {
-    static HAS_BUNDLE: LazyLock<bool> = LazyLock::new(|| builder().no_proxy().build().is_ok());
+    static HAS_BUNDLE: LazyLock<bool> =
+        LazyLock::new(|| tls_builder().with_platform_verifier().is_ok());
     let is_https = url::Url::parse(url).is_ok_and(|url| url.scheme() == "https");
     if is_https && !*HAS_BUNDLE {
         Err(NO_CA_BUNDLE)
@@ -65,10 +66,20 @@ pub fn check_ca_bundle(url: &str) -> Result<(), &'static str> {
     }
 }
 
-fn builder() -> reqwest::ClientBuilder {
-    // This fails harmlessly if the process has already installed a TLS provider.
-    let _ = rustls::crypto::ring::default_provider().install_default();
-    reqwest::Client::builder()
+/// Returns a TLS client configuration that trusts the platform's CA certificates, or no server if there are none.
+#[must_use]
+pub fn tls_config() -> ClientConfig {
+    tls_builder()
+        .with_platform_verifier()
+        .unwrap_or_else(|_| tls_builder().with_root_certificates(RootCertStore::empty()))
+        .with_no_client_auth()
+}
+
+/// Names the crypto provider explicitly, because the process-wide default belongs to the embedding program.
+fn tls_builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
+    ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .with_safe_default_protocol_versions()
+        .expect("ring should support the default TLS versions")
 }
 
 /// Returns whether an error was caused by this host running out of file descriptors, ports or memory. Such errors must

@@ -213,7 +213,7 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "full-queue-rejects-newcomer",
-        seed: Some(59),
+        seed: Some(23),
         description: "I14: a full queue rejects a light tenant instead of pushing out an entry of the heaviest one",
     },
     Mutant {
@@ -243,7 +243,7 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "peers-use-every-worker",
-        seed: Some(2159),
+        seed: Some(20915),
         description: "I19: a gateway leaves slots free for a peer that cannot reach their worker",
     },
     Mutant {

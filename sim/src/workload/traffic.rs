@@ -143,6 +143,9 @@ pub struct ClientPlan {
     /// The tenant's weight in fair queueing, or `None` for 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub weight: Option<f64>,
+    /// Spreads the sessions over this many named tenants within the key, as a trusted proxy would.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub named_tenants: Option<std::num::NonZeroUsize>,
     /// Restricts requests to the first N gateways. `None` uses all gateways.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gateways: Option<usize>,
@@ -203,6 +206,7 @@ impl Default for ClientPlan {
             priority: 0,
             priority_min: None,
             weight: None,
+            named_tenants: None,
             gateways: None,
             has_session_ids: true,
             streaming: 1.0,

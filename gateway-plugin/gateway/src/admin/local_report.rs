@@ -114,7 +114,9 @@ fn settings(gateway: &Gateway) -> Vec<(&'static str, String)> {
         .map(|(count, one, many)| format!("{count} {}", plural(count, one, many)))
         .collect();
     let hash = short_hash(&names.join("\n"));
-    settings.push(("workers", format!("{} ({hash})", counts.join(" and "))));
+    if config.protocol != ClientProtocol::Embedded {
+        settings.push(("workers", format!("{} ({hash})", counts.join(" and "))));
+    }
 
     // An endpoint picker has no API keys, because Envoy handles authentication.
     if config.protocol == ClientProtocol::Gateway {

@@ -7,29 +7,26 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey::internal::supervise;
 use covey::{Covey, StartError};
 use covey_mesh_net::StartError as MeshError;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
+use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use crate::admin;
-use crate::config::{ClientProtocol, Config, ConfigSource, flag_for_setting};
-use crate::dashboard::History;
-use crate::discovery;
+use super::control_plane::ControlPlane;
+use crate::config::{ClientProtocol, Config, ConfigError, ConfigSource, flag_for_setting};
 use crate::gateway::Gateway;
 use crate::http::listener::Listener;
 use crate::picker;
 
-/// How long the admin server gets to finish its requests at the end of a shutdown.
-const ADMIN_STOP_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// Why a gateway failed to start. Nothing is left running.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
+    /// The settings file cannot be used.
+    #[error(transparent)]
+    Config(#[from] ConfigError),
     /// An address cannot be bound.
     #[error("{setting} (--{}): cannot listen on {address}: {error}{}", flag_for_setting(.setting), advice(.error))]
     Listen {
@@ -70,16 +67,12 @@ fn with_setting(error: &StartError) -> String {
 /// A handle to a running gateway.
 pub struct Running {
     gateway: Arc<Gateway>,
-    history: Arc<History>,
     listen: SocketAddr,
     admin_listen: SocketAddr,
     health_listen: Option<SocketAddr>,
     stop_clients: watch::Sender<bool>,
-    /// Stops the admin and health ports, which stay open while client requests drain.
-    stop_admin: watch::Sender<bool>,
     client_server: JoinHandle<()>,
-    admin_server: JoinHandle<()>,
-    background_tasks: JoinSet<()>,
+    control_plane: ControlPlane,
 }
 
 /// Starts a gateway on the current runtime. `source` provides the configuration for later reloads.
@@ -92,7 +85,7 @@ pub async fn start(config: Config, source: ConfigSource) -> Result<Running, RunE
         ClientProtocol::Picker { health_listen } => {
             Some(bind("grpc_health_port", health_listen).await?)
         }
-        ClientProtocol::Gateway => None,
+        ClientProtocol::Gateway | ClientProtocol::Embedded => None,
     };
     let admin_socket = bind("admin_listen", config.admin_listen).await?;
     let covey = Covey::start(config.covey.clone()).map_err(RunError::Covey)?;
@@ -106,75 +99,32 @@ pub async fn start(config: Config, source: ConfigSource) -> Result<Running, RunE
         .transpose()
         .map_err(RunError::System)?;
 
-    for warning in config.warnings() {
-        warn!("{warning}");
-    }
     let gateway = Arc::new(Gateway::new(config, source, Arc::new(covey)));
-    let history = Arc::new(History::default());
-    let mut background_tasks = spawn_background_tasks(&gateway, &history);
+    let mut control_plane = ControlPlane::start(&gateway, admin_socket);
 
     let stop_clients = watch::Sender::new(false);
     let client_server = serve_clients(&gateway, client_socket, &stop_clients);
 
-    let stop_admin = watch::Sender::new(false);
     if let Some(socket) = health_socket {
         let listener = Listener {
             uses_tls: false,
             connections: gateway.frontend.budgets.operator_connections(),
-            ..listener(&gateway, &stop_admin)
+            ..listener(&gateway, &control_plane.stop_admin)
         };
         let server =
             picker::health_server(Arc::clone(&listener.config), Arc::clone(&gateway.lifecycle));
-        background_tasks.spawn(listener.serve(socket, server));
+        control_plane.tasks.spawn(listener.serve(socket, server));
     }
-    let admin_server = tokio::spawn(admin::server::serve(
-        admin_socket,
-        gateway.frontend.budgets.operator_connections(),
-        admin::router(Arc::clone(&gateway), &history, crate::cli::status::render),
-        stop_admin.subscribe(),
-    ));
 
     Ok(Running {
         gateway,
-        history,
         listen,
         admin_listen,
         health_listen,
         stop_clients,
-        stop_admin,
         client_server,
-        admin_server,
-        background_tasks,
+        control_plane,
     })
-}
-
-/// Spawns the tasks that poll the secret files, discover workers, answer peers' queries about routing decisions, and
-/// record dashboard snapshots. `supervise` restarts a task if it panics.
-fn spawn_background_tasks(gateway: &Arc<Gateway>, history: &Arc<History>) -> JoinSet<()> {
-    let mut tasks = JoinSet::new();
-    tasks.spawn(Arc::clone(&gateway.reloader).watch_secrets());
-
-    tasks.spawn(supervise("discovery", {
-        let services = Arc::clone(&gateway.services);
-        let reloader = Arc::clone(&gateway.reloader);
-        let apply_discovered = move || reloader.apply_discovered();
-        move || discovery::watch(Arc::clone(&services), apply_discovered.clone())
-    }));
-
-    tasks.spawn(supervise("peer questions", {
-        let gateway = Arc::clone(gateway);
-        move || admin::peer_queries::serve_peer_queries(Arc::clone(&gateway))
-    }));
-
-    if gateway.mesh().bound_address().is_some() {
-        tasks.spawn(admin::peer_queries::fetch_handovers(Arc::clone(gateway)));
-    }
-
-    tasks.spawn(admin::snapshots::record(
-        Arc::clone(gateway),
-        Arc::clone(history),
-    ));
-    tasks
 }
 
 /// Spawns the server for the client port: the HTTP proxy, or the picker's gRPC service.
@@ -187,7 +137,9 @@ fn serve_clients(
     let frontend = Arc::clone(&gateway.frontend);
 
     match gateway.config().protocol {
-        ClientProtocol::Gateway => tokio::spawn(listener.serve(socket, frontend)),
+        ClientProtocol::Gateway | ClientProtocol::Embedded => {
+            tokio::spawn(listener.serve(socket, frontend))
+        }
         ClientProtocol::Picker { .. } => {
             tokio::spawn(listener.serve(socket, picker::server(frontend)))
         }
@@ -205,7 +157,10 @@ fn listener(gateway: &Gateway, stop: &watch::Sender<bool>) -> Listener {
     }
 }
 
-async fn bind(setting: &'static str, address: SocketAddr) -> Result<TcpListener, RunError> {
+pub(crate) async fn bind(
+    setting: &'static str,
+    address: SocketAddr,
+) -> Result<TcpListener, RunError> {
     TcpListener::bind(address)
         .await
         .map_err(|error| RunError::Listen {
@@ -268,7 +223,7 @@ impl Running {
             "http"
         };
         let (name, clients) = match gateway_config.protocol {
-            ClientProtocol::Gateway => ("gateway", "clients"),
+            ClientProtocol::Gateway | ClientProtocol::Embedded => ("gateway", "clients"),
             ClientProtocol::Picker { .. } => ("picker", "Envoy"),
         };
         let hint =
@@ -311,22 +266,7 @@ impl Running {
             let _ = (&mut self.client_server).await;
         }
 
-        self.gateway.telemetry.recorders.stop_all();
-        self.background_tasks.shutdown().await;
-        if !self.gateway.covey().leave().await {
-            warn!(
-                "leaving the mesh took too long: the other gateways will detect the shutdown after a timeout"
-            );
-        }
-
-        self.history.close();
-        self.stop_admin.send_replace(true);
-        if timeout(ADMIN_STOP_TIMEOUT, &mut self.admin_server)
-            .await
-            .is_err()
-        {
-            self.admin_server.abort();
-        }
+        self.control_plane.stop().await;
         drained
     }
 }

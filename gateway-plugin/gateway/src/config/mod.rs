@@ -55,6 +55,8 @@ pub use self::traces::Traces;
 
 /// Maximum number of routing decisions kept for `covey explain`.
 const DECISIONS_MAX: usize = 100_000;
+/// The highest value of `named_tenants_max`.
+const NAMED_TENANTS_MAX: usize = 4_096;
 
 /// Loads the configuration. Called again on every reload.
 pub type ConfigSource = Box<dyn Fn() -> Result<Config, ConfigError> + Send + Sync>;
@@ -83,6 +85,10 @@ pub struct Config {
     pub aliases: BTreeMap<String, ModelName>,
     /// A custom session ID header, in addition to the ones that common agents send.
     pub session_header: Option<HeaderName>,
+    /// The header in which a trusted proxy names the tenant.
+    pub tenant_header: Option<HeaderName>,
+    /// How many named tenants each API key can have at a time.
+    pub named_tenants_max: usize,
     /// Whether responses describe the routing decision in `x-covey-*` headers.
     pub exposes_decisions: bool,
     /// Number of recent routing decisions to keep.
@@ -131,6 +137,8 @@ pub enum ClientProtocol {
         /// Address for health checks over gRPC.
         health_listen: SocketAddr,
     },
+    /// None: Covey runs inside another gateway, which serves the clients.
+    Embedded,
 }
 
 impl Config {
@@ -159,6 +167,8 @@ impl Config {
             dns_server: settings.dns_server,
             kubeconfig: settings.kubeconfig.clone(),
             session_header: session_header(settings)?,
+            tenant_header: tenant_header(settings)?,
+            named_tenants_max: settings.named_tenants_max,
             exposes_decisions: settings.expose_decisions,
             decisions: settings.decisions,
             allowed_paths: settings
@@ -237,6 +247,32 @@ impl Config {
             Some(tls) => Some(secrets::grpc(&tls)),
         };
         self.protocol = ClientProtocol::Picker { health_listen };
+        Ok(self)
+    }
+
+    /// Converts a gateway configuration into one for a member that runs inside another gateway.
+    ///
+    /// # Errors
+    /// [`ConfigError`] if a setting is that gateway's responsibility.
+    pub fn into_embedded(mut self) -> Result<Self, ConfigError> {
+        let host_features = [
+            ("workers", !self.workers.names().is_empty()),
+            (
+                "engines.allowed_networks",
+                !self.covey.allowed_networks.is_empty(),
+            ),
+            ("aliases", !self.aliases.is_empty()),
+            ("keys", !self.keys.is_empty()),
+            ("tenant_header", self.tenant_header.is_some()),
+            ("cors_origins", !self.cors_origins.is_empty()),
+            ("tls", self.tls.is_some()),
+        ];
+        if let Some((setting, _)) = host_features.into_iter().find(|(_, is_set)| *is_set) {
+            let problem = "has no effect inside another gateway; remove it, and configure that gateway instead";
+            return Err(ConfigError::new(setting, problem));
+        }
+
+        self.protocol = ClientProtocol::Embedded;
         Ok(self)
     }
 
@@ -461,6 +497,37 @@ fn session_header(settings: &Settings) -> Result<Option<HeaderName>, ConfigError
         let problem = format!("{name:?} is not a header name; for example, use x-session-id");
         ConfigError::new("session_header", problem)
     })
+}
+
+/// Validates the settings for named tenants, and returns their header.
+fn tenant_header(settings: &Settings) -> Result<Option<HeaderName>, ConfigError> {
+    if !(1..=NAMED_TENANTS_MAX).contains(&settings.named_tenants_max) {
+        return Err(ConfigError::new(
+            "named_tenants_max",
+            "must be between 1 and 4096; the default is 256",
+        ));
+    }
+
+    let error = |problem: &str| ConfigError::new("tenant_header", problem);
+    let has_proxy_key = settings.keys.iter().any(|key| key.trusted_proxy);
+    match &settings.tenant_header {
+        None if has_proxy_key => Err(error(
+            "is needed by the key with `trusted_proxy`; for example, use x-covey-tenant",
+        )),
+        None => Ok(None),
+        Some(_) if !has_proxy_key && !settings.keys.is_empty() => Err(error(
+            "no key may use it; set `trusted_proxy = true` on the proxy's key",
+        )),
+        Some(name) => match HeaderName::try_from(name) {
+            Ok(name) if ["authorization", "x-api-key"].contains(&name.as_str()) => Err(error(
+                "must not contain API keys, because tenant names are logged",
+            )),
+            Ok(name) => Ok(Some(name)),
+            Err(_) => Err(error(&format!(
+                "{name:?} is not a header name; for example, use x-covey-tenant"
+            ))),
+        },
+    }
 }
 
 /// Returns where and how often the cache index is saved for warm restarts, or `None` if `state_dir` is unset or empty.

@@ -71,6 +71,8 @@ pub struct ApiKey {
     pub is_isolated: bool,
     /// Whether the tenant may send the engine commands in `allow_paths`.
     pub allows_commands: bool,
+    /// Whether the key may name tenants.
+    pub is_trusted_proxy: bool,
     /// Whether this is the gateway's only key.
     pub is_only_key: bool,
 }
@@ -117,6 +119,7 @@ impl ApiKey {
             priority,
             is_isolated,
             allows_commands,
+            is_trusted_proxy,
             is_only_key: _,
         } = self;
         let limits = [
@@ -134,7 +137,8 @@ impl ApiKey {
                 models,
                 priority,
                 is_isolated,
-                allows_commands
+                allows_commands,
+                is_trusted_proxy
             ])
             .to_string()
             .as_bytes(),
@@ -206,6 +210,7 @@ pub(super) fn api_keys(entries: &[KeySettings]) -> Result<Vec<ApiKey>, ConfigErr
             priority: key.priority,
             is_isolated: key.isolate,
             allows_commands: key.allow_commands,
+            is_trusted_proxy: key.trusted_proxy,
             is_only_key: entries.len() == 1,
         });
     }

@@ -54,6 +54,10 @@ pub struct Settings {
     pub autoscaling_hold: Duration,
     /// A custom header that carries the session ID.
     pub session_header: Option<String>,
+    /// The header in which a trusted proxy names the tenant.
+    pub tenant_header: Option<String>,
+    /// How many named tenants each API key can have at a time.
+    pub named_tenants_max: usize,
     /// Additional paths that clients can use.
     pub allow_paths: Vec<String>,
     /// Whether responses have headers about the routing decision.
@@ -113,6 +117,8 @@ impl Default for Settings {
             slo: SloSettings::default(),
             autoscaling_hold: covey::Config::AUTOSCALING_HOLD,
             session_header: None,
+            tenant_header: None,
+            named_tenants_max: 256,
             allow_paths: Vec::new(),
             expose_decisions: false,
             decisions: 4_096,
@@ -309,6 +315,9 @@ pub struct KeySettings {
     /// Whether the tenant may send the engine commands in `allow_paths`, which affect all tenants.
     #[serde(default)]
     pub allow_commands: bool,
+    /// Whether the key belongs to a proxy that may name tenants in `tenant_header`.
+    #[serde(default)]
+    pub trusted_proxy: bool,
 }
 
 /// The `[tls]` table: the certificate for the client port.

@@ -6,7 +6,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tracing::warn;
 
 use super::budget::Budget;
-use crate::config::Config;
+use crate::config::{ClientProtocol, Config};
 
 /// Connection limit of the admin port and of a picker's health port.
 const OPERATOR_CONNECTIONS_MAX: u64 = 128;
@@ -44,7 +44,12 @@ pub(crate) struct Budgets {
 impl Budgets {
     /// Creates the budgets, after raising the soft file descriptor limit to the hard limit.
     pub(crate) fn new(config: &Config) -> Self {
-        let files = raise_open_files();
+        // An embedding gateway owns the process's limits and the connections.
+        let files = if config.protocol == ClientProtocol::Embedded {
+            u64::MAX
+        } else {
+            raise_open_files()
+        };
         let limits = budget_limits(config, files);
 
         Self {
@@ -107,10 +112,15 @@ fn budget_limits(config: &Config, files: u64) -> BudgetLimits {
         amount,
         is_multi_tenant: config.keys.len() > 1,
     };
+    // A proxy sends the requests of all its tenants over the same connections, so those are not divided.
+    let divided = |amount| Limit {
+        amount,
+        is_multi_tenant: config.keys.len() > 1 || config.tenant_header.is_some(),
+    };
     BudgetLimits {
         connections: limit(connections),
-        requests: limit(requests),
-        memory: limit(wanted.body_memory),
+        requests: divided(requests),
+        memory: divided(wanted.body_memory),
         streamed_bodies: limit(streamed_bodies),
     }
 }

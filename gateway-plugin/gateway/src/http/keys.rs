@@ -11,7 +11,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
-use covey::{LimitReached, Permit, RateLimits, Request};
+use covey::{LimitReached, Permit, RateLimits, Request, Tenant};
 use covey_router::Router;
 use tokio::sync::Notify;
 
@@ -25,6 +25,23 @@ use crate::telemetry::counters::KeyCounters;
 pub(crate) struct KeyUsage {
     pub(crate) name: Arc<str>,
     pub(crate) counters: KeyCounters,
+}
+
+/// Who sent a request.
+pub(crate) struct Identity {
+    pub(crate) tenant: Tenant,
+    /// The name in logs and on the dashboard. A named tenant appears as `KEY/NAME`.
+    pub(crate) name: Option<Arc<str>>,
+    /// The API key's counters. Named tenants have none of their own, which bounds the number of metric series.
+    pub(crate) usage: Option<Arc<KeyUsage>>,
+}
+
+impl Identity {
+    pub(crate) const ANONYMOUS: Self = Self {
+        tenant: Tenant::ANONYMOUS,
+        name: None,
+        usage: None,
+    };
 }
 
 /// Counts a request as in flight for its tenant until dropped.
@@ -74,8 +91,24 @@ pub(crate) struct Key {
 }
 
 impl Key {
+    pub(crate) fn identity(&self) -> Identity {
+        Identity {
+            tenant: self.settings.tenant(),
+            name: Some(Arc::clone(&self.usage.name)),
+            usage: Some(Arc::clone(&self.usage)),
+        }
+    }
+
+    pub(crate) fn is_trusted_proxy(&self) -> bool {
+        self.settings.is_trusted_proxy
+    }
+
     /// Admits a request and counts it as in flight, unless the tenant has reached a rate or concurrency limit.
-    pub(crate) fn enter(&self, router: &Arc<Router>) -> Result<KeyGuard, LimitReached> {
+    pub(crate) fn enter(
+        &self,
+        router: &Arc<Router>,
+        tenant: Tenant,
+    ) -> Result<KeyGuard, LimitReached> {
         let limits = self.settings.limits;
         let counters = &self.usage.counters;
 
@@ -83,7 +116,7 @@ impl Key {
         let permit = if is_unlimited {
             None
         } else {
-            let result = Permit::new(router, self.settings.tenant(), limits);
+            let result = Permit::new(router, tenant, limits);
             if result.is_err() {
                 counters.rejected.inc();
             }

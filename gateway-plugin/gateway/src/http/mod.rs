@@ -9,6 +9,7 @@ pub(crate) mod grpc;
 pub(crate) mod headers;
 pub(crate) mod keys;
 pub(crate) mod listener;
+pub(crate) mod named_tenants;
 pub(crate) mod outbox;
 pub(crate) mod request_id;
 pub(crate) mod routes;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use axum::http::{HeaderMap, Method, Response, StatusCode};
 use bytes::Bytes;
-use covey::{Dispatch, End, Lease, Request, Tenant};
+use covey::{Dispatch, End, Lease, Request};
 use covey_router::Router;
 use tokio::time::Instant;
 use tracing::Instrument as _;
@@ -71,7 +71,7 @@ pub(super) async fn pick(
     let config = frontend.config.load_full();
     let router = &frontend.router;
     let route = routes::resolve(&received.path, &config.allowed_paths);
-    let context = RequestContext::enter(frontend, record, Tenant::ANONYMOUS, None);
+    let context = RequestContext::enter(frontend, record, None);
     let context = context.map_err(|fault| record.refuse(fault))?;
     if let Some(response) = local_response(frontend, route, &received).await {
         return Err(Box::new(response));
@@ -226,7 +226,7 @@ impl Picked {
             let worker = fleet
                 .workers()
                 .find(|worker| endpoint(&worker.spec().url) == served);
-            match worker.and_then(|worker| self.dispatch.redirected(worker)) {
+            match worker.and_then(|worker| self.dispatch.redirected(worker.id())) {
                 Some(lease) => self.observer.failed_over(lease),
                 None => {
                     self.observer.failed_over_to_unknown(status);

@@ -172,7 +172,7 @@ impl Exchange {
         self.record = Some(RequestRecord::start(
             &self.frontend.telemetry,
             &arrival,
-            None,
+            self.frontend.identify(None, &received.headers),
         ));
         self.check_size(received.content_length().unwrap_or_default())
             .await?;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::http::header::RETRY_AFTER;
 use axum::http::{HeaderValue, Response};
-use covey::{Api, Dispatch, Rejection, Tenant};
+use covey::{Api, Dispatch, Rejection};
 use tracing::{debug, warn};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -32,11 +32,12 @@ impl RequestContext {
     pub(crate) fn enter(
         frontend: &Arc<Frontend>,
         record: &Arc<RequestRecord>,
-        tenant: Tenant,
         key: Option<KeyGuard>,
     ) -> Result<Self, Fault> {
         Ok(Self {
-            in_flight: frontend.enter(tenant, key).ok_or(Fault::Overloaded)?,
+            in_flight: frontend
+                .enter(record.identity.tenant, key)
+                .ok_or(Fault::Overloaded)?,
             frontend: Arc::clone(frontend),
             record: Arc::clone(record),
         })

@@ -14,7 +14,7 @@ use axum::http::header::{ACCEPT_ENCODING, USER_AGENT};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Version};
 use bytes::Bytes;
-use covey::{Dispatch, Failure, Lease, LimitReached, Rejection, Tenant, Work};
+use covey::{Dispatch, Failure, Lease, LimitReached, Rejection, Work};
 use covey_router::Decision;
 use covey_router::engine::EngineKind;
 use covey_router::workers::Worker;
@@ -39,7 +39,7 @@ use crate::config::Config;
 use crate::http::connections::ConnectionPermit;
 use crate::http::fault::{self, Fault, error, text};
 use crate::http::headers::{self, Authorization};
-use crate::http::keys::Key;
+use crate::http::keys::{Identity, Key};
 use crate::http::routes::{self, Endpoint, Route};
 use crate::http::upload::{self, Buffer, Upload};
 use crate::lifecycle::{Lifecycle, Readiness};
@@ -119,7 +119,10 @@ async fn forward(
 ) -> Response {
     let authentication = frontend.keys.find(request.headers());
     let key = authentication.as_ref().ok().and_then(Option::as_ref);
-    let usage = key.map(|key| Arc::clone(&key.usage));
+    let identity = match authentication {
+        Ok(_) => frontend.identify(key, request.headers()),
+        Err(_) => Identity::ANONYMOUS,
+    };
     let arrival = Arrival {
         method: request.method(),
         path: request.uri().path(),
@@ -127,7 +130,7 @@ async fn forward(
         headers: request.headers(),
         peer: connection.peer,
     };
-    let record = RequestRecord::start(&frontend.telemetry, &arrival, usage);
+    let record = RequestRecord::start(&frontend.telemetry, &arrival, identity);
 
     let admitted = if route == Route::Rejected {
         Err(rejected(request.method(), request.uri().path()))
@@ -165,19 +168,15 @@ fn admit(
     record: &Arc<RequestRecord>,
     key: Option<&Key>,
 ) -> Result<RequestContext, Box<Response>> {
+    let tenant = record.identity.tenant;
     let guard = key
-        .map(|key| key.enter(&frontend.router))
+        .map(|key| key.enter(&frontend.router, tenant))
         .transpose()
         .map_err(|limit| limit_reached(record, limit))?;
-    let tenant = match &guard {
-        Some(guard) => guard.settings().tenant(),
-        None => Tenant::ANONYMOUS,
-    };
 
     // A valid request protects its connection from being evicted at the connection limit.
     connection.protect(tenant.id);
-    RequestContext::enter(frontend, record, tenant, guard)
-        .map_err(|fault| Box::new(record.refuse(fault)))
+    RequestContext::enter(frontend, record, guard).map_err(|fault| Box::new(record.refuse(fault)))
 }
 
 fn limit_reached(record: &RequestRecord, limit: LimitReached) -> Response {
@@ -385,7 +384,7 @@ async fn receive(
 ) -> Result<Upload<Buffer>, Fault> {
     let span = context.record.spans.receive();
     let budgets = &context.frontend.budgets;
-    let tenant_id = context.in_flight.tenant.id;
+    let tenant_id = context.in_flight.tenant.share_id();
 
     let body = upload::receive(budgets, tenant_id, config.limits.body_size, body).await;
     let body = body.map_err(|(fault, rest)| {
@@ -548,12 +547,12 @@ async fn attempt(
     context: &RequestContext,
     dispatch: &mut Dispatch,
     outgoing: &Outgoing,
-) -> Result<(AttemptOutcome, Decision), NotSent> {
+) -> Result<(AttemptOutcome, Arc<Decision>), NotSent> {
     let span = context.record.spans.route();
     let mut lease = authorized_lease(context, dispatch)
         .instrument(span.clone())
         .await?;
-    let mut decision = Decision::clone(lease.decision());
+    let mut decision = Arc::clone(lease.decision());
     spans::record_decision(&span, &decision);
     drop(span);
 
@@ -588,6 +587,7 @@ async fn attempt(
     };
     if let Some(prefilled) = &prefilled {
         // Report the prefill worker's cache lookup, because that worker processes the prompt.
+        let decision = Arc::make_mut(&mut decision);
         decision.outcome = prefilled.decision.outcome;
         decision.chosen.predicted_tokens = prefilled.decision.chosen.predicted_tokens;
     }

@@ -1,7 +1,9 @@
 //! [`Frontend`]: the components that the proxy and the picker need to handle requests.
 
 use std::sync::Arc;
+use std::time::Instant;
 
+use axum::http::HeaderMap;
 use covey::Tenant;
 use covey_router::Router;
 
@@ -10,7 +12,8 @@ use super::readers::ParserPool;
 use super::upstream::Upstream;
 use crate::config::SharedConfig;
 use crate::http::budgets::Budgets;
-use crate::http::keys::{KeyGuard, Keys};
+use crate::http::keys::{Identity, Key, KeyGuard, Keys};
+use crate::http::named_tenants::NamedTenants;
 use crate::lifecycle::Lifecycle;
 use crate::telemetry::record::Telemetry;
 
@@ -20,6 +23,7 @@ pub(crate) struct Frontend {
     pub(crate) router: Arc<Router>,
     pub(crate) lifecycle: Arc<Lifecycle>,
     pub(crate) keys: Arc<Keys>,
+    pub(crate) named_tenants: NamedTenants,
     pub(crate) budgets: Arc<Budgets>,
     pub(crate) telemetry: Arc<Telemetry>,
     pub(crate) upstream: Arc<Upstream>,
@@ -27,15 +31,45 @@ pub(crate) struct Frontend {
 }
 
 impl Frontend {
+    /// Returns who sent a request. Without API keys, every client counts as a trusted proxy.
+    pub(crate) fn identify(&self, key: Option<&Key>, headers: &HeaderMap) -> Identity {
+        let identity = key.map_or(Identity::ANONYMOUS, Key::identity);
+
+        match &self.config.load().tenant_header {
+            Some(header) if key.is_none_or(Key::is_trusted_proxy) => {
+                // If a proxy appends its value instead of replacing the client's, its value comes last.
+                let claimed = headers.get_all(header).iter().next_back();
+                self.name_tenant(identity, claimed.map_or(b"", |value| value.as_bytes()))
+            }
+            _ => identity,
+        }
+    }
+
+    /// Narrows a key's identity to one of its named tenants.
+    pub(crate) fn name_tenant(&self, key: Identity, claimed: &[u8]) -> Identity {
+        let names_max = self.config.load().named_tenants_max;
+        let name = self
+            .named_tenants
+            .resolve(key.tenant.id, claimed, names_max, Instant::now());
+
+        Identity {
+            tenant: key.tenant.named(&name),
+            name: Some(match key.name {
+                Some(key_name) => format!("{key_name}/{name}").into(),
+                None => name,
+            }),
+            usage: key.usage,
+        }
+    }
+
     /// Counts a request as in flight. Returns `None` if its tenant has used up its fair share of `limits.requests`,
     /// and no heavier tenant has a queued request to give up.
     pub(super) fn enter(&self, tenant: Tenant, key: Option<KeyGuard>) -> Option<Arc<InFlight>> {
         let budget = &self.budgets.requests;
-        let allocation = match budget.take_one(tenant.id) {
+        let holder = tenant.share_id();
+        let allocation = match budget.take_one(holder) {
             Some(allocation) => allocation,
-            None if self.router.push_out_for(budget.held_by(tenant.id)) => {
-                budget.take_over(tenant.id)?
-            }
+            None if self.router.push_out_for(budget.held_by(holder)) => budget.take_over(holder)?,
             None => return None,
         };
 

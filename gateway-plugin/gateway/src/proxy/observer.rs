@@ -115,6 +115,23 @@ impl Observer {
         }
     }
 
+    /// Ends an attempt whose failure an embedding gateway has classified. Returns the lease, unless it had ended.
+    #[cfg(feature = "embedded")]
+    pub(crate) fn into_failed_lease(mut self, failure: Failure) -> Option<Lease> {
+        let ending = match failure {
+            Failure::Status(status) => {
+                self.status = Some(status);
+                Ending::Refused
+            }
+            Failure::Unreachable => Ending::Failed(Fault::Connect),
+            Failure::Unauthorized => Ending::Failed(Fault::WorkerUnauthorized),
+            Failure::Broken => Ending::Failed(Fault::Broken),
+            Failure::Transfer { .. } => Ending::Failed(Fault::Transfer),
+            Failure::Empty => Ending::Empty,
+        };
+        self.record_end(ending)
+    }
+
     /// Reports that Envoy gave up on the worker without saying why. Health checks will show whether it has crashed.
     pub(crate) fn suspect_crash(&mut self) {
         if let Some(lease) = &mut self.lease {
@@ -159,7 +176,7 @@ impl Observer {
     /// Returns an empty allocation from the tenant's memory budget.
     pub(super) fn memory(&self) -> Allocation {
         let budget = &self.context.frontend.budgets.memory;
-        budget.empty_allocation(self.context.in_flight.tenant.id)
+        budget.empty_allocation(self.context.in_flight.tenant.share_id())
     }
 
     /// Returns the memory used by the lease's copy of the output, in bytes.
@@ -264,12 +281,17 @@ impl Observer {
 
     /// Observes a body chunk. Ends the attempt if the chunk is the last one, or contains an error or the final event.
     pub(crate) fn on_data(&mut self, data: &[u8], is_last: bool) {
+        self.update(|lease| lease.read(data, is_last), is_last);
+    }
+
+    /// Reports progress to the lease, and records any new token, error or end.
+    pub(crate) fn update(&mut self, report: impl FnOnce(&mut Lease), is_last: bool) {
         let Some(lease) = &mut self.lease else {
             return;
         };
 
         let events_before = lease.output().output_events();
-        lease.read(data, is_last);
+        report(lease);
         let output = lease.output();
         let has_error = output.has_error();
         let is_done = output.is_done();

@@ -10,10 +10,9 @@ use std::time::Duration;
 use axum::http::header::{HOST, HeaderValue};
 use axum::http::uri::{Scheme, Uri};
 use axum::http::{Request, Response};
-use covey::internal::is_local_resource_error;
+use covey::internal::{is_local_resource_error, tls_config};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::connect::HttpConnector;
-use rustls::{ClientConfig, RootCertStore};
 use tower::Service as _;
 
 use super::connection::{Connection, ConnectionPool, ResponseBody};
@@ -45,16 +44,8 @@ pub(crate) struct Upstream {
 impl Upstream {
     /// Creates a client for HTTP and HTTPS workers that trusts the platform's CA certificates.
     pub(crate) fn new(connect_timeout: Duration) -> Self {
-        // Plain HTTP must work even without a CA bundle, so fall back to trusting no HTTPS server.
         let connector = HttpsConnectorBuilder::new()
-            .try_with_platform_verifier()
-            .unwrap_or_else(|_| {
-                let tls = ClientConfig::builder()
-                    .with_root_certificates(RootCertStore::empty())
-                    .with_no_client_auth();
-                HttpsConnectorBuilder::new().with_tls_config(tls)
-            });
-        let connector = connector
+            .with_tls_config(tls_config())
             .https_or_http()
             .enable_http1()
             .wrap_connector(tcp_connector(connect_timeout));
@@ -156,11 +147,20 @@ fn host(uri: &Uri) -> HeaderValue {
     } else {
         80
     };
-    let value = match uri.port_u16().filter(|port| *port != default_port) {
-        Some(port) => HeaderValue::try_from(format!("{host}:{port}")),
-        None => HeaderValue::from_str(host),
+    let value = match uri.authority() {
+        Some(authority)
+            if authority
+                .port_u16()
+                .is_some_and(|port| port != default_port) =>
+        {
+            let authority = authority.as_str();
+            authority
+                .rsplit_once('@')
+                .map_or(authority, |(_credentials, address)| address)
+        }
+        _ => host,
     };
-    value.expect("a URI's host should be a valid header value")
+    HeaderValue::from_str(value).expect("a URI's host should be a valid header value")
 }
 
 fn tcp_connector(connect_timeout: Duration) -> HttpConnector {

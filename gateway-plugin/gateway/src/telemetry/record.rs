@@ -30,7 +30,7 @@ use super::summary::{RequestDetails, Summary, Target};
 use crate::clock::unix_ms;
 use crate::config::Config;
 use crate::http::fault::Fault;
-use crate::http::keys::KeyUsage;
+use crate::http::keys::Identity;
 use crate::http::request_id::{RequestId, RequestIds};
 use crate::http::routes::Route;
 use crate::traffic::recorders::Recorders;
@@ -96,7 +96,7 @@ pub(crate) struct RequestRecord {
     pub(crate) id: RequestId,
     pub(crate) spans: Spans,
     route: &'static str,
-    key: Option<Arc<KeyUsage>>,
+    pub(crate) identity: Identity,
     /// `None` unless the request may be meant for inference.
     caller: Option<Caller>,
     arrived: Instant,
@@ -106,11 +106,11 @@ pub(crate) struct RequestRecord {
 }
 
 impl RequestRecord {
-    /// Starts recording a request that just arrived. `key` is the tenant's API key, if authentication is enabled.
+    /// Starts recording a request that just arrived.
     pub(crate) fn start(
         telemetry: &Arc<Telemetry>,
         arrival: &Arrival<'_>,
-        key: Option<Arc<KeyUsage>>,
+        identity: Identity,
     ) -> Arc<Self> {
         let route = arrival.route.api().map_or(OTHER_ROUTE, Api::path);
         let mut details = RequestDetails::default();
@@ -124,7 +124,7 @@ impl RequestRecord {
             spans: Spans::new(route, arrival.headers),
             caller: arrival.caller(),
             route,
-            key,
+            identity,
             arrived: Instant::now(),
             details: Mutex::new(details),
             sample: Mutex::default(),
@@ -175,7 +175,7 @@ impl RequestRecord {
     pub(crate) fn start_attempt(&self, decision: &Arc<Decision>) -> Arc<Attempt> {
         let attempt = Arc::new(Attempt::new(
             self.id.clone(),
-            self.key.as_ref().map(|key| Arc::clone(&key.name)),
+            self.identity.name.clone(),
             Arc::clone(decision),
         ));
 
@@ -222,7 +222,7 @@ impl RequestRecord {
     /// Adds the finished request to the dashboard statistics for its pool, tenant and workers.
     fn count_results(&self, summary: &Summary<'_>) {
         let mut ended = FinishedRequest {
-            tenant: self.key.as_ref().map(|key| &*key.name),
+            tenant: self.identity.name.as_deref(),
             ..summary.for_client()
         };
 
@@ -289,7 +289,7 @@ impl RequestRecord {
             target: ACCESS_TARGET,
             parent: None,
             id = self.id.as_str(),
-            tenant = self.key.as_ref().map(|key| &*key.name),
+            tenant = self.identity.name.as_deref(),
             route = self.route,
             model = summary.details.model.as_deref(),
             worker = decision.map(|decision| display(&decision.chosen.worker)),
@@ -318,7 +318,11 @@ impl Drop for RequestRecord {
         let Telemetry {
             counters, models, ..
         } = &*self.telemetry;
-        counters.count(&summary, models, self.key.as_ref().map(|key| &key.counters));
+        counters.count(
+            &summary,
+            models,
+            self.identity.usage.as_ref().map(|key| &key.counters),
+        );
         self.count_results(&summary);
         self.spans.end(&summary);
 

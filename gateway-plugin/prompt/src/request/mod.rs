@@ -31,10 +31,12 @@ mod tokenizer;
 mod view;
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::fmt;
 
+use covey_crdt::id::WorkerId;
 use covey_crdt::limits::BYTES_PER_TOKEN;
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 pub use self::api::Api;
 use self::body::Body;
@@ -325,6 +327,9 @@ pub struct Tenant {
     pub is_single_tenant: bool,
     /// The tenant's weight in weighted fair queueing among requests of equal priority. Must be positive. Defaults to 1.
     pub weight: f64,
+    /// The ID of a [named tenant](Self::named) within this one.
+    #[doc(hidden)]
+    pub named_id: Option<u64>,
 }
 
 impl Tenant {
@@ -334,6 +339,7 @@ impl Tenant {
         priority_min: i32::MIN,
         is_single_tenant: true,
         weight: 1.0,
+        named_id: None,
     };
 
     /// Creates a tenant for a multi-tenant gateway, with weight 1 and no priority restriction.
@@ -344,6 +350,44 @@ impl Tenant {
             is_single_tenant: false,
             ..Self::ANONYMOUS
         }
+    }
+
+    /// Returns a *named tenant* within this one, such as a team behind a proxy that has a single API key.
+    ///
+    /// Named tenants divide this tenant's fair share and rate limits equally, so more names never yield more capacity.
+    /// The mesh keeps an account for each active name, so the caller should bound their number.
+    #[must_use]
+    pub fn named(self, name: &str) -> Self {
+        Self {
+            named_id: Some(xxh3_64_with_seed(name.as_bytes(), !self.id)),
+            ..self
+        }
+    }
+
+    /// Returns the ID under which the tenant's requests are queued.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn queue_id(self) -> u64 {
+        self.named_id.unwrap_or(self.id)
+    }
+
+    /// Returns the ID under which the tenant shares resources that have no hierarchy. Named tenants count separately
+    /// only if there is no other key that they could crowd out.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn share_id(self) -> u64 {
+        if self.is_single_tenant {
+            self.queue_id()
+        } else {
+            self.id
+        }
+    }
+
+    /// Returns whether other tenants, named or not, may need the same workers.
+    #[must_use]
+    #[doc(hidden)]
+    pub const fn has_competitors(self) -> bool {
+        !self.is_single_tenant || self.named_id.is_some()
     }
 }
 
@@ -360,19 +404,28 @@ pub enum Work {
     Administration,
 }
 
-/// A filter that restricts a request to certain workers, identified by URL.
-pub struct Subset(Box<dyn Fn(&str) -> bool + Send + Sync>);
+/// A filter that restricts a request to certain workers.
+pub struct Subset(Box<WorkerFilter>);
+
+/// Takes a worker's ID and URL.
+type WorkerFilter = dyn Fn(&WorkerId, &str) -> bool + Send + Sync;
 
 impl Subset {
     /// Creates a subset from a predicate on worker URLs.
     pub fn new(allows: impl Fn(&str) -> bool + Send + Sync + 'static) -> Self {
-        Self(Box::new(allows))
+        Self(Box::new(move |_, url| allows(url)))
     }
 
-    /// Returns whether the worker at `url` is in the subset.
+    /// Creates the subset of these workers.
+    pub fn of(workers: impl IntoIterator<Item = WorkerId>) -> Self {
+        let workers = BTreeSet::from_iter(workers);
+        Self(Box::new(move |id, _| workers.contains(id)))
+    }
+
+    /// Returns whether a worker is in the subset.
     #[doc(hidden)]
-    pub fn allows(&self, url: &str) -> bool {
-        (self.0)(url)
+    pub fn allows(&self, id: &WorkerId, url: &str) -> bool {
+        (self.0)(id, url)
     }
 }
 

@@ -14,6 +14,7 @@ mod sse_splitter;
 #[cfg(test)]
 mod tests;
 
+use covey_crdt::limits::BYTES_PER_TOKEN;
 use serde_json::Value;
 
 use self::chunks::{Chunk, UsageOnly};
@@ -33,6 +34,16 @@ pub struct Usage {
     pub prompt_tokens: u64,
     /// The number of prompt tokens served from the cache, or `None` if the worker does not report it.
     pub cached_tokens: Option<u64>,
+}
+
+/// A prompt or a piece of output.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+#[serde(untagged)]
+pub enum Content<'a> {
+    /// Plain text.
+    Text(&'a str),
+    /// The model's token IDs.
+    Tokens(&'a [u32]),
 }
 
 /// The ways in which an engine refuses a request without using an overload status. Each is treated as status 503.
@@ -180,6 +191,31 @@ impl Output {
                 self.has_begun = true;
             }
         }
+    }
+
+    /// Appends output that the caller has decoded itself.
+    pub fn push(&mut self, content: Content<'_>) {
+        let tokens = match content {
+            Content::Text(text) => {
+                self.completion.push_content(text);
+                (text.len() as u64).div_ceil(BYTES_PER_TOKEN)
+            }
+            Content::Tokens(ids) => {
+                self.completion.push_token_ids(ids);
+                ids.len() as u64
+            }
+        };
+
+        self.has_begun = true;
+        self.output_events += 1;
+        self.meter.get_or_insert_default().add_output(tokens);
+    }
+
+    /// Records token counts that the caller has decoded itself.
+    pub fn set_usage(&mut self, usage: Usage, output_tokens: u64) {
+        self.usage = Some(usage);
+        let meter = self.meter.get_or_insert_default();
+        meter.set_usage(usage.prompt_tokens, output_tokens);
     }
 
     /// Parses any buffered data. Call this when the body ends.

@@ -6,6 +6,7 @@
 
 mod capacity;
 mod deferral;
+mod engine_metrics;
 mod event_source;
 mod llama_cpp;
 mod metrics;
@@ -23,6 +24,7 @@ use covey_prompt::{EngineDialect, Refusals};
 use serde_json::Value;
 
 pub use self::capacity::{Capacity, Offload};
+pub use self::engine_metrics::EngineMetrics;
 pub use self::event_source::{Endpoint, EndpointError, KvEventSource};
 pub use self::llama_cpp::LLAMA_CPP;
 use self::metrics::Sample;

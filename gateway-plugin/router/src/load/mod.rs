@@ -4,6 +4,7 @@
 //! several pools and must still have a single concurrency limit. The other gateways' load is in [`crate::index`].
 
 mod adapter_load;
+mod announced;
 mod capacity;
 mod concurrency_limit;
 mod decoding;
@@ -14,11 +15,10 @@ mod kv_usage;
 mod progress;
 mod reservations;
 
-use std::sync::Arc;
-
-use covey_mesh::input::{Load, PendingHashes};
+use covey_mesh::input::Load;
 use parking_lot::Mutex;
 
+use self::announced::AnnouncedHashes;
 pub(crate) use self::capacity::{Capacity, Scrape, SlotClass, SlotQuery};
 use self::decoding::Decoding;
 pub(crate) use self::external_load::Averages;
@@ -35,7 +35,7 @@ pub(crate) struct WorkerLoad {
     /// No other lock may be taken while this one is held.
     pub(crate) capacity: Mutex<Capacity>,
     pub(crate) kv_controller: Mutex<KvController>,
-    pending: Mutex<PendingHashes>,
+    pub(crate) announced: Mutex<AnnouncedHashes>,
     /// The number of open WebSocket sessions. They hold no reservation.
     pub(crate) websockets: Mutex<u32>,
     pub(crate) progress: Progress,
@@ -59,16 +59,5 @@ impl WorkerLoad {
     pub(crate) fn external(&self, accounted: u64, pool: &PrefillRate, now_us: u64) -> Load {
         self.external
             .remaining(accounted, now_us, |us| self.progress.tokens_in(us, pool))
-    }
-
-    /// Replaces the pending prompts that this gateway announces for the worker. The mesh sends them with the load.
-    pub(crate) fn set_pending(&self, hashes: PendingHashes) {
-        *self.pending.lock() = hashes;
-    }
-
-    /// Returns this gateway's pending prompts, if it has any.
-    pub(crate) fn pending(&self) -> Option<PendingHashes> {
-        let hashes = self.pending.lock();
-        (!hashes.is_empty()).then(|| Arc::clone(&hashes))
     }
 }

@@ -413,7 +413,7 @@ impl Host for MeshHost {
             .active()
             .into_iter()
             .filter_map(|worker| {
-                let hashes = worker.load.pending()?;
+                let hashes = worker.load.announced.lock().snapshot()?;
                 Some((worker.id().clone(), hashes))
             })
             .collect()

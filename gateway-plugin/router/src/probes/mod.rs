@@ -7,6 +7,7 @@
 //! | question | modules |
 //! |---|---|
 //! | What is requested, and what does the reply mean? | [`Prober`], with `checker`, `describer` and `scraper` |
+//! | What if an embedding gateway watches the worker? | [`Reporter`] |
 //! | Who probes, and when? | `probing`, `reads` |
 //! | What do gateways tell each other? | `sharing`, `results`, `owners` |
 //! | How do results affect routing? | [`Probes`] |
@@ -23,6 +24,7 @@ mod prober;
 mod probing;
 mod reads;
 mod reply;
+mod reporter;
 mod results;
 mod scraper;
 mod sharing;
@@ -35,5 +37,6 @@ pub use self::probe::{Probe, ProbeFailures};
 pub use self::prober::Prober;
 pub(crate) use self::probing::Probing;
 pub use self::reply::{BODY_BYTES_MAX, Reply};
+pub use self::reporter::Reporter;
 pub(crate) use self::results::Measurement;
 pub use self::scraper::REGISTERS_SETTLE;

@@ -181,7 +181,8 @@ impl Probing {
             intervals,
         );
 
-        let topic = xxh3_64(&encode(&settings));
+        // A host's reports lack the description and the health checks that a probing gateway expects from an owner.
+        let topic = xxh3_64(&encode(&settings)) ^ u64::from(spec.is_hosted);
         if !was_listed || topic != self.topic {
             *self = Self {
                 topic,

@@ -367,7 +367,7 @@ fn with_server_info(worker: &Worker, report: Report) -> Report {
 }
 
 /// Returns the worker's last report without the values that go stale.
-fn substitute_report(worker: &Worker, boot_id: &str) -> Report {
+pub(super) fn substitute_report(worker: &Worker, boot_id: &str) -> Report {
     let last = worker.last_report().unwrap_or_default();
     let sizes = worker.probing.lock().cache_sizes();
     Report {

@@ -12,6 +12,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use covey_crdt::change::Coverage;
+use covey_crdt::id::WorkerId;
 use covey_prompt::{Api, Request, Tenant, Work};
 
 use super::demands::Demand;
@@ -214,7 +215,13 @@ impl Dispatch {
     pub fn retry(&mut self, mut lease: Lease, failure: Failure) -> bool {
         if failure != Failure::Empty {
             lease.fail(failure);
-            return self.plan_retry(failure);
+            let will_retry = self.plan_retry(failure);
+
+            // An embedding gateway may follow its own retry policy, and must then get another worker.
+            if !will_retry && let Some(worker) = &self.current {
+                self.retries.exclude(worker);
+            }
+            return will_retry;
         }
 
         // The engine has run the request, so repeating it must be allowed and cheap. A stored response would exist twice.
@@ -553,14 +560,20 @@ impl Dispatch {
 
     /// Returns a lease for the worker to which the driver has sent the request instead of the selected one, as Envoy
     /// does when it retries. `None` if that worker is not eligible.
-    #[doc(hidden)]
-    pub fn redirected(&mut self, worker: &Worker) -> Option<Lease> {
+    pub fn redirected(&mut self, worker: &WorkerId) -> Option<Lease> {
+        let worker = self.router.worker(worker)?;
         let attempt = Attempt {
             only: Some(worker.no()),
+            tried: &[],
+            waited: self.waited,
+            waited_for: self.waited_for,
             ..self.retries.next()
         };
-        let lease = self.start_now(&attempt, Limits::Ignored).ok()?;
+        let mut lease = self.start_now(&attempt, Limits::Ignored).ok()?;
+        lease.permit.clone_from(&self.permit);
+
         self.retries.count_attempt();
+        self.current = Some(worker);
         Some(lease)
     }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use covey_crdt::id::Incarnation;
-use covey_prompt::{Completion, Output, Request, TokenCounts, TokenMeter, Usage, Work};
+use covey_prompt::{Completion, Content, Output, Request, TokenCounts, TokenMeter, Usage, Work};
 
 use super::computed_prompt::ComputedPrompt;
 use super::feedback::Feedback;
@@ -72,6 +72,8 @@ pub struct Lease {
     first_token_us: Option<u64>,
     /// Whether the lease counts as one of the worker's WebSocket sessions, however it ends.
     is_websocket: bool,
+    /// Whether a worker that the router does not know generates the output.
+    is_prefill_only: bool,
     /// Workers that have failed the request before. They were at fault if this one serves it.
     suspects: Vec<Suspect>,
     /// Whether the driver has reported [`Failure::Empty`].
@@ -143,6 +145,7 @@ impl Lease {
             first_read_us: None,
             first_token_us: None,
             is_websocket: false,
+            is_prefill_only: false,
             suspects: Vec::new(),
             is_reported_empty: false,
             is_cross_checked: false,
@@ -195,7 +198,7 @@ impl Lease {
         };
         let before = self.work.replace(work);
         let tenant = self.request.tenant;
-        if tenant.is_single_tenant {
+        if !tenant.has_competitors() {
             return;
         }
 
@@ -488,6 +491,7 @@ impl Lease {
     /// Returns how the attempt has failed, unless the client was at fault.
     fn worker_fault(&self) -> Option<WorkerFault> {
         match self.error_status() {
+            _ if self.is_prefill_only => None,
             Some(429 | 500..) => Some(WorkerFault::Error),
             Some(_) => self.response.rejects_key().then_some(WorkerFault::Error),
             None => (self.end == End::Failed).then_some(WorkerFault::Disconnect),
@@ -500,6 +504,36 @@ impl Lease {
         self.prompt_computed();
         self.confirm_suspects();
         self.place_prompt();
+    }
+
+    /// Records a piece of output, for drivers that do not have an HTTP response body. Pass it in the same form as the
+    /// prompt, so that the next turn of the conversation matches it.
+    pub fn generated(&mut self, output: Content<'_>) {
+        self.output.push(output);
+        self.read(b"", false);
+    }
+
+    /// Records the engine's token counts, for drivers that do not have an HTTP response body. They replace the estimates
+    /// in the tenant's quota and fair share.
+    pub fn set_usage(&mut self, usage: Usage, output_tokens: u64) {
+        self.output.set_usage(usage, output_tokens);
+    }
+
+    /// Declares that the worker only computes the prompt, and that the caller has picked a decode worker itself.
+    ///
+    /// The load then ends at the first token. The output does not become coverage, and a failure does not count against
+    /// this worker, because the decode worker may have caused it.
+    pub fn set_prefill_only(&mut self) {
+        self.suspects.clear();
+        self.is_prefill_only = true;
+    }
+
+    /// Ends the load of a [prefill-only](Self::set_prefill_only) request before its first token is visible, as it never
+    /// is without streaming. The prompt becomes coverage only if the request succeeds.
+    pub fn prefill_ended(&mut self) {
+        if self.is_prefill_only {
+            self.prompt_computed();
+        }
     }
 
     /// Records the end of the request. The output that was read becomes coverage, because the engine has cached it. A
@@ -527,8 +561,7 @@ impl Lease {
         self.worker.ejection.succeeded(self.router.clock.now_us());
     }
 
-    /// Ends an attempt that has failed before any output, for a driver that cannot use [`super::Dispatch::retry`].
-    #[doc(hidden)]
+    /// Ends an attempt that has failed before any output, for a driver that does not use [`super::Dispatch::retry`].
     pub fn fail(mut self, failure: Failure) {
         match failure {
             Failure::Unreachable => {
@@ -655,7 +688,7 @@ impl Lease {
 
     /// Returns the reported usage, except from a decode worker, which counts transferred blocks as cached.
     fn usage(&self) -> Option<Usage> {
-        if self.is_holder() {
+        if self.is_holder() && !self.is_prefill_only {
             self.output.usage()
         } else {
             None
@@ -742,6 +775,14 @@ impl Lease {
             progress.ended(load.queued_tokens, prefill_rate, now_us);
         }
         self.worker.feed_lag.computed(load.queued_tokens, now_us);
+
+        if self.is_prefill_only {
+            let duration_us = now_us.saturating_sub(self.started_us);
+            self.pool
+                .state
+                .record_service(duration_us, reservation.excess);
+            self.release();
+        }
     }
 
     fn place_prompt(&mut self) {
@@ -765,8 +806,8 @@ impl Lease {
         }
     }
 
-    /// Records that the worker never gets the request.
-    #[doc(hidden)]
+    /// Records that the worker never gets the request. Call this before you drop an unused lease, or similar prompts
+    /// are drawn to its worker for another 30 s.
     pub fn withdraw(&mut self) {
         self.end_pending(0);
         self.response = Response::Withdrawn;
@@ -941,7 +982,9 @@ impl Drop for Lease {
         };
         let now_us = self.router.clock.now_us();
         self.end_watch(self.attempt_end(end));
-        self.record_result(end, now_us);
+        if !self.is_prefill_only {
+            self.record_result(end, now_us);
+        }
         self.settle(end);
 
         let usage = self.usage();
@@ -951,7 +994,8 @@ impl Drop for Lease {
         if self.is_computed(end) && !self.is_cross_checked {
             let output = std::mem::take(&mut self.output).into_completion();
             // The output of a prefill worker is not part of the conversation.
-            self.place(usage, (self.decision.role == Role::Both).then_some(output));
+            let has_output = self.decision.role == Role::Both && !self.is_prefill_only;
+            self.place(usage, has_output.then_some(output));
             self.start_check(usage, now_us);
         }
 

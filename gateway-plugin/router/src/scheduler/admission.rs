@@ -461,7 +461,7 @@ impl Admission<'_> {
 
     /// Makes the best worker that passes the rules the ranking's choice, or returns what the request has to wait for.
     fn pick(&self, rules: &Rules<'_>, ranking: &mut Ranking) -> Result<(), Hold> {
-        if !self.request.tenant.is_single_tenant && !rules.footprint(&ranking.chosen).is_warm {
+        if self.request.tenant.has_competitors() && !rules.footprint(&ranking.chosen).is_warm {
             ranking.prefer(|candidate| suits_reserve(rules, candidate), Reason::Reserve);
         }
 
@@ -544,7 +544,7 @@ impl Admission<'_> {
             return false;
         };
         let footprint = rules.footprint(chosen);
-        if tenant.is_single_tenant || self.position != Position::Behind || !footprint.is_warm {
+        if !tenant.has_competitors() || self.position != Position::Behind || !footprint.is_warm {
             return false;
         }
 
@@ -555,7 +555,7 @@ impl Admission<'_> {
         self.queue.standstill_us(context.now_us) >= interval_us
             && self
                 .queue
-                .is_led_by_lighter_tenant(tenant, context.usage(tenant.id), context.now())
+                .is_led_by_lighter_tenant(tenant, |id| context.usage(id), context.now())
     }
 }
 

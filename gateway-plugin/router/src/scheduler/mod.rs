@@ -151,7 +151,7 @@ impl Scheduler {
             return Arrival::Decided(Verdict::Returned);
         };
         let request = &submission.request;
-        self.is_multi_tenant = !request.tenant.is_single_tenant;
+        self.is_multi_tenant = request.tenant.has_competitors();
         self.detect_missed_updates(context);
 
         let admission = Admission {
@@ -523,11 +523,11 @@ impl Scheduler {
     fn position_of(&self, context: &Context<'_>, request: &Request) -> Position {
         let tenant = request.tenant;
         let is_first = self.queue.all().len() == 0
-            || (!tenant.is_single_tenant
+            || (tenant.has_competitors()
                 && self.queue.would_lead(
                     tenant,
                     request.priority,
-                    context.usage(tenant.id),
+                    |id| context.usage(id),
                     context.now(),
                 ));
 
@@ -589,7 +589,8 @@ impl Scheduler {
         let request = &submission.request;
         let new = NewTicket {
             tenant: request.tenant,
-            usage: context.usage(request.tenant.id),
+            usage: context.usage(request.tenant.queue_id()),
+            key_usage: context.usage(request.tenant.id),
             priority: request.priority,
             tokens: hold.tokens,
             target: hold.target,
@@ -684,8 +685,8 @@ impl Scheduler {
         let tenant = request.tenant;
         let has_place = self
             .queue
-            .has_place_for(tenant.id, context.queue_limit(tenant));
-        if has_place || self.on_overflow(self.queue.tenant_len(tenant.id)) {
+            .has_place_for(tenant, context.queue_limit(tenant));
+        if has_place || self.on_overflow(self.queue.own().key_len(tenant.id)) {
             Ok(())
         } else {
             Err(Rejection::QueueFull)
@@ -1006,7 +1007,7 @@ impl Scheduler {
                     && self
                         .admission
                         .backoffs
-                        .allows(ticket.tenant, worker, context.now_us)
+                        .allows(ticket.key, worker, context.now_us)
             });
             (worker.id_hash(), is_usable)
         }))

@@ -81,7 +81,7 @@ impl Requests for Offers<'_> {
                     && self
                         .state
                         .backoffs
-                        .allows(ticket.tenant, worker, self.context.now_us)
+                        .allows(ticket.key, worker, self.context.now_us)
             })
         }
     }

@@ -46,6 +46,9 @@ impl<'a> Reserve<'a> {
     /// Charges a tenant for `tokens` of work. A negative amount is a refund.
     pub(crate) fn charge(self, tenant: Tenant, tokens: f64, now: Now) {
         self.add(tenant.id, tokens / tenant.weight, now);
+        if let Some(named) = tenant.named_id {
+            self.add(named, tokens / tenant.weight, now);
+        }
     }
 
     /// Adds the estimated tokens of a request to the accounts of the pool.
@@ -54,12 +57,13 @@ impl<'a> Reserve<'a> {
             self.add(LIGHT, tokens, now);
         }
         self.add(ALL, tokens, now);
-        self.add(BY_WORK, tokens * self.work(tenant.id, now.us), now);
+        self.add(BY_WORK, tokens * self.work(tenant.share_id(), now.us), now);
     }
 
+    /// Returns whether a tenant has had less work than most.
     pub(crate) fn is_light(self, tenant: Tenant, now_us: u64) -> bool {
-        !tenant.is_single_tenant
-            && self.work(tenant.id, now_us) * self.work(ALL, now_us)
+        tenant.has_competitors()
+            && self.work(tenant.share_id(), now_us) * self.work(ALL, now_us)
                 < LIGHT_RATIO * self.work(BY_WORK, now_us)
     }
 
@@ -97,7 +101,7 @@ impl<'a> Reserve<'a> {
         fleet: &FleetSnapshot,
         moment: Moment,
     ) -> Option<WorkerNo> {
-        if tenant.is_single_tenant {
+        if !tenant.has_competitors() {
             return None;
         }
         let first = fleet.worker(*self.pool.ring.first()?)?;

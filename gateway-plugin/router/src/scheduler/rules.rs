@@ -241,7 +241,7 @@ impl Rules<'_> {
     /// Returns which concurrency limits apply to the request.
     pub(super) fn slot_class(&self, footprint: Footprint) -> SlotClass {
         // The tenant limits follow the metrics, which are out of date for an unhealthy worker.
-        if (self.selection.request.tenant.is_single_tenant && !self.is_shedding)
+        if (!self.selection.request.tenant.has_competitors() && !self.is_shedding)
             || self.selection.workers.needs.ignores_health
         {
             return SlotClass::SingleTenant;

@@ -54,7 +54,7 @@ pub(super) struct Class {
 impl Class {
     pub(super) fn of(request: &Request) -> Self {
         Self {
-            tenant: request.tenant.id,
+            tenant: request.tenant.queue_id(),
             priority: request.priority.max(request.tenant.priority_min),
         }
     }

@@ -68,5 +68,5 @@ impl Submission {
 pub(super) fn fingerprint(request: &Request) -> u64 {
     let key = &request.prompt.key;
     let tip = key.chain().last().map_or(0, |hash| hash.0);
-    mix(mix(request.tenant.id ^ tip) ^ key.length().units())
+    mix(mix(request.tenant.queue_id() ^ tip) ^ key.length().units())
 }

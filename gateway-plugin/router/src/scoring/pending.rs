@@ -158,13 +158,12 @@ impl Table {
                 incarnation: incarnation.counter,
                 entries: Vec::new(),
             });
-        prompts.entries.push(PendingPrompt {
+        prompts.push(PendingPrompt {
             id,
             tenant,
             hashes,
             until_us: None,
         });
-        prompts.announce();
         Some(id)
     }
 
@@ -207,8 +206,7 @@ impl Table {
             return;
         };
 
-        let entry = prompts.entries.remove(position);
-        prompts.announce();
+        let entry = prompts.remove(position);
         if prompts.entries.is_empty() {
             self.by_worker.remove(&worker);
         }
@@ -258,8 +256,11 @@ impl Table {
 
         // The tenant with the most prompts loses its oldest one, preferably one that is already due to expire. A tenant
         // that has used up its share can only replace its own prompts.
-        let victim = entries
-            .iter()
+        let rank_alike = |first: &PendingPrompt, second: &PendingPrompt| {
+            first.tenant == second.tenant && first.until_us.is_some() == second.until_us.is_some()
+        };
+        let oldest_of_each_run = entries.chunk_by(rank_alike).map(|run| &run[0]);
+        let victim = oldest_of_each_run
             .filter(|entry| has_share || entry.tenant == tenant)
             .rev()
             .max_by_key(|entry| (self.count_of(entry.tenant), entry.until_us.is_some()))
@@ -291,10 +292,21 @@ impl Table {
 }
 
 impl WorkerPrompts {
-    /// Sets the hashes that the mesh sends with the worker's load register.
-    fn announce(&self) {
-        let hashes = self.entries.iter().flat_map(|entry| &entry.hashes);
-        self.worker.load.set_pending(hashes.copied().collect());
+    /// Adds a prompt, and announces its hashes.
+    fn push(&mut self, prompt: PendingPrompt) {
+        self.worker.load.announced.lock().append(&prompt.hashes);
+        self.entries.push(prompt);
+    }
+
+    /// Removes the prompt at `position`, and withdraws its hashes.
+    fn remove(&mut self, position: usize) -> PendingPrompt {
+        let prompt = self.entries.remove(position);
+
+        let older = &self.entries[..position];
+        let start: usize = older.iter().map(|entry| entry.hashes.len()).sum();
+        let end = start + prompt.hashes.len();
+        self.worker.load.announced.lock().remove(start..end);
+        prompt
     }
 }
 

@@ -5,6 +5,9 @@
 //! 1. An estimate is reserved before the request starts. Only this step can refuse the request.
 //! 2. While the response streams, the charge grows with the output. The tenant can go into debt.
 //! 3. When the response ends, the charge is corrected up or down, by the engine's usage report if there is one.
+//!
+//! Named tenants draw on their key's buckets. As in [`Shares`](super::Shares), each must leave as much of a limit free as
+//! it holds. A flooding tenant can thus use the whole refill rate, but is refused long before the others are.
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -24,6 +27,8 @@ const ROUNDING: f64 = 1e-6;
 const STREAM_STEP_TOKENS: u64 = 32;
 /// One request costs at most this many minutes of the quota, so that an absurd usage report cannot block a tenant for good.
 const CHARGE_MINUTES_MAX: u64 = 60;
+/// The work that a named tenant is charged for a whole bucket. This makes requests and tokens comparable.
+const BUCKET_WORK: f64 = 1e9;
 
 /// The limits of an API key, for all connected gateways together. `None` is no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -137,19 +142,26 @@ impl RateLimits {
         }
     }
 
-    fn check_arrival(&self, router: &Router, account: &Account) -> Result<(), LimitReached> {
+    fn check_arrival(
+        &self,
+        router: &Router,
+        account: &Account,
+        held: Held,
+    ) -> Result<(), LimitReached> {
         let rate = self.rates().updated_to(account.rates()).requests;
-        check_bucket(rate, "requests per minute", account.level().requests + 1.0)?;
+        let margin = held.margin(account);
+        check_bucket(
+            rate,
+            "requests per minute",
+            margin * account.level().requests + 1.0,
+            margin,
+        )?;
 
         let Some(limit) = self.requests_max else {
             return Ok(());
         };
 
-        // Requests that may have ended long ago must not cause a rejection (I11).
-        let link = &router.link;
-        let in_flight =
-            account.in_flight(|peer| !link.is_stalled() && link.registers.is_current(peer));
-        if in_flight < limit.get() {
+        if in_flight(router, account) + held.in_flight < limit.get() {
             return Ok(());
         }
 
@@ -161,10 +173,41 @@ impl RateLimits {
     }
 }
 
+/// The part of a key's usage that one named tenant accounts for. Zero for any other tenant.
+#[derive(Clone, Copy, Default)]
+struct Held {
+    in_flight: u64,
+    work: f64,
+}
+
+impl Held {
+    fn by(tenant: Tenant, router: &Router, now: Now) -> Self {
+        let Some(named) = tenant.named_id else {
+            return Self::default();
+        };
+
+        router.accounts.inspect(named, now.us, |account| Self {
+            in_flight: in_flight(router, account),
+            work: account.level().work,
+        })
+    }
+
+    /// Returns by which factor this tenant's margin inflates the levels of the key's buckets, from 1 to 2.
+    fn margin(self, key: &Account) -> f64 {
+        1.0 + (self.work / key.level().work.max(1.0)).min(1.0)
+    }
+}
+
+fn in_flight(router: &Router, account: &Account) -> u64 {
+    // Requests that may have ended long ago must not cause a rejection (I11).
+    let link = &router.link;
+    account.in_flight(|peer| !link.is_stalled() && link.registers.is_current(peer))
+}
+
 /// Counts a request against its tenant's limits until it is dropped.
 pub struct Permit {
     router: Arc<Router>,
-    tenant: u64,
+    tenant: Tenant,
     limits: RateLimits,
     tokens: Mutex<Tokens>,
 }
@@ -190,19 +233,20 @@ impl Permit {
         let now = Now::from_clock(&router.clock);
         router.accounts.set_rates(tenant.id, limits.rates(), now);
 
-        router
-            .accounts
-            .try_add(tenant.id, limits.arrival_charge(), now, |account| {
-                limits.check_arrival(router, account)
-            })?;
-        router.link.load_changed();
+        let held = Held::by(tenant, router, now);
+        let charge = limits.arrival_charge();
+        router.accounts.try_add(tenant.id, charge, now, |account| {
+            limits.check_arrival(router, account, held)
+        })?;
 
-        Ok(Self {
+        let permit = Self {
             router: Arc::clone(router),
-            tenant: tenant.id,
+            tenant,
             limits,
             tokens: Mutex::default(),
-        })
+        };
+        permit.on_charged(charge, now);
+        Ok(permit)
     }
 
     /// Charges the request's estimated tokens. [`Dispatch::with_permit`](crate::Dispatch::with_permit) corrects them.
@@ -221,21 +265,24 @@ impl Permit {
         let tokens = estimate.min(limit.get());
         let charge = self.limits.token_charge(tokens as f64);
         let now = Now::from_clock(&self.router.clock);
+        let held = Held::by(self.tenant, &self.router, now);
         let result = self
             .router
             .accounts
-            .try_add(self.tenant, charge, now, |account| {
+            .try_add(self.tenant.id, charge, now, |account| {
                 let rate = charge.rates.updated_to(account.rates()).tokens;
+                let margin = held.margin(account);
                 check_bucket(
                     rate,
                     "tokens per minute",
-                    account.level().tokens + charge.used.tokens,
+                    margin * account.level().tokens + charge.used.tokens,
+                    margin,
                 )
             });
 
         if result.is_ok() {
             self.tokens.lock().charged += tokens;
-            self.router.link.load_changed();
+            self.on_charged(charge, now);
         } else {
             // A refused request does not count against the request rate either.
             let arrival = self.limits.arrival_charge();
@@ -289,15 +336,32 @@ impl Permit {
         let now_us = self.router.clock.now_us();
         self.router
             .accounts
-            .inspect(self.tenant, now_us, |account| {
+            .inspect(self.tenant.id, now_us, |account| {
                 self.limits.rates().updated_to(account.rates()).tokens
             })
     }
 
     fn add(&self, charge: Charge) {
-        self.router
-            .accounts
-            .add(self.tenant, charge, Now::from_clock(&self.router.clock));
+        let now = Now::from_clock(&self.router.clock);
+        self.router.accounts.add(self.tenant.id, charge, now);
+        self.on_charged(charge, now);
+    }
+
+    /// Attributes a charge on the key to the named tenant, if there is one, and has the accounts published.
+    fn on_charged(&self, charge: Charge, now: Now) {
+        if let Some(named) = self.tenant.named_id {
+            let buckets = |used: f64, limit: Option<NonZeroU64>| {
+                limit.map_or(0.0, |limit| used / limit.get() as f64)
+            };
+            let mut part = Charge::default();
+            part.used.work = BUCKET_WORK
+                * (buckets(charge.used.requests, charge.rates.requests)
+                    + buckets(charge.used.tokens, charge.rates.tokens));
+            self.router.accounts.add(self.tenant.id, part, now);
+
+            part.in_flight = charge.in_flight;
+            self.router.accounts.add(named, part, now);
+        }
         self.router.link.load_changed();
     }
 }
@@ -323,11 +387,13 @@ impl std::fmt::Debug for Permit {
     }
 }
 
-/// Checks that taking `used` requests or tokens out of a full bucket does not overdraw it.
+/// Checks that taking `used` requests or tokens out of a full bucket does not overdraw it. A level that was inflated
+/// by a `margin` also falls that much faster.
 fn check_bucket(
     limit: Option<NonZeroU64>,
     unit: &'static str,
     used: f64,
+    margin: f64,
 ) -> Result<(), LimitReached> {
     let Some(limit) = limit else {
         return Ok(());
@@ -341,7 +407,7 @@ fn check_bucket(
     Err(LimitReached {
         limit,
         unit,
-        wait: refill_time(limit, excess),
+        wait: refill_time(limit, excess / margin),
     })
 }
 

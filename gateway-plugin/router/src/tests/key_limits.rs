@@ -323,3 +323,44 @@ fn a_failed_kv_transfer_uses_no_token_quota() {
         });
     }
 }
+
+#[test]
+fn a_flooding_named_tenant_gets_the_rest_of_its_keys_rate_limit() {
+    let mut mesh = Gateways::new(4);
+    let mut flood_passed = 0;
+
+    for step in 0..1_800 {
+        mesh.wait_ms(100);
+        let router = &mesh.all[step % 4].router;
+        let enter = |name| Permit::new(router, Tenant::new(7).named(name), limits([0, 120, 0]));
+
+        let has_passed = enter("flood").is_ok();
+        flood_passed += usize::from(has_passed && step >= 1_200);
+        if step % 25 == 0 {
+            assert!(enter("light").is_ok(), "step {step}");
+        }
+    }
+    assert!(
+        (92..=100).contains(&flood_passed),
+        "{flood_passed} in the last minute"
+    );
+}
+
+#[test]
+fn named_tenants_divide_their_keys_concurrency_limit() {
+    let mut mesh = Gateways::new(2);
+    let mut permits = Vec::new();
+
+    for (name, total) in [("a", 4), ("b", 6), ("c", 7), ("d", 8), ("e", 8)] {
+        for attempt in 0..10 {
+            mesh.wait_ms(50);
+            let router = &mesh.all[attempt % 2].router;
+            permits.extend(Permit::new(
+                router,
+                Tenant::new(7).named(name),
+                limits([8, 0, 0]),
+            ));
+        }
+        assert_eq!(permits.len(), total, "after {name}");
+    }
+}

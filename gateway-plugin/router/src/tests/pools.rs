@@ -55,7 +55,7 @@ fn reached(router: &Arc<Router>, model: &str, tokens: usize) -> String {
 fn lease_at(router: &Arc<Router>, model: &str, name: &str) -> Lease {
     let mut dispatch = router.dispatch(request(router, model, 10));
     dispatch
-        .redirected(&worker(router, name))
+        .redirected(worker(router, name).id())
         .expect("the worker is eligible")
 }
 

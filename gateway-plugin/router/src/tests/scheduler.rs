@@ -35,7 +35,7 @@ fn submit(router: &Arc<Router>, prompt: &[u8]) -> Dispatch {
 fn fill(router: &Arc<Router>, worker: &Worker) -> [Lease; LIMIT] {
     [(); LIMIT].map(|()| {
         submit(router, b"x")
-            .redirected(worker)
+            .redirected(worker.id())
             .expect("the worker should be eligible")
     })
 }

@@ -86,7 +86,7 @@ pub(crate) fn eligibility(
         return Err(Ineligible::OtherRole);
     }
     if let Some(subset) = needs.subset
-        && !subset.allows(&worker.peek_spec().url)
+        && !subset.allows(worker.id(), &worker.peek_spec().url)
     {
         return Err(Ineligible::OutsideSubset);
     }

@@ -115,7 +115,7 @@ impl Fleet {
     pub(crate) fn active(&self) -> Vec<Arc<Worker>> {
         let mut active = self.active.lock();
         active.retain(|_, worker| {
-            worker.local_load().requests > 0 || worker.load.pending().is_some()
+            worker.local_load().requests > 0 || !worker.load.announced.lock().is_empty()
         });
         active.values().cloned().collect()
     }

@@ -45,10 +45,13 @@ pub struct WorkerSpec {
     pub authorization: Option<HeaderValue>,
     /// Overrides the KV event endpoints that the worker advertises.
     pub events: Option<KvEventSource>,
+    /// Whether an embedding gateway reports on the worker, so that Covey must not contact it.
+    #[doc(hidden)]
+    pub is_hosted: bool,
 }
 
 impl WorkerSpec {
-    /// Creates a worker without an address, for callers that send no real requests, such as the simulator.
+    /// Creates a worker without an address, for gateways that contact their workers themselves.
     #[must_use]
     pub const fn new(id: WorkerId) -> Self {
         Self {
@@ -67,6 +70,7 @@ impl WorkerSpec {
             slots: None,
             authorization: None,
             events: None,
+            is_hosted: false,
         }
     }
 

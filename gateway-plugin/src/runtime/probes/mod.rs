@@ -35,6 +35,9 @@ async fn follow_workers(context: &Arc<Context>, mut changes: watch::Receiver<()>
 
         let mut engines: BTreeMap<String, Vec<Arc<Worker>>> = BTreeMap::new();
         for worker in context.router.fleet_snapshot().workers() {
+            if worker.spec().is_hosted {
+                continue;
+            }
             engines
                 .entry(worker.spec().url.clone())
                 .or_default()

@@ -9,14 +9,15 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
+use covey_events::zmtp::ZmtpSocket;
 use covey_router::{Endpoint, KvEventSource};
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::super::subscribers::{ZmtpSocket, split_message};
 use super::{LineWriter, RecordError};
+use crate::subscribers::split_message;
 
 /// Maximum number of queued messages.
 const MESSAGES_MAX: usize = 16;

@@ -26,6 +26,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::client::check_ca_bundle;
+use crate::member::{HostedWorkers, Member};
 use crate::start_error::StartError;
 
 /// The delay between a change and the next sync. It batches changes, and gives the mesh thread time to publish them.
@@ -40,6 +41,7 @@ pub const NOT_ALLOWED: &str = "the worker's addresses must be IP addresses withi
 /// Combines the caller's configuration with the added workers, and passes the result to the router.
 pub(super) struct Registry {
     router: Arc<Router>,
+    workers: Arc<HostedWorkers>,
     state: Mutex<State>,
     /// Notified when the added workers should be synced with the records.
     changed: Arc<Notify>,
@@ -61,10 +63,11 @@ struct Addition {
 }
 
 impl Registry {
-    pub(super) fn new(router: Arc<Router>, configured: Config, changed: Arc<Notify>) -> Self {
+    pub(super) fn new(member: &Member, configured: Config) -> Self {
         Self {
-            router,
-            changed,
+            router: Arc::clone(member.router()),
+            workers: Arc::clone(&member.workers),
+            changed: Arc::clone(&member.subscribers.inbox.records_changed),
             state: Mutex::new(State {
                 configured,
                 added: BTreeMap::new(),
@@ -203,7 +206,7 @@ impl Registry {
                 })
                 .cloned(),
         );
-        self.router.configure(config)
+        self.workers.set_base(config)
     }
 
     /// Reconciles one worker's record with `added`, updating whichever is out of date. Returns whether the router must

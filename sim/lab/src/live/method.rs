@@ -53,6 +53,10 @@ pub(super) enum Method {
     HaproxyHash,
     /// nginx with upstream keep-alive
     Nginx,
+    /// A minimal proxy on Covey's HTTP stack (developer builds only)
+    Hyper,
+    /// The minimal proxy, which also parses and hashes each prompt (developer builds only)
+    HyperHash,
 }
 
 impl Method {
@@ -75,6 +79,8 @@ impl Method {
             Self::Haproxy => "haproxy",
             Self::HaproxyHash => "haproxy-hash",
             Self::Nginx => "nginx",
+            Self::Hyper => "hyper",
+            Self::HyperHash => "hyper + hash",
         }
     }
 
@@ -136,7 +142,9 @@ impl Method {
             | Self::SglangRouter
             | Self::Smg
             | Self::HaproxyHash
-            | Self::Nginx => None,
+            | Self::Nginx
+            | Self::Hyper
+            | Self::HyperHash => None,
         }
     }
 
@@ -157,6 +165,13 @@ impl Method {
             }
             Self::Haproxy | Self::HaproxyHash => on_path("haproxy")
                 .context("HAProxy is not installed; run `make benchmark` to install it"),
+            Self::Hyper | Self::HyperHash => {
+                ensure!(
+                    cfg!(feature = "benchmarks"),
+                    "this build has no hyper proxy; run `make cpu`"
+                );
+                std::env::current_exe().context("cannot determine the path of this executable")
+            }
             Self::StickTable => bail!("the stick table method has no executable"),
             Self::Nginx => {
                 on_path("nginx").context("nginx is not installed; run `make cpu` to install it")
@@ -167,7 +182,7 @@ impl Method {
         }
     }
 
-    /// Starts nginx, vllm-router, sglang-router or SMG in front of the workers at `urls`. Does not wait for readiness.
+    /// Starts nginx, the hyper proxy, vllm-router, sglang-router or SMG in front of the workers at `urls`. Does not wait for readiness.
     pub(super) fn start_third_party(
         self,
         mut program: Command,
@@ -181,6 +196,13 @@ impl Method {
             let file = dir.path().join("nginx.conf");
             write_private(&file, &nginx_configuration(listen, urls, dir.path()))?;
             program.args(["-e", "stderr", "-c"]).arg(file);
+        } else if matches!(self, Self::Hyper | Self::HyperHash) {
+            program
+                .args(["live", "hyper-proxy", &format!("--listen={listen}")])
+                .args((self == Self::HyperHash).then_some("--hash"))
+                .args(urls.iter().map(|url| url.trim_start_matches("http://")))
+                // Keeps glibc from returning each large body to the kernel, which the gateway's allocator avoids too.
+                .env("MALLOC_TOP_PAD_", (64 << 20).to_string());
         } else {
             program
                 .args(self.router_flags(listen, admin))

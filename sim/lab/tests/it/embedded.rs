@@ -1,7 +1,10 @@
-//! The examples of the library, each in one mesh with the `covey` binary.
+//! The examples of the library, each in one mesh with the `covey` binary, and the admin port of an embedded member.
 
 use std::io::{BufRead as _, BufReader, Write as _, pipe};
 
+use covey::{Content, EngineMetrics, Failure, Prompt, Usage, WorkerId, WorkerSpec};
+use covey_gateway::embedded::Embedded;
+use hyper::{HeaderMap, StatusCode};
 use serde_json::{Value, json};
 
 use crate::kit::*;
@@ -153,4 +156,72 @@ async fn a_member_with_only_the_mesh_and_the_covey_binary_find_each_others_token
     }
     drop(prompts);
     example.join().unwrap();
+}
+
+async fn start_embedded(settings: &str) -> Result<Embedded, String> {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, format!("admin_listen = '127.0.0.1:0'\n{settings}")).unwrap();
+    Embedded::start(file.path())
+        .await
+        .map_err(|error| error.to_string())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_embedded_member_counts_a_request_at_the_worker_that_its_host_used() {
+    let embedded = start_embedded("models = ['m']").await.unwrap();
+    let member = embedded.member();
+    let workers = ["a", "b", "c"].map(|name| WorkerId::new(name, 0).unwrap());
+    member
+        .set_workers(workers.clone().map(WorkerSpec::new).into())
+        .unwrap();
+    for worker in &workers {
+        member.report_metrics(worker, EngineMetrics::default().with_cache_tokens(100_000));
+    }
+    until("the member is ready", || member.is_ready()).await;
+
+    // The first worker refuses the request, and the host overrules the second choice.
+    let request = || member.request(Prompt::tokens("m", &[5; 1_000]));
+    let mut tracked = embedded.dispatch(request(), &HeaderMap::new(), Some("team-red"));
+    let refusing = tracked.admit().await.unwrap();
+    tracked.start(&refusing);
+    assert!(tracked.retry(Failure::Status(503)));
+    let overruled = tracked.admit().await.unwrap();
+    let used = workers
+        .iter()
+        .find(|worker| ![&refusing, &overruled].contains(worker))
+        .unwrap();
+
+    tracked.start(used);
+    tracked.responded(StatusCode::OK, &HeaderMap::new());
+    tracked.with_lease(|lease| lease.generated(Content::Tokens(&[6])));
+    tracked.with_lease(|lease| lease.set_usage(Usage::default(), 77));
+    tracked.finish();
+    drop(tracked);
+
+    until("only that worker has the prompt", || {
+        member
+            .prefix_matches(&request())
+            .iter()
+            .map(|found| &found.worker)
+            .eq([used])
+    })
+    .await;
+    let admin = Api::new(embedded.admin_address(), embedded.admin_address());
+    assert_eq!(admin.metric("covey_model_output_tokens_total").await, 77.0);
+    admin
+        .until_page("/api/requests", |page| page.contains("team-red"))
+        .await;
+    embedded.stop().await;
+}
+
+#[tokio::test]
+async fn an_embedded_member_refuses_the_settings_of_its_host() {
+    let error = start_embedded("[[workers]]\nurl = 'http://127.0.0.1:1'")
+        .await
+        .err()
+        .unwrap();
+    assert!(
+        error.starts_with("workers (--worker): has no effect"),
+        "{error}"
+    );
 }

@@ -17,20 +17,22 @@ pub struct QueueOccupancy {
     pub occupied: usize,
     /// The number of waiting requests from the new request's tenant.
     pub occupied_by_tenant: usize,
+    /// How many of those are from the same named tenant. It is 0 if no proxy names the tenants within this API key.
+    pub occupied_by_named_tenant: usize,
     /// The most waiting requests that any other tenant has.
     pub occupied_by_heaviest: usize,
 }
 
 impl QueueOccupancy {
     /// Returns whether the tenant may queue another request. On a multi-tenant gateway, it must leave at least as many
-    /// entries free as it already holds.
+    /// entries free as it already holds. A named tenant must do the same within its key's share.
     const fn is_within_fair_share(self) -> bool {
         let reserved = if self.is_multi_tenant {
             self.occupied_by_tenant
         } else {
             0
         };
-        self.occupied + reserved < self.limit
+        self.occupied + reserved + self.occupied_by_named_tenant < self.limit
     }
 
     /// Returns whether taking an entry from the heaviest tenant would make the two tenants more equal.
@@ -114,6 +116,7 @@ mod tests {
             is_multi_tenant: true,
             occupied,
             occupied_by_tenant: own,
+            occupied_by_named_tenant: 0,
             occupied_by_heaviest: occupied - own,
         }
     }
@@ -125,6 +128,17 @@ mod tests {
         let refused = |queue| QueueOccupancy::check_refused(&[queue, places(0, 0)], "gw-0");
         assert_eq!(refused(places(4, 4)), None);
         assert!(refused(places(4, 0)).is_some());
+    }
+
+    #[test]
+    fn a_named_tenant_leaves_places_for_the_other_tenants_of_its_key() {
+        let flood = QueueOccupancy {
+            occupied_by_named_tenant: 3,
+            ..places(3, 3)
+        };
+        assert!(flood.check_granted(flood, "gw-0").is_some());
+        assert_eq!(QueueOccupancy::check_refused(&[flood], "gw-0"), None);
+        assert!(QueueOccupancy::check_refused(&[places(3, 3)], "gw-0").is_some());
     }
 
     #[test]

@@ -6,7 +6,7 @@
 //! requests per second overload them and the run stays cheap. The other plans with clients draw the same features, and
 //! combine them with every mesh fault.
 
-use std::num::{NonZeroU32, NonZeroU64};
+use std::num::{NonZeroU32, NonZeroU64, NonZeroUsize};
 
 use covey_router::Tuning;
 
@@ -105,6 +105,9 @@ impl Plan {
                 client.limits = draw_limits(&mut random, *rate as f64);
                 client.form = draw_honest_form(&mut random);
             }
+            if random.chance(0.4) {
+                clients[0].named_tenants = NonZeroUsize::new(3);
+            }
         }
 
         self.draw_path_faults(self.faults_ms);
@@ -185,6 +188,10 @@ impl Plan {
         for (tenant, workload) in (1..).zip(&mut workloads) {
             workload.client.key = Some(tenant);
             workload.client.priority_min = Some(workload.client.priority);
+        }
+        // This needs no random number, so that the seed's other draws stay the same.
+        if workloads.len() % 2 == 0 {
+            workloads[0].client.named_tenants = NonZeroUsize::new(3);
         }
         workloads
     }

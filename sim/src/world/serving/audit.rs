@@ -405,11 +405,17 @@ impl World {
             is_multi_tenant: service.clients.is_multi_tenant,
             occupied: 0,
             occupied_by_tenant: 0,
+            occupied_by_named_tenant: 0,
             occupied_by_heaviest: 0,
         }; 2];
         let mut entries_by_tenant = BTreeMap::new();
 
         let tenant = |request_id: usize| service.in_flight[&request_id].sent.request.tenant;
+        let name = |request_id: usize| {
+            service
+                .clients
+                .named_tenant(&service.in_flight[&request_id].sent)
+        };
         for (&other, state) in &service.audit.requests {
             let RequestState::Waiting {
                 node: waiting_at,
@@ -439,6 +445,12 @@ impl World {
                 list.occupied += 1;
                 if tenant(other) == tenant(request_id) {
                     list.occupied_by_tenant = *entries;
+
+                    // The waiting room is divided only between API keys.
+                    let has_same_name = name(other).is_some() && name(other) == name(request_id);
+                    if has_same_name && kind == WaitList::Queue {
+                        list.occupied_by_named_tenant += 1;
+                    }
                 } else {
                     list.occupied_by_heaviest = list.occupied_by_heaviest.max(*entries);
                 }

@@ -84,7 +84,10 @@ impl Clients {
             |(workload, traffic)| SessionStream::new(traffic, workload, seed, block_tokens);
 
         Self {
-            is_multi_tenant: tenants.len() > 1,
+            is_multi_tenant: tenants.len() > 1
+                || traffic
+                    .iter()
+                    .any(|workload| workload.client.named_tenants.is_some()),
             block_tokens,
             surge_percent: 0,
             served: Vec::new(),
@@ -99,6 +102,12 @@ impl Clients {
     /// Returns the client settings for a request's workload.
     pub(super) fn plan(&self, sent: &Sent) -> &ClientPlan {
         &self.streams[sent.workload].traffic().client
+    }
+
+    /// Returns the number of the tenant that a proxy names for this request, if any.
+    pub(super) fn named_tenant(&self, sent: &Sent) -> Option<usize> {
+        let count = self.plan(sent).named_tenants?;
+        Some(sent.session % count)
     }
 
     /// Starts the sessions that are due in the next `for_us` microseconds. The load is the scenario's load at `at_ms`,

@@ -96,6 +96,9 @@ impl Exchange {
         routed.tenant.priority_min = plan.priority_min.unwrap_or(i32::MIN);
         routed.tenant.weight = plan.weight.unwrap_or(1.0);
         routed.tenant.is_single_tenant = !clients.is_multi_tenant;
+        if let Some(number) = clients.named_tenant(sent) {
+            routed.tenant = routed.tenant.named(&number.to_string());
+        }
 
         let permit = plan
             .limits

@@ -121,6 +121,23 @@ impl TokenMeter {
         }
     }
 
+    /// Counts output that did not arrive as a response body.
+    pub(super) const fn add_output(&mut self, tokens: u64) {
+        self.totals.has_output = true;
+        self.totals.response.counted_tokens += tokens;
+    }
+
+    /// Replaces all estimates with the engine's counts for the whole response.
+    pub(super) fn set_usage(&mut self, prompt_tokens: u64, output_tokens: u64) {
+        self.totals.has_output |= output_tokens > 0;
+        self.totals.sequences.clear();
+        self.totals.response = Tally {
+            reported_prompt: (prompt_tokens > 0).then_some(prompt_tokens),
+            reported_output: output_tokens,
+            ..Tally::default()
+        };
+    }
+
     /// Returns the tokens so far. An incomplete event counts too, because the client has received its text.
     #[must_use]
     pub fn counts(&self) -> TokenCounts {

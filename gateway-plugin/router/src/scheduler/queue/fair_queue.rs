@@ -5,9 +5,13 @@
 //! claim the same priorities form a *class*. Within a class, the tenant with the least usage goes first, whatever
 //! priority it claims, so no tenant can starve another (I14). The order depends only on what the gateways publish, so
 //! they all compute the same one (I16).
+//!
+//! The queue is hierarchical. API keys compete first, and then the tenants that a proxy has named within its key. Any
+//! other key has just one tenant, with the same ID as the key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use covey_prompt::Tenant;
 use serde::{Deserialize, Serialize};
 
 /// The number of tenants from which a queue position is extrapolated.
@@ -24,7 +28,10 @@ pub(crate) struct Ticket {
     pub(crate) since: i64,
     /// A random number that identifies the ticket in the mesh.
     pub(crate) id: u64,
+    /// The named tenant, or else the same as `key`.
     pub(crate) tenant: u64,
+    /// The API key whose share the request uses.
+    pub(crate) key: u64,
     /// The most urgent priority that the tenant may claim.
     pub(crate) priority_min: i32,
     /// The KV cache headroom that the request needs, in tokens. With 0, it needs only a slot.
@@ -51,6 +58,15 @@ pub(crate) struct Group {
 }
 
 impl Ticket {
+    /// Returns the two IDs whose usage decides between a `tenant` and this ticket, in that order.
+    pub(super) fn rivalry_with(&self, tenant: Tenant) -> (u64, u64) {
+        if tenant.id == self.key {
+            (tenant.queue_id(), self.tenant)
+        } else {
+            (tenant.id, self.key)
+        }
+    }
+
     pub(crate) const fn group(&self) -> Group {
         Group {
             target: self.target,
@@ -63,6 +79,7 @@ impl Ticket {
 #[derive(Debug, Default)]
 pub(crate) struct FairQueue {
     by_tenant: BTreeMap<u64, TenantQueue>,
+    by_key: BTreeMap<u64, KeyQueue>,
     /// The classes, by the most urgent priority that their tenants may claim.
     classes: BTreeMap<i32, Class>,
     by_group: BTreeMap<Group, BTreeSet<Ticket>>,
@@ -73,8 +90,18 @@ pub(crate) struct FairQueue {
 }
 
 #[derive(Debug)]
-struct TenantQueue {
+struct KeyQueue {
     priority_min: i32,
+    /// Grows with the recent usage of all the key's tenants.
+    virtual_time: i64,
+    /// The virtual time and the ID of each tenant.
+    tenants: BTreeSet<(i64, u64)>,
+    len: usize,
+}
+
+#[derive(Debug)]
+struct TenantQueue {
+    key: u64,
     /// Grows with the tenant's recent usage. Without any usage, it is the arrival time of the first ticket.
     virtual_time: i64,
     tickets: BTreeSet<Ticket>,
@@ -83,8 +110,8 @@ struct TenantQueue {
 
 #[derive(Debug, Default)]
 struct Class {
-    /// The virtual time and the ID of each tenant.
-    tenants: BTreeSet<(i64, u64)>,
+    /// The virtual time and the ID of each key.
+    keys: BTreeSet<(i64, u64)>,
     priorities: PriorityCounts,
 }
 
@@ -139,9 +166,14 @@ impl FairQueue {
             .take_while(move |ticket| ticket.priority == priority)
     }
 
-    /// Returns the newest of a tenant's least urgent tickets.
-    pub(super) fn last(&self, tenant: u64) -> Option<&Ticket> {
-        self.by_tenant.get(&tenant)?.tickets.last()
+    pub(crate) fn key_len(&self, key: u64) -> usize {
+        self.by_key.get(&key).map_or(0, |queue| queue.len)
+    }
+
+    /// Returns the ticket that a key would get served last.
+    pub(super) fn last(&self, key: u64) -> Option<&Ticket> {
+        let (_, tenant) = self.by_key.get(&key)?.tenants.last()?;
+        self.by_tenant[tenant].tickets.last()
     }
 
     pub(super) fn insert(&mut self, ticket: Ticket) {
@@ -149,7 +181,7 @@ impl FairQueue {
             .by_tenant
             .entry(ticket.tenant)
             .or_insert_with(|| TenantQueue {
-                priority_min: ticket.priority_min,
+                key: ticket.key,
                 virtual_time: ticket.since,
                 tickets: BTreeSet::new(),
                 priorities: PriorityCounts::default(),
@@ -160,8 +192,17 @@ impl FairQueue {
         }
         queue.priorities.add(ticket.priority);
 
-        let class = self.classes.entry(queue.priority_min).or_default();
-        class.tenants.insert((queue.virtual_time, ticket.tenant));
+        let key = self.by_key.entry(queue.key).or_insert_with(|| KeyQueue {
+            priority_min: ticket.priority_min,
+            virtual_time: ticket.since,
+            tenants: BTreeSet::new(),
+            len: 0,
+        });
+        key.tenants.insert((queue.virtual_time, ticket.tenant));
+        key.len += 1;
+
+        let class = self.classes.entry(key.priority_min).or_default();
+        class.keys.insert((key.virtual_time, queue.key));
         class.priorities.add(ticket.priority);
 
         self.by_group
@@ -188,17 +229,28 @@ impl FairQueue {
         assert!(queue.tickets.remove(ticket), "the ticket should be queued");
         queue.priorities.remove(ticket.priority);
 
+        let key_id = queue.key;
+        let key = self
+            .by_key
+            .get_mut(&key_id)
+            .expect("a tenant should have a key");
+        key.len -= 1;
+        if queue.tickets.is_empty() {
+            key.tenants.remove(&(queue.virtual_time, ticket.tenant));
+            self.by_tenant.remove(&ticket.tenant);
+        }
+
         let class = self
             .classes
-            .get_mut(&queue.priority_min)
-            .expect("a tenant should have a class");
+            .get_mut(&key.priority_min)
+            .expect("a key should have a class");
         class.priorities.remove(ticket.priority);
-        if queue.tickets.is_empty() {
-            class.tenants.remove(&(queue.virtual_time, ticket.tenant));
-            if class.tenants.is_empty() {
-                self.classes.remove(&queue.priority_min);
+        if key.len == 0 {
+            class.keys.remove(&(key.virtual_time, key_id));
+            if class.keys.is_empty() {
+                self.classes.remove(&key.priority_min);
             }
-            self.by_tenant.remove(&ticket.tenant);
+            self.by_key.remove(&key_id);
         }
 
         let group = self
@@ -214,27 +266,39 @@ impl FairQueue {
         self.needing_headroom -= usize::from(ticket.tokens > 0);
     }
 
-    /// Returns a tenant's virtual time, if it has queued requests.
-    pub(super) fn virtual_time(&self, tenant: u64) -> Option<i64> {
-        self.by_tenant.get(&tenant).map(|queue| queue.virtual_time)
+    /// Returns the virtual time of a key or a tenant, if it has queued requests.
+    pub(super) fn virtual_time(&self, id: u64) -> Option<i64> {
+        match self.by_key.get(&id) {
+            Some(key) => Some(key.virtual_time),
+            None => self.by_tenant.get(&id).map(|queue| queue.virtual_time),
+        }
     }
 
-    /// Advances a queued tenant's virtual time. Virtual times never fall, so all gateways arrive at the same ones.
-    pub(super) fn advance(&mut self, tenant: u64, virtual_time: i64) {
-        let Some(queue) = self.by_tenant.get_mut(&tenant) else {
-            return;
+    /// Advances the virtual time of a queued key or tenant. Virtual times never fall, so all gateways arrive at the same
+    /// ones.
+    pub(super) fn advance(&mut self, id: u64, virtual_time: i64) {
+        let reorder = |order: &mut BTreeSet<(i64, u64)>, current: &mut i64| {
+            if virtual_time > *current {
+                order.remove(&(*current, id));
+                order.insert((virtual_time, id));
+                *current = virtual_time;
+            }
         };
-        if virtual_time <= queue.virtual_time {
-            return;
-        }
 
-        let class = self
-            .classes
-            .get_mut(&queue.priority_min)
-            .expect("a tenant should have a class");
-        class.tenants.remove(&(queue.virtual_time, tenant));
-        class.tenants.insert((virtual_time, tenant));
-        queue.virtual_time = virtual_time;
+        if let Some(queue) = self.by_tenant.get_mut(&id) {
+            let key = self
+                .by_key
+                .get_mut(&queue.key)
+                .expect("a tenant should have a key");
+            reorder(&mut key.tenants, &mut queue.virtual_time);
+        }
+        if let Some(key) = self.by_key.get_mut(&id) {
+            let class = self
+                .classes
+                .get_mut(&key.priority_min)
+                .expect("a key should have a class");
+            reorder(&mut class.keys, &mut key.virtual_time);
+        }
     }
 
     /// Returns the tickets in service order, lazily.
@@ -262,10 +326,11 @@ impl FairQueue {
         &'a self,
         class: &'a Class,
     ) -> impl Iterator<Item = (i32, i64, &'a Ticket)> {
-        let tickets = class.tenants.iter().flat_map(|&(virtual_time, tenant)| {
-            self.by_tenant[&tenant]
-                .tickets
+        let tickets = class.keys.iter().flat_map(|&(virtual_time, key)| {
+            self.by_key[&key]
+                .tenants
                 .iter()
+                .flat_map(|(_, tenant)| &self.by_tenant[tenant].tickets)
                 .map(move |ticket| (virtual_time, ticket))
         });
 
@@ -277,28 +342,25 @@ impl FairQueue {
     }
 
     /// Estimates how many tickets would be served before a new one.
-    pub(super) fn position(&self, tenant: u64, priority_min: i32, priority: i32) -> usize {
+    pub(super) fn position(&self, tenant: Tenant, priority: i32) -> usize {
         let own = self
             .by_tenant
-            .get(&tenant)
+            .get(&tenant.queue_id())
             .map_or(0, |queue| queue.priorities.up_to(priority));
+        let within_key = self.by_key.get(&tenant.id).map_or(0, |key| {
+            turns(&key.tenants, own, |other| self.tenant_len(other))
+        });
 
         let mut position = 0;
         for (class_priority, class) in &self.classes {
-            if *class_priority != priority_min {
+            if *class_priority != tenant.priority_min {
                 position += priority
                     .checked_sub(1)
                     .map_or(0, |more_urgent| class.priorities.up_to(more_urgent));
                 continue;
             }
 
-            // The tenants of a class take turns, so none gets more turns before this ticket than its own tenant (I14).
-            let sample = class.tenants.iter().take(SAMPLED_TENANTS);
-            let sample_len = sample.len();
-            let turns: usize = sample
-                .map(|(_, other)| self.tenant_len(*other).min(own))
-                .sum();
-            position += turns * class.tenants.len() / sample_len;
+            position += turns(&class.keys, within_key, |other| self.key_len(other));
         }
         position
     }
@@ -315,6 +377,15 @@ impl FairQueue {
             self.len
         );
     }
+}
+
+/// Estimates how many tickets some competitors get served while one of them gets `own`. They take turns, so none gets
+/// more than that (I14).
+fn turns(competitors: &BTreeSet<(i64, u64)>, own: usize, len_of: impl Fn(u64) -> usize) -> usize {
+    let sample = competitors.iter().take(SAMPLED_TENANTS);
+    let sample_len = sample.len();
+    let turns: usize = sample.map(|(_, id)| len_of(*id).min(own)).sum();
+    turns * competitors.len() / sample_len
 }
 
 /// A multiset of priorities.

@@ -48,6 +48,8 @@ pub(super) struct NewTicket {
     pub(super) tenant: Tenant,
     /// The tenant's recent usage of the pool, in weighted tokens.
     pub(super) usage: f64,
+    /// The recent usage of the tenant's whole API key.
+    pub(super) key_usage: f64,
     pub(super) priority: i32,
     pub(super) tokens: u32,
     pub(super) target: Target,
@@ -65,8 +67,8 @@ pub(super) struct Queue {
     /// This gateway's tickets.
     own: FairQueue,
     own_by_id: Table<u64, Ticket>,
-    /// The number of tickets and the ID of each tenant in `own`.
-    tenants_by_len: BTreeSet<(usize, u64)>,
+    /// The number of tickets and the ID of each key in `own`.
+    keys_by_len: BTreeSet<(usize, u64)>,
     /// This gateway's tickets together with those that its peers publish.
     all: FairQueue,
     peers: BTreeMap<ReplicaId, Peer>,
@@ -142,26 +144,23 @@ impl Queue {
         Some(&peer.head.workers)
     }
 
-    /// Returns whether a tenant may add a ticket. As in [`Shares`](crate::Shares), one of several tenants must leave as
-    /// many places free as it holds.
-    pub(super) fn has_place_for(&self, tenant: u64, limit: Limit) -> bool {
+    /// Returns whether a tenant may add a ticket. As in [`Shares`](crate::Shares), one of several keys must leave as
+    /// many places free as it holds, and so must a named tenant within its key's places.
+    pub(super) fn has_place_for(&self, tenant: Tenant, limit: Limit) -> bool {
         let free = (limit.amount as usize).saturating_sub(self.own.len());
-        let must_stay_free = if limit.is_multi_tenant {
-            self.tenant_len(tenant)
-        } else {
-            0
-        };
+        let mut must_stay_free = tenant
+            .named_id
+            .map_or(0, |named| self.own.tenant_len(named));
+        if limit.is_multi_tenant {
+            must_stay_free += self.own.key_len(tenant.id);
+        }
         free > must_stay_free
     }
 
-    pub(super) fn tenant_len(&self, tenant: u64) -> usize {
-        self.own.tenant_len(tenant)
-    }
-
-    /// Returns the largest number of tickets that one tenant has, and that tenant's last ticket.
+    /// Returns the largest number of tickets that one key has, and that key's last ticket.
     pub(super) fn longest_tenant_queue(&self) -> Option<(usize, Ticket)> {
-        let &(len, tenant) = self.tenants_by_len.last()?;
-        Some((len, *self.own.last(tenant)?))
+        let &(len, key) = self.keys_by_len.last()?;
+        Some((len, *self.own.last(key)?))
     }
 
     /// Returns whether a request with this fingerprint would inherit an abandoned place.
@@ -194,16 +193,18 @@ impl Queue {
             priority: new.priority.max(new.tenant.priority_min),
             since,
             id: mix(mix(self.seed) ^ arrival as u64),
-            tenant: new.tenant.id,
+            tenant: new.tenant.queue_id(),
+            key: new.tenant.id,
             priority_min: new.tenant.priority_min,
             tokens: new.tokens,
             target: new.target,
         };
-        let len_before = self.tenant_len(ticket.tenant);
+        let len_before = self.own.key_len(ticket.key);
         self.replace(ticket, now.us);
-        self.on_tenant_resized(ticket.tenant, len_before);
+        self.on_key_resized(ticket.key, len_before);
 
         self.advance(ticket.tenant, virtual_time(new.usage, arrival));
+        self.advance(ticket.key, virtual_time(new.key_usage, arrival));
         ticket
     }
 
@@ -227,10 +228,10 @@ impl Queue {
             .own_by_id
             .remove(&id)
             .expect("the ticket should be queued");
-        let len_before = self.tenant_len(ticket.tenant);
+        let len_before = self.own.key_len(ticket.key);
         self.own.remove(&ticket);
         self.all.remove(&ticket);
-        self.on_tenant_resized(ticket.tenant, len_before);
+        self.on_key_resized(ticket.key, len_before);
 
         if self.own.len() == 0 {
             self.drain_rate.on_empty();
@@ -238,12 +239,12 @@ impl Queue {
         ticket
     }
 
-    fn on_tenant_resized(&mut self, tenant: u64, len_before: usize) {
-        self.tenants_by_len.remove(&(len_before, tenant));
+    fn on_key_resized(&mut self, key: u64, len_before: usize) {
+        self.keys_by_len.remove(&(len_before, key));
 
-        let len = self.tenant_len(tenant);
+        let len = self.own.key_len(key);
         if len > 0 {
-            self.tenants_by_len.insert((len, tenant));
+            self.keys_by_len.insert((len, key));
         }
     }
 
@@ -278,14 +279,21 @@ impl Queue {
         }
     }
 
-    /// Returns whether a new request from a tenant with this recent usage would be first in the queue.
-    pub(super) fn would_lead(&self, tenant: Tenant, priority: i32, usage: f64, now: Now) -> bool {
-        if self.all.virtual_time(tenant.id).is_some() {
-            return false;
-        }
+    /// Returns whether a new request from this tenant would be first in the queue.
+    pub(super) fn would_lead(
+        &self,
+        tenant: Tenant,
+        priority: i32,
+        usage_of: impl Fn(u64) -> f64,
+        now: Now,
+    ) -> bool {
         let Some(first) = self.all.in_order().next() else {
             return true;
         };
+        let (own, rival) = first.rivalry_with(tenant);
+        if self.all.virtual_time(own).is_some() {
+            return false;
+        }
 
         // Priorities do not matter between the tenants of one class.
         let priority = if first.priority_min == tenant.priority_min {
@@ -293,21 +301,27 @@ impl Queue {
         } else {
             priority.max(tenant.priority_min)
         };
-        let virtual_time = virtual_time(usage, self.clock.peek(now));
-        (priority, Some(virtual_time)) < (first.priority, self.all.virtual_time(first.tenant))
+        let virtual_time = virtual_time(usage_of(own), self.clock.peek(now));
+        (priority, Some(virtual_time)) < (first.priority, self.all.virtual_time(rival))
     }
 
     /// Returns whether the first request needs headroom and comes from a tenant with clearly less usage than this one.
-    pub(super) fn is_led_by_lighter_tenant(&self, tenant: Tenant, usage: f64, now: Now) -> bool {
+    pub(super) fn is_led_by_lighter_tenant(
+        &self,
+        tenant: Tenant,
+        usage_of: impl Fn(u64) -> f64,
+        now: Now,
+    ) -> bool {
         let Some(first) = self.all.in_order().next() else {
             return false;
         };
 
-        let threshold = virtual_time(usage / UNFAIR_RATIO, self.clock.peek(now));
+        let (own, rival) = first.rivalry_with(tenant);
+        let threshold = virtual_time(usage_of(own) / UNFAIR_RATIO, self.clock.peek(now));
         first.tokens > 0
-            && first.tenant != tenant.id
+            && own != rival
             && first.priority_min <= tenant.priority_min
-            && self.all.virtual_time(first.tenant) < Some(threshold)
+            && self.all.virtual_time(rival) < Some(threshold)
     }
 
     /// Returns how long the first request that needs headroom has been first, in microseconds.
@@ -335,11 +349,7 @@ impl Queue {
         now_us: u64,
     ) -> Option<u64> {
         let interval_us = self.drain_rate.interval_us(in_flight, now_us)?;
-        let position = self.own.position(
-            tenant.id,
-            tenant.priority_min,
-            priority.max(tenant.priority_min),
-        );
+        let position = self.own.position(tenant, priority.max(tenant.priority_min));
         Some(interval_us.saturating_mul(position as u64))
     }
 
@@ -353,8 +363,9 @@ impl Queue {
                 .own
                 .in_order()
                 .take(HEAD_LEN)
-                .find(|ticket| !updated.contains(&ticket.tenant));
-            let Some(&Ticket { tenant, .. }) = outdated else {
+                .flat_map(|ticket| [ticket.key, ticket.tenant])
+                .find(|id| !updated.contains(id));
+            let Some(tenant) = outdated else {
                 return;
             };
 
@@ -502,7 +513,10 @@ impl Queue {
             };
         }
 
-        let tenants: BTreeSet<u64> = tickets.iter().map(|ticket| ticket.tenant).collect();
+        let tenants: BTreeSet<u64> = tickets
+            .iter()
+            .flat_map(|ticket| [ticket.key, ticket.tenant])
+            .collect();
         self.head.virtual_times = tenants
             .into_iter()
             .filter_map(|tenant| Some((tenant, self.all.virtual_time(tenant)?)))
@@ -535,10 +549,7 @@ impl Queue {
         let own_len = self.own.len();
         assert_eq!(self.own_by_id.len(), own_len);
         assert_eq!(
-            self.tenants_by_len
-                .iter()
-                .map(|(len, _)| len)
-                .sum::<usize>(),
+            self.keys_by_len.iter().map(|(len, _)| len).sum::<usize>(),
             own_len
         );
 

@@ -20,6 +20,7 @@ fn request(tenant: Tenant, priority: i32, tokens: u32) -> NewTicket {
         tokens,
         target: Target::default(),
         usage: 0.0,
+        key_usage: 0.0,
         since: None,
         head_start_us: 0,
         fingerprint: 0,
@@ -147,8 +148,11 @@ impl Mesh {
         let mut registers = BTreeMap::new();
         for (id, gateway) in (0..).zip(&mut self.gateways) {
             let usage = |tenant| {
-                let served = self.served.iter().filter(|ticket| ticket.tenant == tenant);
-                (100 * served.count() as u64 * (100 + tenant)) as f64
+                let served = self
+                    .served
+                    .iter()
+                    .filter(|ticket| [ticket.key, ticket.tenant].contains(&tenant));
+                (100 * served.count() as u64 * (100 + tenant % 10)) as f64
             };
             gateway
                 .queue
@@ -325,13 +329,13 @@ fn one_of_several_tenants_gets_half_of_the_places() {
         is_multi_tenant: true,
     };
     let mut mesh = Mesh::new();
-    while mesh.gateways[0].queue.has_place_for(A.id, limit) {
+    while mesh.gateways[0].queue.has_place_for(A, limit) {
         mesh.join(0, request(A, 0, 0));
     }
 
     let queue = &mesh.gateways[0].queue;
     assert_eq!(queue.longest_tenant_queue(), Some((50, mesh.arrived[49])));
-    assert!(queue.has_place_for(B.id, limit));
+    assert!(queue.has_place_for(B, limit));
 }
 
 #[test]
@@ -365,6 +369,7 @@ fn the_largest_head_fits_a_register() {
         since: i64::MIN,
         id: u64::MAX,
         tenant: u64::MAX,
+        key: u64::MAX,
         priority_min: i32::MIN,
         tokens: u32::MAX,
         target: Target {
@@ -376,7 +381,7 @@ fn the_largest_head_fits_a_register() {
     let head = Head {
         tickets: vec![ticket; HEAD_LEN],
         workers: WorkerSet::new((0..100_000).map(|worker| (!worker, worker % 2 == 0))),
-        virtual_times: [(u64::MAX, i64::MIN); HEAD_LEN].into(),
+        virtual_times: [(u64::MAX, i64::MIN); 2 * HEAD_LEN].into(),
         abandoned: [(u64::MAX, Some(i64::MIN)); HEAD_LEN].into(),
         ..Head::default()
     };
@@ -423,4 +428,43 @@ fn an_adapter_gets_only_the_headroom_of_its_workers_and_blocks_no_others() {
         mesh.join(index % 3, new);
     }
     assert_eq!(mesh.offer(9, &[5_000, 150]), [0, 3]);
+}
+
+#[test]
+fn named_tenants_take_turns_within_the_share_of_their_key() {
+    let mut mesh = Mesh::new();
+    (0..60).for_each(|index| mesh.join(index % 3, request(A.named("flood"), 0, 0)));
+    (0..20).for_each(|index| mesh.join(index % 3, request(A.named(&index.to_string()), 0, 0)));
+    (0..60).for_each(|index| mesh.join(index % 3, request(B, 0, 0)));
+
+    let order = mesh.drain();
+    let served = |range: std::ops::Range<usize>| {
+        order[..44]
+            .iter()
+            .filter(|index| range.contains(index))
+            .count()
+    };
+    assert_eq!(
+        [served(0..60), served(60..80), served(80..140)],
+        [2, 20, 22]
+    );
+}
+
+#[test]
+fn named_tenants_do_not_multiply_the_places_of_their_key() {
+    let limit = Limit {
+        amount: 100,
+        is_multi_tenant: true,
+    };
+    let mut mesh = Mesh::new();
+    for name in 0..100 {
+        let tenant = A.named(&name.to_string());
+        while mesh.gateways[0].queue.has_place_for(tenant, limit) {
+            mesh.join(0, request(tenant, 0, 0));
+        }
+    }
+
+    let queue = &mesh.gateways[0].queue.own;
+    assert_eq!(queue.len(), 50);
+    assert_eq!(queue.tenant_len(A.named("0").queue_id()), 34);
 }

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use clap::Args;
+use clap::{Args, ValueEnum};
 use covey::Api;
 use futures_util::future::join_all;
 #[cfg(target_os = "linux")]
@@ -54,9 +54,20 @@ pub struct CpuArgs {
         long,
         value_delimiter = ',',
         value_enum,
-        default_value = "nginx,covey,vllm-router,sglang-router"
+        default_value = "nginx,hyper,hyper-hash,covey,vllm-router,smg"
     )]
     methods: Vec<Method>,
+    /// Kinds of requests to measure
+    #[arg(
+        long,
+        value_delimiter = ',',
+        value_enum,
+        default_value = "short,streamed,chat,messages,responses"
+    )]
+    kinds: Vec<Kind>,
+    /// How often to measure everything. The report shows each median
+    #[arg(long, default_value_t = 5, value_parser = up_to(100))]
+    runs: usize,
     /// Requests per measurement. The 400 kB conversations use a quarter as many
     #[arg(long, default_value_t = 10_000, value_parser = up_to(1_000_000))]
     requests: usize,
@@ -65,6 +76,21 @@ pub struct CpuArgs {
     clients: usize,
     #[command(flatten, next_help_heading = "Fleet")]
     options: Options,
+}
+
+/// A kind of request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Kind {
+    /// 5 kB with a non-streaming response
+    Short,
+    /// 5 kB with a streamed response
+    Streamed,
+    /// Conversations of 50 and 400 kB in the Chat Completions API
+    Chat,
+    /// The same conversations in the Messages API
+    Messages,
+    /// The same conversations in the Responses API
+    Responses,
 }
 
 /// The results of all methods for one kind of request.
@@ -98,7 +124,7 @@ pub(super) async fn run(args: &CpuArgs) -> Result<ExitCode> {
     }
 
     let sections = tokio::select! {
-        sections = interruptible(measure_all(args)) => sections?,
+        sections = interruptible(measure_medians(args)) => sections?,
         () = busy_loop() => unreachable!("the busy loop never returns"),
     };
 
@@ -118,8 +144,39 @@ pub(super) async fn run(args: &CpuArgs) -> Result<ExitCode> {
     finish(&text, &all_runs, args.options.json)
 }
 
+/// Repeats all measurements in turn, so that a slow period affects the methods alike. Keeps each one's median run.
+async fn measure_medians(args: &CpuArgs) -> Result<Vec<Section>> {
+    let methods = installed(&args.methods, &args.options);
+    let mut rounds = Vec::new();
+    for round in 1..=args.runs {
+        eprintln!("run {round} of {}", args.runs);
+        rounds.push(measure_all(args, &methods).await?);
+    }
+
+    let mut medians = rounds.pop().unwrap_or_default();
+    for (section_index, section) in medians.iter_mut().enumerate() {
+        for (method_index, run) in section.runs.iter_mut().enumerate() {
+            let earlier = rounds
+                .iter_mut()
+                .map(|round| &mut round[section_index].runs[method_index]);
+            *run = median(earlier.chain([&mut *run]).map(std::mem::take).collect());
+        }
+    }
+    Ok(medians)
+}
+
+/// Returns the run with the median CPU time, together with the problems of all runs.
+fn median(mut runs: Vec<Run>) -> Run {
+    runs.sort_by_key(|run| run.cpu_us.map(|us| (us * 1e3) as u64));
+    let mut median = runs.swap_remove(runs.len() / 2);
+    median
+        .problems
+        .extend(runs.into_iter().flat_map(|run| run.problems));
+    median
+}
+
 /// Measures every installed method with short chats, and then with each conversation size in each API.
-async fn measure_all(args: &CpuArgs) -> Result<Vec<Section>> {
+async fn measure_all(args: &CpuArgs, methods: &[Method]) -> Result<Vec<Section>> {
     let seed = args.options.seed;
     let pacing = Pacing::Closed {
         concurrency: args.clients,
@@ -131,32 +188,47 @@ async fn measure_all(args: &CpuArgs) -> Result<Vec<Section>> {
         request_format: RequestFormat::NonStreaming,
         seed,
     };
-    let methods = installed(&args.methods, &args.options);
 
     let mut sections = Vec::new();
-    for (request_format, title) in [
+    for (kind, request_format, title) in [
         (
+            Kind::Short,
             RequestFormat::NonStreaming,
             "5 kB with non-streaming responses",
         ),
-        (RequestFormat::Streamed, "5 kB with streamed responses"),
+        (
+            Kind::Streamed,
+            RequestFormat::Streamed,
+            "5 kB with streamed responses",
+        ),
     ] {
+        if !args.kinds.contains(&kind) {
+            continue;
+        }
         load.request_format = request_format;
         sections.push(Section {
             title: title.to_owned(),
-            runs: measure_short_chats(&methods, &load, &args.options).await?,
+            runs: measure_short_chats(methods, &load, &args.options).await?,
         });
     }
 
     for (kilobytes, divisor) in CONVERSATIONS {
-        for api in [Api::Chat, Api::Messages, Api::Responses] {
+        for (kind, api) in [
+            (Kind::Chat, Api::Chat),
+            (Kind::Messages, Api::Messages),
+            (Kind::Responses, Api::Responses),
+        ] {
+            if !args.kinds.contains(&kind) {
+                continue;
+            }
+
             let conversations: Vec<_> = (0..args.clients as u64)
                 .map(|index| AgentRequests::new(api, MODEL, kilobytes * 1_000, seed, index))
                 .collect();
             let turns = args.requests.div_ceil(divisor * args.clients);
 
             let mut runs = Vec::new();
-            for &method in &methods {
+            for &method in methods {
                 runs.push(
                     measure_conversations(&args.options, method, api, &conversations, turns)
                         .await?,

@@ -8,6 +8,7 @@ mod costs;
 mod cpu;
 mod envoy;
 mod events;
+mod hyper_proxy;
 mod idle;
 mod routers;
 mod scaling;
@@ -31,6 +32,9 @@ pub enum Command {
     Admission(Box<admission::AdmissionArgs>),
     /// Measure CPU time per request for Covey, nginx and other routers
     Cpu(Box<cpu::CpuArgs>),
+    /// Run the minimal proxy that `cpu` measures
+    #[command(hide = true)]
+    HyperProxy(hyper_proxy::HyperProxyArgs),
     /// Measure memory per stream and CPU time per token for Covey and nginx, with many slow streams
     Streams(Box<streams::StreamsArgs>),
     /// Measure the overhead of an idle mesh on its gateways and workers
@@ -49,6 +53,8 @@ impl Command {
         // The CPU benchmark needs a runtime that stays off the core reserved for the gateway.
         let mut builder = if matches!(self, Self::Cpu(_)) {
             cpu::runtime()
+        } else if matches!(self, Self::HyperProxy(_)) {
+            Builder::new_current_thread()
         } else {
             Builder::new_multi_thread()
         };
@@ -62,6 +68,7 @@ impl Command {
                 Self::Benchmark(args) => routers::run(args).await,
                 Self::Admission(args) => admission::run(args).await,
                 Self::Cpu(args) => cpu::run(args).await,
+                Self::HyperProxy(args) => hyper_proxy::run(args).await,
                 Self::Streams(args) => streams::run(args).await,
                 Self::Idle(args) => idle::run(args).await,
                 Self::Events(args) => events::run(args).await,

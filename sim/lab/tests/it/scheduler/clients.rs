@@ -19,6 +19,7 @@ pub(super) struct Call {
     label: &'static str,
     path: &'static str,
     tenant: usize,
+    tenant_name: &'static str,
     prompt_tokens: usize,
     body: Value,
 }
@@ -30,6 +31,7 @@ impl Call {
             label,
             path: CHAT,
             tenant: 0,
+            tenant_name: "",
             prompt_tokens: 8,
             body: json!({"model": MODEL, "user": label, "max_tokens": 1}),
         }
@@ -48,6 +50,14 @@ impl Call {
 
     pub(super) fn tenant(self, tenant: usize) -> Self {
         Self { tenant, ..self }
+    }
+
+    /// Names a tenant in the `x-team` header.
+    pub(super) fn named(self, tenant_name: &'static str) -> Self {
+        Self {
+            tenant_name,
+            ..self
+        }
     }
 
     pub(super) fn prompt_tokens(mut self, tokens: usize) -> Self {
@@ -69,6 +79,7 @@ impl Call {
 
         let key = Keys::of(self.tenant);
         let request = gateway.post(self.path).bearer_auth(key).json(&body);
+        let request = request.header("x-team", self.tenant_name);
         // Longer than any wait, so that a request cannot unblock a failing test by timing out.
         request.timeout(TIMEOUT * 2)
     }

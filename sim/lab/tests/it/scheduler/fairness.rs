@@ -78,3 +78,42 @@ async fn a_full_gateway_drops_the_newest_request_of_the_heaviest_tenant_for_an_i
     assert!(clients.statuses("newest").contains_key(&429));
     engines[0].assert_within_limit();
 }
+
+/// Returns how many of a flood's 200 queued requests start before a later request with another tenant name.
+async fn flood_ahead_of_a_light_tenant(key: usize, extra: &[&str]) -> usize {
+    let engines = Engine::fleet(1, Capacity::DEFAULT).await;
+    let engine = &engines[0];
+    let gateway = start(
+        settings_for(&engines).with(&[&stated_slots(&engines)]),
+        extra,
+    )
+    .await;
+
+    let mut clients = Clients::of(&gateway);
+    engine.hold();
+    let flood = Call::new("flood").with("max_tokens", 10);
+    clients.send(200, &flood.tenant(key).named("batch"));
+    clients.until_arrived(&engines).await;
+    clients.send(1, &Call::new("light").tenant(key).named("chat"));
+    clients.until_arrived(&engines).await;
+
+    engine.release();
+    until("the light tenant starts", || engine.received("light") == 1).await;
+    engine.received("flood")
+}
+
+#[tokio::test]
+async fn a_proxy_names_tenants_only_if_the_header_is_configured() {
+    assert!(flood_ahead_of_a_light_tenant(0, &["tenant_header = 'x-team'"]).await < 100);
+    assert!(flood_ahead_of_a_light_tenant(0, &[]).await > 150);
+}
+
+#[tokio::test]
+async fn only_the_key_of_a_trusted_proxy_names_tenants() {
+    let keys = Keys::new(2);
+    let setting = keys.setting.replace("'t0'", "'t0', trusted_proxy = true");
+    let extra = ["tenant_header = 'x-team'", &setting];
+
+    assert!(flood_ahead_of_a_light_tenant(0, &extra).await < 100);
+    assert!(flood_ahead_of_a_light_tenant(1, &extra).await > 150);
+}

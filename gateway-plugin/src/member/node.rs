@@ -1,5 +1,4 @@
-//! Connects a router to the mesh thread, which replicates cache state between gateways. Both embedding APIs build on
-//! this.
+//! Connects a router to the mesh thread, which replicates cache state between gateways.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::pin::Pin;
@@ -8,7 +7,6 @@ use std::task::{Context, Poll};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use covey_crdt::id::WorkerId;
 use covey_mesh::input::Local;
 use covey_mesh::node::NodeConfig;
 use covey_mesh::status::Phase;
@@ -27,16 +25,17 @@ const SAVE_TIMEOUT: Duration = Duration::from_secs(30);
 const OFFLOADED_MAX: usize = 64;
 
 /// A running member of the mesh. Dropping it stops the mesh thread.
-pub(crate) struct Member {
-    pub(crate) router: Arc<Router>,
-    pub(crate) mesh: Mesh,
+pub(super) struct Node {
+    pub(super) router: Arc<Router>,
+    pub(super) mesh: Mesh,
 }
 
-impl Member {
+impl Node {
     /// Creates the router and starts the mesh thread. `subscriptions` is told which workers' KV events to read.
-    pub(crate) fn start(
+    pub(super) fn start(
         config: Config,
-        subscriptions: Option<Arc<dyn Subscriptions>>,
+        subscriptions: Arc<dyn Subscriptions>,
+        runtime: &Handle,
     ) -> Result<Self, StartError> {
         // The seed must be truly random, or gateways would all sample the same workers. Names and process IDs are not
         // enough, since they can be identical across containers.
@@ -55,22 +54,14 @@ impl Member {
 
         router.link().connect(MeshSink {
             mesh: mesh.clone(),
-            runtime: Handle::try_current().ok(),
+            runtime: runtime.clone(),
             permits: Arc::new(Semaphore::new(OFFLOADED_MAX)),
         });
         Ok(Self { router, mesh })
     }
 
-    /// Discards everything known about a worker's cache. Returns `false` if the mesh thread's queue is full.
-    pub(crate) fn forget_worker(&self, worker: &WorkerId) -> bool {
-        let worker = worker.clone();
-        self.router
-            .link()
-            .submit(Local::RaiseIncarnation { worker })
-    }
-
     /// Starts a graceful shutdown on a separate thread, so that both sync and async callers can wait for it.
-    pub(crate) fn leave(&self) -> Leaving {
+    pub(super) fn leave(&self) -> Leaving {
         let saves_replica = self.router.config().mesh.state.is_some();
         let timeout = if saves_replica {
             SAVE_TIMEOUT
@@ -85,7 +76,7 @@ impl Member {
     }
 }
 
-impl Drop for Member {
+impl Drop for Node {
     fn drop(&mut self) {
         self.router.close();
         // Stop explicitly, because requests in flight keep the router and its mesh handle alive.
@@ -122,8 +113,8 @@ impl Future for Leaving {
 /// Passes the router's updates to the mesh thread.
 struct MeshSink {
     mesh: Mesh,
-    /// The runtime for background jobs. The mesh-only API has no such jobs, and may run without one.
-    runtime: Option<Handle>,
+    /// The runtime for background jobs.
+    runtime: Handle,
     permits: Arc<Semaphore>,
 }
 
@@ -146,10 +137,8 @@ impl Sink for MeshSink {
 
     fn offload(&self, work: Box<dyn FnOnce() + Send>) {
         // Under overload the job is dropped, which only means that one response is not recorded as cached.
-        if let Some(runtime) = &self.runtime
-            && let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned()
-        {
-            runtime.spawn_blocking(move || {
+        if let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() {
+            self.runtime.spawn_blocking(move || {
                 work();
                 drop(permit);
             });
@@ -158,11 +147,11 @@ impl Sink for MeshSink {
 }
 
 /// Returns a factory for the *host*, the part of the router that runs on the mesh thread and updates the index.
-fn make_host(router: &Arc<Router>, subscriptions: Option<Arc<dyn Subscriptions>>) -> MakeHost {
+fn make_host(router: &Arc<Router>, subscriptions: Arc<dyn Subscriptions>) -> MakeHost {
     // A strong reference would form a cycle: the router holds the mesh, which holds this closure.
     let router = Arc::downgrade(router);
     Arc::new(move |replica_id| match router.upgrade() {
-        Some(router) => Box::new(router.mesh_host(replica_id, subscriptions.clone())),
+        Some(router) => Box::new(router.mesh_host(replica_id, Some(Arc::clone(&subscriptions)))),
         // The router was dropped, so the thread is about to stop.
         None => Box::new(NoHost),
     })

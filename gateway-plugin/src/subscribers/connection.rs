@@ -1,4 +1,4 @@
-//! Tasks that read KV event batches from an engine's ZeroMQ sockets.
+//! Tasks that read KV event batches from an engine's ZeroMQ sockets, or from the embedding gateway.
 //!
 //! When a task's queue is full, it stops reading. The engine then buffers messages up to its high-water mark and drops
 //! the rest. The subscriber notices the gap in the sequence numbers, and can request a *replay* of the missing batches.
@@ -8,16 +8,19 @@
 //! [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/disaggregation/kv_events.py).
 
 use std::hash::{BuildHasher as _, RandomState};
-use std::io;
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 
 use bytes::Bytes;
 use covey_events::subscriber::{Batch, Input, ReplayEnd};
 use covey_events::zmtp::ZmtpSocket;
-use covey_router::{Endpoint, KvEventSource};
+use covey_router::KvEventSource;
+use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
+
+use super::feed::EventStream;
 
 /// Maximum number of queued messages.
 const MESSAGES_MAX: usize = 16;
@@ -27,6 +30,31 @@ const RECONNECT_MS_MAX: u64 = 5_000;
 const BACKOFF_STEPS_MAX: u32 = 10;
 /// The backoff is reset once a connection has lasted this long.
 const STABLE: Duration = Duration::from_secs(5);
+
+/// Where a worker's events come from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Source {
+    Engine(KvEventSource),
+    Host(EventStream),
+}
+
+impl Source {
+    pub(super) const fn has_replay(&self) -> bool {
+        match self {
+            Self::Engine(source) => source.replay.is_some(),
+            Self::Host(_) => true,
+        }
+    }
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Engine(source) => source.events.fmt(f),
+            Self::Host(_) => f.write_str("host"),
+        }
+    }
+}
 
 /// A message from a connection's task.
 pub(super) enum Signal {
@@ -43,22 +71,22 @@ pub(super) struct Connection {
 
 impl Connection {
     /// Subscribes to the events of an engine, and reconnects when the connection is lost.
-    pub(super) fn subscribe(source: KvEventSource) -> Self {
+    pub(super) fn subscribe(source: Source) -> Self {
         let (sender, signals) = mpsc::channel(MESSAGES_MAX);
         let mut task = JoinSet::new();
-        task.spawn(subscribe(source, sender));
+        match source {
+            Source::Engine(source) => task.spawn(subscribe(source, sender)),
+            Source::Host(stream) => task.spawn(follow_host(stream, sender)),
+        };
         Self { signals, task }
     }
 
     /// Requests a replay starting at sequence number `from_seq`. The results are tagged with `request_id`.
-    pub(super) fn replay(endpoint: Endpoint, request_id: u64, from_seq: u64) -> Self {
+    pub(super) fn replay(source: Source, request_id: u64, from_seq: u64) -> Self {
         let (sender, signals) = mpsc::channel(MESSAGES_MAX);
         let mut task = JoinSet::new();
         task.spawn(async move {
-            let outcome = if replay(&endpoint, request_id, from_seq, &sender)
-                .await
-                .is_ok()
-            {
+            let outcome = if replay(&source, request_id, from_seq, &sender).await.is_ok() {
                 ReplayEnd::Complete
             } else {
                 ReplayEnd::Interrupted
@@ -94,6 +122,22 @@ impl Connection {
 async fn send(signals: &mpsc::Sender<Signal>, input: Input) {
     // A send error needs no handling, because dropping the receiver also aborts this task.
     let _ = signals.send(Signal::Input(input)).await;
+}
+
+/// Forwards the batches that the host feeds.
+async fn follow_host(stream: EventStream, signals: mpsc::Sender<Signal>) {
+    let mut batches = stream.subscribe();
+    let _ = signals.send(Signal::ConnectionError(None)).await;
+    send(&signals, Input::Connected).await;
+
+    loop {
+        match batches.recv().await {
+            Ok(batch) => send(&signals, Input::Message(Box::new(Batch::clone(&batch)))).await,
+            // The subscriber notices the gap in the sequence numbers.
+            Err(RecvError::Lagged(_)) => {}
+            Err(RecvError::Closed) => return,
+        }
+    }
 }
 
 /// Maintains a subscription forever, reporting each failure and reconnecting with backoff.
@@ -158,11 +202,21 @@ fn reconnect_delay(failures: u32) -> Duration {
 
 /// Requests a replay and forwards its batches until the end marker, which is a message with an empty payload.
 async fn replay(
-    endpoint: &Endpoint,
+    source: &Source,
     request_id: u64,
     from_seq: u64,
     signals: &mpsc::Sender<Signal>,
 ) -> io::Result<()> {
+    let endpoint = match source {
+        Source::Engine(source) => source.replay.as_ref().ok_or(io::ErrorKind::Unsupported)?,
+        Source::Host(stream) => {
+            for batch in stream.replay(from_seq).into_iter().map(Box::new) {
+                send(signals, Input::Replayed { request_id, batch }).await;
+            }
+            return Ok(());
+        }
+    };
+
     // The engine expects the empty delimiter frame that a REQ socket would add.
     let mut socket =
         ZmtpSocket::request(endpoint.authority(), &[b"", &from_seq.to_be_bytes()]).await?;
@@ -179,7 +233,7 @@ async fn replay(
 }
 
 /// Extracts the sequence number and payload from a message's last two frames, ignoring any topic or delimiter.
-pub(in crate::runtime) fn split_message(frames: &[Bytes]) -> Option<(u64, &[u8])> {
+pub(crate) fn split_message(frames: &[Bytes]) -> Option<(u64, &[u8])> {
     let [.., seq, payload] = frames else {
         return None;
     };

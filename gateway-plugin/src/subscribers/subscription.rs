@@ -21,36 +21,58 @@ use covey_mesh_net::Mesh;
 use covey_router::Router;
 use covey_router::prediction::FeedState;
 use covey_router::probes::Probe;
+use covey_router::workers::Worker;
 use tokio::sync::Notify;
 use tracing::{info, warn};
 
-use super::board::FeedBoard;
+use super::board::{FeedBoard, SubscriberView};
+use super::connection::Source;
+use super::feed::OpenFeeds;
 use super::inbox::{Inbox, Target, Unread};
 use super::outbox::Outbox;
 use super::runner::{Runner, RunnerReport};
 use crate::supervisor::supervise;
 
 /// Resources shared by all subscriptions.
-pub(in crate::runtime) struct Context {
+pub(crate) struct Context {
     pub(super) router: Arc<Router>,
-    pub(super) inbox: Arc<Inbox>,
+    pub(crate) inbox: Arc<Inbox>,
+    pub(crate) feeds: Arc<OpenFeeds>,
     outbox: Outbox,
-    board: Arc<FeedBoard>,
+    board: FeedBoard,
 }
 
 impl Context {
-    pub(in crate::runtime) fn new(
-        router: &Arc<Router>,
-        mesh: &Mesh,
-        inbox: Arc<Inbox>,
-        board: &Arc<FeedBoard>,
-    ) -> Self {
+    pub(crate) fn new(router: &Arc<Router>, mesh: &Mesh, inbox: Arc<Inbox>) -> Self {
         Self {
             router: Arc::clone(router),
             inbox,
             outbox: Outbox::new(mesh.clone()),
-            board: Arc::clone(board),
+            board: FeedBoard::default(),
+            feeds: Arc::default(),
         }
+    }
+
+    /// Returns where a worker's events come from, if it has any.
+    pub(super) fn source(&self, worker: &Worker) -> Option<Source> {
+        match self.feeds.stream(worker.id()) {
+            Some(stream) => Some(Source::Host(stream)),
+            None if worker.spec().is_hosted => None,
+            None => worker.description().events.clone().map(Source::Engine),
+        }
+    }
+
+    /// Returns the status of every worker that has KV events.
+    pub(crate) fn views(&self) -> Vec<SubscriberView> {
+        let fleet = self.router.fleet_snapshot();
+        fleet
+            .workers()
+            .filter(|worker| self.source(worker).is_some())
+            .map(|worker| {
+                self.board
+                    .view(worker.id(), self.router.link().feed(worker.id()))
+            })
+            .collect()
     }
 }
 
@@ -221,7 +243,7 @@ impl Subscription {
             rank,
         } = target.clone();
         info!(
-            worker = %self.worker, %model, events = %source.events, role = role.name(),
+            worker = %self.worker, %model, events = %source, role = role.name(),
             "reading this worker's events"
         );
         let config = SubscriberConfig {
@@ -230,7 +252,7 @@ impl Subscription {
             key: self.context.router.config().mesh.hash_key,
             replica_id: self.replica_id,
             rank: rank.map(u32::from),
-            has_replay: source.replay.is_some(),
+            has_replay: source.has_replay(),
         };
         self.runner = Some(Runner::start(config, source));
 

@@ -13,6 +13,7 @@
 
 mod board;
 mod connection;
+mod feed;
 mod inbox;
 mod outbox;
 mod runner;
@@ -25,22 +26,21 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-pub(super) use self::board::FeedBoard;
 pub use self::board::SubscriberView;
-pub(super) use self::connection::split_message;
-pub(super) use self::inbox::Inbox;
+#[cfg(feature = "routing")]
+pub(crate) use self::connection::split_message;
+pub use self::feed::KvEventFeed;
+pub(crate) use self::inbox::Inbox;
 use self::inbox::Target;
-pub(super) use self::subscription::Context;
+pub(crate) use self::subscription::Context;
 use self::subscription::Subscription;
 use crate::supervisor::supervise;
-pub(super) use covey_events::zmtp::ZmtpSocket;
 #[cfg(feature = "fuzzing")]
 pub use covey_events::zmtp::read_zmtp;
 use covey_router::workers::Worker;
 
 /// Keeps one subscription task running per worker with a KV event endpoint, until this task is aborted.
-pub(super) async fn run(context: Context, changes: watch::Receiver<()>) {
-    let context = Arc::new(context);
+pub(crate) async fn run(context: Arc<Context>, changes: watch::Receiver<()>) {
     // The inbox expects a task for each of its workers, so the subscriptions must survive a restart of their parent.
     let tasks = Mutex::new(JoinSet::new());
     supervise("subscription scheduler", || {
@@ -63,7 +63,7 @@ async fn follow_workers(
         let fleet = context.router.fleet_snapshot();
         let targets: BTreeMap<_, _> = fleet
             .workers()
-            .filter_map(|worker| Some((worker.id().clone(), target(worker)?)))
+            .filter_map(|worker| Some((worker.id().clone(), target(context, worker)?)))
             .collect();
 
         for (worker, wake) in context.inbox.set_targets(targets) {
@@ -77,11 +77,11 @@ async fn follow_workers(
 }
 
 /// Returns what to subscribe to for a worker, or `None` while its model or event endpoint is unknown.
-fn target(worker: &Worker) -> Option<Target> {
+fn target(context: &Context, worker: &Worker) -> Option<Target> {
     let description = worker.description();
     Some(Target {
         model: description.base()?.clone(),
-        source: description.events.clone()?,
+        source: context.source(worker)?,
         rank: worker.spec().rank(),
     })
 }

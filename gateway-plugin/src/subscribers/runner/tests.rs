@@ -4,6 +4,7 @@ use covey_crdt::hash::HashKey;
 use covey_crdt::id::{BootId, Incarnation, ModelName, ReplicaId, WorkerId};
 use covey_events::subscriber::FeedHealth;
 use covey_router::Endpoint;
+use covey_router::KvEventSource;
 use rmp_serde::to_vec;
 use serde_json::json;
 use tokio::time::timeout;
@@ -26,7 +27,7 @@ impl Rig {
             replay: Some(replay),
             topic: "kv".into(),
         };
-        let mut runner = Runner::start(config(), source);
+        let mut runner = Runner::start(config(), Source::Engine(source));
         let boot_id = BootId::new("boot").expect("a boot ID");
         runner.handle(Input::Incarnation(Incarnation {
             counter: 1,

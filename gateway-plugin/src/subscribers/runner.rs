@@ -12,10 +12,10 @@ use covey_events::subscriber::{
     Counters, Input, Output, Subscriber, SubscriberConfig, SubscriberState,
 };
 use covey_mesh::input::MonoTime;
-use covey_router::{KvEventSource, micros};
+use covey_router::micros;
 use tokio::time::sleep_until;
 
-use super::connection::{Connection, Signal};
+use super::connection::{Connection, Signal, Source};
 
 /// Time between two reports.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -44,7 +44,7 @@ pub(super) struct RunnerReport {
 /// A subscriber and its connections. Dropping it closes them.
 pub(super) struct Runner {
     subscriber: Subscriber,
-    source: KvEventSource,
+    source: Source,
     started: Instant,
     subscription: Connection,
     replay: Option<Connection>,
@@ -54,7 +54,7 @@ pub(super) struct Runner {
 
 impl Runner {
     /// Starts connecting immediately. Events are only applied after the first [`Input::Incarnation`].
-    pub(super) fn start(config: SubscriberConfig, source: KvEventSource) -> Self {
+    pub(super) fn start(config: SubscriberConfig, source: Source) -> Self {
         let started = Instant::now();
         Self {
             subscriber: Subscriber::new(config),
@@ -105,9 +105,7 @@ impl Runner {
         let output = self.subscriber.poll_output()?;
         match output {
             Output::RequestReplay { request_id, from } => {
-                let endpoint = self.source.replay.clone();
-                self.replay =
-                    endpoint.map(|endpoint| Connection::replay(endpoint, request_id, from));
+                self.replay = Some(Connection::replay(self.source.clone(), request_id, from));
             }
             Output::Reconnect => {
                 self.subscription = Connection::subscribe(self.source.clone());

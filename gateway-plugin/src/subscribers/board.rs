@@ -9,7 +9,6 @@ use covey_crdt::change::FeedView;
 use covey_crdt::id::WorkerId;
 use covey_mesh::feed::{FeedHealth, Role};
 use covey_mesh::inspection::Hex128;
-use covey_router::Router;
 use parking_lot::Mutex;
 use serde::Serialize;
 
@@ -48,7 +47,7 @@ pub struct SubscriberView {
 
 /// This gateway's role and latest subscriber report for each feed.
 #[derive(Default)]
-pub(in crate::runtime) struct FeedBoard {
+pub(super) struct FeedBoard {
     feeds: Mutex<HashMap<WorkerId, Entry>>,
 }
 
@@ -71,19 +70,8 @@ impl FeedBoard {
         self.feeds.lock().remove(worker);
     }
 
-    /// Returns the status of every worker that has a KV event endpoint.
-    pub(in crate::runtime) fn views(&self, router: &Router) -> Vec<SubscriberView> {
-        let fleet = router.fleet_snapshot();
-        let workers = fleet
-            .workers()
-            .filter(|worker| worker.description().events.is_some());
-        workers
-            .map(|worker| self.view(worker.id(), router.link().feed(worker.id())))
-            .collect()
-    }
-
     /// Combines the local subscriber's report with the state of the replicated feed (`view`).
-    fn view(&self, worker: &WorkerId, view: Option<FeedView>) -> SubscriberView {
+    pub(super) fn view(&self, worker: &WorkerId, view: Option<FeedView>) -> SubscriberView {
         let Entry { role, report } = self.feeds.lock().get(worker).cloned().unwrap_or_default();
         let counters = report
             .as_ref()

@@ -14,9 +14,11 @@ use covey_crdt::change::{FeedView, WorkerView};
 use covey_crdt::id::{Incarnation, ModelName, ReplicaId, WorkerId};
 use covey_mesh::feed::Role;
 use covey_mesh::output::FeedCommand;
-use covey_router::{KvEventSource, Subscriptions};
+use covey_router::Subscriptions;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+
+use super::connection::Source;
 
 /// How many peers can wait for one subscriber's state. Any others time out and ask another gateway.
 const EXPORTS_MAX: usize = 16;
@@ -26,7 +28,7 @@ const EXPORTS_MAX: usize = 16;
 pub(super) struct Target {
     /// Model to which the events belong.
     pub(super) model: ModelName,
-    pub(super) source: KvEventSource,
+    pub(super) source: Source,
     /// The data-parallel rank, or `None` if the engine has only one.
     pub(super) rank: Option<u16>,
 }
@@ -53,10 +55,10 @@ pub(super) struct Unread {
 
 /// The unread messages of all subscriptions.
 #[derive(Debug, Default)]
-pub(in crate::runtime) struct Inbox {
+pub(crate) struct Inbox {
     mailboxes: Mutex<Mailboxes>,
     /// Notified when any worker's replicated record changes.
-    pub(in crate::runtime) records_changed: Arc<Notify>,
+    pub(crate) records_changed: Arc<Notify>,
 }
 
 #[derive(Debug, Default)]
@@ -226,11 +228,11 @@ mod tests {
         let events = Endpoint::parse("tcp://h:1").expect("an endpoint");
         let target = Target {
             model: ModelName::new("m").expect("a name"),
-            source: KvEventSource {
+            source: Source::Engine(covey_router::KvEventSource {
                 events,
                 replay: None,
                 topic: String::new(),
-            },
+            }),
             rank: None,
         };
         let (inbox, targets) = (Inbox::default(), BTreeMap::from([(worker.clone(), target)]));

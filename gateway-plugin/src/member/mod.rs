@@ -1,0 +1,357 @@
+//! [`Member`] is the embedding API for a gateway that owns its workers, called the *host*.
+//!
+//! *Coverage* is the replicated record of which workers have cached which prompt prefixes. A *lease* represents a
+//! request's assignment to a worker, and counts as load until it ends. No call waits for a peer or for the mesh thread
+//! (I11: a mesh fault never fails a request).
+
+mod hosted;
+mod matches;
+mod node;
+mod peers;
+mod prompt;
+mod task_runtime;
+#[cfg(test)]
+mod tests;
+
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use covey_crdt::id::WorkerId;
+use covey_mesh::input::Local;
+use covey_mesh::status::Phase;
+use covey_mesh_net::{Mesh, Secrets};
+use covey_prompt::{Api, Request, Tenant, Work};
+use covey_router::workers::Drain;
+use covey_router::{
+    Config, Dispatch, EngineMetrics, IDLE_TICK, InvalidConfig, Lease, LimitReached, Permit,
+    Quarantine, RateLimits, Rejection, Router, TICK, WorkerSpec, session,
+};
+use http::HeaderMap;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until, timeout};
+
+pub(crate) use self::hosted::HostedWorkers;
+pub use self::matches::PrefixMatch;
+pub use self::node::Leaving;
+use self::node::Node;
+pub use self::prompt::Prompt;
+use self::task_runtime::TaskRuntime;
+use crate::start_error::StartError;
+use crate::subscribers::{self, Inbox, KvEventFeed, SubscriberView};
+use crate::supervisor::supervise;
+
+/// A member of the mesh, with cache-aware routing and admission control. It never contacts a worker.
+///
+/// Dropping it stops the background tasks and the mesh thread without a graceful shutdown, which can block for up to
+/// half a second. Existing leases stay valid, and queued requests fail with [`Rejection::NoWorker`].
+///
+/// A background task that panics is logged and restarted.
+pub struct Member {
+    pub(crate) workers: Arc<HostedWorkers>,
+    pub(crate) subscribers: Arc<subscribers::Context>,
+    /// Signalled when the workers, their KV event sources or the settings change.
+    changes: watch::Sender<()>,
+    has_joined: AtomicBool,
+    /// Keeps running after [`Self::leave`], because requests may still be queued.
+    _ticker: JoinSet<()>,
+    tasks: Mutex<JoinSet<()>>,
+    /// Declared after the tasks, so that they are dropped before the mesh.
+    node: Node,
+    runtime: TaskRuntime,
+}
+
+impl Member {
+    /// Starts joining the mesh and returns immediately. `config.workers` are passed to [`Self::set_workers`].
+    ///
+    /// The background tasks run on the current tokio runtime, which needs timers. Outside a runtime, they get a thread.
+    ///
+    /// # Errors
+    /// [`StartError`] if an address is in use or the configuration cannot be used.
+    pub fn start(mut config: Config) -> Result<Self, StartError> {
+        let workers = std::mem::take(&mut config.workers);
+        let member = Self::launch(config)?;
+        member.set_workers(workers)?;
+        Ok(member)
+    }
+
+    /// Starts a member without hosted workers. The caller has to probe `config.workers`.
+    pub(crate) fn launch(config: Config) -> Result<Self, StartError> {
+        let runtime = TaskRuntime::current_or_new().map_err(StartError::Thread)?;
+        let inbox = Arc::new(Inbox::default());
+        let node = Node::start(config.clone(), Arc::<Inbox>::clone(&inbox), &runtime.handle)?;
+        let changes = watch::Sender::new(());
+
+        let start_ticker = {
+            let router = Arc::clone(&node.router);
+            let changes = changes.clone();
+            move || tick(Arc::clone(&router), changes.clone())
+        };
+        let mut ticker = JoinSet::new();
+        ticker.spawn_on(supervise("ticker", start_ticker), &runtime.handle);
+
+        let member = Self {
+            workers: Arc::new(HostedWorkers::new(&node.router, config, &runtime.handle)),
+            subscribers: Arc::new(subscribers::Context::new(&node.router, &node.mesh, inbox)),
+            changes,
+            has_joined: AtomicBool::new(false),
+            _ticker: ticker,
+            tasks: Mutex::default(),
+            node,
+            runtime,
+        };
+
+        member.spawn(subscribers::run(
+            Arc::clone(&member.subscribers),
+            member.changes(),
+        ));
+        member.spawn(supervise("peer status", {
+            let router = Arc::clone(member.router());
+            let mesh = member.mesh().clone();
+            move || peers::watch(Arc::clone(&router), mesh.clone())
+        }));
+        Ok(member)
+    }
+
+    /// Runs a task until the member leaves the mesh.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.lock().spawn_on(task, &self.runtime.handle);
+    }
+
+    /// Returns a receiver that is signalled now, and whenever the workers or the settings change.
+    pub(crate) fn changes(&self) -> watch::Receiver<()> {
+        let mut changes = self.changes.subscribe();
+        changes.mark_changed();
+        changes
+    }
+
+    /// Replaces the host's workers. Workers that stay keep their state, and new ones start out healthy.
+    ///
+    /// All gateways must use the same ID for a worker. The URL can be empty or have any scheme. A worker without
+    /// [`WorkerSpec::models`] serves [`Config::models`], or else any model. The mesh discards a worker's coverage once no
+    /// gateway has listed it for a minute.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`] if two workers have the same ID. Nothing has changed then.
+    pub fn set_workers(&self, workers: Vec<WorkerSpec>) -> Result<(), InvalidConfig> {
+        self.workers.set(workers)
+    }
+
+    /// Reports a worker's health, which affects only this gateway. An unhealthy worker gets requests only if no worker
+    /// is healthy. Workers that were not passed to [`Self::set_workers`] are ignored.
+    pub fn report_health(&self, worker: &WorkerId, is_healthy: bool) {
+        self.workers
+            .report(worker, |reporter| reporter.set_health(is_healthy));
+    }
+
+    /// Reports a worker's cache size, boot ID or load. Each report replaces the previous one as a whole.
+    ///
+    /// Call this right after reading the values, and never repeat old gauges: they override Covey's own estimates.
+    /// Gauges expire after about 15 s. Workers that were not passed to [`Self::set_workers`] are ignored.
+    pub fn report_metrics(&self, worker: &WorkerId, metrics: EngineMetrics) {
+        self.workers
+            .report(worker, |reporter| reporter.record_metrics(metrics));
+    }
+
+    /// Waits until a worker's metrics should be read, and returns that worker. This method is cancel-safe.
+    ///
+    /// Hosts may poll on their own schedule instead. But with this one, only two gateways read each worker, and they do
+    /// so up to five times per second while requests are queued.
+    pub async fn next_metrics_request(&self) -> WorkerId {
+        self.workers.next_metrics_request().await
+    }
+
+    /// Discards a worker's coverage on all gateways. Call this when an engine restarts, unless you report boot IDs.
+    /// Returns `false` if the mesh thread is busy.
+    #[must_use]
+    pub fn forget_worker(&self, worker: &WorkerId) -> bool {
+        let worker = worker.clone();
+        self.router()
+            .link()
+            .submit(Local::RaiseIncarnation { worker })
+    }
+
+    /// Opens the feed for a worker's KV events, replacing any earlier one. Drop it when the event stream breaks.
+    #[must_use]
+    pub fn kv_event_feed(&self, worker: &WorkerId) -> KvEventFeed {
+        self.subscribers.feeds.open(worker, &self.changes)
+    }
+
+    /// Drains a worker on all gateways until its engine restarts. Existing conversations can keep using it for the
+    /// `grace` period. Returns `false` if the mesh thread is busy.
+    #[must_use]
+    pub fn drain_worker(&self, worker: &WorkerId, grace: Duration) -> bool {
+        let drain = Drain::new(grace, self.router().clock());
+        self.router().link().set_drain(worker, Some(drain))
+    }
+
+    /// Returns a drained worker to service. Returns `false` if the mesh thread is busy.
+    #[must_use]
+    pub fn undrain_worker(&self, worker: &WorkerId) -> bool {
+        self.router().link().set_drain(worker, None)
+    }
+
+    /// Hashes a prompt of text or token IDs. Set the tenant, the priority and the candidate workers on the result.
+    ///
+    /// If you will not report the first token when it arrives, also clear [`Request::is_stream`].
+    #[must_use]
+    pub fn request(&self, prompt: Prompt<'_>) -> Request {
+        prompt.into_request(self.router())
+    }
+
+    /// Returns this gateway's workers that have a prefix of the request's prompt cached, longest prefix first.
+    ///
+    /// To apply your own policy, pick a worker and pass the request to [`Self::route`] with that worker as its subset.
+    #[must_use]
+    pub fn prefix_matches(&self, request: &Request) -> Vec<PrefixMatch> {
+        matches::find(self.router(), request)
+    }
+
+    /// Extracts the model, prompt and session ID from a request. Pass `None` as `api` for endpoints that do not
+    /// generate text. This never fails: a request that cannot be parsed is simply routed by load.
+    pub async fn read(&self, api: Option<Api>, headers: &HeaderMap, body: &Bytes) -> Request {
+        let router = self.router();
+        let mut request = if router.is_slow_to_read(api, body.len()) {
+            let task_router = Arc::clone(router);
+            let task_body = body.clone();
+            let read = self
+                .runtime
+                .handle
+                .spawn_blocking(move || task_router.read(api, &task_body))
+                .await;
+            // If the task fails, for example during shutdown, continue without the prompt.
+            read.unwrap_or_else(|_| router.read(None, body))
+        } else {
+            router.read(api, body)
+        };
+
+        request.session = session(headers, None).or(request.session);
+        if api.is_none() {
+            request.work = Work::Computation;
+        }
+        request
+    }
+
+    /// Counts a request against its tenant's rate limits, which apply across all gateways. To enforce a token quota,
+    /// also call [`Permit::reserve`] and [`Dispatch::with_permit`].
+    ///
+    /// # Errors
+    /// Returns [`LimitReached`] if the tenant is over a limit. The gateway should respond with status 429.
+    pub fn permit(&self, client: Tenant, limits: RateLimits) -> Result<Permit, LimitReached> {
+        Permit::new(self.router(), client, limits)
+    }
+
+    /// Starts routing a request, with queueing and failover.
+    #[must_use]
+    pub fn dispatch(&self, request: Request) -> Dispatch {
+        self.router().dispatch(request)
+    }
+
+    /// Selects a worker immediately, without queueing or failover.
+    ///
+    /// # Errors
+    /// [`Rejection`] if no worker is eligible.
+    pub fn route(&self, request: Request) -> Result<Lease, Rejection> {
+        self.router().route(&Arc::new(request))
+    }
+
+    /// Returns the mesh-wide quarantine of requests that have crashed engines.
+    #[must_use]
+    pub fn quarantine(&self) -> &Quarantine {
+        self.router().quarantine()
+    }
+
+    /// Returns the router. Its configuration includes the workers that operators added.
+    #[must_use]
+    #[doc(hidden)]
+    pub const fn router(&self) -> &Arc<Router> {
+        &self.node.router
+    }
+
+    /// Returns the mesh handle, which provides status, peers and addresses.
+    #[must_use]
+    #[doc(hidden)]
+    pub const fn mesh(&self) -> &Mesh {
+        &self.node.mesh
+    }
+
+    /// Replaces the settings, without affecting requests in flight. `config.workers` is ignored.
+    ///
+    /// # Errors
+    /// [`StartError`] if the configuration cannot be used, or changes a setting that [needs a
+    /// restart](Config::keep_fixed).
+    pub fn reconfigure(&self, config: Config) -> Result<(), StartError> {
+        Ok(self.workers.set_settings(config)?)
+    }
+
+    /// Replaces the mesh secrets during a rotation. [`Self::reconfigure`] still expects the original mesh settings,
+    /// which you can copy with [`Config::keep_fixed`].
+    pub fn set_secrets(&self, secrets: Secrets) {
+        self.node.mesh.set_secrets(secrets);
+    }
+
+    /// Returns whether the gateway has synced with the mesh at least once. Until then, requests are routed by load.
+    #[must_use]
+    pub fn has_joined(&self) -> bool {
+        if !self.has_joined.load(Ordering::Relaxed)
+            && self.mesh().basic_status().phase == Phase::Clean
+        {
+            self.has_joined.store(true, Ordering::Relaxed);
+        }
+        self.has_joined.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the gateway has joined the mesh, and the mesh knows all of its healthy workers.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.has_joined() && self.router().unchecked_workers() == 0 && self.workers.are_registered()
+    }
+
+    /// Returns the address that other gateways can use as a seed, or `None` if this gateway runs standalone.
+    #[must_use]
+    pub fn address(&self) -> Option<SocketAddr> {
+        self.mesh().advertised_address()
+    }
+
+    /// Leaves the mesh gracefully, so that peers do not report this gateway as dead. Also saves the replica if a state
+    /// directory is configured.
+    pub fn leave(&self) -> Leaving {
+        self.tasks.lock().abort_all();
+        self.node.leave()
+    }
+
+    /// Returns the status of each worker's KV event stream.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn subscribers(&self) -> Vec<SubscriberView> {
+        self.subscribers.views()
+    }
+}
+
+/// Drives the router's periodic work. Signals `changes` when the configuration or the worker pools have changed.
+async fn tick(router: Arc<Router>, changes: watch::Sender<()>) {
+    let mut previous_config = None;
+    loop {
+        let last_tick = Instant::now();
+        let config = router.config();
+        let config_changed =
+            previous_config.is_none_or(|previous| !Arc::ptr_eq(&previous, &config));
+        previous_config = Some(config);
+
+        let pools_changed = router.tick();
+        if pools_changed || config_changed {
+            changes.send_replace(());
+        }
+
+        // Tick every `IDLE_TICK`, or sooner if the router asks for it, but at most once per `TICK`.
+        let requested = timeout(IDLE_TICK, poll_fn(|cx| router.poll_tick(cx))).await;
+        if requested.is_ok() {
+            sleep_until(last_tick + TICK).await;
+        }
+    }
+}
