@@ -518,12 +518,6 @@ impl Router {
         unchecked.max(usize::from(self.fleet.is_outdated()))
     }
 
-    /// Returns the time since the worker has sent anything: a part of a response, or the response to a probe.
-    #[must_use]
-    pub fn last_seen(&self, worker: &Worker) -> Duration {
-        self.clock.since(worker.health().last_seen_us())
-    }
-
     /// Returns the load that the worker reports beyond that of all connected gateways.
     #[must_use]
     pub fn external_load(&self, worker: &Worker) -> Load {

@@ -60,7 +60,6 @@ pub struct BlockPool {
     records_changes: bool,
     /// Total number of blocks ever stored.
     stored: u64,
-    evicted: u64,
     /// Changes since the last call to [`Self::take_changes`].
     changes: Vec<Change>,
 }
@@ -76,7 +75,6 @@ impl BlockPool {
             prefers_empty: false,
             records_changes: true,
             stored: 0,
-            evicted: 0,
             changes: Vec::new(),
         }
     }
@@ -117,12 +115,6 @@ impl BlockPool {
     /// short therefore need not retry until this value has grown by `n`.
     pub(crate) fn availability(&self) -> u64 {
         self.stored + u64::from(self.free.len())
-    }
-
-    /// Returns the number of evictions since the start.
-    #[must_use]
-    pub const fn evicted(&self) -> u64 {
-        self.evicted
     }
 
     /// Returns the free blocks in eviction order.
@@ -301,7 +293,6 @@ impl BlockPool {
             head.remove();
         }
 
-        self.evicted += 1;
         self.record(Change::Evicted(group, content.key));
         block
     }

@@ -182,7 +182,7 @@ mod tests {
     use crate::world::caches::keyspace;
 
     fn engine() -> Cache {
-        let mut cache = Cache::new(0, 1, &CachePlan::default(), 30, 100);
+        let mut cache = Cache::new(1, &CachePlan::default(), 30, 100);
         let mut random = Random::new(5, "engine");
         (0..8).for_each(|_| drop(cache.step(&mut random)));
         cache

@@ -220,7 +220,7 @@ mod tests {
             ..CachePlan::default()
         };
         let mut random = Random::new(5, "engine");
-        let mut processes = [Cache::new(0, 1, &plan, 100, 0)];
+        let mut processes = [Cache::new(1, &plan, 100, 0)];
         (0..20).for_each(|_| drop(processes[0].step(&mut random)));
         let prompts = [(); 20].map(|()| random_prompt(&mut random));
         let worker = fixture::worker(0);

@@ -90,8 +90,6 @@ pub fn random_prompt(random: &mut Random) -> Prompt {
 /// The cache history of one engine process.
 #[derive(Clone, Debug)]
 pub struct Cache {
-    /// The boot number that identifies the engine process.
-    pub boot_number: u64,
     groups: Vec<Group>,
     /// Generates cache activity. `None` if the engine serves clients instead.
     generator: Option<Box<ActivityGenerator>>,
@@ -112,24 +110,17 @@ impl Cache {
     /// Creates an empty cache for an engine that generates its own random requests. `seed` seeds the engine's block
     /// hashes, the cache holds about `copies_max` blocks, and the last `replay_batches_max` batches can be replayed.
     #[must_use]
-    pub fn new(
-        boot_number: u64,
-        seed: u64,
-        plan: &CachePlan,
-        copies_max: usize,
-        replay_batches_max: usize,
-    ) -> Self {
+    pub fn new(seed: u64, plan: &CachePlan, copies_max: usize, replay_batches_max: usize) -> Self {
         Self {
             generator: Some(Box::new(ActivityGenerator::new(plan, seed, copies_max))),
-            ..Self::recording(boot_number, &plan.groups, replay_batches_max)
+            ..Self::recording(&plan.groups, replay_batches_max)
         }
     }
 
     /// Creates the empty cache of an engine that serves clients. Its batches come from [`Self::push`].
     #[must_use]
-    pub fn recording(boot_number: u64, groups: &[Group], replay_batches_max: usize) -> Self {
+    pub fn recording(groups: &[Group], replay_batches_max: usize) -> Self {
         Self {
-            boot_number,
             groups: groups.to_vec(),
             generator: None,
             replay_buffer: VecDeque::new(),
@@ -265,7 +256,7 @@ mod tests {
     #[test]
     fn blocks_have_copies_and_the_last_batches_are_retained() {
         let mut random = Random::new(3, "caches");
-        let mut cache = Cache::new(0, 1, &CachePlan::default(), 20, 5);
+        let mut cache = Cache::new(1, &CachePlan::default(), 20, 5);
         let mut copies = 0;
         for _ in 0..300 {
             let (seq, _) = cache.step(&mut random);

@@ -119,7 +119,7 @@ impl World {
             // Client requests drive this cache, so its history only needs recording.
             let groups = &service.group(worker).engine.cache.groups;
             let replay_batches = feeds.plan.retained_batches as usize;
-            return processes.push(Cache::recording(boot_id, groups, replay_batches));
+            return processes.push(Cache::recording(groups, replay_batches));
         }
 
         // Give each process a distinct hash seed, and rotate through the plan's cache layouts.
@@ -129,7 +129,6 @@ impl World {
             None => CachePlan::default(),
         };
         processes.push(Cache::new(
-            boot_id,
             seed,
             &layout,
             feeds.plan.copies as usize,
