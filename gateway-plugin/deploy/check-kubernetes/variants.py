@@ -22,9 +22,9 @@ VARIANTS = {
     },
     "most": {
         "workers": {"service": "vllm", "namespace": "kube-public", "apiKeySecret": "worker"}, "ipv6": True,
-        "config": {"workers": [{"url": "http://prefill:8000", "discover": "endpoints", "role": "prefill"}]},
+        "config": {"workers": [{"url": "http://prefill:8000", "discover": "endpoints", "role": "prefill"}], "tenant_header": "x-covey-tenant"},
         "image": {"repository": "registry.example.com/covey", "digest": "sha256:" + "0" * 64}, "imagePullSecrets": [{"name": "registry"}],
-        "apiKeys": [{"name": "a", "secret": "a", "isolate": True, "allow_commands": True},
+        "apiKeys": [{"name": "a", "secret": "a", "isolate": True, "allow_commands": True, "trusted_proxy": True},
                     {"name": "b", "secret": "b", "tokens_per_minute": 2000000, "weight": 0.5}], "tlsSecret": "tls",
         "service": {"type": "LoadBalancer", "port": 443, "annotations": {"a": "b"}}, "serviceAccount": {"annotations": {"a": "b"}},
         "disruptionBudget": {"maxUnavailable": "25%"}, "networkPolicy": {"clients": [PEER], "admin": []},
