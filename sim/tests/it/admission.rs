@@ -120,3 +120,45 @@ fn patient_clients_are_not_shed_because_others_cancel() {
     assert!(results.workloads[1].whole.errors > 50.0);
     assert!(agents.errors == 0.0, "{agents:?}");
 }
+
+#[test]
+fn a_new_conversation_starts_although_the_running_ones_never_end() {
+    let [results] = results(&[include_str!(
+        "../../scenarios/admission/endless-conversations.toml"
+    )]);
+
+    let ttft_s = results.workloads[1].whole.ttft_p90_s.unwrap();
+    assert!((150.0..165.0).contains(&ttft_s), "{ttft_s}");
+}
+
+#[test]
+fn tiny_prompts_that_slowly_fill_the_slots_do_not_delay_another_tenant() {
+    let [results] = results(&[r#"
+gateways = 1
+workers = 1
+compare = ["covey"]
+warmup = "60s"
+duration = "180s"
+engine = { cache_tokens = 250_000, slots = 70, decode_step = "30ms" }
+
+[[workload]]
+name = "flood"
+tenant = "flood"
+clients = 80
+load = [{ at = "0s", factor = 0.02 }, { at = "50s", factor = 1 }]
+kind = "uniform"
+prompt_tokens = "10..30"
+output_tokens = "300..900"
+
+[[workload]]
+name = "light"
+tenant = "light"
+sessions = "0.5/s"
+kind = "uniform"
+prompt_tokens = 20
+output_tokens = "20..60"
+"#]);
+
+    let light = results.workloads[1].whole;
+    assert!(light.ttft_median_s.unwrap() < 1.0, "{light:?}");
+}

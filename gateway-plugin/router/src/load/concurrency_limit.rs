@@ -91,6 +91,10 @@ impl ConcurrencyLimit {
         matches!(self.slots, Slots::Stated(_))
     }
 
+    pub(crate) fn stated_slots(&self) -> Option<u32> {
+        self.slots().filter(|_| self.is_stated())
+    }
+
     /// Returns the slots, if they are stated or learned.
     pub(crate) const fn slots(&self) -> Option<u32> {
         match self.slots {

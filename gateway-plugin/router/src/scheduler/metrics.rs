@@ -6,6 +6,7 @@
 use std::sync::atomic::Ordering;
 
 use covey_crdt::change::Touched;
+use covey_mesh::input::Load;
 
 use crate::Router;
 use crate::engine::Report;
@@ -70,7 +71,8 @@ pub(crate) fn measure(
     scrape_us: u64,
 ) -> Measurement {
     let now_us = router.clock.now_us();
-    let sent = router.link.mesh_load(worker).requests;
+    let load = router.link.mesh_load(worker);
+    let sent = load.requests;
 
     let fleet = router.fleet.peek();
     if let Some(pool) = fleet.pool_of(worker) {
@@ -110,11 +112,34 @@ pub(crate) fn measure(
         });
 
         // By Little's law, this many requests start within the target queueing delay.
-        measurement.tolerated =
+        let within_target =
             (f64::from(competing) * pool.tuning.engine_wait_ms * 1e3 / service_us as f64) as u32;
+        measurement.tolerated = within_target.max(starts_in_next_step(worker, report, load));
         measurement.heavy_limit = router.reserve(pool).limit(worker, &fleet, now_us);
     }
     measurement
+}
+
+/// Returns how many waiting requests the engine's next step has slots, memory and a token budget for. They are no sign
+/// of congestion, even if the current step takes longer than the target queueing delay.
+fn starts_in_next_step(worker: &Worker, report: &Report, load: Load) -> u32 {
+    /// Half of the smallest default of vLLM's `--max-num-batched-tokens`. Running requests may need the rest.
+    const STEP_TOKENS: u64 = 1_024;
+    const FULL_CACHE_PPM: u32 = 900_000;
+
+    // A guess at the slots would let a full engine's queue grow.
+    let slots = worker.load.capacity.lock().limit.stated_slots();
+    let Some((slots, requests)) = slots.zip(report.requests) else {
+        return 0;
+    };
+    if report.kv_usage_ppm >= Some(FULL_CACHE_PPM) {
+        return 0;
+    }
+
+    let free_slots = slots.saturating_sub(requests.running);
+    let mean_prompt_tokens = load.context_tokens / u64::from(load.requests.max(1));
+    let prompts = STEP_TOKENS.checked_div(mean_prompt_tokens).unwrap_or(0);
+    free_slots.min(prompts as u32)
 }
 
 /// Applies a measurement from any gateway.
