@@ -54,6 +54,8 @@ struct Entry {
     adapter: Option<ModelName>,
     started_us: u64,
     first_token_us: Option<u64>,
+    /// Whether a scrape has shown that the request is running.
+    has_run: bool,
 }
 
 impl Entry {
@@ -115,6 +117,7 @@ impl Reservations {
                 adapter,
                 started_us: now_us,
                 first_token_us: None,
+                has_run: false,
             },
         );
         id
@@ -230,7 +233,10 @@ impl Reservations {
         let mut newer = 0;
         for entry in self.entries.values_mut().rev() {
             let has_arrived = entry.started_us <= evidence.as_of_us;
-            if entry.was_running(newer, evidence) {
+
+            // Other gateways' requests can lengthen the queue later, which does not put this one back into it.
+            entry.has_run |= entry.was_running(newer, evidence);
+            if entry.has_run {
                 running.push(entry);
             }
             newer += usize::from(has_arrived);
@@ -375,6 +381,32 @@ mod tests {
             (ledger.total.requests, ledger.total.pinned_tokens),
             (2, 500)
         );
+    }
+
+    #[test]
+    fn a_non_streaming_request_is_still_corrected_after_other_clients_have_queued() {
+        let mut ledger = Reservations::default();
+        let estimate = Load {
+            requests: 1,
+            pinned_tokens: 9_000,
+            non_streaming_tokens: 9_000,
+            ..Load::default()
+        };
+        ledger.add(estimate, 12, None, 0);
+        assert_eq!(scrape(&mut ledger, 2, 800, Load::default()), (1, 800));
+
+        ledger.reconcile(&Evidence {
+            requests: Requests {
+                running: 1,
+                waiting: 5,
+                ..Requests::default()
+            },
+            used_tokens: Some(100),
+            as_of_us: 20,
+            peers: Load::default(),
+            gateways: 1,
+        });
+        assert_eq!(ledger.total.pinned_tokens, 100);
     }
 
     #[test]
