@@ -39,12 +39,27 @@ pub(super) struct Audit {
     /// The number of engine crashes that requests have caused.
     pub(super) crashes: usize,
     recent: VecDeque<Query>,
+    /// The incarnation that each gateway last knew when it sent a request to a worker.
+    incarnations: BTreeMap<(usize, WorkerId), Incarnation>,
     /// The last time during recovery that any engine had a request.
     busy_us: u64,
     pub(super) timeouts: Timeouts,
 }
 
 impl Audit {
+    /// Returns the last incarnation that a gateway has known for a worker. A gateway can discard its replica between
+    /// selecting the worker and sending the request, and then places the prompt under the incarnation from before.
+    fn last_known(&mut self, node: usize, worker: &WorkerId, current: Incarnation) -> Incarnation {
+        let last = self
+            .incarnations
+            .entry((node, worker.clone()))
+            .or_insert_with(Incarnation::unknown);
+        if current != Incarnation::unknown() {
+            *last = current;
+        }
+        last.clone()
+    }
+
     /// Forgets the state of a request.
     pub(super) fn end(&mut self, request_id: usize) {
         self.requests.remove(&request_id);
@@ -328,7 +343,8 @@ impl World {
         };
 
         // A gateway that has left publishes nothing.
-        if let Some(incarnation) = incarnation {
+        if let Some((node, current)) = node.zip(incarnation) {
+            let incarnation = audit.last_known(node, &worker, current);
             let state = RequestState::Sent {
                 worker,
                 incarnation,
