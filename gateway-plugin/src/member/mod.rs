@@ -58,6 +58,8 @@ pub struct Member {
     /// Signalled when the workers, their KV event sources or the settings change.
     changes: watch::Sender<()>,
     has_joined: AtomicBool,
+    /// The quarantine needs a health check right after each failure. `Covey` runs one, but a host does not promise to.
+    pub(crate) has_quarantine: bool,
     /// Keeps running after [`Self::leave`], because requests may still be queued.
     _ticker: JoinSet<()>,
     tasks: Mutex<JoinSet<()>>,
@@ -75,7 +77,8 @@ impl Member {
     /// [`StartError`] if an address is in use or the configuration cannot be used.
     pub fn start(mut config: Config) -> Result<Self, StartError> {
         let workers = std::mem::take(&mut config.workers);
-        let member = Self::launch(config)?;
+        let mut member = Self::launch(config)?;
+        member.has_quarantine = false;
         member.set_workers(workers)?;
         Ok(member)
     }
@@ -100,6 +103,7 @@ impl Member {
             subscribers: Arc::new(subscribers::Context::new(&node.router, &node.mesh, inbox)),
             changes,
             has_joined: AtomicBool::new(false),
+            has_quarantine: true,
             _ticker: ticker,
             tasks: Mutex::default(),
             node,
@@ -233,6 +237,9 @@ impl Member {
         request.session = session(headers, None).or(request.session);
         if api.is_none() {
             request.work = Work::Computation;
+        }
+        if !self.has_quarantine {
+            request.body_hash = None;
         }
         request
     }

@@ -139,6 +139,32 @@ fn the_output_of_a_decode_worker_is_not_placed_at_the_prefill_worker() {
 }
 
 #[test]
+fn a_hosts_requests_are_exempt_from_the_quarantine() {
+    let member = start("one", None);
+    let headers = http::HeaderMap::new();
+    let body = bytes::Bytes::from_static(br#"{"model":"m","prompt":"Hello"}"#);
+
+    let read = poll(member.read(Some(Api::Completions), &headers, &body));
+    assert_eq!(read.expect("a short body is read at once").body_hash, None);
+    assert_eq!(member.request(PROMPT).body_hash, None);
+}
+
+#[test]
+fn a_drain_applies_at_every_member_until_it_is_lifted() {
+    let one = start("one", None);
+    let two = start("two", Some(&one));
+    let can_use_a = || two.route(request_for(&two, "a", PROMPT)).is_ok();
+    route(&one, "a", PROMPT).finish(End::Completed);
+    expect_matches(&two, PROMPT, &[("a", 96)]);
+
+    assert!(one.drain_worker(&id("a"), Duration::ZERO));
+    until("the worker is drained", || !can_use_a());
+
+    assert!(one.undrain_worker(&id("a")));
+    until("the worker is back", can_use_a);
+}
+
+#[test]
 fn salts_and_adapters_partition_the_cache() {
     let member = start("one", None);
     let mut with_adapter = spec("b");

@@ -43,7 +43,8 @@ impl Embedded {
         let admin_socket = bind("admin_listen", config.admin_listen).await?;
         let admin_address = admin_socket.local_addr().map_err(RunError::System)?;
         let covey = Covey::start(config.covey.clone()).map_err(RunError::Covey)?;
-        let gateway = Arc::new(Gateway::new(config, Box::new(load), Arc::new(covey)));
+        let covey = Arc::new(covey.without_quarantine());
+        let gateway = Arc::new(Gateway::new(config, Box::new(load), covey));
 
         Ok(Self {
             control_plane: Mutex::new(Some(ControlPlane::start(&gateway, admin_socket))),

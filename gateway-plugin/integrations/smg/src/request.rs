@@ -69,8 +69,6 @@ async fn dispatch(
     if let Some(canonical) = workers.registry.resolve_model_alias(name) {
         request.model = Some(canonical.to_string());
     }
-    // The quarantine needs a health check right after each failure, and SMG's checks are much rarer.
-    request.body_hash = None;
 
     workers.covey.dispatch(request, &parts.headers, tenant)
 }
