@@ -36,7 +36,14 @@ impl ModelCard {
     /// Returns the ID that clients use.
     #[must_use]
     pub fn id(&self) -> String {
-        self.name.as_str().replace("%20", " ")
+        let name = self.name.as_str();
+
+        // This runs for every request, and few names have a space.
+        if name.contains('%') {
+            name.replace("%20", " ")
+        } else {
+            name.to_owned()
+        }
     }
 
     /// Creates the card of a base model.

@@ -170,9 +170,9 @@ impl Table {
     /// Schedules a prompt to expire at `until_us`. Must be called at most once per prompt.
     pub(crate) fn end_at(&mut self, worker: WorkerNo, id: PendingId, until_us: u64) {
         if let Some(prompts) = self.by_worker.get_mut(&worker)
-            && let Some(entry) = prompts.entries.iter_mut().find(|entry| entry.id == id)
+            && let Some(position) = prompts.position(id)
         {
-            entry.until_us = Some(until_us);
+            prompts.entries[position].until_us = Some(until_us);
             self.deadlines.insert((until_us, worker, id));
         }
     }
@@ -202,7 +202,7 @@ impl Table {
         let Some(prompts) = self.by_worker.get_mut(&worker) else {
             return;
         };
-        let Some(position) = prompts.entries.iter().position(|entry| entry.id == id) else {
+        let Some(position) = prompts.position(id) else {
             return;
         };
 
@@ -292,6 +292,12 @@ impl Table {
 }
 
 impl WorkerPrompts {
+    fn position(&self, id: PendingId) -> Option<usize> {
+        self.entries
+            .binary_search_by_key(&id, |entry| entry.id)
+            .ok()
+    }
+
     /// Adds a prompt, and announces its hashes.
     fn push(&mut self, prompt: PendingPrompt) {
         self.worker.load.announced.lock().append(&prompt.hashes);
