@@ -3,7 +3,7 @@
 
 .DEFAULT_GOAL := help
 .PHONY: help demo dashboard docs reference test test-build check slow-tests page-tests check-costs checks lint verify fix mutants coverage fuzz soak \
-  benchmark benchmark-admission benchmark-build race cpu chart fit-engines suite goodput bench bench-baselines bench-rivals smg dist image cargo release
+  benchmark benchmark-admission benchmark-build race cpu chart fit-engines suite goodput bench bench-baselines bench-rivals smg optimized dist image cargo release
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 PROGRAMS := -p covey-gateway --bin covey -p covey-lab --bin covey-sim
@@ -172,6 +172,9 @@ bench-rivals:
 
 smg: cargo ## Build SMG with Covey's mesh mode into target/smg (needs protoc)
 	@gateway-plugin/integrations/smg/build.sh $(ARGS)
+
+optimized: dashboard benchmark-build ## Build a gateway that uses less CPU time into target/optimized (Linux)
+	@gateway-plugin/deploy/dist/optimize.sh $(SIM) $(ARGS)
 
 dist: cargo dashboard ## Build the archive and the wheel into target/dist
 	@gateway-plugin/deploy/dist/build.sh
