@@ -243,7 +243,7 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "peers-use-every-worker",
-        seed: Some(20915),
+        seed: Some(2159),
         description: "I19: a gateway leaves slots free for a peer that cannot reach their worker",
     },
     Mutant {
