@@ -91,8 +91,12 @@ impl ConcurrencyLimit {
         matches!(self.slots, Slots::Stated(_))
     }
 
-    pub(crate) fn stated_slots(&self) -> Option<u32> {
-        self.slots().filter(|_| self.is_stated())
+    /// Returns the slots, if the engine or the settings state them.
+    pub(crate) const fn stated_slots(&self) -> Option<u32> {
+        match self.slots {
+            Slots::Stated(slots) => Some(slots),
+            Slots::Unknown | Slots::Assumed(_) | Slots::Learned(_) => None,
+        }
     }
 
     /// Returns the slots, if they are stated or learned.
