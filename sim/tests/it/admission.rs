@@ -132,6 +132,16 @@ fn a_new_conversation_starts_although_the_running_ones_never_end() {
 }
 
 #[test]
+fn a_new_conversation_starts_although_the_running_ones_outgrow_the_cache() {
+    let [results] = results(&[include_str!(
+        "../../scenarios/admission/growing-conversations.toml"
+    )]);
+
+    let ttft_s = results.workloads[1].whole.ttft_p90_s.unwrap();
+    assert!((150.0..460.0).contains(&ttft_s), "{ttft_s}");
+}
+
+#[test]
 fn tiny_prompts_that_slowly_fill_the_slots_do_not_delay_another_tenant() {
     let [results] = results(&[r#"
 gateways = 1
