@@ -178,9 +178,16 @@ pub(crate) async fn accept_all(context: Arc<NetContext>, endpoint: Endpoint) {
 /// Handles one incoming connection attempt, and counts and logs it if it fails.
 async fn accept(context: &Arc<NetContext>, incoming: Incoming) {
     let address = canonical(incoming.remote_address());
-    if let Err(error) = try_accept(context, incoming).await {
-        context.counters().handshakes_refused.add(error.reason);
-        log_failure(context, address, error.reason, Side::Server);
+    let Err(error) = try_accept(context, incoming).await else {
+        return;
+    };
+
+    context.counters().handshakes_refused.add(error.reason);
+    log_failure(context, address, error.reason, Side::Server);
+
+    if RefusalCause::from_failure(error.reason).is_some() {
+        context.plan().on_incoming_refused(address, context.now());
+        context.plan_changed.notify_one();
     }
 }
 

@@ -80,6 +80,8 @@ struct Target {
     backoff_ms: u64,
     /// When a stable link to this address was last lost.
     lost_at: Option<MonoTime>,
+    /// Whether the last dial reached a peer and still failed. A new link clears this.
+    has_refused_dial: bool,
     is_dialling: bool,
 }
 
@@ -306,6 +308,7 @@ impl DialPlan {
                 next_at,
                 backoff_ms: BACKOFF_MS_MIN,
                 lost_at: None,
+                has_refused_dial: false,
                 is_dialling: false,
             };
             self.targets.insert(address, target);
@@ -345,6 +348,7 @@ impl DialPlan {
             return false;
         };
         target.is_dialling = false;
+        target.has_refused_dial = result.is_err() && !is_unreachable;
         target.replica_id = replica_id.or(target.replica_id);
         target.next_at = now.plus_ms(if is_own {
             OWN_ADDRESS_BACKOFF_MS
@@ -355,6 +359,18 @@ impl DialPlan {
             target.backoff_ms = next_backoff(target.backoff_ms);
         }
         is_own
+    }
+
+    /// Brings the next dial to `address` forward, because a connection from there failed with a sign of
+    /// misconfiguration. Only an outgoing dial can confirm that and raise an incident.
+    ///
+    /// After the confirmation, the backoff applies again. Otherwise, the two sides would dial each other in a loop.
+    pub(crate) fn on_incoming_refused(&mut self, address: SocketAddr, now: MonoTime) {
+        if let Some(target) = self.targets.get_mut(&address)
+            && !target.has_refused_dial
+        {
+            target.next_at = target.next_at.min(now.plus_ms(FIRST_REDIAL_MS));
+        }
     }
 
     /// Records a new link, which pauses dials to the peer's `addresses`. `dialer` is the side that opened the link.
@@ -370,6 +386,7 @@ impl DialPlan {
         for address in addresses {
             if let Some(target) = self.targets.get_mut(address) {
                 target.replica_id = Some(replica_id);
+                target.has_refused_dial = false;
             }
         }
     }

@@ -148,6 +148,22 @@ fn a_refused_peer_is_dialled_late() {
 }
 
 #[test]
+fn a_peer_that_returns_with_a_wrong_secret_is_dialled_early_but_only_once() {
+    let mut plan = plan(&["a:2"]);
+    dials_until(&mut plan, 200);
+    plan.on_link_up(PEER, PEER, &[address(2)], at(200));
+    plan.on_link_down(PEER, true, at(10_000));
+
+    plan.on_incoming_refused(address(2), at(10_500));
+    plan.on_incoming_refused(address(3), at(10_500));
+    assert_eq!(dialled_at(&mut plan, 10_600), [address(2)]);
+
+    plan.on_dialled(address(2), None, Err(LinkFailure::Secret), at(10_600));
+    plan.on_incoming_refused(address(2), at(10_700));
+    assert_eq!(dialled_at(&mut plan, 14_000), []);
+}
+
+#[test]
 fn own_and_unusable_addresses_are_never_targets() {
     let mut plan = plan(&["a:1"]);
     plan.due(at(0));
