@@ -3,7 +3,7 @@
 //! A finding becomes an incident once it has persisted for the delay that its kind defines. The incident ends after the
 //! finding has been absent for a while. This works like `for` and `keep_firing_for` in a Prometheus alert rule.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::findings::Finding;
 use super::hysteresis::Hysteresis;
@@ -28,6 +28,8 @@ struct Tracked {
     last_seen_ms: u64,
     /// How long the problem had already lasted when it was first seen.
     initial_duration_ms: u64,
+    /// The [`Finding::parts`] that have been present ever since the problem was first seen.
+    persistent_parts: BTreeSet<String>,
     is_incident: Hysteresis<bool>,
 }
 
@@ -36,18 +38,8 @@ impl Tracker {
     pub(super) fn update(&mut self, now_ms: u64, findings: Vec<Finding>) {
         for finding in findings {
             let entry = self.problems.entry(finding.dedup_key.clone());
-            let tracked = entry.or_insert_with(|| Tracked {
-                initial_duration_ms: finding.duration_ms,
-                finding: finding.clone(),
-                first_seen_ms: now_ms,
-                last_seen_ms: now_ms,
-                is_incident: Hysteresis::default(),
-            });
-            tracked
-                .is_incident
-                .update(now_ms, true, finding.kind.delay_ms());
-            tracked.finding = finding;
-            tracked.last_seen_ms = now_ms;
+            let tracked = entry.or_insert_with(|| Tracked::new(&finding, now_ms));
+            tracked.record_presence(finding, now_ms);
         }
 
         // A problem that is absent from this snapshot is kept only while it is still an incident.
@@ -80,8 +72,35 @@ impl Tracker {
 }
 
 impl Tracked {
+    fn new(finding: &Finding, now_ms: u64) -> Self {
+        Self {
+            finding: finding.clone(),
+            first_seen_ms: now_ms,
+            last_seen_ms: now_ms,
+            initial_duration_ms: finding.duration_ms,
+            persistent_parts: finding.parts.clone(),
+            is_incident: Hysteresis::default(),
+        }
+    }
+
     fn duration_ms(&self, now_ms: u64) -> u64 {
         now_ms - self.first_seen_ms + self.initial_duration_ms
+    }
+
+    /// Notes that the problem is present at `now_ms`, and starts the incident if it has been present for long enough.
+    fn record_presence(&mut self, finding: Finding, now_ms: u64) {
+        // A series of different brief faults is not one lasting fault, so the delay starts again.
+        self.persistent_parts
+            .retain(|part| finding.parts.contains(part));
+        let is_different_fault = self.persistent_parts.is_empty() && !finding.parts.is_empty();
+        if is_different_fault && !self.is_incident.value {
+            *self = Self::new(&finding, now_ms);
+        }
+
+        self.is_incident
+            .update(now_ms, true, finding.kind.delay_ms());
+        self.finding = finding;
+        self.last_seen_ms = now_ms;
     }
 
     /// Notes that the problem is absent at `now_ms`, and ends the incident if it has been absent for long enough.

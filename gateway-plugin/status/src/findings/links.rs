@@ -233,6 +233,9 @@ impl<'a> Links<'a> {
             count => format!("{count} pairs of gateways are partitioned: all are running, but they cannot reach each other"),
         };
         let text = Text::new(summary, OUT_OF_SYNC_EFFECT, CHECK_NETWORK);
-        Some(Finding::new(IncidentKind::PairCut, "", list(&pairs), text).with_duration(longest_ms))
+        let mut finding = Finding::new(IncidentKind::PairCut, "", list(&pairs), text);
+        // In a rolling restart, the links of one gateway after another are briefly down.
+        finding.parts = pairs.into_iter().collect();
+        Some(finding.with_duration(longest_ms))
     }
 }

@@ -19,6 +19,8 @@ pub(super) mod settings;
 pub(super) mod surges;
 pub(super) mod symptoms;
 
+use std::collections::BTreeSet;
+
 use super::incident::{Incident, OUT_OF_SYNC_EFFECT, Text};
 use super::incident_kind::IncidentKind;
 use super::reports::Reporter;
@@ -44,6 +46,9 @@ pub(super) struct Finding {
     pub(super) fails_requests: bool,
     /// The IDs of all affected workers. Empty if they are not all known.
     pub(super) workers: Vec<String>,
+    /// The names of the independent faults that this finding combines, if any. It only becomes an incident if one of
+    /// them persists.
+    pub(super) parts: BTreeSet<String>,
 }
 
 impl Finding {
@@ -56,6 +61,7 @@ impl Finding {
             duration_ms: 0,
             fails_requests: kind.fails_requests(),
             workers: Vec::new(),
+            parts: BTreeSet::new(),
             text,
         }
     }

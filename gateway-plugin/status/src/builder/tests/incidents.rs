@@ -249,6 +249,26 @@ fn a_cut_pair_is_named_by_its_own_gateways_and_by_the_others() {
 }
 
 #[test]
+fn links_that_are_briefly_down_one_after_another_are_no_incident_and_hide_no_cut_pair() {
+    for has_cut_pair in [false, true] {
+        let mut rig = Rig::running();
+        if has_cut_pair {
+            rig.cut(&[1], &[4]);
+        }
+
+        for pair in [(1, 2), (2, 3), (3, 4), (1, 3), (2, 4)] {
+            // A cut that dates from second 0 closes the connection at once, like a restart.
+            rig.cuts.insert(pair, 0);
+            rig.run(2);
+            rig.cuts.remove(&pair);
+        }
+
+        let has_incident = |snapshot: &MeshSnapshot| !snapshot.incidents.is_empty();
+        assert_eq!(rig.snapshots.iter().any(has_incident), has_cut_pair);
+    }
+}
+
+#[test]
 fn with_a_dead_gateway_and_no_workers_the_outage_is_first() {
     let mut rig = Rig::running();
     rig.cut(&[0, 1, 2, 3], &[4]);
