@@ -4,8 +4,23 @@
 //! token. Counting runs is therefore more accurate than counting bytes: English has four to seven bytes per token,
 //! and JSON fewer than three. The weights were chosen to match the tokenizers of Llama 3 and Qwen.
 
+use std::hint::select_unpredictable;
+
 /// A word of up to this many letters is usually one token.
-const WORD_LETTERS_MAX: u32 = 10;
+const WORD_LETTERS_MAX: u8 = 10;
+/// From this length on, the length of a run no longer affects the weight of a byte.
+const RUN_LENGTH_MAX: u8 = WORD_LETTERS_MAX + 1;
+
+/// The class and the weights of each byte value. Looking them up avoids unpredictable branches for every byte.
+static BYTE_TABLE: [ByteEntry; 256] = {
+    let mut table = [ByteEntry::new(0); 256];
+    let mut byte = 0;
+    while byte < table.len() {
+        table[byte] = ByteEntry::new(byte as u8);
+        byte += 1;
+    }
+    table
+};
 
 /// The estimated tokens of a text that arrives in pieces. The result does not depend on where the text is split.
 #[derive(Clone, Copy, Debug, Default)]
@@ -13,7 +28,14 @@ pub(super) struct TextEstimate {
     hundredths: u64,
     /// The class of the last byte, and the number of consecutive bytes of that class.
     class: ByteClass,
-    run_length: u32,
+    run_length: u8,
+}
+
+#[derive(Clone, Copy)]
+struct ByteEntry {
+    class: ByteClass,
+    /// The byte's cost in hundredths of a token, by the length of the run that it ends.
+    weights: [u8; RUN_LENGTH_MAX as usize + 1],
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -30,14 +52,13 @@ impl TextEstimate {
     /// Adds UTF-8 text, which may end within a character.
     pub(super) fn add(&mut self, text: &[u8]) {
         for &byte in text {
-            let class = ByteClass::from_byte(byte);
-            if class != self.class {
-                self.class = class;
-                self.run_length = 0;
-            }
+            let entry = &BYTE_TABLE[usize::from(byte)];
+            let earlier_length =
+                select_unpredictable(entry.class == self.class, self.run_length, 0);
 
-            self.run_length = self.run_length.saturating_add(1);
-            self.hundredths += self.weight(byte);
+            self.class = entry.class;
+            self.run_length = (earlier_length + 1).min(RUN_LENGTH_MAX);
+            self.hundredths += u64::from(entry.weights[usize::from(self.run_length)]);
         }
     }
 
@@ -52,10 +73,26 @@ impl TextEstimate {
             ..*self
         }
     }
+}
 
-    /// Returns the cost of the run's last byte, in hundredths of a token.
-    const fn weight(&self, byte: u8) -> u64 {
-        match (self.class, self.run_length) {
+impl ByteEntry {
+    const fn new(byte: u8) -> Self {
+        let mut weights = [0; RUN_LENGTH_MAX as usize + 1];
+        let mut run_length = 1;
+        while run_length <= RUN_LENGTH_MAX {
+            weights[run_length as usize] = Self::weight(byte, run_length);
+            run_length += 1;
+        }
+
+        Self {
+            class: ByteClass::from_byte(byte),
+            weights,
+        }
+    }
+
+    /// Returns the cost of a run's last byte, in hundredths of a token.
+    const fn weight(byte: u8, run_length: u8) -> u8 {
+        match (ByteClass::from_byte(byte), run_length) {
             (ByteClass::Letter | ByteClass::Digit, 1) => 100,
             (ByteClass::Letter, ..=WORD_LETTERS_MAX) => 1,
             (ByteClass::Digit, _) => 50,
