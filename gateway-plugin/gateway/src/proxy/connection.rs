@@ -31,6 +31,9 @@ use crate::http::wakeup::Wakeup;
 
 /// How often the pool is swept for expired connections.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// The size of the read buffer, which also limits the response headers. A task cannot yield while it parses a chunk, so
+/// hyper's default of 400 kB would let large responses delay other requests (I14: no tenant can monopolize a gateway).
+const READ_BYTES_MAX: usize = 64 << 10;
 /// Response chunks up to this size are copied out of the read buffer. A token event is a few hundred bytes.
 const COPIED_BYTES_MAX: usize = 1 << 10;
 
@@ -58,7 +61,10 @@ impl Connection {
     }
 
     async fn handshake(stream: impl Read + Write + Unpin + Send + 'static) -> hyper::Result<Self> {
-        let (sender, driver) = http1::handshake(stream).await?;
+        let (sender, driver) = http1::Builder::new()
+            .max_buf_size(READ_BYTES_MAX)
+            .handshake(stream)
+            .await?;
         Ok(Self {
             sender,
             driver: Some(Box::pin(driver.with_upgrades())),

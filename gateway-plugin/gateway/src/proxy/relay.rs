@@ -17,6 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body::{Body as _, Frame, SizeHint};
 use parking_lot::Mutex;
+use tokio::task::coop;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
 use super::connection::ResponseBody;
@@ -29,8 +30,8 @@ use crate::http::supervisor::{self, Supervised};
 
 /// The granularity of response buffering and memory accounting. Usage is rounded down, so small responses are free.
 pub(super) const SEGMENT_BYTES: usize = 16 << 10;
-/// Bytes to read ahead before yielding to other tasks.
-const YIELD_AFTER_BYTES: usize = 64 << 10;
+/// Parsing this many bytes costs one unit of tokio's cooperative scheduling budget. A task yields after 128 units.
+const BYTES_PER_BUDGET_UNIT: usize = 256;
 /// How long a slow client may stall the worker's stream once there is no memory left to buffer it.
 const LAG_MAX: Duration = Duration::from_secs(5);
 
@@ -231,12 +232,16 @@ impl State {
             return Poll::Ready(None);
         }
 
+        // Without budget, the socket would look empty even if the worker is far ahead of the client.
+        drop(ready!(coop::poll_proceed(cx)));
+
         let (fault, detail) = match Pin::new(&mut self.incoming).poll_frame(cx) {
             Poll::Ready(Some(Err(error))) => (Fault::Broken, error.to_string()),
             Poll::Ready(Some(Ok(frame))) if frame.is_data() => {
                 let data = frame.into_data().unwrap_or_default();
                 let is_last = self.incoming.is_end_stream();
                 self.observer.on_data(&data, is_last);
+                consume_budget(cx, data.len());
                 if is_last {
                     self.source = Source::Ended(None);
                 }
@@ -283,19 +288,15 @@ impl State {
 
     /// Buffers whatever the worker has sent, until the memory budget is exhausted.
     fn read_ahead(&mut self, cx: &mut Context<'_>) {
-        let yield_at = self.buffered_bytes + YIELD_AFTER_BYTES;
         while matches!(self.source, Source::Open) {
-            if self.buffered_bytes >= yield_at {
-                // Yield to other tasks, and continue on the next poll.
-                cx.waker().wake_by_ref();
-                return;
-            }
             if !self.charge_memory() {
                 self.lagging_since.get_or_insert_with(Instant::now);
                 return;
             }
-            let Poll::Ready(Some(data)) = self.poll_worker(cx) else {
-                break;
+            let data = match self.poll_worker(cx) {
+                Poll::Ready(Some(data)) => data,
+                Poll::Ready(None) => break,
+                Poll::Pending => return,
             };
 
             // Coalesce chunks into segments, because each small chunk could otherwise pin an entire read buffer.
@@ -318,6 +319,17 @@ impl State {
     fn charge_memory(&mut self) -> bool {
         let bytes = self.buffered_bytes + self.observer.output_bytes();
         self.memory.resize(bytes / SEGMENT_BYTES * SEGMENT_BYTES)
+    }
+}
+
+/// Charges the current task for parsing `bytes` bytes, so that a large response yields to other requests. tokio itself
+/// only counts reads and writes, whatever their size.
+fn consume_budget(cx: &mut Context<'_>, bytes: usize) {
+    for _ in 0..bytes / BYTES_PER_BUDGET_UNIT {
+        let Poll::Ready(unit) = coop::poll_proceed(cx) else {
+            return;
+        };
+        unit.made_progress();
     }
 }
 
@@ -348,5 +360,23 @@ impl Supervised for State {
 
         self.observer.abandoned_by_client();
         Poll::Ready(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_task_yields_after_a_large_chunk_but_not_after_a_token() {
+        let mut cx = Context::from_waker(Waker::noop());
+
+        consume_budget(&mut cx, 300);
+        assert!(coop::has_budget_remaining());
+
+        consume_budget(&mut cx, 64 << 10);
+        assert!(!coop::has_budget_remaining());
     }
 }
