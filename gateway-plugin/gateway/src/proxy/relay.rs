@@ -182,11 +182,12 @@ impl State {
             Source::Open => Poll::Ready(None),
             Source::Ended(trailers) => Poll::Ready(trailers.take().map(Ok)),
             // An error immediately closes the client connection or resets the HTTP/2 stream. Yield once first, so that
-            // hyper can flush the data that the worker did send.
+            // hyper can flush the data that the worker did send. The flush needs scheduling budget.
             Source::Broken {
                 has_yielded: has_yielded @ false,
                 ..
             } => {
+                ready!(poll_budget(cx));
                 *has_yielded = true;
                 cx.waker().wake_by_ref();
                 Poll::Pending
@@ -233,7 +234,7 @@ impl State {
         }
 
         // Without budget, the socket would look empty even if the worker is far ahead of the client.
-        drop(ready!(coop::poll_proceed(cx)));
+        ready!(poll_budget(cx));
 
         let (fault, detail) = match Pin::new(&mut self.incoming).poll_frame(cx) {
             Poll::Ready(Some(Err(error))) => (Fault::Broken, error.to_string()),
@@ -322,6 +323,11 @@ impl State {
     }
 }
 
+/// Completes if the current task has scheduling budget left, without using any.
+fn poll_budget(cx: &mut Context<'_>) -> Poll<()> {
+    coop::poll_proceed(cx).map(drop)
+}
+
 /// Charges the current task for parsing `bytes` bytes, so that a large response yields to other requests. tokio itself
 /// only counts reads and writes, whatever their size.
 fn consume_budget(cx: &mut Context<'_>, bytes: usize) {
@@ -339,6 +345,9 @@ impl Supervised for State {
         if self.is_consumer_waiting {
             return Poll::Pending;
         }
+
+        // Without budget, hyper cannot write even to a fast client.
+        ready!(poll_budget(cx));
 
         if self.incoming.size_hint().exact().is_some() {
             // A known length means that the engine has finished generating, so the rest can stay in the socket.
