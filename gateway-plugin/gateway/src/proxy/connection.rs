@@ -33,7 +33,7 @@ use crate::http::wakeup::Wakeup;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// The size of the read buffer, which also limits the response headers. A task cannot yield while it parses a chunk, so
 /// hyper's default of 400 kB would let large responses delay other requests (I14: no tenant can monopolize a gateway).
-const READ_BYTES_MAX: usize = 64 << 10;
+const READ_BYTES_MAX: usize = 16 << 10;
 /// Response chunks up to this size are copied out of the read buffer. A token event is a few hundred bytes.
 const COPIED_BYTES_MAX: usize = 1 << 10;
 

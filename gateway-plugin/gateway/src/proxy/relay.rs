@@ -31,7 +31,7 @@ use crate::http::supervisor::{self, Supervised};
 /// The granularity of response buffering and memory accounting. Usage is rounded down, so small responses are free.
 pub(super) const SEGMENT_BYTES: usize = 16 << 10;
 /// Parsing this many bytes costs one unit of tokio's cooperative scheduling budget. A task yields after 128 units.
-const BYTES_PER_BUDGET_UNIT: usize = 256;
+const BYTES_PER_BUDGET_UNIT: usize = 64;
 /// How long a slow client may stall the worker's stream once there is no memory left to buffer it.
 const LAG_MAX: Duration = Duration::from_secs(5);
 
@@ -385,7 +385,7 @@ mod tests {
         consume_budget(&mut cx, 300);
         assert!(coop::has_budget_remaining());
 
-        consume_budget(&mut cx, 64 << 10);
+        consume_budget(&mut cx, 16 << 10);
         assert!(!coop::has_budget_remaining());
     }
 }
