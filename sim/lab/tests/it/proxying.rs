@@ -51,6 +51,36 @@ async fn body_and_headers_reach_the_worker_unchanged() {
     assert!(!seen.head.to_lowercase().contains("covey"), "{}", seen.head);
 }
 
+#[tokio::test]
+async fn long_response_headers_are_forwarded_up_to_the_limit() {
+    for (header_bytes, status) in [(15 << 10, 200), (100 << 10, 502)] {
+        let value = "x".repeat(header_bytes);
+        let head = format!("200 OK\r\nx-long: {value}");
+        let answer = r#"{"choices":[{"index":0,"message":{"content":"hi"}}]}"#;
+        let worker =
+            FakeWorker::start(move |_| vec![reply(&head, "application/json", answer)]).await;
+        let gateway = gateway(&[&worker], &[]).await;
+
+        // The limit does not apply to requests.
+        let long_request_header = "y".repeat(20 << 10);
+        let request = gateway.post(CHAT).header("x-long", &long_request_header);
+        let response = request
+            .json(&chat_body("hello", false))
+            .send()
+            .await
+            .expect("answered");
+
+        assert_eq!(response.status(), status, "{header_bytes} bytes");
+        assert_eq!(
+            worker.requests()[0].header("x-long"),
+            Some(&*long_request_header)
+        );
+        if status == 200 {
+            assert_eq!(header(&response, "x-long"), value);
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn responses_contain_the_decision_only_if_the_operator_enables_it() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
