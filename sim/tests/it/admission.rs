@@ -22,6 +22,7 @@ output_tokens = "30..90"
 "#;
 const OVERLOAD: &str = "clients = 72\nturns = '4..14'\npause = { mean = '300ms' }";
 const OTHERS: &str = "[[workload]]\nname = 'others'\nshared_tokens = 0\noutput_tokens = 30";
+const SMALL_ENGINE: &str = include_str!("../../scenarios/admission/small-engine.toml");
 
 fn run(method: &str, parts: &[&str]) -> Results {
     let [results] = results(&[&format!("compare = ['{method}']"), FLEET, &parts.join("\n")]);
@@ -139,6 +140,34 @@ fn a_new_conversation_starts_although_the_running_ones_outgrow_the_cache() {
 
     let ttft_s = results.workloads[1].whole.ttft_p90_s.unwrap();
     assert!((150.0..460.0).contains(&ttft_s), "{ttft_s}");
+}
+
+#[test]
+fn short_prompts_from_several_gateways_do_not_make_cache_misses_look_free() {
+    let [mesh] = results(&[SMALL_ENGINE]);
+    let [alone] = results(&[&SMALL_ENGINE.replace("gateways = 6", "gateways = 1")]);
+
+    let ratio = turns_per_min(&mesh) / turns_per_min(&alone);
+    assert!(ratio > 0.9, "{ratio}");
+}
+
+#[test]
+fn clients_that_never_pause_keep_their_caches() {
+    for streaming in ["100%", "0%"] {
+        let scenario = SMALL_ENGINE
+            .replace(r#"pause = "50ms""#, r#"pause = "0s""#)
+            .replace(
+                r#"decode_step = "60ms""#,
+                "decode_step = '40ms'\nchunk_tokens = 512",
+            )
+            .replace("output_tokens = 8", "output_tokens = 24")
+            .replace("100%", streaming);
+        let [results] = results(&[&scenario]);
+
+        // Without any eviction, the hit rate would be about 86 %.
+        let hit_rate = results.whole.cache_hit_rate.unwrap();
+        assert!(hit_rate > 0.78, "{streaming} streaming: {hit_rate}");
+    }
 }
 
 #[test]

@@ -10,6 +10,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use covey_mesh::input::Load;
+use parking_lot::Mutex;
 
 /// The assumed prefill rate before the first measurement. It is lower than that of all common engines.
 const PRIOR_TOKENS_PER_S: f64 = 4_000.0;
@@ -17,6 +18,8 @@ const PRIOR_TOKENS_PER_S: f64 = 4_000.0;
 const MEMORY_TOKENS: f64 = 200_000.0;
 /// The shortest prefill that shows the rate. The duration of shorter ones is dominated by latency.
 const TOKENS_MIN: u64 = 1_024;
+/// Prefills count as one engine step if they are reported within this fraction of the first one's duration.
+const SAME_STEP_SHARE: f64 = 0.25;
 /// A plausible sample is at most this many times faster than its pool, apart from the tokens of one engine step.
 const SPEEDUP_MAX: f64 = 8.0;
 const STEP_TOKENS_MAX: f64 = 32_768.0;
@@ -107,6 +110,18 @@ impl PrefillRate {
     }
 }
 
+/// Prefills that one engine step has completed together.
+///
+/// They are reported one by one, so the first seems to take all the time, and the others none. If the first were
+/// ignored for being short, the others would overstate the rate without bound, and cache misses would look free.
+#[derive(Clone, Copy, Debug)]
+struct Batch {
+    tokens: u64,
+    seconds: f64,
+    /// Prefills that are reported before this time belong to the batch.
+    open_until_us: u64,
+}
+
 /// The prefill progress of one worker. The methods take the pool's rate, which applies until the worker has its own.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
@@ -117,6 +132,8 @@ pub(crate) struct Progress {
     /// it.
     non_streaming_until_us: AtomicU64,
     own: PrefillRate,
+    /// The latest batch, if it has had only short prefills so far.
+    short_batch: Mutex<Option<Batch>>,
 }
 
 impl Progress {
@@ -165,6 +182,7 @@ impl Progress {
     /// Records that the worker starts to compute after it was idle.
     fn began(&self, now_us: u64) {
         self.moved_us.store(now_us, Ordering::Relaxed);
+        *self.short_batch.lock() = None;
     }
 
     /// Records that tokens were added to a queue of `before_tokens`.
@@ -225,10 +243,26 @@ impl Progress {
             return;
         }
 
+        let mut short_batch = self.short_batch.lock();
+        let mut batch = match short_batch.take() {
+            Some(batch) if now_us < batch.open_until_us => batch,
+            Some(_) | None => Batch {
+                tokens: 0,
+                seconds: 0.0,
+                open_until_us: now_us + (SAME_STEP_SHARE * seconds * 1e6) as u64,
+            },
+        };
+        batch.tokens = batch.tokens.saturating_add(tokens);
+        batch.seconds += seconds;
+
         if tokens >= TOKENS_MIN {
-            self.own.long.add(tokens as f64, seconds);
-            pool.long.add(tokens as f64, seconds);
-        } else if tokens > 0 && pool.tokens_per_s().is_none() {
+            self.own.long.add(batch.tokens as f64, batch.seconds);
+            pool.long.add(batch.tokens as f64, batch.seconds);
+            return;
+        }
+
+        *short_batch = Some(batch);
+        if tokens > 0 && pool.tokens_per_s().is_none() {
             pool.short.add(tokens as f64, seconds);
         }
     }
@@ -317,6 +351,40 @@ mod tests {
             "{}",
             progress.computed_of(u64::MAX, &pool, 11_000_000)
         );
+    }
+
+    #[test]
+    fn a_short_prompt_does_not_hide_the_duration_of_its_step() {
+        for delay_us in [0, 4_000, 100_000] {
+            let progress = Progress::default();
+            let pool = PrefillRate::default();
+
+            // This gateway sees its own first tokens before those of a peer.
+            progress.began(0);
+            progress.done(400, &pool, 1_000_000);
+            progress.done(100, &pool, 1_000_000);
+            progress.done(1_500, &pool, 1_000_000 + delay_us);
+
+            let rate = pool.tokens_in(1_000_000);
+            assert!((1_800..=2_000).contains(&rate), "{delay_us} µs: {rate}");
+        }
+    }
+
+    #[test]
+    fn the_latency_of_an_earlier_short_prompt_does_not_lower_the_rate() {
+        let progress = Progress::default();
+        let pool = PrefillRate::default();
+
+        progress.began(0);
+        progress.done(16, &pool, 1_000_000);
+        progress.done(30_000, &pool, 2_000_000);
+        assert_eq!(pool.tokens_in(1_000_000), 30_000);
+
+        // The worker is idle between these two.
+        progress.done(16, &pool, 10_000_000);
+        progress.began(10_000_000);
+        progress.done(30_000, &pool, 11_000_000);
+        assert!((29_999..=30_000).contains(&pool.tokens_in(1_000_000)));
     }
 
     #[test]

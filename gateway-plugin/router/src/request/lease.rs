@@ -14,11 +14,13 @@ use super::feedback::Feedback;
 use super::rejection::Rejection;
 use super::retry::{Failure, Suspect};
 use crate::Router;
-use crate::clock::Now;
+use crate::clock::{Now, micros};
 use crate::prediction::SelfCheck;
 use crate::probes::Probe;
 use crate::quarantine::{self, AttemptEnd, Watch};
-use crate::scheduler::{Grant, Limits, Reservation, SharedScheduler, Verdict, WorkerFault};
+use crate::scheduler::{
+    Grant, Limits, Reservation, ReuseSample, SharedScheduler, Verdict, WorkerFault,
+};
 use crate::scoring::{
     AFTER_ABORT_US, AFTER_PLACEMENT_US, Attempt, Decision, PendingId, unknown_model,
 };
@@ -63,6 +65,8 @@ pub struct Lease {
     started_us: u64,
     /// Whether the prompt was looked up in events that showed the worker's whole cache.
     had_exact_events: bool,
+    /// The pause that the scheduler has recorded for this request, until it has been verified.
+    reuse: Option<ReuseSample>,
     response: Response,
     /// The pending prompt, until its removal has been scheduled.
     pending: Option<PendingId>,
@@ -136,6 +140,7 @@ impl Lease {
             reservation: grant.reservation,
             pending: grant.pending,
             had_exact_events: grant.had_exact_events,
+            reuse: grant.reuse,
             prefill: Unsent::new(prefill),
             started_us,
             permit: None,
@@ -793,6 +798,8 @@ impl Lease {
 
     fn place(&mut self, usage: Option<Usage>, output: Option<Completion>) {
         if self.is_holder() {
+            self.verify_pause();
+
             let computed = ComputedPrompt {
                 is_repeated: std::mem::replace(&mut self.is_placed, true),
                 request: Arc::clone(&self.request),
@@ -803,6 +810,23 @@ impl Lease {
             };
             computed.publish(&self.router.link, output);
             self.end_pending(AFTER_PLACEMENT_US);
+        }
+    }
+
+    /// Corrects the pause that was recorded at admission, if the previous turn had in fact only just ended.
+    ///
+    /// A client that does not pause is faster than the placement of its previous turn, so that turn's duration looks
+    /// like a pause. Turns are slowest while the caches thrash, which would switch off the KV budget just then (I15).
+    fn verify_pause(&mut self) {
+        let Some(sample) = self.reuse.take().filter(ReuseSample::has_pause) else {
+            return;
+        };
+
+        let prefixes = &self.router.prefixes;
+        let arrived_us = self.started_us.saturating_sub(micros(self.decision.waited));
+        let now_us = self.router.clock.now_us();
+        if prefixes.previous_turn_ended_at(&self.request, arrived_us, now_us) {
+            self.scheduler.lock().on_immediate_return(sample);
         }
     }
 

@@ -13,7 +13,7 @@ use super::backoff::Backoffs;
 use super::cheap_budget::CheapBudget;
 use super::context::Context;
 use super::grant::Grant;
-use super::horizon::ReuseHorizon;
+use super::horizon::{ReuseHorizon, ReuseSample};
 use super::kv_budget::KvBudget;
 use super::queue::{Queue, Target};
 use super::rules::{Passage, Position, Rules};
@@ -115,13 +115,6 @@ struct Choice {
     fallback: Hold,
     reuse: Option<ReuseSample>,
     passage: Passage,
-}
-
-/// What a request shows about how soon conversations return.
-struct ReuseSample {
-    tokens: u64,
-    returned_tokens: u64,
-    pause_us: u64,
 }
 
 impl Admission<'_> {
@@ -281,9 +274,7 @@ impl Admission<'_> {
     /// Records and announces an attempt whose capacity is reserved.
     fn commit(&mut self, choice: Choice) -> Grant {
         if let Some(reuse) = choice.reuse {
-            self.state
-                .horizon
-                .record_request(reuse.tokens, reuse.returned_tokens, reuse.pause_us);
+            self.state.horizon.record_request(reuse);
         }
 
         if let Passage::Cheap { cost_us } = choice.passage {
@@ -291,6 +282,7 @@ impl Admission<'_> {
         }
 
         let mut grant = choice.grant;
+        grant.reuse = choice.reuse;
         self.state.backoffs.on_start(
             self.request.tenant.id,
             grant.worker.no(),

@@ -7,6 +7,7 @@ use covey_mesh::input::Load;
 use covey_prompt::{Request, Work};
 
 use super::context::Context;
+use super::horizon::ReuseSample;
 use crate::load::{ReservationId, SlotClass};
 use crate::scoring::{Decision, PendingId, has_exact_feed};
 use crate::workers::{Pool, Role, Worker};
@@ -61,6 +62,8 @@ pub(crate) struct Grant {
     pub(crate) pending: Option<PendingId>,
     /// Whether the prompt was looked up in KV events that showed the worker's whole cache.
     pub(crate) had_exact_events: bool,
+    /// What the attempt has added to the estimate of the reuse horizon.
+    pub(crate) reuse: Option<ReuseSample>,
     /// The grant for a separate prefill worker.
     pub(crate) prefill: Option<Box<Self>>,
 }
@@ -83,6 +86,7 @@ impl Grant {
             reservation: None,
             pending: None,
             had_exact_events,
+            reuse: None,
             prefill: None,
         }
     }

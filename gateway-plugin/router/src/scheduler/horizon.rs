@@ -28,6 +28,30 @@ pub(crate) struct Protection {
     pub(crate) returning_share: f64,
 }
 
+/// What a request shows about how soon conversations return.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReuseSample {
+    /// The prompt without its shared prefix.
+    pub(super) tokens: u64,
+    /// The part of `tokens` that an earlier request contained.
+    pub(super) returned_tokens: u64,
+    /// The time from the last use of those tokens to the request's arrival.
+    pub(super) pause_us: u64,
+}
+
+impl ReuseSample {
+    /// Returns whether the request continues a conversation after a noticeable pause.
+    pub(crate) fn has_pause(&self) -> bool {
+        self.returned_tokens > 0 && self.bucket() > 0
+    }
+
+    /// Returns the index in the pause histogram, which is out of range for a very long pause.
+    fn bucket(&self) -> usize {
+        let squared = (self.pause_us as f64 / FIRST_BUCKET_US).powi(2) as u64;
+        squared.checked_ilog2().map_or(0, |log| log as usize + 1)
+    }
+}
+
 /// A pool's measurements. While requests wait, gateways adopt the estimates with the most updates, so that they all see
 /// the same headroom. Otherwise, the most cautious gateway would never admit a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -59,22 +83,17 @@ impl ReuseHorizon {
         self.protection
     }
 
-    /// Counts a request that gets a worker. `returned_tokens` of its `tokens` were last used `pause_us` before its
-    /// arrival. Waiting requests do not count: a surge of new conversations must not hide that they return.
-    pub(crate) fn record_request(&mut self, tokens: u64, returned_tokens: u64, pause_us: u64) {
+    /// Counts a request that gets a worker. Waiting requests do not count: a surge of new conversations must not hide
+    /// that they return.
+    pub(crate) fn record_request(&mut self, sample: ReuseSample) {
         let estimates = &mut self.estimates;
         estimates.count_update();
         estimates.requests = estimates.requests.wrapping_add(1);
 
-        // A few huge prompts must not outweigh all others (I14).
-        let tokens_max = (estimates.tokens * REQUEST_SHARE_MAX).max(REQUEST_TOKENS_UNLIMITED);
-        let weight = (tokens_max / tokens as f32).min(1.0);
-        estimates.tokens += weight * tokens as f32;
-
-        let squared = (pause_us as f64 / FIRST_BUCKET_US).powi(2) as u64;
-        let bucket = squared.checked_ilog2().map_or(0, |log| log as usize + 1);
-        if let Some(sum) = estimates.returned.get_mut(bucket) {
-            *sum += weight * returned_tokens as f32;
+        let weight = estimates.weight(sample);
+        estimates.tokens += weight * sample.tokens as f32;
+        if let Some(sum) = estimates.returned.get_mut(sample.bucket()) {
+            *sum += weight * sample.returned_tokens as f32;
         }
 
         if estimates.requests.is_multiple_of(HALF_LIFE_REQUESTS) {
@@ -83,6 +102,21 @@ impl ReuseHorizon {
                 *sum /= 2.0;
             }
         }
+    }
+
+    /// Moves a recorded request to the shortest pause.
+    pub(crate) fn retract_pause(&mut self, sample: ReuseSample) {
+        let estimates = &mut self.estimates;
+        let weight = estimates.weight(sample);
+        let Some(sum) = estimates.returned.get_mut(sample.bucket()) else {
+            return;
+        };
+
+        // In the meantime, the sums may have been halved, or replaced by those of a peer.
+        let moved = sum.min(weight * sample.returned_tokens as f32);
+        *sum -= moved;
+        estimates.returned[0] += moved;
+        estimates.count_update();
     }
 
     pub(crate) fn set_service_us(&mut self, us: u64) {
@@ -131,6 +165,12 @@ impl Estimates {
         self.updates = self.updates.wrapping_add(1);
     }
 
+    /// Returns the factor for a sample's tokens. A few huge prompts must not outweigh all others (I14).
+    fn weight(&self, sample: ReuseSample) -> f32 {
+        let tokens_max = (self.tokens * REQUEST_SHARE_MAX).max(REQUEST_TOKENS_UNLIMITED);
+        (tokens_max / sample.tokens as f32).min(1.0)
+    }
+
     /// Returns the horizon with the highest gain, or `None` if none gains enough. Keeping a token for `break_even_us`
     /// costs as much as computing it.
     fn protection(&self, break_even_us: f64, gain_min: f64) -> Option<Protection> {
@@ -175,7 +215,11 @@ mod tests {
         let mut set = ReuseHorizon::default();
         for turn in 0..100 {
             let returned_tokens = if turn % 10 == 0 { 0 } else { 950 };
-            set.record_request(1_000, returned_tokens, pause_us);
+            set.record_request(ReuseSample {
+                tokens: 1_000,
+                returned_tokens,
+                pause_us,
+            });
         }
         set
     }
@@ -197,6 +241,23 @@ mod tests {
         let mut of_unknown_size = after_pauses(300_000);
         of_unknown_size.conclude(&Tuning::DEFAULT, false, || None);
         assert_eq!(of_unknown_size.protection(), None);
+    }
+
+    #[test]
+    fn retracting_pauses_never_creates_returning_tokens() {
+        let sample = ReuseSample {
+            tokens: 1_000,
+            returned_tokens: 950,
+            pause_us: 30_000_000,
+        };
+        let mut set = after_pauses(sample.pause_us);
+        assert_eq!(protection(&mut set), None);
+
+        for _ in 0..1_000 {
+            set.retract_pause(sample);
+        }
+
+        assert_eq!(protection(&mut set), protection(&mut after_pauses(0)));
     }
 
     #[test]

@@ -55,6 +55,7 @@ use self::context::Context;
 use self::entry::Entry;
 pub(crate) use self::entry::OUTAGE_GRACE_US;
 pub(crate) use self::grant::{Grant, Reservation};
+pub(crate) use self::horizon::ReuseSample;
 use self::kv_budget::{KvBudget, refill_time_us};
 use self::offers::Offers;
 use self::queue::{HEAD_LEN, NewTicket, Opening, Publication, Queue, Round, Ticket, WorkerSet};
@@ -276,6 +277,11 @@ impl Scheduler {
             .reservations
             .on_first_token(reservation.id, now_us);
         self.admission.backoffs.on_success(tenant.id, worker.no());
+    }
+
+    /// Records that a request followed its previous turn at once, although its `sample` shows a pause.
+    pub(crate) fn on_immediate_return(&mut self, sample: ReuseSample) {
+        self.admission.horizon.retract_pause(sample);
     }
 
     /// Records a failed attempt. Call this before releasing its reservation.

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use covey_crdt::change::Touched;
 use covey_crdt::hash::BlockHash;
+use covey_prompt::Request;
 
 use crate::prediction::{LastHolders, grid};
 
@@ -21,6 +22,8 @@ const BRANCHES: usize = 1 << 13;
 const ENDS: usize = 1 << 16;
 /// The time resolution of an entry, about 66 ms.
 const TICK_US: u64 = 1 << 16;
+/// The time that a placement may take to reach the other gateways.
+const PLACEMENT_DELAY_US_MAX: u64 = 250_000;
 /// Branch counts are halved every `2^HALF_LIFE_BITS` ticks, which is about 17 s.
 const HALF_LIFE_BITS: u32 = 8;
 /// A prefix with this many recent uses is shared. Fewer uses may come from one conversation that resends a turn.
@@ -45,6 +48,8 @@ pub(crate) struct History {
     pub(crate) known_blocks: u32,
     /// The time since the known prefix was last used.
     pub(crate) pause_us: u64,
+    /// Whether that use was certainly the end of a response, rather than its first token.
+    is_after_response: bool,
 }
 
 /// The recent history of all prompts in the mesh. Only the mesh thread writes to it.
@@ -52,7 +57,7 @@ pub(crate) struct History {
 pub(crate) struct Prefixes {
     /// Each value is a decaying count, to which one use adds [`REPEATS_PER_USE`].
     branches: Entries<BRANCHES>,
-    /// Each value is the length of the chain's shared prefix, in blocks.
+    /// Each value is a packed [`End`].
     ends: Entries<ENDS>,
     pub(crate) holders: LastHolders,
 }
@@ -79,12 +84,15 @@ impl Prefixes {
         }
 
         let history = self.history(|depth| touched.hash(depth), touched.blocks(), held, now_us);
+        let end = End {
+            shared_blocks: history.shared_blocks,
+            is_after_response: touched.prompt_blocks < touched.blocks(),
+        };
         for hash in grid(touched.blocks(), GRID_BITS)
             .take(ENDS_PER_CHAIN)
             .filter_map(|depth| touched.hash(depth))
         {
-            self.ends
-                .set(hash, Entry::new(hash, now_us, history.shared_blocks));
+            self.ends.set(hash, Entry::new(hash, now_us, end.pack()));
         }
         history
     }
@@ -97,6 +105,25 @@ impl Prefixes {
             held_blocks,
             now_us,
         )
+    }
+
+    /// Returns whether the previous turn of a request ended at about `time_us`. Call this before placing its prompt.
+    pub(crate) fn previous_turn_ended_at(
+        &self,
+        request: &Request,
+        time_us: u64,
+        now_us: u64,
+    ) -> bool {
+        let history = self.lookup(request.prompt.key.chain(), 0, now_us);
+
+        // The placement may be the first token of a parallel stream with the same history.
+        if history.known_blocks == 0 || (request.is_stream && !history.is_after_response) {
+            return false;
+        }
+
+        let recorded_us = now_us.saturating_sub(history.pause_us);
+        let period = time_us.saturating_sub(TICK_US)..time_us + PLACEMENT_DELAY_US_MAX;
+        period.contains(&recorded_us)
     }
 
     /// Returns the history of a chain of `blocks` blocks. `hash_at` returns the block at a depth, counted from 1.
@@ -114,9 +141,11 @@ impl Prefixes {
             .take(PROBES_MAX)
             .find_map(|depth| Some((depth, self.ends.find(hash_at(depth)?)?)));
         if let Some((depth, entry)) = previous_end {
+            let end = End::unpack(entry.value());
             history.known_blocks = depth;
             history.pause_us = entry.age_ticks(now_us) * TICK_US;
-            history.shared_blocks = entry.value().min(blocks);
+            history.shared_blocks = end.shared_blocks.min(blocks);
+            history.is_after_response = end.is_after_response;
         }
 
         // If many prompts branch where this cache hit ends, the whole hit is a shared prefix.
@@ -149,6 +178,28 @@ impl Prefixes {
             Entry::new(BlockHash(old.0), now_us, count - weight)
         };
         self.branches.set(hash, new);
+    }
+}
+
+/// What the table of ends remembers about a chain.
+#[derive(Clone, Copy)]
+struct End {
+    /// The length of the chain's shared prefix.
+    shared_blocks: u32,
+    is_after_response: bool,
+}
+
+impl End {
+    /// Packs the fields into the 16-bit value of an [`Entry`].
+    fn pack(self) -> u32 {
+        self.shared_blocks.min(0x7fff) << 1 | u32::from(self.is_after_response)
+    }
+
+    const fn unpack(value: u32) -> Self {
+        Self {
+            shared_blocks: value >> 1,
+            is_after_response: value & 1 == 1,
+        }
     }
 }
 
