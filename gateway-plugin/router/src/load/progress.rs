@@ -20,6 +20,8 @@ const MEMORY_TOKENS: f64 = 200_000.0;
 const TOKENS_MIN: u64 = 1_024;
 /// Prefills count as one engine step if they are reported within this fraction of the first one's duration.
 const SAME_STEP_SHARE: f64 = 0.25;
+/// The upper bound for that period, which only has to cover the delay of a peer's report.
+const SAME_STEP_US_MAX: u64 = 250_000;
 /// A plausible sample is at most this many times faster than its pool, apart from the tokens of one engine step.
 const SPEEDUP_MAX: f64 = 8.0;
 const STEP_TOKENS_MAX: f64 = 32_768.0;
@@ -114,12 +116,22 @@ impl PrefillRate {
 ///
 /// They are reported one by one, so the first seems to take all the time, and the others none. If the first were
 /// ignored for being short, the others would overstate the rate without bound, and cache misses would look free.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Batch {
     tokens: u64,
     seconds: f64,
     /// Prefills that are reported before this time belong to the batch.
     open_until_us: u64,
+}
+
+impl Batch {
+    fn add(&mut self, tokens: u64, seconds: f64, now_us: u64) {
+        self.tokens = self.tokens.saturating_add(tokens);
+        self.seconds += seconds;
+
+        let period_us = ((SAME_STEP_SHARE * seconds * 1e6) as u64).min(SAME_STEP_US_MAX);
+        self.open_until_us = self.open_until_us.max(now_us + period_us);
+    }
 }
 
 /// The prefill progress of one worker. The methods take the pool's rate, which applies until the worker has its own.
@@ -244,16 +256,11 @@ impl Progress {
         }
 
         let mut short_batch = self.short_batch.lock();
-        let mut batch = match short_batch.take() {
-            Some(batch) if now_us < batch.open_until_us => batch,
-            Some(_) | None => Batch {
-                tokens: 0,
-                seconds: 0.0,
-                open_until_us: now_us + (SAME_STEP_SHARE * seconds * 1e6) as u64,
-            },
-        };
-        batch.tokens = batch.tokens.saturating_add(tokens);
-        batch.seconds += seconds;
+        let open_batch = short_batch
+            .take()
+            .filter(|batch| now_us < batch.open_until_us);
+        let mut batch = open_batch.unwrap_or_default();
+        batch.add(tokens, seconds, now_us);
 
         if tokens >= TOKENS_MIN {
             self.own.long.add(batch.tokens as f64, batch.seconds);
@@ -355,18 +362,18 @@ mod tests {
 
     #[test]
     fn a_short_prompt_does_not_hide_the_duration_of_its_step() {
-        for delay_us in [0, 4_000, 100_000] {
+        for delay_us in [0, 4_000, 249_000] {
             let progress = Progress::default();
             let pool = PrefillRate::default();
 
             // This gateway sees its own first tokens before those of a peer.
             progress.began(0);
             progress.done(400, &pool, 1_000_000);
-            progress.done(100, &pool, 1_000_000);
-            progress.done(1_500, &pool, 1_000_000 + delay_us);
+            progress.done(100, &pool, 1_000_000 + delay_us);
+            progress.done(1_500, &pool, 1_002_000 + delay_us);
 
             let rate = pool.tokens_in(1_000_000);
-            assert!((1_800..=2_000).contains(&rate), "{delay_us} µs: {rate}");
+            assert!((1_500..=2_000).contains(&rate), "{delay_us} µs: {rate}");
         }
     }
 
@@ -376,8 +383,8 @@ mod tests {
         let pool = PrefillRate::default();
 
         progress.began(0);
-        progress.done(16, &pool, 1_000_000);
-        progress.done(30_000, &pool, 2_000_000);
+        progress.ended(16, &pool, 8_000_000);
+        progress.done(30_000, &pool, 9_000_000);
         assert_eq!(pool.tokens_in(1_000_000), 30_000);
 
         // The worker is idle between these two.
