@@ -12,7 +12,7 @@ use crate::text::{list, plural};
 /// How long before an incident a change can be its cause. Large models take this long to load.
 const RELEVANT_MS: u64 = 600_000;
 /// A change can be noticed this long after its first effects.
-const NOTICE_MS: u64 = 15_000;
+pub(crate) const NOTICE_MS: u64 = 15_000;
 /// Changes of one kind within this time form one entry, so that a rollout does not fill the log.
 const MERGE_MS: u64 = 15_000;
 const ENTRIES_MAX: usize = 256;

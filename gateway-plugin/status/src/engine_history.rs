@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::changes::{ChangeKind, ChangeLog};
+use crate::changes::{ChangeKind, ChangeLog, NOTICE_MS};
 use crate::engine_reading::{CacheCounters, EngineReading};
 use crate::results::{MINUTE_MS, STEP_MS};
 use crate::worker::WorkerView;
@@ -28,6 +28,8 @@ pub(crate) struct EngineHistory {
 #[derive(Debug, Default)]
 struct Engine {
     pool: Option<String>,
+    /// The pool that the worker has left without a known restart, and when.
+    left_pool: Option<(String, u64)>,
     listed_ms: u64,
     reading: EngineReading,
     read_ms: u64,
@@ -59,14 +61,16 @@ impl EngineHistory {
 
         for worker in workers {
             let engine = self.engines.entry(worker.id.clone()).or_default();
-            if engine.observe(worker, now_ms) {
-                // The restart concerns the pool that the worker served before, even if it now serves another.
-                changes.record(
-                    ChangeKind::WorkerRestarted,
-                    engine.pool.as_deref(),
-                    &worker.id,
-                    now_ms,
-                );
+            engine
+                .left_pool
+                .take_if(|(_, left_ms)| now_ms - *left_ms > NOTICE_MS);
+
+            let has_restarted = engine.observe(worker, now_ms);
+            if has_restarted {
+                // The restart concerns the pool that the worker served before. Its new model may have been seen first.
+                let left_pool = engine.left_pool.take().map(|(pool, _)| pool);
+                let pool = left_pool.as_deref().or(engine.pool.as_deref());
+                changes.record(ChangeKind::WorkerRestarted, pool, &worker.id, now_ms);
             }
 
             if worker.pool.is_some() && worker.pool != engine.pool {
@@ -78,6 +82,9 @@ impl EngineHistory {
                         &worker.id,
                         now_ms,
                     );
+                }
+                if !has_restarted {
+                    engine.left_pool = engine.pool.take().map(|pool| (pool, now_ms));
                 }
                 engine.pool.clone_from(&worker.pool);
             }
@@ -184,5 +191,39 @@ impl Engine {
             Some((last_ms, sum)) if *last_ms == step_ms => *sum = sum.plus(increase),
             _ => self.cache_steps.push_back((step_ms, increase)),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the pools whose history shows a restart, if a worker's new model and boot ID appear at these seconds.
+    fn pools_with_restart(model_s: u64, boot_id_s: u64) -> Vec<&'static str> {
+        let mut history = EngineHistory::default();
+        let mut changes = ChangeLog::default();
+        let mut worker = WorkerView {
+            up: Some(true),
+            ..WorkerView::default()
+        };
+
+        for second in 0..100 {
+            let name = |changed_s| if second < changed_s { "old" } else { "new" };
+            worker.pool = Some(name(model_s).to_owned());
+            worker.engine.boot_id = Some(name(boot_id_s).to_owned());
+            history.update([&worker].into_iter(), &mut changes, second * 1_000);
+        }
+
+        let has_restart =
+            |pool: &&str| changes.preceded(ChangeKind::WorkerRestarted, pool, 100_000);
+        ["old", "new"].into_iter().filter(has_restart).collect()
+    }
+
+    #[test]
+    fn a_restart_with_another_model_concerns_the_old_pool_whichever_is_seen_first() {
+        for boot_id_s in [28, 30, 32] {
+            assert_eq!(pools_with_restart(30, boot_id_s), ["old"], "{boot_id_s}");
+        }
+        assert_eq!(pools_with_restart(30, 90), ["new"], "an unrelated restart");
     }
 }
