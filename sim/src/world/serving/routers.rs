@@ -152,7 +152,6 @@ impl World {
         for node in 0..self.slots.len() {
             self.tick_router(node);
         }
-        self.check_health();
         self.check_scheduling();
         self.poll_connections();
 
@@ -160,6 +159,10 @@ impl World {
         for (request_id, reply) in std::mem::take(&mut self.service().postponed) {
             self.reply(request_id, reply);
         }
+
+        // This must follow the replies. A gateway that has just resumed may read an old connection failure there, which
+        // the next check would mistake for a new one.
+        self.check_health();
 
         if self.has_arrivals() {
             self.start_sessions(TICK_US);
