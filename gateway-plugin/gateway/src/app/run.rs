@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use covey::{Covey, StartError};
 use covey_mesh_net::StartError as MeshError;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{sleep, timeout};
@@ -20,6 +20,10 @@ use crate::config::{ClientProtocol, Config, ConfigError, ConfigSource, flag_for_
 use crate::gateway::Gateway;
 use crate::http::listener::Listener;
 use crate::picker;
+
+/// How many connections may wait to be accepted. The kernel drops any others, and their clients retry only after a
+/// second. Tokio's default of 128 is too small for a batch of agents that start together.
+const LISTEN_BACKLOG: u32 = 4096;
 
 /// Why a gateway failed to start. Nothing is left running.
 #[derive(Debug, thiserror::Error)]
@@ -80,14 +84,12 @@ pub struct Running {
 /// # Errors
 /// [`RunError`] if an address is in use or the mesh cannot be started.
 pub async fn start(config: Config, source: ConfigSource) -> Result<Running, RunError> {
-    let client_socket = bind("listen", config.listen).await?;
+    let client_socket = bind("listen", config.listen)?;
     let health_socket = match config.protocol {
-        ClientProtocol::Picker { health_listen } => {
-            Some(bind("grpc_health_port", health_listen).await?)
-        }
+        ClientProtocol::Picker { health_listen } => Some(bind("grpc_health_port", health_listen)?),
         ClientProtocol::Gateway | ClientProtocol::Embedded => None,
     };
-    let admin_socket = bind("admin_listen", config.admin_listen).await?;
+    let admin_socket = bind("admin_listen", config.admin_listen)?;
     let covey = Covey::start(config.covey.clone()).map_err(RunError::Covey)?;
 
     // The bound addresses differ from the configured ones if a port is 0.
@@ -157,17 +159,25 @@ fn listener(gateway: &Gateway, stop: &watch::Sender<bool>) -> Listener {
     }
 }
 
-pub(crate) async fn bind(
-    setting: &'static str,
-    address: SocketAddr,
-) -> Result<TcpListener, RunError> {
-    TcpListener::bind(address)
-        .await
-        .map_err(|error| RunError::Listen {
-            setting,
-            address,
-            error,
-        })
+/// Listens on the address that `setting` contains.
+pub(crate) fn bind(setting: &'static str, address: SocketAddr) -> Result<TcpListener, RunError> {
+    open_socket(address).map_err(|error| RunError::Listen {
+        setting,
+        address,
+        error,
+    })
+}
+
+fn open_socket(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+
+    // A restarted gateway must not have to wait for the previous process's connections to time out.
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(LISTEN_BACKLOG)
 }
 
 impl Running {
@@ -315,4 +325,25 @@ pub async fn run(
         _ = interrupt.recv() => warn!("received a second signal: stopping immediately"),
     }
     Ok(())
+}
+
+// Other systems cap the backlog at 128 by default.
+#[cfg(test)]
+#[cfg(target_os = "linux")]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_burst_of_clients_can_connect_while_the_gateway_is_busy() -> io::Result<()> {
+        let listener = open_socket(([127, 0, 0, 1], 0).into())?;
+        let address = listener.local_addr()?;
+        let kernel_limit = std::fs::read_to_string("/proc/sys/net/core/somaxconn")?;
+        let kernel_limit: usize = kernel_limit.trim().parse().map_err(io::Error::other)?;
+
+        // Nothing is accepted, so every connection stays in the backlog, even after its client has closed it.
+        for _ in 0..kernel_limit.min(500) {
+            std::net::TcpStream::connect_timeout(&address, Duration::from_secs(30))?;
+        }
+        Ok(())
+    }
 }

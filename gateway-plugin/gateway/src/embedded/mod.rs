@@ -40,7 +40,7 @@ impl Embedded {
         let load = move || Config::new(&Settings::read(&path)?)?.into_embedded();
         let config = load()?;
 
-        let admin_socket = bind("admin_listen", config.admin_listen).await?;
+        let admin_socket = bind("admin_listen", config.admin_listen)?;
         let admin_address = admin_socket.local_addr().map_err(RunError::System)?;
         let covey = Covey::start(config.covey.clone()).map_err(RunError::Covey)?;
         let covey = Arc::new(covey.without_quarantine());
