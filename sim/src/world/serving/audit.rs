@@ -17,7 +17,7 @@ use covey_engine::BlockKey;
 use covey_router::workers::Worker;
 use covey_router::{Rejection, Router};
 
-use super::super::{Checks, World};
+use super::super::{Checks, Violation, World};
 use super::exchange::{Exchange, token_key};
 use crate::check::invariants::i14_shedding::Timeouts;
 use crate::check::invariants::{Published, Query, QueueOccupancy, Unrouted, check_unrouted};
@@ -34,6 +34,8 @@ const LOST_US: u64 = 30_000_000;
 pub(super) struct Audit {
     /// The waiting and running requests, by ID.
     requests: BTreeMap<usize, RequestState>,
+    /// The number of times that a request was polled and had to wait. It orders the polls within one instant.
+    polls: u64,
     /// Maps each engine block key to the hash that gateways use. Never iterated, so hash order cannot affect a run.
     pub(super) mesh_hashes: HashMap<BlockKey, BlockHash>,
     /// The number of engine crashes that requests have caused.
@@ -69,7 +71,14 @@ impl Audit {
 /// The state of a request.
 enum RequestState {
     /// The request is waiting at a gateway.
-    Waiting { node: usize, kind: WaitList },
+    Waiting {
+        node: usize,
+        kind: WaitList,
+        /// The value of [`Audit::polls`] when the request was last polled.
+        last_poll: u64,
+        /// The first poll of another request after which this one was awake. That poll may have pushed it out.
+        woken_by_poll: Option<u64>,
+    },
     /// The request is running on a worker. `incarnation` is the worker's cache lifetime as the gateway knew it then.
     Sent {
         worker: WorkerId,
@@ -86,6 +95,26 @@ enum WaitList {
     Queue,
     /// The list of requests that are waiting for a worker to appear.
     Workers,
+}
+
+/// Which waiting requests count towards the occupancy of a wait list.
+#[derive(Clone, Copy)]
+struct Counted {
+    /// Whether to count those that were woken, but not yet polled.
+    includes_woken: bool,
+    /// Requests that were polled later than this are left out. See [`Audit::polls`].
+    until_poll: u64,
+}
+
+impl Counted {
+    const ALL: Self = Self {
+        includes_woken: true,
+        until_poll: u64::MAX,
+    };
+    const ASLEEP: Self = Self {
+        includes_woken: false,
+        ..Self::ALL
+    };
 }
 
 impl World {
@@ -142,8 +171,8 @@ impl World {
         let needs_headroom = model.is_some_and(|model| model.pool().waiting_for_headroom() > 0);
 
         // The occupancy excludes this request.
-        let [queue, workers] = self.occupancy(request_id, node, router, false);
-        let with_woken = self.occupancy(request_id, node, router, true);
+        let [queue, workers] = self.occupancy(request_id, node, router, Counted::ASLEEP);
+        let with_woken = self.occupancy(request_id, node, router, Counted::ALL);
         let (kind, occupancy) = if exchange.is_some_and(Exchange::is_queued) {
             (WaitList::Queue, queue)
         } else {
@@ -153,8 +182,8 @@ impl World {
 
         // Only check new entries. A request keeps its place even if a new pool appears and the limits shrink.
         if let Some(RequestState::Waiting { kind: previous, .. }) =
-            self.service().audit.requests.get(&request_id)
-            && *previous == kind
+            self.record_poll(request_id, node, kind)
+            && previous == kind
         {
             return;
         }
@@ -176,9 +205,80 @@ impl World {
                 self.increment_counter("key-passed-flood");
             }
         }
+    }
 
-        let requests = &mut self.service().audit.requests;
-        requests.insert(request_id, RequestState::Waiting { node, kind });
+    /// Records that a polled request waits, and which other requests are now awake. Returns its previous state.
+    fn record_poll(
+        &mut self,
+        request_id: usize,
+        node: usize,
+        kind: WaitList,
+    ) -> Option<RequestState> {
+        let service = self.service();
+        let audit = &mut service.audit;
+        audit.polls += 1;
+
+        for (other, state) in &mut audit.requests {
+            if let RequestState::Waiting { woken_by_poll, .. } = state
+                && let Some(exchange) = &service.in_flight[other].exchange
+                && exchange.is_woken()
+            {
+                woken_by_poll.get_or_insert(audit.polls);
+            }
+        }
+
+        let state = RequestState::Waiting {
+            node,
+            kind,
+            last_poll: audit.polls,
+            woken_by_poll: None,
+        };
+        audit.requests.insert(request_id, state)
+    }
+
+    /// Checks a request's removal from a wait list. The request only learns of it when it is polled, so the requests
+    /// that have joined the list in between do not count.
+    fn check_pushed_out(
+        &self,
+        request_id: usize,
+        node: usize,
+        router: &Router,
+        kind: WaitList,
+    ) -> Option<Violation> {
+        let until_poll = match self.serving().audit.requests.get(&request_id) {
+            Some(RequestState::Waiting {
+                woken_by_poll: Some(poll),
+                ..
+            }) => *poll,
+            Some(_) | None => u64::MAX,
+        };
+        let occupancy = self.contested_occupancy(request_id, node, router, until_poll);
+        occupancy[kind as usize].check_pushed_out(self.slots[node].name.as_str())
+    }
+
+    /// Like [`Self::occupancy`] for all requests up to a poll, but finds the heaviest tenant among those asleep.
+    ///
+    /// A woken request that waited for a cold start occupies its place until it is polled, but cannot be pushed out.
+    fn contested_occupancy(
+        &self,
+        request_id: usize,
+        node: usize,
+        router: &Router,
+        until_poll: u64,
+    ) -> [QueueOccupancy; 2] {
+        let count = |includes_woken| {
+            let counted = Counted {
+                includes_woken,
+                until_poll,
+            };
+            self.occupancy(request_id, node, router, counted)
+        };
+
+        let mut occupancy = count(true);
+        for (list, asleep) in occupancy.iter_mut().zip(count(false)) {
+            list.occupied_by_heaviest = asleep.occupied_by_heaviest;
+        }
+        occupancy
     }
 
     /// Checks that the router had a valid reason to reject a request.
@@ -207,27 +307,19 @@ impl World {
         }
 
         if *rejection == Rejection::QueueFull {
-            // Include woken requests: one that waited for a cold start occupies its place until it is polled again.
-            let mut occupancy = self.occupancy(request_id, node, router, true);
-            // A woken request cannot be pushed out, however.
-            for (list, remaining) in occupancy
-                .iter_mut()
-                .zip(self.occupancy(request_id, node, router, false))
-            {
-                list.occupied_by_heaviest = remaining.occupied_by_heaviest;
-            }
+            let occupancy = self.contested_occupancy(request_id, node, router, u64::MAX);
+            let check_pushed_out = |kind| self.check_pushed_out(request_id, node, router, kind);
 
             let name = self.slots[node].name.as_str();
             let state = self.serving().audit.requests.get(&request_id);
-            let [queue, waiting_room] = occupancy;
             let (violation, counter) = match state {
                 Some(RequestState::Waiting {
                     kind: WaitList::Queue,
                     ..
-                }) => (queue.check_pushed_out(name), "request-pushed-out"),
+                }) => (check_pushed_out(WaitList::Queue), "request-pushed-out"),
                 // A request from the waiting room was either pushed out of it, or refused by its pool's queue.
                 Some(RequestState::Waiting { .. })
-                    if waiting_room.check_pushed_out(name).is_none() =>
+                    if check_pushed_out(WaitList::Workers).is_none() =>
                 {
                     (None, "request-pushed-out")
                 }
@@ -399,14 +491,12 @@ impl World {
 
     /// Returns the occupancy of a gateway's two wait lists, indexed by [`WaitList`] and excluding the given request.
     /// `occupied` counts all requests, and `own` counts those from the same tenant.
-    ///
-    /// `include_woken` also counts queued requests that were woken but not yet polled.
     fn occupancy(
         &self,
         request_id: usize,
         node: usize,
         router: &Router,
-        include_woken: bool,
+        counted: Counted,
     ) -> [QueueOccupancy; 2] {
         let service = self
             .service
@@ -436,6 +526,8 @@ impl World {
             let RequestState::Waiting {
                 node: waiting_at,
                 kind,
+                last_poll,
+                ..
             } = *state
             else {
                 continue;
@@ -443,13 +535,15 @@ impl World {
 
             let request = &service.in_flight[&other];
             let is_woken = request.exchange.as_ref().is_some_and(Exchange::is_woken);
+            let is_counted =
+                (counted.includes_woken || !is_woken) && last_poll <= counted.until_poll;
             // After a graceful restart, the request waits at the previous router.
             let is_at_this_gateway = waiting_at == node && request.node == Some(node);
             let is_in_same_queue = self.requested_model(other) == self.requested_model(request_id);
 
             if other != request_id
                 && is_at_this_gateway
-                && (include_woken || !is_woken)
+                && is_counted
                 && (kind == WaitList::Workers || is_in_same_queue)
             {
                 let entries = entries_by_tenant
