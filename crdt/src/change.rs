@@ -126,6 +126,14 @@ pub enum Change {
     },
     /// A placement from a gateway's log was applied. This change serves traffic statistics, and lookups can ignore it.
     Touched(Box<Touched>),
+    /// An op removed a worker's older placements, because they were idle or because the engine cleared its cache.
+    /// Earlier changes already removed the coverage, so lookups can ignore this change.
+    Expired {
+        /// The worker.
+        worker: WorkerId,
+        /// The op removed all placements that were at least this old when it was published.
+        age_ms: u64,
+    },
     /// A holder whose worker has a [`Layout`] gained or lost a range of blocks.
     ///
     /// Blocks beyond a gap matter for such workers: a sliding window or a checkpoint does not need all earlier blocks,

@@ -38,7 +38,7 @@ use crate::lane::LaneId;
 use crate::lattice::Merged;
 use crate::limits::WORKERS_MAX;
 use crate::mutant;
-use crate::op::{Op, Touch};
+use crate::op::{Op, Touch, WatermarkRaise};
 use crate::table::SortedTable;
 use crate::timestamp::{Timestamp, Watermark};
 
@@ -73,12 +73,7 @@ impl Replica {
                 None if self.is_obsolete(touch) => Merged::Unchanged,
                 None => return Err(ApplyError::Unresolved(touch.tip)),
             },
-            Op::Watermark(raise) => self.raise_watermark(
-                &raise.worker,
-                &raise.keyspace,
-                &raise.incarnation,
-                raise.watermark,
-            ),
+            Op::Watermark(raise) => self.apply_watermark(raise),
             Op::Worker(update) => {
                 let record = WorkerRecord {
                     incarnation: update.incarnation.clone(),
@@ -138,6 +133,25 @@ impl Replica {
         self.update_placed(worker, keyspace, incarnation, |placed, shared| {
             placed.touch(shared, end, timestamp)
         })
+    }
+
+    /// Applies a watermark op. If it is new and concerns a KV cache, also emits [`Change::Expired`].
+    fn apply_watermark(&mut self, raise: &WatermarkRaise) -> Merged {
+        let merged = self.raise_watermark(
+            &raise.worker,
+            &raise.keyspace,
+            &raise.incarnation,
+            raise.watermark,
+        );
+
+        if merged == Merged::Changed && raise.keyspace.is_kv_cache() {
+            let cutoff_ms = raise.watermark.timestamp.hlc.ms();
+            self.shared.changes.push(Change::Expired {
+                worker: raise.worker.clone(),
+                age_ms: raise.timestamp.hlc.ms().saturating_sub(cutoff_ms),
+            });
+        }
+        merged
     }
 
     /// Raises a worker's watermark in one keyspace, which evicts all placed blocks at or below it.

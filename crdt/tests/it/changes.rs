@@ -103,6 +103,7 @@ impl Mirror {
                 assert_eq!(known.unwrap_or(0), before);
                 assert_ne!(before, blocks, "a change without effect");
             }
+            Change::Expired { .. } => {}
             Change::Touched(touched) => assert!(touched.held_blocks <= touched.blocks()),
             Change::Ages { slot, .. } => assert!(self.holders.contains_key(&slot)),
             Change::Worker(view) => {

@@ -265,6 +265,7 @@ impl Mirror {
             Change::Worker(_)
             | Change::Ages { .. }
             | Change::Touched(_)
+            | Change::Expired { .. }
             | Change::Span { .. }
             | Change::Layout { .. }
             | Change::Unused { .. }

@@ -124,7 +124,7 @@ pub struct Router {
     owners: Arc<Owners>,
     responses: Arc<Keyspace>,
     prefixes: Arc<Prefixes>,
-    pending: PendingPrompts,
+    pending: Arc<PendingPrompts>,
     quarantine: Arc<Quarantine>,
     self_checks: SelfChecks,
     /// Earliest time at which a request can cause the next round of probes.
@@ -179,7 +179,7 @@ impl Router {
             demands: Arc::default(),
             responses: Arc::new(responses.expect("a valid size")),
             prefixes: Arc::new(Prefixes::new()),
-            pending: PendingPrompts::default(),
+            pending: Arc::default(),
             self_checks: SelfChecks::default(),
             next_round_us: AtomicU64::new(0),
             mesh_events: Arc::default(),

@@ -309,6 +309,7 @@ impl ContentRecord {
             | Change::CoveredPrefix { .. }
             | Change::Ages { .. }
             | Change::Touched(_)
+            | Change::Expired { .. }
             | Change::Span { .. }
             | Change::Layout { .. }
             | Change::Feed { .. }

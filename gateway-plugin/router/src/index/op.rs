@@ -94,7 +94,10 @@ impl Op {
     /// does not affect lookups.
     pub(super) fn from_change(change: Change, workers: &Fleet) -> Option<Self> {
         Some(match change {
-            Change::Unused { .. } | Change::RunMerged { .. } | Change::Touched(_) => return None,
+            Change::Unused { .. }
+            | Change::RunMerged { .. }
+            | Change::Touched(_)
+            | Change::Expired { .. } => return None,
 
             Change::Run { run, start, hashes } => Self::Run { run, start, hashes },
             Change::RunFreed { run } => Self::RunFreed { run },

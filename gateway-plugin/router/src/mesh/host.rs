@@ -27,9 +27,12 @@ use crate::prediction::curves;
 use crate::probes::Owners;
 use crate::quarantine::Quarantine;
 use crate::scheduler;
-use crate::scoring::{AFTER_PLACEMENT_US, Prefixes};
+use crate::scoring::{AFTER_PLACEMENT_US, PendingPrompts, Prefixes};
 use crate::tenants::Accounts;
 use crate::workers::{Drain, Fleet, Role, Worker};
+
+/// How long peers may take to withdraw their pending prompts after a cache reset: one tick, plus propagation delay.
+const WITHDRAWAL_US: u64 = 100_000;
 
 /// The host of one mesh node.
 ///
@@ -41,6 +44,7 @@ pub struct MeshHost {
     fleet: Arc<Fleet>,
     view: Arc<View>,
     prefixes: Arc<Prefixes>,
+    pending: Arc<PendingPrompts>,
     registers: Arc<Registers>,
     accounts: Arc<Accounts>,
     owners: Arc<Owners>,
@@ -83,6 +87,7 @@ impl MeshHost {
             fleet: Arc::clone(&router.fleet),
             view: Arc::clone(&router.link.view),
             prefixes: Arc::clone(&router.prefixes),
+            pending: Arc::clone(&router.pending),
             events: Arc::clone(&router.mesh_events),
             subscriptions,
             clock: router.clock.clone(),
@@ -114,6 +119,8 @@ impl MeshHost {
             self.feed_changed(worker, feed.as_deref());
         } else if let Change::Worker(record) = &change {
             self.worker_changed(record);
+        } else if let Change::Expired { worker, age_ms } = &change {
+            self.placements_expired(worker, *age_ms);
         }
 
         self.writer.changed(change);
@@ -138,6 +145,23 @@ impl MeshHost {
         }
 
         curves::record(touched, &self.fleet.peek(), &self.index, now_us);
+    }
+
+    /// Withdraws the pending prompts that a worker has already computed, if it lost even its newest placements. That
+    /// happens on a cache reset, whichever gateway observed it.
+    fn placements_expired(&self, id: &WorkerId, age_ms: u64) {
+        if age_ms >= AFTER_PLACEMENT_US / 1_000 {
+            return;
+        }
+        let Some(worker) = self.fleet.find(id) else {
+            return;
+        };
+
+        let now_us = self.clock.now_us();
+        worker.record_lost_cache(now_us + WITHDRAWAL_US);
+        self.pending.lock().end_early(worker.no(), now_us);
+        // The tick removes the prompts and tells the peers.
+        self.fleet.tick_wanted.raise();
     }
 
     /// Handles a change in a worker's replicated feed of KV events.

@@ -89,12 +89,12 @@ impl Table {
     }
 
     /// Returns the workers at which this gateway or a peer has a pending prefix of `chain`. Peers' prompts are ignored
-    /// at workers for which `has_restarted` returns `true`.
+    /// at workers for which `has_lost_cache` returns `true`.
     pub(crate) fn lookup(
         &self,
         chain: &[BlockHash],
         index: &IndexSnapshot,
-        has_restarted: impl Fn(WorkerNo) -> bool,
+        has_lost_cache: impl Fn(WorkerNo) -> bool,
     ) -> Overlap {
         let mut overlap = Overlap::default();
         if self.by_hash.is_empty() && !index.has_pending() {
@@ -108,7 +108,7 @@ impl Table {
                 }
             }
             for worker in index.pending_at(hash) {
-                if !has_restarted(worker) {
+                if !has_lost_cache(worker) {
                     overlap.push(depth, worker);
                 }
             }
@@ -174,6 +174,21 @@ impl Table {
         {
             prompts.entries[position].until_us = Some(until_us);
             self.deadlines.insert((until_us, worker, id));
+        }
+    }
+
+    /// Makes a worker's prompts expire at `now_us`, except those that are in flight and have no placement yet.
+    pub(crate) fn end_early(&mut self, worker: WorkerNo, now_us: u64) {
+        let Some(prompts) = self.by_worker.get_mut(&worker) else {
+            return;
+        };
+
+        for entry in &mut prompts.entries {
+            if let Some(until_us) = &mut entry.until_us {
+                self.deadlines.remove(&(*until_us, worker, entry.id));
+                self.deadlines.insert((now_us, worker, entry.id));
+                *until_us = now_us;
+            }
         }
     }
 

@@ -427,12 +427,12 @@ fn look_up<'a>(
     }
 
     let _span = debug_span!(target: "covey::decision", "lookup").entered();
-    let has_restarted = |no| {
+    let has_lost_cache = |no| {
         let fleet = router.fleet.peek();
         let now_us = router.clock.now_us();
         fleet
             .worker(no)
-            .is_some_and(|worker| worker.has_just_restarted(now_us))
+            .is_some_and(|worker| worker.has_just_lost_cache(now_us))
     };
     let settings = workers.model.pool().reuse_settings();
     Ok(Lookups::new(
@@ -440,7 +440,7 @@ fn look_up<'a>(
         workers.index,
         settings,
         &router.pending,
-        has_restarted,
+        has_lost_cache,
     ))
 }
 

@@ -39,19 +39,19 @@ impl<'a> Lookups<'a> {
     /// Looks up a prompt in the index and in this gateway's pending prompts.
     ///
     /// Peers announce pending prompts without an incarnation, so theirs are ignored at workers that have just
-    /// restarted.
+    /// restarted or cleared their cache.
     pub(crate) fn new(
         prompt: &Prompt,
         index: &'a IndexSnapshot,
         settings: &ReuseSettings,
         own: &PendingPrompts,
-        has_restarted: impl Fn(WorkerNo) -> bool,
+        has_lost_cache: impl Fn(WorkerNo) -> bool,
     ) -> Self {
         let key = &prompt.key;
         let stored = prompt
             .engine_key()
             .map(|key| index.reuse(key.keyspace(), key.chain(), key.length().units(), settings));
-        let pending = own.lock().lookup(key.chain(), index, has_restarted);
+        let pending = own.lock().lookup(key.chain(), index, has_lost_cache);
 
         Self {
             placed: index.lookup_in(Coverage::Placed, key.keyspace(), key.chain()),

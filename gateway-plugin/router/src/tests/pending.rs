@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use covey_crdt::change::Change;
 use covey_mesh::limits::{PENDING_HASHES_MAX, PENDING_HASHES_PER_WORKER_MAX};
 
 use super::*;
@@ -112,6 +113,52 @@ fn a_restart_or_a_reset_ends_the_pending_prompts_of_its_worker() {
         .probes()
         .record_cache_reset(&worker(&rig.router, "a"));
     assert_eq!(pending_tokens(&rig, &key), 0);
+}
+
+/// Hazard: only one gateway reads the engine's KV events. The others learn of a reset through the replica.
+#[test]
+fn a_replicated_reset_ends_all_pending_prompts_that_are_not_in_flight() {
+    let mut rig = Rig::with_workers(Policy::CacheAware, &["a"]);
+    let keys = [1, 2, 3].map(|nth| key(&prompt(nth)));
+    let [completed, aborted, in_flight] = keys.each_ref().map(|key| rig.route(key));
+    completed.finish(End::Completed);
+    drop(aborted);
+    rig.wait_ms(10);
+    assert_eq!(rig.router.pending_prompts().current, 3);
+
+    let worker = in_flight.worker().id().clone();
+    rig.router.link.submit(Local::Reset { worker });
+    rig.wait_ms(10);
+
+    assert_eq!(rig.router.pending_prompts().current, 1);
+    assert_eq!(keys.map(|key| pending_tokens(&rig, &key)), [0, 0, 399]);
+}
+
+#[test]
+fn only_a_reset_briefly_hides_the_pending_prompts_of_peers() {
+    let mut rig = Rig::with_workers(Policy::CacheAware, &["a"]);
+    let key = key(&prompt(1));
+    let mut lease = rig.route(&key);
+    let (worker, hashes) = rig.host.sample_pending().remove(0);
+    lease.responded(400);
+    drop(lease);
+    rig.host.on(Output::Pending {
+        replica_id: ReplicaId(7),
+        worker: worker.clone(),
+        hashes,
+    });
+
+    // The first expiry removes idle placements, and the second one is a reset.
+    for (age_ms, expected) in [(600_000, 399), (0, 0)] {
+        let worker = worker.clone();
+        rig.host
+            .on(Output::Changed(Change::Expired { worker, age_ms }));
+        rig.wait_ms(10);
+        assert_eq!(pending_tokens(&rig, &key), expected, "{age_ms} ms");
+    }
+
+    rig.wait_ms(100);
+    assert_eq!(pending_tokens(&rig, &key), 399);
 }
 
 #[test]

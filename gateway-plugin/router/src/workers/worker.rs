@@ -63,8 +63,8 @@ pub struct Worker {
     pub(crate) corrections: Corrections,
     /// The latest incarnation counter in the mesh, or 0 if there is none yet.
     incarnation: AtomicU64,
-    /// Until this time, peers may still announce pending prompts that were sent to the previous incarnation.
-    restarted_until_us: AtomicU64,
+    /// Until this time, peers may still announce pending prompts that were sent before a restart or a cache reset.
+    lost_cache_until_us: AtomicU64,
     reported: Mutex<Reported>,
     detector: Mutex<Detector>,
     /// The time of the latest observation in `detector`.
@@ -130,7 +130,7 @@ impl Worker {
             feed_lag: FeedLag::default(),
             corrections: Corrections::new(id_hash),
             incarnation: AtomicU64::new(0),
-            restarted_until_us: AtomicU64::new(0),
+            lost_cache_until_us: AtomicU64::new(0),
             reported: Mutex::default(),
             detector: Mutex::default(),
             observed_us: AtomicU64::new(0),
@@ -394,19 +394,26 @@ impl Worker {
         now_us < self.reported.lock().disputed_until_us
     }
 
-    /// Records the worker's incarnation in the mesh. If it changed, [`Self::has_just_restarted`] holds until
+    /// Records the worker's incarnation in the mesh. If it changed, [`Self::has_just_lost_cache`] holds until
     /// `until_us`.
     pub(crate) fn record_incarnation(&self, incarnation: &Incarnation, until_us: u64) {
         let before = self
             .incarnation
             .swap(incarnation.counter, Ordering::Relaxed);
         if before > 0 && before != incarnation.counter {
-            self.restarted_until_us.store(until_us, Ordering::Relaxed);
+            self.record_lost_cache(until_us);
         }
     }
 
-    pub(crate) fn has_just_restarted(&self, now_us: u64) -> bool {
-        now_us < self.restarted_until_us.load(Ordering::Relaxed)
+    /// Records a restart or a cache reset. [`Self::has_just_lost_cache`] then holds at least until `until_us`.
+    pub(crate) fn record_lost_cache(&self, until_us: u64) {
+        self.lost_cache_until_us
+            .fetch_max(until_us, Ordering::Relaxed);
+    }
+
+    /// Returns whether peers may still announce pending prompts that the worker has lost.
+    pub(crate) fn has_just_lost_cache(&self, now_us: u64) -> bool {
+        now_us < self.lost_cache_until_us.load(Ordering::Relaxed)
     }
 
     /// Returns the prefill rate of the worker's pool.

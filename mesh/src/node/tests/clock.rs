@@ -106,6 +106,7 @@ fn indexed(net: &Net, nth: usize) -> (usize, usize, usize) {
             Change::CoveredPrefix { .. }
             | Change::Ages { .. }
             | Change::Touched(_)
+            | Change::Expired { .. }
             | Change::Span { .. }
             | Change::Layout { .. }
             | Change::Unused { .. }
