@@ -53,6 +53,7 @@ impl Touched {
 
     /// Returns the hash of the block at `depth`, counted from 1, or `None` if the chain has no such block.
     #[must_use]
+    #[inline]
     pub fn hash(&self, depth: u32) -> Option<BlockHash> {
         let (depths, hashes) = self.runs.iter().find(|(depths, _)| depths.start < depth)?;
         (depth <= depths.end).then(|| hashes[(depth - depths.start - 1) as usize])

@@ -71,6 +71,7 @@ impl PromptLength {
     /// Engines always recompute the last token. In a token keyspace, the engine's block size is known, so the whole
     /// block that contains this token is excluded.
     #[must_use]
+    #[inline]
     pub fn reusable_tokens(self, blocks: u32) -> u64 {
         let blocks = u64::from(blocks);
         let block_units = u64::from(self.block_units);

@@ -109,6 +109,7 @@ impl Step {
 
     /// Returns whether the step contains the worker.
     #[must_use]
+    #[inline]
     pub fn contains(&self, worker: WorkerNo) -> bool {
         match (&self.workers, &self.local_ids) {
             (StepWorkers::One(local_id), _) => local_id.0 == worker.0,

@@ -81,6 +81,7 @@ impl<'a> ReuseLookup<'a> {
 
     /// Returns the predicted cache hit at `worker`.
     #[must_use]
+    #[inline]
     pub fn for_worker(&self, worker: WorkerNo) -> Reuse {
         let Some(lanes) = self.lanes.get(worker) else {
             // A worker with a single cache reuses its whole cached prefix.
