@@ -140,12 +140,13 @@ fn only_a_reset_briefly_hides_the_pending_prompts_of_peers() {
     let key = key(&prompt(1));
     let mut lease = rig.route(&key);
     let (worker, hashes) = rig.host.sample_pending().remove(0);
+    let sorted: BTreeSet<_> = hashes.iter().copied().collect();
     lease.responded(400);
     drop(lease);
     rig.host.on(Output::Pending {
         replica_id: ReplicaId(7),
         worker: worker.clone(),
-        hashes,
+        hashes: sorted.into_iter().collect(),
     });
 
     // The first expiry removes idle placements, and the second one is a reset.
