@@ -35,6 +35,10 @@ impl QueueOccupancy {
         self.occupied + reserved + self.occupied_by_named_tenant < self.limit
     }
 
+    const fn occupied_by_others(self) -> usize {
+        self.occupied - self.occupied_by_tenant
+    }
+
     /// Returns whether taking an entry from the heaviest tenant would make the two tenants more equal.
     const fn may_push_out(self) -> bool {
         self.occupied_by_heaviest > self.occupied_by_tenant + 1
@@ -54,7 +58,14 @@ impl QueueOccupancy {
     /// Checks that gateway `name` was right to queue the request. `before` still includes any entry that was pushed out.
     #[must_use]
     pub fn check_granted(self, before: Self, name: &str) -> Option<Violation> {
-        let has_pushed_out = self.occupied < before.occupied && before.may_push_out();
+        let has_other_tenant_lost = self.occupied_by_others() < before.occupied_by_others();
+
+        // Several requests can be pushed out in one instant. Those that this tenant has lost no longer count against it.
+        let before = Self {
+            occupied_by_tenant: self.occupied_by_tenant,
+            ..before
+        };
+        let has_pushed_out = has_other_tenant_lost && before.may_push_out();
         if self.is_within_fair_share() || has_pushed_out {
             return None;
         }
@@ -148,6 +159,13 @@ mod tests {
         assert!(places(8, 2).check_granted(places(8, 2), "gw-0").is_some());
         assert_eq!(places(8, 5).check_pushed_out("gw-0"), None);
         assert!(places(8, 2).check_pushed_out("gw-0").is_some());
+    }
+
+    #[test]
+    fn a_tenant_that_just_lost_an_entry_may_only_push_out_a_heavier_tenant() {
+        assert_eq!(places(7, 3).check_granted(places(9, 4), "gw-0"), None);
+        assert!(places(6, 3).check_granted(places(8, 4), "gw-0").is_some());
+        assert!(places(6, 2).check_granted(places(7, 3), "gw-0").is_some());
     }
 
     #[test]

@@ -9,6 +9,8 @@ use super::Violation;
 
 /// The time for three scrapes at the longest regular interval, and for their results to reach every gateway.
 pub(crate) const CORRECTION_US: u64 = 11_000_000;
+/// How long a queue must stand still to count as stalled.
+const STALL_US: u64 = CORRECTION_US / 2;
 
 /// An amount of work on one worker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -63,9 +65,51 @@ impl RecentLoad {
     }
 }
 
+/// Tracks whether an engine's queue stands still, because long requests occupy all of its capacity.
+///
+/// The metrics then cannot tell which of several gateways' non-streaming requests are running. A waiting request must
+/// keep its estimate, so they all do. That wastes no capacity, because the engine has none left.
+#[derive(Debug, Default)]
+pub(crate) struct QueueProgress {
+    prompt_tokens: u64,
+    /// When the queue was last empty, or the engine last finished a prefill.
+    advanced_us: u64,
+    stalled_us: Option<u64>,
+}
+
+impl QueueProgress {
+    /// Records the engine's state. `prompt_tokens` is its counter of prefilled prompts.
+    pub(crate) const fn record(&mut self, is_empty: bool, prompt_tokens: u64, now_us: u64) {
+        if is_empty || prompt_tokens != self.prompt_tokens {
+            self.prompt_tokens = prompt_tokens;
+            self.advanced_us = now_us;
+        } else if now_us - self.advanced_us >= STALL_US {
+            self.stalled_us = Some(now_us);
+        }
+    }
+
+    /// Returns whether the queue stood still during the last [`CORRECTION_US`].
+    pub(crate) fn has_stalled(&self, now_us: u64) -> bool {
+        self.stalled_us
+            .is_some_and(|at_us| now_us < at_us + CORRECTION_US)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_queue_that_neither_empties_nor_advances_is_stalled() {
+        let mut queue = QueueProgress::default();
+        queue.record(true, 0, STALL_US);
+        queue.record(false, 50, 2 * STALL_US);
+        assert!(!queue.has_stalled(2 * STALL_US));
+
+        queue.record(false, 50, 3 * STALL_US);
+        assert!(queue.has_stalled(3 * STALL_US));
+        assert!(!queue.has_stalled(3 * STALL_US + CORRECTION_US));
+    }
 
     #[test]
     fn an_estimate_must_follow_the_recent_metrics() {

@@ -15,7 +15,7 @@ use super::exchange::Exchange;
 use super::requests::InFlight;
 use crate::check::invariants::i16_limits::ReferenceBucket;
 use crate::check::invariants::i16_queues::{Circumstance, QueueWait};
-use crate::check::invariants::i17_estimates::{CORRECTION_US, RecentLoad, Size};
+use crate::check::invariants::i17_estimates::{CORRECTION_US, QueueProgress, RecentLoad, Size};
 use crate::check::invariants::i18_reservations::{self, Grant};
 use crate::check::invariants::i19_local_faults::{
     self, AGREEMENT_US, EJECTION_US_MAX, IdleWorker, QuarantineAgreement, UsageAgreement,
@@ -45,6 +45,7 @@ pub(super) struct Monitor {
     idle_workers: BTreeMap<(usize, usize), IdleWorker>,
     quarantines: QuarantineAgreement,
     engine_loads: BTreeMap<usize, RecentLoad>,
+    engine_queues: BTreeMap<usize, QueueProgress>,
     /// When each worker last had a request that looks larger than it is.
     misled_us: BTreeMap<usize, u64>,
     /// The queued requests that no worker has received yet, by ID.
@@ -437,6 +438,10 @@ impl World {
                     .entry(worker)
                     .or_default()
                     .record(load, now_us);
+
+                let stats = engine.stats();
+                let queue = service.monitor.engine_queues.entry(worker).or_default();
+                queue.record(stats.waiting == 0, stats.prompt_tokens, now_us);
             }
         }
     }
@@ -494,6 +499,15 @@ impl World {
             return None;
         }
 
+        let has_stalled = self
+            .monitor()
+            .engine_queues
+            .get(&worker)?
+            .has_stalled(self.now_us);
+        let is_shared = self
+            .attempts_on(worker)
+            .any(|request| request.node != Some(node));
+
         let mut unverified = Size::default();
         for request in self
             .attempts_on(worker)
@@ -501,6 +515,11 @@ impl World {
         {
             if self.is_measured(request) {
                 unverified.sequences += 1;
+
+                // For all that the gateway knows, this request could be the one that waits.
+                if has_stalled && is_shared && !request.sent.is_stream {
+                    unverified.kv_tokens += request.exchange.as_ref()?.decision()?.prompt_tokens;
+                }
             } else {
                 let sequences =
                     u64::from(service.clients.plan(&request.sent).form.claimed_sequences());
