@@ -21,13 +21,15 @@ use super::super::{Checks, Violation, World};
 use super::exchange::{Exchange, token_key};
 use crate::check::invariants::i14_shedding::Timeouts;
 use crate::check::invariants::{Published, Query, QueueOccupancy, Unrouted, check_unrouted};
-use crate::scenario::{Fault, WorkerRole};
+use crate::scenario::{Fault, PathFault, WorkerRole};
 use crate::workload::{MODEL, RequestForm};
 
 /// Number of recent requests whose chains the checks look up.
 const QUERIES: usize = 4;
 /// In-flight requests are considered lost if all engines have been idle for this long.
 const LOST_US: u64 = 30_000_000;
+/// An engine that no gateway can reach for this long counts as crashed (see `docs/failures.md`).
+const OUTAGE_AS_CRASH_MS: u64 = 2_000;
 
 /// The ground truth about requests.
 #[derive(Default)]
@@ -339,7 +341,7 @@ impl World {
         self.check_first_attempt(request_id, node, Unrouted::Rejected(rejection));
     }
 
-    /// Returns whether engines have stopped or changed their boot IDs at least three times.
+    /// Returns whether engines have stopped, been cut off or changed their boot IDs at least three times.
     fn has_had_three_crashes(&self) -> bool {
         let mut crashes = self.serving().audit.crashes;
         for event in self
@@ -355,6 +357,17 @@ impl World {
                 Fault::WorkerRestart { .. } | Fault::WorkerOldBootId { .. }
             ) {
                 crashes += 1;
+            } else if let Fault::WorkerPath {
+                nodes,
+                count,
+                effect: PathFault::Reset,
+                for_ms,
+                ..
+            } = event.fault
+                && for_ms >= OUTAGE_AS_CRASH_MS
+                && nodes.trailing_ones() as usize >= self.slots.len()
+            {
+                crashes += count;
             } else if matches!(event.fault, Fault::WorkerFlap { .. }) {
                 return true;
             }
