@@ -99,7 +99,13 @@ pub(crate) async fn restart(report: &mut Report, engines: &mut [Engine], fleet: 
         })
         .await;
     // These conversations started before the restart. The old content of the cache must not be predicted.
-    let turns = run(&urls, load).await;
+    // The other engine's cache is full by now, and these are its oldest blocks. So send one request at a time, or one
+    // could evict another's blocks between the prediction and the arrival.
+    let one_at_a_time = Plan {
+        parallel: 1,
+        ..load
+    };
+    let turns = run(&urls, one_at_a_time).await;
     let used = turns
         .iter()
         .flatten()
