@@ -61,7 +61,7 @@ pub(super) struct AttemptId(pub(super) u64);
 pub(super) enum Weight {
     /// Any of the engine's requests could be the cause, or none.
     Weak,
-    /// The request was on trial, but a rolling restart would look the same.
+    /// The request was on trial, but a rolling restart or another trial on the engine could be the cause.
     Medium,
     /// The request was on trial, and the engine failed at once or while two earlier engines were still down.
     Strong,

@@ -253,7 +253,7 @@ impl State {
                     attempt,
                     process: process as u16,
                     engine,
-                    weight: self.weigh(&watch, fleet, now),
+                    weight: self.weigh(&watch, engine, fleet, now),
                 };
                 self.suspicions.open(strike, worker, now);
             }
@@ -263,7 +263,13 @@ impl State {
         self.set_kind(&mut watch, engine, AttemptKind::Ordinary);
     }
 
-    fn weigh(&self, watch: &Watch, fleet: &FleetSnapshot, now: Duration) -> Weight {
+    fn weigh(
+        &self,
+        watch: &Watch,
+        engine: EngineId,
+        fleet: &FleetSnapshot,
+        now: Duration,
+    ) -> Weight {
         let evidence = self.evidence(watch.request, now);
         let is_trial = match watch.kind {
             AttemptKind::Trial(_) => true,
@@ -274,6 +280,15 @@ impl State {
         };
         if !is_trial {
             return Weight::Weak;
+        }
+
+        if now <= watch.sent + IMMEDIATE_FAILURE {
+            return Weight::Strong;
+        }
+
+        // Other trials wait only briefly for an engine, so the culprit may have joined a long, harmless request.
+        if self.suspicions.has_other_trial(watch.request, engine) {
+            return Weight::Medium;
         }
 
         // A rolling restart can hit one long request three times, but it brings engines back before it stops more.
@@ -291,7 +306,7 @@ impl State {
             .map(|strike| strike.engine)
             .collect::<BTreeSet<_>>()
             .len();
-        if now <= watch.sent + IMMEDIATE_FAILURE || engines_down >= FAILURES_BEFORE_TRIAL {
+        if engines_down >= FAILURES_BEFORE_TRIAL {
             Weight::Strong
         } else {
             Weight::Medium

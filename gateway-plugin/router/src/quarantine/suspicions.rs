@@ -222,16 +222,34 @@ impl Suspicions {
 
     /// Returns the engines that may have crashed, or that a trial may be about to crash.
     pub(super) fn endangered_engines(&self) -> BTreeSet<EngineId> {
+        let mut engines: BTreeSet<_> = self.trials().map(|trial| trial.engine).collect();
+        engines.extend(self.all_strikes().map(|strike| strike.engine));
+        engines
+    }
+
+    /// Returns whether a different request is on trial at an engine, or has just failed its trial there. An announced
+    /// trial counts too, because a crash can arrive before the news that a peer has started it.
+    pub(super) fn has_other_trial(&self, request: Fingerprint, engine: EngineId) -> bool {
+        let current = self.trials().map(|trial| (trial.request, trial.engine));
+        let failed = self
+            .all_strikes()
+            .filter(|strike| strike.weight > Weight::Weak)
+            .map(|strike| (strike.request, strike.engine));
+
+        current
+            .chain(failed)
+            .any(|(other, other_engine)| other != request && other_engine == engine)
+    }
+
+    /// Returns the unconfirmed strikes of all gateways.
+    fn all_strikes(&self) -> impl Iterator<Item = &Strike> {
         let own = self
             .investigations
             .values()
             .flatten()
             .map(|open| &open.strike);
         let of_peers = self.peers.values().flat_map(|peer| &peer.published.strikes);
-
-        let mut engines: BTreeSet<_> = self.trials().map(|trial| trial.engine).collect();
-        engines.extend(own.chain(of_peers).map(|strike| strike.engine));
-        engines
+        own.chain(of_peers)
     }
 
     /// Returns the trials of all gateways.

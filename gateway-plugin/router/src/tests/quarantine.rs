@@ -328,3 +328,42 @@ fn the_requests_of_a_crashed_engine_are_retried_on_different_workers() {
     let workers: BTreeSet<_> = retries.iter().map(|lease| lease.worker().no()).collect();
     assert_eq!(workers.len(), retries.len());
 }
+
+/// Hazard: a trial waits only briefly for its engine, and then joins the trial that still runs there.
+#[test]
+fn a_long_request_that_meets_the_culprit_in_all_three_crashes_is_not_quarantined() {
+    const BYSTANDER: usize = 0;
+    const CULPRIT: usize = 1;
+
+    for is_culprit_reported_first in [false, true] {
+        let mut world = World::new(4);
+        world.dead = WORKERS.map(str::to_owned).into();
+
+        // Only one engine runs at a time. Each request uses the gateway with its own number.
+        for engine in ["a", "b", "c"] {
+            world.dead.remove(engine);
+            world.run_for(Duration::from_secs(5));
+            let mut attempts = [BYSTANDER, CULPRIT].map(|number| {
+                let mut dispatch = world.dispatch(number, number);
+                let lease = world.lease(&mut dispatch).expect("a worker");
+                assert_eq!(lease.worker().id().name(), engine);
+                (dispatch, lease)
+            });
+
+            world.dead.insert(engine.to_owned());
+            if is_culprit_reported_first {
+                attempts.reverse();
+            }
+            for (mut dispatch, lease) in attempts {
+                let _will_retry = dispatch.retry(lease, Failure::Broken);
+                world.advance(STEP);
+            }
+        }
+
+        world.dead.remove("d");
+        world.run_for(Duration::from_secs(5));
+        assert_eq!(world.quarantined(0).len(), 1);
+        let mut bystander = world.dispatch(BYSTANDER, BYSTANDER);
+        assert!(world.lease(&mut bystander).is_ok());
+    }
+}

@@ -365,6 +365,7 @@ impl World {
                 ..
             } = event.fault
                 && for_ms >= OUTAGE_AS_CRASH_MS
+                && (event.at_ms + OUTAGE_AS_CRASH_MS) * 1_000 <= self.now_us
                 && nodes.trailing_ones() as usize >= self.slots.len()
             {
                 crashes += count;
