@@ -30,13 +30,29 @@ pub const ENTRY_HASHES: usize = 3;
 pub struct Generation {
     /// How many times the sequence has restarted.
     pub counter: u32,
-    /// The leading bits of the opening replica's ID, followed by a hash of the initial content, or 0 in the first
-    /// generation. The hash prevents two processes with the same replica ID from opening equal generations with
-    /// different content.
+    /// The leading bits of the opening replica's ID, followed by a hash of the initial content. The hash prevents two
+    /// processes with the same replica ID from opening equal generations with different content. In the first
+    /// generation, this identifies the engine process instead, and is 0 until the engine has published a batch.
     pub replica_id: u128,
 }
 
 impl Generation {
+    /// Returns the first generation of the engine process whose first event batch has this hash. Gateways that read the
+    /// same process agree on it without coordination.
+    #[must_use]
+    pub const fn first(batch_hash: u64) -> Self {
+        Self {
+            counter: 0,
+            replica_id: batch_hash as u128,
+        }
+    }
+
+    /// Returns whether the generation includes every event since the engine started.
+    #[must_use]
+    pub const fn is_first(self) -> bool {
+        self.counter == 0
+    }
+
     /// Returns the next generation, opened by `replica_id`.
     #[must_use]
     pub const fn next(self, replica_id: ReplicaId) -> Self {

@@ -31,7 +31,7 @@ pub struct SubscriberView {
     pub is_last: bool,
     /// The feed's generation, which increases when the feed has to start over, for example after a gap.
     pub generation: Option<u32>,
-    /// The replica ID of the gateway that started the generation, or zero for the first generation.
+    /// The replica ID of the gateway that started the generation, or a hash of the engine's first batch in generation 0.
     pub generation_replica_id: Option<Hex128>,
     /// Number of stored blocks on all tiers.
     pub blocks: Option<usize>,

@@ -39,7 +39,7 @@ use covey_crdt::lattice::Merged;
 use covey_crdt::mutant;
 use covey_crdt::op::Op;
 use covey_crdt::replica::{ApplyError, Replica};
-use covey_crdt::stored::{FeedGap, Generation, StoredKey, StoredOp};
+use covey_crdt::stored::{FeedGap, StoredKey, StoredOp};
 use covey_crdt::timestamp::{Hlc, Timestamp};
 use serde_bytes::ByteBuf;
 
@@ -499,8 +499,7 @@ impl Logs {
         if op.resets_state {
             self.feeds.clear_retained(&op.worker);
 
-            let is_first_generation = op.key.generation == Generation::default();
-            if !is_first_generation {
+            if !op.key.generation.is_first() {
                 ctx.record_event(MeshEvent::Generation {
                     worker: op.worker.clone(),
                 });

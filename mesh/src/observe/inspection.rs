@@ -252,7 +252,7 @@ pub struct FeedRow {
     pub incarnation: IncarnationRow,
     /// The generation counter.
     pub generation: u32,
-    /// Replica ID that started the generation; zero for the first.
+    /// Replica ID that started the generation, or a hash of the engine's first batch in generation 0.
     pub generation_replica_id: Hex128,
     /// The sequence number of the engine's next event batch.
     pub position: u64,

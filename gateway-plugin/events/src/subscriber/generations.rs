@@ -4,9 +4,9 @@
 //! of that sequence: it opens with the full known cache contents, and continues with incremental changes. When the
 //! subscriber cannot continue a generation, it starts a higher one, which replaces the old state on all replicas.
 //!
-//! All gateways that have seen every batch since the engine started have the same state, so they share the default
-//! generation without coordination. Every later generation is tagged with the gateway that started it, and leaves out
-//! any blocks that may have been evicted unnoticed.
+//! All gateways that have seen every batch since the engine started have the same state, so they share the first
+//! generation without coordination. It is tagged with the fingerprint of the engine's first batch. Every later
+//! generation is tagged with the gateway that started it, and leaves out any blocks that may have been evicted unnoticed.
 //!
 //! Generations belong to one *incarnation*, or lifetime, of the worker's cache. Of the gateways that subscribe to an
 //! engine, one is the *publisher*, and the others are on standby.
@@ -24,6 +24,13 @@ use super::{Batch, GenerationReason, OpKind, Output, Subscriber, SubscriberEvent
 
 /// The minimum time between two attempts by a publisher to override another gateway's generation.
 const OVERRIDE_COOLDOWN_MS: u64 = 5_000;
+
+/// Returns whether the feed's generation makes a subscriber's state obsolete. A state that still awaits the engine's
+/// first batch can continue into any first generation.
+pub(super) fn overtakes(feed: Generation, state: Generation) -> bool {
+    let can_continue = state == Generation::default() && feed.is_first();
+    feed > state && !can_continue
+}
 
 impl Subscriber {
     /// Returns the replicated feed's generation and position, unless the feed belongs to a different incarnation.
@@ -59,12 +66,26 @@ impl Subscriber {
         }
 
         self.cache = EngineCache::new(self.config.model.clone(), self.config.key, None);
-        if self.highest_generation() == Generation::default() {
+        if self.highest_generation().is_first() {
             self.publish(&[], OpKind::NewGeneration);
         } else {
-            // Replicas have moved past the default generation, and would ignore its ops.
+            // Replicas have moved past the first generation, and would ignore its ops.
             self.start_generation(GenerationReason::Recovered);
         }
+    }
+
+    /// Returns whether the subscriber is in the first generation, but has no batch to tag it with yet.
+    pub(super) const fn awaits_first_batch(&self) -> bool {
+        self.generation.is_first() && self.position == 0
+    }
+
+    /// Ties the first generation to the engine process whose first batch has this `fingerprint`.
+    ///
+    /// Until a probe detects a restart, gateways can read different processes within one incarnation. If they shared a
+    /// generation, replicas would apply the ops of one process to the blocks of the other (I7).
+    pub(super) fn tag_first_generation(&mut self, fingerprint: u64) {
+        self.generation = Generation::first(fingerprint);
+        self.publish(&[], OpKind::NewGeneration);
     }
 
     /// Starts a generation that is higher than all known ones, and publishes the current cache contents as its first
@@ -135,14 +156,15 @@ impl Subscriber {
     /// A publisher whose state is complete and up to date takes the feed back by starting an even higher generation
     /// (P15). In all other cases, the subscriber requests the other gateway's state.
     pub(super) fn check_generation(&mut self, now: MonoTime) {
-        let is_overtaken = self.has_state && self.highest_generation() > self.generation;
+        let is_overtaken = self.has_state && overtakes(self.highest_generation(), self.generation);
         if !is_overtaken || mutant::is_active("overtaken-feed-continues") {
             return;
         }
 
+        // A different first generation comes from a different engine process, so its position says nothing.
         let is_behind = self
-            .feed_position()
-            .is_some_and(|feed_position| feed_position > self.position);
+            .current_feed()
+            .is_some_and(|feed| !feed.generation.is_first() && feed.position > self.position);
         let is_up_to_date = self.cache.is_complete() && !self.has_gap() && !is_behind;
 
         // Two gateways can briefly both act as the publisher. The cooldown makes one of them yield, so that they do not

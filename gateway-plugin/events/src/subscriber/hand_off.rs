@@ -26,6 +26,7 @@ use super::super::fields::{
     put_count, put_option, put_text, take_bool, take_count, take_option, take_text,
 };
 use super::buffer::{FINGERPRINTS_MAX, Fingerprints};
+use super::generations::overtakes;
 use super::replay::RETRY_DELAY_MS;
 use super::{GenerationReason, Output, Subscriber, SubscriberEvent};
 
@@ -199,7 +200,7 @@ impl Subscriber {
         let is_same_incarnation = self.incarnation.as_ref() == Some(&state.incarnation);
         let is_overtaken = self
             .current_feed()
-            .is_some_and(|feed| feed.generation > state.generation);
+            .is_some_and(|feed| overtakes(feed.generation, state.generation));
         let is_ahead = !self.has_state
             || (state.generation, state.position) > (self.generation, self.position);
 

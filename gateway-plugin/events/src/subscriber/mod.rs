@@ -302,7 +302,7 @@ impl Subscriber {
     fn receive(&mut self, now: MonoTime, batch: Batch) {
         match batch.seq.cmp(&self.position) {
             Ordering::Equal => {
-                self.apply(batch);
+                self.apply(now, batch);
                 self.apply_buffered(now);
             }
             Ordering::Greater => {
@@ -331,7 +331,7 @@ impl Subscriber {
     fn apply_buffered(&mut self, now: MonoTime) {
         while let Some(batch) = self.buffer.take_until(self.position) {
             if batch.seq == self.position {
-                self.apply(batch);
+                self.apply(now, batch);
             } else if self.fingerprints.conflicts_with(&batch) {
                 self.on_engine_restart(now, Some(batch));
                 return;
@@ -341,8 +341,13 @@ impl Subscriber {
     }
 
     /// Applies the next batch to the cache model, and publishes its net effect.
-    fn apply(&mut self, batch: Batch) {
+    fn apply(&mut self, now: MonoTime, batch: Batch) {
         debug_assert_eq!(batch.seq, self.position);
+        let is_first_batch = self.awaits_first_batch();
+        if is_first_batch {
+            self.tag_first_generation(batch.fingerprint);
+        }
+
         self.position = batch.seq + 1;
         self.fingerprints.push(batch.seq, batch.fingerprint);
         self.rank = self.rank.or(batch.rank);
@@ -373,6 +378,11 @@ impl Subscriber {
             self.publish(&changes, OpKind::NewLayout);
         } else {
             self.publish(&changes, OpKind::Incremental);
+        }
+
+        // The tag shows whether the replicated feed comes from a different engine process.
+        if is_first_batch {
+            self.check_generation(now);
         }
     }
 

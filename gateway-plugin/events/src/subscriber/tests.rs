@@ -301,8 +301,12 @@ fn a_restart_with_the_same_boot_id_is_detected_by_the_numbers_of_batches() {
     });
     let key = world.feed().expect("published").key;
     assert_eq!(
-        (key.incarnation.counter, key.generation, key.position),
-        (2, Default::default(), 1)
+        (
+            key.incarnation.counter,
+            key.generation.counter,
+            key.position
+        ),
+        (2, 0, 1)
     );
     assert_eq!(world.phase(0), FeedHealth::Exact);
 }
@@ -381,6 +385,55 @@ fn batch(seq: u64) -> Input {
         fingerprint: seq + 100,
         ..Batch::default()
     }))
+}
+
+/// Hazard: the engine restarts before a probe notices, and replicas mix the ops of both processes.
+#[test]
+fn only_subscribers_of_the_same_engine_process_share_a_generation() {
+    let generation_after = |fingerprint| {
+        let mut subscriber = begun(false);
+        let first_batch = Batch {
+            fingerprint,
+            ..Batch::default()
+        };
+        subscriber.handle(MonoTime::from_ms(2), Input::Message(Box::new(first_batch)));
+        subscriber.key().expect("open").generation
+    };
+
+    assert_eq!(generation_after(7), generation_after(7));
+    assert_ne!(generation_after(7), generation_after(8));
+}
+
+#[test]
+fn a_publisher_replaces_the_feed_of_another_engine_process_at_once() {
+    let mut subscriber = begun(true);
+    let now = MonoTime::from_ms(2);
+    subscriber.handle(now, Input::Role(Role::Publisher));
+    let empty_replay = Input::ReplayEnded {
+        request_id: 1,
+        outcome: ReplayEnd::Complete,
+    };
+    subscriber.handle(now, empty_replay);
+
+    let feed = FeedView {
+        key: StoredKey {
+            generation: Generation::first(u64::MAX),
+            position: 50,
+            ..subscriber.key().expect("open")
+        },
+        is_last: true,
+        is_complete: true,
+        blocks: 0,
+        keyspace: None,
+        layout: None,
+        contents: Digest::default(),
+    };
+    subscriber.handle(now, Input::Feed(Some(feed)));
+    assert_eq!(subscriber.counters().generations, 0, "it may be the same");
+
+    subscriber.handle(now, batch(0));
+    assert_eq!(subscriber.counters().generations, 1);
+    assert_eq!(subscriber.state().health, FeedHealth::Exact);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use covey_crdt::id::WorkerId;
 use covey_crdt::replica::ExpandedFeed;
-use covey_crdt::stored::{Generation, StoredKey};
+use covey_crdt::stored::StoredKey;
 
 use super::{NodeState, Violation};
 use crate::world::caches::{Cache, LaneBlock};
@@ -57,7 +57,7 @@ impl<'a> EngineStates<'a> {
     ) -> impl Iterator<Item = &'a Cache> + use<'a, 'b> {
         let position = key.position;
         // A feed starts a new generation when it has missed events.
-        let has_gap = key.generation != Generation::default();
+        let has_gap = !key.generation.is_first();
 
         self.processes(worker).iter().filter(move |cache| {
             let Some(cached) = cache.at(position) else {
@@ -174,6 +174,7 @@ mod tests {
     use covey_crdt::hash::BlockHash;
     use covey_crdt::id::{BootId, Incarnation};
     use covey_crdt::lane::LaneId;
+    use covey_crdt::stored::Generation;
 
     use super::*;
     use crate::check::invariants::fixture;

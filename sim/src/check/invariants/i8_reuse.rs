@@ -11,7 +11,6 @@ use std::collections::BTreeSet;
 use covey_crdt::id::WorkerId;
 use covey_crdt::lane::Tier;
 use covey_crdt::replica::ExpandedFeed;
-use covey_crdt::stored::Generation;
 use covey_engine::Hit;
 use covey_router::index::{IndexSnapshot, ReuseSettings};
 use covey_router::workers::WorkerNo;
@@ -135,7 +134,7 @@ fn may_have_unseen_groups(feed: &ExpandedFeed, cache: &Cache) -> bool {
             .filter(|entry| entry.lane.tier() == Tier::Device)
             .count()
     });
-    let has_all_batches = feed.is_complete && feed.key.generation == Generation::default();
+    let has_all_batches = feed.is_complete && feed.key.generation.is_first();
 
     known_groups < cache.groups().len() && cache.can_hide_groups(feed.key.position, has_all_batches)
 }
@@ -181,7 +180,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use covey_crdt::id::{BootId, Incarnation, ReplicaId};
-    use covey_crdt::stored::StoredKey;
+    use covey_crdt::stored::{Generation, StoredKey};
     use covey_engine::Group;
 
     use super::*;
