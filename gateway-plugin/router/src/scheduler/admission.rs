@@ -361,12 +361,7 @@ impl Admission<'_> {
         let rules = Rules {
             context,
             selection,
-            // Queued requests wait for healthy workers, so a request that tries unhealthy ones overtakes nobody.
-            position: if needs.ignores_health {
-                Position::First
-            } else {
-                self.position
-            },
+            position: self.position,
             queue: self.queue,
             backoffs: &self.state.backoffs,
             cheap_budget: &self.state.cheap_budget,

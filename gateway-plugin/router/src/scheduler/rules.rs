@@ -179,7 +179,7 @@ impl Rules<'_> {
     fn respects_queue_order(&self, worker: &Worker, goes_first: bool, free_slots: u32) -> bool {
         let is_last_slot = free_slots == 1;
 
-        match self.position {
+        match self.position_at(worker) {
             Position::First => true,
             Position::Behind | Position::Waiting { .. } => {
                 // Requests that wait for headroom will need a slot too. Only warm and cheap requests go before them.
@@ -201,8 +201,26 @@ impl Rules<'_> {
     /// A failing worker must not drain the queue.
     fn respects_backoff(&self, worker: &Worker) -> bool {
         let tenant = self.selection.request.tenant.id;
-        self.position == Position::First
+        self.position_at(worker) == Position::First
             || self.backoffs.allows(tenant, worker, self.context.now_us)
+    }
+
+    /// Returns the request's position among those that wait for a worker.
+    ///
+    /// Queued requests wait for healthy workers, so a request in panic mode usually overtakes nobody. But an ejection
+    /// applies to one gateway or tenant, and the others may be waiting for that worker (I16, I19).
+    fn position_at(&self, worker: &Worker) -> Position {
+        if !self.selection.workers.needs.ignores_health {
+            return self.position;
+        }
+
+        // A request does not wait for a dead worker, so yielding there would fail it (I11).
+        let is_only_ejected = !worker.health().is_down() && !worker.health().is_stalled();
+        if is_only_ejected && self.queue.can_use(worker.id_hash()) {
+            self.position
+        } else {
+            Position::First
+        }
     }
 
     /// Returns the groups of queued requests that wait for a worker, at any gateway.
@@ -227,6 +245,7 @@ impl Rules<'_> {
         let mut groups = self.queue.all().groups(None).take(GROUPS_MAX);
 
         self.position == Position::Behind
+            && !workers.needs.ignores_health
             && groups.any(|(group, _)| {
                 !group.needs_headroom
                     && group.target.context_tokens == 0

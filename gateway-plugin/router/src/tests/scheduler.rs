@@ -5,6 +5,7 @@ use std::task::{Context, Poll, Waker};
 use covey_prompt::Subset;
 
 use super::*;
+use crate::workers::ALL_CLIENTS;
 
 /// The concurrency limit of a worker with one slot.
 const LIMIT: usize = 3;
@@ -187,4 +188,39 @@ fn the_work_per_event_is_bounded_with_2000_workers_and_10000_queued_requests() {
     assert!(poll(&mut unrestricted).is_none());
     (0..10).for_each(|_| rig.wait_ms(20));
     assert!(poll(&mut unrestricted).is_some());
+}
+
+#[test]
+fn a_request_in_panic_mode_overtakes_only_requests_that_cannot_use_the_worker() {
+    for is_ejected_at_peer in [false, true] {
+        let mut gateways = gateways::Gateways::new(2);
+        let [local, peer] = [0, 1].map(|index| Arc::clone(&gateways.all[index].router));
+        for router in [&local, &peer] {
+            router.link().view().cleaned();
+            router
+                .configure(with_one_slot_each(1))
+                .expect("valid settings");
+        }
+
+        let ejected = worker(&local, "w0");
+        let [slot, _second, _third] = fill(&local, &ejected);
+        gateways.announce_load(0, &ejected);
+        let mut earlier = submit(&peer, b"x");
+        assert!(poll(&mut earlier).is_none());
+
+        ejected.ejection.eject(ALL_CLIENTS, 0);
+        if is_ejected_at_peer {
+            worker(&peer, "w0").ejection.eject(ALL_CLIENTS, 0);
+        }
+        (0..5).for_each(|_| gateways.wait_ms(20));
+
+        drop(slot);
+        let mut later = submit(&local, b"y");
+        let lease = poll(&mut later);
+        assert_eq!(lease.is_some(), is_ejected_at_peer);
+
+        gateways.announce_load(0, &ejected);
+        gateways.wait_ms(20);
+        assert_eq!(poll(&mut earlier).is_some(), !is_ejected_at_peer);
+    }
 }

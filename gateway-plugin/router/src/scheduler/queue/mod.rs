@@ -144,6 +144,13 @@ impl Queue {
         Some(&peer.head.workers)
     }
 
+    /// Returns whether any gateway has published that its first tickets can use a worker. Skipped peers do not count.
+    pub(super) fn can_use(&self, id_hash: u64) -> bool {
+        let mut waiting_peers = self.peers.values().filter(|peer| !peer.merged.is_empty());
+        self.head.workers.contains(id_hash)
+            || waiting_peers.any(|peer| peer.head.workers.contains(id_hash))
+    }
+
     /// Returns whether a tenant may add a ticket. As in [`Shares`](crate::Shares), one of several keys must leave as
     /// many places free as it holds, and so must a named tenant within its key's places.
     pub(super) fn has_place_for(&self, tenant: Tenant, limit: Limit) -> bool {
