@@ -158,8 +158,8 @@ async fn a_feed_starts_with_a_replay_and_continues_with_published_batches() {
     assert!(rig.runner.export().expect("a state").len() > 100);
     assert_eq!(
         rig.positions,
-        [0, 1, 2, 3, 4, 5, 6],
-        "every batch once, in order"
+        [0, 0, 1, 2, 3, 4, 5, 6],
+        "the empty feed, its tagged generation, then every batch once, in order"
     );
 }
 
@@ -190,9 +190,9 @@ mod slow {
         let mut rig = Rig::start(at(events), at(replay));
         rig.run_until(5_300).await;
         assert_eq!(
-            rig.positions,
+            rig.positions[1..],
             (0..=5_300).collect::<Vec<u64>>(),
-            "every batch once, in order"
+            "after the untagged empty feed, every position once, in order"
         );
     }
 }
