@@ -448,8 +448,8 @@ impl Repair {
         }
     }
 
-    /// Resets the repair state when the node switches to a new replica ID. A node that has joined and keeps its replica
-    /// stays joined, and keeps its targets.
+    /// Resets the repair state when the node switches to a new replica ID. The targets describe the replica, so they
+    /// stay for as long as it does, even if the node is still joining (P4).
     pub(crate) fn adopt_replica_id(
         &mut self,
         now: MonoTime,
@@ -466,8 +466,8 @@ impl Repair {
             previous.saved
         };
 
-        if previous.has_joined && !discard_replica {
-            self.has_joined = true;
+        if !discard_replica {
+            self.has_joined = previous.has_joined;
             self.targets = previous.targets;
         }
     }
