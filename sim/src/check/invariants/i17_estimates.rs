@@ -74,22 +74,29 @@ pub(crate) struct QueueProgress {
     prompt_tokens: u64,
     /// When the queue was last empty, or the engine last finished a prefill.
     advanced_us: u64,
+    /// When the queue last stood still while the engine had requests from several senders.
     stalled_us: Option<u64>,
 }
 
 impl QueueProgress {
     /// Records the engine's state. `prompt_tokens` is its counter of prefilled prompts.
-    pub(crate) const fn record(&mut self, is_empty: bool, prompt_tokens: u64, now_us: u64) {
+    pub(crate) const fn record(
+        &mut self,
+        is_empty: bool,
+        prompt_tokens: u64,
+        is_shared: bool,
+        now_us: u64,
+    ) {
         if is_empty || prompt_tokens != self.prompt_tokens {
             self.prompt_tokens = prompt_tokens;
             self.advanced_us = now_us;
-        } else if now_us - self.advanced_us >= STALL_US {
+        } else if is_shared && now_us - self.advanced_us >= STALL_US {
             self.stalled_us = Some(now_us);
         }
     }
 
-    /// Returns whether the queue stood still during the last [`CORRECTION_US`].
-    pub(crate) fn has_stalled(&self, now_us: u64) -> bool {
+    /// Returns whether the queue of a shared engine stood still during the last [`CORRECTION_US`].
+    pub(crate) fn has_stalled_while_shared(&self, now_us: u64) -> bool {
         self.stalled_us
             .is_some_and(|at_us| now_us < at_us + CORRECTION_US)
     }
@@ -102,13 +109,24 @@ mod tests {
     #[test]
     fn only_a_queue_that_neither_empties_nor_advances_is_stalled() {
         let mut queue = QueueProgress::default();
-        queue.record(true, 0, STALL_US);
-        queue.record(false, 50, 2 * STALL_US);
-        assert!(!queue.has_stalled(2 * STALL_US));
+        queue.record(true, 0, true, STALL_US);
+        queue.record(false, 50, true, 2 * STALL_US);
+        assert!(!queue.has_stalled_while_shared(2 * STALL_US));
 
-        queue.record(false, 50, 3 * STALL_US);
-        assert!(queue.has_stalled(3 * STALL_US));
-        assert!(!queue.has_stalled(3 * STALL_US + CORRECTION_US));
+        queue.record(false, 50, true, 3 * STALL_US);
+        assert!(queue.has_stalled_while_shared(3 * STALL_US));
+        assert!(!queue.has_stalled_while_shared(3 * STALL_US + CORRECTION_US));
+    }
+
+    #[test]
+    fn a_stall_counts_if_the_engine_was_shared_at_the_time() {
+        let mut queue = QueueProgress::default();
+        queue.record(false, 0, false, STALL_US);
+        assert!(!queue.has_stalled_while_shared(STALL_US));
+
+        queue.record(false, 0, true, 2 * STALL_US);
+        queue.record(true, 0, false, 3 * STALL_US);
+        assert!(queue.has_stalled_while_shared(3 * STALL_US));
     }
 
     #[test]

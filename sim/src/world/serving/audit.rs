@@ -360,7 +360,7 @@ impl World {
             } else if let Fault::WorkerPath {
                 nodes,
                 count,
-                effect: PathFault::Reset,
+                effect: PathFault::Reset | PathFault::Dropped,
                 for_ms,
                 ..
             } = event.fault

@@ -420,6 +420,7 @@ impl World {
     fn record_engine_loads(&mut self) {
         let now_us = self.now_us;
         for worker in 0..self.plan.workers {
+            let is_shared = self.is_shared(worker);
             let is_misled = self.misleading_attempts(worker).next().is_some();
             let capacity_tokens = self.reported_capacity_tokens(worker);
             let service = self.service();
@@ -441,9 +442,17 @@ impl World {
 
                 let stats = engine.stats();
                 let queue = service.monitor.engine_queues.entry(worker).or_default();
-                queue.record(stats.waiting == 0, stats.prompt_tokens, now_us);
+                queue.record(stats.waiting == 0, stats.prompt_tokens, is_shared, now_us);
             }
         }
+    }
+
+    /// Returns whether a worker has requests from more than one sender.
+    fn is_shared(&self, worker: usize) -> bool {
+        let mut nodes = self.attempts_on(worker).map(|request| request.node);
+        nodes
+            .next()
+            .is_some_and(|first| nodes.any(|node| node != first))
     }
 
     fn misleading_attempts(&self, worker: usize) -> impl Iterator<Item = &InFlight> {
@@ -503,10 +512,7 @@ impl World {
             .monitor()
             .engine_queues
             .get(&worker)?
-            .has_stalled(self.now_us);
-        let is_shared = self
-            .attempts_on(worker)
-            .any(|request| request.node != Some(node));
+            .has_stalled_while_shared(self.now_us);
 
         let mut unverified = Size::default();
         for request in self
@@ -517,7 +523,7 @@ impl World {
                 unverified.sequences += 1;
 
                 // For all that the gateway knows, this request could be the one that waits.
-                if has_stalled && is_shared && !request.sent.is_stream {
+                if has_stalled && !request.sent.is_stream {
                     unverified.kv_tokens += request.exchange.as_ref()?.decision()?.prompt_tokens;
                 }
             } else {
