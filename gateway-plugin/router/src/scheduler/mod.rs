@@ -749,8 +749,10 @@ impl Scheduler {
     }
 
     fn read_peers(&mut self, context: &Context<'_>) {
-        // A stale snapshot may list requests that started long ago. Ignore them, so that they cannot block ours.
-        let registers = if context.is_stale || mutant::is_active("queue-ignores-peers") {
+        // A stalled mesh thread may list requests that started long ago. Ignore them, so that they cannot block ours.
+        // A joining gateway does receive current registers, and a wrong clock can keep it joining for long (I16).
+        let is_stalled = context.router.link.is_stalled();
+        let registers = if is_stalled || mutant::is_active("queue-ignores-peers") {
             None
         } else {
             context.index.registers(&context.pool.register)

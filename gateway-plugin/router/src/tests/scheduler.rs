@@ -224,3 +224,33 @@ fn a_request_in_panic_mode_overtakes_only_requests_that_cannot_use_the_worker() 
         assert_eq!(poll(&mut earlier).is_some(), !is_ejected_at_peer);
     }
 }
+
+#[test]
+fn a_gateway_with_an_incomplete_replica_leaves_a_slot_to_a_peers_earlier_request() {
+    let mut gateways = gateways::Gateways::new(2);
+    let [local, peer] = [0, 1].map(|index| Arc::clone(&gateways.all[index].router));
+    for router in [&local, &peer] {
+        router.link().view().cleaned();
+        router
+            .configure(with_one_slot_each(1))
+            .expect("valid settings");
+    }
+
+    let full = worker(&local, "w0");
+    let [slot, _second, _third] = fill(&local, &full);
+    gateways.announce_load(0, &full);
+    let mut earlier = submit(&peer, b"x");
+    assert!(poll(&mut earlier).is_none());
+
+    local.link().view().started();
+    (0..5).for_each(|_| gateways.wait_ms(20));
+    assert!(local.link().is_stale());
+
+    drop(slot);
+    let mut later = submit(&local, b"y");
+    assert!(poll(&mut later).is_none());
+
+    gateways.announce_load(0, &full);
+    gateways.wait_ms(20);
+    assert!(poll(&mut earlier).is_some());
+}
