@@ -52,6 +52,12 @@ pub(in crate::world) struct Gateway {
     pub(super) wall_clock: Option<Arc<Mutex<kernel::Clock>>>,
 }
 
+/// The router of a gateway that has left the mesh and is finishing its requests.
+pub(super) struct DrainingRouter {
+    pub(super) router: Arc<Router>,
+    pub(super) prober: InstantProber,
+}
+
 /// How a gateway probes its workers.
 pub(super) enum Probing {
     Http(ProbeTasks),
@@ -118,9 +124,15 @@ impl Gateway {
     }
 
     /// Detaches the router from a node that is leaving the mesh. The router treats its mesh state as stale from now on.
-    pub(super) fn into_router(self) -> Arc<Router> {
+    pub(super) fn into_draining(self) -> DrainingRouter {
         self.inbox.is_joining.store(true, Ordering::Relaxed);
-        self.router
+
+        let prober = InstantProber::default();
+        prober.wake_all(&self.router);
+        DrainingRouter {
+            router: self.router,
+            prober,
+        }
     }
 
     /// Adds or removes a worker. The change takes effect at the next [`Self::refresh`].

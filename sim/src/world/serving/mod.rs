@@ -38,9 +38,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use audit::Audit;
 use clients::Clients;
 use covey_engine::ExternalStore;
-use covey_router::{Config, Router};
+use covey_router::Config;
 use engines::Server;
 use exchange::Woken;
+use gateway::DrainingRouter;
 use monitor::Monitor;
 
 use super::event::Event;
@@ -71,7 +72,7 @@ pub(super) struct Service {
     /// Worker replies that are held until a suspended gateway resumes.
     postponed: Vec<(usize, Reply)>,
     /// Routers that are finishing their requests after a graceful shutdown.
-    draining_routers: Vec<Arc<Router>>,
+    draining_routers: Vec<DrainingRouter>,
     /// The baseline algorithm that replaces Covey's routers, if one is being benchmarked.
     baseline: Option<BaselineRouter>,
     /// The virtual time that all routers read, in microseconds.

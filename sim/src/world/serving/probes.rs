@@ -15,7 +15,7 @@ use super::super::{Checks, World};
 use super::Signal;
 use super::endpoints;
 use super::engines::Disruption;
-use super::gateway::Probing;
+use super::gateway::{DrainingRouter, Probing};
 use super::prober::{ProbeTask, SentProbe};
 use crate::check::invariants::i16_probes::{Truth, View};
 use crate::scenario::PathFault;
@@ -151,6 +151,23 @@ impl World {
                     self.read_metrics(node, worker, router, &worker_entry)
                 }
                 (Probe::Models | Probe::Metrics, None) | (Probe::ServerInfo, _) => {}
+            }
+        }
+    }
+
+    /// Runs a draining router's due health checks. A real gateway keeps probing until its last request has ended, and
+    /// requests may be waiting for the results.
+    pub(super) fn probe_while_draining(&self, draining: &DrainingRouter) {
+        let DrainingRouter { router, prober } = draining;
+        let now_us = router.clock().now_us();
+
+        while let Some((worker_entry, probe)) = prober.next(router, now_us) {
+            if probe == Probe::Health {
+                let check = match self.worker_ids.number(worker_entry.id()) {
+                    Some(worker) if !self.engines[worker].is_down => Check::Passed,
+                    Some(_) | None => Check::Failed,
+                };
+                router.probes().record_check(&worker_entry, check);
             }
         }
     }

@@ -842,7 +842,7 @@ impl World {
         let gateway = self.slots[node].gateway.take();
         service
             .draining_routers
-            .extend(gateway.map(super::Gateway::into_router));
+            .extend(gateway.map(super::Gateway::into_draining));
 
         for request in service.in_flight.values_mut() {
             request.node.take_if(|owner| *owner == node);

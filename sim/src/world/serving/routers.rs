@@ -173,12 +173,12 @@ impl World {
         }
 
         // Keep ticking the routers of gateways that shut down, for as long as a request still references them.
-        let service = self.service();
-        service
+        self.service()
             .draining_routers
-            .retain(|router| Arc::strong_count(router) > 1);
-        for router in &service.draining_routers {
-            let _ = router.tick();
+            .retain(|draining| Arc::strong_count(&draining.router) > 1);
+        for draining in &self.serving().draining_routers {
+            let _ = draining.router.tick();
+            self.probe_while_draining(draining);
         }
 
         // A baseline's replicas share state wherever the network is not partitioned.
