@@ -4,7 +4,7 @@
 //! its peers experience. That it really uses the worker's free slots is checked by [`IdleWorker`] and in
 //! [`super::i16_queues`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use covey_router::workers::{Description, Ineligible};
@@ -120,15 +120,23 @@ impl QuarantineAgreement {
 }
 
 /// Tracks whether the gateways agree on one of a tenant's token buckets.
-#[derive(Clone, Copy, Debug, Default)]
+///
+/// Under steady traffic, some update can be in transit at every check. A lasting error differs from that in keeping the
+/// same gateway ahead of the same peer.
+#[derive(Clone, Debug, Default)]
 pub(crate) struct UsageAgreement {
-    agreed_us: u64,
+    checked_us: u64,
+    /// For each gateway and each peer that it is too far ahead of, the last check at which it was not.
+    ahead_since_us: BTreeMap<(usize, usize), u64>,
 }
 
 impl UsageAgreement {
     /// Starts tracking a bucket that the gateways last agreed on at the given time.
     pub(crate) const fn new(agreed_us: u64) -> Self {
-        Self { agreed_us }
+        Self {
+            checked_us: agreed_us,
+            ahead_since_us: BTreeMap::new(),
+        }
     }
 
     /// Compares the time that the bucket needs to refill at each gateway. A difference of one second corresponds to one
@@ -140,14 +148,20 @@ impl UsageAgreement {
         connected_us: u64,
         now_us: u64,
     ) -> Option<Violation> {
-        let spread = refill_times
-            .iter()
-            .max()?
-            .abs_diff(*refill_times.iter().min()?);
-        if spread <= Duration::from_secs(1) {
-            self.agreed_us = now_us;
+        let previous = std::mem::take(&mut self.ahead_since_us);
+        for (gateway, &own_time) in refill_times.iter().enumerate() {
+            for (peer, &peer_time) in refill_times.iter().enumerate() {
+                let pair = (gateway, peer);
+                if own_time > peer_time + Duration::from_secs(1) {
+                    let since_us = previous.get(&pair).unwrap_or(&self.checked_us);
+                    self.ahead_since_us.insert(pair, *since_us);
+                }
+            }
         }
-        if connected_us < AGREEMENT_US || now_us - self.agreed_us < DISAGREEMENT_US_MAX {
+        self.checked_us = now_us;
+
+        let agreed_us = self.ahead_since_us.values().min()?;
+        if connected_us < AGREEMENT_US || now_us - agreed_us < DISAGREEMENT_US_MAX {
             return None;
         }
 
@@ -175,5 +189,20 @@ mod tests {
         assert!(!is_found([5_000, 6_000], AGREEMENT_US));
         assert!(!is_found([5_000, 60_000], AGREEMENT_US - 1));
         assert!(is_found([5_000, 6_001], AGREEMENT_US));
+    }
+
+    #[test]
+    fn only_a_gateway_that_stays_ahead_disagrees() {
+        let mut agreement = UsageAgreement::default();
+        let mut is_found = |refill_s: [u64; 2], now_s: u64| {
+            let refill_times = refill_s.map(Duration::from_secs);
+            agreement
+                .check(1, &refill_times, AGREEMENT_US, now_s * 1_000_000)
+                .is_some()
+        };
+
+        assert!(!is_found([7, 5], 1));
+        assert!(!is_found([7, 9], 2));
+        assert!(is_found([20, 22], 3));
     }
 }

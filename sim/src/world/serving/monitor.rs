@@ -226,7 +226,7 @@ impl World {
             .tenants
             .entry(sent.request.tenant)
             .or_insert_with(|| LimitedTenant {
-                agreements: [agreement; 2],
+                agreements: [agreement.clone(), agreement],
                 ..LimitedTenant::default()
             });
         tenant.limits = limits.into();
