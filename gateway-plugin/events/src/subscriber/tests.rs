@@ -415,19 +415,11 @@ fn a_publisher_replaces_the_feed_of_another_engine_process_at_once() {
     };
     subscriber.handle(now, empty_replay);
 
-    let feed = FeedView {
-        key: StoredKey {
-            generation: Generation::first(u64::MAX),
-            position: 50,
-            ..subscriber.key().expect("open")
-        },
-        is_last: true,
-        is_complete: true,
-        blocks: 0,
-        keyspace: None,
-        layout: None,
-        contents: Digest::default(),
-    };
+    let feed = gateways::complete_feed(StoredKey {
+        generation: Generation::first(u64::MAX),
+        position: 50,
+        ..subscriber.key().expect("open")
+    });
     subscriber.handle(now, Input::Feed(Some(feed)));
     assert_eq!(subscriber.counters().generations, 0, "it may be the same");
 

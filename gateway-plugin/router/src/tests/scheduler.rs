@@ -190,17 +190,24 @@ fn the_work_per_event_is_bounded_with_2000_workers_and_10000_queued_requests() {
     assert!(poll(&mut unrestricted).is_some());
 }
 
+/// Returns two gateways that share a worker with one slot, and their routers.
+fn two_gateways_with_one_worker() -> (gateways::Gateways, [Arc<Router>; 2]) {
+    let gateways = gateways::Gateways::new(2);
+    let routers = [0, 1].map(|index| Arc::clone(&gateways.all[index].router));
+    for router in &routers {
+        router.link().view().cleaned();
+        router
+            .configure(with_one_slot_each(1))
+            .expect("valid settings");
+    }
+
+    (gateways, routers)
+}
+
 #[test]
 fn a_request_in_panic_mode_overtakes_only_requests_that_cannot_use_the_worker() {
     for is_ejected_at_peer in [false, true] {
-        let mut gateways = gateways::Gateways::new(2);
-        let [local, peer] = [0, 1].map(|index| Arc::clone(&gateways.all[index].router));
-        for router in [&local, &peer] {
-            router.link().view().cleaned();
-            router
-                .configure(with_one_slot_each(1))
-                .expect("valid settings");
-        }
+        let (mut gateways, [local, peer]) = two_gateways_with_one_worker();
 
         let ejected = worker(&local, "w0");
         let [slot, _second, _third] = fill(&local, &ejected);
@@ -227,14 +234,7 @@ fn a_request_in_panic_mode_overtakes_only_requests_that_cannot_use_the_worker() 
 
 #[test]
 fn a_gateway_with_an_incomplete_replica_leaves_a_slot_to_a_peers_earlier_request() {
-    let mut gateways = gateways::Gateways::new(2);
-    let [local, peer] = [0, 1].map(|index| Arc::clone(&gateways.all[index].router));
-    for router in [&local, &peer] {
-        router.link().view().cleaned();
-        router
-            .configure(with_one_slot_each(1))
-            .expect("valid settings");
-    }
+    let (mut gateways, [local, peer]) = two_gateways_with_one_worker();
 
     let full = worker(&local, "w0");
     let [slot, _second, _third] = fill(&local, &full);

@@ -3,7 +3,7 @@
 use super::*;
 
 /// Returns a replicated feed that is complete and has no blocks.
-fn complete_feed(key: StoredKey) -> FeedView {
+pub(super) fn complete_feed(key: StoredKey) -> FeedView {
     FeedView {
         key,
         is_last: true,
