@@ -4,9 +4,10 @@
 //! that the simulator drains, and the simulator decides when to tick the router and sample its load.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Waker};
+use std::time::Duration;
 
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_mesh::host::Host;
@@ -70,23 +71,35 @@ struct Inbox {
     ops: Mutex<Vec<Local>>,
     is_load_changed: AtomicBool,
     is_joining: AtomicBool,
+    /// When the mesh thread stopped for good, on the router's clock.
+    stopped_us: OnceLock<u64>,
 }
 
-struct InboxSink(Arc<Inbox>);
+struct InboxSink {
+    inbox: Arc<Inbox>,
+    clock: Clock,
+}
 
 impl Sink for InboxSink {
     fn submit(&self, op: Local) -> bool {
-        let mut ops = self.0.ops.lock();
+        let mut ops = self.inbox.ops.lock();
         ops.push(op);
         true
     }
 
     fn load_changed(&self) {
-        self.0.is_load_changed.store(true, Ordering::Relaxed);
+        self.inbox.is_load_changed.store(true, Ordering::Relaxed);
     }
 
     fn is_joining(&self) -> bool {
-        self.0.is_joining.load(Ordering::Relaxed)
+        self.inbox.is_joining.load(Ordering::Relaxed)
+    }
+
+    fn idle_for(&self) -> Duration {
+        let Some(stopped_us) = self.inbox.stopped_us.get() else {
+            return Duration::ZERO;
+        };
+        Duration::from_micros(self.clock.now_us() - stopped_us)
     }
 }
 
@@ -102,7 +115,10 @@ impl Gateway {
         let router =
             Router::new(config, seed, clock).expect("the router configuration should be valid");
         let inbox = Arc::new(Inbox::default());
-        router.link().connect(InboxSink(Arc::clone(&inbox)));
+        router.link().connect(InboxSink {
+            inbox: Arc::clone(&inbox),
+            clock: router.clock().clone(),
+        });
 
         Self {
             host: router.mesh_host(replica_id, None),
@@ -123,9 +139,12 @@ impl Gateway {
         }
     }
 
-    /// Detaches the router from a node that is leaving the mesh. The router treats its mesh state as stale from now on.
+    /// Detaches the router from a node that is leaving the mesh. The router no longer uses its index, and ignores its
+    /// peers' queues once it notices that the mesh thread has stopped.
     pub(super) fn into_draining(self) -> DrainingRouter {
         self.inbox.is_joining.store(true, Ordering::Relaxed);
+        let now_us = self.router.clock().now_us();
+        self.inbox.stopped_us.get_or_init(|| now_us);
 
         let prober = InstantProber::default();
         prober.wake_all(&self.router);
