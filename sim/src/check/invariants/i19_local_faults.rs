@@ -121,11 +121,13 @@ impl QuarantineAgreement {
 
 /// Tracks whether the gateways agree on one of a tenant's token buckets.
 ///
-/// Under steady traffic, some update can be in transit at every check. A lasting error differs from that in keeping the
-/// same gateway ahead of the same peer.
+/// Under steady traffic, some update can be in transit at several checks in a row. So no gateway may stay ahead of the
+/// same peer for [`DISAGREEMENT_US_MAX`], and all of them must agree at once within [`AGREEMENT_US`].
 #[derive(Clone, Debug, Default)]
 pub(crate) struct UsageAgreement {
     checked_us: u64,
+    /// The last check at which no gateway was too far ahead of any other.
+    agreed_us: u64,
     /// For each gateway and each peer that it is too far ahead of, the last check at which it was not.
     ahead_since_us: BTreeMap<(usize, usize), u64>,
 }
@@ -135,6 +137,7 @@ impl UsageAgreement {
     pub(crate) const fn new(agreed_us: u64) -> Self {
         Self {
             checked_us: agreed_us,
+            agreed_us,
             ahead_since_us: BTreeMap::new(),
         }
     }
@@ -160,8 +163,14 @@ impl UsageAgreement {
         }
         self.checked_us = now_us;
 
-        let agreed_us = self.ahead_since_us.values().min()?;
-        if connected_us < AGREEMENT_US || now_us - agreed_us < DISAGREEMENT_US_MAX {
+        let Some(ahead_since_us) = self.ahead_since_us.values().min() else {
+            self.agreed_us = now_us;
+            return None;
+        };
+
+        let is_lasting = now_us - ahead_since_us >= DISAGREEMENT_US_MAX
+            || now_us - self.agreed_us >= AGREEMENT_US;
+        if connected_us < AGREEMENT_US || !is_lasting {
             return None;
         }
 
@@ -192,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_gateway_that_stays_ahead_disagrees() {
+    fn a_gateway_may_not_stay_ahead_for_two_seconds() {
         let mut agreement = UsageAgreement::default();
         let mut is_found = |refill_s: [u64; 2], now_s: u64| {
             let refill_times = refill_s.map(Duration::from_secs);
@@ -204,5 +213,20 @@ mod tests {
         assert!(!is_found([7, 5], 1));
         assert!(!is_found([7, 9], 2));
         assert!(is_found([20, 22], 3));
+    }
+
+    #[test]
+    fn gateways_may_not_take_turns_at_being_ahead_for_ten_seconds() {
+        let mut agreement = UsageAgreement::default();
+        let mut refill_times = [5, 60].map(Duration::from_secs);
+
+        let found_s = (1..60).find(|now_s| {
+            refill_times.reverse();
+            agreement
+                .check(1, &refill_times, AGREEMENT_US, now_s * 1_000_000)
+                .is_some()
+        });
+
+        assert_eq!(found_s, Some(10));
     }
 }

@@ -15,7 +15,7 @@ use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{Incarnation, WorkerId};
 use covey_engine::BlockKey;
 use covey_router::workers::Worker;
-use covey_router::{Rejection, Router};
+use covey_router::{Failure, Rejection, Router};
 
 use super::super::{Checks, Violation, World};
 use super::exchange::{Exchange, token_key};
@@ -42,6 +42,8 @@ pub(super) struct Audit {
     pub(super) mesh_hashes: HashMap<BlockKey, BlockHash>,
     /// The number of engine crashes that requests have caused.
     pub(super) crashes: usize,
+    /// When a request last lost its connection to each worker, by worker index.
+    broken_us: BTreeMap<usize, u64>,
     recent: VecDeque<Query>,
     /// The incarnation that each gateway last knew when it sent a request to a worker.
     incarnations: BTreeMap<(usize, WorkerId), Incarnation>,
@@ -341,7 +343,16 @@ impl World {
         self.check_first_attempt(request_id, node, Unrouted::Rejected(rejection));
     }
 
-    /// Returns whether engines have stopped, been cut off or changed their boot IDs at least three times.
+    /// Records that an attempt at a worker has failed.
+    pub(super) fn audit_failure(&mut self, worker: usize, failure: Failure) {
+        if self.options.checks != Checks::Off && matches!(failure, Failure::Broken) {
+            let now_us = self.now_us;
+            self.service().audit.broken_us.insert(worker, now_us);
+        }
+    }
+
+    /// Returns whether engines have stopped, been cut off or changed their boot IDs at least three times. An engine that
+    /// was cut off only counts if a request has lost its connection to it since.
     fn has_had_three_crashes(&self) -> bool {
         let mut crashes = self.serving().audit.crashes;
         for event in self
@@ -359,16 +370,19 @@ impl World {
                 crashes += 1;
             } else if let Fault::WorkerPath {
                 nodes,
+                worker,
                 count,
                 effect: PathFault::Reset | PathFault::Dropped,
                 for_ms,
-                ..
             } = event.fault
                 && for_ms >= OUTAGE_AS_CRASH_MS
                 && (event.at_ms + OUTAGE_AS_CRASH_MS) * 1_000 <= self.now_us
                 && nodes.trailing_ones() as usize >= self.slots.len()
             {
-                crashes += count;
+                let broken = self.serving().audit.broken_us.range(worker..worker + count);
+                crashes += broken
+                    .filter(|(_, at_us)| **at_us >= event.at_ms * 1_000)
+                    .count();
             } else if matches!(event.fault, Fault::WorkerFlap { .. }) {
                 return true;
             }

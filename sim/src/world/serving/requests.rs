@@ -575,6 +575,7 @@ impl World {
         if let Reply::Failed(worker, failure) = reply {
             self.in_flight(request_id).connection = None;
             self.monitor_failure(request_id, worker, failure);
+            self.audit_failure(worker, failure);
         }
         if self.must_postpone_reply(request_id) {
             return self.service().postponed.push((request_id, reply));
