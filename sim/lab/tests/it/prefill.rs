@@ -150,13 +150,17 @@ async fn the_decode_worker_computes_the_prompt_if_the_transfer_fails() {
     for _ in 0..10 {
         assert_eq!(gateway.chat(&long(true)).await.status(), 200);
     }
-    assert_eq!(gateway.faults(covey_gateway::http::Fault::Transfer), 12);
+
+    // A request's errors are counted when it ends, which can be after the client has received the headers.
+    let failed_transfers = || gateway.faults(covey_gateway::http::Fault::Transfer);
+    until("every transfer is counted", || failed_transfers() == 12).await;
+
     // Without any prefill worker, nothing is transferred.
     prefill.set_script(|_| vec![reply("503 Service Unavailable", "text/plain", "")]);
     assert_eq!(gateway.chat(&long(true)).await.status(), 200);
     drop(prefill);
     assert_eq!(gateway.chat(&long(false)).await.status(), 200);
-    assert_eq!(gateway.faults(covey_gateway::http::Fault::Transfer), 12);
+    assert_eq!(failed_transfers(), 12);
 }
 
 /// Hazard: a decode worker of SGLang waits for five minutes if its prefill worker fails.
