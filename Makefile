@@ -68,7 +68,7 @@ test: cargo ## Run the tests that need only Rust and a C compiler
 test-build: cargo
 	@$(TEST) --no-run
 
-check: docs slow-tests page-tests check-costs ## Run the other tests of CI: long ones, and those with tools
+check: docs slow-tests page-tests ## Run the other tests of CI: long ones, and those with tools
 
 slow-tests: cargo
 	@$(MORE_FILES) .ci/install prometheus pyzmq -- $(TEST) --tests -- $(or $(ARGS),slow::)
@@ -77,7 +77,7 @@ page-tests: dashboard
 	cd $(PAGE) && npm test --silent
 
 # One build for both programs, so that they share their libraries.
-check-costs: cargo
+check-costs: cargo ## Compare instruction counts with the committed ones (Linux)
 	@cargo build --release -p covey-benches -p covey-gateway
 	@.ci/install valgrind -- "$(TARGET)/release/covey-benches" costs $(ARGS)
 

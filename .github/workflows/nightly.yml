@@ -21,6 +21,15 @@ jobs:
           first=$((GITHUB_RUN_NUMBER * 1000000))
           cargo run --locked --release -p covey-lab -- swarm --seeds "$first..$((first + 1000000))" --jobs "$(nproc)" --time 3600s
 
+  costs:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/setup
+      - uses: Swatinem/rust-cache@v2
+      - run: make check-costs
+
   time-bounds:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
