@@ -56,7 +56,7 @@ fields! {
     struct Body {
         model, stream, user, metadata, priority, prompt_cache_key, previous_response_id, store,
         // Fields that cause side effects.
-        background, mcp_servers,
+        background, mcp_servers, conversation, session_params,
         // The prompt.
         messages, input, prompt, text, input_ids, token_ids,
         // Fields that are rendered before the conversation.
@@ -125,6 +125,10 @@ impl<'a> Body<'a> {
     /// Returns whether the request is safe to retry, because it has no side effects on the server. Unknown tool types
     /// are assumed to have side effects.
     pub(super) fn is_repeatable(&self, api: Api) -> bool {
+        if self.appends_to_history(api) {
+            return false;
+        }
+
         // The other APIs support only function tools, which the client executes.
         if !matches!(api, Api::Responses | Api::Messages) {
             return true;
@@ -136,6 +140,13 @@ impl<'a> Body<'a> {
                 .tools
                 .records(["type"])
                 .all(|(_, [tool_type])| is_client_tool(tool_type))
+    }
+
+    /// Returns whether the server adds this turn to a history that it stores: a Responses API conversation, or an SGLang
+    /// session. A retry could add the turn twice.
+    fn appends_to_history(&self, api: Api) -> bool {
+        let has_conversation = api == Api::Responses && !self.conversation.is_missing();
+        has_conversation || !self.session_params.is_empty()
     }
 
     /// Returns whether vLLM is asked to leave the model's reasoning out of the response.

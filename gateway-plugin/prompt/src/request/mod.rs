@@ -93,8 +93,8 @@ pub struct Request {
     pub subset: Option<Subset>,
     /// The number of sequences that the engine generates: `n` times the batch size, and at least 1.
     pub sequences: u32,
-    /// Whether the request is safe to retry after a worker may have started it. Background requests and requests with
-    /// server-side tools are not.
+    /// Whether the request is safe to retry after a worker may have started it. It is not if it runs in the background,
+    /// has server-side tools, or appends to a conversation that the server stores.
     pub is_repeatable: bool,
     /// A hash of the whole body, by which a request that crashes engines is recognized. Set it to `None` if only a part
     /// of the body was read, or to exempt the request from quarantine.

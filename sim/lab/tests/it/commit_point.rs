@@ -186,6 +186,26 @@ async fn only_a_refusal_repeats_a_request_with_effects() {
 }
 
 #[tokio::test]
+async fn a_turn_is_not_appended_to_a_stored_conversation_twice() {
+    let server_error: fn(&str) -> Vec<Step> =
+        |_| vec![reply("500 Internal Server Error", "application/json", "{}")];
+
+    for (path, field, value, attempts) in [
+        (RESPONSES, "conversation", json!("conv_1"), 1),
+        (RESPONSES, "conversation", json!({"id": "conv_1"}), 1),
+        (RESPONSES, "conversation", json!(null), 2),
+        ("/generate", "session_params", json!({"id": "s"}), 1),
+    ] {
+        let fleet = Fleet::start(&[]).await;
+        let mut body = stream_of(0);
+        body[field] = value;
+
+        let (_, reached) = fleet.send(path, &body, server_error, 1).await;
+        assert_eq!(reached, attempts, "{field}: {}", body[field]);
+    }
+}
+
+#[tokio::test]
 async fn errors_of_the_client_and_failures_after_output_are_not_repeated() {
     let fleet = Fleet::start(&[]).await;
     let finals: [fn(&str) -> Vec<Step>; 4] = [
