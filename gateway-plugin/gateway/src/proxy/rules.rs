@@ -27,7 +27,7 @@ use crate::http::headers::{PRIORITY, REQUEST_ID};
 use crate::http::routes::{Endpoint, Salt};
 
 /// Fields that control KV transfers between engines.
-const TRANSFER_FIELDS: [&str; 13] = [
+const TRANSFER_FIELDS: [&str; 15] = [
     "kv_transfer_params",
     "ec_transfer_params",
     "bootstrap_host",
@@ -36,6 +36,8 @@ const TRANSFER_FIELDS: [&str; 13] = [
     "bootstrap_pair_key",
     "disagg_prefill_dp_rank",
     "decode_tp_size",
+    "kv_hints",
+    "encoder_handoff",
     "encoder_urls",
     "need_wait_for_mm_inputs",
     "num_items_assigned",

@@ -31,7 +31,7 @@ async fn a_client_cannot_name_the_host_of_a_transfer() {
         )
         .await;
         let post = |path, body: String| client().post(process.url(path)).body(body);
-        let fields = r#""kv_transfer_params":{"remote_host":"evil"},"bootstrap_h\u006fst":"evil","encoder_urls":["evil"],"request_id":"evil""#;
+        let fields = r#""kv_transfer_params":{"remote_host":"evil"},"bootstrap_h\u006fst":"evil","encoder_urls":["evil"],"kv_hints":{"source":"evil"},"encoder_handoff":"evil","request_id":"evil""#;
         for path in [
             CHAT,
             "/v1/messages",

@@ -30,7 +30,7 @@ async fn a_client_can_neither_select_its_worker_nor_use_an_unlisted_path() {
 async fn transfer_fields_are_removed_in_both_modes_and_the_length_stays() {
     let workers = workers(2).await;
     let picker = picker(&workers, &["w0.role = 'prefill'", "w1.role = 'decode'"]).await;
-    let body = br#"{"kv_transfer_params":{"remote_host":"evil"},"prompt":"hi"}"#;
+    let body = br#"{"kv_transfer_params":{"remote_host":"evil"},"kv_hints":"evil","encoder_handoff":"evil","prompt":"hi"}"#;
     let expected = format!("{:1$}", r#"{"prompt":"hi"}"#, body.len()).into_bytes();
     let mut envoy = Envoy::new(&picker).await;
     envoy.send(head(false)).await;
