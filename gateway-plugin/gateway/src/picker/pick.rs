@@ -7,7 +7,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use axum::http::{HeaderMap, Method, Response, StatusCode};
+use axum::http::{HeaderMap, HeaderName, Method, Response, StatusCode};
 use bytes::Bytes;
 use covey::{Dispatch, End, Lease, Request};
 use covey_router::Router;
@@ -105,11 +105,10 @@ pub(super) async fn pick(
         None
     };
 
-    let removed_headers = if config.allows_transfer_fields {
-        Vec::new()
-    } else {
-        transfer_headers(&received.headers).collect()
-    };
+    let mut removed_headers: Vec<HeaderName> = config.tenant_header.iter().cloned().collect();
+    if !config.allows_transfer_fields {
+        removed_headers.extend(transfer_headers(&received.headers).map(HeaderName::from_static));
+    }
     // Envoy would take a request that may crash engines to the fallbacks without asking again.
     let is_bound = dispatch.is_bound() || dispatch.is_suspect();
     let selected = Selected {

@@ -1,5 +1,6 @@
 //! Builds the picker's `ext_proc` replies to Envoy.
 
+use axum::http::HeaderName;
 use bytes::Bytes;
 
 use super::endpoints::SELECTED;
@@ -51,8 +52,8 @@ pub(super) struct Selected {
     pub(super) prefiller: Option<String>,
     /// Address of the encode worker.
     pub(super) encoder: Option<String>,
-    /// Headers that the client must not send.
-    pub(super) removed_headers: Vec<&'static str>,
+    /// Request headers that must not reach the worker.
+    pub(super) removed_headers: Vec<HeaderName>,
 }
 
 /// Builds the reply that routes a request to the selected workers. `body` replaces the body that Envoy has buffered.
@@ -70,7 +71,7 @@ pub(super) fn selected(selected: &Selected, body: Option<Vec<u8>>) -> CommonRepl
 
     // Clients must not choose these workers, so remove every forbidden header that is not overwritten above.
     let mut remove_headers = Vec::new();
-    for &name in &selected.removed_headers {
+    for name in selected.removed_headers.iter().map(HeaderName::as_str) {
         let mut overwritten = set_headers.iter().flat_map(|option| &option.header);
         if !overwritten.any(|header| header.key == name) {
             remove_headers.push(name.to_owned());

@@ -435,7 +435,13 @@ pub(crate) fn upstream_headers(config: &Config, client: &HeaderMap, route: Route
         Authorization::Gateway(config.covey.worker_authorization.as_ref())
     };
     let parses_response = route.api().is_some() || matches!(route, Route::Command(_));
-    headers::upstream(client, authorization, parses_response)
+    let mut forwarded = headers::upstream(client, authorization, parses_response);
+
+    // Tenant names can identify users, and a client without a trusted key can forge them.
+    if let Some(name) = &config.tenant_header {
+        forwarded.remove(name);
+    }
+    forwarded
 }
 
 /// The retry loop: tries one worker after another, for as long as the router allows, and returns the final response.

@@ -193,3 +193,23 @@ async fn a_charset_cannot_hide_a_transfer_in_a_form_and_other_escapes_pass() {
         );
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_tenant_header_reaches_no_engine() {
+    let worker = idle_worker().await;
+    let keys = ["", ", trusted_proxy = true, allow_commands = true"];
+    let settings = [
+        "tenant_header = 'x-team'",
+        "allow_paths = ['/reset_prefix_cache']",
+    ];
+    let gateway = Tenants::with_keys(&[&worker], keys, &settings).await;
+
+    for request in [
+        gateway.chat(A, "hi"),
+        gateway.chat(B, "hi"),
+        gateway.post(B, "/reset_prefix_cache", "{}"),
+    ] {
+        assert_eq!(status_of(request.header("x-team", "sales")).await, 200);
+        assert_eq!(last_post(&worker).header("x-team"), None);
+    }
+}

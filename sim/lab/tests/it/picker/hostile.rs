@@ -97,3 +97,16 @@ async fn without_prefill_workers_transfer_fields_pass_only_if_they_are_allowed()
         );
     }
 }
+
+#[tokio::test]
+async fn envoy_is_told_to_remove_the_tenant_header() {
+    let workers = workers(1).await;
+    let picker = picker(&workers, &["tenant_header = 'x-team'"]).await;
+    let mut envoy = Envoy::new(&picker).await;
+
+    let head = headers(&[(":path", "/v1/completions"), ("x-team", "sales")], true);
+    envoy.send(Part::RequestHeaders(head)).await;
+
+    let (_, removed) = changed_headers(envoy.reply().await);
+    assert!(removed.iter().any(|name| name == "x-team"), "{removed:?}");
+}
