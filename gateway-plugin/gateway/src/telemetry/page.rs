@@ -2,6 +2,7 @@
 //!
 //! Metric names have the form `covey_<subsystem>_<noun>_<unit>`, and the encoder appends `_total` to counters. To bound
 //! the cardinality, label values must be enum variants or the names of peers, workers, tenants and known models.
+//! The encoder escapes label values, so callers must pass them unescaped.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -197,8 +198,8 @@ impl Page<'_> {
         Ok(())
     }
 
-    /// Writes a gauge with arbitrary (name, value) labels. The values are escaped, so they may come from peers.
-    pub(super) fn escaped_gauges<'v>(
+    /// Writes a gauge with arbitrary (name, value) labels.
+    pub(super) fn labeled_gauges<'v>(
         &mut self,
         name: &str,
         help: &str,
@@ -206,13 +207,7 @@ impl Page<'_> {
     ) -> fmt::Result {
         let mut metric = self.describe(name, help, MetricType::Gauge)?;
         for (labels, number) in values {
-            // The encoder does not escape backslashes or quotes itself.
-            let escaped = labels
-                .into_iter()
-                .map(|(label, value)| (label, value.replace('\\', "\\\\").replace('"', "\\\"")));
-            metric
-                .encode_family(&escaped.collect::<Vec<_>>())?
-                .encode_gauge(&number)?;
+            metric.encode_family(&labels)?.encode_gauge(&number)?;
         }
         Ok(())
     }
@@ -276,4 +271,25 @@ pub(super) fn flag(set: bool) -> f64 {
 /// Converts microseconds to seconds.
 pub(super) fn seconds(us: u64) -> f64 {
     us as f64 / 1e6
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn label_values_are_escaped_exactly_once() {
+        const TENANT: &str = "a\"b\\c\n";
+        let scrape = render(|page| {
+            page.gauges("covey_test_first", "Help", "tenant", [(TENANT, 1.0)])?;
+            page.labeled_gauges(
+                "covey_test_second",
+                "Help",
+                [(vec![("tenant", TENANT)], 1.0)],
+            )
+        });
+
+        let escaped = r#"{tenant="a\"b\\c\n"}"#;
+        assert_eq!(scrape.matches(escaped).count(), 2, "{scrape}");
+    }
 }

@@ -69,7 +69,7 @@ pub(super) fn write(page: &mut Page<'_>, snapshot: &MeshSnapshot) -> Result<(), 
         let rate = snapshot.results.outcomes_per_s.get(outcome);
         (vec![("outcome", outcome)], rate.copied().unwrap_or(0.0))
     });
-    page.escaped_gauges(
+    page.labeled_gauges(
         "covey_fleet_requests_per_second",
         "Requests per second by outcome, including those that reach no pool; whole mesh, last 10 s",
         outcomes,
@@ -107,7 +107,7 @@ fn write_results(page: &mut Page<'_>, subject: &str, rows: &[Row<'_>]) -> Result
         let values = rows
             .iter()
             .filter_map(|(labels, results)| Some((labels.clone(), value(results)?)));
-        page.escaped_gauges(
+        page.labeled_gauges(
             &format!("covey_fleet_{subject}_{name}"),
             &format!("{help}; whole mesh, last minute"),
             values,
@@ -143,12 +143,12 @@ fn write_breakdowns(page: &mut Page<'_>, subject: &str, rows: &[Row<'_>]) -> Res
         }
     }
 
-    page.escaped_gauges(
+    page.labeled_gauges(
         &format!("covey_fleet_{subject}_cache_miss_cause_ratio"),
         "Cache misses by cause, as a fraction of uncached prompt tokens; whole mesh, last minute",
         causes,
     )?;
-    page.escaped_gauges(
+    page.labeled_gauges(
         &format!("covey_fleet_{subject}_phase_seconds"),
         "Mean request latency by phase; whole mesh, last minute",
         phases,
@@ -190,22 +190,22 @@ fn write_capacity(page: &mut Page<'_>, pools: &[ModelView]) -> Result<(), Error>
         }
     }
 
-    page.escaped_gauges(
+    page.labeled_gauges(
         "covey_fleet_model_waiting_requests",
         "Currently queued requests; whole mesh",
         waiting,
     )?;
-    page.escaped_gauges(
+    page.labeled_gauges(
         "covey_fleet_model_utilization_ratio",
         "The pool's compute and KV cache utilization; last minute",
         utilization,
     )?;
-    page.escaped_gauges(
+    page.labeled_gauges(
         "covey_fleet_model_needed_workers",
         "Minimum number of workers needed to serve the last minute's traffic within the SLO",
         needed,
     )?;
-    page.escaped_gauges(
+    page.labeled_gauges(
         "covey_fleet_model_cheapest_worker",
         "1 for the worker whose cache saved the fewest tokens in the last minute",
         cheapest,

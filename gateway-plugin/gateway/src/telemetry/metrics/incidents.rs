@@ -70,9 +70,9 @@ fn location(kind: IncidentKind, incident: &Incident) -> String {
         _ => incident.location.as_str(),
     };
 
-    // Peers supply parts of the text, and these characters would end the label or the line.
+    // Peers supply parts of the text, and alerts display it. The encoder escapes quotes and backslashes.
     text.chars()
-        .filter(|c| !c.is_control() && !matches!(c, '"' | '\\'))
+        .filter(|c| !c.is_control())
         .take(WHERE_CHARS_MAX)
         .collect()
 }
@@ -115,7 +115,7 @@ mod tests {
             r#"covey_serving_verdict{verdict="outage"} 1"#,
             r#"covey_incident_active{kind="no_worker",severity="critical"} 2"#,
             r#"covey_incident_active{kind="lagging",severity="warning"} 1"#,
-            r#"covey_incident_start_timestamp_seconds{kind="no_worker",where="w0"} 1.5"#,
+            r#"covey_incident_start_timestamp_seconds{kind="no_worker",where="w\"0\\"} 1.5"#,
             r#"covey_incident_start_timestamp_seconds{kind="lagging",where="b"} 2.5"#,
         ];
         assert_eq!(samples, expected);
