@@ -91,6 +91,7 @@ impl Embedded {
             route: Route::Forward(request.api),
             headers,
             peer: None,
+            failed_authentication: false,
         };
         let record = RequestRecord::start(&frontend.telemetry, &arrival, identity);
         record.on_parsed(&frontend.router, &request);

@@ -168,6 +168,7 @@ impl Exchange {
             route,
             headers: &received.headers,
             peer: None,
+            failed_authentication: false,
         };
         self.record = Some(RequestRecord::start(
             &self.frontend.telemetry,

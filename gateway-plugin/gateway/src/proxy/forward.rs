@@ -129,6 +129,7 @@ async fn forward(
         route,
         headers: request.headers(),
         peer: connection.peer,
+        failed_authentication: authentication.is_err(),
     };
     let record = RequestRecord::start(&frontend.telemetry, &arrival, identity);
 

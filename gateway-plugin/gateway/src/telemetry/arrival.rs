@@ -21,6 +21,8 @@ pub(crate) struct Arrival<'a> {
     pub(crate) headers: &'a HeaderMap,
     /// The other end of the connection. `None` in endpoint picker mode.
     pub(crate) peer: Option<IpAddr>,
+    /// Whether the gateway requires an API key, and the request has no valid one.
+    pub(crate) failed_authentication: bool,
 }
 
 impl Arrival<'_> {

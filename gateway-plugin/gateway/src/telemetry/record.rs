@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use axum::http::Response;
+use axum::http::{HeaderMap, Response};
 use covey::{Api, Lease, Request, Work};
 use covey_router::workers::ModelCard;
 use covey_router::{Decision, Router};
@@ -112,16 +112,25 @@ impl RequestRecord {
         arrival: &Arrival<'_>,
         identity: Identity,
     ) -> Arc<Self> {
+        // Anyone can reach the client port. Without a valid key, a client must not be able to show text to operators,
+        // so its path, request ID and trace context are not recorded.
+        let no_headers = HeaderMap::new();
+        let (path, headers) = if arrival.failed_authentication {
+            (None, &no_headers)
+        } else {
+            (Some(arrival.path), arrival.headers)
+        };
+
         let route = arrival.route.api().map_or(OTHER_ROUTE, Api::path);
         let mut details = RequestDetails::default();
         if arrival.route == Route::Rejected {
-            details.target = Target::UnknownPath(excerpt(arrival.path));
+            details.target = Target::UnknownPath(path.map(excerpt));
         }
 
         Arc::new(Self {
             telemetry: Arc::clone(telemetry),
-            id: telemetry.request_ids.for_request(arrival.headers),
-            spans: Spans::new(route, arrival.headers),
+            id: telemetry.request_ids.for_request(headers),
+            spans: Spans::new(route, headers),
             caller: arrival.caller(),
             route,
             identity,

@@ -69,8 +69,8 @@ pub(super) enum Target {
     Unread,
     /// The pool of this base model.
     Pool(ModelName),
-    /// The gateway does not forward this path.
-    UnknownPath(String),
+    /// The gateway does not forward this path. The path is `None` if the client failed authentication.
+    UnknownPath(Option<String>),
     /// No worker serves the model with this name.
     UnknownModel(String),
     /// The request runs no inference.
@@ -220,7 +220,8 @@ fn describe_error(status: u16, fault: Option<Fault>, target: &Target) -> String 
             format!("{status} {} ({name})", fault.name())
         }
         (Some(fault), _) => format!("{status} {}", fault.name()),
-        (None, Target::UnknownPath(path)) => format!("{status} unknown_url ({path})"),
+        (None, Target::UnknownPath(None)) => format!("{status} unknown_url"),
+        (None, Target::UnknownPath(Some(path))) => format!("{status} unknown_url ({path})"),
         (None, Target::Pool(_) | Target::NoWork) => format!("{status} from the worker"),
         (None, Target::Unread | Target::UnknownModel(_)) => format!("status {status}"),
     }

@@ -130,3 +130,28 @@ async fn neither_strangers_nor_clients_can_fill_the_log() {
         "{log}"
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_without_a_key_cannot_show_text_to_operators() {
+    let worker = idle_worker().await;
+    let gateway = Tenants::start(&[&worker], &[]).await;
+
+    for (path, status) in [("/evil", 404), (CHAT, 401)] {
+        let request = gateway.post("evil", path, r#"{"model":"evil"}"#);
+        assert_eq!(
+            status_of(request.header("x-request-id", "evil")).await,
+            status
+        );
+    }
+    // A tenant's path is still shown, because it reveals a wrong base URL.
+    assert_eq!(status_of(gateway.post(A, "/mistyped", "{}")).await, 404);
+
+    let lists_all =
+        |page: &str| page.matches("unknown_url").count() >= 2 && page.contains("invalid_api_key");
+    let failures = gateway
+        .process
+        .until_page("/api/requests?order=failed", lists_all)
+        .await;
+    assert!(failures.contains("/mistyped"), "{failures}");
+    assert!(!failures.contains("evil"), "{failures}");
+}
