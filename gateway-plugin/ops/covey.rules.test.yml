@@ -661,6 +661,15 @@ tests:
       - {series: 'covey_fleet_model_requests_per_second{job="covey", instance="a", model="m"}', values: '30'}
     promql_expr_test:
       - {expr: &desired 'covey:desired_workers:max{job="covey", model="m"}', eval_time: 0m, exp_samples: [{labels: *desired, value: 12}]}
+  - name: the queue length in the autoscaling guide counts both queues once
+    interval: 1m
+    input_series:
+      - {series: 'covey_fleet_model_waiting_requests{job="covey", instance="a", model="m", place="gateways"}', values: '215'}
+      - {series: 'covey_fleet_model_waiting_requests{job="covey", instance="b", model="m", place="gateways"}', values: '210'}
+      - {series: 'covey_fleet_model_waiting_requests{job="covey", instance="a", model="m", place="engines"}', values: '5'}
+      - {series: 'covey_fleet_model_waiting_requests{job="covey", instance="b", model="m", place="engines"}', values: '5'}
+    promql_expr_test:
+      - {expr: 'sum(max by (place) (covey_fleet_model_waiting_requests{job="covey", model="m"}))', eval_time: 0m, exp_samples: [{labels: '{}', value: 220}]}
   - name: the margin is added before rounding up
     interval: 1m
     input_series:

@@ -131,7 +131,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: a model's workers are overloaded"
           description: "Requests are queued for too long, or miss the SLO twice as often as it allows."
-          action: "Add workers, or lower the load. `covey status` shows how many workers the traffic needs."
+          action: "Add workers, or lower the load. `covey status` shows how many workers the traffic needs. An autoscaler sees the whole queue only in covey_fleet_model_waiting_requests."
           runbook: "gateway-plugin/docs/runbook.md#overload"
           where: *where
           since: *since

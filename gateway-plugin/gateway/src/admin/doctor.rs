@@ -26,7 +26,7 @@ pub struct DoctorReport {
     pub incidents: Vec<Incident>,
     /// When the incidents were observed, as Unix time in milliseconds.
     pub t_ms: u64,
-    /// Configuration errors.
+    /// Configuration problems that do not affect the exit status of `covey doctor`.
     pub warnings: Vec<String>,
     /// Models that appear in the configuration, but that no worker serves.
     pub models_without_workers: BTreeSet<String>,

@@ -58,6 +58,11 @@ const DECISIONS_MAX: usize = 100_000;
 /// The highest value of `named_tenants_max`.
 const NAMED_TENANTS_MAX: usize = 4_096;
 
+const HIDDEN_QUEUE_WARNING: &str = "admission control is on by default, and queues requests in the gateways. \
+    An autoscaler that reads only the engines' queues (vllm:num_requests_waiting) may remove workers during an overload. \
+    Scale on covey_fleet_model_waiting_requests, which counts both queues, even if you turn admission control off \
+    (see docs/autoscaling.md). To silence this warning, set `admission_control.'*'` to true or false";
+
 /// Loads the configuration. Called again on every reload.
 pub type ConfigSource = Box<dyn Fn() -> Result<Config, ConfigError> + Send + Sync>;
 
@@ -276,7 +281,8 @@ impl Config {
         Ok(self)
     }
 
-    /// Returns the problems that do not stop the gateway: deprecated settings and tokenizer warnings.
+    /// Returns the problems that do not stop the gateway: deprecated settings, tokenizer warnings, and a queue that
+    /// an autoscaler may overlook.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = self.deprecations.clone();
@@ -284,6 +290,12 @@ impl Config {
             for warning in tokenizer.warnings() {
                 warnings.push(format!("the tokenizer of {model}: {warning}"));
             }
+        }
+
+        // Discovered workers are often autoscaled. Any explicit setting shows that the operator has made a choice.
+        let discovers_workers = self.workers.services().next().is_some();
+        if discovers_workers && self.covey.admission_control.is_empty() {
+            warnings.push(HIDDEN_QUEUE_WARNING.to_owned());
         }
         warnings
     }

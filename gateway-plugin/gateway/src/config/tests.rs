@@ -482,3 +482,27 @@ fn costs_of_tiers_and_chunk_sizes_have_ranges() {
         &["tokens.attention_chunks", "config.json"],
     );
 }
+
+#[test]
+fn discovered_workers_without_an_admission_control_setting_warn_about_autoscalers() {
+    assert!(parse("").expect("valid").warnings().is_empty());
+
+    for discovery in ["dns", "endpoints", "pool"] {
+        if discovery != "dns" && !cfg!(feature = "kubernetes") {
+            continue;
+        }
+
+        let workers =
+            format!("workers = [{{ url = 'http://vllm:8000', discover = '{discovery}' }}]");
+        let warnings = parse_only(&workers).expect("valid").warnings();
+        contains(
+            &warnings.concat(),
+            &["admission_control", "covey_fleet_model_waiting_requests"],
+        );
+
+        for is_on in [true, false] {
+            let explicit = format!("{workers}\nadmission_control.'*' = {is_on}");
+            assert!(parse_only(&explicit).expect("valid").warnings().is_empty());
+        }
+    }
+}

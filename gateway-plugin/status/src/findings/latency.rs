@@ -150,7 +150,7 @@ fn overload(pool: &ModelView, slo_miss_rate: Option<f64>) -> Finding {
         .headroom
         .as_ref()
         .is_some_and(|headroom| headroom.is_slo_unreachable);
-    let action = if is_slo_unreachable && !has_backlog(pool) {
+    let mut action = if is_slo_unreachable && !has_backlog(pool) {
         "More workers would not help, because the engines are too slow even at a low load. Check their settings and hardware, or relax the limits in `[slo]`.".to_owned()
     } else if needed > available {
         format!(
@@ -159,6 +159,9 @@ fn overload(pool: &ModelView, slo_miss_rate: Option<f64>) -> Finding {
     } else {
         format!("Add workers. {alternative}")
     };
+    if pool.queue.queued_at_gateways > 0 {
+        action.push_str(" An autoscaler must read `covey_fleet_model_waiting_requests`, because the engines' metrics omit the gateways' queues.");
+    }
 
     Finding::new(
         IncidentKind::Overload,

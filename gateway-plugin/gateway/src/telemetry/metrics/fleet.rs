@@ -192,7 +192,7 @@ fn write_capacity(page: &mut Page<'_>, pools: &[ModelView]) -> Result<(), Error>
 
     page.labeled_gauges(
         "covey_fleet_model_waiting_requests",
-        "Currently queued requests; whole mesh",
+        "Requests queued in the gateways and in the engines, for autoscaling; whole mesh",
         waiting,
     )?;
     page.labeled_gauges(

@@ -70,6 +70,8 @@ fn an_overload_without_errors_is_an_incident_also_before_a_request_has_ended() {
             snapshot.serving.reason.contains("700 requests are waiting"),
             "{snapshot:?}"
         );
+        let action = &snapshot.incidents[0].action;
+        assert!(action.contains("covey_fleet_model_waiting_requests"));
     }
 }
 
