@@ -251,7 +251,7 @@ def check_secret_files():
         openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=tls-covey.default -keyout {key} -out {certificate}
         kubectl create secret tls certificate --key {key} --cert {certificate}
         kubectl create secret generic worker --from-literal key={secrets.token_hex(16)}
-        helm install tls {CHART} --wait --set replicas=1,workers.service=vllm,tlsSecret=certificate,workers.apiKeySecret=worker,service.port=443""")
+        helm install tls {CHART} --wait --set replicas=1,workers.service=vllm,admissionControl=true,tlsSecret=certificate,workers.apiKeySecret=worker,service.port=443""")
     until("it serves TLS", lambda: "my-model" in attempt(f"curl --cacert {certificate} https://tls-covey.default/v1/models").stdout)
     print("ok  a release with tlsSecret and workers.apiKeySecret serves TLS")
     run("helm uninstall tls")

@@ -8,21 +8,24 @@ from cluster import apply, attempt, expect, run, write
 
 CHART = "gateway-plugin/deploy/helm/covey"
 PEER = {"podSelector": {"matchLabels": {"app": "envoy"}}}
-SERVICE = {"workers": {"service": "vllm"}}
+SERVICE = {"workers": {"service": "vllm"}, "admissionControl": True}
 
 VARIANTS = {
     "default": SERVICE,
-    "picker": {"mode": "picker", "workers": {"pool": "llama", "port": 8000}, "extraArgs": ["--endpoints-max=1"], "networkPolicy": {"clients": [PEER]}},
+    "picker": {"mode": "picker", "workers": {"pool": "llama", "port": 8000}, "admissionControl": True,
+               "extraArgs": ["--endpoints-max=1"], "networkPolicy": {"clients": [PEER]}},
     "persistent": {**SERVICE, "persistence": {"enabled": True, "storageClass": "fast"}, "secret": {"rotation": "accept"}},
     "a-release-with-the-longest-name-that-helm-allows.53-x": {**SERVICE, "persistence": {"enabled": True}},
     "least": {
+        "admissionControl": False,
         "config": {"workers": [{"url": "http://10.0.0.1:8000"}]}, "replicas": 1, "spreadOver": [], "secret": {"existing": "mesh"},
         "disruptionBudget": {"enabled": False}, "networkPolicy": {"enabled": False}, "rbac": {"create": False}, "serviceAccount": {"existing": "default"},
         "podSecurityContext": {"runAsUser": None, "runAsGroup": None, "fsGroup": None},
     },
     "most": {
-        "workers": {"service": "vllm", "namespace": "kube-public", "apiKeySecret": "worker"}, "ipv6": True,
-        "config": {"workers": [{"url": "http://prefill:8000", "discover": "endpoints", "role": "prefill"}], "tenant_header": "x-covey-tenant"},
+        "workers": {"service": "vllm", "namespace": "kube-public", "apiKeySecret": "worker"}, "ipv6": True, "admissionControl": True,
+        "config": {"workers": [{"url": "http://prefill:8000", "discover": "endpoints", "role": "prefill"}], "tenant_header": "x-covey-tenant",
+                   "admission_control": {"my-model": False}},
         "image": {"repository": "registry.example.com/covey", "digest": "sha256:" + "0" * 64}, "imagePullSecrets": [{"name": "registry"}],
         "apiKeys": [{"name": "a", "secret": "a", "isolate": True, "allow_commands": True, "trusted_proxy": True},
                     {"name": "b", "secret": "b", "tokens_per_minute": 2000000, "weight": 0.5}], "tlsSecret": "tls",
@@ -39,11 +42,14 @@ VARIANTS = {
 # Wrong values, and words of their messages.
 MISTAKES = {
     "replicas=3": "--set workers.service=NAME",
+    "workers.service=vllm": "covey_fleet_model_waiting_requests",
+    "workers.service=vllm,admissionControl=off": "/admissionControl",
+    "workers.service=vllm,admissionControl=true,config.admission_control.*=false": "use the value admissionControl",
     "workers.servce=vllm": "servce",
     "workers.service=vllm.default": "/workers/service",
     "workers.service=vllm,workers.pool=llama": "remove one of them",
     "workers.service=vllm,config.limits.drain_timeout=2h": "shutdown.timeoutSeconds",
-    "workers.service=vllm,secret.existing=mesh,secret.rotation=accept": "your own Secret",
+    "workers.service=vllm,admissionControl=true,secret.existing=mesh,secret.rotation=accept": "your own Secret",
     "workers.pool=llama,mode=picker,apiKeys[0].name=a,apiKeys[0].secret=a": "pickers check no keys",
 }
 

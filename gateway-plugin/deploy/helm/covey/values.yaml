@@ -1,4 +1,4 @@
-# All values of the chart, with their defaults. Only `workers.service` or `workers.pool` is required.
+# All values of the chart, with their defaults. You must set `admissionControl`, and `workers.service` or `workers.pool`.
 # The guide is gateway-plugin/docs/kubernetes.md.
 
 mode: gateway            # gateway: clients send requests to it; picker: Envoy asks it for a worker
@@ -11,6 +11,10 @@ workers:
   port: null             # of the pods; default: the port named `http` or else the first, or all target ports of a pool
   apiKeySecret: ""       # Secret whose entry `key` is the API key that the workers require
 
+# Required. true: new conversations wait in Covey while the KV caches are full. false: requests wait only at the workers' concurrency limits.
+# Either way, an autoscaler must read covey_fleet_model_waiting_requests instead of vllm:num_requests_waiting; see docs/autoscaling.md.
+admissionControl: null
+
 image:
   repository: localhost/covey   # the name that `make image` uses
   tag: ""                # default: the version of the chart
@@ -22,7 +26,7 @@ imagePullSecrets: []
 config: {}
 #   slo: {ttft: 2s, tpot: 50ms}                        # the SLO of the dashboard and the alerts
 #   limits: {queue_timeout: 50s}                       # longest wait in an overload; default: 10m
-#   admission_control: {"*": false}                    # conversations do not wait for room in the caches
+#   admission_control: {my-model: false}               # exceptions to admissionControl, by model
 extraArgs: []            # further flags, for example --endpoints-max=1 for a picker behind agentgateway
 
 secret:
