@@ -23,7 +23,7 @@ jobs:
       - uses: Swatinem/rust-cache@v2
       - run: .ci/run
 
-  # `make check` runs only above, because the instruction counts are those of Linux on x86-64.
+  # `make check` runs only above. The instruction counts (`make check-costs`) are checked in nightly.yml.
   platforms:
     strategy:
       fail-fast: false

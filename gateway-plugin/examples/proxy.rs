@@ -100,7 +100,6 @@ async fn chat(State(proxy): State<Arc<Proxy>>, headers: HeaderMap, body: Bytes) 
             Err(_) => Failure::Broken,
         };
         if !dispatch.retry(lease, failure) {
-            tokio::time::sleep(dispatch.error_delay()).await;
             return StatusCode::BAD_GATEWAY.into_response();
         }
     };
@@ -130,7 +129,7 @@ fn forwarded(
             let part = body.next().await;
             match &part {
                 Some(Ok(bytes)) => lease.as_mut()?.read(bytes, false),
-                Some(Err(_)) => lease.take()?.finish(End::Failed),
+                Some(Err(_)) => lease.take()?.finish(End::Failed(Failure::Broken)),
                 None => lease.take()?.finish(End::Completed),
             }
             Some((part?, (body, lease)))

@@ -153,7 +153,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: workers fail requests that other workers serve"
+          summary: "{{ $labels.job }}: workers fail far more requests than their pool"
           description: "The requests are retried elsewhere if possible, so the pool has less capacity."
           action: "Compare the engine's flags, version and log with those of a healthy worker."
           runbook: "gateway-plugin/docs/runbook.md#worker_failing"

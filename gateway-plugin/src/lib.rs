@@ -78,9 +78,8 @@ pub use covey_prompt::{Api, Content, Request, Subset, Tenant, Usage, Work};
 pub use covey_prompt::{Tokenizer, TokenizerOptions};
 pub use covey_router::{
     ANY_MODEL, Config, Dispatch, End, Endpoint, EngineMetrics, Failure, InvalidConfig,
-    KvEventSource, Lease, LimitReached, MeshSettings, Permit, Policy, Quarantine,
-    QuarantinedRequest, RateLimits, Rejection, Role, RoutingMode, TokenSettings, Transfer,
-    WorkerSpec,
+    KvEventSource, Lease, LimitReached, MeshSettings, Permit, Policy, RateLimits, Rejection, Role,
+    RoutingMode, TokenSettings, Transfer, WorkerSpec,
 };
 
 pub use self::hash_key::parse_hash_key;

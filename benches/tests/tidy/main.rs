@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 /// Files that can contain unsafe code. Each needs a benchmark, and a `SAFETY` comment for each block.
 const UNSAFE_ALLOWED: [&str; 0] = [];
 /// Invariants that must have a checker in the simulator.
-const INVARIANTS: [u32; 8] = [1, 2, 3, 4, 5, 6, 9, 10];
+const INVARIANTS: [u32; 9] = [1, 2, 3, 4, 5, 6, 9, 10, 20];
 const FOLDERS: [&str; 6] = ["crdt", "mesh", "gateway-plugin", "sim", "benches", ".ci"];
 
 fn root() -> PathBuf {

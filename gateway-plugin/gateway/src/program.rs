@@ -8,7 +8,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use crate::cli::args::{Cli, Command, QuarantineCommand, WorkersCommand};
+use crate::cli::args::{Cli, Command, WorkersCommand};
 use crate::command_line::{self, COULD_NOT_RUN, exit_code};
 use crate::config::{Config, ConfigSource, LogFormat};
 use crate::telemetry::ACCESS_TARGET;
@@ -88,15 +88,6 @@ pub fn main() -> ExitCode {
             let is_json = matches!(args.command, WorkersCommand::List { json: true });
             let workers = async { cli::workers::workers(&args).await.map(|text| (true, text)) };
             run_command("workers", workers, |error| json_error(is_json, error))
-        }
-        Command::Quarantine(args) => {
-            let is_json = matches!(args.command, QuarantineCommand::List { json: true });
-            let quarantine = async {
-                cli::quarantine::quarantine(&args)
-                    .await
-                    .map(|text| (true, text))
-            };
-            run_command("quarantine", quarantine, |error| json_error(is_json, error))
         }
         Command::HashKey { secret_file } => {
             let key = load_secret(&secret_file).map(|secret| (true, hash_key_text(&secret) + "\n"));

@@ -78,21 +78,18 @@ pub struct Config {
     /// The shortest prompt, in tokens, that is sent to a separate prefill worker. Use 0 if decode workers cannot run a
     /// prefill themselves.
     pub prefill_tokens_min: u64,
-    /// The maximum number of queued requests. If there are several pools, each may use half.
+    /// The maximum number of queued requests per pool. In a full queue, the tenant with the most requests loses one.
     pub waiting_max: usize,
     /// How long a request may wait for a free slot or for KV cache headroom.
     pub queue_timeout: Duration,
-    /// The longest wait before load shedding rejects a request. A driver that sends response heads early must do so
-    /// later than this, because SDKs retry only an error status.
-    pub shed_timeout: Duration,
     /// How long a request may wait while its pool has no healthy worker.
     pub cold_start_timeout: Duration,
     /// The time allowed from the first worker selection to the first token, or `None` for no limit.
     pub first_token_timeout: Option<Duration>,
     /// Whether to fail over when a worker fails before any output, but may already have started the request.
     pub retry_started: bool,
-    /// How long a request that has crashed engines is refused. Zero disables the quarantine.
-    pub quarantine_duration: Duration,
+    /// Whether a worker that stalls, or fails far more requests than its pool, is avoided for a while.
+    pub eject_outliers: bool,
     /// How long the autoscaling signal keeps its earlier value during an outage. Zero disables this.
     pub autoscaling_hold: Duration,
     /// Timeout for connecting to a worker.
@@ -104,8 +101,6 @@ pub struct Config {
 }
 
 impl Config {
-    /// Default of [`Self::quarantine_duration`]. It leaves large models enough time to load again.
-    pub const QUARANTINE_DURATION: Duration = Duration::from_mins(10);
     /// Default of [`Self::autoscaling_hold`].
     pub const AUTOSCALING_HOLD: Duration = Duration::from_hours(1);
     /// Default of [`Self::health_interval`].
@@ -138,11 +133,10 @@ impl Config {
             prefill_tokens_min: 512,
             waiting_max: 10_000,
             queue_timeout: Duration::from_secs(600),
-            shed_timeout: Duration::from_secs(5),
             cold_start_timeout: Duration::ZERO,
             first_token_timeout: None,
             retry_started: true,
-            quarantine_duration: Self::QUARANTINE_DURATION,
+            eject_outliers: true,
             autoscaling_hold: Self::AUTOSCALING_HOLD,
             connect_timeout: Duration::from_secs(2),
             health_interval: Self::HEALTH_INTERVAL,

@@ -22,13 +22,13 @@
 pub mod bits;
 mod clock;
 mod config;
+mod end;
 pub mod engine;
 pub mod index;
 mod load;
 mod mesh;
 pub mod prediction;
 pub mod probes;
-mod quarantine;
 mod random;
 mod request;
 mod scheduler;
@@ -55,10 +55,11 @@ use covey_crdt::keyspace::{Keyspace, RESPONSES_MODEL, Unit};
 use covey_mesh::input::{Load, Local};
 use parking_lot::Mutex;
 use strum::{EnumCount as _, VariantArray as _};
-use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
+use xxhash_rust::xxh3::xxh3_128;
 
 pub use self::clock::{Clock, micros};
 pub use self::config::{ANY_MODEL, Config, InvalidConfig, MeshSettings, TokenSettings, Transfer};
+pub use self::end::{End, Failure};
 pub use self::engine::{Endpoint, EndpointError, EngineMetrics, KvEventSource};
 pub use self::mesh::{
     DELAY_BOUNDS_MS, MeshEventCounters, MeshEventCounts, MeshHost, MeshLink, Sink, Subscriptions,
@@ -70,9 +71,9 @@ pub use self::prediction::{
 };
 use self::probes::Owners;
 pub use self::probes::{Probes, REGISTERS_SETTLE};
-pub use self::quarantine::{Quarantine, QuarantinedRequest};
 pub use self::random::mix;
-pub use self::request::{Dispatch, End, Failure, Lease, Rejection, session};
+pub use self::request::{Dispatch, Lease, Rejection, is_client_retry, session};
+pub use self::scheduler::QueueLengths;
 use self::scheduler::{Limits, Reserve, Schedulers};
 use self::scoring::{Attempt, PendingPrompts, Prefixes, unknown_model};
 pub use self::scoring::{
@@ -87,7 +88,7 @@ use covey_prompt::{Api, Object, PromptFormat, Request, RequestKey, Tenant, Token
 
 use self::config::any_model;
 use self::mesh::Topic;
-use self::request::{Demands, Screening, WaitingRoom};
+use self::request::{Demands, WaitingRoom};
 use self::tenants::Accounts;
 use self::workers::{
     Fleet, FleetSnapshot, Ineligible, ModelCard, Needs, Pool, Worker, eligibility,
@@ -125,7 +126,6 @@ pub struct Router {
     responses: Arc<Keyspace>,
     prefixes: Arc<Prefixes>,
     pending: Arc<PendingPrompts>,
-    quarantine: Arc<Quarantine>,
     self_checks: SelfChecks,
     /// Earliest time at which a request can cause the next round of probes.
     next_round_us: AtomicU64,
@@ -157,12 +157,6 @@ impl Router {
         );
 
         Ok(Arc::new(Self {
-            quarantine: Arc::new(Quarantine::new(
-                &fleet,
-                &clock,
-                seed,
-                config.quarantine_duration,
-            )),
             policy: config.policy,
             config: ArcSwap::from_pointee(config),
             configuring: Mutex::default(),
@@ -275,11 +269,8 @@ impl Router {
             None => Request::read(api, body, format_of, now_us),
         };
         // A fault in reading a prompt must not fail its request (I11).
-        let mut request = catch_unwind(AssertUnwindSafe(read))
+        let request = catch_unwind(AssertUnwindSafe(read))
             .unwrap_or_else(|_| Request::read(None, body, format_of, now_us));
-        if !body.is_empty() {
-            request.body_hash = Some(xxh3_64(body));
-        }
 
         if let Some(why) = request.prompt.untokenized {
             self.untokenized[why as usize].fetch_add(1, Ordering::Relaxed);
@@ -303,10 +294,8 @@ impl Router {
     /// Selects a worker now, for drivers that neither wait nor retry. The request counts as load, but no limit applies to it.
     ///
     /// # Errors
-    /// [`Rejection`] if no worker is eligible, or if the request is quarantined.
+    /// [`Rejection`] if no worker is eligible.
     pub fn route(self: &Arc<Self>, request: &Arc<Request>) -> Result<Lease, Rejection> {
-        Screening::check_now(self, request)?;
-
         let attempt = Attempt {
             number: 1,
             ..Attempt::default()
@@ -334,8 +323,6 @@ impl Router {
             self.link.load_changed();
         }
         self.self_checks.poll(&self.link, now_us);
-        self.quarantine
-            .tick(self.config.load().quarantine_duration, &self.link);
         let has_backlog = self.schedulers.tick(self);
 
         // A worker's probe task can write once more while the worker is removed, so this is repeated.
@@ -359,7 +346,6 @@ impl Router {
         self.is_closed.store(true, Ordering::Release);
         self.waiting_room.wake_until(u64::MAX);
         self.schedulers.close(self);
-        self.quarantine.wake_all();
     }
 
     fn is_closed(&self) -> bool {
@@ -372,11 +358,20 @@ impl Router {
         self.schedulers.set_invariant_checks(true);
     }
 
-    /// Makes room in a full gateway for a tenant that has `held` requests in flight. If another tenant has more than
-    /// that queued, its newest request is rejected. Returns whether this happened.
+    /// Makes room for a request in a full gateway. If another tenant or pool has clearly more requests queued, the last
+    /// of them is rejected. Returns whether this happened.
     #[must_use]
-    pub fn push_out_for(&self, held: u64) -> bool {
-        self.schedulers.push_out(self, held as usize)
+    pub fn push_out_for(&self, request: &Request) -> bool {
+        let fleet = self.fleet_snapshot();
+        let model = fleet.models().find(request.model.as_deref());
+        let pool = model.map(|model| model.pool().as_ref());
+        self.schedulers.push_out(self, pool, request.tenant)
+    }
+
+    /// Returns how many requests are queued in all pools together.
+    #[must_use]
+    pub fn queue_lengths(&self, tenant: Tenant) -> QueueLengths {
+        self.schedulers.queue_lengths(tenant)
     }
 
     /// Returns how many requests have been waiting for a pool's capacity since before `time_us` on the router's clock.
@@ -411,8 +406,6 @@ impl Router {
             | Topic::RelayedUsage(_)
             | Topic::UsageRequest
             | Topic::WebSockets(_)
-            | Topic::Crashes(_)
-            | Topic::Suspicions
             | Topic::Stalled => true,
         });
     }
@@ -445,12 +438,6 @@ impl Router {
     #[must_use]
     pub fn link(&self) -> &MeshLink {
         &self.link
-    }
-
-    /// Returns the quarantine of requests that have crashed engines.
-    #[must_use]
-    pub fn quarantine(&self) -> &Quarantine {
-        &self.quarantine
     }
 
     /// Returns the current configuration.
@@ -590,16 +577,6 @@ impl Router {
             .iter()
             .map(|why| why.name())
             .zip(counts)
-    }
-
-    /// Returns the number of requests that can wait for one pool.
-    fn queue_limit(&self, fleet: &FleetSnapshot, tenant: Tenant) -> Limit {
-        // An overloaded pool must leave room for the other pools' requests.
-        let parts = fleet.models().pools().len().clamp(1, 2);
-        Limit {
-            amount: self.config.load().waiting_max.div_ceil(parts) as u64,
-            is_multi_tenant: !tenant.is_single_tenant,
-        }
     }
 
     /// Returns the index key for a tenant's stored response. Other tenants get a different key for the same ID.

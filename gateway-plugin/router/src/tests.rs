@@ -25,6 +25,7 @@ mod corrections;
 mod curve;
 mod external_load;
 mod failed_reads;
+mod failures;
 mod gateways;
 mod key_limits;
 mod leases;
@@ -33,7 +34,6 @@ mod pending;
 mod placements;
 mod pools;
 mod probed;
-mod quarantine;
 mod rig;
 mod routing_mode;
 mod scheduler;
@@ -152,7 +152,7 @@ fn a_single_gateway_routes_the_next_turn_to_the_same_worker() {
         );
         // The chain consists of 1,600 bytes of the prompt and 48 bytes of the response.
         assert_eq!(next.chosen.predicted_tokens, (1_600 + 48) / 4);
-        lease.finish(End::Failed);
+        lease.finish(End::Failed(Failure::Broken));
     }
 }
 
@@ -201,7 +201,7 @@ fn a_rejected_request_is_not_placed() {
         [retried.worker().id().clone()],
         "only the first call has an effect"
     );
-    retried.finish(End::Failed);
+    retried.finish(End::Failed(Failure::Broken));
     assert_eq!(
         rig.placed_workers().len(),
         1,
@@ -235,7 +235,7 @@ fn outcomes_describe_the_selected_worker() {
     );
     let retried = retried.expect("two are left");
     assert_eq!(retried.decision().outcome, Outcome::Unscorable);
-    retried.finish(End::Failed);
+    retried.finish(End::Failed(Failure::Broken));
     router.probes().record_unreachable(&holder);
     assert_eq!(rig.outcome(&prompt(1)), Outcome::Unscorable);
     assert!(is_held(), "it is still held");

@@ -28,7 +28,7 @@ use covey_prompt::{Api, Request, Tenant, Work};
 use covey_router::workers::Drain;
 use covey_router::{
     Config, Dispatch, EngineMetrics, IDLE_TICK, InvalidConfig, Lease, LimitReached, Permit,
-    Quarantine, RateLimits, Rejection, Router, TICK, WorkerSpec, session,
+    RateLimits, Rejection, Router, TICK, WorkerSpec, is_client_retry, session,
 };
 use http::HeaderMap;
 use parking_lot::Mutex;
@@ -58,8 +58,6 @@ pub struct Member {
     /// Signalled when the workers, their KV event sources or the settings change.
     changes: watch::Sender<()>,
     has_joined: AtomicBool,
-    /// The quarantine needs a health check right after each failure. `Covey` runs one, but a host does not promise to.
-    pub(crate) has_quarantine: bool,
     /// Keeps running after [`Self::leave`], because requests may still be queued.
     _ticker: JoinSet<()>,
     tasks: Mutex<JoinSet<()>>,
@@ -77,8 +75,7 @@ impl Member {
     /// [`StartError`] if an address is in use or the configuration cannot be used.
     pub fn start(mut config: Config) -> Result<Self, StartError> {
         let workers = std::mem::take(&mut config.workers);
-        let mut member = Self::launch(config)?;
-        member.has_quarantine = false;
+        let member = Self::launch(config)?;
         member.set_workers(workers)?;
         Ok(member)
     }
@@ -103,7 +100,6 @@ impl Member {
             subscribers: Arc::new(subscribers::Context::new(&node.router, &node.mesh, inbox)),
             changes,
             has_joined: AtomicBool::new(false),
-            has_quarantine: true,
             _ticker: ticker,
             tasks: Mutex::default(),
             node,
@@ -235,11 +231,9 @@ impl Member {
         };
 
         request.session = session(headers, None).or(request.session);
+        request.is_client_retry = is_client_retry(headers);
         if api.is_none() {
             request.work = Work::Computation;
-        }
-        if !self.has_quarantine {
-            request.body_hash = None;
         }
         request
     }
@@ -265,12 +259,6 @@ impl Member {
     /// [`Rejection`] if no worker is eligible.
     pub fn route(&self, request: Request) -> Result<Lease, Rejection> {
         self.router().route(&Arc::new(request))
-    }
-
-    /// Returns the mesh-wide quarantine of requests that have crashed engines.
-    #[must_use]
-    pub fn quarantine(&self) -> &Quarantine {
-        self.router().quarantine()
     }
 
     /// Returns the router. Its configuration includes the workers that operators added.

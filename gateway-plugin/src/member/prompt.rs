@@ -74,8 +74,6 @@ impl<'a> Prompt<'a> {
         let body = serde_json::to_vec(&body).expect("strings and integers should be serializable");
         let mut request = router.read(Some(Api::Completions), &body);
         request.is_stream = true;
-        // The quarantine needs a health check right after each failure, which a host does not promise.
-        request.body_hash = None;
         request
     }
 }

@@ -139,17 +139,6 @@ fn the_output_of_a_decode_worker_is_not_placed_at_the_prefill_worker() {
 }
 
 #[test]
-fn a_hosts_requests_are_exempt_from_the_quarantine() {
-    let member = start("one", None);
-    let headers = http::HeaderMap::new();
-    let body = bytes::Bytes::from_static(br#"{"model":"m","prompt":"Hello"}"#);
-
-    let read = poll(member.read(Some(Api::Completions), &headers, &body));
-    assert_eq!(read.expect("a short body is read at once").body_hash, None);
-    assert_eq!(member.request(PROMPT).body_hash, None);
-}
-
-#[test]
 fn a_drain_applies_at_every_member_until_it_is_lifted() {
     let one = start("one", None);
     let two = start("two", Some(&one));

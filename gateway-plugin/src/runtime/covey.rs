@@ -54,14 +54,6 @@ impl Covey {
         })
     }
 
-    /// Exempts all requests from the quarantine, for a gateway whose host checks the workers' health.
-    #[doc(hidden)]
-    #[must_use]
-    pub const fn without_quarantine(mut self) -> Self {
-        self.member.has_quarantine = false;
-        self
-    }
-
     /// Replaces the configuration, without affecting requests in flight or workers that were added at runtime.
     ///
     /// # Errors

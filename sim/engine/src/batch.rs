@@ -48,6 +48,8 @@ pub struct Engine {
     availability_needed: u64,
     /// When the current step ends, or `None` if the engine is idle.
     step_end: Option<MonoTime>,
+    /// The engine computes nothing before this time.
+    paused_until: MonoTime,
     timer: StepTimer,
     backlog: Backlog,
     events: VecDeque<Event>,
@@ -86,6 +88,7 @@ impl Engine {
             upcoming: UpcomingBlocks::default(),
             availability_needed: 0,
             step_end: None,
+            paused_until: MonoTime { us: 0 },
             timer: StepTimer::default(),
             backlog: Backlog::default(),
             events: VecDeque::new(),
@@ -126,6 +129,12 @@ impl Engine {
     /// Makes future steps take `percent` percent longer. Zero restores the configured speed.
     pub const fn slow_down(&mut self, percent: u64) {
         self.timer.slowdown_percent = percent;
+    }
+
+    /// Stops computing until the given time, as during a weight update. The engine still accepts requests.
+    pub fn pause_until(&mut self, until: MonoTime) {
+        self.paused_until = self.paused_until.max(until);
+        self.step_end = self.step_end.map(|end| end.max(until));
     }
 
     /// Returns the outstanding work, in constant time.
@@ -389,6 +398,11 @@ impl Engine {
     /// Schedules the next step's work, running requests first, and sets the step's end time.
     fn start_step(&mut self, start: MonoTime) {
         debug_assert!(self.step_end.is_none(), "steps should never overlap");
+
+        if start < self.paused_until {
+            self.step_end = Some(self.paused_until);
+            return;
+        }
 
         // An idle engine sleeps until its first request is ready.
         if let Some(first) = self.waiting.front()

@@ -243,7 +243,7 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "peers-use-every-worker",
-        seed: Some(2159),
+        seed: Some(6209),
         description: "I19: a gateway leaves slots free for a peer that cannot reach their worker",
     },
     Mutant {
@@ -255,11 +255,6 @@ pub const MUTANTS: &[Mutant] = &[
         name: "usage-not-reconciled",
         seed: Some(17),
         description: "I19: the gateways' views of a tenant's usage stay different after a partition",
-    },
-    Mutant {
-        name: "crashes-not-shared",
-        seed: Some(35),
-        description: "I19: a gateway ignores the crashes that its peers confirm, so their quarantines differ",
     },
 ];
 

@@ -107,7 +107,6 @@ fn can_trigger(mutant: Mutant, plan: &Plan) -> bool {
         | "limit-ignores-peers"
         | "outage-empties-queue"
         | "peers-use-every-worker"
-        | "crashes-not-shared"
         | "failed-read-published"
         | "usage-not-reconciled" => Plan::is_scheduling_seed(plan.seed),
         _ => true,

@@ -174,7 +174,13 @@ impl BaselineRouter {
                 }
             }
             // These rules ignore caches, so the lookup can be skipped.
-            None if matches!(self.rule, Rule::StickTable | Rule::Random) => Hit::default(),
+            None if matches!(
+                self.rule,
+                Rule::StickTable | Rule::LeastConnections | Rule::Random
+            ) =>
+            {
+                Hit::default()
+            }
             None => engine.hit(job),
         };
 

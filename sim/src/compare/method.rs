@@ -23,6 +23,8 @@ pub enum Method {
     NoMesh,
     /// Least connections with session affinity. All load balancers share one stick table, as in HAProxy
     StickTable,
+    /// Plain least connections, like nginx's `least_conn`. Only a request whose connection is refused fails over
+    LeastConnections,
     /// Covey's fallback when the mesh is unavailable: prefix hashing, combined with the load that workers report
     Hash,
     /// Covey's `sticky` policy, which pins each session to one worker
@@ -70,6 +72,7 @@ impl Method {
             Self::LeastLoad => Some(Policy::LeastLoad),
             Self::RoundRobin => Some(Policy::RoundRobin),
             Self::StickTable
+            | Self::LeastConnections
             | Self::Random
             | Self::Lmetric
             | Self::Smetric

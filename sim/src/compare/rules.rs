@@ -18,6 +18,8 @@ pub(super) enum Rule {
     Random,
     /// Session affinity, with least connections for new sessions.
     StickTable,
+    /// Picks the worker with the fewest requests.
+    LeastConnections,
     /// Minimizes the product of pending prefill tokens and request count.
     LMetric,
     /// Balances first turns by load. Follow-ups go to the longest prefix match, unless that would miss the TTFT limit.
@@ -89,6 +91,7 @@ impl Rule {
         match method {
             Method::Random => Some(Self::Random),
             Method::StickTable => Some(Self::StickTable),
+            Method::LeastConnections => Some(Self::LeastConnections),
             Method::Lmetric => Some(Self::LMetric),
             Method::Smetric => Some(Self::SMetric),
             Method::LlmD | Method::LlmDSyncer => Some(Self::LlmD),
@@ -112,6 +115,7 @@ impl Rule {
             // The caller has shuffled the workers.
             Self::Random => workers.first(),
             Self::StickTable => stick_table(query, workers),
+            Self::LeastConnections => least_connections(workers),
             Self::LMetric => lmetric(query, workers),
             Self::SMetric => smetric(query, workers),
             Self::LlmD => llm_d(query, workers),
@@ -130,8 +134,11 @@ fn pinned_worker<'a>(query: &Query, workers: &'a [WorkerState]) -> Option<&'a Wo
 }
 
 fn stick_table<'a>(query: &Query, workers: &'a [WorkerState]) -> Option<&'a WorkerState> {
-    pinned_worker(query, workers)
-        .or_else(|| workers.iter().min_by_key(|worker| worker.backlog.requests))
+    pinned_worker(query, workers).or_else(|| least_connections(workers))
+}
+
+fn least_connections(workers: &[WorkerState]) -> Option<&WorkerState> {
+    workers.iter().min_by_key(|worker| worker.backlog.requests)
 }
 
 fn lmetric<'a>(query: &Query, workers: &'a [WorkerState]) -> Option<&'a WorkerState> {

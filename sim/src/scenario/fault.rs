@@ -220,6 +220,22 @@ pub enum Fault {
         /// Time until they start again in milliseconds.
         for_ms: u64,
     },
+    /// Engines compute nothing, as during a weight update. They still accept requests and pass health checks.
+    WorkersPaused {
+        /// The first worker.
+        worker: usize,
+        /// Number of workers.
+        count: usize,
+        /// Duration in milliseconds.
+        for_ms: u64,
+    },
+    /// Any engine that runs too many requests at once runs out of memory, crashes and restarts.
+    MemoryShortage {
+        /// The largest number of running requests that an engine survives.
+        running_max: usize,
+        /// Duration in milliseconds.
+        for_ms: u64,
+    },
     /// A new worker joins the fleet.
     Add {
         /// The worker.

@@ -33,6 +33,9 @@ pub struct Serving {
     /// Maximum number of queued requests per gateway, or `None` for the production default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gateway_waiting_max: Option<usize>,
+    /// How long a request may wait in a gateway's queue, in milliseconds, or `None` for the production default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queue_timeout_ms: Option<u64>,
     /// The cache size that gateways assume, in tokens, or `None` for the actual size.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub assumed_cache_tokens: Option<u64>,

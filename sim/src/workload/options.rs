@@ -42,8 +42,10 @@ pub enum RequestForm {
     IgnoredText(u16),
     /// Runs the model without generating, like an embedding or scoring request.
     Computation,
-    /// Crashes the engine that computes it. To the quarantine, all such requests from one tenant are copies of each other.
+    /// Crashes the engine that computes it.
     Crashing,
+    /// Gets status 500 from every engine, like a request with a dead image link.
+    Failing,
 }
 
 impl RequestForm {

@@ -101,6 +101,8 @@ impl World {
             | Fault::SlowDown { .. }
             | Fault::WorkerRestart { .. }
             | Fault::WorkersDown { .. }
+            | Fault::WorkersPaused { .. }
+            | Fault::MemoryShortage { .. }
             | Fault::WorkerPath { .. }
             | Fault::Unsubscribe { .. }
             | Fault::ListedBy { .. }
@@ -128,6 +130,15 @@ impl World {
                 count,
                 for_ms,
             } => self.kill_workers(worker..worker + count, for_ms),
+            Fault::WorkersPaused {
+                worker,
+                count,
+                for_ms,
+            } => self.pause_engines(worker..worker + count, for_ms),
+            Fault::MemoryShortage {
+                running_max,
+                for_ms,
+            } => self.start_memory_shortage(running_max, for_ms),
             Fault::WorkerPath {
                 nodes,
                 worker,

@@ -22,6 +22,7 @@ output_tokens = "30..90"
 "#;
 const OVERLOAD: &str = "clients = 72\nturns = '4..14'\npause = { mean = '300ms' }";
 const OTHERS: &str = "[[workload]]\nname = 'others'\nshared_tokens = 0\noutput_tokens = 30";
+const SHORT_QUEUE_TIMEOUT: &str = "[limits]\nqueue_timeout = '5s'";
 const SMALL_ENGINE: &str = include_str!("../../scenarios/admission/small-engine.toml");
 
 fn run(method: &str, parts: &[&str]) -> Results {
@@ -81,6 +82,7 @@ fn started_tasks_finish_although_slow_tools_let_them_be_evicted() {
         &[
             "sessions = '1.5/s'\nturns = '8..14'\npause = { median = '300ms', sigma = 1.8 }",
             "timeout = '30s'\non_failure = 'abandon'",
+            SHORT_QUEUE_TIMEOUT,
         ],
     )
     .whole;
@@ -93,12 +95,12 @@ fn started_tasks_finish_although_slow_tools_let_them_be_evicted() {
 }
 
 #[test]
-fn shedding_keeps_the_workers_useful_when_clients_time_out() {
+fn a_short_queue_timeout_keeps_the_workers_useful_when_clients_time_out() {
     for client in ["streaming = '100%'", "streaming = '0%'", "retries = 2"] {
-        let requests = ["sessions = '6/s'\nturns = 1\ntimeout = '20s'", client];
+        let requests = "sessions = '6/s'\nturns = 1\ntimeout = '20s'";
 
-        let with = turns_per_min(&run("covey", &requests));
-        let without = turns_per_min(&run("no-admission", &requests));
+        let with = turns_per_min(&run("covey", &[requests, client, SHORT_QUEUE_TIMEOUT]));
+        let without = turns_per_min(&run("no-admission", &[requests, client]));
         assert!(
             with >= 1.2 * without && with > 220.0,
             "{client}: {with} and {without}"
@@ -107,7 +109,7 @@ fn shedding_keeps_the_workers_useful_when_clients_time_out() {
 }
 
 #[test]
-fn patient_clients_are_not_shed_because_others_cancel() {
+fn patient_clients_are_not_rejected_because_others_cancel() {
     let results = run(
         "covey",
         &[

@@ -4,6 +4,7 @@
 
 mod admission;
 mod converge;
+mod differential;
 mod engines;
 mod fair_shares;
 mod fleets;

@@ -22,7 +22,7 @@ const LABELS = {
     withTooltip(
       'State',
       'Up: receiving requests. Starting, drained and asleep are normal states. Down: failing health checks. ' +
-        'Stalled: has requests but makes no progress. Ejected: removed by outlier detection after consecutive failures.',
+        'Stalled: has requests but makes no progress. Ejected: avoided for a while, because it fails far more requests than its pool.',
     ),
   blocks: () => explain('block', 'Blocks'),
   replicas: () => explain('replica', 'Replicas'),

@@ -1,7 +1,7 @@
 //! The admin HTTP server: metrics, health checks, status reports, worker management and the dashboard. The command-line
 //! tools in [`crate::cli`] are its clients.
 //!
-//! Only `/reload`, `/trace`, `POST /workers/…`, `/quarantine/clear` and `/test/…` change the gateway. The test routes
+//! Only `/reload`, `/trace`, `POST /workers/…` and `/test/…` change the gateway. The test routes
 //! require `--test-hooks`.
 
 mod assessment;
@@ -12,7 +12,6 @@ mod handover;
 mod local_report;
 pub(crate) mod peer_queries;
 pub(crate) mod printable;
-pub(crate) mod quarantine;
 pub(crate) mod report;
 mod rollout;
 pub(crate) mod server;
@@ -86,8 +85,6 @@ pub(crate) fn router(
         .route("/workers/drain", post(workers::serve_drain))
         .route("/workers/remove", post(workers::serve_remove))
         .route("/workers/forget", post(workers::serve_forget))
-        .route("/quarantine", get(quarantine::serve_list))
-        .route("/quarantine/clear", post(quarantine::serve_clear))
         .route("/trace", post(traffic::serve_start))
         .route("/trace/stop", post(traffic::serve_stop))
         .route("/reload", post(reload))

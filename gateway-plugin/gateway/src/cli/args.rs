@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use clap::{Parser, Subcommand};
 
 pub use self::tools::{
-    AccessArgs, AdminArgs, DiffArgs, DoctorArgs, ExplainArgs, QuarantineArgs, QuarantineCommand,
-    RecordArgs, StatusArgs, TraceArgs, WorkersArgs, WorkersCommand,
+    AccessArgs, AdminArgs, DiffArgs, DoctorArgs, ExplainArgs, RecordArgs, StatusArgs, TraceArgs,
+    WorkersArgs, WorkersCommand,
 };
 use super::gateway::GatewayArgs;
 use super::init::InitArgs;
@@ -47,8 +47,6 @@ pub enum Command {
     Trace(TraceArgs),
     /// List workers, or add, drain or remove a worker across the mesh without a restart.
     Workers(WorkersArgs),
-    /// List or release the requests that all gateways refuse because they crashed engines.
-    Quarantine(QuarantineArgs),
     /// Print the hash key that gateways derive from a mesh secret. Save the key in `mesh.hash_key_file` to rotate the
     /// secret without losing the cache index.
     HashKey {

@@ -13,7 +13,6 @@ pub mod gateway;
 mod incidents;
 pub mod init;
 pub mod picker;
-pub mod quarantine;
 pub mod status;
 pub mod trace;
 pub mod workers;

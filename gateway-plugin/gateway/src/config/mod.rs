@@ -470,10 +470,6 @@ fn library_config(
 
     config.waiting_max = usize::try_from(limits.requests).unwrap_or(usize::MAX);
     config.queue_timeout = limits.queue_timeout;
-    // A stream's response head goes out with its first keep-alive.
-    if !limits.keep_alive_interval.is_zero() {
-        config.shed_timeout = config.shed_timeout.min(limits.keep_alive_interval / 2);
-    }
     config.allowed_networks = engines
         .allowed_networks
         .iter()
@@ -482,7 +478,7 @@ fn library_config(
     config.cold_start_timeout = limits.cold_start_timeout;
     config.first_token_timeout = limits.first_token_timeout;
     config.retry_started = limits.retry_started;
-    config.quarantine_duration = limits.quarantine_duration;
+    config.eject_outliers = limits.eject_outliers;
     config.autoscaling_hold = settings.autoscaling_hold;
     config.connect_timeout = limits.connect_timeout;
     config.health_interval = limits.health_interval;

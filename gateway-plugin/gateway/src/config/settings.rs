@@ -392,9 +392,8 @@ pub struct LimitSettings {
     pub idle_timeout: Duration,
     /// Whether to retry a request that failed before any output, even if the worker may have started it.
     pub retry_started: bool,
-    /// How long a request that has crashed engines is refused. Zero disables the quarantine.
-    #[serde(deserialize_with = "duration_or_zero")]
-    pub quarantine_duration: Duration,
+    /// Whether the circuit breaker ejects workers that stall, or fail far more requests than their pool.
+    pub eject_outliers: bool,
     /// How long a request waits if its model has no healthy worker.
     #[serde(deserialize_with = "duration_or_zero")]
     pub cold_start_timeout: Duration,
@@ -415,7 +414,8 @@ pub struct LimitSettings {
 impl Default for LimitSettings {
     fn default() -> Self {
         Self {
-            connections: 10_000,
+            // A tenant or model whose queue takes all of `requests` must leave connections for the others.
+            connections: 20_000,
             requests: 10_000,
             body_memory: 1 << 30,
             body_size: 128 << 20,
@@ -428,7 +428,7 @@ impl Default for LimitSettings {
             // Exceeds the 60 s of common load balancers, so that they close idle connections before the gateway does.
             idle_timeout: Duration::from_secs(90),
             retry_started: true,
-            quarantine_duration: covey::Config::QUARANTINE_DURATION,
+            eject_outliers: true,
             cold_start_timeout: Duration::ZERO,
             drain_delay: Duration::from_secs(5),
             drain_timeout: Duration::from_secs(3_600),

@@ -43,7 +43,7 @@ impl Embedded {
         let admin_socket = bind("admin_listen", config.admin_listen)?;
         let admin_address = admin_socket.local_addr().map_err(RunError::System)?;
         let covey = Covey::start(config.covey.clone()).map_err(RunError::Covey)?;
-        let covey = Arc::new(covey.without_quarantine());
+        let covey = Arc::new(covey);
         let gateway = Arc::new(Gateway::new(config, Box::new(load), covey));
 
         Ok(Self {
@@ -67,7 +67,7 @@ impl Embedded {
 
     /// Like [`Member::dispatch`], but the request also appears in the metrics, on the dashboard and in `covey explain`.
     ///
-    /// `headers` supply the request ID, and may be empty. `tenant_name` selects a named tenant within
+    /// `headers` supply the request ID and the retry count, and may be empty. `tenant_name` selects a named tenant within
     /// [`Request::tenant`], subject to `named_tenants_max`. If some requests have a name, pass an empty one for the others.
     pub fn dispatch(
         &self,
@@ -84,6 +84,8 @@ impl Embedded {
             identity = frontend.name_tenant(identity, name.as_bytes());
             request.tenant = identity.tenant;
         }
+
+        request.is_client_retry |= covey_router::is_client_retry(headers);
 
         let arrival = Arrival {
             method: &Method::POST,

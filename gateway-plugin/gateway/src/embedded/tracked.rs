@@ -37,11 +37,14 @@ impl TrackedRequest {
         record: Arc<RequestRecord>,
         request: Request,
     ) -> Self {
+        let context = RequestContext::enter(frontend, &record, None).ok();
+        let context = context.filter(|context| context.make_room(&request).is_ok());
+
         Self {
             attempt: None,
             admitted: Unsent::default(),
             dispatch: frontend.router.dispatch(request),
-            context: RequestContext::enter(frontend, &record, None).ok(),
+            context,
             record,
         }
     }
@@ -120,7 +123,12 @@ impl TrackedRequest {
             .attempt
             .take()
             .and_then(|attempt| attempt.into_failed_lease(failure));
-        lease.is_some_and(|lease| self.dispatch.retry(lease, failure))
+        let will_retry = lease.is_some_and(|lease| self.dispatch.retry(lease, failure));
+
+        if let Some(context) = &self.context {
+            context.log_if_suspect(&self.dispatch);
+        }
+        will_retry
     }
 
     /// Records the HTTP status that the client gets, or its equivalent. `headers` may be empty.

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use covey_router::{Limit, Shares};
+use covey_router::{Limit, QueueLengths, Shares};
 use parking_lot::Mutex;
 
 /// A limited number of requests, connections or bytes. Clones refer to the same budget.
@@ -61,24 +61,33 @@ impl Budget {
         allocation.resize(1).then_some(allocation)
     }
 
-    /// Returns the amount that a tenant holds.
-    pub(crate) fn held_by(&self, tenant_id: u64) -> u64 {
-        self.0.lock().usage.held_by(tenant_id)
-    }
+    /// Like [`Self::take_one`], but disregards the units that `queued` requests hold. This can exceed the limit.
+    pub(crate) fn take_one_beside(
+        &self,
+        queued: QueueLengths,
+        tenant_id: u64,
+    ) -> Option<Allocation> {
+        let State { usage, limit } = &mut *self.0.lock();
+        let held = usage
+            .held_by(tenant_id)
+            .saturating_sub(queued.of_tenant as u64);
+        let used = usage.total().saturating_sub(queued.total as u64);
+        if !limit.allows(held + 1, used + 1) {
+            return None;
+        }
 
-    /// Allocates one unit regardless of the limit, in exchange for one that another tenant is about to return.
-    pub(crate) fn take_over(&self, tenant_id: u64) -> Option<Allocation> {
-        let unlimited = Limit {
-            amount: u64::MAX,
-            is_multi_tenant: false,
-        };
-        let is_taken = self.0.lock().usage.take(tenant_id, 1, unlimited);
-
-        is_taken.then(|| Allocation {
+        usage.add(tenant_id, 1);
+        Some(Allocation {
             budget: self.clone(),
             tenant_id,
             amount: 1,
         })
+    }
+
+    /// Returns whether more is allocated than the limit allows.
+    pub(crate) fn is_exceeded(&self) -> bool {
+        let state = self.0.lock();
+        state.usage.total() > state.limit.amount
     }
 }
 

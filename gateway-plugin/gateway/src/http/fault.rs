@@ -4,7 +4,7 @@
 
 use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
 use axum::http::{HeaderValue, Response, StatusCode};
-use covey::{LimitReached, Rejection};
+use covey::{Failure, LimitReached, Rejection};
 use serde_json::json;
 
 /// Why a request or an attempt failed. The variant names are used as metric labels and error codes.
@@ -67,14 +67,12 @@ pub enum Fault {
     NotIsolated,
     /// The tenant is not permitted to send commands to engines.
     CommandForbidden,
-    /// The request queued for `limits.queue_timeout`, or is expected to wait longer than that or than its client would.
+    /// The request queued for `limits.queue_timeout`.
     QueueTimeout,
     /// The request refers to a stored response that its tenant did not create.
     ResponseNotFound,
     /// The client has not read its response for `limits.send_timeout`, or there is no memory for the unread part.
     SlowClient,
-    /// The request is quarantined because it has crashed engines.
-    RequestQuarantined,
 }
 
 impl Fault {
@@ -99,13 +97,45 @@ impl Fault {
                 StatusCode::GATEWAY_TIMEOUT
             }
             Self::ModelNotFound | Self::ResponseNotFound => StatusCode::NOT_FOUND,
-            Self::ContextLengthExceeded
-            | Self::BodyUnreadable
-            | Self::ForbiddenField
-            | Self::RequestQuarantined => StatusCode::BAD_REQUEST,
+            Self::ContextLengthExceeded | Self::BodyUnreadable | Self::ForbiddenField => {
+                StatusCode::BAD_REQUEST
+            }
             Self::BodyTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             Self::NotIsolated | Self::CommandForbidden => StatusCode::FORBIDDEN,
             Self::UriTooLong => StatusCode::URI_TOO_LONG,
+        }
+    }
+
+    /// Returns how the worker has failed an attempt that ends with this fault, or `None` if the worker is not involved.
+    pub(crate) const fn failure(self) -> Option<Failure> {
+        match self {
+            Self::Connect => Some(Failure::Unreachable),
+            Self::WorkerUnauthorized => Some(Failure::Unauthorized),
+            Self::Transfer => Some(Failure::Transfer {
+                is_prefill_at_fault: false,
+                may_have_started: true,
+            }),
+            Self::Broken | Self::Silent | Self::FirstTokenTimeout | Self::InterTokenTimeout => {
+                Some(Failure::Broken)
+            }
+            Self::BodyIncomplete
+            | Self::InvalidKey
+            | Self::KeyLimit
+            | Self::Overloaded
+            | Self::NoWorker
+            | Self::Resources
+            | Self::Busy
+            | Self::ModelNotFound
+            | Self::ContextLengthExceeded
+            | Self::UriTooLong
+            | Self::BodyTooLarge
+            | Self::BodyUnreadable
+            | Self::ForbiddenField
+            | Self::NotIsolated
+            | Self::CommandForbidden
+            | Self::QueueTimeout
+            | Self::ResponseNotFound
+            | Self::SlowClient => None,
         }
     }
 
@@ -123,7 +153,6 @@ impl Fault {
             | Self::NotIsolated
             | Self::CommandForbidden
             | Self::ResponseNotFound
-            | Self::RequestQuarantined
             | Self::SlowClient => "invalid_request_error",
             Self::KeyLimit | Self::Overloaded | Self::QueueTimeout => "rate_limit_error",
             Self::NoWorker | Self::Resources | Self::Connect | Self::Busy | Self::Transfer => {
@@ -176,9 +205,6 @@ impl Fault {
                 "This API key cannot send commands to engines. Operators can permit it by setting `allow_commands` on the key."
             }
             Self::ResponseNotFound => "The response does not exist.",
-            Self::RequestQuarantined => {
-                "This request has crashed several engines. Do not retry it."
-            }
             Self::SlowClient => "The client did not read the response in time.",
             Self::Resources => "The gateway is out of resources. Retry later.",
             Self::Broken => {
@@ -200,9 +226,8 @@ impl From<&Rejection> for Fault {
             Rejection::UnknownModel { .. } => Self::ModelNotFound,
             Rejection::TooLong { .. } => Self::ContextLengthExceeded,
             Rejection::QueueFull => Self::Overloaded,
-            Rejection::QueueTimeout | Rejection::Shed => Self::QueueTimeout,
+            Rejection::QueueTimeout => Self::QueueTimeout,
             Rejection::UnknownResponse => Self::ResponseNotFound,
-            Rejection::Quarantined { .. } => Self::RequestQuarantined,
             Rejection::NoWorker(_) => Self::NoWorker,
         }
     }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use axum::http::{HeaderMap, HeaderName, Method, Response, StatusCode};
 use bytes::Bytes;
-use covey::{Dispatch, End, Lease, Request};
+use covey::{Dispatch, End, Failure, Lease, Request};
 use covey_router::Router;
 use tokio::time::Instant;
 use tracing::Instrument as _;
@@ -86,6 +86,9 @@ pub(super) async fn pick(
     let subset = allowed_subset(&received, config.conformance_testing);
     request.subset = Some(endpoints::usable(subset));
     record.on_parsed(router, &request);
+    context
+        .make_room(&request)
+        .map_err(|fault| record.refuse(fault))?;
 
     let mut dispatch = router.dispatch(request);
     let needs_encoder = dispatch.has_encoders() && body.chunks.iter().any(|chunk| has_media(chunk));
@@ -109,10 +112,8 @@ pub(super) async fn pick(
     if !config.allows_transfer_fields {
         removed_headers.extend(transfer_headers(&received.headers).map(HeaderName::from_static));
     }
-    // Envoy would take a request that may crash engines to the fallbacks without asking again.
-    let is_bound = dispatch.is_bound() || dispatch.is_suspect();
     let selected = Selected {
-        endpoints: endpoint_list(router, &lease, is_bound, config.endpoints_max),
+        endpoints: endpoint_list(router, &lease, dispatch.is_bound(), config.endpoints_max),
         rank: lease.worker().spec().rank(),
         prefiller: prefill.as_ref().and_then(worker_address),
         encoder: encode.as_ref().and_then(worker_address),
@@ -220,7 +221,6 @@ impl Picked {
     ) {
         // If Envoy failed over to another endpoint, move the request's load to that worker.
         if served.is_some() && served != endpoint(&self.observer.worker().spec().url) {
-            self.observer.suspect_crash();
             let fleet = self.observer.router().fleet_snapshot();
             let worker = fleet
                 .workers()
@@ -245,8 +245,7 @@ impl Picked {
                 lease.finish(End::Completed);
             } else if status.is_server_error() {
                 // The sidecar relays the errors of these workers, and the response does not show which worker failed.
-                lease.responded(status.as_u16());
-                lease.finish(End::Failed);
+                lease.finish(End::Failed(Failure::Status(status.as_u16())));
             }
         }
     }

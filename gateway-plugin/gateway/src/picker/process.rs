@@ -31,7 +31,6 @@ use super::received::Received;
 use super::replies;
 use crate::http::fault::Fault;
 use crate::http::routes;
-use crate::proxy::forward::delay_error;
 use crate::proxy::frontend::Frontend;
 use crate::telemetry::arrival::Arrival;
 use crate::telemetry::record::RequestRecord;
@@ -103,13 +102,6 @@ impl Exchange {
             if self.handle(part, message.metadata_context).await.is_err() {
                 break;
             }
-        }
-
-        // Envoy may just close the stream if the worker resets the connection.
-        if !self.has_success_status
-            && let Some(picked) = &mut self.picked
-        {
-            picked.observer.suspect_crash();
         }
 
         // If Envoy does not send response bodies, closing the stream is the only sign that the response is complete.
@@ -362,9 +354,6 @@ impl Exchange {
                 &received.headers,
             );
             self.has_success_status = received.status().is_success();
-            if received.status().is_server_error() {
-                delay_error(&picked.dispatch).await;
-            }
         }
 
         if head.end_of_stream {

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use axum::http::Response;
 use axum::http::header::RETRY_AFTER;
-use axum::http::{HeaderValue, Response};
-use covey::{Api, Dispatch, Rejection};
+use covey::{Api, Dispatch, Rejection, Request};
 use tracing::{debug, warn};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -12,7 +12,6 @@ use super::frontend::Frontend;
 use super::in_flight::InFlight;
 use super::readers::Job;
 use crate::http::fault::{self, Fault};
-use crate::http::headers::SHOULD_RETRY;
 use crate::http::keys::KeyGuard;
 use crate::telemetry::log_limit::LogLimit;
 use crate::telemetry::record::RequestRecord;
@@ -41,6 +40,31 @@ impl RequestContext {
             frontend: Arc::clone(frontend),
             record: Arc::clone(record),
         })
+    }
+
+    /// Enforces `limits.requests` once the request's model is known. In a full gateway, the request takes a place from a
+    /// tenant or a model with a longer queue.
+    ///
+    /// # Errors
+    /// [`Fault::Overloaded`] if there is no such queue.
+    pub(crate) fn make_room(&self, request: &Request) -> Result<(), Fault> {
+        let is_full = self.in_flight.exceeds_limit && self.frontend.budgets.requests.is_exceeded();
+        if is_full && !self.frontend.router.push_out_for(request) {
+            return Err(Fault::Overloaded);
+        }
+        Ok(())
+    }
+
+    /// Tells the operator about a request that may be crashing engines.
+    pub(crate) fn log_if_suspect(&self, dispatch: &Dispatch) {
+        static LINES: LogLimit = LogLimit::new();
+        if dispatch.has_broken_two_workers() && LINES.allows() {
+            warn!(
+                request_id = self.record.id.as_str(),
+                tenant = self.record.identity.name.as_deref(),
+                "a request has failed on two workers: if their engines crashed, this request may be the cause"
+            );
+        }
     }
 
     /// Runs CPU-bound `work` on a request body, offloading it to another thread if it could delay other requests.
@@ -85,15 +109,8 @@ impl RequestContext {
             fault::rejected(rejection)
         };
 
-        if fault == Fault::RequestQuarantined {
-            response
-                .headers_mut()
-                .insert(SHOULD_RETRY, HeaderValue::from_static("false"));
-        }
-        if matches!(
-            rejection,
-            Rejection::QueueFull | Rejection::QueueTimeout | Rejection::Shed
-        ) && let Some(wait) = dispatch.expected_wait()
+        if matches!(rejection, Rejection::QueueFull | Rejection::QueueTimeout)
+            && let Some(wait) = dispatch.expected_wait()
         {
             // Add up to 50% jitter, so that clients that were rejected together do not retry together.
             let jitter = f64::from(xxh3_64(request_id.as_bytes()) as u16) / f64::from(u16::MAX);

@@ -18,7 +18,7 @@ use covey_prompt::Output;
 use http_body::Body as _;
 use http_body_util::BodyExt as _;
 use hyper::upgrade::{OnUpgrade, Upgraded};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{sleep, timeout};
 
 use super::body::{ClientBody, Response};
 use super::connection::ResponseBody;
@@ -42,9 +42,6 @@ const MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time and size limits for reading past a chat chunk that contains only the role.
 const ROLE_TIMEOUT: Duration = Duration::from_millis(50);
 const ROLE_BYTES_MAX: usize = 4 << 10;
-
-/// How long a response that has begun is held back to see whether it ends without output.
-const EMPTY_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The result of an attempt.
 pub(super) struct AttemptOutcome {
@@ -282,7 +279,6 @@ async fn hold_until_output(
     let holds_events =
         (is_event_stream && request.is_repeatable) || dispatch.first_token_timeout().is_some();
     let mut held = Vec::new();
-    let mut empty_deadline = None;
     let mut memory = observer.memory();
     let refusals = observer.worker().description().engine.refusals;
     let may_reject_after_role_chunk =
@@ -304,22 +300,14 @@ async fn hold_until_output(
         let awaits_output = observer.awaits_output() && (holds_events || held.is_empty());
         // Memory is charged in whole segments, rounded down.
         let keep_holding = request.api.is_some()
-            && (awaits_output || observer.may_stay_empty())
+            && awaits_output
             && held.len() <= HELD_BYTES_MAX
             && memory.resize(held.len() / SEGMENT_BYTES * SEGMENT_BYTES);
         if !keep_holding {
             return Ok(Payload::Body(held, body));
         }
 
-        if awaits_output {
-            next = next_chunk(&mut body).await?;
-            continue;
-        }
-        let deadline = *empty_deadline.get_or_insert_with(|| Instant::now() + EMPTY_TIMEOUT);
-        match Box::pin(timeout_at(deadline, next_chunk(&mut body))).await {
-            Ok(chunk) => next = chunk?,
-            Err(_) => return Ok(Payload::Body(held, body)),
-        }
+        next = next_chunk(&mut body).await?;
     }
 
     if is_event_stream && !observer.finish_stream() {

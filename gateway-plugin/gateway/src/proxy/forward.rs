@@ -7,14 +7,16 @@
 //! An *isolated* tenant's requests carry a cache salt, which keeps them from sharing KV blocks with other tenants. They
 //! may only go to engines that honor the salt.
 
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::http::header::{ACCEPT_ENCODING, USER_AGENT};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Version};
 use bytes::Bytes;
-use covey::{Dispatch, Failure, Lease, LimitReached, Rejection, Work};
+use covey::{Dispatch, End, Failure, Lease, LimitReached, Rejection, Work};
 use covey_router::Decision;
 use covey_router::engine::EngineKind;
 use covey_router::workers::Worker;
@@ -50,6 +52,10 @@ use crate::telemetry::spans;
 /// How long an isolated tenant's request waits for its worker's engine type to become known.
 const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(5);
 const DESCRIPTION_POLL: Duration = Duration::from_millis(20);
+
+/// Up to this queue timeout, a queued stream gets no early head. Its rejection is then a real 429, which SDKs retry.
+/// Load balancers and clients commonly tolerate a minute of silence.
+const SILENT_QUEUE_TIMEOUT_MAX: Duration = Duration::from_mins(1);
 
 /// Handles a client request. CORS preflights and health probes are served here, without authentication.
 pub(crate) async fn handle(
@@ -273,6 +279,10 @@ async fn route_request(
         },
     };
 
+    if let Err(fault) = context.make_room(&request) {
+        return context.record.refuse(fault);
+    }
+
     // Only an event stream can start early, because only it can still report an error after its headers.
     let interval = config.limits.keep_alive_interval;
     let can_start_early =
@@ -292,17 +302,21 @@ async fn route_request(
 
     let dispatch = router.dispatch(request).with_permit(permit);
     let mut pending = Box::pin(send_with_retries(context.clone(), dispatch, outgoing));
-    match timeout(interval, &mut pending).await {
-        Ok(response) => response,
-        Err(_) => {
-            let errors = StreamErrorEncoder {
-                api,
-                id: context.record.id.clone(),
-                is_opencode,
-            };
-            Waiting::response(context, errors, keep_alive, pending)
+    let queues_silently = config.limits.queue_timeout <= SILENT_QUEUE_TIMEOUT_MAX;
+    loop {
+        match timeout(interval, &mut pending).await {
+            Ok(response) => return response,
+            Err(_) if queues_silently && context.in_flight.is_queued.load(Ordering::Relaxed) => {}
+            Err(_) => break,
         }
     }
+
+    let errors = StreamErrorEncoder {
+        api,
+        id: context.record.id.clone(),
+        is_opencode,
+    };
+    Waiting::response(context, errors, keep_alive, pending)
 }
 
 /// Sanitizes and parses a request. Returns the router's view of it, and the HTTP request to send to workers.
@@ -453,15 +467,11 @@ async fn send_with_retries(
 ) -> Response {
     // If no worker is left to retry on, the client gets the most recent meaningful error.
     let mut last_response = None;
-    let mut is_served = false;
     let mut response = loop {
         let (AttemptOutcome { result, failed }, decision) =
             match attempt(&context, &mut dispatch, &outgoing).await {
                 Ok(attempted) => attempted,
                 Err(NotSent::Revoked(fault)) => break context.record.refuse(fault),
-                Err(NotSent::Rejected(rejection @ Rejection::Quarantined { .. })) => {
-                    break context.reject(&rejection, &dispatch);
-                }
                 Err(NotSent::Rejected(rejection)) => {
                     break last_response.unwrap_or_else(|| context.reject(&rejection, &dispatch));
                 }
@@ -474,12 +484,12 @@ async fn send_with_retries(
                 dispatch.retry(*failed.lease, failed.failure)
             }
             Some(failed) => {
-                failed.lease.fail(failed.failure);
+                failed.lease.finish(End::Failed(failed.failure));
                 false
             }
             None => false,
         };
-        is_served = failure.is_none() && result.is_ok();
+        let is_served = failure.is_none() && result.is_ok();
 
         // A connection or KV transfer failure says less than an earlier worker's response, so it is a last resort.
         let is_informative_error = !matches!(
@@ -503,24 +513,12 @@ async fn send_with_retries(
         }
     };
 
-    if !is_served {
-        delay_error(&dispatch).await;
-    }
+    context.log_if_suspect(&dispatch);
     if dispatch.forbids_client_retry() {
         let headers = response.headers_mut();
         headers.insert(headers::SHOULD_RETRY, HeaderValue::from_static("false"));
     }
     response
-}
-
-/// Waits until the other gateways know that a request may have crashed an engine. Its client may retry at any of them.
-pub(crate) fn delay_error(dispatch: &Dispatch) -> impl Future<Output = ()> + use<> {
-    let delay = dispatch.error_delay();
-    async move {
-        if !delay.is_zero() {
-            sleep(delay).await;
-        }
-    }
 }
 
 /// Why an attempt did not reach a worker.
@@ -540,11 +538,21 @@ async fn authorized_lease(
         let keys_replaced = context.frontend.keys.replaced();
         request::check_access_again(context, dispatch.request()).map_err(NotSent::Revoked)?;
 
+        let lease = poll_fn(|cx| {
+            let poll = dispatch.poll_lease(cx);
+            let is_queued = dispatch.is_queued() && !dispatch.is_cold_start();
+            context
+                .in_flight
+                .is_queued
+                .store(is_queued, Ordering::Relaxed);
+            poll
+        });
+
         // The request's place in the queue belongs to `dispatch`, so it survives the interruption.
         tokio::select! {
             biased;
             () = keys_replaced => {}
-            lease = dispatch.lease() => return lease.map_err(NotSent::Rejected),
+            lease = lease => return lease.map_err(NotSent::Rejected),
         }
     }
 }

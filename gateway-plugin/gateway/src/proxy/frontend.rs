@@ -62,18 +62,21 @@ impl Frontend {
         }
     }
 
-    /// Counts a request as in flight. Returns `None` if its tenant has used up its fair share of `limits.requests`,
-    /// and no heavier tenant has a queued request to give up.
+    /// Counts a request as in flight. Returns `None` if its tenant has used up its fair share of `limits.requests`.
+    ///
+    /// Queued requests do not count against a share, because they can be pushed out. If they fill the gateway, the
+    /// request enters on trial, and [`RequestContext::make_room`](super::context::RequestContext::make_room) decides.
     pub(super) fn enter(&self, tenant: Tenant, key: Option<KeyGuard>) -> Option<Arc<InFlight>> {
         let budget = &self.budgets.requests;
         let holder = tenant.share_id();
         let allocation = match budget.take_one(holder) {
             Some(allocation) => allocation,
-            None if self.router.push_out_for(budget.held_by(holder)) => budget.take_over(holder)?,
-            None => return None,
+            None => budget.take_one_beside(self.router.queue_lengths(tenant), holder)?,
         };
 
         let gauge = self.telemetry.counters.in_flight.clone();
-        Some(Arc::new(InFlight::new(tenant, key, allocation, gauge)))
+        let mut in_flight = InFlight::new(tenant, key, allocation, gauge);
+        in_flight.exceeds_limit = budget.is_exceeded();
+        Some(Arc::new(in_flight))
     }
 }

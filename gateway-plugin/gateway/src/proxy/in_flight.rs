@@ -1,6 +1,7 @@
 //! [`InFlight`]: an RAII guard that counts a request against the gateway's and the tenant's concurrency limits.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use covey::Tenant;
 use prometheus_client::metrics::gauge::Gauge;
@@ -14,6 +15,10 @@ use crate::http::keys::KeyGuard;
 pub(super) struct InFlight {
     pub(super) tenant: Tenant,
     pub(super) key: Option<KeyGuard>,
+    /// Whether the gateway was full when the request arrived.
+    pub(super) exceeds_limit: bool,
+    /// Whether the request is in a queue to which `limits.queue_timeout` applies.
+    pub(super) is_queued: AtomicBool,
     gauge: Gauge,
     _allocation: Allocation,
 }
@@ -29,6 +34,8 @@ impl InFlight {
         Self {
             tenant,
             key,
+            exceeds_limit: false,
+            is_queued: AtomicBool::new(false),
             gauge,
             _allocation: allocation,
         }

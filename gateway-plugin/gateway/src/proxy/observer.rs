@@ -23,7 +23,7 @@ use super::context::RequestContext;
 use super::silence::SilenceTimeout;
 use crate::http::budget::Allocation;
 use crate::http::fault::Fault;
-use crate::telemetry::attempt::{Attempt, AttemptResult, Ending, Tokens};
+use crate::telemetry::attempt::{Attempt, AttemptResult, Tokens};
 use crate::telemetry::log_limit::LogLimit;
 use crate::telemetry::spans;
 
@@ -92,11 +92,6 @@ impl Observer {
             .is_some_and(|lease| !lease.has_first_token() && !lease.output().is_partial())
     }
 
-    /// Returns whether the response has no output yet, and comes from a worker that has recently given empty answers.
-    pub(super) fn may_stay_empty(&self) -> bool {
-        self.lease.as_deref().is_some_and(Lease::may_stay_empty)
-    }
-
     /// Returns why the attempt failed, if it may be retried on another worker.
     pub(super) const fn failure(&self) -> Option<Failure> {
         self.failure
@@ -118,25 +113,21 @@ impl Observer {
     /// Ends an attempt whose failure an embedding gateway has classified. Returns the lease, unless it had ended.
     #[cfg(feature = "embedded")]
     pub(crate) fn into_failed_lease(mut self, failure: Failure) -> Option<Lease> {
-        let ending = match failure {
+        let fault = match failure {
             Failure::Status(status) => {
                 self.status = Some(status);
-                Ending::Refused
+                None
             }
-            Failure::Unreachable => Ending::Failed(Fault::Connect),
-            Failure::Unauthorized => Ending::Failed(Fault::WorkerUnauthorized),
-            Failure::Broken => Ending::Failed(Fault::Broken),
-            Failure::Transfer { .. } => Ending::Failed(Fault::Transfer),
-            Failure::Empty => Ending::Empty,
+            Failure::Unreachable => Some(Fault::Connect),
+            Failure::Unauthorized => Some(Fault::WorkerUnauthorized),
+            Failure::Broken => Some(Fault::Broken),
+            Failure::Transfer { .. } => Some(Fault::Transfer),
         };
-        self.record_end(ending)
-    }
 
-    /// Reports that Envoy gave up on the worker without saying why. Health checks will show whether it has crashed.
-    pub(crate) fn suspect_crash(&mut self) {
-        if let Some(lease) = &mut self.lease {
-            lease.suspect_crash();
-        }
+        let mut lease = *self.lease.take()?;
+        let end = lease.conclude(End::Failed(failure));
+        self.record(&lease, self.result(&lease, end, fault));
+        Some(lease)
     }
 
     /// Returns the deadline for the next token, or `None` before the first token or if the response is not being
@@ -207,19 +198,28 @@ impl Observer {
     /// Aborts the attempt because the client stopped reading.
     pub(super) fn abandoned_by_client(&mut self) {
         self.context.record.rejected(Fault::SlowClient);
-        self.finish(Ending::Aborted, End::Aborted);
+        self.finish(End::Aborted, None);
     }
 
     /// Ends this attempt and starts observing `lease`, after Envoy failed over to another worker.
     pub(crate) fn failed_over(&mut self, lease: Lease) {
-        drop(self.record_end(Ending::Failed(Fault::Busy)));
+        self.finish(End::Aborted, Some(Fault::Busy));
         *self = Self::new(&self.context, lease);
     }
 
     /// Ends this attempt, after Envoy failed over to a worker that this gateway does not know.
     pub(crate) fn failed_over_to_unknown(&mut self, status: StatusCode) {
         self.status = Some(status.as_u16());
-        drop(self.record_end(Ending::Unread));
+        let Some(lease) = self.lease.take() else {
+            return;
+        };
+
+        // The client gets a response, but not from the lease's worker.
+        let result = AttemptResult {
+            is_partial: true,
+            ..self.result(&lease, End::Completed, None)
+        };
+        self.record(&lease, result);
     }
 
     /// Maps a 500 to 503 if its body shows that the engine merely refused the request.
@@ -243,7 +243,7 @@ impl Observer {
 
         lease.responded(status.as_u16());
         if !status.is_success() {
-            return self.finish(Ending::Refused, End::Failed);
+            return self.finish(End::Failed(Failure::Status(status.as_u16())), None);
         }
 
         // A compressed body cannot be parsed.
@@ -343,7 +343,9 @@ impl Observer {
 
     /// Reports the end of a WebSocket session. Either side can close it without a fault.
     pub(crate) fn tunnel_closed(&mut self) {
-        drop(self.record_end(Ending::Completed));
+        if let Some(lease) = self.lease.take() {
+            self.record(&lease, self.result(&lease, End::Completed, None));
+        }
     }
 
     /// Records a token's arrival time. The first token also starts the next tracing span.
@@ -361,29 +363,22 @@ impl Observer {
     pub(crate) fn end(&mut self) {
         let Some(lease) = &mut self.lease else { return };
 
-        // Flush a final event that lacks its terminating blank line.
-        lease.read(b"", true);
-        // A response that is held back is read in full, so a missing body is empty too. The picker may see no body.
-        let is_held = matches!(self.failed_lease, FailedLease::Keep(_));
-        let is_empty = lease.has_blank_body() || (is_held && lease.lacks_output());
-        let ending = match lease.output() {
-            output if output.has_error() => Ending::Failed(Fault::Broken),
-            output if output.is_partial() => Ending::Unread,
-            output if output.is_unfinished_stream() => Ending::Truncated,
-            _ if is_empty => Ending::Empty,
-            _ => Ending::Completed,
-        };
+        // A response that is held back is read in full, so the lease can judge even a missing body. The picker may see none.
+        if matches!(self.failed_lease, FailedLease::Keep(_)) {
+            lease.expect_body();
+        }
+        let end = lease.conclude(End::Completed);
 
         if lease.has_first_token() && self.last_token.is_none() {
             self.token_arrived();
         }
-        self.finish(ending, End::Completed);
+        self.finish(end, end.failure().map(|_| Fault::Broken));
     }
 
     /// Ends the attempt with a fault, logs it, and tells the router whether the worker is to blame.
     pub(crate) fn failed(&mut self, fault: Fault, detail: &dyn Display) {
         spans::record_failure(&self.stage, fault);
-        let Some(lease) = self.record_end(Ending::Failed(fault)) else {
+        let Some(lease) = &mut self.lease else {
             return;
         };
 
@@ -392,114 +387,65 @@ impl Observer {
             warn!(worker = %self.worker.id(), fault = fault.name(), "a worker failed a request: {detail}");
         }
 
-        let Some(mut lease) = self.keep_for_retry(lease, Ending::Failed(fault)) else {
+        // After these faults, nothing was sent, so the tenant pays nothing.
+        if matches!(fault, Fault::Resources | Fault::UriTooLong) {
+            lease.withdraw();
+        }
+        self.finish(
+            fault.failure().map_or(End::Aborted, End::Failed),
+            Some(fault),
+        );
+    }
+
+    /// Ends the attempt, unless it has ended already. `fault` is the error that the gateway reports for it.
+    fn finish(&mut self, reported: End, fault: Option<Fault>) {
+        let Some(mut lease) = self.lease.take() else {
             return;
         };
-        match fault {
-            Fault::Connect => lease.fail(Failure::Unreachable),
-            Fault::WorkerUnauthorized => lease.fail(Failure::Unauthorized),
-            // Nothing was sent, so the tenant pays nothing.
-            Fault::Resources | Fault::UriTooLong => lease.withdraw(),
-            // The worker is not to blame, so release the lease without affecting its health.
-            Fault::Transfer
-            | Fault::BodyIncomplete
-            | Fault::BodyTooLarge
-            | Fault::BodyUnreadable
-            | Fault::ForbiddenField
-            | Fault::NotIsolated
-            | Fault::CommandForbidden
-            | Fault::InvalidKey
-            | Fault::KeyLimit
-            | Fault::Overloaded
-            | Fault::QueueTimeout
-            | Fault::NoWorker
-            | Fault::ModelNotFound
-            | Fault::ResponseNotFound
-            | Fault::RequestQuarantined
-            | Fault::ContextLengthExceeded
-            | Fault::SlowClient => drop(lease),
-            Fault::Busy
-            | Fault::FirstTokenTimeout
-            | Fault::InterTokenTimeout
-            | Fault::Broken
-            | Fault::Silent => lease.finish(End::Failed),
-        }
-    }
+        let end = lease.conclude(reported);
+        self.record(&lease, self.result(&lease, end, fault));
 
-    fn finish(&mut self, ending: Ending, end: End) {
-        if let Some(lease) = self.record_end(ending)
-            && let Some(lease) = self.keep_for_retry(lease, ending)
+        let has_output = lease.has_first_token() && !lease.lacks_output();
+        if has_output || fault == Some(Fault::FirstTokenTimeout) {
+            return;
+        }
+
+        self.failure = end.failure();
+        if self.failure.is_some()
+            && let FailedLease::Keep(kept) = &mut self.failed_lease
         {
-            lease.finish(end);
+            *kept = Some(lease);
         }
     }
 
-    /// Keeps the lease of an attempt that may be retried. Otherwise, returns the lease for the caller to end.
-    fn keep_for_retry(&mut self, mut lease: Lease, ending: Ending) -> Option<Lease> {
-        let FailedLease::Keep(kept) = &mut self.failed_lease else {
-            return Some(lease);
-        };
-
-        if self.failure.is_none() && !matches!(ending, Ending::Failed(Fault::Transfer)) {
-            return Some(lease);
-        }
-
-        if self.failure == Some(Failure::Broken) {
-            // This worker has failed, even if the attempt is retried as a failed KV transfer.
-            lease.blame_worker();
-        }
-        *kept = Some(Box::new(lease));
-        None
-    }
-
-    /// Records the attempt's result and whether it may be retried. Returns the lease for the caller to finish, or
-    /// `None` if the attempt had already ended.
-    fn record_end(&mut self, ending: Ending) -> Option<Lease> {
-        let lease = *self.lease.take()?;
-        self.stage = Span::none();
+    fn result(&self, lease: &Lease, end: End, fault: Option<Fault>) -> AttemptResult {
         let output = lease.output();
-
-        // Only attempts without any output can be retried.
-        self.failure = match (ending, output.error_status()) {
-            (Ending::Empty, _) => Some(Failure::Empty),
-            _ if lease.has_first_token() => None,
-            (Ending::Refused, _) => self.status.map(Failure::Status),
-            (_, Some(status)) => Some(Failure::Status(status)),
-            (Ending::Failed(Fault::Connect), _) => Some(Failure::Unreachable),
-            (Ending::Failed(Fault::WorkerUnauthorized), _) => Some(Failure::Unauthorized),
-            (Ending::Failed(Fault::Broken | Fault::Silent), _) => Some(Failure::Broken),
-            (
-                Ending::Failed(_)
-                | Ending::Truncated
-                | Ending::Completed
-                | Ending::Aborted
-                | Ending::Unread,
-                _,
-            ) => None,
-        };
-
         // A decode worker reports transferred blocks as cache hits, so prompt usage is taken from the prefill worker.
         let processed_prompt = lease.decision().role != Role::Decode;
-        self.attempt.result.get_or_init(|| AttemptResult {
-            ending,
+
+        AttemptResult {
+            end,
+            fault,
             ended: Instant::now(),
             status: self.status,
             last_token: self.last_token,
-            usage: if processed_prompt {
-                output.usage()
-            } else {
-                None
-            },
-            tokens: Tokens::from_lease(&lease),
+            usage: output.usage().filter(|_| processed_prompt),
+            tokens: Tokens::from_lease(lease),
+            is_partial: output.is_partial(),
             is_unread: self.is_compressed || (processed_prompt && output.is_partial()),
-        });
-        self.context.record.add_output(&lease);
-        Some(lease)
+        }
+    }
+
+    /// Passes the attempt's result to metrics, logs and traces.
+    fn record(&mut self, lease: &Lease, result: AttemptResult) {
+        self.stage = Span::none();
+        self.attempt.result.get_or_init(|| result);
+        self.context.record.add_output(lease);
     }
 }
 
 impl Drop for Observer {
     fn drop(&mut self) {
-        self.finish(Ending::Aborted, End::Aborted);
+        self.finish(End::Aborted, None);
     }
 }

@@ -326,17 +326,8 @@ async fn run_vllm_prefill(
         let response = match result {
             Ok(response) => response,
             Err(failure) if is_invalid_request(failure) => return Ok(None),
-            Err(failure) => {
-                let may_retry = dispatch.prefill_failed(failure);
-                if may_retry {
-                    dispatch
-                        .check_quarantine()
-                        .await
-                        .map_err(Stopped::Rejected)?;
-                    continue;
-                }
-                return Err(Stopped::Broken);
-            }
+            Err(failure) if dispatch.prefill_failed(failure) => continue,
+            Err(_) => return Err(Stopped::Broken),
         };
 
         let Some(params) = transfer_params(&response, &spec) else {

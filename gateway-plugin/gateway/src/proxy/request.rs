@@ -135,8 +135,6 @@ pub(crate) fn from_prefix(
     }
 
     let mut request = context.frontend.router.read(rules.endpoint.api, prefix);
-    // Different requests can start with the same bytes.
-    request.body_hash = None;
     finish_and_authorize(&mut request, context, rules, head, Checked::default())?;
     Ok(request)
 }
@@ -251,6 +249,7 @@ fn engine(router: &Router, request: &Request) -> Option<&'static covey_router::e
 /// Fills in what the method, path and headers say about a request. Headers take precedence over the body.
 fn apply_head(request: &mut Request, head: &Head<'_>, work: Work) {
     request.session = session(head.headers, head.session_header).or(request.session);
+    request.is_client_retry = covey_router::is_client_retry(head.headers);
     request.priority = headers::priority(head.headers).unwrap_or(request.priority);
 
     if request.api.is_none() {

@@ -6,7 +6,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use covey::Lease;
+use covey::{End, Lease};
 use covey_prompt::Usage;
 use covey_router::Decision;
 
@@ -57,15 +57,19 @@ impl Attempt {
         self.decision.waited + (until.unwrap_or_else(Instant::now) - self.started)
     }
 
-    pub(super) fn ending(&self) -> Option<Ending> {
-        self.result.get().map(|result| result.ending)
+    /// Returns how the attempt has ended, unless it is still running or the gateway reports a fault for it.
+    pub(super) fn end_without_fault(&self) -> Option<End> {
+        let result = self.result.get()?;
+        result.fault.is_none().then_some(result.end)
     }
 }
 
 /// What the gateway knows about a finished attempt.
 #[derive(Debug)]
 pub(crate) struct AttemptResult {
-    pub(crate) ending: Ending,
+    pub(crate) end: End,
+    /// The error that the gateway reports for the attempt. A worker's own error response has none.
+    pub(crate) fault: Option<Fault>,
     pub(crate) ended: Instant,
     /// The worker's HTTP status, if it responded.
     pub(crate) status: Option<u16>,
@@ -73,52 +77,29 @@ pub(crate) struct AttemptResult {
     /// The token usage that the worker reported, if it is comparable with the cache prediction.
     pub(crate) usage: Option<Usage>,
     pub(crate) tokens: Tokens,
+    /// Whether a part of the response was not understood.
+    pub(crate) is_partial: bool,
     /// Whether the gateway could not read the response, for example because it is compressed.
     pub(crate) is_unread: bool,
 }
 
-/// How an attempt ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ending {
-    /// The response is complete.
-    Completed,
-    /// The response is complete, but has no output.
-    Empty,
-    /// The HTTP body is complete, but the stream in it lacks its final event.
-    Truncated,
-    /// The client disconnected.
-    Aborted,
-    /// The worker failed.
-    Failed(Fault),
-    /// The worker responded with an error status.
-    Refused,
-    /// The response is complete, but the gateway could not read a part of it.
-    Unread,
-}
-
-impl Ending {
-    pub(super) const fn name(self) -> &'static str {
-        match self {
-            Self::Completed => "completed",
-            Self::Empty => "empty",
-            Self::Truncated => "truncated",
-            Self::Aborted => "aborted",
-            Self::Failed(_) => "failed",
-            Self::Refused => "refused",
-            Self::Unread => "unread",
+impl AttemptResult {
+    /// Returns the attempt's final state, as `covey explain` and the dashboard show it.
+    pub(super) const fn state(&self) -> &'static str {
+        match self.end {
+            _ if self.fault.is_some() => "failed",
+            End::Completed if self.is_partial => "unread",
+            End::Completed => "completed",
+            End::Empty => "empty",
+            End::Truncated => "truncated",
+            End::Aborted => "aborted",
+            End::Failed(_) => "refused",
         }
     }
 
-    pub(super) const fn fault(self) -> Option<Fault> {
-        if let Self::Failed(fault) = self {
-            Some(fault)
-        } else {
-            None
-        }
-    }
-
-    pub(super) const fn is_refusal(self) -> bool {
-        matches!(self, Self::Refused)
+    /// Returns whether the worker has responded with an error status.
+    pub(super) const fn is_refusal(&self) -> bool {
+        self.end.failure().is_some() && self.fault.is_none()
     }
 }
 

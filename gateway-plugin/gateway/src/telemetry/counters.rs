@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use covey::End;
 use covey::Role;
 use covey_router::Outcome;
 use parking_lot::Mutex;
@@ -19,7 +20,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use strum::VariantArray as _;
 
-use super::attempt::{Attempt, Ending};
+use super::attempt::Attempt;
 use super::metric_set::{CounterBy, Latency, metric_set};
 use super::summary::Summary;
 use crate::http::fault::Fault;
@@ -188,7 +189,7 @@ impl Counters {
         } else if details
             .attempts
             .iter()
-            .any(|attempt| attempt.ending() == Some(Ending::Aborted))
+            .any(|attempt| attempt.end_without_fault() == Some(End::Aborted))
         {
             self.client_aborts.inc();
         }
@@ -250,8 +251,8 @@ impl Counters {
             && summary
                 .generating
                 .is_some_and(|last| !std::ptr::eq(last, attempt));
-        let busy = (is_retried && result.ending.is_refusal()).then_some(Fault::Busy);
-        if let Some(fault) = result.ending.fault().or(busy) {
+        let busy = (is_retried && result.is_refusal()).then_some(Fault::Busy);
+        if let Some(fault) = result.fault.or(busy) {
             self.errors.inc(fault.name());
         }
 

@@ -7,13 +7,13 @@
 //! them, and the `otel` feature exports them as traces. A disabled span costs one atomic load.
 
 use axum::http::HeaderMap;
+use covey::End;
 use covey_crdt::id::WorkerId;
 use covey_router::Decision;
 use tracing::field::{Empty, display};
 use tracing::{Span, debug_span};
 
 use super::DECISION_TARGET;
-use super::attempt::Ending;
 use super::summary::Summary;
 use crate::http::fault::Fault;
 
@@ -91,13 +91,15 @@ impl Spans {
 
         if let Some(attempt) = summary.generating
             && attempt.first_token.get().is_some()
-            && let Some(mut ending) = attempt.ending()
+            && let Some(result) = attempt.result.get()
         {
             // The client received a complete response, even if the gateway could not decode it.
-            if ending == Ending::Unread {
-                ending = Ending::Completed;
-            }
-            span.record("covey.end", ending.name());
+            let state = if result.end == End::Completed {
+                "completed"
+            } else {
+                result.state()
+            };
+            span.record("covey.end", state);
         }
 
         if let Some(fault) = summary.fault {

@@ -6,13 +6,14 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use covey::End;
 use covey::{ModelName, Role};
 use covey_prompt::Fingerprints;
 use covey_router::Slo;
 use covey_status::own::{FinishedRequest, RequestOutcome};
 use covey_status::trace::CLIENT_CLOSED;
 
-use super::attempt::{Attempt, Ending, Tokens};
+use super::attempt::{Attempt, Tokens};
 use crate::http::fault::Fault;
 
 const TRUNCATED: RequestOutcome<'_> = RequestOutcome::Broken("truncated stream");
@@ -103,13 +104,15 @@ impl<'a> Summary<'a> {
         let generating = details.last_attempt(Role::generates);
         let prefill = details.last_attempt(|role| role == Role::Prefill);
         let result = generating.and_then(|attempt| attempt.result.get());
-        let ending = result.map(|result| result.ending);
-        let fault = details.rejection.or(ending.and_then(Ending::fault));
+        let attempt_fault = result.and_then(|result| result.fault);
+        let fault = details.rejection.or(attempt_fault);
+        let is_aborted = result.is_some_and(|result| result.end == End::Aborted);
 
         // A stream can be aborted or fail after its 2xx status was sent. Report how it actually ended.
-        let status = match (details.responded, ending) {
-            (None, _) | (Some((200..300, _)), Some(Ending::Aborted)) => CLIENT_CLOSED,
-            (Some((200..300, _)), Some(Ending::Failed(fault))) => fault.status().as_u16(),
+        let status = match (details.responded, attempt_fault) {
+            (None, _) => CLIENT_CLOSED,
+            (Some((200..300, _)), Some(fault)) => fault.status().as_u16(),
+            (Some((200..300, _)), None) if is_aborted => CLIENT_CLOSED,
             (Some((status, _)), _) => status,
         };
 
@@ -150,10 +153,10 @@ impl<'a> Summary<'a> {
 
     /// Returns the result as the client experienced it, for the model and tenant statistics.
     pub(super) fn for_client(&self) -> FinishedRequest<'_> {
-        let ending = self.generating.and_then(Attempt::ending);
+        let end = self.generating.and_then(Attempt::end_without_fault);
         let outcome = match self.status {
-            ..300 if ending == Some(Ending::Empty) => RequestOutcome::Empty,
-            ..300 if ending == Some(Ending::Truncated) => TRUNCATED,
+            ..300 if end == Some(End::Empty) => RequestOutcome::Empty,
+            ..300 if end == Some(End::Truncated) => TRUNCATED,
             ..300 => RequestOutcome::Completed,
             CLIENT_CLOSED => RequestOutcome::Disconnected,
             429 if self.fault == Some(Fault::KeyLimit) => RequestOutcome::RateLimited,
@@ -185,14 +188,16 @@ impl<'a> Summary<'a> {
     /// Returns one attempt's result for its worker's statistics, or `None` if the gateway did not see it finish.
     pub(super) fn for_worker(&self, attempt: &'a Attempt) -> Option<FinishedRequest<'a>> {
         let result = attempt.result.get()?;
-        let outcome = match result.ending {
-            Ending::Completed | Ending::Unread => RequestOutcome::Completed,
-            Ending::Aborted => RequestOutcome::Disconnected,
-            Ending::Truncated => TRUNCATED,
-            Ending::Empty => RequestOutcome::Empty,
-            Ending::Refused if result.status < Some(500) => RequestOutcome::Invalid("status 4xx"),
-            Ending::Refused => RequestOutcome::Broken("status 5xx"),
-            Ending::Failed(fault) => RequestOutcome::Broken(fault.name()),
+        let outcome = match (result.fault, result.end) {
+            (Some(fault), _) => RequestOutcome::Broken(fault.name()),
+            (None, End::Completed) => RequestOutcome::Completed,
+            (None, End::Aborted) => RequestOutcome::Disconnected,
+            (None, End::Truncated) => TRUNCATED,
+            (None, End::Empty) => RequestOutcome::Empty,
+            (None, End::Failed(_)) if result.status < Some(500) => {
+                RequestOutcome::Invalid("status 4xx")
+            }
+            (None, End::Failed(_)) => RequestOutcome::Broken("status 5xx"),
         };
 
         Some(FinishedRequest {

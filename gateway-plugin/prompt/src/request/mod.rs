@@ -96,9 +96,9 @@ pub struct Request {
     /// Whether the request is safe to retry after a worker may have started it. It is not if it runs in the background,
     /// has server-side tools, or appends to a conversation that the server stores.
     pub is_repeatable: bool,
-    /// A hash of the whole body, by which a request that crashes engines is recognized. Set it to `None` if only a part
-    /// of the body was read, or to exempt the request from quarantine.
-    pub body_hash: Option<u64>,
+    /// Whether the client says that it has sent this request before. An attempt that may have started is then not
+    /// repeated, which limits the damage of a request that crashes engines.
+    pub is_client_retry: bool,
     /// Whether the engine may store the response.
     #[doc(hidden)]
     pub is_stored: bool,
@@ -141,7 +141,7 @@ impl Request {
             stored_response: None,
             work: Work::Generation,
             is_repeatable: true,
-            body_hash: None,
+            is_client_retry: false,
             is_stored: true,
             hides_reasoning: false,
             subset: None,

@@ -260,8 +260,7 @@ impl Output {
         self.is_done = true;
 
         // If vLLM aborts a request before the first token, it ends the stream without a finish reason.
-        let has_chunks = matches!(self.api, Some(Api::Chat | Api::Completions));
-        if has_chunks && !self.has_finish_reason && !self.is_partial {
+        if self.lacks_finish_reason() {
             self.refuse_if_empty();
         }
     }
@@ -371,6 +370,13 @@ impl Output {
             && !self.is_partial
             && !self.has_error()
             && self.meter().is_some_and(|meter| !meter.has_output())
+    }
+
+    /// Returns whether the API ends every generation with a finish reason, and the response certainly has none so far.
+    #[must_use]
+    pub const fn lacks_finish_reason(&self) -> bool {
+        let has_choices = matches!(self.api, Some(Api::Chat | Api::Completions));
+        has_choices && !self.has_finish_reason && !self.is_partial
     }
 
     /// Returns whether a stream has output, but nothing that marks its end. A proxy can cut a stream off and still end

@@ -15,6 +15,10 @@ use crate::engine::{Report, Requests};
 /// The consecutive scrapes that must contradict the peers' load. A single one may have overtaken their requests.
 const CONTRADICTIONS_MIN: u32 = 2;
 
+/// The requests that the gateways may always have at a worker, per request that bypasses them. An engine serves its
+/// clients in proportion to their requests, so the gateways can get three quarters of a shared engine.
+const REQUESTS_PER_EXTERNAL: u32 = 3;
+
 /// Selects the limits that apply to a request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum SlotClass {
@@ -60,8 +64,8 @@ pub(crate) struct Scrape<'a> {
     pub(crate) gateways: u32,
     /// Whether requests are waiting for a slot at any gateway.
     pub(crate) has_backlog: bool,
-    /// Whether requests may wait for several scrapes. If not, tentative limits would only cause rejections.
-    pub(crate) can_wait: bool,
+    /// If `false`, requests that are not in `sent` may come from other gateways.
+    pub(crate) sees_all_gateways: bool,
 }
 
 /// The limits and reservations of one worker.
@@ -77,6 +81,10 @@ pub(crate) struct Capacity {
     deferred: u32,
     /// The consecutive scrapes that lacked most of the requests that the peers announce.
     contradictions: u32,
+    /// Since when the requests that no gateway has sent have been enough to fill the engine.
+    crowded_since_us: Option<u64>,
+    /// The lower bound for all limits. See [`Self::track_external_load`].
+    limit_min: u32,
     last_scrape: Option<LastScrape>,
 }
 
@@ -92,7 +100,9 @@ struct LastScrape {
 impl Capacity {
     /// Returns how many more requests this gateway may start.
     pub(crate) fn free_slots(&mut self, query: SlotQuery) -> u32 {
-        let limit = self.limit_for(query.class, query.now_us);
+        let limit = self
+            .limit_for(query.class, query.now_us)
+            .max(self.limit_min);
         let own = self.reservations.total().requests;
         let peers = if mutant::is_active("limit-ignores-peers") {
             0
@@ -111,6 +121,11 @@ impl Capacity {
             return limit.div_ceil(query.gateways).saturating_sub(own);
         }
         0
+    }
+
+    /// Returns the most requests that all gateways together may send, which is `u32::MAX` if there is no limit.
+    pub(crate) fn concurrency_limit(&self) -> u32 {
+        self.limit.get().max(self.limit_min)
     }
 
     fn limit_for(&self, class: SlotClass, now_us: u64) -> u32 {
@@ -236,6 +251,7 @@ impl Capacity {
         let previous = self.last_scrape.take();
         let Some(requests) = scrape.report.requests else {
             self.limit.skip_slow_start();
+            self.forget_external_load();
             return;
         };
 
@@ -258,12 +274,10 @@ impl Capacity {
         };
         self.deferred = scrape.sent - gauges.sent;
         self.limit.on_scrape(gauges, now_us);
-        if scrape.can_wait {
-            self.delay_limit
-                .on_scrape(gauges, scrape.target_queue, scrape.has_backlog, now_us);
-        } else {
-            self.limit.skip_slow_start();
-        }
+        self.delay_limit
+            .on_scrape(gauges, scrape.target_queue, scrape.has_backlog, now_us);
+
+        self.track_external_load(gauges, scrape.sees_all_gateways, now_us);
 
         if requests.all() < scrape.peers.requests.div_ceil(2) {
             self.contradictions = self.contradictions.saturating_add(1);
@@ -274,6 +288,27 @@ impl Capacity {
         if is_fresh && !mutant::is_active("metrics-ignored") {
             self.correct_estimates(requests, scrape, now_us);
         }
+    }
+
+    /// Raises the limits while clients that bypass the gateways keep the engine full. Those clients respect no limit, so
+    /// holding requests back would only leave the engine to them.
+    fn track_external_load(&mut self, gauges: Gauges, sees_all_gateways: bool, now_us: u64) {
+        let external = gauges.external();
+        let slots = self.limit.slots().unwrap_or(gauges.running).max(1);
+        if external < slots || !sees_all_gateways {
+            return self.forget_external_load();
+        }
+
+        // For a short time, they may be the requests of a gateway whose announcements are late.
+        if now_us >= *self.crowded_since_us.get_or_insert(now_us) + SCRAPE_VALID_US {
+            self.limit_min = external.saturating_mul(REQUESTS_PER_EXTERNAL);
+        }
+    }
+
+    /// Returns to the normal limits until external load has been seen for a while again.
+    pub(crate) const fn forget_external_load(&mut self) {
+        self.crowded_since_us = None;
+        self.limit_min = 0;
     }
 
     /// Returns the engine's queue length without deferred requests and idle WebSocket sessions, which vLLM includes.

@@ -40,6 +40,17 @@ pub(crate) struct Gauges {
 }
 
 impl Gauges {
+    /// Returns how many requests in the engine no gateway has sent.
+    pub(super) const fn external(self) -> u32 {
+        // An engine that has become idle may keep reporting its last batch.
+        if self.sent == 0 && !self.is_fresh {
+            return 0;
+        }
+        self.running
+            .saturating_add(self.waiting)
+            .saturating_sub(self.sent)
+    }
+
     /// Returns whether more requests are waiting than the engine will pick up in its next step.
     const fn has_queue(self) -> bool {
         self.waiting >= 2 && self.waiting.saturating_mul(4) >= self.running

@@ -25,7 +25,6 @@ use crate::clock::Clock;
 use crate::index::{Index, IndexWriter};
 use crate::prediction::curves;
 use crate::probes::Owners;
-use crate::quarantine::Quarantine;
 use crate::scheduler;
 use crate::scoring::{AFTER_PLACEMENT_US, PendingPrompts, Prefixes};
 use crate::tenants::Accounts;
@@ -48,7 +47,6 @@ pub struct MeshHost {
     registers: Arc<Registers>,
     accounts: Arc<Accounts>,
     owners: Arc<Owners>,
-    quarantine: Arc<Quarantine>,
     events: Arc<MeshEventCounters>,
     subscriptions: Option<Arc<dyn Subscriptions>>,
     clock: Clock,
@@ -99,7 +97,6 @@ impl MeshHost {
             registers: Arc::clone(&router.link.registers),
             accounts: Arc::clone(&router.accounts),
             owners: Arc::clone(&router.owners),
-            quarantine: Arc::clone(&router.quarantine),
             queued: Table::default(),
         }
     }
@@ -284,8 +281,6 @@ impl MeshHost {
             Some(Topic::Probe(id)) => self.owners.receive_probe_results(id, peer, value),
             Some(Topic::Description(id)) => self.owners.receive_description(id, peer, value),
             Some(Topic::WebSockets(_)) => self.writer.register(peer, register),
-            Some(Topic::Crashes(_)) => self.quarantine.receive_crashes(value),
-            Some(Topic::Suspicions) => self.quarantine.receive_suspicions(peer, value),
             Some(Topic::Stalled) => {
                 self.registers.set_stalled(peer, !value.is_empty());
                 self.owners.notify_all();
@@ -446,7 +441,6 @@ impl Host for MeshHost {
     /// Returns this gateway's registers that have changed since the last call.
     fn sample_registers(&self) -> Vec<Register> {
         self.accounts.publish(self.clock.now_us());
-        self.quarantine.write_registers(&self.registers);
         if self.owners.is_stalled(self.clock.now_us()) {
             self.registers.set(Topic::Stalled, Some([1].into()));
         }

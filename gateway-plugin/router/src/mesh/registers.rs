@@ -34,10 +34,6 @@ pub(crate) enum Topic {
     /// The number of open WebSocket sessions at a worker. They do not count as load, but engines report them as
     /// requests.
     WebSockets(u64),
-    /// One shard of the confirmed engine crashes, with the requests that were involved.
-    Crashes(u64),
-    /// The failures that may turn out to be crashes. It sorts after `Crashes`, so a confirmation leaves no gap.
-    Suspicions,
     /// Present while the gateway's mesh thread is running but its other tasks are stalled.
     Stalled,
 }
@@ -53,8 +49,6 @@ impl Topic {
             Self::Probe(id) => format!("probe/{id:x}"),
             Self::Description(id) => format!("models/{id:x}"),
             Self::WebSockets(id) => format!("websockets/{id:x}"),
-            Self::Crashes(shard) => format!("crashes/{shard:x}"),
-            Self::Suspicions => "suspicions/0".to_owned(),
             Self::Stalled => "stalled/0".to_owned(),
         }
     }
@@ -72,8 +66,6 @@ impl Topic {
             "probe" => Some(Self::Probe(id)),
             "models" => Some(Self::Description(id)),
             "websockets" => Some(Self::WebSockets(id)),
-            "crashes" => Some(Self::Crashes(id)),
-            "suspicions" => Some(Self::Suspicions),
             "stalled" => Some(Self::Stalled),
             _ => None,
         }

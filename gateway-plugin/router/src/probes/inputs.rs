@@ -22,7 +22,7 @@ use crate::engine::Report;
 use crate::mesh::unreachable_share;
 use crate::prediction::FeedState;
 use crate::scheduler;
-use crate::workers::{ALL_CLIENTS, Check, Description, Pool, Role, Transition, Worker};
+use crate::workers::{Check, Description, Outliers, Role, Transition, Worker};
 
 /// Any client can trigger a round of model reads by naming an unknown model. Each worker adds this much to the minimum
 /// time between two rounds.
@@ -92,11 +92,6 @@ impl Probes<'_> {
             probing.record_end(Probe::Health, now_us);
             self.apply(worker, transition);
         });
-
-        let is_up_at_peers = worker.probing.lock().peers.is_up;
-        self.0
-            .quarantine
-            .record_check(worker, check, is_up_at_peers, &self.0.link);
 
         // The worker's health decides whether this gateway's load there is published.
         if worker.reservations() > 0 {
@@ -470,32 +465,6 @@ impl Probes<'_> {
         false
     }
 
-    /// Ejects a worker, unless too much of its pool is failing. `why` completes the log message "a worker …".
-    pub(crate) fn eject(self, worker: &Worker, pool: &Pool, scope: u64, why: &str) {
-        self.eject_from(self.0.clock.now_us(), worker, pool, scope, why);
-    }
-
-    /// Ejects a worker for a period that starts at `start_us`, which may be in the past.
-    pub(crate) fn eject_from(
-        self,
-        start_us: u64,
-        worker: &Worker,
-        pool: &Pool,
-        scope: u64,
-        why: &str,
-    ) {
-        let Some(duration) = self.0.fleet.eject(worker, pool, scope, start_us) else {
-            return;
-        };
-
-        let whom = if scope == ALL_CLIENTS {
-            ""
-        } else {
-            ", only for the API key that sent them"
-        };
-        warn!(worker = %worker.id(), ?duration, "a worker {why}: it is ejected for some time{whom}");
-    }
-
     /// Reacts to a change in a worker's health.
     pub(super) fn apply(self, worker: &Worker, transition: Option<Transition>) {
         let Some(transition) = transition else { return };
@@ -507,7 +476,7 @@ impl Probes<'_> {
             Transition::Up => info!(worker = %id, url, "worker is up"),
             Transition::Down => {
                 // The outage explains the failures that preceded it.
-                worker.success_rate.reset();
+                worker.breaker.reset(self.0.clock.now_us());
                 warn!(worker = %id, url, "worker is down: it cannot be reached or fails its health checks, so this gateway does not send requests to it")
             }
             Transition::Asleep => {
@@ -515,15 +484,17 @@ impl Probes<'_> {
             }
             Transition::Awake => info!(worker = %id, url, "worker is awake"),
             Transition::Stalled => {
-                // The stall ends when its clients give up. Only a new request can show whether it works again, and
-                // the ejection makes these requests rare.
-                if let Some(pool) = self.0.fleet.peek().pool_of(worker) {
-                    self.eject(
-                        worker,
+                warn!(worker = %id, url, "worker is stalled: it has requests and computes nothing");
+
+                let fleet = self.0.fleet.peek();
+                if let Some(pool) = fleet.pool_of(worker) {
+                    let outliers = Outliers {
+                        fleet: &fleet,
                         pool,
-                        ALL_CLIENTS,
-                        "has requests and computes nothing",
-                    );
+                        may_eject: self.0.config.load().eject_outliers,
+                        now_us: self.0.clock.now_us(),
+                    };
+                    outliers.on_stall(worker);
                 }
             }
             Transition::Resumed => {}

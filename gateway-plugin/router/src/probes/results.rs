@@ -69,6 +69,8 @@ pub(crate) struct Measurement {
     /// Requests of all connected gateways at the worker, and how many of them should wait there at most.
     pub(crate) sent: u32,
     pub(crate) tolerated: u32,
+    /// Whether the reader was connected to all gateways, so that `sent` includes all their requests.
+    pub(crate) sees_all_gateways: bool,
     /// Number of requests up to which heavy keys can fill it, if it is reserved for light ones.
     pub(crate) heavy_limit: Option<f64>,
     /// The state of the worker's KV budget.

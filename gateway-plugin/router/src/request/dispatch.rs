@@ -13,25 +13,27 @@ use std::time::Duration;
 
 use covey_crdt::change::Coverage;
 use covey_crdt::id::WorkerId;
-use covey_prompt::{Api, Request, Tenant, Work};
+use covey_prompt::{Request, Tenant, Work};
 
 use super::demands::Demand;
 use super::lease::Lease;
 use super::prefill::PrefillPlan;
 use super::rejection::Rejection;
-use super::retry::{Failure, Retries, Suspect};
-use super::screening::{Screened, Screening};
+use super::retry::{Refusal, Retries, Suspect};
 use super::waiting_room::Seat;
 use crate::Router;
 use crate::clock::micros;
-use crate::probes::Patience;
+use crate::end::{End, Failure};
+use crate::probes::{Patience, Probe};
 use crate::scheduler::{
     Arrival, Limits, OUTAGE_GRACE_US, Place, QueueHandle, QueueStatus, SharedScheduler, Submission,
     Verdict,
 };
 use crate::scoring::{Attempt, Candidates, Moment, Wait, in_grace, unknown_model};
-use crate::tenants::Permit;
-use crate::workers::{FleetSnapshot, Model, ModelCard, Pool, Role, Worker, WorkerNo};
+use crate::tenants::{Limit, Permit};
+use crate::workers::{
+    FleetSnapshot, Model, ModelCard, Pool, Role, Sample, Scope, Tolerance, Worker, WorkerNo,
+};
 
 /// Time for which a request waits for the placement of its stored response. Another gateway may have received the
 /// response a moment ago.
@@ -39,8 +41,8 @@ const STORED_RESPONSE_WAIT_US: u64 = 200_000;
 /// Bounds of the pause between two tries of a waiting request. It grows with the time that the request has waited.
 const PAUSE_US_MIN: u64 = 10_000;
 const PAUSE_US_MAX: u64 = 250_000;
-/// An empty answer that took longer than this is too expensive to generate again.
-const CROSS_CHECKED_AGE_MAX: Duration = Duration::from_secs(5);
+/// How long a cross-check may wait for a slot. Its client is most likely waiting for an error.
+const CROSS_CHECK_WAIT_US: u64 = 1_000_000;
 
 /// Tracks one request across its attempts. A driver takes a [`Lease`], sends the request to its worker, and reports a failure to
 /// [`Self::retry`]. Dropping the dispatch removes the request from all queues.
@@ -50,7 +52,7 @@ pub struct Dispatch {
     arrived_us: u64,
     stage: Stage,
     place: Place,
-    /// Until this time, a request that was queued and then lost its connection waits for its workers to return.
+    /// Until this time, the request waits for workers that are asleep, or that it has lost after being queued.
     outage_deadline_us: Option<u64>,
     /// The total time that the request has waited in this gateway.
     waited: Duration,
@@ -64,8 +66,8 @@ pub struct Dispatch {
     current: Option<Arc<Worker>>,
     first_attempt_us: Option<u64>,
     retries: Retries,
-    is_cross_checking: bool,
-    screening: Screening,
+    /// Set while the request is retried only to check a client error.
+    cross_check_deadline_us: Option<u64>,
     prefill: PrefillPlan,
     permit: Option<Arc<Permit>>,
 }
@@ -99,8 +101,7 @@ impl Dispatch {
             current: None,
             first_attempt_us: None,
             retries: Retries::default(),
-            is_cross_checking: false,
-            screening: Screening::default(),
+            cross_check_deadline_us: None,
             prefill: PrefillPlan::default(),
             permit: None,
         }
@@ -140,28 +141,6 @@ impl Dispatch {
     /// # Errors
     /// [`Rejection`], as for [`Self::lease`].
     pub fn poll_lease(&mut self, cx: &mut Context<'_>) -> Poll<Result<Lease, Rejection>> {
-        loop {
-            let lease = match self.screening.take_held() {
-                Some(lease) => lease,
-                None => ready!(self.poll_scheduler(cx))?,
-            };
-
-            match ready!(self.screening.poll_lease(&self.router, lease, cx))? {
-                Screened::Cleared(lease) => return Poll::Ready(Ok(lease)),
-                // A request that was queued keeps its place, even if the crashes have left no worker for now.
-                Screened::Released => _ = self.begin_outage(),
-                Screened::Unhealthy(lease) => {
-                    self.router.probes().record_unreachable(lease.worker());
-                    if !self.retry(lease, Failure::Unreachable) {
-                        return Poll::Ready(Err(Rejection::NoWorker(Default::default())));
-                    }
-                }
-            }
-        }
-    }
-
-    /// Completes when the scheduler has granted or rejected the next attempt.
-    fn poll_scheduler(&mut self, cx: &Context<'_>) -> Poll<Result<Lease, Rejection>> {
         let result = loop {
             if let Some(result) = ready!(self.advance(cx)).transpose() {
                 break result;
@@ -176,12 +155,12 @@ impl Dispatch {
     /// Takes one step towards the next attempt. Returns `Ok(None)` if another step has to follow.
     fn advance(&mut self, cx: &Context<'_>) -> Poll<Result<Option<Lease>, Rejection>> {
         match &mut self.stage {
-            Stage::Ready => ready!(self.screening.poll_request(&self.router, &self.request, cx))?,
+            Stage::Ready => {}
             Stage::FindingPool(_) if self.router.is_closed() => {
                 return Poll::Ready(Err(Rejection::NoWorker(Default::default())));
             }
             Stage::FindingPool(seat) => {
-                ready!(seat.poll(cx.waker()))?;
+                ready!(seat.poll(cx.waker()));
                 self.record_wait_for_worker();
             }
             Stage::Queued { handle, scheduler } => {
@@ -213,42 +192,38 @@ impl Dispatch {
     /// Ends an attempt that has failed before the client has received any of its output. Returns whether the request
     /// should be sent again, with another [`Self::lease`].
     pub fn retry(&mut self, mut lease: Lease, failure: Failure) -> bool {
-        if failure != Failure::Empty {
-            lease.fail(failure);
-            let will_retry = self.plan_retry(failure);
+        lease.conclude(End::Failed(failure));
+        let will_retry =
+            self.plan_retry(failure) && !self.prefers_response(lease.worker(), failure);
 
+        if !will_retry {
             // An embedding gateway may follow its own retry policy, and must then get another worker.
-            if !will_retry && let Some(worker) = &self.current {
-                self.retries.exclude(worker);
-            }
-            return will_retry;
+            self.retries.exclude(lease.worker());
+        } else if !matches!(failure, Failure::Transfer { .. }) {
+            lease.defer_blame();
+        }
+        will_retry
+    }
+
+    /// Returns whether the client should get a healthy worker's error response, because only stalled or ejected workers
+    /// are left. A retry could hang there.
+    fn prefers_response(&self, worker: &Worker, failure: Failure) -> bool {
+        if !matches!(failure, Failure::Status(_)) || self.router.eligibility(worker).is_err() {
+            return false;
         }
 
-        // The engine has run the request, so repeating it must be allowed and cheap. A stored response would exist twice.
-        let is_stored = self.request.api == Some(Api::Responses) && self.request.is_stored;
-        let may_repeat = self.router.config.load().retry_started
-            && !is_stored
-            && lease.age() < CROSS_CHECKED_AGE_MAX;
-        let will_retry = may_repeat && self.plan_retry(failure);
-        lease.is_cross_checked = will_retry;
-        lease.fail(failure);
-        will_retry
+        let fleet = self.router.fleet.snapshot();
+        let Some(model) = fleet.models().find(self.model_name().as_deref()) else {
+            return false;
+        };
+        let next = self.retries.next();
+        !self.has_healthy(&fleet, model, &next)
+            && self.has_worker(&fleet, model, &next, Tolerance::Alive)
     }
 
     /// Decides whether the request is sent again after this failure, and excludes the workers that would fail it too.
     fn plan_retry(&mut self, failure: Failure) -> bool {
         let may_repeat = self.may_repeat(failure) && self.retries.has_attempts_left();
-        if let Some(tip) = self.request.prompt.key.chain().last()
-            && self.retries.has_broken_twice()
-        {
-            let suspects = self
-                .retries
-                .suspects()
-                .iter()
-                .map(|suspect| &suspect.worker);
-            let broken = suspects.chain(&self.current);
-            broken.for_each(|worker| worker.ejection.blame_request(tip.0));
-        }
         if !may_repeat {
             return false;
         }
@@ -263,15 +238,18 @@ impl Dispatch {
 
         let suspect = Suspect {
             worker: Arc::clone(&worker),
-            failure,
-            failed_us: self.router.clock.now_us(),
+            sample: Sample {
+                end: End::Failed(failure),
+                scope: Scope::of(self.request.tenant),
+                ended_us: self.router.clock.now_us(),
+            },
         };
         let outlasts_outage =
             matches!(failure, Failure::Unreachable | Failure::Broken) && self.begin_outage();
         match failure {
             // The request has not started, so it can use this worker again once the worker is back.
             Failure::Unreachable if outlasts_outage && worker.health().is_down() => {}
-            Failure::Unreachable => self.retries.exclude_engine(&worker, &fleet),
+            Failure::Unreachable => self.retries.exclude_unreachable(&worker, &fleet),
             Failure::Transfer {
                 is_prefill_at_fault,
                 ..
@@ -283,57 +261,55 @@ impl Dispatch {
                 // The ranks of an engine die and shut down together.
                 self.retries.exclude_engine(&worker, &fleet);
             }
-            Failure::Status(_) | Failure::Unauthorized | Failure::Broken | Failure::Empty => {
-                if failure == Failure::Unauthorized {
-                    self.retries.suspect(suspect.clone());
-                }
-                // An engine that shuts down, or rejects the key, does so at all its ranks.
-                if matches!(failure, Failure::Status(503) | Failure::Unauthorized)
-                    && worker.spec().ranks > 1
-                    && self.has_other_engine(&worker, &fleet, model)
-                {
-                    self.retries.exclude_engine(&worker, &fleet);
-                }
-
-                return self.plan_after_refusal(suspect, &fleet, model);
+            Failure::Status(_) | Failure::Unauthorized | Failure::Broken => {
+                let refusal = Refusal::of(failure, &self.request, &worker, model);
+                return refusal.is_some_and(|refusal| {
+                    self.plan_after_refusal(refusal, suspect, &fleet, model)
+                });
             }
         }
         true
     }
 
-    /// Decides whether a request that a worker has refused, or answered without output, goes to another worker.
+    /// Decides whether a request that a worker has refused goes to another worker.
     fn plan_after_refusal(
         &mut self,
-        refusal: Suspect,
+        refusal: Refusal,
+        suspect: Suspect,
         fleet: &FleetSnapshot,
         model: &Model,
     ) -> bool {
-        let worker = Arc::clone(&refusal.worker);
-        let can_ask_another =
-            refusal.failure.is_doubtful() && self.has_other_engine(&worker, fleet, model);
-
-        let request = &self.request;
-        let now_us = self.router.clock.now_us();
-        let mut is_sampled = false;
-        let sample = |retries: &Retries| {
-            // A second opinion settles the matter, unless it comes from a worker that has failed valid requests.
-            let is_open = retries.suspects().is_empty() || worker.success_rate.score() > 0;
-            is_sampled = can_ask_another
-                && is_open
-                && worker.success_rate.sample_doubt(request.tenant.id, now_us);
-            is_sampled
-        };
-        let withdraw = || withdraw_retry(&self.router, model.pool(), request);
-        let will_retry = self
-            .retries
-            .after_refusal(refusal, request, model, sample, withdraw);
-
-        // The ranks of an engine share their settings, so they would give the same answer.
-        if is_sampled {
-            self.is_cross_checking = true;
-            self.retries.exclude_engine(&worker, fleet);
+        let Suspect { worker, sample } = &suspect;
+        if refusal == Refusal::MissingModel {
+            worker.request_probe(Probe::Models);
         }
-        will_retry
+
+        let has_other_engine = self.has_other_engine(worker, fleet, model);
+        let is_worthwhile = refusal != Refusal::ClientError
+            || (has_other_engine
+                && worker
+                    .breaker
+                    .samples_client_error(sample.scope, sample.ended_us));
+        if !is_worthwhile
+            || !self.retries.has_refusals_left()
+            || !withdraw_retry(&self.router, model.pool(), &self.request)
+        {
+            return false;
+        }
+
+        self.retries.after_refusal(worker, refusal);
+        // The ranks of an engine share their settings and shut down together, so they would give the same answer.
+        if has_other_engine && matches!(refusal, Refusal::Unavailable | Refusal::ClientError) {
+            self.retries.exclude_engine(worker, fleet);
+        }
+        if refusal == Refusal::ClientError {
+            self.cross_check_deadline_us
+                .get_or_insert(sample.ended_us + CROSS_CHECK_WAIT_US);
+        }
+        if refusal.may_be_defect(model) {
+            self.retries.suspect(suspect);
+        }
+        true
     }
 
     /// Starts the grace period of a request that has lost its connection after waiting in the queue. Returns whether the
@@ -350,43 +326,24 @@ impl Dispatch {
         now_us < *deadline_us
     }
 
-    /// Returns whether the request is being retried only to check a 4xx status or an empty answer. Unless the retry
-    /// succeeds, the client should get that earlier response.
+    /// Returns whether the request is being retried only to check a 4xx status. Unless the retry succeeds, the client
+    /// should get that earlier response.
     #[must_use]
     pub const fn is_cross_checking(&self) -> bool {
-        self.is_cross_checking
+        self.cross_check_deadline_us.is_some()
     }
 
-    /// Returns whether the client should not send the failed request again. Either it has broken two workers, and each
-    /// retry could break two more. Or a worker may have run tools for it.
+    /// Returns whether the client should not send the failed request again, because a worker may have run tools for it.
     #[must_use]
     pub fn forbids_client_retry(&self) -> bool {
+        self.retries.has_broken() && !self.request.is_repeatable
+    }
+
+    /// Returns whether two workers have failed after they may have started the request. It may be crashing engines, so
+    /// the driver should log who sent it.
+    #[must_use]
+    pub const fn has_broken_two_workers(&self) -> bool {
         self.retries.has_broken_twice()
-            || (self.retries.has_broken() && !self.request.is_repeatable)
-    }
-
-    /// Returns how long to wait before sending an error to the client. If the request may have crashed an engine, the
-    /// other gateways need this time to hear of it before the client retries.
-    #[must_use]
-    pub fn error_delay(&self) -> Duration {
-        self.router
-            .quarantine
-            .error_delay(&self.request, &self.router.link)
-    }
-
-    /// Returns whether the request may have crashed an engine.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn is_suspect(&self) -> bool {
-        self.router.quarantine.is_suspect(&self.request)
-    }
-
-    /// Waits until the quarantine lets the request continue after [`Self::prefill_failed`].
-    ///
-    /// # Errors
-    /// [`Rejection`] if the request is quarantined, or if the verdict takes too long.
-    pub async fn check_quarantine(&mut self) -> Result<(), Rejection> {
-        poll_fn(|cx| self.screening.poll_request(&self.router, &self.request, cx)).await
     }
 
     /// Returns whether the request is in its pool's queue.
@@ -403,17 +360,11 @@ impl Dispatch {
         matches!(&self.stage, Stage::Queued { handle, .. } if handle.awaits_any_worker())
     }
 
-    /// Returns whether the request is waiting for the quarantine rather than for the scheduler.
+    /// Returns whether the request is waiting for a cold start, to which the queue timeout does not apply.
     #[must_use]
     #[doc(hidden)]
-    pub const fn awaits_quarantine(&self) -> bool {
-        self.screening.is_waiting()
-    }
-
-    /// Returns the leases that the scheduler has granted, but that the quarantine still holds back.
-    #[doc(hidden)]
-    pub fn held_leases(&self) -> impl Iterator<Item = &Lease> {
-        std::iter::successors(self.screening.held(), |lease| lease.prefill.get())
+    pub const fn is_cold_start(&self) -> bool {
+        self.demand.is_some()
     }
 
     /// Counts a failure. Returns `false` if the attempt may have started, and must not be repeated.
@@ -622,6 +573,7 @@ impl Dispatch {
         let was_current = self.router.fleet.is_current();
         let fleet = self.router.fleet.peek();
 
+        self.retries.forget_recovered();
         let awaits_holder = self.awaits_holder(now_us)?;
         let model = fleet
             .models()
@@ -694,6 +646,10 @@ impl Dispatch {
             place.deadline_us = Some(deadline_us.min(place.deadline_us.unwrap_or(u64::MAX)));
         }
 
+        if let Some(deadline_us) = self.cross_check_deadline_us {
+            place = Place::of_cross_check(deadline_us);
+        }
+
         Submission {
             request: Arc::clone(&self.request),
             implied_model: self
@@ -721,7 +677,11 @@ impl Dispatch {
         self.stage = Stage::Ready;
         let grant = match verdict {
             Verdict::Granted(grant) => grant,
-            Verdict::Rejected(rejection) => return Err(rejection),
+            Verdict::Rejected(Rejection::NoWorker(_)) if self.awaits_wake_up() => return Ok(None),
+            Verdict::Rejected(rejection) => {
+                self.settle_cross_check();
+                return Err(rejection);
+            }
             Verdict::Returned => {
                 // The grace period is over, so the request now fares like a new arrival.
                 self.outage_deadline_us = Some(0);
@@ -741,6 +701,50 @@ impl Dispatch {
         lease.permit.clone_from(&self.permit);
         lease.follows(self.retries.suspects());
         Ok(Some(lease))
+    }
+
+    /// Counts a client error against its worker if the cross-check has found no slot, and the request came from the queue.
+    /// In a saturated pool, a worker that rejects everything would otherwise keep failing the requests at the front.
+    fn settle_cross_check(&self) {
+        if self.is_cross_checking()
+            && self.waited_for.is_some()
+            && let Some(pool) = &self.pool
+            && let [suspect] = self.retries.suspects()
+        {
+            suspect.blame(&self.router, pool);
+        }
+    }
+
+    /// Returns whether the request waits a while longer for a sleeping engine. Such an engine passes its health checks,
+    /// so the queue timeout applies (I20), unless the operator has set a cold start timeout.
+    fn awaits_wake_up(&mut self) -> bool {
+        let config = self.router.config.load();
+        let now_us = self.router.clock.now_us();
+        let timeout_us = self.arrived_us.saturating_add(micros(config.queue_timeout));
+        let is_waiting_already = Some(now_us) < self.outage_deadline_us;
+        if is_waiting_already
+            || now_us >= timeout_us
+            || !config.cold_start_timeout.is_zero()
+            || !self.may_wait_for_worker()
+        {
+            return false;
+        }
+
+        let fleet = self.router.fleet.peek();
+        let model = fleet.models().find(self.model_name().as_deref());
+        let mut workers = fleet.resolve(model.map_or(&[], |model| model.workers()));
+        if !workers.any(|worker| worker.health().is_asleep() && !worker.health().is_down()) {
+            return false;
+        }
+
+        self.outage_deadline_us = Some(timeout_us.min(now_us + OUTAGE_GRACE_US));
+        true
+    }
+
+    /// Returns whether the request needs a running model, and no worker has given it a response yet.
+    fn may_wait_for_worker(&self) -> bool {
+        let needs_model = matches!(self.request.work, Work::Generation | Work::Computation);
+        needs_model && self.holder.is_none() && !self.retries.was_rejected()
     }
 
     fn record_wait_for_worker(&mut self) {
@@ -805,7 +809,11 @@ impl Dispatch {
         let mut seat = match std::mem::replace(&mut self.stage, Stage::Ready) {
             Stage::FindingPool(seat) => seat,
             Stage::Ready | Stage::Queued { .. } => {
-                let limit = self.router.queue_limit(fleet, tenant);
+                // These requests cannot be pushed out, so they must leave room for other tenants and pools.
+                let limit = Limit {
+                    amount: self.router.config.load().waiting_max as u64,
+                    is_multi_tenant: !tenant.is_single_tenant || fleet.models().pools().len() > 1,
+                };
                 self.router
                     .waiting_room
                     .enter(tenant.id, limit)
@@ -865,9 +873,7 @@ impl Dispatch {
         now_us: u64,
     ) -> bool {
         let timeout_us = micros(self.router.config.load().cold_start_timeout);
-        let needs_model = matches!(self.request.work, Work::Generation | Work::Computation);
-        let may_wait = needs_model && self.holder.is_none() && !self.retries.was_rejected();
-        if !may_wait || now_us >= self.arrived_us.saturating_add(timeout_us) {
+        if !self.may_wait_for_worker() || now_us >= self.arrived_us.saturating_add(timeout_us) {
             return false;
         }
 
@@ -932,6 +938,16 @@ impl Dispatch {
     }
 
     fn has_healthy(&self, fleet: &FleetSnapshot, model: &Model, attempt: &Attempt<'_>) -> bool {
+        self.has_worker(fleet, model, attempt, Tolerance::Healthy)
+    }
+
+    fn has_worker(
+        &self,
+        fleet: &FleetSnapshot,
+        model: &Model,
+        attempt: &Attempt<'_>,
+        tolerance: Tolerance,
+    ) -> bool {
         let index = self.router.link.index_snapshot();
         let now_us = self.router.clock.now_us();
         let moment = Moment {
@@ -939,7 +955,9 @@ impl Dispatch {
             random: now_us,
         };
 
-        Candidates::new(fleet, &index, model, &self.request, attempt, moment).any()
+        let mut workers = Candidates::new(fleet, &index, model, &self.request, attempt, moment);
+        workers.needs.tolerance = tolerance;
+        workers.any()
     }
 
     /// Excludes the workers that can be the cause of a failed transfer. If the cause is unknown, each of the two is

@@ -12,34 +12,24 @@ use covey_prompt::{Completion, Content, Output, Request, TokenCounts, TokenMeter
 use super::computed_prompt::ComputedPrompt;
 use super::feedback::Feedback;
 use super::rejection::Rejection;
-use super::retry::{Failure, Suspect};
+use super::retry::Suspect;
 use crate::Router;
 use crate::clock::{Now, micros};
+use crate::end::{End, Failure};
 use crate::prediction::SelfCheck;
 use crate::probes::Probe;
-use crate::quarantine::{self, AttemptEnd, Watch};
-use crate::scheduler::{
-    Grant, Limits, Reservation, ReuseSample, SharedScheduler, Verdict, WorkerFault,
-};
+use crate::scheduler::{Grant, Limits, Reservation, ReuseSample, SharedScheduler, Verdict};
 use crate::scoring::{
-    AFTER_ABORT_US, AFTER_PLACEMENT_US, Attempt, Decision, PendingId, unknown_model,
+    AFTER_ABORT_US, AFTER_PLACEMENT_US, Attempt, Candidates, Decision, Moment, PendingId,
+    unknown_model,
 };
 use crate::tenants::{Permit, WORK_DECAY_S};
-use crate::workers::{ALL_CLIENTS, Defect, Pool, Role, Worker, WorkerSpec};
+use crate::workers::{
+    Alternatives, Needs, Pool, Role, Sample, Scope, Tolerance, Worker, WorkerSpec, eligibility,
+};
 
 /// The assumed output rate of one sequence whose tokens the gateway cannot see.
 const UNSEEN_TOKENS_PER_S: u64 = 20;
-
-/// End of a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum End {
-    /// The response is complete.
-    Completed,
-    /// The client disconnected. The worker has cached the output until then.
-    Aborted,
-    /// The worker rejected the request, or the connection broke. Nothing is added to the coverage.
-    Failed,
-}
 
 /// Counts a request as load of its worker until it ends. The driver reports the progress of the request to it.
 ///
@@ -80,14 +70,11 @@ pub struct Lease {
     is_prefill_only: bool,
     /// Workers that have failed the request before. They were at fault if this one serves it.
     suspects: Vec<Suspect>,
-    /// Whether the driver has reported [`Failure::Empty`].
-    is_reported_empty: bool,
-    /// Whether the answer is in doubt and tried elsewhere, so that it proves nothing about the cache.
-    pub(super) is_cross_checked: bool,
-    /// `None` if the quarantine ignores this attempt, or already knows how it ended.
-    watch: Option<Watch>,
-    /// How the request ends when the lease is dropped.
-    end: End,
+    /// Whether a failure counts against the worker without a second opinion. It does not if the request has failed
+    /// before, or if a retry will show who is at fault.
+    is_only_attempt: bool,
+    /// `None` until the attempt has been classified.
+    end: Option<End>,
 }
 
 /// How far the exchange with the worker has come.
@@ -98,21 +85,6 @@ enum Response {
     Withdrawn,
     /// The response head has arrived with this status.
     Received(u16),
-    /// The worker has rejected the gateway's own API key with this status.
-    KeyRejected(u16),
-}
-
-impl Response {
-    const fn status(self) -> Option<u16> {
-        match self {
-            Self::Received(status) | Self::KeyRejected(status) => Some(status),
-            Self::Awaited | Self::Withdrawn => None,
-        }
-    }
-
-    const fn rejects_key(self) -> bool {
-        matches!(self, Self::KeyRejected(_))
-    }
 }
 
 impl Lease {
@@ -128,7 +100,6 @@ impl Lease {
             .map(|prefill| Self::new(router, request, scheduler.clone(), *prefill));
         let started_us = router.clock.now_us();
         let mut lease = Self {
-            watch: router.quarantine.watch(request, &grant.worker, started_us),
             router: Arc::clone(router),
             request: Arc::clone(request),
             output: Output::for_request(request).with_refusals(grant.worker.engine().refusals),
@@ -152,9 +123,8 @@ impl Lease {
             is_websocket: false,
             is_prefill_only: false,
             suspects: Vec::new(),
-            is_reported_empty: false,
-            is_cross_checked: false,
-            end: End::Aborted,
+            is_only_attempt: !request.is_client_retry,
+            end: None,
         };
 
         if let Some(reservation) = &lease.reservation {
@@ -234,7 +204,7 @@ impl Lease {
     /// Replaces the estimates in the tenant's quota and fair share by the final token counts.
     fn settle(&mut self, end: End) {
         let counts = self.output.tokens();
-        let has_failed = (end == End::Failed && !self.has_first_token())
+        let has_failed = (end.failure().is_some() && !self.has_first_token())
             || self.output.meter().is_some_and(TokenMeter::has_error);
         if self.response == Response::Withdrawn
             || !self.uses_tokens()
@@ -304,9 +274,9 @@ impl Lease {
             self.request.is_stream || self.output.meter().is_some_and(TokenMeter::has_events);
         let has_counts = counts != TokenCounts::default();
         let is_metered = match end {
-            End::Completed => has_counts,
+            End::Completed | End::Empty | End::Truncated => has_counts,
             End::Aborted => is_stream,
-            End::Failed => is_stream && has_counts,
+            End::Failed(_) => is_stream && has_counts,
         };
         if is_metered {
             return self.output_tokens(counts);
@@ -379,31 +349,6 @@ impl Lease {
             && self.request.output_tokens_max() != Some(self.request.sequences.into())
     }
 
-    /// Returns whether the body so far has no output. A driver that passes no body never has an empty answer.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn has_blank_body(&self) -> bool {
-        self.first_read_us.is_some() && self.lacks_output()
-    }
-
-    /// Returns whether the driver should hold back a response that has begun but has no output yet, because the worker
-    /// has recently given empty answers. The request could then still be tried elsewhere.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn may_stay_empty(&self) -> bool {
-        self.lacks_output()
-            && self.request.is_repeatable
-            && self
-                .worker
-                .success_rate
-                .expects_empty_answers(self.started_us)
-    }
-
-    /// Returns the time since the worker was selected.
-    pub(super) fn age(&self) -> std::time::Duration {
-        self.router.clock.since(self.started_us)
-    }
-
     /// Records the status of the response.
     pub fn responded(&mut self, status: u16) {
         self.response = Response::Received(status);
@@ -414,9 +359,9 @@ impl Lease {
     /// Reads a part of the response body. Set `is_last` if the body certainly ends with it. Content that cannot be read
     /// has no effect.
     pub fn read(&mut self, data: &[u8], is_last: bool) {
+        let had_output = self.has_first_token() && !self.lacks_output();
         if !data.is_empty() {
-            self.first_read_us
-                .get_or_insert_with(|| self.router.clock.now_us());
+            self.expect_body();
             self.output.read(data, is_last);
         }
         if is_last {
@@ -438,13 +383,12 @@ impl Lease {
             );
         }
 
-        let is_generating =
-            self.output.has_begun() && !self.output.has_error() && !self.is_rejected();
+        let is_generating = self.output.has_begun() && self.error_status().is_none();
         if is_generating {
             self.prompt_computed();
             self.charge_progress();
-            if !self.suspects.is_empty() && !self.lacks_output() {
-                self.confirm_suspects();
+            if !had_output && !self.lacks_output() {
+                self.on_first_output();
             }
         }
         // At the end of the response, one placement for the prompt and the output is sufficient.
@@ -462,6 +406,13 @@ impl Lease {
         }
     }
 
+    /// Declares that the driver passes the whole response body, so that a missing body means missing output.
+    #[doc(hidden)]
+    pub fn expect_body(&mut self) {
+        self.first_read_us
+            .get_or_insert_with(|| self.router.clock.now_us());
+    }
+
     /// Excludes the response body from reading and token counting, for example because it is compressed.
     pub fn ignore_output(&mut self) {
         self.output = Output::ignored();
@@ -476,30 +427,8 @@ impl Lease {
     /// Stops counting the request as load, because its engine has finished it. The response can still be read.
     #[doc(hidden)]
     pub fn release(&mut self) {
-        let Some(reservation) = self.reservation.take() else {
-            return;
-        };
-
-        if let Some(fault) = self.worker_fault() {
-            self.scheduler.handle(&self.router, |scheduler, context| {
-                scheduler.on_failure(context, &self.request, self.worker.no(), fault)
-            });
-
-            // The queue now waits for a sign of life from this worker.
-            if fault == WorkerFault::Disconnect && self.pool.waiting() > 0 {
-                self.worker.request_probe(Probe::Health);
-            }
-        }
-        self.scheduler.complete(&self.router, reservation);
-    }
-
-    /// Returns how the attempt has failed, unless the client was at fault.
-    fn worker_fault(&self) -> Option<WorkerFault> {
-        match self.error_status() {
-            _ if self.is_prefill_only => None,
-            Some(429 | 500..) => Some(WorkerFault::Error),
-            Some(_) => self.response.rejects_key().then_some(WorkerFault::Error),
-            None => (self.end == End::Failed).then_some(WorkerFault::Disconnect),
+        if let Some(reservation) = self.reservation.take() {
+            self.scheduler.complete(&self.router, reservation);
         }
     }
 
@@ -507,7 +436,7 @@ impl Lease {
     /// Only the first call has an effect.
     pub fn first_token(&mut self) {
         self.prompt_computed();
-        self.confirm_suspects();
+        self.on_first_output();
         self.place_prompt();
     }
 
@@ -541,13 +470,147 @@ impl Lease {
         }
     }
 
-    /// Records the end of the request. The output that was read becomes coverage, because the engine has cached it. A
-    /// worker that fails several requests in a row is ejected for some seconds.
+    /// Ends the attempt. The output that was read becomes coverage, because the engine has cached it.
     pub fn finish(mut self, end: End) {
-        if end == End::Completed {
+        self.conclude(end);
+    }
+
+    /// Classifies the attempt from the driver's report and the response, and informs the worker's circuit breaker.
+    /// Later calls return the same result. The attempt counts as load until the lease is dropped.
+    #[doc(hidden)]
+    pub fn conclude(&mut self, reported: End) -> End {
+        if let Some(end) = self.end {
+            return end;
+        }
+
+        if reported.is_delivered() {
             self.read(b"", true);
         }
-        self.end = end;
+        let end = self.classify(reported);
+        self.end = Some(end);
+
+        if end == End::Completed && !self.has_first_token() {
+            self.on_first_output();
+        }
+        self.update_health(end);
+        if !self.is_prefill_only {
+            self.update_breaker(end);
+        }
+        end
+    }
+
+    fn classify(&self, reported: End) -> End {
+        if let Some(status) = self.error_status()
+            && reported != End::Failed(Failure::Unauthorized)
+        {
+            return End::Failed(Failure::Status(status));
+        }
+
+        // A driver that passes no body knows best.
+        if reported != End::Completed || self.first_read_us.is_none() {
+            return reported;
+        }
+
+        let has_events = self.output.meter().is_some_and(TokenMeter::has_events);
+        if self.lacks_output() && self.output.lacks_finish_reason() {
+            // The engine has dropped the request, which is a refusal like any other.
+            End::Failed(Failure::Status(503))
+        } else if has_events && !self.has_first_token() && !self.output.is_partial() {
+            // The engine has failed after the events that precede the prefill.
+            End::Failed(Failure::Broken)
+        } else if self.output.is_unfinished_stream() {
+            End::Truncated
+        } else if self.lacks_output() {
+            End::Empty
+        } else {
+            End::Completed
+        }
+    }
+
+    /// Records what the attempt has shown about the connection to the worker.
+    fn update_health(&self, end: End) {
+        let worker = &self.worker;
+        match end {
+            End::Completed => worker.rejects_key.store(false, Ordering::Relaxed),
+            // A proxy in front of the engine can also answer 403 because of the request's content.
+            End::Failed(Failure::Unauthorized) if self.response != Response::Received(403) => {
+                worker.rejects_key.store(true, Ordering::Relaxed);
+            }
+            // If the lease was withdrawn, the driver has not even tried to connect.
+            End::Failed(Failure::Unreachable) if self.response != Response::Withdrawn => {
+                self.router.probes().record_unreachable(worker);
+            }
+            // The queue now waits for a sign of life from this worker.
+            End::Failed(Failure::Broken) if self.pool.waiting() > 0 => {
+                worker.request_probe(Probe::Health)
+            }
+            End::Failed(Failure::Status(_)) => {
+                worker.health().record_seen(self.router.clock.now_us())
+            }
+            End::Empty | End::Truncated | End::Aborted | End::Failed(_) => {}
+        }
+    }
+
+    fn update_breaker(&self, end: End) {
+        // The HTTP server of a broken engine still answers the requests that do not run the model.
+        if !self.uses_tokens() {
+            return;
+        }
+
+        let sample = self.sample(end);
+        self.worker
+            .breaker
+            .on_end(sample, || self.alternatives(sample));
+    }
+
+    /// Counts the live workers that are eligible for the request, by the state of their circuit breakers.
+    fn alternatives(&self, sample: Sample) -> Alternatives {
+        let index = self.router.link.index_snapshot();
+        let fleet = self.router.fleet.peek();
+        let Some(model) = fleet.models().find(self.request.model.as_deref()) else {
+            return Alternatives::default();
+        };
+
+        let role = self.decision.role;
+        let attempt = Attempt {
+            role: if role.generates() { Role::Both } else { role },
+            ..Attempt::default()
+        };
+        let moment = Moment {
+            now_us: sample.ended_us,
+            random: sample.ended_us,
+        };
+        let needs = Needs {
+            tolerance: Tolerance::Alive,
+            ..Candidates::needs(model, &self.request, &attempt, moment)
+        };
+
+        let mut alternatives = Alternatives::default();
+        for worker in fleet.resolve(model.workers()) {
+            if eligibility(worker, index.record(worker), &needs).is_err() {
+                continue;
+            }
+
+            if worker.breaker.is_open(sample.scope, sample.ended_us) {
+                alternatives.failing += 1;
+            } else {
+                alternatives.working += 1;
+            }
+        }
+        alternatives
+    }
+
+    fn sample(&self, end: End) -> Sample {
+        Sample {
+            end,
+            scope: Scope::of(self.request.tenant),
+            ended_us: self.router.clock.now_us(),
+        }
+    }
+
+    /// Leaves it to the retry to show whether this attempt's worker was at fault.
+    pub(super) const fn defer_blame(&mut self) {
+        self.is_only_attempt = false;
     }
 
     /// Records that the worker has accepted a WebSocket session, which does not count as load from now on. Drop the
@@ -563,100 +626,24 @@ impl Lease {
         self.first_token();
         // A session can be idle for hours. As load, it would make requests wait for an engine that has free slots.
         self.release();
-        self.worker.ejection.succeeded(self.router.clock.now_us());
-    }
-
-    /// Ends an attempt that has failed before any output, for a driver that does not use [`super::Dispatch::retry`].
-    pub fn fail(mut self, failure: Failure) {
-        match failure {
-            Failure::Unreachable => {
-                // If the lease was withdrawn, the driver has not even tried to connect.
-                if self.response != Response::Withdrawn {
-                    self.router.probes().record_unreachable(&self.worker);
-                }
-                self.withdraw();
-            }
-            Failure::Status(status) => {
-                self.responded(status);
-                self.blame_worker();
-            }
-            Failure::Unauthorized => {
-                let status = self.response.status().unwrap_or(401);
-                self.responded(status);
-                self.response = Response::KeyRejected(status);
-                // A proxy in front of the engine can also answer 403 because of the request's content.
-                let rejects_key = &self.worker.ejection.rejects_key;
-                rejects_key.fetch_or(status == 401, Ordering::Relaxed);
-            }
-            Failure::Broken => self.blame_worker(),
-            Failure::Empty => {
-                self.is_reported_empty = true;
-                self.end = End::Completed;
-            }
-            // The decode worker's own error status already makes the attempt free, and must still count against it.
-            Failure::Transfer { .. } if self.is_rejected() => {}
-            // The decode worker never received the prompt's KV blocks, so it is not blamed and the tenant pays nothing.
-            Failure::Transfer { .. } => self.withdraw(),
-        }
-    }
-
-    /// Makes the attempt count as a failure of its worker when the lease ends.
-    #[doc(hidden)]
-    pub const fn blame_worker(&mut self) {
-        self.end = End::Failed;
-    }
-
-    /// Records that the engine may have crashed, without counting the attempt against the worker.
-    #[doc(hidden)]
-    pub fn suspect_crash(&mut self) {
-        self.end_watch(AttemptEnd::PossibleCrash);
-    }
-
-    /// Asks the quarantine whether the request may be sent now.
-    pub(super) fn screen(&mut self) -> quarantine::Verdict {
-        let quarantine = &self.router.quarantine;
-        match &mut self.watch {
-            Some(watch) => quarantine.screen_attempt(watch, &self.worker, &self.router.link),
-            None => quarantine.screen_request(&self.request),
-        }
-    }
-
-    fn end_watch(&mut self, end: AttemptEnd) {
-        if let Some(watch) = self.watch.take() {
-            self.router
-                .quarantine
-                .end_attempt(watch, &self.worker, end, &self.router.link);
-        }
-    }
-
-    /// Returns what the end of this attempt tells the quarantine.
-    fn attempt_end(&self, end: End) -> AttemptEnd {
-        // A crash can end a stream cleanly, but without its final event.
-        let is_cut_short = self.request.is_stream
-            && self.output.meter().is_some_and(TokenMeter::has_events)
-            && !self.output.is_done();
-        let failure = self.error_status().map_or(Failure::Broken, Failure::Status);
-
-        match end {
-            End::Failed if failure.may_be_crash() => AttemptEnd::PossibleCrash,
-            End::Completed if !self.is_computed(end) => AttemptEnd::PossibleCrash,
-            End::Completed if self.decision.role.generates() && !is_cut_short => AttemptEnd::Served,
-            End::Completed | End::Aborted | End::Failed => AttemptEnd::Inconclusive,
-        }
+        self.update_health(End::Completed);
+        self.update_breaker(End::Completed);
     }
 
     /// Returns the status of an error response, or of an error event in a stream.
     fn error_status(&self) -> Option<u16> {
-        if self.is_rejected() {
-            self.response.status()
-        } else {
-            self.output.error_status()
+        match self.response {
+            Response::Received(status) if !(200..300).contains(&status) => Some(status),
+            Response::Received(_) | Response::Awaited | Response::Withdrawn => {
+                self.output.error_status()
+            }
         }
     }
 
     /// Records the workers that have failed the request before.
     pub(crate) fn follows(&mut self, suspects: &[Suspect]) {
         self.suspects.extend_from_slice(suspects);
+        self.is_only_attempt &= suspects.is_empty();
     }
 
     /// Removes the prompt from the worker's queued tokens, because it is computed, or another worker computes it.
@@ -675,16 +662,6 @@ impl Lease {
         Some(self.first_token_us?.saturating_sub(self.started_us))
     }
 
-    fn is_accepted(&self) -> bool {
-        self.response
-            .status()
-            .is_some_and(|status| (200..300).contains(&status))
-    }
-
-    fn is_rejected(&self) -> bool {
-        self.response.status().is_some() && !self.is_accepted()
-    }
-
     /// Returns whether the next turn can reuse this worker's cache. A decode worker does not qualify, because the next
     /// turn starts at a prefill worker.
     fn is_holder(&self) -> bool {
@@ -700,59 +677,20 @@ impl Lease {
         }
     }
 
-    /// Counts the earlier attempts against their workers, because this worker serves the same request.
-    fn confirm_suspects(&mut self) {
-        let now_us = self.router.clock.now_us();
-
-        for Suspect {
-            worker,
-            failure,
-            failed_us,
-        } in std::mem::take(&mut self.suspects)
-        {
-            if !failure.is_doubtful()
-                && let Some(scope) = worker.ejection.confirm(self.ejection_scope(), now_us)
-            {
-                let why = "fails requests that other workers serve";
-                self.router.probes().eject(&worker, &self.pool, scope, why);
-            }
-            self.lower_success_rate(&worker, failure.defect(), failed_us);
-        }
-    }
-
-    /// Counts a failure that the request has not caused, and ejects the worker if it has become an outlier.
-    ///
-    /// The ejection is dated from the failure. A retry can be queued for long, and its late success must not keep out a
-    /// worker that has recovered (I19).
-    fn lower_success_rate(&self, worker: &Worker, defect: Defect, failed_us: u64) {
-        let now_us = self.router.clock.now_us();
-        let scope = worker
-            .success_rate
-            .record_failure(defect, self.ejection_scope(), now_us);
-        if worker.ejection.is_ejected(scope, failed_us) {
+    /// Records that this worker serves the request. The workers that have failed it before were therefore at fault.
+    fn on_first_output(&mut self) {
+        if !self.uses_tokens() {
             return;
         }
 
-        let fleet = self.router.fleet.peek();
-        let pool = fleet
-            .resolve(self.pool.workers())
-            .map(|member| &member.success_rate);
-        if worker.success_rate.is_outlier(pool) {
-            let why = format!("fails far more requests than its pool ({defect})");
-            self.router
-                .probes()
-                .eject_from(failed_us, worker, &self.pool, scope, &why);
-        }
-    }
+        let scope = Scope::of(self.request.tenant);
+        let now_us = self.router.clock.now_us();
+        self.worker
+            .breaker
+            .on_output(scope, self.started_us, now_us);
 
-    /// Records an empty answer. From a healthy worker, it excuses the workers that gave the same answer.
-    fn record_empty_answer(&self, now_us: u64) {
-        self.worker.success_rate.record_empty_answer(now_us);
-
-        if self.worker.success_rate.score() == 0 {
-            for suspect in &self.suspects {
-                suspect.worker.success_rate.excuse_empty_answers();
-            }
+        for suspect in std::mem::take(&mut self.suspects) {
+            suspect.blame(&self.router, &self.pool);
         }
     }
 
@@ -766,9 +704,7 @@ impl Lease {
         let Some(reservation) = &self.reservation else {
             return;
         };
-        self.scheduler
-            .lock()
-            .on_first_token(reservation, self.request.tenant, now_us);
+        reservation.on_first_token(now_us);
         let load = reservation.end_prefill();
         self.router.link.load_changed();
 
@@ -852,79 +788,44 @@ impl Lease {
 
     /// Returns whether the worker has certainly computed the prompt of a request that has ended.
     fn is_computed(&self, end: End) -> bool {
-        // A stream can end without an error and without a token, if the engine fails after its first events.
-        let is_empty_stream = self.request.is_stream
-            && self.first_read_us.is_some()
-            && !self.has_first_token()
-            && !self.output.is_partial();
         match end {
-            End::Completed => !is_empty_stream,
+            End::Completed | End::Empty | End::Truncated => true,
             End::Aborted => self.is_placed || self.output.output_events() > 0,
-            End::Failed => false,
+            End::Failed(_) => false,
         }
     }
 
-    /// Returns the tenants for which the failures of this request can eject a worker.
-    fn ejection_scope(&self) -> u64 {
-        let tenant = self.request.tenant;
-        if tenant.is_single_tenant {
-            ALL_CLIENTS
-        } else {
-            tenant.id
+    /// Tells the mesh and the estimators what the worker has cached.
+    fn record_coverage(&mut self, end: End) {
+        let usage = self.usage();
+        if let Some(usage) = usage {
+            self.record_usage(usage, end);
         }
+
+        if self.is_computed(end) {
+            let output = std::mem::take(&mut self.output).into_completion();
+            // The output of a prefill worker is not part of the conversation.
+            let has_output = self.decision.role == Role::Both && !self.is_prefill_only;
+            self.place(usage, has_output.then_some(output));
+            self.start_check(usage, self.router.clock.now_us());
+        }
+
+        let may_return = end == End::Aborted;
+        self.end_pending(if may_return { AFTER_ABORT_US } else { 0 });
     }
 
-    /// Counts the request for or against its worker. This waits for the end, because a stream can fail after its head.
-    fn record_result(&self, end: End, now_us: u64) {
-        if self.is_reported_empty || (end == End::Completed && self.has_blank_body()) {
-            return self.record_empty_answer(now_us);
-        }
-
-        let failure = match (self.error_status(), end) {
-            _ if self.response.rejects_key() => Some(Failure::Unauthorized),
-            (Some(status @ 500..), _) => Some(Failure::Status(status)),
-            // A client error shows neither that the worker works nor that it fails.
-            (Some(_), _) | (None, End::Aborted) => return,
-            (None, End::Completed) if self.output.is_unfinished_stream() => {
-                return self.lower_success_rate(&self.worker, Defect::Broken, now_us);
-            }
-            (None, End::Completed) => None,
-            (None, End::Failed) => Some(Failure::Broken),
-        };
-        // Clients send a request again that breaks every worker. That says nothing new about this one.
-        let is_suspect = failure.is_some_and(Failure::may_have_started) && !self.has_first_token();
-        let tip = self.request.prompt.key.chain().last();
-        if is_suspect && tip.is_some_and(|tip| self.worker.ejection.is_blamed(tip.0)) {
+    /// Updates the pool's service time with a complete response.
+    fn record_duration(&self) {
+        // After a release, the duration depends on the client.
+        let Some(reservation) = &self.reservation else {
             return;
-        }
-        if failure.is_none() {
-            self.worker.ejection.succeeded(now_us);
-            self.worker.success_rate.record_success();
-        } else if let Some(scope) = self.worker.ejection.failed(self.ejection_scope(), now_us) {
-            let why = "failed several requests in a row";
-            self.router
-                .probes()
-                .eject(&self.worker, &self.pool, scope, why);
-        }
+        };
 
-        // A stream that breaks cannot be tried elsewhere, but its output shows that the request was valid.
-        if failure == Some(Failure::Broken) && self.has_first_token() {
-            self.lower_success_rate(&self.worker, Defect::Broken, now_us);
-        }
-    }
-
-    /// Tells the scheduler if the client has left without any output, after spending much of its time in the queue.
-    fn report_abandonment(&self) {
-        let queued = self.decision.waited;
-        let total = queued + self.router.clock.since(self.started_us);
-        let was_waiting = !self.has_first_token()
-            && (self.response == Response::Awaited || self.is_accepted())
-            && self.decision.role.generates();
-
-        if was_waiting && queued * 4 > total {
-            self.scheduler.handle(&self.router, |scheduler, context| {
-                scheduler.on_abort(context, &self.request, total)
-            });
+        let state = &self.pool.state;
+        let duration_us = micros(self.router.clock.since(self.started_us));
+        state.record_service(duration_us, reservation.excess);
+        if let Some(prefill_us) = self.time_to_first_token_us() {
+            state.record_stream(prefill_us, duration_us);
         }
     }
 
@@ -942,7 +843,7 @@ impl Lease {
         feedback.record_length();
 
         // Some streams contain the cached tokens only at their end.
-        if usage.cached_tokens.is_some() || end == End::Completed {
+        if usage.cached_tokens.is_some() || end.is_delivered() {
             feedback.record_cached(&self.router.predictions);
         }
     }
@@ -980,10 +881,6 @@ impl Unsent {
         Self(lease.map(Box::new))
     }
 
-    pub(super) fn get(&self) -> Option<&Lease> {
-        self.0.as_deref()
-    }
-
     pub(crate) fn take(&mut self) -> Option<Lease> {
         self.0.take().map(|lease| *lease)
     }
@@ -999,46 +896,23 @@ impl Drop for Unsent {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        let end = if self.is_rejected() || self.output.has_error() {
-            End::Failed
-        } else {
-            self.end
-        };
-        let now_us = self.router.clock.now_us();
-        self.end_watch(self.attempt_end(end));
-        if !self.is_prefill_only {
-            self.record_result(end, now_us);
-        }
-        self.settle(end);
-
-        let usage = self.usage();
-        if let Some(usage) = usage {
-            self.record_usage(usage, end);
-        }
-        if self.is_computed(end) && !self.is_cross_checked {
-            let output = std::mem::take(&mut self.output).into_completion();
-            // The output of a prefill worker is not part of the conversation.
-            let has_output = self.decision.role == Role::Both && !self.is_prefill_only;
-            self.place(usage, has_output.then_some(output));
-            self.start_check(usage, now_us);
-        }
-
-        let may_return = end == End::Aborted;
-        if may_return {
-            self.report_abandonment();
-        }
-        self.end_pending(if may_return { AFTER_ABORT_US } else { 0 });
-
-        // After a release, the duration depends on the client.
-        if end == End::Completed
-            && let Some(reservation) = &self.reservation
+        let end = self.conclude(End::Aborted);
+        if end.suggests_defect()
+            && self.is_only_attempt
+            && self.uses_tokens()
+            && !self.is_prefill_only
         {
-            let state = &self.pool.state;
-            let duration_us = now_us.saturating_sub(self.started_us);
-            state.record_service(duration_us, reservation.excess);
-            if let Some(prefill_us) = self.time_to_first_token_us() {
-                state.record_stream(prefill_us, duration_us);
-            }
+            let suspect = Suspect {
+                worker: Arc::clone(&self.worker),
+                sample: self.sample(end),
+            };
+            suspect.blame(&self.router, &self.pool);
+        }
+
+        self.settle(end);
+        self.record_coverage(end);
+        if end.is_delivered() {
+            self.record_duration();
         }
 
         if self.is_websocket {

@@ -6,28 +6,24 @@
 //!    whether a separate prefill worker takes part.
 //! 3. As the response arrives, `computed_prompt` tells the mesh what the worker has cached, and `feedback` compares the
 //!    usage report with the predictions.
-//! 4. After a [`Failure`], `retry` decides whether to try again. `retry_budget` keeps retries from overloading a pool.
-//!    `screening` holds back a request that may be crashing engines.
+//! 4. After a failure, `retry` decides whether to try again. `retry_budget` keeps retries from overloading a pool.
 
 mod computed_prompt;
 mod demands;
 mod dispatch;
 mod feedback;
+mod headers;
 mod lease;
 mod prefill;
 mod rejection;
 mod retry;
 mod retry_budget;
-mod screening;
-mod session;
 mod waiting_room;
 
 pub(crate) use self::demands::Demands;
 pub use self::dispatch::Dispatch;
-pub use self::lease::{End, Lease};
+pub use self::headers::{is_client_retry, session};
+pub use self::lease::Lease;
 pub use self::rejection::Rejection;
-pub use self::retry::Failure;
 pub(crate) use self::retry_budget::RetryBudget;
-pub(crate) use self::screening::Screening;
-pub use self::session::session;
 pub(crate) use self::waiting_room::WaitingRoom;

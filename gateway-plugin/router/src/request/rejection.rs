@@ -1,7 +1,6 @@
 //! [`Rejection`]: why the router gives a request no worker.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use crate::workers::Ineligible;
 
@@ -29,30 +28,12 @@ pub enum Rejection {
     /// Too many requests wait. The client can try again later.
     #[error("Too many requests wait for this model. Retry later.")]
     QueueFull,
-    /// The request has waited for the whole `queue_timeout`, or is expected to wait longer. The client can try again
-    /// later.
+    /// The request has waited for the whole `queue_timeout`. The client can try again later.
     #[error("The wait for a free worker is too long. Retry later.")]
     QueueTimeout,
-    /// The request starts a new conversation, and other clients of its tenant keep timing out in the queue. The client
-    /// can try again later.
-    #[error(
-        "The model is overloaded, and this request would probably time out in the queue. Retry later."
-    )]
-    Shed,
     /// The request names a stored response that its client has not created. Fault: the client.
     #[error("The response does not exist.")]
     UnknownResponse,
-    /// The same request has crashed several engines. The client must not retry it.
-    #[error(
-        "This request has crashed several engines, and is quarantined for another {} s. Do not retry it. Change the request, or ask the operator about quarantine ID {id}.",
-        remaining.as_secs()
-    )]
-    Quarantined {
-        /// The ID under which operators see the request.
-        id: String,
-        /// The time until the quarantine ends.
-        remaining: Duration,
-    },
     /// No worker of the model is eligible. The client can try again later.
     #[error("No worker can take the request ({}). Retry later.", listed(.0))]
     NoWorker(BTreeMap<Ineligible, usize>),
@@ -64,8 +45,8 @@ impl Rejection {
     pub const fn status(&self) -> u16 {
         match self {
             Self::UnknownModel { .. } | Self::UnknownResponse => 404,
-            Self::TooLong { .. } | Self::Quarantined { .. } => 400,
-            Self::QueueFull | Self::QueueTimeout | Self::Shed => 429,
+            Self::TooLong { .. } => 400,
+            Self::QueueFull | Self::QueueTimeout => 429,
             Self::NoWorker(_) => 503,
         }
     }

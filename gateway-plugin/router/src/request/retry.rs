@@ -2,95 +2,45 @@
 //!
 //! The client receives nothing before the first output, so the same rules cover all failures until then:
 //!
-//! - A client error or an empty answer is passed through, apart from a sample that outlier detection tries elsewhere.
+//! - A client error is passed through, apart from a sample that the circuit breaker cross-checks.
 //! - A refused request has not started, so it goes to another worker.
-//! - An attempt that may have started is repeated once. If that attempt breaks too, the request is the likely cause.
+//! - An attempt that may have started is repeated once, unless the request is already the client's own retry. A request
+//!   that crashes engines therefore reaches only one engine more than behind a plain load balancer.
 //!
-//! Retries draw on the pool's [budget](super::retry_budget). The [quarantine](crate::quarantine) also covers the
-//! retries that clients make.
+//! Retries draw on the pool's [budget](super::retry_budget). A successful response is never retried (I20).
 
 use std::sync::Arc;
 
 use covey_prompt::{Request, Work};
 
-use crate::probes::Probe;
+use crate::Router;
+use crate::end::Failure;
 use crate::scoring::Attempt;
-use crate::workers::{Defect, FleetSnapshot, Model, Worker, WorkerNo};
+use crate::workers::{FleetSnapshot, Model, Outliers, Pool, Sample, Worker, WorkerNo};
 
 /// The maximum number of attempts per request.
 const ATTEMPTS_MAX: u32 = 8;
 /// How many more workers are tried after a refusal.
 const REJECTIONS_MAX: u32 = 2;
 
-/// Why an attempt ended before its first output.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Failure {
-    /// No connection could be established, so nothing was sent.
-    Unreachable,
-    /// The worker responded with this status, or with an error event that stands for it.
-    Status(u16),
-    /// The worker rejected the gateway's own key.
-    Unauthorized,
-    /// The connection broke after the request was sent, or the worker is dead.
-    Broken,
-    /// The response is complete and successful, but has no output.
-    Empty,
-    /// A decode worker did not receive the KV blocks of its prefill worker.
-    Transfer {
-        /// Whether it is certain that the decode worker is not the cause.
-        is_prefill_at_fault: bool,
-        /// `false` if the prefill worker has refused the request, or was unreachable.
-        may_have_started: bool,
-    },
-}
-
-impl Failure {
-    /// Returns whether only another worker's response can show if the worker or the request is at fault.
-    pub(super) const fn is_doubtful(self) -> bool {
-        match self {
-            Self::Status(status) => status < 500 && status != 429,
-            Self::Empty => true,
-            Self::Unreachable | Self::Unauthorized | Self::Broken | Self::Transfer { .. } => false,
-        }
-    }
-
-    /// Describes the failure for the worker's success rate.
-    pub(super) const fn defect(self) -> Defect {
-        match self {
-            Self::Status(status) => Defect::Status(status),
-            Self::Unauthorized => Defect::KeyRejected,
-            Self::Empty => Defect::Empty,
-            Self::Unreachable | Self::Broken | Self::Transfer { .. } => Defect::Broken,
-        }
-    }
-
-    /// Returns whether a crash of the engine could explain the failure. A proxy in front of the engine reports a crash
-    /// with 503, like overload.
-    pub(super) const fn may_be_crash(self) -> bool {
-        self.may_have_started() || matches!(self, Self::Status(503))
-    }
-
-    /// Returns whether an engine may have worked on the request, and so may have failed because of it.
-    #[must_use]
-    pub const fn may_have_started(self) -> bool {
-        match self {
-            // With 501, the engine lacks a feature. 529 is Anthropic's status for overload.
-            Self::Status(status) => status >= 500 && !matches!(status, 501 | 503 | 529),
-            Self::Unreachable | Self::Unauthorized | Self::Empty => false,
-            Self::Broken => true,
-            Self::Transfer {
-                may_have_started, ..
-            } => may_have_started,
-        }
-    }
-}
-
 /// A worker that has failed a request, and is at fault if a later attempt succeeds.
 #[derive(Clone, Debug)]
 pub(crate) struct Suspect {
     pub(crate) worker: Arc<Worker>,
-    pub(crate) failure: Failure,
-    pub(crate) failed_us: u64,
+    pub(crate) sample: Sample,
+}
+
+impl Suspect {
+    /// Counts the failure against the worker, which may eject it.
+    pub(super) fn blame(&self, router: &Router, pool: &Pool) {
+        let outliers = Outliers {
+            fleet: &router.fleet.peek(),
+            pool,
+            may_eject: router.config.load().eject_outliers,
+            now_us: router.clock.now_us(),
+        };
+        outliers.blame(&self.worker, self.sample);
+    }
 }
 
 /// The attempts of one request.
@@ -103,6 +53,8 @@ pub(crate) struct Retries {
     suspects: Vec<Suspect>,
     /// Workers that must not get the request again.
     tried: Vec<WorkerNo>,
+    /// Those of `tried` that were down, and so have never received the request.
+    unreachable: Vec<Arc<Worker>>,
     /// The shortest context length that has not rejected the request, in tokens.
     context_tokens_min: u64,
 }
@@ -161,6 +113,7 @@ impl Retries {
     /// Returns whether the request could be sent again if its current attempt broke.
     pub(crate) fn may_repeat_started(&self, request: &Request) -> bool {
         !self.has_broken()
+            && !request.is_client_retry
             && request.is_repeatable
             && request.work != Work::Administration
             && request.stored_response.is_none()
@@ -180,64 +133,100 @@ impl Retries {
         );
     }
 
+    /// Excludes an engine that could not be reached, until it is up again.
+    pub(crate) fn exclude_unreachable(&mut self, worker: &Worker, fleet: &FleetSnapshot) {
+        self.exclude_engine(worker, fleet);
+
+        let spec = worker.spec();
+        let ranks = fleet.workers_at_url(&spec.url);
+        self.unreachable
+            .extend(ranks.filter(|rank| rank.health().is_down()).cloned());
+    }
+
+    /// Allows the workers again that were unreachable, and have passed a health check since.
+    pub(crate) fn forget_recovered(&mut self) {
+        for worker in self
+            .unreachable
+            .extract_if(.., |worker| !worker.health().is_down())
+        {
+            self.tried.retain(|tried| *tried != worker.no());
+        }
+    }
+
     /// Allows the workers that were unreachable again, because the request waits until one of them has started.
     pub(crate) fn forget_unreachable(&mut self) {
         self.tried.clear();
     }
 
-    /// Returns whether a request that the worker has refused goes to another one, and excludes those that would answer
-    /// the same. `sample` decides whether a doubtful answer is cross-checked, and `withdraw` asks the retry budget.
-    pub(crate) fn after_refusal(
-        &mut self,
-        refusal: Suspect,
-        request: &Request,
-        model: &Model,
-        sample: impl FnOnce(&Self) -> bool,
-        withdraw: impl FnOnce() -> bool,
-    ) -> bool {
-        // Another worker would report that the stored response does not exist.
-        if request.stored_response.is_some() {
-            return false;
-        }
+    pub(crate) const fn has_refusals_left(&self) -> bool {
+        self.rejections < REJECTIONS_MAX
+    }
 
-        let Suspect {
-            worker, failure, ..
-        } = &refusal;
-        // The length estimate may have been too low. The message is not read, because engines word it differently, and
-        // an invalid request costs a second worker nearly nothing.
-        let may_be_too_long = *failure == Failure::Status(400)
-            && worker.context_tokens() < model.context_tokens().unwrap_or(u64::MAX);
-        // The worker may have unloaded the adapter or changed its model since it has described itself.
-        let may_lack_model =
-            *failure == Failure::Status(404) && request.api.is_some() && request.model.is_some();
-        if may_lack_model {
-            worker.request_probe(Probe::Models);
-        }
-
-        let is_inference = matches!(request.work, Work::Generation | Work::Computation);
-        let can_cross_check = failure.is_doubtful() && is_inference && request.is_repeatable;
-        let may_succeed_elsewhere = may_be_too_long
-            || may_lack_model
-            || matches!(
-                failure,
-                Failure::Status(429 | 503 | 529) | Failure::Unauthorized
-            )
-            || (can_cross_check && sample(self));
-        if !may_succeed_elsewhere || self.rejections >= REJECTIONS_MAX || !withdraw() {
-            return false;
-        }
-
+    /// Counts a refusal that is retried, and excludes the workers that would answer the same.
+    pub(crate) fn after_refusal(&mut self, worker: &Worker, refusal: Refusal) {
         self.rejections += 1;
         self.exclude(worker);
-        if may_be_too_long {
+        if refusal == Refusal::ShortContext {
             self.context_tokens_min = worker.context_tokens() + 1;
         }
+    }
+}
 
-        // A shorter context and an unloaded adapter are known differences between workers, not defects.
-        let is_excused = may_be_too_long || (may_lack_model && model.card().is_adapter);
-        if can_cross_check && !is_excused {
-            self.suspects.push(refusal);
+/// Why another worker might serve a request that one worker has refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Refusal {
+    /// The worker is full.
+    Busy,
+    /// The whole engine is shutting down, or rejects the gateway's key.
+    Unavailable,
+    /// The length estimate may have been too low. The error message is not read, because engines word it differently,
+    /// and an invalid request costs a second worker nearly nothing.
+    ShortContext,
+    /// The worker may have unloaded the adapter or changed its model since it has described itself.
+    MissingModel,
+    /// The request is probably invalid, but the worker could be misconfigured.
+    ClientError,
+}
+
+impl Refusal {
+    /// Returns `None` if no other worker should be tried.
+    pub(crate) fn of(
+        failure: Failure,
+        request: &Request,
+        worker: &Worker,
+        model: &Model,
+    ) -> Option<Self> {
+        // Another worker would report that the stored response does not exist.
+        if request.stored_response.is_some() {
+            return None;
         }
-        true
+
+        let has_short_context =
+            worker.context_tokens() < model.context_tokens().unwrap_or(u64::MAX);
+        let names_model = request.api.is_some() && request.model.is_some();
+        let is_inference = matches!(request.work, Work::Generation | Work::Computation);
+        match failure {
+            Failure::Status(429 | 529) => Some(Self::Busy),
+            Failure::Status(503) | Failure::Unauthorized => Some(Self::Unavailable),
+            Failure::Status(400) if has_short_context => Some(Self::ShortContext),
+            Failure::Status(404) if names_model => Some(Self::MissingModel),
+            Failure::Status(..500) if is_inference && request.is_repeatable => {
+                Some(Self::ClientError)
+            }
+            Failure::Status(_)
+            | Failure::Unreachable
+            | Failure::Broken
+            | Failure::Transfer { .. } => None,
+        }
+    }
+
+    /// Returns whether the worker is at fault if another one serves the request. Load, context lengths and adapters are
+    /// ordinary differences between workers.
+    pub(crate) fn may_be_defect(self, model: &Model) -> bool {
+        match self {
+            Self::Busy | Self::ShortContext => false,
+            Self::MissingModel => !model.card().is_adapter,
+            Self::Unavailable | Self::ClientError => true,
+        }
     }
 }

@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use covey_crdt::mutant;
 use covey_prompt::{Request, Work};
 
-use super::backoff::Backoffs;
 use super::cheap_budget::CheapBudget;
 use super::context::Context;
 use super::grant::Grant;
@@ -24,27 +23,21 @@ use crate::load::SlotClass;
 use crate::random::mix;
 use crate::request::Rejection;
 use crate::scoring::{
-    Attempt, Candidates, Comparison, Moment, Policy, Ranking, Reason, Scored, Selection, Wait,
-    Workers as _,
+    Attempt, Comparison, Moment, Policy, Ranking, Reason, Scored, Selection, Wait, Workers as _,
 };
-use crate::workers::{Ineligible, Model, Role, WorkerNo};
+use crate::workers::{Ineligible, Model, Role, Scope, Tolerance, WorkerNo};
 
 /// The longest wait for a preferred worker while another one is free, in microseconds.
 const AFFINITY_WAIT_US_MAX: u64 = 5_000_000;
 /// The most workers that are searched for a free slot if all compared ones are full, and the most that are scored.
 const SEARCHED_MAX: usize = 2_048;
 const SCORED_MAX: usize = 8;
-/// The most workers over which the requests of a crashed engine are spread in one decision.
-const SPREAD_MAX: usize = 64;
 
 /// The scheduler's state that admission reads and updates.
 #[derive(Debug, Default)]
 pub(super) struct AdmissionState {
     pub(super) horizon: ReuseHorizon,
-    pub(super) backoffs: Backoffs,
     cheap_budget: CheapBudget,
-    /// Whether any gateway is shedding load. Requests then wait here instead of in the engines, which serve the oldest first.
-    pub(super) is_shedding: bool,
     /// Until this time, the caches may look emptier than they are, because this gateway has missed updates.
     pub(super) catching_up_until_us: u64,
     /// The number of decisions so far, which drives round robin and the random samples.
@@ -134,9 +127,14 @@ impl Admission<'_> {
                 Limits::Enforced
             },
             // A request that continues a stored response does not contain its conversation.
-            uses_kv_budget: self.request.work == Work::Generation && attempt.only.is_none(),
+            uses_kv_budget: self.request.work == Work::Generation
+                && attempt.only.is_none()
+                && !submission.is_cross_check(),
             waits_for_health: false,
         };
+        if submission.is_cross_check() {
+            self.affinity_waited_us = u64::MAX;
+        }
 
         let mut prefill = None;
         if self.context.pool.cache_role == Role::Prefill
@@ -225,19 +223,11 @@ impl Admission<'_> {
         }
     }
 
-    /// Returns whether any healthy worker is eligible for an attempt, however busy it is.
+    /// Returns whether any live worker is eligible for an attempt, however busy it is.
     fn has_worker_for(&self, attempt: &Attempt<'_>) -> bool {
-        let Context {
-            fleet,
-            index,
-            now_us,
-            ..
-        } = *self.context;
-        let moment = Moment {
-            now_us,
-            random: now_us,
-        };
-        Candidates::new(fleet, index, self.model, self.request, attempt, moment).any()
+        let mut workers = self.context.candidates(self.model, self.request, attempt);
+        workers.needs.tolerance = Tolerance::Alive;
+        workers.any()
     }
 
     /// Starts an attempt that cannot wait.
@@ -283,11 +273,8 @@ impl Admission<'_> {
 
         let mut grant = choice.grant;
         grant.reuse = choice.reuse;
-        self.state.backoffs.on_start(
-            self.request.tenant.id,
-            grant.worker.no(),
-            self.context.now_us,
-        );
+        let scope = Scope::of(self.request.tenant);
+        grant.worker.breaker.on_start(scope, self.context.now_us);
         grant.announce(self.context, self.request);
         grant
     }
@@ -342,6 +329,7 @@ impl Admission<'_> {
     ) -> Result<Choice, NotStarted> {
         let context = self.context;
         let needs = &selection.workers.needs;
+        let is_in_panic = selection.workers.is_in_panic();
         let is_limited = checks.limits == Limits::Enforced;
 
         // An agent must learn at once that its prompt is too long, and a draining worker takes no new conversations.
@@ -351,7 +339,7 @@ impl Admission<'_> {
             && checks.uses_kv_budget
             && fits_context
             && needs.in_grace.is_none()
-            && !needs.ignores_health;
+            && !is_in_panic;
         let budget = if uses_cache {
             KvBudget::new(context, &self.state.horizon)
         } else {
@@ -363,9 +351,7 @@ impl Admission<'_> {
             selection,
             position: self.position,
             queue: self.queue,
-            backoffs: &self.state.backoffs,
             cheap_budget: &self.state.cheap_budget,
-            is_shedding: self.state.is_shedding,
             kv_budget: budget.filter(|budget| self.is_subject_to(budget, selection)),
             is_light_tenant: is_limited
                 && context
@@ -373,7 +359,7 @@ impl Admission<'_> {
                     .is_light(self.request.tenant, context.now_us),
         };
 
-        if needs.ignores_health && checks.waits_for_health {
+        if is_in_panic && checks.waits_for_health {
             return Err(NotStarted::Held(hold_for(
                 Wait::Worker,
                 &rules,
@@ -381,19 +367,11 @@ impl Admission<'_> {
             )));
         }
         if is_limited && let Err(hold) = self.pick(&rules, &mut ranking) {
-            // A worker that is merely ejected will be back. Waiting for a dead one would only delay the error.
-            if needs.ignores_health
-                && let Rejection::NoWorker(reasons) = selection.workers.rejection()
-                && !reasons.contains_key(&Ineligible::Ejected)
-            {
-                return Err(NotStarted::Rejected(Rejection::NoWorker(reasons)));
+            // Waiting for a dead worker would only delay the error.
+            if is_in_panic {
+                return Err(NotStarted::Rejected(selection.workers.rejection()));
             }
             return Err(NotStarted::Held(hold));
-        }
-
-        let is_retry = selection.attempt.number > 1;
-        if is_limited && is_retry && context.router.quarantine.is_suspect(self.request) {
-            spread_suspect(&rules, &mut ranking);
         }
 
         let chosen = &ranking.chosen;
@@ -432,6 +410,11 @@ impl Admission<'_> {
     /// Returns whether the KV budget may hold the request.
     fn is_subject_to(&self, budget: &KvBudget<'_>, selection: &Selection<'_>) -> bool {
         if !self.model.has_admission {
+            return false;
+        }
+
+        // A few cache misses cost less than a task that fails midway.
+        if self.context.patience_us(selection.attempt.waited) == 0 && selection.is_started() {
             return false;
         }
         if budget.is_mesh_wide() {
@@ -495,8 +478,8 @@ impl Admission<'_> {
 
     /// Returns how much longer the request should wait for the `full` worker instead of starting on the `free` one.
     fn affinity_wait_us(&self, rules: &Rules<'_>, full: &Scored, free: &Scored) -> u64 {
-        // The queue does not wait for unhealthy workers, so passing up the free one would fail the request (I11).
-        if rules.selection.workers.needs.ignores_health {
+        // The queue does not wait for workers that are down, so passing up the free one would fail the request (I11).
+        if rules.selection.workers.is_in_panic() {
             return 0;
         }
 
@@ -516,10 +499,10 @@ impl Admission<'_> {
             return 0;
         };
 
-        let limit_us = AFFINITY_WAIT_US_MAX.min(self.context.starvation_limit_us());
-        worthwhile_us
-            .min(limit_us)
-            .saturating_sub(self.affinity_waited_us)
+        let remaining_us = worthwhile_us
+            .min(AFFINITY_WAIT_US_MAX)
+            .saturating_sub(self.affinity_waited_us);
+        remaining_us.min(self.context.patience_us(rules.selection.attempt.waited))
     }
 
     /// Returns whether a running conversation has to give its headroom to a tenant with less usage. That happens only
@@ -645,39 +628,6 @@ fn divert(rules: &Rules<'_>, ranking: &mut Ranking) -> bool {
     true
 }
 
-/// Moves a request that may have crashed an engine away from other such requests, if a worker passes the rules.
-/// Otherwise, a shared prefix would make the engine's other requests follow the culprit from crash to crash.
-fn spread_suspect(rules: &Rules<'_>, ranking: &mut Ranking) {
-    let workers = rules.selection.workers;
-    let (before, after) = workers
-        .all()
-        .split_at(workers.needs.random as usize % workers.all().len());
-    let candidates = after
-        .iter()
-        .chain(before)
-        .take(SPREAD_MAX)
-        .filter(|worker| workers.is_eligible(**worker))
-        .map(|worker| workers.worker(*worker));
-
-    let quarantine = &rules.context.router.quarantine;
-    let found = quarantine
-        .safer_workers(workers.worker(ranking.chosen.worker), candidates.collect())
-        .into_iter()
-        .take(SCORED_MAX)
-        .map(|worker| rules.selection.score(worker))
-        .find(|candidate| rules.check(candidate).is_ok());
-
-    if let Some(found) = found {
-        ranking
-            .runners_up
-            .retain(|other| other.worker != found.worker);
-        ranking
-            .runners_up
-            .push(std::mem::replace(&mut ranking.chosen, found));
-        ranking.reason = Reason::LessLoaded;
-    }
-}
-
 /// Steers a light tenant's new conversation to the [reserve](super::reserve), and a heavy tenant's away from a full one.
 fn suits_reserve(rules: &Rules<'_>, candidate: &Scored) -> bool {
     let peers = rules.context.index.peer_load(candidate.worker);
@@ -700,7 +650,5 @@ fn suits_reserve(rules: &Rules<'_>, candidate: &Scored) -> bool {
 
 /// Returns `false` if waiting is pointless, because the workers are healthy but have all failed the request.
 fn may_recover(reasons: &BTreeMap<Ineligible, usize>) -> bool {
-    let unhealthy = [Ineligible::Down, Ineligible::Stalled, Ineligible::Ejected];
-    !reasons.contains_key(&Ineligible::Excluded)
-        || unhealthy.iter().any(|reason| reasons.contains_key(reason))
+    !reasons.contains_key(&Ineligible::Excluded) || reasons.contains_key(&Ineligible::Down)
 }

@@ -1,8 +1,9 @@
 //! [`Context`] is the scheduler's view of the outside world during one event.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use covey_prompt::Tenant;
+use covey_prompt::Request;
 
 use super::queue::Group;
 use super::reserve::Reserve;
@@ -10,7 +11,7 @@ use crate::Router;
 use crate::clock::{Now, micros};
 use crate::index::IndexSnapshot;
 use crate::load::{SlotClass, SlotQuery};
-use crate::tenants::Limit;
+use crate::scoring::{Attempt, Candidates, Moment};
 use crate::workers::{FleetSnapshot, Model, Needs, Pool, Role, Worker, eligibility};
 
 /// The time and the snapshots that all decisions of one event share.
@@ -51,6 +52,20 @@ impl<'a> Context<'a> {
         };
         self.workers()
             .filter(move |worker| eligibility(worker, self.index.record(worker), &needs).is_ok())
+    }
+
+    /// Returns the workers that an attempt could use, however busy they are.
+    pub(super) fn candidates(
+        &self,
+        model: &'a Model,
+        request: &'a Request,
+        attempt: &Attempt<'a>,
+    ) -> Candidates<'a> {
+        let moment = Moment {
+            now_us: self.now_us,
+            random: self.now_us,
+        };
+        Candidates::new(self.fleet, self.index, model, request, attempt, moment)
     }
 
     /// Returns whether a group of tickets waits for a worker, whatever that worker's health. `cache_role` is the role of
@@ -101,17 +116,14 @@ impl<'a> Context<'a> {
         self.reserve().work(tenant, self.now_us)
     }
 
-    pub(super) fn queue_limit(&self, tenant: Tenant) -> Limit {
-        self.router.queue_limit(self.fleet, tenant)
-    }
-
     pub(super) fn queue_timeout_us(&self) -> u64 {
         micros(self.router.config.load().queue_timeout)
     }
 
-    /// Returns how long running conversations may keep a new one waiting before aging lets it in.
-    pub(super) fn starvation_limit_us(&self) -> u64 {
-        self.queue_timeout_us() / 4
+    /// Returns how much longer a request that has `waited` may hold out for a cache hit, or a started conversation for
+    /// headroom. The other half of the queue timeout is left for getting a slot.
+    pub(super) fn patience_us(&self, waited: Duration) -> u64 {
+        (self.queue_timeout_us() / 2).saturating_sub(micros(waited))
     }
 
     /// Returns how long the queue must stand still before a prompt may evict live conversations. This limits such

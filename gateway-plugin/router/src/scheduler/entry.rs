@@ -7,7 +7,7 @@ use super::admission::Hold;
 use super::context::Context;
 use super::submission::Submission;
 use crate::scoring::{Attempt, Candidates, Moment};
-use crate::workers::{Needs, Worker, WorkerNo, eligibility};
+use crate::workers::{Needs, Tolerance, Worker, WorkerNo, eligibility};
 
 /// How long a queued request keeps its place after losing its last worker, in microseconds.
 pub(crate) const OUTAGE_GRACE_US: u64 = 10_000_000;
@@ -20,15 +20,15 @@ pub(super) struct Entry {
     pub(super) hold: Hold,
     pub(super) waker: Waker,
     pub(super) joined_us: u64,
-    /// When load shedding rejects the request.
-    pub(super) shed_us: Option<u64>,
     /// The part of the ticket's age that the request has not really waited.
     pub(super) head_start_us: u64,
     /// The entry's key in the scheduler's timers.
     pub(super) review_us: u64,
 
-    /// Whether the request had a healthy worker at its last review.
+    /// Whether the request had a live worker at its last review.
     pub(super) has_worker: bool,
+    /// Whether that worker was healthy, or only alive.
+    tolerance: Tolerance,
     /// The worker found at the last review. Checking it first usually saves a search.
     known_worker: Option<WorkerNo>,
     /// When the request first passed up a free worker to wait for a preferred one.
@@ -44,10 +44,10 @@ impl Entry {
             hold,
             waker: Waker::noop().clone(),
             joined_us: now_us,
-            shed_us: None,
             head_start_us: 0,
             review_us: now_us,
             has_worker: false,
+            tolerance: Tolerance::Healthy,
             known_worker: None,
             affinity_since_us: None,
             affinity_until_us: None,
@@ -94,17 +94,13 @@ impl Entry {
         responsive: &[WorkerNo],
     ) -> usize {
         let mut steps = 0;
-        let found = {
-            let can_use = self.worker_filter(context);
-            let known = context.fleet.resolve(self.known_worker.as_slice());
 
-            known
-                .chain(context.fleet.resolve(responsive))
-                .find_map(|worker| {
-                    steps += 1;
-                    (worker.role().generates() && can_use(worker)).then(|| worker.no())
-                })
-        };
+        self.tolerance = Tolerance::Healthy;
+        let mut found = self.find_worker(context, responsive, &mut steps);
+        if found.is_none() {
+            self.tolerance = Tolerance::Alive;
+            found = self.find_worker(context, responsive, &mut steps);
+        }
 
         self.known_worker = found;
         match found {
@@ -112,6 +108,43 @@ impl Entry {
             None => self.has_worker = false,
         }
         steps
+    }
+
+    fn find_worker(
+        &self,
+        context: &Context<'_>,
+        responsive: &[WorkerNo],
+        steps: &mut usize,
+    ) -> Option<WorkerNo> {
+        let can_use = self.worker_filter(context);
+        let known = context.fleet.resolve(self.known_worker.as_slice());
+
+        known
+            .chain(context.fleet.resolve(responsive))
+            .find_map(|worker| {
+                *steps += 1;
+                (worker.role().generates() && can_use(worker)).then(|| worker.no())
+            })
+    }
+
+    /// Returns what the request waits for from now on, if it stops waiting for a preferred worker or for headroom.
+    pub(super) fn relaxed_hold(&self, context: &Context<'_>) -> Option<Hold> {
+        let loses_affinity = self
+            .affinity_until_us
+            .is_some_and(|until_us| until_us <= context.now_us);
+        let skips_headroom = self.hold.is_started
+            && self.hold.tokens > 0
+            && context.patience_us(self.attempt(context.now_us).waited) == 0;
+
+        let mut hold = self.hold;
+        if loses_affinity {
+            hold.affinity_us = None;
+            hold.target.worker = None;
+        }
+        if skips_headroom {
+            hold.tokens = 0;
+        }
+        (loses_affinity || skips_headroom).then_some(hold)
     }
 
     /// Returns a test for the workers of any role that the request is eligible for.
@@ -127,6 +160,7 @@ impl Entry {
 
         let needs = context.model(submission.model()).map(|model| Needs {
             role: None,
+            tolerance: self.tolerance,
             context_tokens: self.hold.target.context_tokens,
             in_grace: self.hold.in_grace,
             ..Candidates::needs(model, &submission.request, &submission.attempt(), moment)
@@ -149,12 +183,15 @@ impl Entry {
     }
 
     /// Returns when the entry next needs attention, which is always after `now_us`.
-    pub(super) fn next_review_us(&self, now_us: u64) -> u64 {
+    pub(super) fn next_review_us(&self, context: &Context<'_>) -> u64 {
+        let now_us = context.now_us;
+        let patience_us = context.patience_us(self.attempt(now_us).waited);
+
         let deadlines = [
             self.submission.place.deadline_us,
             Some(self.submission.worker_deadline_us),
             self.affinity_until_us,
-            self.shed_us,
+            (patience_us > 0).then(|| now_us + patience_us),
         ];
         let earliest_us = deadlines
             .into_iter()

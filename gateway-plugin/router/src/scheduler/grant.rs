@@ -28,6 +28,12 @@ impl Reservation {
         &self.worker
     }
 
+    /// Records that the attempt has produced its first token.
+    pub(crate) fn on_first_token(&self, now_us: u64) {
+        let mut capacity = self.worker.load.capacity.lock();
+        capacity.reservations.on_first_token(self.id, now_us);
+    }
+
     /// Stops counting the prompt as waiting for prefill. Returns the reservation's load before this change.
     pub(crate) fn end_prefill(&self) -> Load {
         self.worker
@@ -117,6 +123,10 @@ impl Grant {
         }
         let before = capacity.reservations.total().plus(peers);
         let id = capacity.reserve(estimate, adapter.cloned(), context.now_us);
+        // Engines split embedding batches and parallel samples into several requests, which could look like other clients'.
+        if request.api.is_none() || estimate.requests > capacity.limit.get() / 2 {
+            capacity.forget_external_load();
+        }
         let after = capacity.reservations.total().plus(peers);
         let excess = capacity.excess(after.requests);
         drop(capacity);

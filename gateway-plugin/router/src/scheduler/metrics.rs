@@ -90,6 +90,9 @@ pub(crate) fn measure(
         report: report.clone(),
         sent,
         tolerated: 0,
+        sees_all_gateways: is_busy
+            && !router.link.is_stale()
+            && !router.link.view().is_partitioned(),
         heavy_limit: None,
         kv_control: worker.load.kv_control(),
         scrape_us: if is_busy { scrape_us } else { 0 },
@@ -189,7 +192,7 @@ pub(crate) fn apply(router: &Router, worker: &Worker, measurement: &Measurement)
         peers: router.link.index_snapshot().peer_load(worker.no()),
         gateways: router.link.view().gateways(),
         has_backlog,
-        can_wait: config.queue_timeout > config.stall_timeout(),
+        sees_all_gateways: measurement.sees_all_gateways,
     };
 
     let mut capacity = worker.load.capacity.lock();

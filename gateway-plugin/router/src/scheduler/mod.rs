@@ -17,13 +17,12 @@
 //! | Whose turn is it, across all gateways? | [`queue`] |
 //! | How many requests may a worker run? | [`crate::load`], fed by [`metrics`] |
 //! | How many tokens may a KV cache take? | [`kv_budget`], [`horizon`], [`cheap_budget`] |
-//! | What happens when clients give up? | [`shedding`] |
-//! | How are light tenants and the queue protected? | [`reserve`], [`backoff`] |
+//! | How are light tenants protected? | [`reserve`] |
 //!
 //! Upholds I18: every attempt holds a reservation, and a request that cannot start keeps its place.
+//! Upholds I20: while a request has a live worker, only the configured timeout or queue size can reject it.
 
 mod admission;
-mod backoff;
 mod cheap_budget;
 mod context;
 mod entry;
@@ -36,7 +35,6 @@ mod queue;
 mod reserve;
 mod rules;
 mod shared;
-mod shedding;
 mod submission;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,19 +48,18 @@ use covey_prompt::{Request, Tenant};
 
 pub(crate) use self::admission::Limits;
 use self::admission::{Admission, AdmissionState, Hold, NotStarted};
-pub(crate) use self::backoff::WorkerFault;
 use self::context::Context;
 use self::entry::Entry;
 pub(crate) use self::entry::OUTAGE_GRACE_US;
 pub(crate) use self::grant::{Grant, Reservation};
 pub(crate) use self::horizon::ReuseSample;
 use self::kv_budget::{KvBudget, refill_time_us};
-use self::offers::Offers;
+use self::offers::{Offers, STARVATION_US};
 use self::queue::{HEAD_LEN, NewTicket, Opening, Publication, Queue, Round, Ticket, WorkerSet};
 pub(crate) use self::reserve::Reserve;
 use self::rules::Position;
+pub use self::shared::QueueLengths;
 pub(crate) use self::shared::{QueueHandle, Schedulers, SharedScheduler};
-use self::shedding::{Class, Departure, Shedding};
 use self::submission::fingerprint;
 pub(crate) use self::submission::{Place, Submission};
 use crate::clock::micros;
@@ -111,7 +108,6 @@ pub(crate) struct Scheduler {
     is_multi_tenant: bool,
 
     queue: Queue,
-    shedding: Shedding,
     /// This gateway's queued requests, by ticket ID.
     entries: Table<u64, Box<Entry>>,
     /// The time of each entry's next review, with its ticket ID.
@@ -135,7 +131,6 @@ impl Scheduler {
             admission: AdmissionState::default(),
             is_multi_tenant: false,
             queue: Queue::new(seed),
-            shedding: Shedding::default(),
             entries: Table::default(),
             timers: BTreeSet::new(),
             decided: Table::default(),
@@ -233,76 +228,17 @@ impl Scheduler {
                 let since = self.queue.ticket(id).since;
                 let entry = self.dequeue(id);
                 let request = &entry.submission.request;
-                self.queue
-                    .abandon(fingerprint(request), since, context.now_us);
-
-                // Clients that leave during an outage say nothing about overload.
-                if entry.has_worker {
-                    self.record_departure(Departure {
-                        class: Class::of(request),
-                        fingerprint: Some(fingerprint(request)),
-                        waited_us: micros(entry.attempt(context.now_us).waited),
-                        at_us: context.now_us,
-                    });
+                if !entry.submission.is_cross_check() {
+                    self.queue
+                        .abandon(fingerprint(request), since, context.now_us);
                 }
             }
         }
     }
 
-    /// Records that a client has left after its request was queued and started, but before the first token.
-    pub(crate) fn on_abort(&mut self, context: &Context<'_>, request: &Request, waited: Duration) {
-        let since = self.queue.since(micros(waited), context.now());
-        self.queue
-            .abandon(fingerprint(request), since, context.now_us);
-        self.record_departure(Departure {
-            class: Class::of(request),
-            fingerprint: None,
-            waited_us: micros(waited),
-            at_us: context.now_us,
-        });
-    }
-
-    /// Records that an attempt has produced its first token.
-    pub(crate) fn on_first_token(
-        &mut self,
-        reservation: &Reservation,
-        tenant: Tenant,
-        now_us: u64,
-    ) {
-        let worker = reservation.worker();
-        worker
-            .load
-            .capacity
-            .lock()
-            .reservations
-            .on_first_token(reservation.id, now_us);
-        self.admission.backoffs.on_success(tenant.id, worker.no());
-    }
-
     /// Records that a request followed its previous turn at once, although its `sample` shows a pause.
     pub(crate) fn on_immediate_return(&mut self, sample: ReuseSample) {
         self.admission.horizon.retract_pause(sample);
-    }
-
-    /// Records a failed attempt. Call this before releasing its reservation.
-    pub(crate) fn on_failure(
-        &mut self,
-        context: &Context<'_>,
-        request: &Request,
-        worker: WorkerNo,
-        fault: WorkerFault,
-    ) {
-        let backoffs = &mut self.admission.backoffs;
-        if fault == WorkerFault::Disconnect {
-            return backoffs.on_disconnect(worker, context.now_us);
-        }
-
-        let model = context.model(request.model.as_deref());
-        let healthy = context
-            .healthy_workers(Role::Both)
-            .map(|worker| worker.no())
-            .filter(|worker| model.is_some_and(|model| model.serving.contains(worker.0)));
-        backoffs.on_error(request.tenant.id, worker, healthy, context.now_us);
     }
 
     /// Records that an attempt has ended. Returns whether a queued request could use its slot right away.
@@ -391,17 +327,7 @@ impl Scheduler {
     fn on_tick(&mut self, context: &Context<'_>) {
         self.detect_missed_updates(context);
         self.last_tick_us = context.now_us;
-        self.admission.backoffs.expire(context.now_us);
         self.read_peers(context);
-
-        let is_gone = |fingerprint| self.queue.has_abandoned(fingerprint);
-        self.shedding
-            .on_tick(self.queue.all().len() > 0, is_gone, context.now_us);
-        self.admission.is_shedding = self
-            .shedding
-            .impatient()
-            .chain(self.queue.peers_impatient())
-            .any(|class| class.is_shedding);
 
         if !context.is_stale {
             let is_holding = self.queue.all().needing_headroom() > 0;
@@ -425,19 +351,20 @@ impl Scheduler {
         self.publish_head(context);
     }
 
-    /// Rejects the newest request of the tenant with the longest queue, for a tenant that holds `held` places. Returns
-    /// `false` if that would not make them more equal. This is [longest queue
+    /// Rejects the last request of the API key with the longest queue, for a key that holds `held` places. Returns
+    /// `false` if that would not make the two more equal. This is [longest queue
     /// drop](https://doi.org/10.1109/INFCOM.1998.659666).
     fn on_overflow(&mut self, held: usize) -> bool {
-        let Some((longest, victim)) = self.queue.longest_tenant_queue() else {
-            return false;
-        };
-        if longest <= held + 1 || mutant::is_active("full-queue-rejects-newcomer") {
-            return false;
+        match self.queue.longest_key_queue() {
+            Some((len, key)) if len > held + 1 => self.push_out(key, 0),
+            Some(_) | None => false,
         }
+    }
 
-        self.decide(victim.id, Verdict::Rejected(Rejection::QueueFull));
-        true
+    /// Does the same among the named tenants of one API key.
+    fn on_overflow_within_key(&mut self, tenant: Tenant) -> bool {
+        let held = self.queue.own().tenant_len(tenant.queue_id());
+        self.push_out(tenant.id, held + 2)
     }
 
     /// Rejects all queued requests, because there will be no more ticks.
@@ -468,7 +395,9 @@ impl Scheduler {
             in_flight,
             context.now_us,
         )?;
-        Some(Duration::from_micros(wait_us))
+        Some(Duration::from_micros(
+            wait_us.min(context.queue_timeout_us()),
+        ))
     }
 
     /// Returns how many requests have been waiting for capacity since before `time_us`.
@@ -528,7 +457,10 @@ impl Scheduler {
 impl Scheduler {
     fn position_of(&self, context: &Context<'_>, request: &Request) -> Position {
         let tenant = request.tenant;
+
+        // Cross-checks are no backlog. Otherwise, a few invalid requests would make the next ones wait out a backoff.
         let is_first = self.queue.all().len() == 0
+            || self.queue.all().in_order().all(Ticket::is_cross_check)
             || (tenant.has_competitors()
                 && self.queue.would_lead(
                     tenant,
@@ -565,31 +497,17 @@ impl Scheduler {
         mut submission: Submission,
         hold: Hold,
     ) -> Result<u64, Rejection> {
-        // Finishing started work comes first: a task that fails midway wastes all its turns. A retry has had its turn.
-        let has_precedence = hold.is_warm || hold.is_started || submission.number > 1;
-        let patience_us = if has_precedence || hold.wait == Wait::Worker {
-            None
-        } else {
-            self.select_for_shedding(context, &submission)
-        };
-
-        self.make_place(
-            context,
-            &submission,
-            has_precedence || hold.wait == Wait::Worker,
-        )?;
+        self.make_place(context, &submission)?;
         if hold.is_preempted {
             self.queue.record_move(context.now_us);
         }
 
-        // A request that may be shed overtakes those that are about to time out, but no started conversation.
-        let limit_us = context.starvation_limit_us();
-        let head_start_us = match patience_us {
-            Some(patience_us) => patience_us
-                .saturating_add(patience_us / 2)
-                .min(limit_us / 5 * 4),
-            None if has_precedence && !hold.is_preempted => limit_us,
-            None => 0,
+        // Finishing started work comes first: a task that fails midway wastes all its turns. A retry has had its turn.
+        let has_precedence = hold.is_warm || hold.is_started || submission.number > 1;
+        let head_start_us = if has_precedence && !hold.is_preempted {
+            STARVATION_US
+        } else {
+            0
         };
 
         let request = &submission.request;
@@ -609,10 +527,6 @@ impl Scheduler {
 
         let mut entry = Box::new(Entry::new(submission, hold, context.now_us));
         entry.head_start_us = head_start_us;
-        entry.shed_us = patience_us.map(|patience_us| {
-            let timeout_us = micros(context.router.config.load().shed_timeout);
-            context.now_us + timeout_us.min(patience_us / 8)
-        });
         if hold.wait != Wait::Worker {
             entry.confirm_worker(context);
         }
@@ -623,53 +537,11 @@ impl Scheduler {
         Ok(ticket.id)
     }
 
-    /// Returns the patience of a new conversation's client in microseconds, if the request may be shed.
-    fn select_for_shedding(
-        &mut self,
-        context: &Context<'_>,
-        submission: &Submission,
-    ) -> Option<u64> {
-        let request = &submission.request;
-        let is_enabled = context.model(submission.model())?.has_admission;
-
-        // Without the mesh, a started conversation can look new (I11).
-        let is_history_complete = !context.is_stale && !context.router.link.view().is_partitioned();
-        let is_new = request.prompt.is_first_turn || is_history_complete;
-        // A client that retries wants to keep waiting, and one that has waited may have a response head already.
-        let has_waited =
-            self.queue.has_abandoned(fingerprint(request)) || !submission.waited.is_zero();
-        if !is_enabled || !is_new || has_waited {
-            return None;
-        }
-
-        self.shedding
-            .select(Class::of(request), self.queue.peers_impatient())
-    }
-
-    /// Counts a departure, unless other clients of its class have waited twice as long. Such a client has changed its mind
-    /// or is unusually impatient, and the others must not be shed because of it.
-    fn record_departure(&mut self, departure: Departure) {
-        let Class { tenant, priority } = departure.class;
-        let long_ago_us = departure.at_us.saturating_sub(2 * departure.waited_us);
-        let is_outlasted = self
-            .queue
-            .own()
-            .with_priority(tenant, priority)
-            .take(HEAD_LEN)
-            .any(|ticket| self.entries[&ticket.id].joined_us < long_ago_us);
-
-        if !is_outlasted {
-            self.shedding.on_departure(departure);
-        }
-    }
-
-    /// Checks that a request may join the queue, and pushes another one out if necessary. Unless `ignores_backlog`, a
-    /// request that is expected to time out is rejected right away.
+    /// Checks that a request may join the queue, and pushes another one out if necessary.
     fn make_place(
         &mut self,
         context: &Context<'_>,
         submission: &Submission,
-        ignores_backlog: bool,
     ) -> Result<(), Rejection> {
         if context.router.is_closed() {
             return Err(Rejection::NoWorker(BTreeMap::new()));
@@ -679,24 +551,27 @@ impl Scheduler {
             return Ok(());
         }
 
-        let request = &submission.request;
-        let joins_at_back = !ignores_backlog && !self.queue.has_abandoned(fingerprint(request));
-        if joins_at_back
-            && self.expected_wait(context, request)
-                > Some(Duration::from_micros(context.queue_timeout_us()))
-        {
-            return Err(Rejection::QueueTimeout);
-        }
-
-        let tenant = request.tenant;
-        let has_place = self
-            .queue
-            .has_place_for(tenant, context.queue_limit(tenant));
-        if has_place || self.on_overflow(self.queue.own().key_len(tenant.id)) {
+        let tenant = submission.request.tenant;
+        let has_place = self.queue.own().len() < context.router.config.load().waiting_max;
+        let held = self.queue.own().key_len(tenant.id);
+        if has_place || self.on_overflow(held) || self.on_overflow_within_key(tenant) {
             Ok(())
         } else {
             Err(Rejection::QueueFull)
         }
+    }
+
+    /// Rejects the last request of an API key's longest tenant queue, if that has at least `len_min` requests.
+    fn push_out(&mut self, key: u64, len_min: usize) -> bool {
+        let Some((len, victim)) = self.queue.own().longest_tenant_queue(key) else {
+            return false;
+        };
+        if len < len_min || mutant::is_active("full-queue-rejects-newcomer") {
+            return false;
+        }
+
+        self.decide(victim.id, Verdict::Rejected(Rejection::QueueFull));
+        true
     }
 
     fn entry_mut(&mut self, id: u64) -> &mut Entry {
@@ -718,17 +593,13 @@ impl Scheduler {
     /// Ends a request's wait.
     fn decide(&mut self, id: u64, verdict: Verdict) {
         let entry = self.dequeue(id);
-        if matches!(verdict, Verdict::Granted(_)) && !entry.hold.is_started {
-            self.shedding
-                .on_admission(Class::of(&entry.submission.request));
-        }
-
         self.decided.insert(id, (verdict, entry.submission.place));
         self.wakers.push(entry.waker);
     }
 
     /// Changes what a queued request waits for.
-    fn set_hold(&mut self, id: u64, hold: Hold, now_us: u64) {
+    fn set_hold(&mut self, context: &Context<'_>, id: u64, hold: Hold) {
+        let now_us = context.now_us;
         let ticket = Ticket {
             tokens: hold.tokens,
             target: hold.target,
@@ -738,7 +609,7 @@ impl Scheduler {
 
         let entry = self.entry_mut(id);
         entry.set_hold(hold, now_us);
-        let review_us = entry.review_us.min(entry.next_review_us(now_us));
+        let review_us = entry.review_us.min(entry.next_review_us(context));
         self.set_timer(id, review_us);
     }
 
@@ -793,10 +664,6 @@ impl Scheduler {
                 self.decide(id, Verdict::Returned);
                 continue;
             }
-            if entry.shed_us.is_some_and(|shed_us| shed_us <= now_us) {
-                self.decide(id, Verdict::Rejected(Rejection::Shed));
-                continue;
-            }
             if has_timed_out {
                 self.decide(id, Verdict::Rejected(Rejection::QueueTimeout));
                 continue;
@@ -805,17 +672,11 @@ impl Scheduler {
             if entry.has_worker != had_worker {
                 self.wakers.push(entry.waker.clone());
             }
-            if entry
-                .affinity_until_us
-                .is_some_and(|until_us| until_us <= now_us)
-            {
-                let mut hold = entry.hold;
-                hold.affinity_us = None;
-                hold.target.worker = None;
-                self.set_hold(id, hold, now_us);
+            if let Some(hold) = entry.relaxed_hold(context) {
+                self.set_hold(context, id, hold);
             }
 
-            self.set_timer(id, self.entries[&id].next_review_us(now_us));
+            self.set_timer(id, self.entries[&id].next_review_us(context));
             reviewed.push(self.queue.ticket(id));
         }
         reviewed
@@ -898,7 +759,7 @@ impl Scheduler {
 
     /// Returns a worker's free slots for queued requests, without any headroom.
     fn opening(&self, context: &Context<'_>, worker: &Worker) -> Opening {
-        let class = if self.is_multi_tenant || self.admission.is_shedding {
+        let class = if self.is_multi_tenant {
             SlotClass::MultiTenant {
                 skips_queue: false,
                 may_use_reserve: false,
@@ -955,7 +816,6 @@ impl Scheduler {
         Offers {
             context,
             queue: &self.queue,
-            shedding: &self.shedding,
             entries: &self.entries,
             state: &mut self.admission,
             cache_role,
@@ -974,7 +834,7 @@ impl Scheduler {
                 Err(NotStarted::Rejected(rejection)) => {
                     self.decide(id, Verdict::Rejected(rejection))
                 }
-                Err(NotStarted::Held(hold)) => self.set_hold(id, hold, context.now_us),
+                Err(NotStarted::Held(hold)) => self.set_hold(context, id, hold),
             }
         }
     }
@@ -988,8 +848,6 @@ impl Scheduler {
             .collect();
         let workers = self.usable_workers(context, &tickets);
 
-        self.queue
-            .set_impatient(self.shedding.impatient().collect());
         let estimates = self.admission.horizon.estimates();
         let topic = Topic::Queue(context.pool.id);
         match self
@@ -1011,11 +869,7 @@ impl Scheduler {
         WorkerSet::new(context.workers().map(|worker| {
             let is_usable = tickets.iter().any(|ticket| {
                 let is_eligible = self.entries[&ticket.id].worker_filter(context);
-                is_eligible(worker)
-                    && self
-                        .admission
-                        .backoffs
-                        .allows(ticket.key, worker, context.now_us)
+                is_eligible(worker) && worker.takes_queued_requests(ticket.key, context.now_us)
             });
             (worker.id_hash(), is_usable)
         }))
@@ -1026,7 +880,7 @@ impl Scheduler {
 fn responsive_workers(context: &Context<'_>) -> Vec<WorkerNo> {
     let responsive = context.workers().filter(|worker| {
         let health = worker.health();
-        !health.is_down() && !health.is_stalled() && !health.is_asleep()
+        !health.is_down() && !health.is_asleep()
     });
     responsive.map(|worker| worker.no()).collect()
 }

@@ -8,9 +8,11 @@ use super::entry::Entry;
 use super::grant::Grant;
 use super::queue::{Group, Queue, Requests, Ticket};
 use super::rules::Position;
-use super::shedding::{Class, Shedding};
 use crate::workers::{Role, WorkerNo};
 
+/// How long running conversations may keep a new one waiting before aging lets it in, in microseconds. This does not
+/// follow the queue timeout, because a short timeout would then admit everything and make the caches thrash.
+pub(super) const STARVATION_US: u64 = 150_000_000;
 /// Cache hits are essential if a miss takes this many times as long as the rest of a turn.
 const ESSENTIAL_MISS_COST: f64 = 1.7;
 /// How steeply a long wait outweighs cache hits that are not essential.
@@ -22,7 +24,6 @@ const SAMPLED_WORKERS: usize = 16;
 pub(super) struct Offers<'a> {
     pub(super) context: &'a Context<'a>,
     pub(super) queue: &'a Queue,
-    pub(super) shedding: &'a Shedding,
     pub(super) entries: &'a Table<u64, Box<Entry>>,
     pub(super) state: &'a mut AdmissionState,
     /// The role of the workers that provide headroom in this round.
@@ -77,11 +78,7 @@ impl Requests for Offers<'_> {
         move |worker| {
             let worker = self.context.fleet.worker(worker);
             worker.is_some_and(|worker| {
-                is_eligible(worker)
-                    && self
-                        .state
-                        .backoffs
-                        .allows(ticket.key, worker, self.context.now_us)
+                is_eligible(worker) && worker.takes_queued_requests(ticket.key, self.context.now_us)
             })
         }
     }
@@ -89,35 +86,24 @@ impl Requests for Offers<'_> {
     fn is_starving(&self, ticket: &Ticket) -> bool {
         let context = self.context;
         let entry = &self.entries[&ticket.id];
-        let waited_us = self
-            .queue
-            .age_us(ticket, context.now())
-            .saturating_sub(entry.head_start_us);
+        let age_us = self.queue.age_us(ticket, context.now());
 
-        // A few cache misses cost less than a task that fails midway.
-        let class = Class::of(&entry.submission.request);
-        if entry.hold.is_started
-            && !entry.hold.is_preempted
-            && let Some(wait_us_max) = self
-                .shedding
-                .started_wait_us_max(class, self.queue.peers_impatient())
-            && waited_us >= wait_us_max
-        {
-            return true;
-        }
-
-        let limit_us = context.starvation_limit_us();
-        if waited_us < limit_us {
+        // With a short queue timeout, no single request gets old, however long the queue stands still.
+        let standstill_us = self.queue.standstill_us(context.now_us);
+        let waited_us = age_us
+            .saturating_sub(entry.head_start_us)
+            .max(standstill_us);
+        if waited_us < STARVATION_US {
             return false;
         }
 
         // Such admissions evict live conversations. The more those are worth, the more strictly they are rationed.
-        // As the queue timeout approaches, only cache hits that are essential justify a rejection.
+        // As the wait grows, only cache hits that are essential justify it.
         let worth = hit_worth(context);
-        let urgency = AGING_EXPONENT * waited_us as f64 / limit_us.max(1) as f64;
+        let urgency = AGING_EXPONENT * waited_us as f64 / STARVATION_US as f64;
         let interval_us =
             context.eviction_interval_us(ticket.tokens.into()) as f64 * worth.powf(urgency);
-        self.queue.standstill_us(context.now_us) >= limit_us.min(interval_us as u64)
+        standstill_us >= STARVATION_US.min(interval_us as u64)
     }
 
     fn offer(&mut self, ticket: &Ticket, worker: WorkerNo) -> Option<WorkerNo> {

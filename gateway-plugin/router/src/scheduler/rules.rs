@@ -6,14 +6,13 @@
 //! request is queued, and is checked again whenever it is offered a free slot. Put any parameter into
 //! [`Tuning`](crate::Tuning). A rule runs under the scheduler's lock for several workers per request, so keep it cheap.
 
-use super::backoff::Backoffs;
 use super::cheap_budget::{self, CheapBudget};
 use super::context::Context;
 use super::kv_budget::{Cache, KvBudget};
 use super::queue::{Group, Queue};
 use crate::load::SlotClass;
 use crate::scoring::{Scored, Selection, Wait};
-use crate::workers::{Worker, WorkerNo};
+use crate::workers::{Scope, Worker, WorkerNo};
 
 /// A request is warm if its worker has cached this share of its conversation. The rest can be a long tool result.
 const WARM_SHARE: f64 = 0.25;
@@ -65,9 +64,7 @@ pub(super) struct Rules<'a> {
     pub(super) selection: &'a Selection<'a>,
     pub(super) position: Position,
     pub(super) queue: &'a Queue,
-    pub(super) backoffs: &'a Backoffs,
     pub(super) cheap_budget: &'a CheapBudget,
-    pub(super) is_shedding: bool,
     /// `None` if the request is exempt from the KV budget.
     pub(super) kv_budget: Option<KvBudget<'a>>,
     /// Whether the request's tenant uses much less of the pool than the others.
@@ -87,9 +84,14 @@ impl Rules<'_> {
         let goes_first = footprint.is_warm || passage != Passage::Fits;
 
         let free_slots = self.context.free_slots(worker, self.slot_class(footprint));
-        let may_start = free_slots > 0
-            && self.respects_queue_order(worker, goes_first, free_slots)
-            && self.respects_backoff(worker);
+        if free_slots == 0 {
+            return Err(Wait::Slot);
+        }
+
+        // Nobody waits for a worker that is down, so yielding there would only fail the request (I11).
+        let may_start = self.selection.workers.is_in_panic()
+            || (self.respects_queue_order(worker, goes_first, free_slots)
+                && self.respects_backoff(worker));
         if may_start { Ok(()) } else { Err(Wait::Slot) }
     }
 
@@ -179,7 +181,7 @@ impl Rules<'_> {
     fn respects_queue_order(&self, worker: &Worker, goes_first: bool, free_slots: u32) -> bool {
         let is_last_slot = free_slots == 1;
 
-        match self.position_at(worker) {
+        match self.position {
             Position::First => true,
             Position::Behind | Position::Waiting { .. } => {
                 // Requests that wait for headroom will need a slot too. Only warm and cheap requests go before them.
@@ -198,29 +200,16 @@ impl Rules<'_> {
         }
     }
 
-    /// A failing worker must not drain the queue.
+    /// A failing worker must not drain the queue, nor attract the new requests because it looks idle.
     fn respects_backoff(&self, worker: &Worker) -> bool {
-        let tenant = self.selection.request.tenant.id;
-        self.position_at(worker) == Position::First
-            || self.backoffs.allows(tenant, worker, self.context.now_us)
-    }
-
-    /// Returns the request's position among those that wait for a worker.
-    ///
-    /// Queued requests wait for healthy workers, so a request in panic mode usually overtakes nobody. But an ejection
-    /// applies to one gateway or tenant, and the others may be waiting for that worker (I16, I19).
-    fn position_at(&self, worker: &Worker) -> Position {
-        if !self.selection.workers.needs.ignores_health {
-            return self.position;
+        let tenant = self.selection.request.tenant;
+        let now_us = self.context.now_us;
+        if self.position != Position::First {
+            return worker.takes_queued_requests(tenant.id, now_us);
         }
 
-        // A request does not wait for a dead worker, so yielding there would fail it (I11).
-        let is_only_ejected = !worker.health().is_down() && !worker.health().is_stalled();
-        if is_only_ejected && self.queue.can_use(worker.id_hash()) {
-            self.position
-        } else {
-            Position::First
-        }
+        !worker.breaker.diverts_arrivals(Scope::of(tenant), now_us)
+            || !self.context.router.config.load().eject_outliers
     }
 
     /// Returns the groups of queued requests that wait for a worker, at any gateway.
@@ -245,7 +234,7 @@ impl Rules<'_> {
         let mut groups = self.queue.all().groups(None).take(GROUPS_MAX);
 
         self.position == Position::Behind
-            && !workers.needs.ignores_health
+            && !workers.is_in_panic()
             && groups.any(|(group, _)| {
                 !group.needs_headroom
                     && group.target.context_tokens == 0
@@ -260,8 +249,7 @@ impl Rules<'_> {
     /// Returns which concurrency limits apply to the request.
     pub(super) fn slot_class(&self, footprint: Footprint) -> SlotClass {
         // The tenant limits follow the metrics, which are out of date for an unhealthy worker.
-        if (!self.selection.request.tenant.has_competitors() && !self.is_shedding)
-            || self.selection.workers.needs.ignores_health
+        if !self.selection.request.tenant.has_competitors() || self.selection.workers.is_in_panic()
         {
             return SlotClass::SingleTenant;
         }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Waker;
 
+use covey_prompt::Tenant;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::context::Context;
@@ -88,15 +89,44 @@ impl Schedulers {
         has_backlog
     }
 
-    /// Rejects one request from the longest tenant queue in any pool, for a tenant that has `held` requests in flight.
-    pub(crate) fn push_out(&self, router: &Router, held: usize) -> bool {
+    /// Rejects one request from the longest queue that an API key has in any pool, to make room for a tenant's request
+    /// for `pool`. Returns `false` if no queue is clearly longer than that tenant's.
+    pub(crate) fn push_out(&self, router: &Router, pool: Option<&Pool>, tenant: Tenant) -> bool {
+        let own = pool.and_then(|pool| self.find(pool));
+        let held = own
+            .as_ref()
+            .map_or(0, |own| own.lock().queue.own().key_len(tenant.id));
+
         let fullest = self
             .all()
             .into_iter()
-            .max_by_key(|scheduler| scheduler.lock().queue.longest_tenant_queue());
-        fullest.is_some_and(|scheduler| {
-            scheduler.handle(router, |scheduler, _| scheduler.on_overflow(held))
+            .max_by_key(|scheduler| scheduler.lock().queue.longest_key_queue());
+        if fullest.is_some_and(|fullest| {
+            fullest.handle(router, |scheduler, _| scheduler.on_overflow(held))
+        }) {
+            return true;
+        }
+        own.is_some_and(|own| {
+            own.handle(router, |scheduler, _| {
+                scheduler.on_overflow_within_key(tenant)
+            })
         })
+    }
+
+    pub(crate) fn queue_lengths(&self, tenant: Tenant) -> QueueLengths {
+        let mut lengths = QueueLengths::default();
+        for scheduler in self.all() {
+            let scheduler = scheduler.lock();
+            let queue = scheduler.queue.own();
+
+            lengths.total += queue.len();
+            lengths.of_tenant += if tenant.share_id() == tenant.id {
+                queue.key_len(tenant.id)
+            } else {
+                queue.tenant_len(tenant.share_id())
+            };
+        }
+        lengths
     }
 
     pub(crate) fn close(&self, router: &Router) {
@@ -104,6 +134,15 @@ impl Schedulers {
             scheduler.handle(router, |scheduler, _| scheduler.on_close());
         }
     }
+}
+
+/// The requests that are queued at one gateway.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct QueueLengths {
+    /// The requests of all tenants.
+    pub total: usize,
+    /// The requests of one API key. If the gateway has no other key, named tenants are counted separately.
+    pub of_tenant: usize,
 }
 
 /// A reference to one pool's scheduler.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use covey_prompt::Request;
 
+use super::queue::Ticket;
 use crate::random::mix;
 use crate::scoring::{Attempt, Wait};
 use crate::workers::{Role, WorkerNo};
@@ -42,7 +43,21 @@ pub(crate) struct Place {
     pub(crate) deadline_us: Option<u64>,
 }
 
+impl Place {
+    /// Returns the place of a cross-check, which takes the next free slot.
+    pub(crate) const fn of_cross_check(deadline_us: u64) -> Self {
+        Self {
+            since: Some(Ticket::FRONT),
+            deadline_us: Some(deadline_us),
+        }
+    }
+}
+
 impl Submission {
+    pub(super) fn is_cross_check(&self) -> bool {
+        self.place.since == Some(Ticket::FRONT)
+    }
+
     pub(super) fn model(&self) -> Option<&str> {
         self.request
             .model

@@ -17,7 +17,7 @@ use crate::prediction::CheckState;
 use crate::request::Rejection;
 use crate::tuning::Tuning;
 use crate::workers::{
-    FleetSnapshot, Ineligible, Model, Needs, Pool, Role, Worker, WorkerNo, eligibility,
+    FleetSnapshot, Ineligible, Model, Needs, Pool, Role, Tolerance, Worker, WorkerNo, eligibility,
 };
 
 /// Time after which the measured speed of an idle worker is ignored.
@@ -107,7 +107,7 @@ impl<'a> Candidates<'a> {
             tried: attempt.tried,
             is_administrative: request.work == Work::Administration,
             tenant: request.tenant.id,
-            ignores_health: false,
+            tolerance: Tolerance::Healthy,
             now_us: moment.now_us,
             random: moment.random,
         }
@@ -128,29 +128,36 @@ impl<'a> Candidates<'a> {
         self.checks().any(|check| check.is_ok())
     }
 
+    /// Returns whether a healthy worker has already answered the request. That shows that the health checks work, and its
+    /// error response is better than that of a dead worker.
+    fn has_healthy_answer(&self, attempt: &Attempt<'_>) -> bool {
+        let mut tried = self.fleet.resolve(attempt.tried);
+        attempt.context_tokens_min > 0
+            || tried.any(|worker| self.check(worker) == Err(Ineligible::Excluded))
+    }
+
+    /// Returns whether no worker passes its health checks, so that even workers that are down are eligible.
+    pub(crate) fn is_in_panic(&self) -> bool {
+        self.needs.tolerance == Tolerance::Panic
+    }
+
     /// Relaxes the needs until a worker is eligible: first its health, then an estimated length down to
-    /// `context_tokens_min`. After status 400, health is not relaxed: the request may be invalid, and
-    /// that response is better than a request that hangs.
+    /// `context_tokens_min`.
     pub(crate) fn relaxed(
         mut self,
         context_tokens_min: u64,
-        may_ignore_health: bool,
+        attempt: &Attempt<'_>,
     ) -> Result<Self, Rejection> {
         loop {
-            self.needs.ignores_health = false;
-            if self.any() {
-                return Ok(self);
-            }
+            for tolerance in [Tolerance::Healthy, Tolerance::Alive, Tolerance::Panic] {
+                if tolerance == Tolerance::Panic && self.has_healthy_answer(attempt) {
+                    break;
+                }
 
-            // A healthy worker that has failed this request shows that the health checks work.
-            // It is no alternative for a request that only one worker can answer.
-            let has_healthy = self.needs.only.is_none()
-                && self
-                    .checks()
-                    .any(|check| check == Err(Ineligible::Excluded));
-            self.needs.ignores_health = may_ignore_health && !has_healthy;
-            if self.needs.ignores_health && self.any() {
-                return Ok(self);
+                self.needs.tolerance = tolerance;
+                if self.any() {
+                    return Ok(self);
+                }
             }
 
             let workers = self.fleet.resolve(self.model.workers());
@@ -167,7 +174,7 @@ impl<'a> Candidates<'a> {
 
     /// Returns a rejection that counts the workers by the reason why they are ineligible.
     pub(crate) fn rejection(mut self) -> Rejection {
-        self.needs.ignores_health = false;
+        self.needs.tolerance = Tolerance::Healthy;
         let mut reasons = BTreeMap::new();
         for reason in self.checks().filter_map(Result::err) {
             *reasons.entry(reason).or_default() += 1;

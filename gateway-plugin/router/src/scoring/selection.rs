@@ -88,11 +88,8 @@ impl Comparison<'_> {
                 in_grace(router, request, lookups.deepest_placed(), self.index);
         }
 
-        let may_ignore_health = attempt.context_tokens_min == 0;
-        let mut workers = workers.relaxed(
-            prompt_tokens.max(attempt.context_tokens_min),
-            may_ignore_health,
-        )?;
+        let mut workers =
+            workers.relaxed(prompt_tokens.max(attempt.context_tokens_min), attempt)?;
         if let Ok(lookups) = &mut looked_up {
             lookups.find_holders(|worker| workers.is_eligible(worker), self.moment.random);
             workers.keyspace = Some(request.prompt.key.keyspace());

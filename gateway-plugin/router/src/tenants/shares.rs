@@ -18,6 +18,19 @@ pub struct Limit {
     pub is_multi_tenant: bool,
 }
 
+impl Limit {
+    /// Returns whether a tenant may hold the amount `held`, if all tenants together then hold `total`.
+    #[must_use]
+    pub const fn allows(self, held: u64, total: u64) -> bool {
+        let Some(free) = self.amount.checked_sub(total) else {
+            return false;
+        };
+
+        // Allow one extra unit, so that a resource with a capacity of 1 is usable.
+        !self.is_multi_tenant || held.saturating_sub(1) <= free
+    }
+}
+
 /// Tracks how much of one resource each tenant holds.
 #[derive(Debug, Default)]
 pub struct Shares {
@@ -41,19 +54,18 @@ impl Shares {
             return true;
         }
 
-        let Some(free) = limit.amount.checked_sub(self.total.saturating_add(amount)) else {
-            return false;
-        };
-
-        let held = self.by_tenant.get(&tenant).copied().unwrap_or_default() + amount;
-        // Allow one extra unit, so that a resource with a capacity of 1 is usable.
-        if limit.is_multi_tenant && held - 1 > free {
-            return false;
+        let held = self.held_by(tenant).saturating_add(amount);
+        let is_allowed = limit.allows(held, self.total.saturating_add(amount));
+        if is_allowed {
+            self.add(tenant, amount);
         }
+        is_allowed
+    }
 
-        self.by_tenant.insert(tenant, held);
+    /// Acquires a positive `amount` for a tenant, regardless of any limit.
+    pub fn add(&mut self, tenant: u64, amount: u64) {
+        *self.by_tenant.entry(tenant).or_default() += amount;
         self.total += amount;
-        true
     }
 
     /// Returns the amount that a tenant holds.

@@ -27,6 +27,10 @@ struct Agents {
 impl Agents {
     /// Starts conversations, and continues them until the router knows that they return.
     fn new(count: u32, capacity_tokens: Option<u64>) -> Self {
+        Self::with_own_tokens(1_000, count, capacity_tokens)
+    }
+
+    fn with_own_tokens(own_tokens: u32, count: u32, capacity_tokens: Option<u64>) -> Self {
         let mut rig = Rig::new(Config {
             queue_timeout: Duration::from_secs(20),
             ..config(&["a"])
@@ -42,10 +46,7 @@ impl Agents {
             capacity_tokens,
         );
         rig.pump();
-        let mut agents = Self {
-            rig,
-            own_tokens: 1_000,
-        };
+        let mut agents = Self { rig, own_tokens };
         (0..8).for_each(|_| agents.converse(count));
         agents
     }
@@ -126,19 +127,52 @@ fn nothing_waits_if_there_is_room_or_the_size_is_unknown_or_admission_is_off() {
 }
 
 #[test]
-fn with_endless_conversations_some_requests_get_a_turn_and_the_rest_is_rejected() {
-    let mut agents = Agents::new(12, Some(17_500));
-    let (mut waiting, mut results): (Vec<_>, Vec<_>) =
-        ((50..99).map(|it| agents.send(it)).collect(), Vec::new());
-    for _ in 0..36 {
-        waiting.retain_mut(|it| poll(it).map(|result| results.push(result.err())).is_none());
+fn a_short_timeout_keeps_protecting_the_cache_but_does_not_starve_new_conversations() {
+    let mut agents = Agents::with_own_tokens(10_000, 12, Some(138_000));
+    let started_us = agents.rig.router.clock().now_us();
+
+    let mut waiting = Vec::new();
+    let mut results = Vec::new();
+    while !results.contains(&None) {
+        assert!(results.len() < 300, "no new conversation has started");
+        let conversation = 100 + (waiting.len() + results.len()) as u32;
+        let mut request = Request::hashed(turn(4_000, conversation, 10_000));
+        request.prompt.is_first_turn = true;
+        waiting.push(agents.rig.router.dispatch(request));
+
+        waiting.retain_mut(|dispatch| {
+            poll(dispatch)
+                .map(|result| results.push(result.err()))
+                .is_none()
+        });
+
         agents.converse(12);
     }
-    assert!(waiting.is_empty());
-    assert_eq!(
-        (&results[0], &results[48]),
-        (&None, &Some(Rejection::QueueTimeout))
-    );
+
+    assert_eq!(results[0], Some(Rejection::QueueTimeout));
+    assert_eq!(agents.rig.router.clock().since(started_us).as_secs(), 150);
+}
+
+#[test]
+fn an_evicted_conversation_stops_waiting_for_headroom_before_the_timeout() {
+    let mut agents = Agents::with_own_tokens(10_000, 12, Some(136_000));
+    // The second of these conversations evicts the first.
+    for conversation in [50, 51] {
+        agents
+            .rig
+            .route(&turn(4_000, conversation, 10_000))
+            .finish(End::Completed);
+        agents.converse(12);
+    }
+
+    let mut returning = agents.send(50);
+    let lease = loop {
+        match poll(&mut returning) {
+            Some(result) => break result.expect("a started conversation should not be rejected"),
+            None => agents.converse(12),
+        }
+    };
+    assert_eq!(lease.decision().waited.as_secs(), 10);
 }
 
 #[test]

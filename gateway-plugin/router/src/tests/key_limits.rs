@@ -317,10 +317,10 @@ fn a_failed_kv_transfer_uses_no_token_quota() {
         else {
             panic!("no worker")
         };
-        lease.fail(Failure::Transfer {
+        lease.finish(End::Failed(Failure::Transfer {
             is_prefill_at_fault: true,
             may_have_started: false,
-        });
+        }));
     }
 }
 

@@ -43,7 +43,7 @@ fn a_request_that_ends_before_the_first_token_leaves_no_load() {
     for end in [
         None,
         Some(End::Aborted),
-        Some(End::Failed),
+        Some(End::Failed(Failure::Broken)),
         Some(End::Completed),
     ] {
         let rig = Rig::with_workers(Policy::CacheAware, &["a"]);
@@ -80,7 +80,7 @@ proptest! {
                 match what {
                     2 => open[at].responded(200),
                     3 => open.swap_remove(at).finish(End::Completed),
-                    4 => open.swap_remove(at).finish(End::Failed),
+                    4 => open.swap_remove(at).finish(End::Failed(Failure::Broken)),
                     5 => open[at].first_token(),
                     _ => drop(open.swap_remove(at)),
                 }

@@ -76,9 +76,9 @@ fn another_gateway_finds_the_worker_before_the_placement() {
 fn a_pending_prompt_ends_with_a_rejection_after_its_placement_or_long_after_an_abort() {
     type Ending = fn(Lease);
     let endings: [(Ending, u64); 6] = [
-        (|lease| lease.fail(Failure::Unreachable), 0),
+        (|lease| lease.finish(End::Failed(Failure::Unreachable)), 0),
         (|mut lease| lease.responded(400), 0),
-        (|lease| lease.finish(End::Failed), 0),
+        (|lease| lease.finish(End::Failed(Failure::Broken)), 0),
         (|lease| lease.finish(End::Completed), 1_000),
         (|mut lease| lease.first_token(), 1_000),
         (drop, 30_000),

@@ -55,12 +55,12 @@ fn a_stream_is_placed_at_its_first_token_and_never_without_one() {
     let error = r#"data: {"error":{"message":"out of memory"}}"#;
     let token = r#"data: {"choices":[{"index":0,"text":"Hi"}]}"#;
     let cases: [(&[&str], End, usize); 7] = [
-        (&[], End::Failed, 0),
+        (&[], End::Failed(Failure::Broken), 0),
         (&[": ping"], End::Aborted, 0),
         (&[": ping", "data: [DONE]"], End::Completed, 0),
         (&[error, "data: [DONE]"], End::Completed, 0),
-        (&[role, error], End::Failed, 0),
-        (&[role, token, error], End::Failed, 1),
+        (&[role, error], End::Failed(Failure::Broken), 0),
+        (&[role, token, error], End::Failed(Failure::Broken), 1),
         (&[role, token, token], End::Completed, 2),
     ];
     for (events, end, placements) in cases {

@@ -20,16 +20,16 @@ fn serving(workers: &[(&str, &str)]) -> Config {
 }
 
 /// Returns a streaming request with a prompt of about `tokens` tokens.
-fn request(router: &Router, model: &str, tokens: usize) -> Request {
+pub(super) fn request(router: &Router, model: &str, tokens: usize) -> Request {
     let body = json!({"model": model, "prompt": "word".repeat(tokens), "stream": true});
     router.read(Some(Api::Completions), body.to_string().as_bytes())
 }
 
-fn poll(dispatch: &mut Dispatch) -> Poll<Result<Lease, Rejection>> {
+pub(super) fn poll(dispatch: &mut Dispatch) -> Poll<Result<Lease, Rejection>> {
     dispatch.poll_lease(&mut Context::from_waker(Waker::noop()))
 }
 
-fn now(dispatch: &mut Dispatch) -> Result<Lease, Rejection> {
+pub(super) fn now(dispatch: &mut Dispatch) -> Result<Lease, Rejection> {
     let Poll::Ready(result) = poll(dispatch) else {
         panic!("the request waits")
     };
@@ -52,20 +52,20 @@ fn reached(router: &Arc<Router>, model: &str, tokens: usize) -> String {
     names.into_iter().collect()
 }
 
-fn lease_at(router: &Arc<Router>, model: &str, name: &str) -> Lease {
+pub(super) fn lease_at(router: &Arc<Router>, model: &str, name: &str) -> Lease {
     let mut dispatch = router.dispatch(request(router, model, 10));
     dispatch
         .redirected(worker(router, name).id())
         .expect("the worker is eligible")
 }
 
-fn report(router: &Router, name: &str, report: &Report) {
+pub(super) fn report(router: &Router, name: &str, report: &Report) {
     router
         .probes()
         .record_report(&worker(router, name), report, &Incarnation::unknown());
 }
 
-fn advance(router: &Router, now_us: &AtomicU64, ms: u64) {
+pub(super) fn advance(router: &Router, now_us: &AtomicU64, ms: u64) {
     now_us.fetch_add(ms * 1_000, Ordering::Relaxed);
     router.tick();
 }
@@ -256,41 +256,16 @@ fn a_request_that_a_short_context_rejects_goes_to_a_longer_one() {
 }
 
 #[test]
-fn at_most_half_of_each_pool_is_ejected() {
-    let (router, _) = on_a_clock(serving(&[
-        ("a", "m"),
-        ("b", "m"),
-        ("c", "n"),
-        ("d", "n"),
-        ("e", "n"),
-        ("f", "n"),
-    ]));
-    let fail = |model, name| (0..3).for_each(|_| lease_at(&router, model, name).responded(500));
-    fail("n", "c");
-    fail("m", "a");
-    assert_eq!(
-        [reached(&router, "m", 10), reached(&router, "n", 10)],
-        ["b", "def"]
-    );
-    // Half of all workers fail now, but all of this pool.
-    fail("m", "b");
-    assert_eq!(router.eligibility(&worker(&router, "a")), Ok(()));
-    assert_eq!(
-        [reached(&router, "m", 10), reached(&router, "n", 10)],
-        ["ab", "def"]
-    );
-}
-
-#[test]
 fn failures_within_streams_eject_a_worker() {
-    let breaks: fn(Lease) = |lease| lease.finish(End::Failed);
+    let breaks: fn(Lease) = |lease| lease.finish(End::Failed(Failure::Broken));
     let reports_an_error: fn(Lease) = |mut lease| {
         lease.read(b"data: {\"error\":{\"message\":\"the engine is dead\",\"code\":500}}\n\ndata: [DONE]\n\n", true);
         lease.finish(End::Completed);
     };
     for (end, workers) in [(breaks, "b"), (reports_an_error, "b"), (drop, "ab")] {
         let (router, now_us) = on_a_clock(config(&["a", "b"]));
-        for _ in 0..3 {
+        (0..64).for_each(|_| lease_at(&router, "m", "b").finish(End::Completed));
+        for _ in 0..9 {
             let mut lease = lease_at(&router, "m", "a");
             lease.responded(200);
             lease.read(
@@ -324,7 +299,7 @@ fn fill(router: &Arc<Router>) -> Vec<Lease> {
 #[test]
 fn a_full_pool_does_not_delay_another_one() {
     let (router, _) = on_a_clock(Config {
-        waiting_max: 4,
+        waiting_max: 2,
         ..serving(&[("a", "m"), ("b", "n")])
     });
     let mut running = fill(&router);
@@ -334,7 +309,7 @@ fn a_full_pool_does_not_delay_another_one() {
     assert_eq!(
         now(&mut dispatch("m")).err(),
         Some(Rejection::QueueFull),
-        "a pool can use half of the places"
+        "a pool can use all of its places"
     );
     assert_eq!(
         now(&mut dispatch("n")).expect("it is idle").worker().id(),
@@ -357,30 +332,33 @@ fn a_full_pool_does_not_delay_another_one() {
     assert_eq!(waiting(), [0, 0]);
 }
 
-/// I14: each key leaves as many places free as it takes.
 #[test]
-fn a_key_that_floods_a_full_pool_leaves_places_for_another_one() {
-    let (router, _) = on_a_clock(Config {
-        waiting_max: 8,
-        ..serving(&[("a", "m")])
-    });
-    let _running = fill(&router);
-    let flood = |tenant| {
-        let waiting = (0..8).filter_map(|_| {
-            let mut request = request(&router, "m", 10);
-            request.tenant = covey_prompt::Tenant::new(tenant);
-            let mut dispatch = router.dispatch(request);
-            poll(&mut dispatch).is_pending().then_some(dispatch)
+fn a_tenant_may_fill_the_queue_but_cannot_keep_another_one_out() {
+    let proxy = Tenant::new(1);
+    for tenants in [
+        [1, 2].map(Tenant::new),
+        ["x", "y"].map(|name| proxy.named(name)),
+    ] {
+        let (router, _) = on_a_clock(Config {
+            waiting_max: 8,
+            ..serving(&[("a", "m"), ("b", "n")])
         });
-        waiting.collect::<Vec<_>>()
-    };
-    let mut first = flood(1);
-    let second = flood(2);
+        let _running = fill(&router);
+        let [mut first, second] = tenants.map(|tenant| {
+            let waiting = (0..9).filter_map(|_| {
+                let mut request = request(&router, "m", 10);
+                request.tenant = tenant;
+                let mut dispatch = router.dispatch(request);
+                poll(&mut dispatch).is_pending().then_some(dispatch)
+            });
+            waiting.collect::<Vec<_>>()
+        });
 
-    // The second tenant takes two free places, and a third from the first tenant's newest request.
-    assert_eq!((first.len(), second.len()), (4, 3));
-    assert_eq!(now(&mut first[3]).err(), Some(Rejection::QueueFull));
-    assert!(poll(&mut first[2]).is_pending());
+        // The second tenant takes the places of the first tenant's newest requests, until both have the same number.
+        assert_eq!((first.len(), second.len()), (8, 4));
+        assert_eq!(now(&mut first[4]).err(), Some(Rejection::QueueFull));
+        assert!(poll(&mut first[3]).is_pending());
+    }
 }
 
 /// Returns settings with which requests wait ten seconds for the model `cold`.
@@ -389,7 +367,7 @@ fn scaled_to_zero(workers: &[(&str, &str)]) -> Config {
     Config {
         expected_models: vec![model("cold")],
         cold_start_timeout,
-        waiting_max: 4,
+        waiting_max: 2,
         ..serving(workers)
     }
 }
@@ -525,7 +503,7 @@ fn a_request_keeps_its_place_in_a_full_queue() {
 }
 
 #[test]
-fn a_request_that_would_wait_too_long_is_rejected_at_once() {
+fn a_long_expected_wait_rejects_no_request() {
     let (router, now_us) = on_a_clock(Config {
         queue_timeout: Duration::from_secs(20),
         ..serving(&[("a", "m")])
@@ -543,62 +521,11 @@ fn a_request_that_would_wait_too_long_is_rejected_at_once() {
         running.pop();
         running.push(now(&mut next).expect("the free slot"));
     }
+    assert_eq!(waiting[0].expected_wait(), Some(Duration::from_secs(2)));
+
     let later: Vec<_> = (0..30).map(|_| join()).collect();
-    assert_eq!(later.iter().filter(|it| it.1).count(), 21 - waiting.len());
-    assert_eq!(later[29].0.expected_wait(), Some(Duration::from_secs(21)));
-}
-
-/// Sends a request of the key 7 that breaks the worker `a`, and then the other one unless `is_served`.
-fn break_first(router: &Arc<Router>, tokens: usize, is_served: bool) {
-    let attempts = |_| {
-        let mut request = request(router, "m", tokens);
-        request.tenant = covey_prompt::Tenant::new(7);
-        let mut dispatch = router.dispatch(request);
-        let first = now(&mut dispatch).expect("a worker");
-        (first.worker().id() == &id("a")).then_some((dispatch, first))
-    };
-    let (mut dispatch, first) = (0..100).find_map(attempts).expect("`a` is eligible");
-    assert!(dispatch.retry(first, Failure::Broken));
-    let mut second = now(&mut dispatch).expect("another worker");
-    if is_served {
-        second.first_token();
-        second.finish(End::Completed);
-    } else {
-        assert!(!dispatch.retry(second, Failure::Status(500)) && dispatch.forbids_client_retry());
-    }
-}
-
-#[test]
-fn the_second_attempt_tells_whether_the_worker_or_the_request_is_at_fault() {
-    let in_turn = || {
-        let policy = Policy::RoundRobin;
-        on_a_clock(Config {
-            policy,
-            ..serving(&[
-                ("a", "m"),
-                ("b", "m"),
-                ("c", "m"),
-                ("d", "m"),
-                ("e", "m"),
-                ("f", "m"),
-            ])
-        })
-        .0
-    };
-    let router = in_turn();
-    (0..9).for_each(|_| break_first(&router, 200, false));
-    assert_eq!(
-        reached(&router, "m", 10),
-        "abcdef",
-        "one request counts once"
-    );
-    // Three failures eject a worker, and only for their key. Those that another worker confirms count twice.
-    for (failures, is_served, admits) in [(2, false, true), (3, false, false), (2, true, false)] {
-        let router = in_turn();
-        (1..=failures).for_each(|nth| break_first(&router, 200 * nth, is_served));
-        let ejection = &worker(&router, "a").ejection;
-        assert_eq!([7, 8].map(|key| ejection.admits(key, 1, 0)), [admits, true]);
-    }
+    assert!(later.iter().all(|(_, is_waiting)| *is_waiting));
+    assert_eq!(later[29].0.expected_wait(), Some(Duration::from_secs(20)));
 }
 
 #[test]

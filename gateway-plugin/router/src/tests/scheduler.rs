@@ -5,7 +5,7 @@ use std::task::{Context, Poll, Waker};
 use covey_prompt::Subset;
 
 use super::*;
-use crate::workers::ALL_CLIENTS;
+use crate::workers::Scope;
 
 /// The concurrency limit of a worker with one slot.
 const LIMIT: usize = 3;
@@ -205,7 +205,12 @@ fn two_gateways_with_one_worker() -> (gateways::Gateways, [Arc<Router>; 2]) {
 }
 
 #[test]
-fn a_request_in_panic_mode_overtakes_only_requests_that_cannot_use_the_worker() {
+fn an_ejection_does_not_change_the_order_of_the_queue() {
+    let eject = |worker: &Worker| {
+        worker.breaker.on_stall(0);
+        worker.breaker.eject(Scope::AllTenants);
+    };
+
     for is_ejected_at_peer in [false, true] {
         let (mut gateways, [local, peer]) = two_gateways_with_one_worker();
 
@@ -215,20 +220,19 @@ fn a_request_in_panic_mode_overtakes_only_requests_that_cannot_use_the_worker() 
         let mut earlier = submit(&peer, b"x");
         assert!(poll(&mut earlier).is_none());
 
-        ejected.ejection.eject(ALL_CLIENTS, 0);
+        eject(&ejected);
         if is_ejected_at_peer {
-            worker(&peer, "w0").ejection.eject(ALL_CLIENTS, 0);
+            eject(&worker(&peer, "w0"));
         }
         (0..5).for_each(|_| gateways.wait_ms(20));
 
         drop(slot);
         let mut later = submit(&local, b"y");
-        let lease = poll(&mut later);
-        assert_eq!(lease.is_some(), is_ejected_at_peer);
+        assert!(poll(&mut later).is_none());
 
         gateways.announce_load(0, &ejected);
         gateways.wait_ms(20);
-        assert_eq!(poll(&mut earlier).is_some(), !is_ejected_at_peer);
+        assert!(poll(&mut earlier).is_some());
     }
 }
 

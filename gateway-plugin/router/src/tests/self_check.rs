@@ -368,7 +368,7 @@ fn a_feed_that_has_stopped_does_not_overrule_placements() {
     let at_a = Lease::immediate(&fleet.rig.router, &request, None, &attempt, Limits::Ignored)
         .expect("eligible");
     assert!(!at_a.decision().prediction.events_overrule);
-    at_a.finish(End::Failed);
+    at_a.finish(End::Failed(Failure::Broken));
     assert!(fleet.converse(4, 2).iter().all(|served| served.cached > 0));
     assert_eq!(fleet.state(), CheckState::Failed(Mismatch::Events));
 }

@@ -3,6 +3,7 @@
 use covey_crdt::change::WorkerView;
 use covey_prompt::Subset;
 
+use super::breaker::Scope;
 use super::drain::Drain;
 use super::spec::Role;
 use super::worker::{Worker, WorkerNo};
@@ -29,13 +30,23 @@ pub(crate) struct Needs<'a> {
     pub(crate) is_administrative: bool,
     /// The tenant's ID. A worker can be ejected for one tenant only.
     pub(crate) tenant: u64,
-    /// Whether unhealthy workers are eligible, because no worker is healthy. Health checks can be wrong. Envoy calls
-    /// this [panic
-    /// mode](https://www.envoyproxy.io/docs/envoy/latest/intro/arch_overview/upstream/load_balancing/panic_threshold).
-    pub(crate) ignores_health: bool,
+    pub(crate) tolerance: Tolerance,
     pub(crate) now_us: u64,
     /// A random number per request, which decides whether it is in the share of traffic that a readmitted worker gets.
     pub(crate) random: u64,
+}
+
+/// Which unhealthy workers a request accepts. Each level applies only if the previous one leaves no worker.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Tolerance {
+    #[default]
+    Healthy,
+    /// Also stalled and ejected workers. They pass their health checks, so the request may wait for them (I20).
+    Alive,
+    /// Also workers that are down, because health checks can be wrong. The request does not wait for them. Envoy calls
+    /// this [panic
+    /// mode](https://www.envoyproxy.io/docs/envoy/latest/intro/arch_overview/upstream/load_balancing/panic_threshold).
+    Panic,
 }
 
 /// Why a worker cannot get a request. The names appear in logs and in `covey status`.
@@ -107,7 +118,7 @@ pub(crate) fn eligibility(
     if needs.context_tokens > worker.context_tokens() {
         return Err(Ineligible::ContextTooShort);
     }
-    if !needs.ignores_health {
+    if needs.tolerance != Tolerance::Panic {
         check_health(worker, needs)?;
     }
 
@@ -131,12 +142,18 @@ fn check_health(worker: &Worker, needs: &Needs<'_>) -> Result<(), Ineligible> {
     if worker.health().is_down() {
         return Err(Ineligible::Down);
     }
+    if needs.tolerance == Tolerance::Alive {
+        return Ok(());
+    }
     if worker.health().is_stalled() {
         return Err(Ineligible::Stalled);
     }
 
     let random = needs.random ^ worker.id_hash();
-    if !worker.ejection.admits(needs.tenant, needs.now_us, random) {
+    if !worker
+        .breaker
+        .admits(Scope::Tenant(needs.tenant), needs.now_us, random)
+    {
         return Err(Ineligible::Ejected);
     }
     Ok(())

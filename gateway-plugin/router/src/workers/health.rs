@@ -1,7 +1,7 @@
 //! [`Health`] tracks whether a worker is up, asleep or stalled, based on health checks, metrics and responses.
 //!
 //! Health is local: if this gateway cannot reach a worker, only this gateway stops using it. Failed requests are
-//! counted in [`super::ejection`], and [`super::eligibility()`] decides how both affect routing.
+//! counted in [`super::breaker`], and [`super::eligibility()`] decides how both affect routing.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 

@@ -4,28 +4,27 @@
 //!   A worker is *listed* if it is in this gateway's configuration. Other workers are known only through the mesh.
 //! - A [`Pool`] consists of the workers that serve one base model. [`Models`] maps the model, alias or adapter name in
 //!   a request to its pool.
-//! - `eligibility` decides whether a worker can get a request. It considers active health checks ([`Health`]), outlier
-//!   detection (`ejection`, `success_rate`) and an operator's [`Drain`].
+//! - `eligibility` decides whether a worker can get a request. It considers active health checks ([`Health`]), the
+//!   circuit breaker (`breaker`, `outliers`) and an operator's [`Drain`].
 //!
 //! Requests read an immutable [`FleetSnapshot`] without locking, and changes publish a modified copy. A [`WorkerNo`] is
 //! reused once nothing refers to its worker, which keeps tables and bitsets small (I9).
 
+mod breaker;
 mod description;
 mod drain;
-mod ejection;
 mod eligibility;
 mod health;
 mod models;
+mod outliers;
 mod pool;
 mod snapshot;
 mod spec;
-mod success_rate;
 mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
 use covey_crdt::change::FeedView;
@@ -35,18 +34,18 @@ use covey_crdt::table::Table;
 use parking_lot::Mutex;
 use tracing::{info, warn};
 
+pub(crate) use self::breaker::{Alternatives, Sample, Scope};
 pub use self::description::Description;
 pub use self::drain::{DRAINED, Drain};
-pub(crate) use self::ejection::ALL_CLIENTS;
 pub use self::eligibility::Ineligible;
-pub(crate) use self::eligibility::{Needs, eligibility};
+pub(crate) use self::eligibility::{Needs, Tolerance, eligibility};
 pub(crate) use self::health::Transition;
 pub use self::health::{Check, Health};
 pub use self::models::{Model, Models};
+pub(crate) use self::outliers::Outliers;
 pub use self::pool::Pool;
 pub use self::snapshot::FleetSnapshot;
 pub use self::spec::{InvalidWorker, Role, WorkerSpec, is_localhost};
-pub use self::success_rate::Defect;
 pub use self::worker::{Worker, WorkerNo};
 use crate::config::Config;
 pub use crate::engine::ModelCard;
@@ -242,34 +241,6 @@ impl Fleet {
         } else {
             info!(%model, worker = %id, block_tokens, "block size learned from events");
         }
-    }
-
-    /// Ejects a worker and returns for how long. `scope` is a tenant's ID, or stands for all tenants.
-    ///
-    /// If more than half of the pool is failing, readmits all its workers instead and returns `None`.
-    pub(crate) fn eject(
-        &self,
-        worker: &Worker,
-        pool: &Pool,
-        scope: u64,
-        now_us: u64,
-    ) -> Option<Duration> {
-        let fleet = self.peek();
-        let failing = fleet
-            .resolve(pool.workers())
-            .filter(|other| other.no() == worker.no() || other.ejection.is_failing(scope, now_us))
-            .count();
-
-        if 2 * failing > pool.workers().len() {
-            // The requests are at fault, or there is no better worker. Envoy has the same limit:
-            // https://www.envoyproxy.io/docs/envoy/latest/intro/arch_overview/upstream/outlier
-            for member in fleet.resolve(pool.workers()) {
-                member.ejection.readmit(scope);
-            }
-            return None;
-        }
-
-        Some(Duration::from_micros(worker.ejection.eject(scope, now_us)))
     }
 
     /// Schedules the worker's pool to be rebuilt by the next [`Self::refresh`].

@@ -14,12 +14,12 @@ use parking_lot::{Mutex, MutexGuard};
 use tracing::{info, warn};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::breaker::{Breaker, Scope};
 use super::description::Description;
-use super::ejection::Ejection;
 use super::health::Health;
 use super::spec::{Role, WorkerSpec};
-use super::success_rate::{Defect, SuccessRate};
 use crate::config::Config;
+use crate::end::End;
 use crate::engine::Report;
 use crate::load::{PrefillRate, WorkerLoad};
 use crate::prediction::{Corrections, Detector, FeedLag, Mismatch, Observation};
@@ -56,8 +56,9 @@ pub struct Worker {
     /// The prefill rate of the worker's pool.
     prefill_rate: ArcSwap<PrefillRate>,
     health: Health,
-    pub(crate) ejection: Ejection,
-    pub(crate) success_rate: SuccessRate,
+    pub(crate) breaker: Breaker,
+    /// Whether the worker has rejected the gateway's own key since its last successful response.
+    pub(crate) rejects_key: AtomicBool,
     pub(crate) load: WorkerLoad,
     pub(crate) feed_lag: FeedLag,
     pub(crate) corrections: Corrections,
@@ -124,8 +125,8 @@ impl Worker {
             device_tokens: AtomicU64::new(u64::MAX),
             prefill_rate: ArcSwap::default(),
             health: Health::default(),
-            ejection: Ejection::default(),
-            success_rate: SuccessRate::default(),
+            breaker: Breaker::default(),
+            rejects_key: AtomicBool::new(false),
             load: WorkerLoad::default(),
             feed_lag: FeedLag::default(),
             corrections: Corrections::new(id_hash),
@@ -265,15 +266,22 @@ impl Worker {
     /// Returns whether the worker has rejected the gateway's credentials since its last successful response.
     #[must_use]
     pub fn rejects_key(&self) -> bool {
-        self.ejection.rejects_key.load(Ordering::Relaxed)
+        self.rejects_key.load(Ordering::Relaxed)
     }
 
-    /// Returns how the worker fails, if it keeps failing requests that other workers serve. `now_us` is on the router's
+    /// Returns how the worker fails, if it keeps failing far more requests than its pool. `now_us` is on the router's
     /// clock.
     #[must_use]
-    pub fn lasting_defect(&self, now_us: u64) -> Option<Defect> {
-        self.success_rate
-            .lasting_defect(self.ejection.was_ejected(), now_us)
+    pub fn lasting_failure(&self, now_us: u64) -> Option<End> {
+        self.breaker.symptom(now_us)
+    }
+
+    /// Returns whether the circuit breaker lets a tenant's queued requests go to the worker.
+    pub(crate) fn takes_queued_requests(&self, tenant: u64, now_us: u64) -> bool {
+        let last_seen_us = self.health.last_seen_us();
+        !self
+            .breaker
+            .holds_queue(Scope::Tenant(tenant), last_seen_us, now_us)
     }
 
     /// Returns the load that this gateway has at the worker.
@@ -291,7 +299,7 @@ impl Worker {
     /// Returns the most requests that all gateways together may send the worker, or `u32::MAX` if there is no limit.
     #[must_use]
     pub fn concurrency_limit(&self) -> u32 {
-        self.load.capacity.lock().limit.get()
+        self.load.capacity.lock().concurrency_limit()
     }
 
     /// Returns the number of this gateway's attempts that hold a reservation at the worker.
@@ -443,8 +451,8 @@ impl Worker {
 
         if !was_listed || old.url != spec.url {
             self.health.reset();
-            self.ejection.reset();
-            self.success_rate.reset();
+            self.breaker.reset(0);
+            self.rejects_key.store(false, Ordering::Relaxed);
             let mut reported = self.reported.lock();
             // Keep the feed's block size: the feed belongs to the ID, and the mesh only reports when it changes.
             *reported = Reported {
@@ -537,7 +545,7 @@ impl Worker {
         if before.is_some() && !is_same_engine {
             // Observations of the previous process do not apply to this one.
             self.detector().forget();
-            self.success_rate.reset();
+            self.breaker.reset(now_us);
             self.corrections.forget();
         }
 

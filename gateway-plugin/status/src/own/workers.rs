@@ -8,8 +8,9 @@ use std::sync::Arc;
 use covey_crdt::id::WorkerId;
 use covey_mesh::input::Problem;
 use covey_router::ENGINE_START_MAX;
+use covey_router::End;
 use covey_router::prediction::Mismatch;
-use covey_router::workers::{Defect, Ineligible, ModelCard, Pool, Worker};
+use covey_router::workers::{Ineligible, ModelCard, Pool, Worker};
 use covey_router::{ANY_MODEL, Router};
 
 use crate::incident_kind::{IncidentKind, problem};
@@ -122,7 +123,7 @@ impl WorkerProblems {
             if matches!(eligibility, Ok(()) | Err(Ineligible::Ejected)) {
                 if worker.rejects_key() {
                     group.unauthorized.push(id.to_string());
-                } else if let Some(defect) = worker.lasting_defect(router.clock().now_us()) {
+                } else if let Some(defect) = worker.lasting_failure(router.clock().now_us()) {
                     group.failing.push(id.to_string());
                     group.defect.get_or_insert(defect);
                 }
@@ -166,7 +167,7 @@ struct GroupHealth {
     /// Workers that keep failing requests that other workers serve.
     failing: Vec<String>,
     /// How the first worker in `failing` fails.
-    defect: Option<Defect>,
+    defect: Option<End>,
     /// Workers that only other gateways can probe.
     blocked: Vec<String>,
     /// Workers whose reported cache hits disagree with the router's predictions.
@@ -196,7 +197,7 @@ impl GroupHealth {
                     IncidentKind::WorkerFailing,
                     model,
                     &self.failing,
-                    &defect.to_string(),
+                    &defect.symptom(),
                 )
             }),
             problem_if_any(IncidentKind::ProbesBlocked, model, &self.blocked),

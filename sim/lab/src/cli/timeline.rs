@@ -284,6 +284,22 @@ fn describe_worker_fault(fault: Fault) -> Option<String> {
             workers_with_verb(worker, count),
             format_ms(for_ms)
         ),
+        Fault::WorkersPaused {
+            worker,
+            count,
+            for_ms,
+        } => format!(
+            "{} paused for {}",
+            workers_with_verb(worker, count),
+            format_ms(for_ms)
+        ),
+        Fault::MemoryShortage {
+            running_max,
+            for_ms,
+        } => format!(
+            "engines crash above {running_max} running requests for {}",
+            format_ms(for_ms)
+        ),
         Fault::Unsubscribe { node, worker } => format!(
             "{} loses its subscription to w{worker}'s KV events",
             node_name(node)

@@ -142,17 +142,74 @@ async fn each_failure_before_the_first_output_is_invisible_in_each_api() {
 }
 
 #[tokio::test]
-async fn a_request_that_breaks_two_workers_reaches_no_third_and_sdks_do_not_retry_it() {
+async fn a_request_that_breaks_two_workers_reaches_no_third_and_its_client_may_retry() {
     let fleet = Fleet::start(&[]).await;
     for (nth, failure) in FAILURES.into_iter().enumerate() {
         let (response, reached) = fleet.send(CHAT, &stream_of(0), failure, 2).await;
         let result = (reached, header(&response, "x-should-retry"));
-        let wanted = if nth < REFUSALS {
-            (3, "")
-        } else {
-            (2, "false")
-        };
+        let wanted = (if nth < REFUSALS { 3 } else { 2 }, "");
         assert_eq!(result, wanted, "{nth}");
+    }
+}
+
+#[tokio::test]
+async fn a_clients_own_retry_reaches_only_one_worker_and_the_log_names_the_request() {
+    let workers = join_all((0..8).map(|_| FakeWorker::start(|_| Vec::new()))).await;
+    let gateway = Process::at(&urls(&workers), &[]).await;
+    let total = || {
+        workers
+            .iter()
+            .flat_map(FakeWorker::requests)
+            .filter(|request| request.path() == CHAT)
+            .count()
+    };
+
+    for (name, count, attempts) in [
+        ("x-stainless-retry-count", "0", 2),
+        ("x-stainless-retry-count", "1", 1),
+        ("x-envoy-attempt-count", "1", 2),
+        ("x-envoy-attempt-count", "2", 1),
+    ] {
+        let before = total();
+        let request = gateway.post(CHAT).json(&stream_of(0));
+        let request = request
+            .header(name, count)
+            .header("x-request-id", "poison-1");
+
+        assert_eq!(status_of(request).await, 502);
+        assert_eq!(total() - before, attempts, "{name}: {count}");
+    }
+
+    let log = gateway.stop().await;
+    let mut warnings = log
+        .lines()
+        .filter(|line| line.contains("failed on two workers"));
+    assert!(warnings.any(|line| line.contains("poison-1")), "{log}");
+}
+
+#[tokio::test]
+async fn an_empty_answer_is_delivered_unchanged_in_each_api() {
+    fn empty(path: &str) -> String {
+        let end = match path {
+            RESPONSES => {
+                json!({"type": "response.completed", "response": {"status": "completed", "output": []}})
+            }
+            MESSAGES => json!({"type": "message_delta", "delta": {"stop_reason": "end_turn"}}),
+            "/generate" => json!({"text": "", "meta_info": {"finish_reason": {"type": "stop"}}}),
+            _ => {
+                json!({"choices": [{"index": 0, "text": "", "delta": {}, "finish_reason": "stop"}]})
+            }
+        };
+        prelude(path, "good") + &event(&end)
+    }
+
+    let fleet = Fleet::start(&[]).await;
+    for (nth, path) in APIS.repeat(8).into_iter().enumerate() {
+        let answer = |path: &str| vec![sse_head(), raw(&empty(path))];
+        let (response, reached) = fleet.send(path, &stream_of(nth), answer, 1).await;
+
+        assert_eq!(reached, 1, "{path}");
+        assert_eq!(response.text().await.expect("a stream"), empty(path));
     }
 }
 
@@ -221,6 +278,12 @@ async fn errors_of_the_client_and_failures_after_output_are_not_repeated() {
 }
 
 /// vLLM with `--shutdown-timeout` keeps its `/health` at 200 after SIGTERM.
+/// Paces a test's requests, because a failing worker gets only occasional trials until it is ejected.
+async fn wait_for_next_trial(sent: usize) {
+    assert!(sent < 200, "the worker is not ejected");
+    tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+}
+
 #[tokio::test]
 async fn a_draining_engine_fails_no_request_and_is_ejected() {
     let engines = FakeWorker::fleet(&["a", "a"]).await;
@@ -234,7 +297,7 @@ async fn a_draining_engine_fails_no_request_and_is_ejected() {
             "w1"
         );
         nth += 1;
-        assert!(nth < 200, "it is not ejected");
+        wait_for_next_trial(nth).await;
     }
 }
 
@@ -281,7 +344,7 @@ async fn the_shutdown_of_vllm_is_a_refusal_and_an_abort_of_sglang_is_none() {
     let engines = FakeWorker::fleet(&[MODEL; 2]).await;
     for engine in &engines {
         engine.state().dialect = Dialect::Sglang;
-        engine.state().response = Some(SHUTDOWNS[2](CHAT));
+        engine.state().response = Some(SHUTDOWNS[1](CHAT));
     }
     let gateway = gateway_for(&engines, &[]).await;
     assert_eq!(status_of(gateway.post(CHAT).json(&stream_of(0))).await, 200);
@@ -363,7 +426,7 @@ async fn a_worker_that_rejects_the_gateways_key_fails_no_request_and_is_an_incid
     while gateway.router().eligibility(&gateway.workers()[0]).is_ok() {
         assert_eq!(worker_of(&gateway, &chat("a", nth, 200)).await, "w1");
         nth += 1;
-        assert!(nth < 200, "it is not ejected");
+        wait_for_next_trial(nth).await;
     }
     let labels = [("kind", "worker_unauthorized")];
     until_metric(&gateway, "covey_incident_active", &labels, 1.0).await;
@@ -393,7 +456,7 @@ async fn a_request_that_breaks_prefill_workers_reaches_only_two() {
         .await;
         let response = gateway.chat(&chat_body(&"x".repeat(4_000), true)).await;
         assert!(response.status().is_server_error(), "{transfer}");
-        assert_eq!(header(&response, "x-should-retry"), "false", "{transfer}");
+        assert_eq!(header(&response, "x-should-retry"), "", "{transfer}");
         let reached: usize = workers[..3].iter().map(|it| it.requests().len()).sum();
         assert_eq!(reached, 2, "{transfer}");
     }

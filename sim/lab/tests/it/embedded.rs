@@ -167,15 +167,6 @@ async fn start_embedded(settings: &str) -> Result<Embedded, String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_embedded_members_requests_are_exempt_from_the_quarantine() {
-    let embedded = start_embedded("models = ['m']").await.unwrap();
-    let body = r#"{"model":"m","input":"Hello"}"#.into();
-
-    let request = embedded.member().read(None, &HeaderMap::new(), &body).await;
-    assert_eq!(request.body_hash, None);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn an_embedded_member_counts_a_request_at_the_worker_that_its_host_used() {
     let embedded = start_embedded("models = ['m']").await.unwrap();
     let member = embedded.member();

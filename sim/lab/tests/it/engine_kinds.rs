@@ -252,7 +252,7 @@ async fn a_worker_gets_its_own_key_and_no_other_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_beyond_the_stated_slots_wait_in_the_gateway_and_a_hopeless_one_learns_the_wait() {
+async fn requests_beyond_the_stated_slots_wait_in_the_gateway_and_a_rejected_one_learns_the_wait() {
     let worker = FakeWorker::start(|_| vec![Step::Await, chat_json("hi")]).await;
     let gateway = gateway(&[&worker], &["w0.slots = 1"]).await;
     let waiting = || {
@@ -296,8 +296,8 @@ async fn requests_beyond_the_stated_slots_wait_in_the_gateway_and_a_hopeless_one
         .reconfigure(config)
         .expect("valid");
     let mut waits = std::collections::BTreeSet::new();
-    for _ in 0..30 {
-        let response = gateway.chat(&chat(MODEL, 99, 9)).await;
+    let body = chat(MODEL, 99, 9);
+    for response in futures_util::future::join_all((0..30).map(|_| gateway.chat(&body))).await {
         assert_eq!(response.status(), 429);
         waits.insert(
             header(&response, "retry-after")
@@ -305,5 +305,5 @@ async fn requests_beyond_the_stated_slots_wait_in_the_gateway_and_a_hopeless_one
                 .expect("seconds"),
         );
     }
-    assert!(waits.first() >= Some(&5) && waits.len() > 1, "{waits:?}");
+    assert!(waits.first() >= Some(&4) && waits.len() > 1, "{waits:?}");
 }

@@ -99,23 +99,29 @@ async fn an_idle_engine_is_not_stalled_and_neither_is_its_next_request() {
     assert_eq!(metric(&gateway, UP, &[]).await, Some(1.0));
 }
 
-/// Sends 100 streams for the model `a`. Only those before an ejection may be incomplete.
-async fn assert_ejected(gateway: &TestGateway) {
-    let (mut failed, start) = (0, Instant::now());
-    for number in 0..100 {
-        let text = gateway
-            .chat(&streamed(chat("a", number, 100)))
-            .await
+/// Lets both workers of the model `a` serve requests, then makes the first one respond with `steps` until it is ejected.
+async fn assert_ejected(gateway: &TestGateway, engines: &[FakeWorker], steps: Vec<Step>) {
+    let is_served = async |number| {
+        let response = gateway.chat(&streamed(chat("a", number, 100))).await;
+        response
             .text()
-            .await;
-        failed += usize::from(!text.is_ok_and(|text| text.contains("\"stop\"")));
+            .await
+            .is_ok_and(|text| text.contains("\"stop\""))
+    };
+
+    let mut number = 0;
+    while engines[1].state().accepted < 8 {
+        number += 1;
+        assert!(is_served(number).await);
     }
-    // Three failures eject it. On a slow machine, ejections end during the test, and each lasts twice as long.
-    let ended = (start.elapsed().as_secs() / EJECTION.as_secs() + 1).ilog2() as usize;
-    assert!(
-        (3..=3 * (1 + ended)).contains(&failed),
-        "{failed} of 100 failed"
-    );
+
+    engines[0].state().response = Some(steps);
+    let mut failed = 0;
+    while gateway.router().eligibility(&gateway.workers()[0]).is_ok() {
+        number += 1;
+        failed += usize::from(!is_served(number).await);
+        assert!(failed <= 9, "the worker is not ejected");
+    }
 }
 
 #[tokio::test]
@@ -125,18 +131,17 @@ async fn a_worker_that_fails_each_stream_after_status_200_is_ejected() {
     let reported = vec![sse_head(), raw(&format!("data: {error}\n\n{DONE}"))];
     for steps in [broken, reported] {
         let engines = FakeWorker::fleet(&["a", "a"]).await;
-        engines[0].state().response = Some(steps);
         // Otherwise, the other worker would hide the failures before any output.
         let gateway = gateway_for(&engines, &["limits.retry_started = false"]).await;
 
-        assert_ejected(&gateway).await;
+        assert_ejected(&gateway, &engines, steps).await;
     }
 }
 
 #[tokio::test]
 async fn failures_in_another_pool_do_not_prevent_an_ejection() {
     let engines = FakeWorker::fleet(&["a", "a", "b", "b", "b", "b"]).await;
-    for engine in engines[..1].iter().chain(&engines[2..]) {
+    for engine in &engines[2..] {
         engine.state().response = Some(vec![sse_head_chunked(), chunk(&delta("one"))]);
     }
     let gateway = gateway_for(&engines, &[]).await;
@@ -149,7 +154,12 @@ async fn failures_in_another_pool_do_not_prevent_an_ejection() {
         );
         assert!(response.text().await.is_err());
     }
-    assert_ejected(&gateway).await;
+    assert_ejected(
+        &gateway,
+        &engines,
+        vec![sse_head_chunked(), chunk(&delta("one"))],
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -202,8 +212,11 @@ async fn requests_wait_for_the_first_worker_and_a_gauge_shows_the_demand() {
 }
 
 #[tokio::test]
-async fn a_pool_without_workers_answers_503_after_the_cold_start_timeout() {
-    for extra in [&[][..], &["limits.cold_start_timeout = '100ms'"]] {
+async fn a_sleeping_pool_answers_503_after_the_queue_timeout_or_the_cold_start_timeout() {
+    for extra in [
+        &["limits.queue_timeout = '100ms'"],
+        &["limits.cold_start_timeout = '100ms'"],
+    ] {
         let engines = FakeWorker::fleet(&["a", "b"]).await;
         let gateway = gateway_for(&engines, extra).await;
         engines[0].state().is_asleep = true;

@@ -19,7 +19,8 @@ use crate::kit::*;
 /// The attacker's key, and that of its victim.
 const A: &str = "key-of-team-a-0123456789";
 const B: &str = "key-of-team-b-0123456789";
-/// Number of requests after which [`full_worker`] is full.
+const TWO_SLOTS: &str = "w0.slots = 2";
+/// The concurrency limit of a worker with [`TWO_SLOTS`].
 const SLOTS: usize = 4;
 
 /// A gateway with the keys `a` and `b`.
@@ -109,21 +110,6 @@ fn last_post(worker: &FakeWorker) -> Recorded {
 
 async fn idle_worker() -> FakeWorker {
     FakeWorker::start(|_| vec![chat_json("hi")]).await
-}
-
-/// Starts a worker that reports a queue, so that it is full with [`SLOTS`] requests.
-async fn full_worker(
-    script: impl Fn(&Recorded) -> Vec<Step> + Send + Sync + 'static,
-) -> FakeWorker {
-    let worker = FakeWorker::start(script).await;
-    worker.state().running = 2;
-    worker.state().waiting = 4;
-    worker
-}
-
-/// Waits until the gateway knows the slots of a [`full_worker`].
-async fn until_slots_are_known(worker: &FakeWorker) {
-    until_probed(worker, "/metrics", 6).await;
 }
 
 /// Sends the head and a part of a request, on a connection that buffers little and is never read.

@@ -53,7 +53,6 @@ mod prefill;
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
 mod proxy;
 mod proxying;
-mod quarantine;
 mod quotas;
 mod ranks;
 mod reference;

@@ -63,17 +63,25 @@ async fn a_worker_that_fails_valid_requests_is_ejected_and_few_clients_notice() 
         let mut sent = 0;
         while ejected(&gateway) != ["w1"] {
             sent += 1;
-            assert!(sent < 100, "{name}: {:?}", accepted(&workers));
+            assert!(sent < 600, "{name}: {:?}", accepted(&workers));
+            tokio::time::sleep(Duration::from_millis(50)).await;
+
             let body = chat_body(&format!("question {sent}"), is_stream);
             unanswered += u32::from(!is_answered(&gateway, &body).await);
         }
-        assert!(unanswered <= 6, "{name}: {unanswered} requests failed");
+
+        // An empty answer is a successful response, so it is delivered.
+        if matches!(name, "empty stream" | "empty content") {
+            assert_eq!(unanswered as usize, workers[1].state().accepted);
+        } else {
+            assert!(unanswered <= 2, "{name}: {unanswered} requests failed");
+        }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_requests_that_all_reach_one_worker_do_not_eject_it() {
-    for response in [bad_request(), vec![chat_json("")]] {
+    for (response, is_sampled) in [(bad_request(), true), (vec![chat_json("")], false)] {
         let workers = FakeWorker::fleet(&[MODEL; 4]).await;
         let gateway = gateway_for(&workers, &[]).await;
         let body = chat(MODEL, 1, 2_000);
@@ -90,7 +98,10 @@ async fn invalid_requests_that_all_reach_one_worker_do_not_eject_it() {
 
         let retries = accepted(&workers).iter().sum::<usize>() as u64 - 61;
         let sampled_max = workers.len() as u64 * (start.elapsed().as_secs() + 1);
-        assert!((1..=sampled_max).contains(&retries), "{retries} retries");
+        assert!(
+            retries <= sampled_max && (retries > 0) == is_sampled,
+            "{retries} retries"
+        );
     }
 }
 

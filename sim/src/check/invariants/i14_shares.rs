@@ -1,5 +1,5 @@
-//! I14: a tenant can always use its fair share of a gateway's queue, and never more. Also, a request that a worker
-//! rejects leaves no trace in the mesh. When the queue is full, the tenant with the most entries loses one.
+//! I14: a tenant can always use its fair share of a gateway's queue, because in a full queue, the tenant with the most
+//! entries loses one. Also, a request that a worker rejects leaves no trace in the mesh.
 //!
 //! Queue occupancy is counted from the requests that the simulated clients see waiting, so the check does not depend on
 //! the router's bookkeeping.
@@ -11,8 +11,8 @@ use super::Violation;
 pub struct QueueOccupancy {
     /// The maximum number of waiting requests.
     pub limit: usize,
-    /// Whether the gateway serves several tenants.
-    pub is_multi_tenant: bool,
+    /// Whether a tenant must leave as many entries free as it holds, because they cannot be pushed out.
+    pub reserves_entries: bool,
     /// The number of waiting requests from all tenants.
     pub occupied: usize,
     /// The number of waiting requests from the new request's tenant.
@@ -21,18 +21,19 @@ pub struct QueueOccupancy {
     pub occupied_by_named_tenant: usize,
     /// The most waiting requests that any other tenant has.
     pub occupied_by_heaviest: usize,
+    /// The most waiting requests that any other named tenant within the same API key has.
+    pub occupied_by_heaviest_sibling: usize,
 }
 
 impl QueueOccupancy {
-    /// Returns whether the tenant may queue another request. On a multi-tenant gateway, it must leave at least as many
-    /// entries free as it already holds. A named tenant must do the same within its key's share.
-    const fn is_within_fair_share(self) -> bool {
-        let reserved = if self.is_multi_tenant {
+    /// Returns whether the tenant may queue another request without pushing one out.
+    const fn has_free_entry(self) -> bool {
+        let reserved = if self.reserves_entries {
             self.occupied_by_tenant
         } else {
             0
         };
-        self.occupied + reserved + self.occupied_by_named_tenant < self.limit
+        self.occupied + reserved < self.limit
     }
 
     const fn occupied_by_others(self) -> usize {
@@ -42,6 +43,10 @@ impl QueueOccupancy {
     /// Returns whether taking an entry from the heaviest tenant would make the two tenants more equal.
     const fn may_push_out(self) -> bool {
         self.occupied_by_heaviest > self.occupied_by_tenant + 1
+    }
+
+    const fn may_push_out_sibling(self) -> bool {
+        self.occupied_by_heaviest_sibling > self.occupied_by_named_tenant + 1
     }
 
     /// Checks that gateway `name` was right to push the request out of the queue.
@@ -60,13 +65,17 @@ impl QueueOccupancy {
     pub fn check_granted(self, before: Self, name: &str) -> Option<Violation> {
         let has_other_tenant_lost = self.occupied_by_others() < before.occupied_by_others();
 
+        let has_sibling_lost = self.occupied_by_tenant < before.occupied_by_tenant;
+
         // Several requests can be pushed out in one instant. Those that this tenant has lost no longer count against it.
         let before = Self {
             occupied_by_tenant: self.occupied_by_tenant,
+            occupied_by_named_tenant: self.occupied_by_named_tenant,
             ..before
         };
-        let has_pushed_out = has_other_tenant_lost && before.may_push_out();
-        if self.is_within_fair_share() || has_pushed_out {
+        let has_pushed_out = (has_other_tenant_lost && before.may_push_out())
+            || (has_sibling_lost && before.may_push_out_sibling());
+        if self.has_free_entry() || has_pushed_out {
             return None;
         }
 
@@ -80,10 +89,9 @@ impl QueueOccupancy {
     /// them, and no heavier tenant could have made room.
     #[must_use]
     pub fn check_refused(queues: &[Self], name: &str) -> Option<Violation> {
-        if queues
-            .iter()
-            .any(|queue| !queue.is_within_fair_share() && !queue.may_push_out())
-        {
+        if queues.iter().any(|queue| {
+            !queue.has_free_entry() && !queue.may_push_out() && !queue.may_push_out_sibling()
+        }) {
             return None;
         }
 
@@ -124,7 +132,8 @@ mod tests {
     const fn places(occupied: usize, own: usize) -> QueueOccupancy {
         QueueOccupancy {
             limit: 8,
-            is_multi_tenant: true,
+            reserves_entries: false,
+            occupied_by_heaviest_sibling: 0,
             occupied,
             occupied_by_tenant: own,
             occupied_by_named_tenant: 0,
@@ -133,23 +142,22 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_gets_half_of_the_places_and_a_modest_key_is_not_refused() {
-        assert_eq!(places(3, 3).check_granted(places(3, 3), "gw-0"), None);
-        assert!(places(4, 4).check_granted(places(4, 4), "gw-0").is_some());
+    fn a_flood_gets_all_free_places_and_no_more() {
+        assert_eq!(places(7, 7).check_granted(places(7, 7), "gw-0"), None);
+        assert!(places(8, 8).check_granted(places(8, 8), "gw-0").is_some());
+
         let refused = |queue| QueueOccupancy::check_refused(&[queue, places(0, 0)], "gw-0");
-        assert_eq!(refused(places(4, 4)), None);
-        assert!(refused(places(4, 0)).is_some());
+        assert_eq!(refused(places(8, 8)), None);
+        assert!(refused(places(7, 7)).is_some());
     }
 
     #[test]
-    fn a_named_tenant_leaves_places_for_the_other_tenants_of_its_key() {
-        let flood = QueueOccupancy {
-            occupied_by_named_tenant: 3,
-            ..places(3, 3)
+    fn a_named_tenant_cannot_keep_out_the_other_tenants_of_its_key() {
+        let flooded = QueueOccupancy {
+            occupied_by_heaviest_sibling: 8,
+            ..places(8, 8)
         };
-        assert!(flood.check_granted(flood, "gw-0").is_some());
-        assert_eq!(QueueOccupancy::check_refused(&[flood], "gw-0"), None);
-        assert!(QueueOccupancy::check_refused(&[places(3, 3)], "gw-0").is_some());
+        assert!(QueueOccupancy::check_refused(&[flooded], "gw-0").is_some());
     }
 
     #[test]
@@ -163,9 +171,9 @@ mod tests {
 
     #[test]
     fn a_tenant_that_just_lost_an_entry_may_only_push_out_a_heavier_tenant() {
-        assert_eq!(places(7, 3).check_granted(places(9, 4), "gw-0"), None);
-        assert!(places(6, 3).check_granted(places(8, 4), "gw-0").is_some());
-        assert!(places(6, 2).check_granted(places(7, 3), "gw-0").is_some());
+        assert_eq!(places(9, 4).check_granted(places(11, 5), "gw-0"), None);
+        assert!(places(8, 4).check_granted(places(10, 5), "gw-0").is_some());
+        assert!(places(8, 2).check_granted(places(9, 3), "gw-0").is_some());
     }
 
     #[test]

@@ -4,14 +4,14 @@
 //! its peers experience. That it really uses the worker's free slots is checked by [`IdleWorker`] and in
 //! [`super::i16_queues`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use covey_router::workers::{Description, Ineligible};
 
 use super::Violation;
 
-/// The time after a fault within which the gateways must agree on workers, quarantines and each tenant's usage.
+/// The time after a fault within which the gateways must agree on workers and each tenant's usage.
 pub(crate) const AGREEMENT_US: u64 = 10_000_000;
 /// How long a worker can stay ejected after it failed a request: the longest ejection and the slow start after it.
 pub(crate) const EJECTION_US_MAX: u64 = 90_000_000;
@@ -85,35 +85,6 @@ impl IdleWorker {
         let message = format!(
             "{name} has queued requests, but left w{worker} idle for {} ms for peers that cannot reach it",
             self.idle_us / 1_000
-        );
-        Some(Violation::new("I19", message))
-    }
-}
-
-/// Tracks whether the gateways agree on which requests are quarantined.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct QuarantineAgreement {
-    agreed_us: u64,
-}
-
-impl QuarantineAgreement {
-    /// Compares the request IDs in each gateway's quarantine. `connected_us` is how long the mesh has been free of faults.
-    pub(crate) fn check(
-        &mut self,
-        quarantined: &[BTreeSet<String>],
-        connected_us: u64,
-        now_us: u64,
-    ) -> Option<Violation> {
-        if quarantined.windows(2).all(|pair| pair[0] == pair[1]) {
-            self.agreed_us = now_us;
-        }
-        if connected_us < AGREEMENT_US || now_us - self.agreed_us < DISAGREEMENT_US_MAX {
-            return None;
-        }
-
-        let message = format!(
-            "the gateways have been connected for {} ms, but quarantine different requests: {quarantined:?}",
-            connected_us / 1_000
         );
         Some(Violation::new("I19", message))
     }

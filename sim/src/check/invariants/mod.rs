@@ -9,7 +9,6 @@ mod i11_requests;
 mod i12_status;
 mod i12_summaries;
 mod i14_shares;
-pub(crate) mod i14_shedding;
 pub(crate) mod i16_limits;
 pub(crate) mod i16_probes;
 pub(crate) mod i16_queues;
@@ -17,6 +16,7 @@ pub(crate) mod i17_estimates;
 pub(crate) mod i18_reservations;
 pub(crate) mod i19_local_faults;
 mod i1_equal_vectors_equal_state;
+mod i20_rejections;
 mod i2_bounds;
 mod i2_top_k;
 mod i3_prefix_closed;
@@ -50,6 +50,7 @@ pub use i11_requests::{Unrouted, check as check_unrouted};
 pub use i12_status::{PeerTruth, ReplicaSnapshot, StatusTruth, check as check_status};
 pub use i12_summaries::{MeshTruth, WorkerTruth, check as check_mesh_view};
 pub use i14_shares::{Published, QueueOccupancy};
+pub use i20_rejections::RejectedRequest;
 
 /// The time within which connected gateways on a fast network must have heard of each other's requests.
 pub(crate) const PROPAGATION_US: u64 = 200_000;

@@ -133,8 +133,9 @@ fn make_consistent(mut plan: Plan) -> Plan {
     // Restrict outages to the remaining workers, so that they stay valid.
     let mut events = std::mem::take(&mut plan.events);
     for event in &mut events {
-        if let Fault::WorkersDown { worker, count, .. } | Fault::WorkerPath { worker, count, .. } =
-            &mut event.fault
+        if let Fault::WorkersDown { worker, count, .. }
+        | Fault::WorkersPaused { worker, count, .. }
+        | Fault::WorkerPath { worker, count, .. } = &mut event.fault
         {
             *count = plan.workers.saturating_sub(*worker).min(*count);
         }

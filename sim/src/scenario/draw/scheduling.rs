@@ -63,6 +63,7 @@ impl Plan {
             runs_to_end: false,
             method: Method::Covey,
             gateway_waiting_max: random.chance(0.3).then(|| random.between(3, 16) as usize),
+            queue_timeout_ms: None,
             assumed_cache_tokens: None,
             tuning: random.chance(0.2).then_some(forced_admission_control),
             slo: None,

@@ -66,6 +66,7 @@ impl Plan {
             has_local_clocks: true,
             tuning,
             gateway_waiting_max: Some(random.log_uniform_int(1, 24) as usize),
+            queue_timeout_ms: None,
         });
     }
 

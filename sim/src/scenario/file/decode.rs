@@ -9,7 +9,7 @@ use super::error::{KeyError, suggest};
 use super::keys::Keys;
 
 /// Top-level keys whose value must be a single table.
-const TABLES: [&str; 4] = ["engine", "network", "slo", "expect"];
+const TABLES: [&str; 5] = ["engine", "limits", "network", "slo", "expect"];
 
 /// Rejects values that serde would silently misread. Serde treats a list as a struct's fields in order, and `nan` or
 /// `inf` as a missing value.

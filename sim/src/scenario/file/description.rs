@@ -12,6 +12,7 @@ use super::error::{FileError, KeyError, in_range};
 use super::expect::Metric;
 use super::keys::Keys;
 use super::origin::Origin;
+use super::quantity::Time;
 use super::schedule::Schedule;
 use super::targets::FleetSize;
 use super::workloads::{Context, parse_workloads};
@@ -292,6 +293,7 @@ impl Description {
             runs_to_end,
             method: self.keys.compare[0],
             gateway_waiting_max: None,
+            queue_timeout_ms: self.keys.limits.queue_timeout.map(Time::ms),
             assumed_cache_tokens: self.keys.assumed_cache_tokens.map(Into::into),
             tuning: self.keys.tuning,
             slo: Some(self.keys.slo.into()),

@@ -55,6 +55,8 @@ pub(super) struct Keys {
     pub(super) assumed_cache_tokens: Option<NonZeroU64>,
     /// Overrides for the [router's tuning parameters](#tuning). Default: the production values.
     pub(super) tuning: Option<Tuning>,
+    /// The gateways' [limits](#limits). Default: see below.
+    pub(super) limits: LimitKeys,
     /// The [network](#network) between gateways. Default: see below.
     pub(super) network: NetworkKeys,
     /// The [SLO](#slo). Default: see below.
@@ -89,6 +91,7 @@ impl Default for Keys {
             engine: Map::new(),
             assumed_cache_tokens: None,
             tuning: None,
+            limits: LimitKeys::default(),
             network: NetworkKeys::default(),
             slo: SloKeys::default(),
             fault: Vec::new(),
@@ -440,6 +443,15 @@ impl Default for EngineKeys {
             omit_cached_tokens: true,
         }
     }
+}
+
+/// The gateways' limits. The keys and their defaults are the same as in the gateway's settings.
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, default, expecting = "a table: [limits]")]
+pub(super) struct LimitKeys {
+    /// How long a request may queue for a free worker or KV cache headroom before it gets status 429. Default: 10
+    /// minutes.
+    pub(super) queue_timeout: Option<Time>,
 }
 
 /// The network between gateways.

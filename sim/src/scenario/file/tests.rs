@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use super::decode::keys_of;
 use super::expect::ExpectKeys;
 use super::keys::{
-    EngineKeys, FaultKeys, GroupKeys, ImageKeys, Keys, LoadKeys, NetworkKeys, SideCallKeys,
-    SloKeys, SubAgentKeys, WorkloadKeys,
+    EngineKeys, FaultKeys, GroupKeys, ImageKeys, Keys, LimitKeys, LoadKeys, NetworkKeys,
+    SideCallKeys, SloKeys, SubAgentKeys, WorkloadKeys,
 };
 use super::*;
 use crate::scenario::{Cut, Fault, presets};
@@ -672,6 +672,7 @@ fn the_documentation_has_each_key_with_its_default() {
         ("tuning", keys_of::<covey_router::Tuning>()),
         ("engine", keys_of::<EngineKeys>()),
         ("group", keys_of::<GroupKeys>()),
+        ("limits", keys_of::<LimitKeys>()),
         ("network", keys_of::<NetworkKeys>()),
         ("slo", keys_of::<SloKeys>()),
         ("fault", keys_of::<FaultKeys>()),

@@ -4,6 +4,7 @@
 //! - KV event feeds and index lookups are accurate (I7, I8).
 //! - The mesh never fails or delays a request that a worker could serve (I11).
 //! - Each tenant gets its fair part of a gateway's queue, and a rejected request publishes nothing (I14).
+//! - A request times out in the queue only after the whole queue timeout (I20).
 //!
 //! The checks themselves are in [`crate::check::invariants`]. Nothing is tracked when checks are disabled. `node` is
 //! the index of a request's gateway, or `None` if that gateway has left the mesh and is only finishing its requests.
@@ -15,21 +16,18 @@ use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{Incarnation, WorkerId};
 use covey_engine::BlockKey;
 use covey_router::workers::Worker;
-use covey_router::{Failure, Rejection, Router};
+use covey_router::{Rejection, Router};
 
 use super::super::{Checks, Violation, World};
 use super::exchange::{Exchange, token_key};
-use crate::check::invariants::i14_shedding::Timeouts;
 use crate::check::invariants::{Published, Query, QueueOccupancy, Unrouted, check_unrouted};
-use crate::scenario::{Fault, PathFault, WorkerRole};
+use crate::scenario::{Fault, WorkerRole};
 use crate::workload::{MODEL, RequestForm};
 
 /// Number of recent requests whose chains the checks look up.
 const QUERIES: usize = 4;
 /// In-flight requests are considered lost if all engines have been idle for this long.
 const LOST_US: u64 = 30_000_000;
-/// An engine that no gateway can reach for this long counts as crashed (see `docs/failures.md`).
-const OUTAGE_AS_CRASH_MS: u64 = 2_000;
 
 /// The ground truth about requests.
 #[derive(Default)]
@@ -40,16 +38,11 @@ pub(super) struct Audit {
     polls: u64,
     /// Maps each engine block key to the hash that gateways use. Never iterated, so hash order cannot affect a run.
     pub(super) mesh_hashes: HashMap<BlockKey, BlockHash>,
-    /// The number of engine crashes that requests have caused.
-    pub(super) crashes: usize,
-    /// When a request last lost its connection to each worker, by worker index.
-    broken_us: BTreeMap<usize, u64>,
     recent: VecDeque<Query>,
     /// The incarnation that each gateway last knew when it sent a request to a worker.
     incarnations: BTreeMap<(usize, WorkerId), Incarnation>,
     /// The last time during recovery that any engine had a request.
     busy_us: u64,
-    pub(super) timeouts: Timeouts,
 }
 
 impl Audit {
@@ -153,16 +146,6 @@ impl World {
 
     /// Records that a request has to wait at its gateway, and checks that its tenant was entitled to the queue space.
     pub(super) fn audit_waiting(&mut self, request_id: usize, node: Option<usize>) {
-        // A copy of a request that may have crashed engines waits for their health checks, outside any queue.
-        if self
-            .in_flight(request_id)
-            .exchange
-            .as_ref()
-            .is_some_and(Exchange::awaits_quarantine)
-        {
-            return self.service().audit.end(request_id);
-        }
-
         let Some((node, router)) = self.audited_router(node) else {
             return;
         };
@@ -184,7 +167,7 @@ impl World {
             (WaitList::Workers, workers)
         };
 
-        // Only check new entries. A request keeps its place even if a new pool appears and the limits shrink.
+        // Only check new entries.
         if let Some(RequestState::Waiting { kind: previous, .. }) =
             self.record_poll(request_id, node, kind)
             && previous == kind
@@ -281,6 +264,7 @@ impl World {
         let mut occupancy = count(true);
         for (list, asleep) in occupancy.iter_mut().zip(count(false)) {
             list.occupied_by_heaviest = asleep.occupied_by_heaviest;
+            list.occupied_by_heaviest_sibling = asleep.occupied_by_heaviest_sibling;
         }
         occupancy
     }
@@ -296,20 +280,6 @@ impl World {
             return;
         };
 
-        if *rejection == Rejection::Shed {
-            let service = self.serving();
-            let request = &service.in_flight[&request_id];
-            let name = self.slots[node].name.as_str();
-            let violation = service.audit.timeouts.check_shed(
-                name,
-                request.sent.request.tenant,
-                request.arrived_us,
-            );
-
-            self.outcome.violations.extend(violation);
-            return self.increment_counter("request-shed");
-        }
-
         if *rejection == Rejection::QueueFull {
             let occupancy = self.contested_occupancy(request_id, node, router, u64::MAX);
             let check_pushed_out = |kind| self.check_pushed_out(request_id, node, router, kind);
@@ -321,12 +291,6 @@ impl World {
                     kind: WaitList::Queue,
                     ..
                 }) => (check_pushed_out(WaitList::Queue), "request-pushed-out"),
-                // A request from the waiting room was either pushed out of it, or refused by its pool's queue.
-                Some(RequestState::Waiting { .. })
-                    if check_pushed_out(WaitList::Workers).is_none() =>
-                {
-                    (None, "request-pushed-out")
-                }
                 Some(_) | None => (
                     QueueOccupancy::check_refused(&occupancy, name),
                     "queue-full",
@@ -336,58 +300,12 @@ impl World {
             self.increment_counter(counter);
         }
 
-        // A request that coincides with three engine crashes cannot be told from one that causes them.
-        if matches!(rejection, Rejection::Quarantined { .. }) && self.has_had_three_crashes() {
-            return self.increment_counter("request-quarantined");
+        if *rejection == Rejection::QueueTimeout {
+            let violation = self.describe_rejection(request_id, rejection).check();
+            self.outcome.violations.extend(violation);
         }
+
         self.check_first_attempt(request_id, node, Unrouted::Rejected(rejection));
-    }
-
-    /// Records that an attempt at a worker has failed.
-    pub(super) fn audit_failure(&mut self, worker: usize, failure: Failure) {
-        if self.options.checks != Checks::Off && matches!(failure, Failure::Broken) {
-            let now_us = self.now_us;
-            self.service().audit.broken_us.insert(worker, now_us);
-        }
-    }
-
-    /// Returns whether engines have stopped, been cut off or changed their boot IDs at least three times. An engine that
-    /// was cut off only counts if a request has lost its connection to it since.
-    fn has_had_three_crashes(&self) -> bool {
-        let mut crashes = self.serving().audit.crashes;
-        for event in self
-            .plan
-            .events
-            .iter()
-            .filter(|event| event.at_ms * 1_000 <= self.now_us)
-        {
-            if let Fault::WorkersDown { count, .. } | Fault::Deploy { count, .. } = event.fault {
-                crashes += count;
-            } else if matches!(
-                event.fault,
-                Fault::WorkerRestart { .. } | Fault::WorkerOldBootId { .. }
-            ) {
-                crashes += 1;
-            } else if let Fault::WorkerPath {
-                nodes,
-                worker,
-                count,
-                effect: PathFault::Reset | PathFault::Dropped,
-                for_ms,
-            } = event.fault
-                && for_ms >= OUTAGE_AS_CRASH_MS
-                && (event.at_ms + OUTAGE_AS_CRASH_MS) * 1_000 <= self.now_us
-                && nodes.trailing_ones() as usize >= self.slots.len()
-            {
-                let broken = self.serving().audit.broken_us.range(worker..worker + count);
-                crashes += broken
-                    .filter(|(_, at_us)| **at_us >= event.at_ms * 1_000)
-                    .count();
-            } else if matches!(event.fault, Fault::WorkerFlap { .. }) {
-                return true;
-            }
-        }
-        crashes >= 3
     }
 
     /// Checks that a request rejected by its worker published nothing to the mesh (I14). `before` is what the router
@@ -491,6 +409,7 @@ impl World {
                 RequestForm::IgnoredSequences(_) => Some("request-ignored-sequences"),
                 RequestForm::IgnoredText(_) => Some("request-ignored-text"),
                 RequestForm::Computation => Some("request-computation"),
+                RequestForm::Failing => Some("request-failing"),
                 RequestForm::Crashing => Some("request-crashing"),
             },
         ];
@@ -532,17 +451,21 @@ impl World {
             .expect("the plan should serve requests");
         let config = router.config();
 
-        // With several pools, each may use half of the limit.
-        let parts = router.fleet_snapshot().models().pools().len().clamp(1, 2);
         let mut occupancy = [QueueOccupancy {
-            limit: config.waiting_max.div_ceil(parts),
-            is_multi_tenant: service.clients.is_multi_tenant,
+            limit: config.waiting_max,
+            reserves_entries: false,
             occupied: 0,
             occupied_by_tenant: 0,
             occupied_by_named_tenant: 0,
             occupied_by_heaviest: 0,
+            occupied_by_heaviest_sibling: 0,
         }; 2];
+        let has_several_pools = router.fleet_snapshot().models().pools().len() > 1;
+        occupancy[WaitList::Workers as usize].reserves_entries =
+            service.clients.is_multi_tenant || has_several_pools;
+
         let mut entries_by_tenant = BTreeMap::new();
+        let mut entries_by_name = BTreeMap::new();
 
         let tenant = |request_id: usize| service.in_flight[&request_id].sent.request.tenant;
         let name = |request_id: usize| {
@@ -569,31 +492,30 @@ impl World {
             let is_at_this_gateway = waiting_at == node && request.node == Some(node);
             let is_in_same_queue = self.requested_model(other) == self.requested_model(request_id);
 
-            if other != request_id
-                && is_at_this_gateway
-                && is_counted
-                && (kind == WaitList::Workers || is_in_same_queue)
-            {
-                let entries = entries_by_tenant
-                    .entry((kind as usize, tenant(other)))
-                    .or_insert(0);
-                *entries += 1;
+            let is_competitor = kind == WaitList::Workers || is_in_same_queue;
+            if other == request_id || !is_at_this_gateway || !is_counted || !is_competitor {
+                continue;
+            }
 
-                let list = &mut occupancy[kind as usize];
-                list.occupied += 1;
-                if tenant(other) == tenant(request_id) {
-                    list.occupied_by_tenant = *entries;
+            let is_same_tenant = tenant(other) == tenant(request_id);
+            let list = &mut occupancy[kind as usize];
+            list.occupied += 1;
+            list.occupied_by_tenant += usize::from(is_same_tenant);
 
-                    // The waiting room is divided only between API keys.
-                    let has_same_name = name(other).is_some() && name(other) == name(request_id);
-                    if has_same_name && kind == WaitList::Queue {
-                        list.occupied_by_named_tenant += 1;
-                    }
-                } else {
-                    list.occupied_by_heaviest = list.occupied_by_heaviest.max(*entries);
+            // Only queued requests can be pushed out.
+            match kind {
+                WaitList::Queue if is_same_tenant => {
+                    *entries_by_name.entry(name(other)).or_insert(0) += 1
                 }
+                WaitList::Queue => *entries_by_tenant.entry(tenant(other)).or_insert(0) += 1,
+                WaitList::Workers => {}
             }
         }
+
+        let queue = &mut occupancy[WaitList::Queue as usize];
+        queue.occupied_by_named_tenant = entries_by_name.remove(&name(request_id)).unwrap_or(0);
+        queue.occupied_by_heaviest_sibling = entries_by_name.into_values().max().unwrap_or(0);
+        queue.occupied_by_heaviest = entries_by_tenant.into_values().max().unwrap_or(0);
         occupancy
     }
 
@@ -616,12 +538,11 @@ impl World {
                 .models
                 .iter()
                 .any(|card| card.name.as_str() == client.requested_name());
-            // Unhealthy workers are a last resort, and only within their concurrency limit (I18).
-            let is_unhealthy = worker.health().is_down() || worker.health().is_stalled();
+            // Workers that are down are a last resort, and only within their concurrency limit (I18).
             let is_full = router.link().mesh_load(worker).requests >= worker.concurrency_limit();
 
             is_described
-                && !(is_unhealthy && is_full)
+                && !(worker.health().is_down() && is_full)
                 && worker.spec().role.generates()
                 && self.worker_ids.number(worker.id()).is_some_and(|index| {
                     service.group(index).serves_all_requests_of(client) && self.is_in_service(index)

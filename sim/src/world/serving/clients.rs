@@ -234,14 +234,20 @@ impl Clients {
     }
 
     /// Handles the result of an attempt by retrying or moving on to the next turn. Returns the delay in microseconds
-    /// and the ID of each session that acts next.
-    pub(super) fn receive(&mut self, sent: &Sent, now_us: u64) -> Vec<(u64, usize)> {
+    /// and the ID of each session that acts next. `is_retryable` is whether an SDK would retry the error, if any.
+    pub(super) fn receive(
+        &mut self,
+        sent: &Sent,
+        is_retryable: bool,
+        now_us: u64,
+    ) -> Vec<(u64, usize)> {
         let served = &mut self.served[sent.served];
         let traffic = self.streams[sent.workload].traffic();
 
         // SDKs do not retry a stream that has already delivered output.
         let has_output = sent.is_stream && served.first_token_us.is_some();
-        if served.has_failed() && !has_output && served.retries < traffic.client.retries {
+        let has_retries_left = served.retries < traffic.client.retries;
+        if served.has_failed() && is_retryable && !has_output && has_retries_left {
             let backoff_us = BACKOFF_US << served.retries.min(BACKOFF_DOUBLINGS_MAX);
             served.retries += 1;
             served.failed_at_us = None;

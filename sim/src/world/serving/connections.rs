@@ -23,10 +23,10 @@ impl World {
         effect: PathFault,
         for_ms: u64,
     ) {
+        let until_us = self.fault_end_us(for_ms);
         let Some(service) = &mut self.service else {
             return;
         };
-        let until_us = (self.now_us + for_ms * 1_000).min(self.plan.faults_ms * 1_000);
         for server in &mut service.servers[workers] {
             for node in (0..self.slots.len()).filter(|node| has_node(nodes, *node)) {
                 server

@@ -21,7 +21,7 @@ use super::requests::Reply;
 use crate::scenario::{PathFault, WorkerGroup};
 use crate::workload::RequestForm;
 
-/// How long an engine takes to restart after a request has crashed it.
+/// How long an engine takes to restart after a request or a memory shortage has crashed it.
 const CRASH_RESTART_MS: u64 = 1_500;
 
 /// A fault between one gateway and a worker.
@@ -29,6 +29,13 @@ const CRASH_RESTART_MS: u64 = 1_500;
 pub(super) struct Disruption {
     pub(super) effect: PathFault,
     pub(super) until_us: u64,
+}
+
+/// A period in which engines crash if they run more than `running_max` requests.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct MemoryShortage {
+    running_max: usize,
+    until_us: u64,
 }
 
 /// A worker's machine, which outlives engine restarts.
@@ -112,6 +119,44 @@ impl World {
         if let Some(engine) = &mut server.engine {
             engine.slow_down(server.slowdown_percent.max(0) as u64);
         }
+    }
+
+    /// Stops the given workers' engines from computing for `for_ms`. A restart ends an engine's pause.
+    pub(in crate::world) fn pause_engines(&mut self, workers: Range<usize>, for_ms: u64) {
+        let until = MonoTime {
+            us: self.fault_end_us(for_ms),
+        };
+        let Some(service) = &mut self.service else {
+            return;
+        };
+
+        for server in &mut service.servers[workers] {
+            if let Some(engine) = &mut server.engine {
+                engine.pause_until(until);
+            }
+        }
+        self.increment_counter("workers-paused");
+    }
+
+    /// Makes engines crash above `running_max` running requests, for the next `for_ms`.
+    pub(in crate::world) fn start_memory_shortage(&mut self, running_max: usize, for_ms: u64) {
+        let until_us = self.fault_end_us(for_ms);
+        if let Some(service) = &mut self.service {
+            service.memory_shortage = Some(MemoryShortage {
+                running_max,
+                until_us,
+            });
+        }
+    }
+
+    fn is_out_of_memory(&self, worker: usize) -> bool {
+        let service = self.serving();
+        let (Some(shortage), Some(engine)) =
+            (service.memory_shortage, &service.servers[worker].engine)
+        else {
+            return false;
+        };
+        self.now_us < shortage.until_us && engine.stats().running > shortage.running_max
     }
 
     /// Starts draining a worker with a grace period of `grace_ms`, or cancels the drain if that is `None`.
@@ -220,6 +265,7 @@ impl World {
         }
 
         let group = service.group(worker);
+        let client = service.clients.plan(&request.sent);
         let tokens = u64::from(job.prompt_tokens() + job.output_tokens());
         match self.path_fault(request.node, worker) {
             Some(PathFault::Refused | PathFault::Reset | PathFault::Dropped) => {
@@ -228,12 +274,11 @@ impl World {
             // Gateways without a key of their own pass a 403 on to the client.
             Some(PathFault::Forbidden) => Err(Failure::Status(403)),
             Some(PathFault::Status(status)) => Err(Failure::Status(status)),
-            None if !group.has_model_of(service.clients.plan(&request.sent)) => {
-                Err(Failure::Status(404))
-            }
+            None if !group.has_model_of(client) => Err(Failure::Status(404)),
             None if group.context_tokens().is_some_and(|limit| tokens > limit) => {
                 Err(Failure::Status(400))
             }
+            None if client.form == RequestForm::Failing => Err(Failure::Status(500)),
             None => Ok(()),
         }
     }
@@ -351,7 +396,6 @@ impl World {
         for event in events {
             match event {
                 Event::Token { id, .. } if self.crashes_engine(id, worker) => {
-                    self.service().audit.crashes += 1;
                     return self.kill_workers(worker..worker + 1, CRASH_RESTART_MS);
                 }
                 Event::Admitted { id, cached_tokens } => {
@@ -368,6 +412,11 @@ impl World {
                 Event::Preempted { .. } => self.increment_counter("request-preempted"),
                 Event::Token { .. } | Event::Finished { .. } => {}
             }
+        }
+
+        if self.is_out_of_memory(worker) {
+            self.increment_counter("worker-out-of-memory");
+            self.kill_workers(worker..worker + 1, CRASH_RESTART_MS);
         }
     }
 }

@@ -39,8 +39,10 @@ pub(super) struct Exchange {
     pub(super) prefill_decision: Option<Arc<Decision>>,
     waiter: Arc<Waiter>,
     is_first_attempt: bool,
-    /// Whether the attempt was granted, and held back, before the gateway knew its worker's slots.
-    pub(super) predates_slots: bool,
+    /// Whether a worker has answered that the request is invalid.
+    pub(super) has_client_error: bool,
+    /// The HTTP status of the router's rejection, if it has rejected the request.
+    rejection_status: Option<u16>,
     response: Response,
     /// Whether the response includes token counts. A stream has them only if the client asks.
     has_usage: bool,
@@ -84,12 +86,9 @@ impl Exchange {
         let plan = clients.plan(sent);
         let (mut routed, response) = read_request(router, sent, clients, has_tokenizer);
 
-        if plan.form == RequestForm::Crashing {
-            // The quarantine recognizes the copies of a request by this hash.
-            routed.body_hash = Some(0);
-        }
         routed.sequences = plan.form.claimed_sequences();
         routed.is_stream = sent.is_stream;
+        routed.is_client_retry = clients.served[sent.served].retries > 0;
         routed.session = request.session;
         routed.priority = plan.priority;
         routed.tenant = Tenant::new(request.tenant);
@@ -118,7 +117,8 @@ impl Exchange {
             lease: None,
             waiter: Arc::new(waiter),
             is_first_attempt: true,
-            predates_slots: false,
+            has_client_error: false,
+            rejection_status: None,
             prefill: None,
             prefill_decision: None,
             has_usage: !(sent.is_stream && plan.omits_stream_usage),
@@ -149,10 +149,6 @@ impl Exchange {
         self.dispatch.awaits_any_worker()
     }
 
-    pub(super) const fn awaits_quarantine(&self) -> bool {
-        self.dispatch.awaits_quarantine()
-    }
-
     /// Returns the routing decision for the current worker.
     pub(super) fn decision(&self) -> Option<&Decision> {
         self.lease.as_ref().map(|lease| &**lease.decision())
@@ -168,17 +164,7 @@ impl Exchange {
         self.lease
             .iter()
             .chain(&self.prefill)
-            .chain(self.dispatch.held_leases())
             .any(|lease| Arc::ptr_eq(lease.worker(), worker))
-    }
-
-    /// Returns the decision of a lease on this router's `worker` that the quarantine is holding back.
-    pub(super) fn held_decision_on(&self, worker: &Arc<Worker>) -> Option<&Decision> {
-        let lease = self
-            .dispatch
-            .held_leases()
-            .find(|lease| Arc::ptr_eq(lease.worker(), worker))?;
-        Some(lease.decision())
     }
 
     /// Returns how long to wait for a silent worker that has not produced any output.
@@ -190,19 +176,11 @@ impl Exchange {
     pub(super) fn select(&mut self) -> Poll<Result<WorkerId, Rejection>> {
         self.waiter.is_woken.store(false, Ordering::Relaxed);
         let waker = Waker::from(Arc::clone(&self.waiter));
-        let was_queued = self.is_queued();
         let polled = self.dispatch.poll_lease(&mut Context::from_waker(&waker));
-
-        // A request that gives its lease back to wait for the quarantine returns to the queue like a retry.
-        if was_queued && self.awaits_quarantine() {
-            self.is_first_attempt = false;
+        if let Poll::Ready(Err(rejection)) = &polled {
+            self.rejection_status = Some(rejection.status());
         }
 
-        // If the quarantine holds back a lease, the router may retry the request on its own.
-        if let Some(held) = self.dispatch.held_leases().next() {
-            self.is_first_attempt = false;
-            self.predates_slots |= held.worker().description().slots.is_none();
-        }
         polled.map_ok(|lease| self.lease.insert(lease).worker().id().clone())
     }
 
@@ -213,8 +191,16 @@ impl Exchange {
             .take()
             .expect("the attempt should hold a worker lease");
         self.is_first_attempt = false;
-        self.predates_slots = false;
+        self.has_client_error |=
+            matches!(failure, Failure::Status(status @ 400..500) if status != 429);
         self.dispatch.retry(lease, failure)
+    }
+
+    /// Returns whether the gateway's response lets OpenAI's SDK retry a failed request. The SDK retries only some
+    /// statuses, and obeys `x-should-retry: false`.
+    pub(super) fn allows_client_retry(&self) -> bool {
+        matches!(self.rejection_status, None | Some(408 | 409 | 429 | 500..))
+            && !self.dispatch.forbids_client_retry()
     }
 
     /// Selects a prefill worker. Returns `None` if the decode worker should compute the prompt itself.
@@ -233,7 +219,7 @@ impl Exchange {
             .take()
             .expect("the attempt should have a prefill worker");
 
-        lease.fail(failure);
+        lease.finish(End::Failed(failure));
         self.dispatch.prefill_failed(failure)
     }
 
@@ -325,7 +311,7 @@ impl Exchange {
     /// Records that the connection to the worker has broken.
     pub(super) fn fail(mut self) {
         if let Some(lease) = self.lease.take() {
-            lease.finish(End::Failed);
+            lease.finish(End::Failed(Failure::Broken));
         }
     }
 }

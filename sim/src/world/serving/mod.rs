@@ -11,7 +11,7 @@
 //! | How does a router learn about the mesh and the workers? | `routers`, `gateway`; `probes`, `prober`, `endpoints` |
 //! | What can go wrong between a gateway and a worker? | `connections` |
 //! | What do the engines do? | `engines` |
-//! | What is recorded for the invariant checks? | `audit`, `monitor` |
+//! | What is recorded for the invariant checks? | `audit`, `monitor`, `rejections` |
 
 mod audit;
 mod clients;
@@ -25,6 +25,7 @@ mod monitor;
 mod origins;
 mod prober;
 mod probes;
+mod rejections;
 mod requests;
 mod response;
 mod routers;
@@ -34,18 +35,20 @@ mod stats;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use audit::Audit;
 use clients::Clients;
 use covey_engine::ExternalStore;
 use covey_router::Config;
-use engines::Server;
+use engines::{MemoryShortage, Server};
 use exchange::Woken;
 use gateway::DrainingRouter;
 use monitor::Monitor;
 
 use super::event::Event;
 use super::{GroupGauges, Served, WorkloadGauges, World};
+use crate::check::invariants::RejectedRequest;
 use crate::compare::{BaselineRouter, Method};
 use crate::kernel::Random;
 use crate::scenario::{Fault, Plan, Serving, WorkerGroup};
@@ -62,6 +65,8 @@ pub(super) struct Service {
     groups: Vec<WorkerGroup>,
     clients: Clients,
     servers: Vec<Server>,
+    /// The current or most recent memory shortage.
+    memory_shortage: Option<MemoryShortage>,
     /// Each worker group's external KV store.
     external_stores: Vec<Option<ExternalStore>>,
     /// Number of attempts that clients have sent.
@@ -86,6 +91,8 @@ pub(super) struct Service {
     audit: Audit,
     monitor: Monitor,
     origins: Option<origins::Origins>,
+    /// The requests that routers have rejected, or `None` unless recording is enabled.
+    rejections: Option<Vec<RejectedRequest>>,
 }
 
 impl Service {
@@ -105,6 +112,9 @@ impl Service {
         config.worker_capacity_tokens = serving.assumed_cache_tokens;
         config.slo = serving.slo.unwrap_or_default();
         config.tuning = serving.tuning.unwrap_or_default();
+        if let Some(timeout_ms) = serving.queue_timeout_ms {
+            config.queue_timeout = Duration::from_millis(timeout_ms);
+        }
 
         // Only Covey's full routing methods use admission control.
         if !matches!(serving.method, Method::Covey | Method::CoveyEvents) {
@@ -130,6 +140,7 @@ impl Service {
             config,
             clients,
             servers: servers.collect(),
+            memory_shortage: None,
             external_stores: engines::external_stores(&groups, block_tokens),
             groups,
             sent: 0,
@@ -141,6 +152,7 @@ impl Service {
             clock: Arc::default(),
             balancer: Random::new(plan.seed, "load balancer"),
             origins: None,
+            rejections: None,
             worker_delay_us: serving.worker_delay_ms * 1_000,
             has_imperfect_paths: serving.worker_delay_ms > 0
                 || plan
@@ -227,6 +239,11 @@ impl World {
         self.service
             .as_ref()
             .expect("serving events should only occur in plans that serve requests")
+    }
+
+    /// Returns when a fault that starts now and lasts `for_ms` ends. No fault outlasts the fault phase.
+    fn fault_end_us(&self, for_ms: u64) -> u64 {
+        (self.now_us + for_ms * 1_000).min(self.plan.faults_ms * 1_000)
     }
 
     fn signal_at(&mut self, at_us: u64, signal: Signal) {

@@ -18,7 +18,7 @@ use crate::check::invariants::i16_queues::{Circumstance, QueueWait};
 use crate::check::invariants::i17_estimates::{CORRECTION_US, QueueProgress, RecentLoad, Size};
 use crate::check::invariants::i18_reservations::{self, Grant};
 use crate::check::invariants::i19_local_faults::{
-    self, AGREEMENT_US, EJECTION_US_MAX, IdleWorker, QuarantineAgreement, UsageAgreement,
+    self, AGREEMENT_US, EJECTION_US_MAX, IdleWorker, UsageAgreement,
 };
 use crate::check::invariants::{PROPAGATION_US, Violation};
 use crate::scenario::{Fault, PathFault, Plan, WorkerRole};
@@ -43,7 +43,6 @@ pub(super) struct Monitor {
     unlisted_us: BTreeMap<usize, u64>,
     /// The workers that a gateway leaves idle while its peers cannot use them, by gateway and worker.
     idle_workers: BTreeMap<(usize, usize), IdleWorker>,
-    quarantines: QuarantineAgreement,
     engine_loads: BTreeMap<usize, RecentLoad>,
     engine_queues: BTreeMap<usize, QueueProgress>,
     /// When each worker last had a request that looks larger than it is.
@@ -259,10 +258,7 @@ impl World {
         let node = request.node?;
         let router = self.router(node)?;
         // A learned limit has no ground truth. That a gateway knows the stated slots is part of I19.
-        let exchange = request
-            .exchange
-            .as_ref()
-            .filter(|exchange| !exchange.predates_slots)?;
+        let exchange = request.exchange.as_ref()?;
         let slots = exchange.worker()?.description().slots?;
 
         let misled_us = self.monitor().misled_us.get(&worker);
@@ -380,7 +376,6 @@ impl World {
         self.check_queued_requests();
         self.check_idle_workers();
         self.check_tenant_usage();
-        self.check_quarantines();
     }
 
     fn record_faults(&mut self) {
@@ -535,16 +530,7 @@ impl World {
             }
         }
 
-        // An attempt that waits for the quarantine has a reservation, but the engine has not seen it yet.
         let entry = router.worker(&self.worker_ids.get(worker))?;
-        for request in service.in_flight.values() {
-            if let Some(decision) = request.exchange.as_ref()?.held_decision_on(&entry) {
-                unverified.sequences +=
-                    u64::from(service.clients.plan(&request.sent).form.claimed_sequences());
-                unverified.kv_tokens += decision.prompt_tokens;
-            }
-        }
-
         let load = entry.local_load();
         let counted = Size {
             sequences: load.requests.into(),
@@ -667,8 +653,7 @@ impl World {
                 has_cut_off_peer = true;
                 continue;
             }
-            // The quarantine can hold reservations on a worker that looks idle.
-            if *claimant.get_or_insert(node) != node || exchange.awaits_quarantine() {
+            if *claimant.get_or_insert(node) != node {
                 return None;
             }
             has_suitable_request |= exchange.is_first_attempt()
@@ -677,24 +662,6 @@ impl World {
         }
 
         claimant.filter(|_| has_cut_off_peer && has_suitable_request)
-    }
-
-    /// Checks that the gateways agree on the quarantined requests (I19).
-    fn check_quarantines(&mut self) {
-        let mut quarantined = Vec::new();
-        for router in (0..self.slots.len()).filter_map(|node| self.router(node)) {
-            let entries = router.quarantine().entries();
-            quarantined.push(entries.into_iter().map(|entry| entry.id).collect());
-        }
-
-        let now_us = self.now_us;
-        let connected_us = self.connected_us();
-        let violation =
-            self.service()
-                .monitor
-                .quarantines
-                .check(&quarantined, connected_us, now_us);
-        self.outcome.violations.extend(violation);
     }
 
     /// Checks that the gateways agree on each tenant's usage (I19).

@@ -18,7 +18,7 @@ use super::super::{Process, World};
 use super::Signal;
 use super::clients::Sent;
 use super::exchange::Exchange;
-use crate::compare::Candidate;
+use crate::compare::{Candidate, Method};
 use crate::scenario::{PathFault, WorkerRole};
 
 /// The maximum number of workers that a baseline tries per request. Matches HAProxy's default of three retries.
@@ -46,6 +46,8 @@ pub(super) struct InFlight {
     pub(super) stage: Stage,
     /// The workers that rejected the request or were unreachable.
     pub(super) tried: Vec<usize>,
+    /// The worker whose connection broke most recently.
+    pub(super) broken_at: Option<usize>,
     /// The request's state at its router. `None` when a baseline does the routing.
     pub(super) exchange: Option<Exchange>,
 }
@@ -63,9 +65,9 @@ impl InFlight {
 
     /// Returns whether the request is waiting for the scheduler, and has never had a worker.
     pub(super) fn awaits_first_attempt(&self) -> bool {
-        self.exchange.as_ref().is_some_and(|exchange| {
-            exchange.is_waiting() && exchange.is_first_attempt() && !exchange.awaits_quarantine()
-        })
+        self.exchange
+            .as_ref()
+            .is_some_and(|exchange| exchange.is_waiting() && exchange.is_first_attempt())
     }
 }
 
@@ -251,6 +253,7 @@ impl World {
             connection: None,
             stage: Stage::PrefillAndDecode,
             tried: Vec::new(),
+            broken_at: None,
         };
         self.service().in_flight.insert(request_id, in_flight);
         if is_rate_limited {
@@ -274,15 +277,6 @@ impl World {
     pub(super) fn time_out(&mut self, request_id: usize) {
         if self.service().in_flight.contains_key(&request_id) && !self.has_output(request_id) {
             self.increment_counter("request-abandoned");
-
-            let now_us = self.now_us;
-            let service = self.service();
-            let request = &service.in_flight[&request_id];
-            service.audit.timeouts.record(
-                request.sent.request.tenant,
-                now_us - request.arrived_us,
-                now_us,
-            );
 
             let node = self.in_flight(request_id).node;
             if let Some(gateway) = node.and_then(|node| self.slots[node].gateway.as_mut()) {
@@ -332,8 +326,12 @@ impl World {
             let worker = match self.in_flight(request_id).exchange.as_mut() {
                 Some(exchange) if !exchange.is_waiting() => return,
                 Some(exchange) => match exchange.select() {
-                    Poll::Pending => return self.audit_waiting(request_id, node),
+                    Poll::Pending => {
+                        self.increment_counter("request-waited");
+                        return self.audit_waiting(request_id, node);
+                    }
                     Poll::Ready(Err(rejection)) => {
+                        self.note_rejection(request_id, &rejection);
                         self.audit_unrouted(request_id, node, &rejection);
                         let outcome = if matches!(rejection, Rejection::NoWorker(_)) {
                             NO_WORKER
@@ -382,9 +380,11 @@ impl World {
     /// Reports a failure that occurred before any output. Returns whether the request should fail over.
     fn may_retry(&mut self, request_id: usize, failure: Failure) -> bool {
         self.service().audit.end(request_id);
+        let method = self.service().method;
         let request = self.in_flight(request_id);
         match &mut request.exchange {
             Some(exchange) => exchange.retry(failure),
+            None if method == Method::LeastConnections => failure == Failure::Unreachable,
             None => request.tried.len() < BASELINE_ATTEMPTS_MAX,
         }
     }
@@ -573,9 +573,12 @@ impl World {
             return;
         }
         if let Reply::Failed(worker, failure) = reply {
-            self.in_flight(request_id).connection = None;
+            let request = self.in_flight(request_id);
+            request.connection = None;
+            if failure == Failure::Broken {
+                request.broken_at = Some(worker);
+            }
             self.monitor_failure(request_id, worker, failure);
-            self.audit_failure(worker, failure);
         }
         if self.must_postpone_reply(request_id) {
             return self.service().postponed.push((request_id, reply));
@@ -777,6 +780,10 @@ impl World {
             }
         }
 
+        let is_retryable = request
+            .exchange
+            .as_ref()
+            .is_none_or(Exchange::allows_client_retry);
         if let Some(exchange) = request.exchange {
             match (outcome, request.stage) {
                 (AttemptOutcome::Completed, _) => exchange.complete(),
@@ -786,7 +793,7 @@ impl World {
             }
         }
 
-        for (pause_us, session) in service.clients.receive(&request.sent, now_us) {
+        for (pause_us, session) in service.clients.receive(&request.sent, is_retryable, now_us) {
             self.signal_at(now_us + pause_us, Signal::Send { session });
         }
         self.flush_if_attached(request.node);

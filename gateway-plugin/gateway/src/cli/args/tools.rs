@@ -195,37 +195,6 @@ pub struct TraceArgs {
     pub timeout: Duration,
 }
 
-/// Flags of `covey quarantine`.
-#[derive(Debug, Args)]
-pub struct QuarantineArgs {
-    /// The subcommand to run.
-    #[command(subcommand)]
-    pub command: QuarantineCommand,
-    /// How to reach the admin API.
-    #[command(flatten)]
-    pub access: AccessArgs,
-}
-
-/// A `covey quarantine` subcommand.
-#[derive(Debug, Subcommand)]
-pub enum QuarantineCommand {
-    /// List the quarantined requests with their tenants and the workers that they crashed.
-    List {
-        /// Print a JSON array instead of text.
-        #[arg(long)]
-        json: bool,
-    },
-    /// Release a request on all gateways. Unless the cause is fixed, the request can crash three more engines.
-    Clear {
-        /// ID from the list, or from the client's error message.
-        #[arg(value_name = "ID", required_unless_present = "all")]
-        id: Option<String>,
-        /// Release all quarantined requests.
-        #[arg(long, conflicts_with = "id")]
-        all: bool,
-    },
-}
-
 /// Flags of `covey workers`.
 #[derive(Debug, Args)]
 pub struct WorkersArgs {

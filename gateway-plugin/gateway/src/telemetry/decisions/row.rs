@@ -1,12 +1,13 @@
 //! [`RequestRow`] is one line on the dashboard's Requests page.
 
+use covey::End;
 use covey_router::workers::ModelCard;
 use serde::{Deserialize, Serialize};
 
 use super::view::{millis, response};
 use crate::clock::unix_ms;
 use crate::http::request_id::RequestId;
-use crate::telemetry::attempt::{Attempt, Ending};
+use crate::telemetry::attempt::Attempt;
 use crate::telemetry::summary::Summary;
 
 /// Which requests to list.
@@ -53,13 +54,14 @@ impl RequestRow {
     pub(super) fn from_attempt(attempt: &Attempt) -> Self {
         let decision = &attempt.decision;
         let response = response(attempt);
-        let error = attempt.ending().and_then(|ending| match ending {
-            Ending::Completed | Ending::Unread => None,
-            Ending::Empty => Some("empty response"),
-            Ending::Truncated => Some("truncated stream"),
-            Ending::Aborted => Some("the client disconnected"),
-            Ending::Refused => Some("from the worker"),
-            Ending::Failed(fault) => Some(fault.name()),
+        let result = attempt.result.get();
+        let error = result.and_then(|result| match (result.fault, result.end) {
+            (Some(fault), _) => Some(fault.name()),
+            (None, End::Completed) => None,
+            (None, End::Empty) => Some("empty response"),
+            (None, End::Truncated) => Some("truncated stream"),
+            (None, End::Aborted) => Some("the client disconnected"),
+            (None, End::Failed(_)) => Some("from the worker"),
         });
 
         Self {
@@ -68,7 +70,7 @@ impl RequestRow {
             model: Some(ModelCard::base(&decision.model).id()),
             tenant: attempt.tenant.as_deref().map(str::to_owned),
             worker: Some(decision.chosen.worker.to_string()),
-            ending: attempt.ending().map(|ending| ending.name().to_owned()),
+            ending: result.map(|result| result.state().to_owned()),
             status: response.status,
             error: error.map(str::to_owned),
             prompt_tokens: response

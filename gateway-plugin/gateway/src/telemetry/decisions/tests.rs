@@ -12,7 +12,7 @@ use super::*;
 use crate::http::fault::Fault;
 use crate::http::headers;
 use crate::http::request_id::RequestIds;
-use crate::telemetry::attempt::{AttemptResult, Ending, Tokens};
+use crate::telemetry::attempt::{AttemptResult, Tokens};
 
 fn worker(name: &str) -> WorkerId {
     WorkerId::new(name, 0).expect("a name")
@@ -128,7 +128,9 @@ fn each_part_of_the_result_is_shown_immediately() {
     attempt.first_token.get_or_init(Instant::now);
     assert!(response().state == "responding" && response().ttft_ms.is_some());
     attempt.result.get_or_init(|| AttemptResult {
-        ending: Ending::Failed(Fault::Broken),
+        end: covey::End::Failed(covey::Failure::Broken),
+        fault: Some(Fault::Broken),
+        is_partial: false,
         ended: Instant::now(),
         status: Some(200),
         last_token: None,

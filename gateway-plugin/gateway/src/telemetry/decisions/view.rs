@@ -12,7 +12,7 @@ use covey_router::index::Version;
 use covey_router::prediction::CheckState;
 use serde::{Deserialize, Serialize};
 
-use crate::telemetry::attempt::{Attempt, Ending};
+use crate::telemetry::attempt::Attempt;
 
 /// A worker that the router considered, with its score breakdown.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -259,20 +259,19 @@ fn sources(attempt: &Attempt) -> SourcesView {
 pub(super) fn response(attempt: &Attempt) -> ResponseView {
     let first_token = attempt.first_token.get();
     let result = attempt.result.get();
-    let ending = attempt.ending();
     let usage = result.and_then(|result| result.usage);
 
-    let state = match ending {
-        Some(ending) => ending.name(),
+    let state = match result {
+        Some(result) => result.state(),
         None if first_token.is_some() => "responding",
         None => "waiting",
     };
-    let refusal = result.filter(|result| result.ending.is_refusal());
+    let refusal = result.filter(|result| result.is_refusal());
 
     ResponseView {
         state: state.to_owned(),
-        fault: ending
-            .and_then(Ending::fault)
+        fault: result
+            .and_then(|result| result.fault)
             .map(|fault| fault.name().to_owned()),
         status: refusal.and_then(|result| result.status),
         ttft_ms: first_token.map(|at| millis(*at - attempt.started)),

@@ -44,11 +44,6 @@ pub(super) fn write(
         "Memory used to buffer requests and responses, up to limits.body_memory",
         budgets.memory.used() as f64,
     )?;
-    page.gauge(
-        "covey_gateway_quarantined_requests",
-        "Distinct requests that are refused because they crashed engines",
-        router.quarantine().entries().len() as f64,
-    )?;
 
     page.counter(
         "covey_router_placements",

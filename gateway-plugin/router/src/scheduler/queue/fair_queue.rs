@@ -58,6 +58,13 @@ pub(crate) struct Group {
 }
 
 impl Ticket {
+    /// The [`Self::since`] of a cross-check, which goes before all other requests of its tenant and priority.
+    pub(crate) const FRONT: i64 = i64::MIN;
+
+    pub(crate) const fn is_cross_check(&self) -> bool {
+        self.since == Self::FRONT
+    }
+
     /// Returns the two IDs whose usage decides between a `tenant` and this ticket, in that order.
     pub(super) fn rivalry_with(&self, tenant: Tenant) -> (u64, u64) {
         if tenant.id == self.key {
@@ -141,39 +148,22 @@ impl FairQueue {
             .take_while(move |(group, _)| group.target.worker == worker)
     }
 
-    pub(super) fn tenant_len(&self, tenant: u64) -> usize {
+    pub(crate) fn tenant_len(&self, tenant: u64) -> usize {
         self.by_tenant
             .get(&tenant)
             .map_or(0, |queue| queue.tickets.len())
-    }
-
-    /// Returns a tenant's tickets with one priority, in order.
-    pub(crate) fn with_priority(
-        &self,
-        tenant: u64,
-        priority: i32,
-    ) -> impl Iterator<Item = &Ticket> {
-        let first = Ticket {
-            priority,
-            since: i64::MIN,
-            ..Ticket::default()
-        };
-
-        self.by_tenant
-            .get(&tenant)
-            .into_iter()
-            .flat_map(move |queue| queue.tickets.range(first..))
-            .take_while(move |ticket| ticket.priority == priority)
     }
 
     pub(crate) fn key_len(&self, key: u64) -> usize {
         self.by_key.get(&key).map_or(0, |queue| queue.len)
     }
 
-    /// Returns the ticket that a key would get served last.
-    pub(super) fn last(&self, key: u64) -> Option<&Ticket> {
-        let (_, tenant) = self.by_key.get(&key)?.tenants.last()?;
-        self.by_tenant[tenant].tickets.last()
+    /// Returns the largest number of tickets that one of a key's tenants has, and that tenant's last ticket.
+    pub(crate) fn longest_tenant_queue(&self, key: u64) -> Option<(usize, Ticket)> {
+        let tenants = self.by_key.get(&key)?.tenants.iter();
+        let queues = tenants.map(|(_, tenant)| &self.by_tenant[tenant].tickets);
+        let longest = queues.max_by_key(|tickets| tickets.len())?;
+        Some((longest.len(), *longest.last()?))
     }
 
     pub(super) fn insert(&mut self, ticket: Ticket) {

@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 
 use super::fair_queue::Ticket;
 use crate::scheduler::horizon::Estimates;
-use crate::scheduler::shedding::{CLASSES_MAX, Impatient};
 
 /// The number of tickets that a gateway publishes.
 pub(crate) const HEAD_LEN: usize = 16;
@@ -34,8 +33,6 @@ pub(super) struct Head {
     /// Incremented whenever the first request that needs headroom gets it, so that peers can see the queue move.
     pub(super) moves: u64,
     pub(super) estimates: Estimates,
-    /// The classes whose clients the writer has seen abandon the queue.
-    pub(super) impatient: Vec<Impatient>,
 }
 
 impl Head {
@@ -45,11 +42,14 @@ impl Head {
         let mut head: Self = rmp_serde::from_slice(bytes).unwrap_or_default();
         head.tickets.truncate(HEAD_LEN);
         head.abandoned.truncate(HEAD_LEN);
-        head.impatient.truncate(CLASSES_MAX);
 
         let skew = now.saturating_sub(head.written);
         if skew.unsigned_abs() > SKEW_US_MAX {
-            let arrivals = head.tickets.iter_mut().map(|ticket| &mut ticket.since);
+            let arrivals = head
+                .tickets
+                .iter_mut()
+                .filter(|ticket| !ticket.is_cross_check())
+                .map(|ticket| &mut ticket.since);
             let virtual_times = head.virtual_times.iter_mut().map(|(_, time)| time);
             let places = head
                 .abandoned

@@ -25,11 +25,10 @@ use self::head::Head;
 pub(super) use self::head::{HEAD_LEN, WorkerSet};
 pub(super) use self::round::{Assigned, Opening, Requests, Round};
 use super::horizon::{Estimates, ReuseHorizon};
-use super::shedding::Impatient;
 use crate::clock::Now;
 use crate::mesh::encode;
 use crate::random::mix;
-use crate::tenants::{Limit, WORK_DECAY_S};
+use crate::tenants::WORK_DECAY_S;
 
 /// How long a peer may leave its capacity unused, and how long it is then skipped, in microseconds.
 const UNUSED_US_MAX: u64 = 1_500_000;
@@ -144,35 +143,9 @@ impl Queue {
         Some(&peer.head.workers)
     }
 
-    /// Returns whether any gateway has published that its first tickets can use a worker. Skipped peers do not count.
-    pub(super) fn can_use(&self, id_hash: u64) -> bool {
-        let mut waiting_peers = self.peers.values().filter(|peer| !peer.merged.is_empty());
-        self.head.workers.contains(id_hash)
-            || waiting_peers.any(|peer| peer.head.workers.contains(id_hash))
-    }
-
-    /// Returns whether a tenant may add a ticket. As in [`Shares`](crate::Shares), one of several keys must leave as
-    /// many places free as it holds, and so must a named tenant within its key's places.
-    pub(super) fn has_place_for(&self, tenant: Tenant, limit: Limit) -> bool {
-        let free = (limit.amount as usize).saturating_sub(self.own.len());
-        let mut must_stay_free = tenant
-            .named_id
-            .map_or(0, |named| self.own.tenant_len(named));
-        if limit.is_multi_tenant {
-            must_stay_free += self.own.key_len(tenant.id);
-        }
-        free > must_stay_free
-    }
-
-    /// Returns the largest number of tickets that one key has, and that key's last ticket.
-    pub(super) fn longest_tenant_queue(&self) -> Option<(usize, Ticket)> {
-        let &(len, key) = self.keys_by_len.last()?;
-        Some((len, *self.own.last(key)?))
-    }
-
-    /// Returns whether a request with this fingerprint would inherit an abandoned place.
-    pub(super) fn has_abandoned(&self, fingerprint: u64) -> bool {
-        self.abandoned.contains_key(&fingerprint)
+    /// Returns the largest number of tickets that one API key has, and that key's ID.
+    pub(super) fn longest_key_queue(&self) -> Option<(usize, u64)> {
+        self.keys_by_len.last().copied()
     }
 
     /// Removes the abandoned place of a client that has come back, and returns its [`Ticket::since`].
@@ -259,23 +232,6 @@ impl Queue {
     pub(super) fn abandon(&mut self, fingerprint: u64, since: i64, now_us: u64) {
         self.keep_place(fingerprint, since, now_us);
         self.head.set_abandoned(fingerprint, Some(since));
-    }
-
-    /// Returns the [`Ticket::since`] of a request that has waited for `waited_us`.
-    pub(super) fn since(&self, waited_us: u64, now: Now) -> i64 {
-        self.clock.peek(now).saturating_sub_unsigned(waited_us)
-    }
-
-    /// Sets the classes that this gateway publishes as abandoning the queue.
-    pub(super) fn set_impatient(&mut self, classes: Vec<Impatient>) {
-        self.head.impatient = classes;
-    }
-
-    /// Returns the classes that the peers have seen abandon the queue.
-    pub(super) fn peers_impatient(&self) -> impl Iterator<Item = Impatient> {
-        self.peers
-            .values()
-            .flat_map(|peer| peer.head.impatient.iter().copied())
     }
 
     fn keep_place(&mut self, fingerprint: u64, since: i64, now_us: u64) {
@@ -426,6 +382,10 @@ impl Queue {
         horizon: &mut ReuseHorizon,
         now: Now,
     ) {
+        if self.all.needing_headroom() == 0 {
+            self.moved_us = now.us;
+        }
+
         self.abandoned.retain(|_, place| now.us < place.expires_us);
         let mut peers = std::mem::take(&mut self.peers);
 

@@ -323,22 +323,6 @@ fn one_retry_within_30_seconds_inherits_the_place_at_any_gateway() {
 }
 
 #[test]
-fn one_of_several_tenants_gets_half_of_the_places() {
-    let limit = Limit {
-        amount: 100,
-        is_multi_tenant: true,
-    };
-    let mut mesh = Mesh::new();
-    while mesh.gateways[0].queue.has_place_for(A, limit) {
-        mesh.join(0, request(A, 0, 0));
-    }
-
-    let queue = &mesh.gateways[0].queue;
-    assert_eq!(queue.longest_tenant_queue(), Some((50, mesh.arrived[49])));
-    assert!(queue.has_place_for(B, limit));
-}
-
-#[test]
 fn the_expected_wait_follows_the_drain_rate_and_the_fair_order() {
     fn wait_us(mesh: &Mesh, (tenant, priority): (Tenant, i32), in_flight: u64) -> Option<u64> {
         mesh.gateways[0]
@@ -451,20 +435,24 @@ fn named_tenants_take_turns_within_the_share_of_their_key() {
 }
 
 #[test]
-fn named_tenants_do_not_multiply_the_places_of_their_key() {
-    let limit = Limit {
-        amount: 100,
-        is_multi_tenant: true,
-    };
+fn named_tenants_do_not_hide_the_longest_queue_of_a_key() {
     let mut mesh = Mesh::new();
-    for name in 0..100 {
-        let tenant = A.named(&name.to_string());
-        while mesh.gateways[0].queue.has_place_for(tenant, limit) {
-            mesh.join(0, request(tenant, 0, 0));
-        }
+    for tenant in [
+        A.named("x"),
+        A.named("x"),
+        A.named("y"),
+        A.named("z"),
+        B,
+        B,
+        B,
+    ] {
+        mesh.join(0, request(tenant, 0, 0));
     }
 
-    let queue = &mesh.gateways[0].queue.own;
-    assert_eq!(queue.len(), 50);
-    assert_eq!(queue.tenant_len(A.named("0").queue_id()), 34);
+    let queue = &mesh.gateways[0].queue;
+    assert_eq!(queue.longest_key_queue(), Some((4, A.id)));
+    assert_eq!(
+        queue.own.longest_tenant_queue(A.id),
+        Some((2, mesh.arrived[1]))
+    );
 }

@@ -76,7 +76,7 @@ async fn a_client_cannot_name_the_host_of_a_transfer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn failures_of_one_key_eject_a_worker_only_for_that_key() {
+async fn failures_of_one_key_do_not_move_the_conversations_of_another() {
     let script = |request: &Recorded| match json_of(request)["user"].as_str() {
         Some(user) if user.starts_with("poison") => {
             vec![reply("500 Internal Server Error", "application/json", "{}")]
@@ -96,16 +96,12 @@ async fn failures_of_one_key_eject_a_worker_only_for_that_key() {
     };
     let holder = worker_of(B, "b").await;
     gateway.process.until_above("covey_mesh_blocks", 0.0).await;
-    for nth in 0..3 {
-        // The response is that of the second attempt.
-        assert_ne!(worker_of(A, &format!("poison {nth}")).await, holder);
+    for nth in 0..20 {
+        worker_of(A, &format!("poison {nth}")).await;
     }
     assert_eq!(worker_of(B, "b").await, holder);
     let log = gateway.process.stop().await;
-    assert!(
-        log.contains("ejected for some time, only for the API key"),
-        "{log}"
-    );
+    assert!(!log.contains("is ejected"), "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

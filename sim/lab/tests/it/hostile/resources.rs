@@ -167,16 +167,16 @@ async fn slow_uploads_and_requests_for_information_take_no_slots() {
             vec![Step::Await]
         }
     };
-    let worker = full_worker(script).await;
+    let worker = FakeWorker::start(script).await;
     let gateway = Tenants::start(
         &[&worker],
         &[
             "limits.body_memory = '64KiB'",
             "limits.queue_timeout = '1s'",
+            TWO_SLOTS,
         ],
     )
     .await;
-    until_slots_are_known(&worker).await;
     let _held: Vec<_> = (0..SLOTS)
         .map(|_| tokio::spawn(gateway.post(A, "/tokenize", "{}").send()))
         .collect();
@@ -221,9 +221,8 @@ async fn unread_responses_are_no_load_when_their_engine_has_finished() {
                 Some("large") => large_response(is_stream),
                 _ => vec![chat_json("hi")],
             };
-        let worker = full_worker(script).await;
-        let gateway = Tenants::start(&[&worker], &["limits.send_timeout = '1h'"]).await;
-        until_slots_are_known(&worker).await;
+        let worker = FakeWorker::start(script).await;
+        let gateway = Tenants::start(&[&worker], &[TWO_SLOTS, "limits.send_timeout = '1h'"]).await;
         let body = chat_body("large", is_stream).to_string();
         let send = |_| {
             send_raw(
@@ -388,9 +387,8 @@ async fn only_model_work_waits_for_full_engines_and_only_until_its_timeout() {
         true => vec![Step::Await, chat_json("hi")],
         false => vec![reply("200 OK", "application/json", r#"{"id":"resp_1"}"#)],
     };
-    let worker = full_worker(script).await;
-    let gateway = Tenants::start(&[&worker], &["limits.queue_timeout = '300ms'"]).await;
-    until_slots_are_known(&worker).await;
+    let worker = FakeWorker::start(script).await;
+    let gateway = Tenants::start(&[&worker], &[TWO_SLOTS, "limits.queue_timeout = '300ms'"]).await;
     assert_eq!(
         status_of(gateway.post(B, "/v1/responses", r#"{"input":"a"}"#)).await,
         200
@@ -413,35 +411,6 @@ async fn only_model_work_waits_for_full_engines_and_only_until_its_timeout() {
     ] {
         assert_eq!(status_of(gateway.post(B, path, "{}")).await, 200, "{path}");
     }
-}
-
-/// SDKs retry only if the status says so, and a keep-alive would commit a stream to status 200.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_shed_stream_gets_429_before_any_keep_alive() {
-    let worker = full_worker(|_: &Recorded| vec![Step::Await]).await;
-    let gateway = Tenants::start(&[&worker], &[]).await;
-    until_slots_are_known(&worker).await;
-    let _running: Vec<_> = (0..SLOTS)
-        .map(|_| tokio::spawn(gateway.chat(A, "hi").send()))
-        .collect();
-    until("the engine is full", || posts(&worker).len() == SLOTS).await;
-
-    for number in 0..60 {
-        let messages =
-            json!([{ "role": "user", "content": format!("question {number} ").repeat(50) }]);
-        let body = json!({ "messages": messages, "stream": true }).to_string();
-        let request = gateway
-            .post(B, CHAT, body)
-            .timeout(std::time::Duration::from_millis(1_100));
-
-        if let Ok(response) = request.send().await {
-            assert!(number >= 4, "a few timeouts should not start shedding");
-            assert_eq!(response.status(), 429);
-            assert!(response.headers().contains_key("retry-after"));
-            return;
-        }
-    }
-    panic!("the clients keep timing out, but none is shed");
 }
 
 /// Compares the CPU time of two gateways, so the speed of the machine does not matter.

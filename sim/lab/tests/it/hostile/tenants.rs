@@ -8,11 +8,8 @@ const WAITING: &str = "covey_gateway_waiting_requests";
 
 /// Returns the position at which one request of `b` reaches a full engine, after six of `a` with the priority -1.
 async fn position_of_b(settings: [&str; 2]) -> usize {
-    let worker = full_worker(|_| vec![Step::Await, chat_json("hi")]).await;
-    let gateway = Tenants::with_keys(&[&worker], settings, &[]).await;
-    until_slots_are_known(&worker).await;
-    // A queue that the engine keeps reporting would lower its limit.
-    worker.state().waiting = 0;
+    let worker = FakeWorker::start(|_| vec![Step::Await, chat_json("hi")]).await;
+    let gateway = Tenants::with_keys(&[&worker], settings, &[TWO_SLOTS]).await;
     let urgent = || gateway.post(A, CHAT, chat_with(r#""priority":-1"#)).send();
     let _running: Vec<_> = (0..SLOTS).map(|_| tokio::spawn(urgent())).collect();
     until("the engine is full", || posts(&worker).len() == SLOTS).await;

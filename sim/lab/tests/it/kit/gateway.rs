@@ -88,7 +88,6 @@ async fn start_with(settings: Settings, extra: &[&str]) -> TestGateway {
         | Command::Explain(_)
         | Command::Trace(_)
         | Command::HashKey { .. }
-        | Command::Quarantine(_)
         | Command::Workers(_) => {
             panic!("not a gateway")
         }

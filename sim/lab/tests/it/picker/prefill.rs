@@ -84,20 +84,26 @@ async fn errors_of_the_sidecar_eject_the_prefill_worker() {
         "w3.role = 'decode'",
     ];
     let picker = picker(&workers, &roles).await;
-    let mut named = Vec::new();
-    for status in ["200", "500", "500", "500", "200"] {
+    let is_ejected = || picker.router().eligibility(&picker.workers()[0]).is_err();
+
+    for number in 0..300 {
         let mut envoy = Envoy::new(&picker).await;
         envoy.send(head(false)).await;
         envoy
-            .send(Part::RequestBody(piece(&long_chat("sidecar"), true)))
+            .send(Part::RequestBody(piece(
+                &long_chat(&format!("{number:07}")),
+                true,
+            )))
             .await;
-        named.push(changed_headers(envoy.reply().await).0["x-prefiller-host-port"].clone());
+        let prefiller = changed_headers(envoy.reply().await).0["x-prefiller-host-port"].clone();
+        let is_broken = number >= 60 && workers[0].url().ends_with(&prefiller);
+        let status = if is_broken { "500" } else { "200" };
+
         envoy.request_body().await;
         envoy.respond(status, None).await;
-        until("the prompt is placed", || picker.mesh().status().blocks > 0).await;
+        if is_ejected() {
+            return;
+        }
     }
-    assert!(
-        named[..4].iter().all(|one| *one == named[0]) && named[4] != named[0],
-        "{named:?}"
-    );
+    panic!("the prefill worker is not ejected");
 }

@@ -79,6 +79,50 @@ async fn a_full_gateway_drops_the_newest_request_of_the_heaviest_tenant_for_an_i
     engines[0].assert_within_limit();
 }
 
+#[tokio::test]
+async fn a_batch_may_fill_the_gateway_but_keeps_out_neither_a_tenant_nor_a_model() {
+    let engines = Engine::fleet(2, Capacity::DEFAULT).await;
+    let keys = Keys::new(2);
+    let slots = stated_slots(&engines);
+    let models = "w0.models = ['a']\nw1.models = ['b']";
+    let extra = [&slots, &keys.setting, models, "limits.requests = 100"];
+    let gateway = start(settings_for(&engines), &extra).await;
+    let call = |label, model| Call::new(label).with("model", model);
+
+    let mut clients = Clients::of(&gateway);
+    engines.iter().for_each(|engine| engine.hold());
+    for _ in 0..4 {
+        clients.send(25, &call("batch", "a"));
+        clients.until_arrived(&engines).await;
+    }
+    assert!(clients.statuses("batch").is_empty());
+    assert_eq!(status_of(call("excess", "a").request(&gateway)).await, 429);
+
+    for (pushed_out, other) in [(1, call("other", "b")), (2, call("other", "a").tenant(1))] {
+        clients.send(1, &other);
+        clients.expect(pushed_out, "batch", 429).await;
+    }
+    engines.iter().for_each(|engine| engine.release());
+    clients.expect(2, "other", 200).await;
+}
+
+#[tokio::test]
+async fn a_stream_that_reaches_a_short_queue_timeout_gets_a_real_429() {
+    let engines = Engine::fleet(1, Capacity::DEFAULT).await;
+    let slots = stated_slots(&engines);
+    let extra = [&slots, EARLY_HEAD, "limits.queue_timeout = '1s'"];
+    let gateway = start(settings_for(&engines), &extra).await;
+
+    let mut clients = Clients::of(&gateway);
+    engines[0].hold();
+    clients.send(LIMIT, &Call::new("running"));
+    clients.until_arrived(&engines).await;
+
+    let response = response_of(Call::long_stream("queued").request(&gateway)).await;
+    assert_eq!(response.status(), 429);
+    assert_eq!(header(&response, "retry-after"), "1");
+}
+
 /// Returns how many of a flood's 200 queued requests start before a later request with another tenant name.
 async fn flood_ahead_of_a_light_tenant(key: usize, extra: &[&str]) -> usize {
     let engines = Engine::fleet(1, Capacity::DEFAULT).await;

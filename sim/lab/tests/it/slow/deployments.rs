@@ -264,7 +264,7 @@ async fn a_rolling_restart_with_new_keys_does_not_erase_the_evidence() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_worker_with_empty_answers_or_status_400_is_named() {
-    let check = async |response, defect| {
+    let check = async |response, defect: &str| {
         let workers = FakeWorker::fleet(&[MODEL; 4]).await;
         let mut deployment = Deployment::serving(&urls(&workers)).await;
         // All of these workers answer at once, so the broken one does not attract extra requests by itself.
@@ -276,8 +276,20 @@ async fn a_worker_with_empty_answers_or_status_400_is_named() {
 
         workers[2].state().response = Some(response);
         workers[2].state().is_generating = false;
-        let incident = deployment.incident(Serving::Served, "worker_failing").await;
-        assert!(incident.summary.ends_with(defect) && incident.location.starts_with("w2,"));
+
+        // The clients get these responses until the worker is ejected, so there can be a more severe incident too.
+        let start = Instant::now();
+        let names_worker = |incident: &Incident| {
+            incident.kind == "worker_failing"
+                && incident.summary.ends_with(defect)
+                && incident.location.starts_with("w2,")
+        };
+        deployment
+            .until(defect, |snapshot| {
+                snapshot.incidents.iter().any(names_worker)
+            })
+            .await;
+        assert_within(start.elapsed(), 60);
     };
     tokio::join!(
         check(empty_stream(), "empty responses"),

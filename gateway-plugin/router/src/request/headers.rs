@@ -1,4 +1,4 @@
-//! Extracts the session ID from a request's headers.
+//! Reads what clients say about a request in its headers: its session, and whether it is a retry.
 
 use http::{HeaderMap, HeaderName};
 use xxhash_rust::xxh3::xxh3_64;
@@ -22,4 +22,12 @@ pub fn session(headers: &HeaderMap, custom_header: Option<&HeaderName>) -> Optio
         .filter_map(|name| headers.get(name))
         .find(|value| !value.is_empty())
         .map(|value| xxh3_64(value.as_bytes()))
+}
+
+/// Returns whether the client has sent this request before. The OpenAI and Anthropic SDKs count their retries from 0,
+/// and Envoy counts its attempts from 1.
+#[must_use]
+pub fn is_client_retry(headers: &HeaderMap) -> bool {
+    let count = |name: &str| headers.get(name)?.to_str().ok()?.parse::<u64>().ok();
+    count("x-stainless-retry-count") > Some(0) || count("x-envoy-attempt-count") > Some(1)
 }
