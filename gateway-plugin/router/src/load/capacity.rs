@@ -277,7 +277,7 @@ impl Capacity {
         self.delay_limit
             .on_scrape(gauges, scrape.target_queue, scrape.has_backlog, now_us);
 
-        self.track_external_load(gauges, scrape.sees_all_gateways, now_us);
+        self.track_external_load(gauges, scrape, now_us);
 
         if requests.all() < scrape.peers.requests.div_ceil(2) {
             self.contradictions = self.contradictions.saturating_add(1);
@@ -292,10 +292,18 @@ impl Capacity {
 
     /// Raises the limits while clients that bypass the gateways keep the engine full. Those clients respect no limit, so
     /// holding requests back would only leave the engine to them.
-    fn track_external_load(&mut self, gauges: Gauges, sees_all_gateways: bool, now_us: u64) {
-        let external = gauges.external();
+    fn track_external_load(&mut self, gauges: Gauges, scrape: &Scrape<'_>, now_us: u64) {
+        // The gateway that scraped may have counted fewer of this gateway's requests than the engine runs.
+        let claimed = self
+            .reservations
+            .claimed_requests()
+            .saturating_add(scrape.peers.requests);
+        let external = gauges
+            .external()
+            .saturating_sub(claimed.saturating_sub(scrape.sent));
+
         let slots = self.limit.slots().unwrap_or(gauges.running).max(1);
-        if external < slots || !sees_all_gateways {
+        if external < slots || !scrape.sees_all_gateways {
             return self.forget_external_load();
         }
 

@@ -83,6 +83,12 @@ impl Reservations {
         self.entries.len()
     }
 
+    /// Returns the sequences that the requests ask for, whether or not the engine has confirmed them.
+    pub(super) fn claimed_requests(&self) -> u32 {
+        let claims = self.entries.values().map(|entry| entry.estimate.requests);
+        claims.fold(0, u32::saturating_add)
+    }
+
     /// Returns when the oldest request started.
     pub(crate) fn oldest_start_us(&self) -> Option<u64> {
         self.entries.values().next().map(|entry| entry.started_us)
