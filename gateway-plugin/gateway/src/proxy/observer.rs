@@ -429,7 +429,11 @@ impl Observer {
             ended: Instant::now(),
             status: self.status,
             last_token: self.last_token,
-            usage: output.usage().filter(|_| processed_prompt),
+            usage: if processed_prompt {
+                output.usage()
+            } else {
+                None
+            },
             tokens: Tokens::from_lease(lease),
             is_partial: output.is_partial(),
             is_unread: self.is_compressed || (processed_prompt && output.is_partial()),

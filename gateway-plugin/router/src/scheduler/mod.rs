@@ -361,7 +361,7 @@ impl Scheduler {
         }
     }
 
-    /// Does the same among the named tenants of one API key.
+    /// Applies longest queue drop among the named tenants of one API key. Returns whether a request was rejected.
     fn on_overflow_within_key(&mut self, tenant: Tenant) -> bool {
         let held = self.queue.own().tenant_len(tenant.queue_id());
         self.push_out(tenant.id, held + 2)
