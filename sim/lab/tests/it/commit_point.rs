@@ -264,7 +264,6 @@ async fn a_turn_is_not_appended_to_a_stored_conversation_twice() {
 
 #[tokio::test]
 async fn errors_of_the_client_and_failures_after_output_are_not_repeated() {
-    let fleet = Fleet::start(&[]).await;
     let finals: [fn(&str) -> Vec<Step>; 4] = [
         |_| vec![reply("401 Unauthorized", "application/json", "{}")],
         |_| vec![reply("422 Unprocessable", "application/json", "{}")],
@@ -272,18 +271,20 @@ async fn errors_of_the_client_and_failures_after_output_are_not_repeated() {
         |_| vec![sse_head_chunked(), chunk(&delta("one"))],
     ];
     for (nth, (failure, status)) in finals.into_iter().zip([401, 422, 200, 200]).enumerate() {
+        // Each case gets its own workers, because a worker's third client error in a row is cross-checked.
+        let fleet = Fleet::start(&[]).await;
         let (response, reached) = fleet.send(CHAT, &stream_of(nth), failure, 1).await;
         assert_eq!((response.status().as_u16(), reached), (status, 1), "{nth}");
     }
 }
 
-/// vLLM with `--shutdown-timeout` keeps its `/health` at 200 after SIGTERM.
 /// Paces a test's requests, because a failing worker gets only occasional trials until it is ejected.
 async fn wait_for_next_trial(sent: usize) {
     assert!(sent < 200, "the worker is not ejected");
     tokio::time::sleep(std::time::Duration::from_millis(100)).await;
 }
 
+/// vLLM with `--shutdown-timeout` keeps its `/health` at 200 after SIGTERM.
 #[tokio::test]
 async fn a_draining_engine_fails_no_request_and_is_ejected() {
     let engines = FakeWorker::fleet(&["a", "a"]).await;
