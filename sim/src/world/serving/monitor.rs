@@ -290,6 +290,13 @@ impl World {
 
     fn check_priorities(&mut self, started_id: usize, worker: usize) {
         let service = self.serving();
+
+        // An attempt that cannot reach the engine takes no slot there, so it overtakes nobody.
+        let sender = service.in_flight[&started_id].node;
+        if self.path_fault(sender, worker).is_some() {
+            return;
+        }
+
         // A priority counts only against tenants that may not claim it.
         let started = service.clients.plan(&service.in_flight[&started_id].sent);
         let is_more_urgent = |request: &InFlight| {
