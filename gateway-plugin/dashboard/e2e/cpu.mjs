@@ -16,36 +16,49 @@ import { ARGS, CHROMIUM, PAGES } from './browser.mjs';
 /** Snapshots that fill the displayed period. */
 const PAST = 180;
 
-test('each page needs at most 5 % of a core with 64 gateways, 2,000 workers and 5,000 tenants', { timeout: 180_000 }, async (context) => {
-  const fake = await serve({ gateways: 64, workers: 2000, tenants: 5000, models: 32, past: PAST });
-  context.after(fake.close);
-  const send = launch(context);
-  const { targetId } = await send('Target.createTarget', { url: fake.url });
-  const { sessionId } = await send('Target.attachToTarget', { targetId, flatten: true });
-  const evaluate = async (expression) => (await send('Runtime.evaluate', { expression }, sessionId))?.result.value;
-  const drawn = () => evaluate('Number(document.querySelector("input[type=range]")?.max)');
-  const metrics = async () => Object.fromEntries((await send('Performance.getMetrics', {}, sessionId)).metrics.map(({ name, value }) => [name, value]));
-  while (!(await drawn() >= PAST)) await pause(500);
-  await send('Performance.enable', {}, sessionId);
-  const shares = [];
-  for (const name of PAGES) {
-    await evaluate(`location.hash = '#/${name}'`);
-    await pause(3000);
-    const [first, one] = [await drawn(), await metrics()];
-    await pause(15_000);
-    const two = await metrics();
-    assert.ok(await drawn() >= first + 10, 'the page keeps drawing');
-    // The time of the process includes the threads of the garbage collector and of rasterization.
-    shares.push((100 * (two.ProcessTime - one.ProcessTime)) / (two.Timestamp - one.Timestamp));
-    console.log(`    ${name}: ${shares.at(-1).toFixed(1)} % of a core`);
-  }
-  assert.ok(Math.max(...shares) <= 5);
-});
+test(
+  'each page needs at most 5 % of a core with 64 gateways, 2,000 workers and 5,000 tenants',
+  { timeout: 180_000 },
+  async (context) => {
+    const fake = await serve({ gateways: 64, workers: 2000, tenants: 5000, models: 32, past: PAST });
+    context.after(fake.close);
+    const send = launch(context);
+    const { targetId } = await send('Target.createTarget', { url: fake.url });
+    const { sessionId } = await send('Target.attachToTarget', { targetId, flatten: true });
+    const evaluate = async (expression) => (await send('Runtime.evaluate', { expression }, sessionId))?.result.value;
+    const drawn = () => evaluate('Number(document.querySelector("input[type=range]")?.max)');
+    const metrics = async () =>
+      Object.fromEntries(
+        (await send('Performance.getMetrics', {}, sessionId)).metrics.map(({ name, value }) => [name, value]),
+      );
+    while (!((await drawn()) >= PAST)) await pause(500);
+    await send('Performance.enable', {}, sessionId);
+    const shares = [];
+    for (const name of PAGES) {
+      await evaluate(`location.hash = '#/${name}'`);
+      await pause(3000);
+      const [first, one] = [await drawn(), await metrics()];
+      await pause(15_000);
+      const two = await metrics();
+      assert.ok((await drawn()) >= first + 10, 'the page keeps drawing');
+      // The time of the process includes the threads of the garbage collector and of rasterization.
+      shares.push((100 * (two.ProcessTime - one.ProcessTime)) / (two.Timestamp - one.Timestamp));
+      console.log(`    ${name}: ${shares.at(-1).toFixed(1)} % of a core`);
+    }
+    assert.ok(Math.max(...shares) <= 5);
+  },
+);
 
 /** Starts Chromium for one test. Returns a function that sends one command of the DevTools protocol at a time. */
 function launch(context) {
   const profile = mkdtempSync(join(tmpdir(), 'covey-cpu-'));
-  const args = [...ARGS, '--headless', '--window-size=1440,1000', '--remote-debugging-pipe', `--user-data-dir=${profile}`];
+  const args = [
+    ...ARGS,
+    '--headless',
+    '--window-size=1440,1000',
+    '--remote-debugging-pipe',
+    `--user-data-dir=${profile}`,
+  ];
   const child = spawn(CHROMIUM, args, { stdio: ['ignore', 'ignore', 'ignore', 'pipe', 'pipe'] });
   const exited = once(child, 'exit');
   context.after(async () => {
@@ -60,9 +73,10 @@ function launch(context) {
     const response = messages.map((text) => JSON.parse(text)).find((message) => message.id === id);
     if (response) respond(response.result);
   });
-  return (method, params, sessionId) => new Promise((resolve) => {
-    id += 1;
-    respond = resolve;
-    child.stdio[3].write(`${JSON.stringify({ id, method, params, sessionId })}\0`);
-  });
+  return (method, params, sessionId) =>
+    new Promise((resolve) => {
+      id += 1;
+      respond = resolve;
+      child.stdio[3].write(`${JSON.stringify({ id, method, params, sessionId })}\0`);
+    });
 }

@@ -14,7 +14,9 @@ export class Dns {
   static async start() {
     const made = new Dns();
     made.#socket.on('message', (query, { port, address }) => made.#socket.send(made.#response(query), port, address));
-    await new Promise((resolve) => { made.#socket.bind(0, '127.0.0.1', resolve); });
+    await new Promise((resolve) => {
+      made.#socket.bind(0, '127.0.0.1', resolve);
+    });
     made.address = `127.0.0.1:${made.#socket.address().port}`;
     return made;
   }
@@ -22,7 +24,20 @@ export class Dns {
   #response(query) {
     const nameEnd = query.indexOf(0, HEADER_BYTES) + 1;
     const answers = !this.fails && query.readUInt16BE(nameEnd) === TYPE_A ? [ANSWER] : [];
-    const header = Buffer.from([query[0], query[1], 0x85, 0x80 | (this.fails ? SERVER_FAILURE : 0), 0, 1, 0, answers.length, 0, 0, 0, 0]);
+    const header = Buffer.from([
+      query[0],
+      query[1],
+      0x85,
+      0x80 | (this.fails ? SERVER_FAILURE : 0),
+      0,
+      1,
+      0,
+      answers.length,
+      0,
+      0,
+      0,
+      0,
+    ]);
     return Buffer.concat([header, query.subarray(HEADER_BYTES, nameEnd + 4), ...answers]);
   }
 

@@ -10,21 +10,29 @@ import { Dns } from './dns.mjs';
 export const FAULTS = [
   {
     name: 'partition',
-    incidents: { partition: /gw-4.*gw-5.*gw-1/ }, verdict: 'partitioned',
+    incidents: { partition: /gw-4.*gw-5.*gw-1/ },
+    verdict: 'partitioned',
     inject: (fleet) => fleet.switch.isolate(3, 4),
     heal: (fleet) => fleet.switch.heal(),
   },
   {
     name: 'cut-pair',
-    incidents: { pair_cut: /^gw-2 ↔ gw-3$/ }, verdict: 'partitioned',
+    incidents: { pair_cut: /^gw-2 ↔ gw-3$/ },
+    verdict: 'partitioned',
     inject: (fleet) => fleet.switch.cut(1, 2),
     heal: (fleet) => fleet.switch.heal(),
   },
   {
     name: 'wrong-clock',
-    incidents: { wrong_clock: /^gw-3$/ }, verdict: 'degraded',
+    incidents: { wrong_clock: /^gw-3$/ },
+    verdict: 'degraded',
     prepare(fleet) {
-      fleet.gateways[2].env = { LD_PRELOAD: libfaketime(), FAKETIME_TIMESTAMP_FILE: fleet.file('clock', '+0'), FAKETIME_CACHE_DURATION: '1', FAKETIME_DONT_FAKE_MONOTONIC: '1' };
+      fleet.gateways[2].env = {
+        LD_PRELOAD: libfaketime(),
+        FAKETIME_TIMESTAMP_FILE: fleet.file('clock', '+0'),
+        FAKETIME_CACHE_DURATION: '1',
+        FAKETIME_DONT_FAKE_MONOTONIC: '1',
+      };
     },
     inject: (fleet) => fleet.file('clock', '+30'),
     heal: (fleet) => fleet.file('clock', '+0'),
@@ -37,7 +45,9 @@ export const FAULTS = [
   },
   {
     name: 'outage',
-    incidents: { no_worker: /w0.*w1.*w2/, gateway_silent: /^gw-4$/ }, serving: 'outage', verdict: 'degraded',
+    incidents: { no_worker: /w0.*w1.*w2/, gateway_silent: /^gw-4$/ },
+    serving: 'outage',
+    verdict: 'degraded',
     inject: (fleet) => Promise.all([...fleet.workers, fleet.gateways[3]].map(({ process }) => process.kill())),
     async heal(fleet) {
       await Promise.all(fleet.workers.map((worker) => fleet.startWorker(worker)));
@@ -46,33 +56,45 @@ export const FAULTS = [
   },
   {
     name: 'stalled-gateway',
-    incidents: { gateway_silent: /^gw-2$/ }, verdict: 'degraded',
+    incidents: { gateway_silent: /^gw-2$/ },
+    verdict: 'degraded',
     inject: (fleet) => fleet.gateways[1].process.child.kill('SIGSTOP'),
     heal: (fleet) => fleet.gateways[1].process.child.kill('SIGCONT'),
   },
   {
     name: 'wrong-secret',
     // A refused gateway cannot prove its name, so the others may know only its address.
-    incidents: { refused: /gw-5|127\.0\.0\.1:\d+/ }, what: /secret/, verdict: 'degraded', otherSide: 4,
-    inject: (fleet) => fleet.restart(fleet.gateways[4], { secret: fleet.file('other-secret', randomBytes(32).toString('base64')) }),
+    incidents: { refused: /gw-5|127\.0\.0\.1:\d+/ },
+    what: /secret/,
+    verdict: 'degraded',
+    otherSide: 4,
+    inject: (fleet) =>
+      fleet.restart(fleet.gateways[4], { secret: fleet.file('other-secret', randomBytes(32).toString('base64')) }),
     heal: (fleet) => fleet.restart(fleet.gateways[4], { secret: fleet.secret }),
   },
   {
     name: 'wrong-block-size',
-    incidents: { settings_differ: /^gw-4$/ }, what: /block_bytes.*128/, verdict: 'degraded',
+    incidents: { settings_differ: /^gw-4$/ },
+    what: /block_bytes.*128/,
+    verdict: 'degraded',
     inject: (fleet) => fleet.restart(fleet.gateways[3], { settings: ['block_bytes = 128'] }),
     heal: (fleet) => fleet.restart(fleet.gateways[3], { settings: [] }),
   },
   {
     name: 'failed-discovery',
-    incidents: { discovery_failed: /gateways|gw-\d/ }, what: /engines\.covey\.test/,
+    incidents: { discovery_failed: /gateways|gw-\d/ },
+    what: /engines\.covey\.test/,
     async prepare(fleet) {
       fleet.dns = await Dns.start();
       fleet.settings.push(`dns_server = "${fleet.dns.address}"`);
       fleet.workers[2].entry = `{ url = "http://engines.covey.test:${fleet.workers[2].port}", discover = "dns" }`;
     },
-    inject: (fleet) => { fleet.dns.fails = true; },
-    heal: (fleet) => { fleet.dns.fails = false; },
+    inject: (fleet) => {
+      fleet.dns.fails = true;
+    },
+    heal: (fleet) => {
+      fleet.dns.fails = false;
+    },
   },
   {
     name: 'failed-self-check',
@@ -94,13 +116,17 @@ function tokenizer(fleet, name, prefix) {
   const cases = JSON.parse(readFileSync(new URL('../../tests/tokens/cases.json', import.meta.url), 'utf8'));
   const model = cases.models.find((of) => of.name === 'chatml');
   fleet.file(`${name}/tokenizer.json`, JSON.stringify(cases.tokenizers[model.tokenizer]));
-  const path = fleet.file(`${name}/tokenizer_config.json`, JSON.stringify({ ...model.config, chat_template: prefix + model.config.chat_template }));
+  const path = fleet.file(
+    `${name}/tokenizer_config.json`,
+    JSON.stringify({ ...model.config, chat_template: prefix + model.config.chat_template }),
+  );
   return path.slice(0, path.lastIndexOf('/'));
 }
 
 function libfaketime() {
   const paths = ['', ...readdirSync('/usr/lib')].map((folder) => `/usr/lib/${folder}/faketime/libfaketimeMT.so.1`);
   const path = process.env.LIBFAKETIME ?? paths.find(existsSync);
-  if (!path) throw new Error('no libfaketime: install the package of this name, or set LIBFAKETIME to libfaketimeMT.so.1');
+  if (!path)
+    throw new Error('no libfaketime: install the package of this name, or set LIBFAKETIME to libfaketimeMT.so.1');
   return path;
 }

@@ -15,15 +15,31 @@ export const binary = (name) => {
   if (!existsSync(path)) throw new Error(`no ${path}: cargo build -p covey-gateway -p covey-lab`);
   return path;
 };
-export const pause = (ms) => new Promise((resolve) => { setTimeout(resolve, ms); });
+export const pause = (ms) =>
+  new Promise((resolve) => {
+    setTimeout(resolve, ms);
+  });
 
 export async function freePorts(count) {
-  const servers = await Promise.all(Array.from({ length: count }, () => new Promise((resolve) => {
-    const server = createServer();
-    server.listen(0, '127.0.0.1', () => resolve(server));
-  })));
+  const servers = await Promise.all(
+    Array.from(
+      { length: count },
+      () =>
+        new Promise((resolve) => {
+          const server = createServer();
+          server.listen(0, '127.0.0.1', () => resolve(server));
+        }),
+    ),
+  );
   const ports = servers.map((server) => server.address().port);
-  await Promise.all(servers.map((server) => new Promise((resolve) => { server.close(resolve); })));
+  await Promise.all(
+    servers.map(
+      (server) =>
+        new Promise((resolve) => {
+          server.close(resolve);
+        }),
+    ),
+  );
   return ports;
 }
 
@@ -33,7 +49,10 @@ export class Process {
     this.name = name;
     this.said = '';
     this.child = spawn(command, args, { stdio: ['pipe', 'pipe', 'pipe'], env: { ...process.env, ...env } });
-    for (const stream of [this.child.stdout, this.child.stderr]) stream.on('data', (data) => { this.said = (this.said + data).slice(-20_000); });
+    for (const stream of [this.child.stdout, this.child.stderr])
+      stream.on('data', (data) => {
+        this.said = (this.said + data).slice(-20_000);
+      });
   }
 
   /** Waits for a text in the output and returns the word after it. */
@@ -100,15 +119,39 @@ export class Fleet {
 
   /** Adds a worker to the configuration, without starting it. */
   async addWorker(ports) {
-    const [port, eventsPort, replayPort] = ports ?? await freePorts(3);
+    const [port, eventsPort, replayPort] = ports ?? (await freePorts(3));
     const { cache_tokens = 2500, decode_step_ms = 8, slots = 256, events = false } = this.#engine;
     // Without replays, the first events are lost, and no self-check can fail with an incomplete feed.
-    const [name, endpoint, replay] = [`w${this.workers.length}`, `tcp://127.0.0.1:${eventsPort}`, `tcp://127.0.0.1:${replayPort}`];
-    const args = [
-      'worker', '--exit-with-stdin', '--listen', `127.0.0.1:${port}`, '--model', 'demo', '--id', name, '--cache-tokens', String(cache_tokens), '--running-max', String(slots),
-      '--prefill-tokens-per-s', '6000', '--decode-step-ms', String(decode_step_ms), ...(events ? ['--kv-events', endpoint, '--replay', replay] : []),
+    const [name, endpoint, replay] = [
+      `w${this.workers.length}`,
+      `tcp://127.0.0.1:${eventsPort}`,
+      `tcp://127.0.0.1:${replayPort}`,
     ];
-    const worker = { name, port, args, entry: `{ id = "${name}", url = "http://127.0.0.1:${port}"${events ? `, events = "${endpoint}", replay = "${replay}"` : ''} }` };
+    const args = [
+      'worker',
+      '--exit-with-stdin',
+      '--listen',
+      `127.0.0.1:${port}`,
+      '--model',
+      'demo',
+      '--id',
+      name,
+      '--cache-tokens',
+      String(cache_tokens),
+      '--running-max',
+      String(slots),
+      '--prefill-tokens-per-s',
+      '6000',
+      '--decode-step-ms',
+      String(decode_step_ms),
+      ...(events ? ['--kv-events', endpoint, '--replay', replay] : []),
+    ];
+    const worker = {
+      name,
+      port,
+      args,
+      entry: `{ id = "${name}", url = "http://127.0.0.1:${port}"${events ? `, events = "${endpoint}", replay = "${replay}"` : ''} }`,
+    };
     this.workers.push(worker);
     return worker;
   }
@@ -120,7 +163,10 @@ export class Fleet {
 
   /** Restarts a worker with an engine that is slower by `factor`. */
   async slowDown(worker, factor) {
-    for (const [flag, by] of [['--prefill-tokens-per-s', 1 / factor], ['--decode-step-ms', factor]]) {
+    for (const [flag, by] of [
+      ['--prefill-tokens-per-s', 1 / factor],
+      ['--decode-step-ms', factor],
+    ]) {
       const at = worker.args.indexOf(flag) + 1;
       worker.args[at] = String(Math.round(worker.args[at] * by));
     }
@@ -130,7 +176,9 @@ export class Fleet {
 
   #addKeys(names) {
     this.#keys = new Map(names.map((name) => [name, randomBytes(24).toString('hex')]));
-    const entries = [...this.#keys].map(([name, secret]) => `{ name = "${name}", file = ${JSON.stringify(this.file(`${name}.key`, secret))} }`);
+    const entries = [...this.#keys].map(
+      ([name, secret]) => `{ name = "${name}", file = ${JSON.stringify(this.file(`${name}.key`, secret))} }`,
+    );
     this.settings.push(`keys = [${entries.join(', ')}]`);
   }
 
@@ -139,27 +187,67 @@ export class Fleet {
     this.switch = await Switch.start(ports.slice(2 * count));
     for (let at = 0; at < count; at += 1) {
       const [name, listen, admin, mesh] = [`gw-${at + 1}`, ports[at], ports[count + at], ports[2 * count + at]];
-      const seeds = this.switch.faces.filter((_, other) => other !== at).map((port) => `127.0.0.1:${port}`).join(',');
+      const seeds = this.switch.faces
+        .filter((_, other) => other !== at)
+        .map((port) => `127.0.0.1:${port}`)
+        .join(',');
       const args = [
-        'gateway', '--listen', `127.0.0.1:${listen}`, '--admin-listen', `127.0.0.1:${admin}`, '--model', 'demo',
-        '--mesh-name', name, '--mesh-listen', `127.0.0.1:${mesh}`, '--mesh-advertise', `127.0.0.1:${this.switch.faces[at]}`, '--mesh-seeds', seeds,
+        'gateway',
+        '--listen',
+        `127.0.0.1:${listen}`,
+        '--admin-listen',
+        `127.0.0.1:${admin}`,
+        '--model',
+        'demo',
+        '--mesh-name',
+        name,
+        '--mesh-listen',
+        `127.0.0.1:${mesh}`,
+        '--mesh-advertise',
+        `127.0.0.1:${this.switch.faces[at]}`,
+        '--mesh-seeds',
+        seeds,
       ];
-      this.gateways.push({ name, base: `http://127.0.0.1:${listen}/`, admin: `http://127.0.0.1:${admin}/`, args, secret: this.secret, settings: [], env: {}, isReady: false });
+      this.gateways.push({
+        name,
+        base: `http://127.0.0.1:${listen}/`,
+        admin: `http://127.0.0.1:${admin}/`,
+        args,
+        secret: this.secret,
+        settings: [],
+        env: {},
+        isReady: false,
+      });
     }
   }
 
   /** Writes the configuration of a gateway, and returns its path. */
   #configure({ name, settings }) {
     const workers = `workers = [${this.workers.map(({ entry }) => entry).join(', ')}]`;
-    return this.file(`${name}.toml`, [workers, 'limits.drain_delay = "200ms"', ...this.settings, ...settings].join('\n'));
+    return this.file(
+      `${name}.toml`,
+      [workers, 'limits.drain_delay = "200ms"', ...this.settings, ...settings].join('\n'),
+    );
   }
 
   /** Starts a gateway, and waits until it is ready. */
   async startGateway(gateway, within_ms = 30_000) {
-    gateway.process = new Process(gateway.name, binary('covey'), [...gateway.args, '--config', this.#configure(gateway), '--mesh-secret-file', gateway.secret], gateway.env);
+    gateway.process = new Process(
+      gateway.name,
+      binary('covey'),
+      [...gateway.args, '--config', this.#configure(gateway), '--mesh-secret-file', gateway.secret],
+      gateway.env,
+    );
     gateway.started_ms = Date.now();
-    for (const end = Date.now() + within_ms; Date.now() < end && gateway.process.child.exitCode === null; await pause(50)) {
-      gateway.isReady = await fetch(`${gateway.admin}readyz`).then(({ ok }) => ok, () => false);
+    for (
+      const end = Date.now() + within_ms;
+      Date.now() < end && gateway.process.child.exitCode === null;
+      await pause(50)
+    ) {
+      gateway.isReady = await fetch(`${gateway.admin}readyz`).then(
+        ({ ok }) => ok,
+        () => false,
+      );
       if (gateway.isReady) return;
     }
     throw new Error(`${gateway.name} is not ready; its output:\n${gateway.process.said}`);
@@ -175,11 +263,13 @@ export class Fleet {
   /** Applies the present workers and these settings to all gateways. */
   async reload(settings = this.settings) {
     this.settings = settings;
-    await Promise.all(this.gateways.map(async (gateway) => {
-      this.#configure(gateway);
-      const response = await fetch(`${gateway.admin}reload`, { method: 'POST' });
-      if (!response.ok) throw new Error(`${gateway.name} rejects its configuration: ${await response.text()}`);
-    }));
+    await Promise.all(
+      this.gateways.map(async (gateway) => {
+        this.#configure(gateway);
+        const response = await fetch(`${gateway.admin}reload`, { method: 'POST' });
+        if (!response.ok) throw new Error(`${gateway.name} rejects its configuration: ${await response.text()}`);
+      }),
+    );
   }
 
   /**
@@ -187,7 +277,8 @@ export class Fleet {
    * a `timeout_ms`, the `document_bytes` that only one conversation has, and `hasTimestamp`, which starts each prompt with the time.
    */
   talk(conversations = 4, think_ms = 250, client = {}) {
-    for (let at = 0; at < conversations; at += 1) this.#talks.push(this.#conversation(this.#talks.length, think_ms, client));
+    for (let at = 0; at < conversations; at += 1)
+      this.#talks.push(this.#conversation(this.#talks.length, think_ms, client));
   }
 
   async #conversation(number, think_ms, client) {
@@ -197,9 +288,15 @@ export class Fleet {
       const system = `You answer conversation ${number}, round ${round}. ${document}${'Be brief, be exact, name your sources. '.repeat(12)}`;
       const messages = [];
       for (let turn = 0; turn < 6 && this.#talking; turn += 1) {
-        messages[0] = { role: 'system', content: client.hasTimestamp ? `It is ${new Date().toISOString()}. ${system}` : system };
+        messages[0] = {
+          role: 'system',
+          content: client.hasTimestamp ? `It is ${new Date().toISOString()}. ${system}` : system,
+        };
         const answer = `Answer ${turn} of ${number}-${round}: ${'so it goes on and on. '.repeat(10)}`;
-        messages.push({ role: 'user', content: `Question ${turn} of ${number}-${round}: ${'what then, and why? '.repeat(14)}` });
+        messages.push({
+          role: 'user',
+          content: `Question ${turn} of ${number}-${round}: ${'what then, and why? '.repeat(14)}`,
+        });
         const ready = this.gateways.filter(({ isReady }) => isReady);
         await this.#ask(ready[(number + turn + round) % ready.length], messages, answer, client);
         messages.push({ role: 'assistant', content: answer });
@@ -209,9 +306,18 @@ export class Fleet {
   }
 
   async #ask(gateway, messages, answer, { key, timeout_ms }) {
-    const headers = { 'content-type': 'application/json', ...(key && { authorization: `Bearer ${this.#keys.get(key)}` }) };
+    const headers = {
+      'content-type': 'application/json',
+      ...(key && { authorization: `Bearer ${this.#keys.get(key)}` }),
+    };
     const signal = timeout_ms && AbortSignal.timeout(timeout_ms);
-    const body = JSON.stringify({ model: 'demo', messages, stream: true, stream_options: { include_usage: true }, covey_script: { answer } });
+    const body = JSON.stringify({
+      model: 'demo',
+      messages,
+      stream: true,
+      stream_options: { include_usage: true },
+      covey_script: { answer },
+    });
     try {
       const response = await fetch(`${gateway.base}v1/chat/completions`, { method: 'POST', headers, body, signal });
       await response.text();

@@ -25,13 +25,20 @@ const selected = process.env.CASES?.split(',') ?? names;
 for (const name of selected) assert.ok(names.includes(name), `there is no case ${name}, only ${names.join(', ')}`);
 
 let browser;
-before(async () => { browser = await launch(); });
-after(async () => { await browser?.close(); });
+before(async () => {
+  browser = await launch();
+});
+after(async () => {
+  await browser?.close();
+});
 
 for (const [at, fault] of FAULTS.entries()) {
-  if (selected.includes(fault.name)) test(`${fault.name}: the first screen names the fault`, () => withFleet(fault, (fleet, page) => check(fault, at + 1, fleet, page)));
+  if (selected.includes(fault.name))
+    test(`${fault.name}: the first screen names the fault`, () =>
+      withFleet(fault, (fleet, page) => check(fault, at + 1, fleet, page)));
 }
-if (selected.includes(ROLLOUT)) test(`${ROLLOUT}: a rolling restart and a scale-up cause no incident`, () => withFleet({}, rollout));
+if (selected.includes(ROLLOUT))
+  test(`${ROLLOUT}: a rolling restart and a scale-up cause no incident`, () => withFleet({}, rollout));
 
 /** Runs `body` with a healthy fleet under load, and the page of its first gateway. */
 async function withFleet({ fleet: options, prepare }, body) {
@@ -40,7 +47,13 @@ async function withFleet({ fleet: options, prepare }, body) {
     fleet.talk(5);
     const { page, close } = await open(browser, fleet.gateways[0].admin, SCREEN);
     try {
-      await until(page, 'a healthy start', performance.now() + SETTLED_MS, (shown) => isGood(shown) && shown.incidents.length === 0 && shown.reason === '5 gateways agree' && fleet.answered >= 10);
+      await until(
+        page,
+        'a healthy start',
+        performance.now() + SETTLED_MS,
+        (shown) =>
+          isGood(shown) && shown.incidents.length === 0 && shown.reason === '5 gateways agree' && fleet.answered >= 10,
+      );
       await body(fleet, page);
     } finally {
       await close();
@@ -60,35 +73,67 @@ async function check(fault, number, fleet, page) {
   const seconds = (from) => `${((performance.now() - from) / 1000).toFixed(1)} s`;
   let took_ms;
   // Waits longer than allowed, so that a late incident is reported with its time.
-  const named = await until(page, 'the incident', start + 2 * NAMED_MS, (shown) => isNamed(fault, shown)).finally(async () => {
-    took_ms = performance.now() - start;
-    if (process.env.SHOTS) await page.screenshot({ path: `${process.env.SHOTS}/${number}.png` });
-  });
-  console.log(`    ${fault.name}: named after ${(took_ms / 1000).toFixed(1)} s: ${named.incidents.map(({ what, where }) => `${what} [${where}]`).join('; ')}`);
+  const named = await until(page, 'the incident', start + 2 * NAMED_MS, (shown) => isNamed(fault, shown)).finally(
+    async () => {
+      took_ms = performance.now() - start;
+      if (process.env.SHOTS) await page.screenshot({ path: `${process.env.SHOTS}/${number}.png` });
+    },
+  );
+  console.log(
+    `    ${fault.name}: named after ${(took_ms / 1000).toFixed(1)} s: ${named.incidents.map(({ what, where }) => `${what} [${where}]`).join('; ')}`,
+  );
   if (fault.otherSide !== undefined) await checkOtherSide(fault, fleet.gateways[fault.otherSide], start);
   const { incidents } = await (await fetch(`${fleet.gateways[0].admin}api/snapshot`)).json();
 
   const healing = performance.now();
   await fault.heal(fleet);
   // Other incidents can report for a minute that a gateway was stalled.
-  await until(page, 'healing', healing + SETTLED_MS, (shown) => isGood(shown) && shown.reason === '5 gateways agree' && !shown.incidents.some(({ kind }) => kind in fault.incidents));
+  await until(
+    page,
+    'healing',
+    healing + SETTLED_MS,
+    (shown) =>
+      isGood(shown) &&
+      shown.reason === '5 gateways agree' &&
+      !shown.incidents.some(({ kind }) => kind in fault.incidents),
+  );
   const healed = seconds(healing);
   await pause(AFTERWARDS_MS);
   const verdicts = await page.evaluate(() => globalThis.verdicts);
-  console.log(`    ${fault.name}: healed after ${healed}; ${Object.values(verdicts).map((words) => words.join(' → ')).join('; ')}`);
+  console.log(
+    `    ${fault.name}: healed after ${healed}; ${Object.values(verdicts)
+      .map((words) => words.join(' → '))
+      .join('; ')}`,
+  );
 
   assert.ok(took_ms <= NAMED_MS, `it was named after ${Math.round(took_ms)} ms`);
-  assert.deepEqual(named.incidents.map(({ kind }) => kind), Object.keys(fault.incidents), 'one incident for each cause, the worst first');
-  for (const { kind, since_ms } of incidents) assert.ok(Math.abs(since_ms - start_ms) <= SINCE_ERROR_MS, `${kind} began ${since_ms - start_ms} ms after the fault`);
-  for (const [id, words] of Object.entries(verdicts)) assert.ok(words.length <= (fault[id] ? 3 : 1), `${id} changed too often: ${words.join(' → ')}`);
+  assert.deepEqual(
+    named.incidents.map(({ kind }) => kind),
+    Object.keys(fault.incidents),
+    'one incident for each cause, the worst first',
+  );
+  for (const { kind, since_ms } of incidents)
+    assert.ok(
+      Math.abs(since_ms - start_ms) <= SINCE_ERROR_MS,
+      `${kind} began ${since_ms - start_ms} ms after the fault`,
+    );
+  for (const [id, words] of Object.entries(verdicts))
+    assert.ok(words.length <= (fault[id] ? 3 : 1), `${id} changed too often: ${words.join(' → ')}`);
 }
 
 async function checkOtherSide(fault, gateway, start) {
   const { page, close } = await open(browser, gateway.admin, SCREEN);
   try {
-    const { incidents } = await until(page, `the incident at ${gateway.name}`, start + NAMED_MS, (shown) => hasIncidents(fault, shown));
-    console.log(`    ${fault.name}: at ${gateway.name}: ${incidents.map(({ what, where }) => `${what} [${where}]`).join('; ')}`);
-    assert.deepEqual(incidents.map(({ kind }) => kind), Object.keys(fault.incidents));
+    const { incidents } = await until(page, `the incident at ${gateway.name}`, start + NAMED_MS, (shown) =>
+      hasIncidents(fault, shown),
+    );
+    console.log(
+      `    ${fault.name}: at ${gateway.name}: ${incidents.map(({ what, where }) => `${what} [${where}]`).join('; ')}`,
+    );
+    assert.deepEqual(
+      incidents.map(({ kind }) => kind),
+      Object.keys(fault.incidents),
+    );
   } finally {
     await close();
   }
@@ -114,8 +159,14 @@ async function rollout(fleet) {
   const counts = await Promise.all(streams);
   console.log(`    ${ROLLOUT}: ${seen.snapshots} snapshots, ${answered} requests answered, ${failed} failed`);
   assert.deepEqual([...seen.incidents], []);
-  assert.ok(counts.every((count) => count > 0), `snapshots of each process: ${counts}`);
-  assert.deepEqual([last.serving.word, last.verdict.word, last.verdict.seen, last.models[0].eligible_workers, failed], ['served', 'converged', 5, 5, 0]);
+  assert.ok(
+    counts.every((count) => count > 0),
+    `snapshots of each process: ${counts}`,
+  );
+  assert.deepEqual(
+    [last.serving.word, last.verdict.word, last.verdict.seen, last.models[0].eligible_workers, failed],
+    ['served', 'converged', 5, 5, 0],
+  );
 }
 
 /** Collects the incidents of all snapshots of a gateway until its process ends. Returns the number of the snapshots. */
@@ -127,7 +178,8 @@ async function watch(gateway, seen) {
       const lines = (text + chunk).split('\n');
       text = lines.pop();
       for (const line of lines.filter((of) => of.startsWith('data:'))) {
-        for (const { kind, what } of JSON.parse(line.slice('data:'.length)).incidents ?? []) seen.incidents.add(`${gateway.name}: ${kind}: ${what}`);
+        for (const { kind, what } of JSON.parse(line.slice('data:'.length)).incidents ?? [])
+          seen.incidents.add(`${gateway.name}: ${kind}: ${what}`);
         count += 1;
       }
     }
@@ -140,19 +192,28 @@ async function watch(gateway, seen) {
 }
 
 const isGood = ({ serving, verdict }) => serving === 'served' && verdict === 'converged';
-const isNamed = (fault, shown) => hasIncidents(fault, shown) && shown.serving === (fault.serving ?? 'served') && shown.verdict === (fault.verdict ?? 'converged');
+const isNamed = (fault, shown) =>
+  hasIncidents(fault, shown) &&
+  shown.serving === (fault.serving ?? 'served') &&
+  shown.verdict === (fault.verdict ?? 'converged');
 
 function hasIncidents(fault, { incidents }) {
-  const isComplete = ({ what, since, effect, action, isOnScreen }) => isOnScreen && (fault.what ?? /\w/).test(what) && /^\d\d:\d\d:\d\d/.test(since) && effect !== '' && action !== '';
-  return Object.entries(fault.incidents).every(([kind, place]) => incidents.some((incident) => incident.kind === kind && place.test(incident.where) && isComplete(incident)));
+  const isComplete = ({ what, since, effect, action, isOnScreen }) =>
+    isOnScreen && (fault.what ?? /\w/).test(what) && /^\d\d:\d\d:\d\d/.test(since) && effect !== '' && action !== '';
+  return Object.entries(fault.incidents).every(([kind, place]) =>
+    incidents.some((incident) => incident.kind === kind && place.test(incident.where) && isComplete(incident)),
+  );
 }
 
 /** Records each word of the two verdicts in `globalThis.verdicts` of the page. */
-const recordVerdicts = (page) => page.evaluate(() => {
-  globalThis.verdicts = {};
-  for (const id of ['serving', 'verdict']) {
-    const card = document.getElementById(id);
-    globalThis.verdicts[id] = [card.dataset.word];
-    new MutationObserver(() => globalThis.verdicts[id].push(card.dataset.word)).observe(card, { attributeFilter: ['data-word'] });
-  }
-});
+const recordVerdicts = (page) =>
+  page.evaluate(() => {
+    globalThis.verdicts = {};
+    for (const id of ['serving', 'verdict']) {
+      const card = document.getElementById(id);
+      globalThis.verdicts[id] = [card.dataset.word];
+      new MutationObserver(() => globalThis.verdicts[id].push(card.dataset.word)).observe(card, {
+        attributeFilter: ['data-word'],
+      });
+    }
+  });

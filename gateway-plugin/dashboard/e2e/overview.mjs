@@ -9,8 +9,12 @@ import { PAGES, details, launch, open, visit } from './browser.mjs';
 const SCREEN = { width: 1280, height: 800 };
 const PHONE = { width: 390, height: 844 };
 let browser;
-before(async () => { browser = await launch(); });
-after(async () => { await browser?.close(); });
+before(async () => {
+  browser = await launch();
+});
+after(async () => {
+  await browser?.close();
+});
 
 /** Runs a test with a recording at its 30th second, in which the mesh is partitioned, or at `hash`. */
 async function on(options, { hash = '#t=30', ...how }, body) {
@@ -26,28 +30,46 @@ async function on(options, { hash = '#t=30', ...how }, body) {
 }
 
 const texts = (page, selector) => page.locator(selector).allInnerTexts();
-const onScreen = (page, selector) => page.locator(selector).evaluateAll((all) => all.filter((one) => one.offsetHeight > 0 && one.getBoundingClientRect().bottom <= innerHeight).length);
+const onScreen = (page, selector) =>
+  page
+    .locator(selector)
+    .evaluateAll(
+      (all) => all.filter((one) => one.offsetHeight > 0 && one.getBoundingClientRect().bottom <= innerHeight).length,
+    );
 
 /** Returns the visible texts that overlap another text or leave the window. Lists that scroll are not checked. */
-const misplaced = (page) => page.evaluate(() => {
-  const walker = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
-  const boxes = [];
-  const scrolls = (element) => element !== null && (/auto|scroll/.test(getComputedStyle(element).overflowY) && (element.scrollHeight > element.clientHeight || element.scrollWidth > element.clientWidth) || scrolls(element.parentElement));
-  while (walker.nextNode()) {
-    const node = walker.currentNode;
-    if (node.data.trim() === '' || !node.parentElement.checkVisibility() || node.parentElement.closest('.sr, .skip') || scrolls(node.parentElement)) continue;
-    const range = document.createRange();
-    range.selectNode(node);
-    for (const box of range.getClientRects()) boxes.push({ node, box });
-  }
-  // The boxes of adjacent lines can touch.
-  const overlap = (a, b) => Math.min(a.right, b.right) - Math.max(a.left, b.left) > 1 && Math.min(a.bottom, b.bottom) - Math.max(a.top, b.top) > 4;
-  return boxes.flatMap(({ node, box }, at) => {
-    const other = boxes.slice(at + 1).find((next) => next.node !== node && overlap(box, next.box));
-    if (other) return [`"${node.data}" overlaps "${other.node.data}"`];
-    return box.left < 0 || box.right > innerWidth ? [`"${node.data}" leaves the window`] : [];
+const misplaced = (page) =>
+  page.evaluate(() => {
+    const walker = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
+    const boxes = [];
+    const scrolls = (element) =>
+      element !== null &&
+      ((/auto|scroll/.test(getComputedStyle(element).overflowY) &&
+        (element.scrollHeight > element.clientHeight || element.scrollWidth > element.clientWidth)) ||
+        scrolls(element.parentElement));
+    while (walker.nextNode()) {
+      const node = walker.currentNode;
+      if (
+        node.data.trim() === '' ||
+        !node.parentElement.checkVisibility() ||
+        node.parentElement.closest('.sr, .skip') ||
+        scrolls(node.parentElement)
+      )
+        continue;
+      const range = document.createRange();
+      range.selectNode(node);
+      for (const box of range.getClientRects()) boxes.push({ node, box });
+    }
+    // The boxes of adjacent lines can touch.
+    const overlap = (a, b) =>
+      Math.min(a.right, b.right) - Math.max(a.left, b.left) > 1 &&
+      Math.min(a.bottom, b.bottom) - Math.max(a.top, b.top) > 4;
+    return boxes.flatMap(({ node, box }, at) => {
+      const other = boxes.slice(at + 1).find((next) => next.node !== node && overlap(box, next.box));
+      if (other) return [`"${node.data}" overlaps "${other.node.data}"`];
+      return box.left < 0 || box.right > innerWidth ? [`"${node.data}" leaves the window`] : [];
+    });
   });
-});
 
 test('the first screen has the verdicts above the playback controls, and six charts', async () => {
   await on({}, { ...SCREEN, hash: '#t=10' }, async (page) => {
@@ -55,8 +77,14 @@ test('the first screen has the verdicts above the playback controls, and six cha
     assert.deepEqual(await texts(page, '#incidents'), ['No incidents']);
     assert.equal(await onScreen(page, '.charts canvas'), 6);
     assert.ok((await page.locator('#serving').boundingBox()).y < (await page.locator('.timebar').boundingBox()).y);
-    assert.deepEqual((await texts(page, '.charts dd:visible')).map((text) => text.replace(/\s/, ' ')), ['46.5/s', '44.2/s', '2.3/s', '5578/s', '202 ms', '901 ms', '24 ms', '77.8 %', '6', '2']);
-    assert.match((await texts(page, '[data-aspect="headroom"]'))[0], /5 workers needed, 6 available[\s\S]*Cheapest to remove\s+w3/);
+    assert.deepEqual(
+      (await texts(page, '.charts dd:visible')).map((text) => text.replace(/\s/, ' ')),
+      ['46.5/s', '44.2/s', '2.3/s', '5578/s', '202 ms', '901 ms', '24 ms', '77.8 %', '6', '2'],
+    );
+    assert.match(
+      (await texts(page, '[data-aspect="headroom"]'))[0],
+      /5 workers needed, 6 available[\s\S]*Cheapest to remove\s+w3/,
+    );
     assert.equal(await page.locator('#models table').isVisible(), false, 'the numbers of the charts appear once');
   });
 });
@@ -73,7 +101,10 @@ test('an outage comes first, and four incidents fit', async () => {
   await on({ outage: true }, SCREEN, async (page) => {
     assert.deepEqual((await texts(page, '.card .word')).slice(0, 2), ['Outage', 'Partitioned']);
     assert.equal(await onScreen(page, '.incident'), 4);
-    assert.match((await texts(page, '.incident'))[0], /^No worker is left[\s\S]*since 0\ss \(30\ss\)\s*Runbook\s+Where\s+w0[\s\S]*Effect\s+Every[\s\S]*What to do\s+Start[\s\S]*Preceded by: gw-1 reloaded/);
+    assert.match(
+      (await texts(page, '.incident'))[0],
+      /^No worker is left[\s\S]*since 0\ss \(30\ss\)\s*Runbook\s+Where\s+w0[\s\S]*Effect\s+Every[\s\S]*What to do\s+Start[\s\S]*Preceded by: gw-1 reloaded/,
+    );
     assert.deepEqual(await texts(page, '.incident code'), ['block_bytes', 'block_bytes']);
     await visit(page, 'convergence');
     assert.match((await texts(page, '#summary h2'))[0], /gw-4 is cut off/);
@@ -103,22 +134,26 @@ test('shadow mode shows what the mesh would find', async () => {
 
 test('nothing overlaps or scrolls sideways at 390 px, in light and dark, with 5 and 64 gateways', async () => {
   for (const gateways of [5, 64]) {
-    await on({ playback: false, past: 22, every_ms: 2500, gateways, models: 2, outage: true, shadow: gateways === 5 }, { ...PHONE, hash: '' }, async (page) => {
-      await page.waitForSelector('#verdict[data-word="partitioned"]');
-      assert.equal(await onScreen(page, '.card, .incident:first-child'), 3);
-      await details(page);
-      // All panels are drawn only if they are in the window.
-      await page.setViewportSize({ ...PHONE, height: 8000 });
-      await page.waitForSelector('#traffic[data-state="ok"]');
-      for (const name of PAGES) {
-        await visit(page, name);
-        for (const colorScheme of ['light', 'dark']) {
-          await page.emulateMedia({ colorScheme });
-          assert.deepEqual(await misplaced(page), [], `${name}, ${gateways} gateways, ${colorScheme}`);
-          assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), PHONE.width);
+    await on(
+      { playback: false, past: 22, every_ms: 2500, gateways, models: 2, outage: true, shadow: gateways === 5 },
+      { ...PHONE, hash: '' },
+      async (page) => {
+        await page.waitForSelector('#verdict[data-word="partitioned"]');
+        assert.equal(await onScreen(page, '.card, .incident:first-child'), 3);
+        await details(page);
+        // All panels are drawn only if they are in the window.
+        await page.setViewportSize({ ...PHONE, height: 8000 });
+        await page.waitForSelector('#traffic[data-state="ok"]');
+        for (const name of PAGES) {
+          await visit(page, name);
+          for (const colorScheme of ['light', 'dark']) {
+            await page.emulateMedia({ colorScheme });
+            assert.deepEqual(await misplaced(page), [], `${name}, ${gateways} gateways, ${colorScheme}`);
+            assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), PHONE.width);
+          }
         }
-      }
-    });
+      },
+    );
   }
 });
 

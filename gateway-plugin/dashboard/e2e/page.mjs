@@ -9,8 +9,12 @@ import { details, launch, open, word } from './browser.mjs';
 
 const PANELS = ['matrix', 'ribbon', 'propagation', 'cuts', 'traffic', 'gateways', 'routing', 'events'];
 let browser;
-before(async () => { browser = await launch(); });
-after(async () => { await browser?.close(); });
+before(async () => {
+  browser = await launch();
+});
+after(async () => {
+  await browser?.close();
+});
 
 /** Runs a test with a fake server and a page, and checks that the page has no errors. */
 async function on(options, how, body) {
@@ -18,7 +22,10 @@ async function on(options, how, body) {
   const opened = await open(browser, `${fake.url}${how.hash ?? ''}`, how);
   try {
     await body(opened.page, fake);
-    assert.deepEqual(opened.wrong.filter((line) => !how.expected?.test(line)), []);
+    assert.deepEqual(
+      opened.wrong.filter((line) => !how.expected?.test(line)),
+      [],
+    );
   } finally {
     await opened.close();
     fake.close();
@@ -26,27 +33,48 @@ async function on(options, how, body) {
 }
 
 const text = (page, selector) => page.locator(selector).innerText();
-const cursor = (page) => page.locator('input[type=range]').evaluate((slider) => [Number(slider.value), Number(slider.max)]);
+const cursor = (page) =>
+  page.locator('input[type=range]').evaluate((slider) => [Number(slider.value), Number(slider.max)]);
 /** Returns the number of colours on a canvas. */
-const painted = (page, selector) => page.locator(selector).first().evaluate((canvas) => {
-  const { data } = canvas.getContext('2d').getImageData(0, 0, canvas.width, canvas.height);
-  const seen = new Set();
-  for (let at = 0; at < data.length; at += 4) seen.add(`${data[at]},${data[at + 1]},${data[at + 2]},${data[at + 3]}`);
-  return seen.size;
-});
+const painted = (page, selector) =>
+  page
+    .locator(selector)
+    .first()
+    .evaluate((canvas) => {
+      const { data } = canvas.getContext('2d').getImageData(0, 0, canvas.width, canvas.height);
+      const seen = new Set();
+      for (let at = 0; at < data.length; at += 4)
+        seen.add(`${data[at]},${data[at + 1]},${data[at + 2]},${data[at + 3]}`);
+      return seen.size;
+    });
 
 test('every panel has data, at 2, 8 and 64 gateways, without scrolling sideways', async () => {
-  for (const [gateways, width] of [[2, 1440], [8, 390], [64, 1440], [64, 390]]) {
+  for (const [gateways, width] of [
+    [2, 1440],
+    [8, 390],
+    [64, 1440],
+    [64, 390],
+  ]) {
     await on({ gateways, workers: 10 }, { width }, async (page) => {
       await details(page);
       for (const panel of PANELS) {
         await page.locator(`#${panel}`).scrollIntoViewIfNeeded();
         await page.waitForSelector(`#${panel}[data-state="ok"]`, { timeout: 5000 });
       }
-      for (const canvas of ['#matrix .stage canvas', '#ribbon canvas[role=img]', '#propagation canvas', '#cuts canvas', '#traffic canvas', '#routing canvas']) {
+      for (const canvas of [
+        '#matrix .stage canvas',
+        '#ribbon canvas[role=img]',
+        '#propagation canvas',
+        '#cuts canvas',
+        '#traffic canvas',
+        '#routing canvas',
+      ]) {
         assert.ok((await painted(page, canvas)) >= 2, `${canvas} is drawn at ${gateways} gateways and ${width} px`);
       }
-      const [wide, room] = await page.evaluate(() => [document.documentElement.scrollWidth, document.documentElement.clientWidth]);
+      const [wide, room] = await page.evaluate(() => [
+        document.documentElement.scrollWidth,
+        document.documentElement.clientWidth,
+      ]);
       assert.ok(wide <= room, `no scrolling sideways at ${width} px: ${wide} > ${room}`);
     });
   }
@@ -54,11 +82,20 @@ test('every panel has data, at 2, 8 and 64 gateways, without scrolling sideways'
 
 test('the content security policy applies', async () => {
   await on({}, { expected: /127\.0\.0\.2/ }, async (page) => {
-    const refused = await page.evaluate(() => new Promise((resolve) => {
-      document.addEventListener('securitypolicyviolation', (event) => { resolve(event.violatedDirective); }, { once: true });
-      fetch('http://127.0.0.2:9/').catch(() => {});
-      setTimeout(() => resolve('nothing'), 2000);
-    }));
+    const refused = await page.evaluate(
+      () =>
+        new Promise((resolve) => {
+          document.addEventListener(
+            'securitypolicyviolation',
+            (event) => {
+              resolve(event.violatedDirective);
+            },
+            { once: true },
+          );
+          fetch('http://127.0.0.2:9/').catch(() => {});
+          setTimeout(() => resolve('nothing'), 2000);
+        }),
+    );
     assert.equal(refused, 'connect-src');
   });
 });
@@ -75,7 +112,10 @@ test('after an interruption the page shows the age of its data until it is conne
     assert.match(await text(page, '.banner'), /^Disconnected .*last snapshot \d+ s ago/);
     assert.match(await text(page, '#verdict .why'), /^Disconnected, last snapshot \d+ s ago/);
     assert.match(await page.title(), /^disconnected/);
-    assert.deepEqual(await page.locator('.panel').evaluateAll((panels) => [...new Set(panels.map((panel) => panel.dataset.state))]), ['disconnected']);
+    assert.deepEqual(
+      await page.locator('.panel').evaluateAll((panels) => [...new Set(panels.map((panel) => panel.dataset.state))]),
+      ['disconnected'],
+    );
     const again = await serve({ port: Number(port), every_ms: 300, past: 90 });
     try {
       await page.waitForSelector('#app[data-connection="live"]', { timeout: 8000 });
@@ -99,7 +139,9 @@ test('without snapshots the page shows that it is waiting', async () => {
   const fake = await serve({ past: 0, every_ms: 60_000 });
   const { page, close } = await open(browser, fake.url, { settle: false });
   try {
-    await page.waitForFunction(() => /waiting for its first snapshot/.test(document.querySelector('#verdict .why')?.textContent ?? ''));
+    await page.waitForFunction(() =>
+      /waiting for its first snapshot/.test(document.querySelector('#verdict .why')?.textContent ?? ''),
+    );
     assert.equal(await word(page), 'unknown');
     assert.equal(await page.locator('.panel:not([data-state="waiting"])').count(), 0);
   } finally {
@@ -111,7 +153,13 @@ test('without snapshots the page shows that it is waiting', async () => {
 test('the page can be used with the keyboard', async () => {
   await on({ playback: true }, {}, async (page) => {
     const [, last] = await cursor(page);
-    for (const [key, at] of [['ArrowRight', 1], ['ArrowRight', 2], ['ArrowLeft', 1], ['End', last], ['Home', 0]]) {
+    for (const [key, at] of [
+      ['ArrowRight', 1],
+      ['ArrowRight', 2],
+      ['ArrowLeft', 1],
+      ['End', last],
+      ['Home', 0],
+    ]) {
       await page.keyboard.press(key);
       await page.waitForFunction((value) => Number(document.querySelector('input[type=range]').value) === value, at);
     }
@@ -119,7 +167,10 @@ test('the page can be used with the keyboard', async () => {
     await page.waitForFunction(() => Number(document.querySelector('input[type=range]').value) > 0);
     const before = (await cursor(page))[0];
     await page.keyboard.press(' ');
-    await page.waitForFunction((value) => Number(document.querySelector('input[type=range]').value) > value + 1, before);
+    await page.waitForFunction(
+      (value) => Number(document.querySelector('input[type=range]').value) > value + 1,
+      before,
+    );
     await page.keyboard.press(' ');
     const paused = (await cursor(page))[0];
     await page.waitForTimeout(700);
@@ -130,14 +181,21 @@ test('the page can be used with the keyboard', async () => {
     const reached = new Set();
     for (let step = 0; step < 120; step += 1) {
       await page.keyboard.press('Tab');
-      reached.add(await page.evaluate(() => {
-        const on = document.activeElement;
-        const outlined = getComputedStyle(on).outlineStyle !== 'none' || on.id === 'open-file' || on === document.body;
-        return `${on.closest('.panel, .card')?.id ?? on.closest('nav, header')?.className ?? ''}${outlined ? '' : ' WITHOUT A VISIBLE FOCUS'}`;
-      }));
+      reached.add(
+        await page.evaluate(() => {
+          const on = document.activeElement;
+          const outlined =
+            getComputedStyle(on).outlineStyle !== 'none' || on.id === 'open-file' || on === document.body;
+          return `${on.closest('.panel, .card')?.id ?? on.closest('nav, header')?.className ?? ''}${outlined ? '' : ' WITHOUT A VISIBLE FOCUS'}`;
+        }),
+      );
     }
-    for (const place of ['top', 'tabs', 'verdict', 'timebar', 'matrix', 'ribbon', 'gateways', 'events']) assert.ok(reached.has(place), `${place} is reached by Tab: ${[...reached]}`);
-    assert.deepEqual([...reached].filter((place) => place.includes('WITHOUT')), []);
+    for (const place of ['top', 'tabs', 'verdict', 'timebar', 'matrix', 'ribbon', 'gateways', 'events'])
+      assert.ok(reached.has(place), `${place} is reached by Tab: ${[...reached]}`);
+    assert.deepEqual(
+      [...reached].filter((place) => place.includes('WITHOUT')),
+      [],
+    );
   });
 });
 
@@ -164,7 +222,10 @@ test('the matrix can be read with keys and as a table', async () => {
     await page.keyboard.press('ArrowRight');
     await page.keyboard.press('ArrowRight');
     await page.keyboard.press('ArrowRight');
-    assert.match(await text(page, '#matrix-detail'), /^gw-1 → gw-4: missing \d+ updates for .* at the last exchange, not connected.*round trip/);
+    assert.match(
+      await text(page, '#matrix-detail'),
+      /^gw-1 → gw-4: missing \d+ updates for .* at the last exchange, not connected.*round trip/,
+    );
     assert.equal(await page.locator('input[type=range]').evaluate((slider) => slider.value), '65', 'the cursor stays');
     await page.locator('#matrix summary').click();
     assert.match(await text(page, '#matrix table'), /gw-1[\s\S]*group A[\s\S]*was missing \d+, not connected/);
@@ -190,16 +251,20 @@ test('a click on the ribbon or an event moves the cursor', async () => {
 });
 
 test('the convergence page names the one of 64 gateways that is cut off, and its history moves the cursor', async () => {
-  await on({ playback: true, snapshots: recorded({ gateways: 64, seconds: 30, every_ms: 2000 }) }, { hash: '#/convergence?t=30' }, async (page) => {
-    const rows = page.locator('#gateways tbody tr');
-    assert.match(await text(page, '#summary h2'), /^Network partition: gw-64 is cut off/);
-    assert.match(await rows.first().innerText(), /^gw-64\s+Unreachable/);
-    await page.getByRole('button', { name: 'Show the other 52 (52 in sync)' }).click();
-    assert.equal(await rows.count(), 64);
+  await on(
+    { playback: true, snapshots: recorded({ gateways: 64, seconds: 30, every_ms: 2000 }) },
+    { hash: '#/convergence?t=30' },
+    async (page) => {
+      const rows = page.locator('#gateways tbody tr');
+      assert.match(await text(page, '#summary h2'), /^Network partition: gw-64 is cut off/);
+      assert.match(await rows.first().innerText(), /^gw-64\s+Unreachable/);
+      await page.getByRole('button', { name: 'Show the other 52 (52 in sync)' }).click();
+      assert.equal(await rows.count(), 64);
 
-    await page.locator('.history').first().click();
-    await page.locator('#summary h2', { hasText: 'All 64 gateways are in sync' }).waitFor();
-  });
+      await page.locator('.history').first().click();
+      await page.locator('#summary h2', { hasText: 'All 64 gateways are in sync' }).waitFor();
+    },
+  );
 });
 
 test('a link restores the moment', async () => {
@@ -226,18 +291,32 @@ test('earlier snapshots of a live stream are marked, and a key returns to the la
 test('recordings can be opened, and errors name the line', async () => {
   await on({}, {}, async (page) => {
     const snapshots = recorded({ seconds: 20 });
-    await page.setInputFiles('#open-file', { name: 'bad.jsonl', mimeType: 'text/plain', buffer: Buffer.from(`${JSON.stringify(snapshots[0])}\nnonsense\n{}\n`) });
+    await page.setInputFiles('#open-file', {
+      name: 'bad.jsonl',
+      mimeType: 'text/plain',
+      buffer: Buffer.from(`${JSON.stringify(snapshots[0])}\nnonsense\n{}\n`),
+    });
     await page.waitForFunction(() => /line 2: not JSON/.test(document.querySelector('.banner').textContent));
-    await page.setInputFiles('#open-file', { name: 'incident.jsonl', mimeType: 'text/plain', buffer: Buffer.from(snapshots.map((snapshot) => JSON.stringify(snapshot)).join('\n')) });
+    await page.setInputFiles('#open-file', {
+      name: 'incident.jsonl',
+      mimeType: 'text/plain',
+      buffer: Buffer.from(snapshots.map((snapshot) => JSON.stringify(snapshot)).join('\n')),
+    });
     await page.waitForSelector('#app[data-connection="playback"]');
     assert.match(await text(page, '.top .label'), /incident\.jsonl/);
     assert.deepEqual(await cursor(page), [0, 39]);
     assert.equal(await page.locator('.live').isVisible(), false);
-    const data = await page.evaluateHandle((lines) => {
-      const transfer = new DataTransfer();
-      transfer.items.add(new File([lines], 'dropped.jsonl'));
-      return transfer;
-    }, snapshots.slice(0, 10).map((snapshot) => JSON.stringify(snapshot)).join('\n'));
+    const data = await page.evaluateHandle(
+      (lines) => {
+        const transfer = new DataTransfer();
+        transfer.items.add(new File([lines], 'dropped.jsonl'));
+        return transfer;
+      },
+      snapshots
+        .slice(0, 10)
+        .map((snapshot) => JSON.stringify(snapshot))
+        .join('\n'),
+    );
     await page.dispatchEvent('body', 'drop', { dataTransfer: data });
     await page.waitForFunction(() => /dropped\.jsonl/.test(document.querySelector('.top .label').textContent));
   });
@@ -256,7 +335,9 @@ test('colours follow the system, and can be chosen', async () => {
 
 test('a mismatch is shown in red and in words', async () => {
   const snapshots = recorded({ seconds: 20 });
-  snapshots.slice(20).forEach((snapshot) => { snapshot.gateways[0].repair.mismatches = 1; });
+  snapshots.slice(20).forEach((snapshot) => {
+    snapshot.gateways[0].repair.mismatches = 1;
+  });
   await on({ playback: true, snapshots }, { hash: '#t=15' }, async (page) => {
     await details(page);
     await page.locator('#cuts').scrollIntoViewIfNeeded();
@@ -270,8 +351,14 @@ test('a mismatch is shown in red and in words', async () => {
 
 test('a panel without data is hidden until it has some', async () => {
   const snapshots = recorded({ seconds: 20 });
-  snapshots.forEach((snapshot) => snapshot.gateways.forEach((gateway) => { gateway.routing = null; }));
-  snapshots.slice(0, -1).forEach((snapshot) => { snapshot.models = []; });
+  snapshots.forEach((snapshot) =>
+    snapshot.gateways.forEach((gateway) => {
+      gateway.routing = null;
+    }),
+  );
+  snapshots.slice(0, -1).forEach((snapshot) => {
+    snapshot.models = [];
+  });
   await on({ playback: true, snapshots }, {}, async (page) => {
     assert.equal(await page.locator('#models').isVisible(), false);
     await page.keyboard.press('End');
@@ -286,9 +373,18 @@ test('nothing is drawn while the page is hidden', async () => {
     const drawn = await page.evaluate(async () => {
       let count = 0;
       const { clearRect } = CanvasRenderingContext2D.prototype;
-      CanvasRenderingContext2D.prototype.clearRect = function clear(...box) { count += 1; return clearRect.apply(this, box); };
-      const wait = (ms) => new Promise((resolve) => { setTimeout(resolve, ms); });
-      const hide = (value) => { Object.defineProperty(document, 'hidden', { value, configurable: true }); document.dispatchEvent(new Event('visibilitychange')); };
+      CanvasRenderingContext2D.prototype.clearRect = function clear(...box) {
+        count += 1;
+        return clearRect.apply(this, box);
+      };
+      const wait = (ms) =>
+        new Promise((resolve) => {
+          setTimeout(resolve, ms);
+        });
+      const hide = (value) => {
+        Object.defineProperty(document, 'hidden', { value, configurable: true });
+        document.dispatchEvent(new Event('visibilitychange'));
+      };
       hide(true);
       await wait(300);
       count = 0;

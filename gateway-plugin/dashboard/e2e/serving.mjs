@@ -23,7 +23,9 @@ const SLOW_WORKER = {
 };
 const TIMESTAMP = {
   incidents: [{ kind: /cache_misses/, text: /team-b/ }],
-  inject: (_, clients) => { clients[1].hasTimestamp = true; },
+  inject: (_, clients) => {
+    clients[1].hasTimestamp = true;
+  },
 };
 const FLOOD = {
   incidents: [{ kind: /noisy_tenant/, text: /team-c/ }],
@@ -43,7 +45,8 @@ const CASES = {
     incidents: [{ kind: /requests_failing/, text: /client/i }],
     tolerated: ['overload'],
     serving: 'failing',
-    inject: (fleet, clients) => clients.forEach((client) => fleet.talk(70, 500, Object.assign(client, { timeout_ms: 10_000 }))),
+    inject: (fleet, clients) =>
+      clients.forEach((client) => fleet.talk(70, 500, Object.assign(client, { timeout_ms: 10_000 }))),
   },
   'small-caches': {
     fleet: { cache_tokens: 12_000, slots: 32 },
@@ -56,15 +59,20 @@ const CASES = {
   'three-faults': {
     incidents: [SLOW_WORKER, TIMESTAMP, FLOOD].flatMap(({ incidents }) => incidents),
     tolerated: FLOOD.tolerated,
-    inject: (fleet, clients) => Promise.all([SLOW_WORKER, TIMESTAMP, FLOOD].map(({ inject }) => inject(fleet, clients))),
+    inject: (fleet, clients) =>
+      Promise.all([SLOW_WORKER, TIMESTAMP, FLOOD].map(({ inject }) => inject(fleet, clients))),
   },
   healthy: { incidents: [], serving: 'served', stays_ms: NAMED_MS, afterwards: checkTables },
 };
 
 const names = Object.keys(CASES);
 let browser;
-before(async () => { browser = await launch(); });
-after(async () => { await browser?.close(); });
+before(async () => {
+  browser = await launch();
+});
+after(async () => {
+  await browser?.close();
+});
 
 for (const name of process.env.CASES?.split(',') ?? names) {
   assert.ok(names.includes(name), `there is no case ${name}, only ${names.join(', ')}`);
@@ -75,7 +83,12 @@ for (const name of process.env.CASES?.split(',') ?? names) {
     for (const client of clients) fleet.talk(4, 500, client);
     const { page, wrong, close } = await open(browser, fleet.gateways[0].admin, SCREEN);
     context.after(close);
-    await until(page, 'a healthy start', performance.now() + NAMED_MS, (shown) => isNamed(CASES.healthy, shown) && fleet.answered >= 60);
+    await until(
+      page,
+      'a healthy start',
+      performance.now() + NAMED_MS,
+      (shown) => isNamed(CASES.healthy, shown) && fleet.answered >= 60,
+    );
     await CASES[name].inject?.(fleet, clients);
     await check(name, page).finally(() => save(name, fleet, page));
     await CASES[name].afterwards?.(page);
@@ -87,14 +100,19 @@ async function check(name, page) {
   const expected = CASES[name];
   const start = performance.now();
   const { incidents } = await until(page, 'the causes', start + NAMED_MS, (shown) => isNamed(expected, shown));
-  console.log(`    ${name}: after ${((performance.now() - start) / 1000).toFixed(0)} s: ${incidents.map(({ what, where }) => `${what} [${where}]`).join('; ')}`);
+  console.log(
+    `    ${name}: after ${((performance.now() - start) / 1000).toFixed(0)} s: ${incidents.map(({ what, where }) => `${what} [${where}]`).join('; ')}`,
+  );
   const end = performance.now() + (expected.stays_ms ?? STAYS_MS);
   const last = await until(page, 'the end', Infinity, (shown) => !isNamed(expected, shown) || performance.now() > end);
   assert.ok(isNamed(expected, last), `the page has changed to ${JSON.stringify(last, null, 1)}`);
 }
 
 function isNamed({ incidents, tolerated = [], serving }, shown) {
-  const isShown = ({ kind, text }) => shown.incidents.some((of) => kind.test(of.kind) && text.test(`${of.what} ${of.where}`) && of.action !== '' && of.isOnScreen);
+  const isShown = ({ kind, text }) =>
+    shown.incidents.some(
+      (of) => kind.test(of.kind) && text.test(`${of.what} ${of.where}`) && of.action !== '' && of.isOnScreen,
+    );
   const isExpected = (of) => tolerated.includes(of.kind) || incidents.some(({ kind }) => kind.test(of.kind));
   return incidents.every(isShown) && shown.incidents.every(isExpected) && shown.serving === (serving ?? shown.serving);
 }
@@ -108,9 +126,16 @@ async function save(name, fleet, page) {
 
 /** Checks that the tables have the results of all workers and keys, and that a request of another gateway is explained. */
 async function checkTables(page) {
-  for (const [name, rows] of [['workers', FLEET.workers], ['tenants', KEYS.length]]) {
+  for (const [name, rows] of [
+    ['workers', FLEET.workers],
+    ['tenants', KEYS.length],
+  ]) {
     await visit(page, name);
-    assert.equal(await page.locator('td.c-tpot', { hasText: /^\d\d\sms$/ }).count(), rows, await page.locator('table').last().innerText());
+    assert.equal(
+      await page.locator('td.c-tpot', { hasText: /^\d\d\sms$/ }).count(),
+      rows,
+      await page.locator('table').last().innerText(),
+    );
   }
   await visit(page, 'requests');
   await page.locator('tr', { hasText: 'gw-3' }).first().getByRole('button').click();

@@ -14,7 +14,9 @@ export class Switch {
     made.#homes = homes;
     for (const to of homes.keys()) {
       const socket = createSocket({ type: 'udp4', recvBufferSize: 1 << 20, sendBufferSize: 1 << 20 });
-      await new Promise((resolve) => { socket.bind(0, '127.0.0.1', resolve); });
+      await new Promise((resolve) => {
+        socket.bind(0, '127.0.0.1', resolve);
+      });
       socket.on('message', (bytes, { port }) => made.#carry(bytes, homes.indexOf(port), to));
       made.#sockets.push(socket);
       made.faces.push(socket.address().port);

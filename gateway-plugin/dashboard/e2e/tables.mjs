@@ -6,15 +6,22 @@ import { serve } from '../tools/fake.mjs';
 import { launch, open, visit } from './browser.mjs';
 
 let browser;
-before(async () => { browser = await launch(); });
-after(async () => { await browser?.close(); });
+before(async () => {
+  browser = await launch();
+});
+after(async () => {
+  await browser?.close();
+});
 
 async function on(options, hash, body) {
   const fake = await serve(options);
   const { page, wrong, close } = await open(browser, fake.url + hash);
   try {
     await body(page);
-    assert.deepEqual(wrong.filter((line) => !line.includes('404')), []);
+    assert.deepEqual(
+      wrong.filter((line) => !line.includes('404')),
+      [],
+    );
   } finally {
     await close();
     fake.close();
@@ -40,7 +47,10 @@ test('a change of the page keeps the time, and the back button restores both', a
 
 test('workers are sorted by keyboard, with unknown values last', async () => {
   await on({ playback: true }, '#/workers', async (page) => {
-    for (const [direction, order] of [['descending', 'w4,w3,w2,w1,w0,w5'], ['ascending', 'w0,w1,w2,w3,w4,w5']]) {
+    for (const [direction, order] of [
+      ['descending', 'w4,w3,w2,w1,w0,w5'],
+      ['ascending', 'w0,w1,w2,w3,w4,w5'],
+    ]) {
       await page.locator('.c-ttft button').press('Enter');
       assert.equal(await page.getAttribute('th.c-ttft', 'aria-sort'), direction);
       assert.equal((await names(page)).join(), order);
@@ -67,7 +77,11 @@ test('the tenant with the lowest cache hit rate shows where its prompts differ',
 
 test('pages without data give the reason', async () => {
   await on({ playback: true, tenants: 0, workers: 0 }, '', async (page) => {
-    for (const [name, reason] of [['workers', 'no workers'], ['tenants', '[[keys]]'], ['requests', 'needs a live gateway']]) {
+    for (const [name, reason] of [
+      ['workers', 'no workers'],
+      ['tenants', '[[keys]]'],
+      ['requests', 'needs a live gateway'],
+    ]) {
       await visit(page, name);
       await shows(page, '.empty', reason);
     }
@@ -92,7 +106,9 @@ test('requests are listed, explained and looked up, and their IDs are only text'
 test('requests are polled at most every 5 s, and only while they are shown', async () => {
   await on({ every_ms: 200 }, '', async (page) => {
     let polls = 0;
-    page.on('request', (request) => { polls += Number(request.url().includes('api/requests')); });
+    page.on('request', (request) => {
+      polls += Number(request.url().includes('api/requests'));
+    });
     await visit(page, 'requests');
     await page.waitForTimeout(1500);
     await visit(page, 'tenants');

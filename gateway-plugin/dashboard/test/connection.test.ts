@@ -54,7 +54,11 @@ describe('the verdict', () => {
     expect(displayedVerdict(verdict, broken, true, 4000).word).toBe('converged');
   });
   it('is unknown after a failure of the page', () => {
-    for (const isPast of [true, false]) expect(displayedVerdict(verdict, { kind: 'broken', since: 0, why: 'x', reload: true }, isPast, 0)).toMatchObject({ word: 'unknown', why: expect.stringContaining('Reload') });
+    for (const isPast of [true, false])
+      expect(displayedVerdict(verdict, { kind: 'broken', since: 0, why: 'x', reload: true }, isPast, 0)).toMatchObject({
+        word: 'unknown',
+        why: expect.stringContaining('Reload'),
+      });
   });
 });
 
@@ -72,27 +76,40 @@ describe('the guard', () => {
     expect(reported(new Event('unhandledrejection'), { reason: undefined })).toEqual(['an error without a message']);
   });
   it('ignores notifications of the browser', () => {
-    expect(reported(new Event('error'), { message: 'ResizeObserver loop completed with undelivered notifications.' })).toEqual([]);
+    expect(
+      reported(new Event('error'), { message: 'ResizeObserver loop completed with undelivered notifications.' }),
+    ).toEqual([]);
   });
   it('shortens messages', () => {
-    expect([errorMessage('why'), errorMessage({}), errorMessage(new Error('x'.repeat(900))).length]).toEqual(['why', 'an error without a message', 200]);
+    expect([errorMessage('why'), errorMessage({}), errorMessage(new Error('x'.repeat(900))).length]).toEqual([
+      'why',
+      'an error without a message',
+      200,
+    ]);
   });
 });
 
 describe('a recording', () => {
   it('is stored completely or not at all', () => {
     expect((storeRecording([snapshot(1, 1000), snapshot(2, 2000)]) as Store).entries).toHaveLength(2);
-    expect(storeRecording([snapshot(1, 1000), { ...snapshot(2, 2000), gateways: [null] } as unknown as MeshSnapshot])).toMatch(/^snapshot 2 cannot be processed/);
+    expect(
+      storeRecording([snapshot(1, 1000), { ...snapshot(2, 2000), gateways: [null] } as unknown as MeshSnapshot]),
+    ).toMatch(/^snapshot 2 cannot be processed/);
   });
 });
 
 describe('snapshots of a recording that are not stored', () => {
   it('are reported', () => {
-    const of = (seed: number, seq: number): MeshSnapshot => ({ ...snapshot(seq, seq * 500, undefined, undefined, { kind: 'simulated' }), source: { ...snapshot(1, 1).source, kind: 'simulated', viewer: null, seed } });
+    const of = (seed: number, seq: number): MeshSnapshot => ({
+      ...snapshot(seq, seq * 500, undefined, undefined, { kind: 'simulated' }),
+      source: { ...snapshot(1, 1).source, kind: 'simulated', viewer: null, seed },
+    });
     const two = [of(1, 1), of(1, 2), of(2, 1), of(2, 2)];
     expect(describeSkipped(4, storeRecording(two) as Store)).toBe('');
     expect((storeRecording(two) as Store).entries.map(({ t_ms }) => t_ms)).toEqual([500, 1000, 1001, 1501]);
-    expect(describeSkipped(5, storeRecording([of(1, 1), of(1, 2), of(1, 2), of(1, 1), of(1, 3)]) as Store)).toContain('left out: 2.');
+    expect(describeSkipped(5, storeRecording([of(1, 1), of(1, 2), of(1, 2), of(1, 1), of(1, 3)]) as Store)).toContain(
+      'left out: 2.',
+    );
     const short = new Store(2);
     two.forEach((one) => short.push(one));
     expect(describeSkipped(4, short)).toContain('its first 2 are left out');
@@ -111,16 +128,28 @@ describe('a stream', () => {
       this.dispatchEvent(Object.assign(new Event('snapshot'), { data }));
     }
   }
-  beforeEach(() => { vi.useFakeTimers(); vi.stubGlobal('EventSource', Source); });
-  afterEach(() => { vi.useRealTimers(); vi.unstubAllGlobals(); });
+  beforeEach(() => {
+    vi.useFakeTimers();
+    vi.stubGlobal('EventSource', Source);
+  });
+  afterEach(() => {
+    vi.useRealTimers();
+    vi.unstubAllGlobals();
+  });
 
   it('reports and ignores invalid snapshots', async () => {
     const reported: string[] = [];
     const of = new ConnectionMonitor(performance.now());
     const live = new LiveStream({
-      snapshot: ({ seq }) => { of.onSnapshot(performance.now()); reported.push(`snapshot ${seq}`); },
+      snapshot: ({ seq }) => {
+        of.onSnapshot(performance.now());
+        reported.push(`snapshot ${seq}`);
+      },
       dropped: (why) => reported.push(why),
-      broken: (why) => { of.onDisconnect(why, performance.now(), true); reported.push(why); },
+      broken: (why) => {
+        of.onDisconnect(why, performance.now(), true);
+        reported.push(why);
+      },
     });
     live.start();
     await vi.advanceTimersByTimeAsync(0);

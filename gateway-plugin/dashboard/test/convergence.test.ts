@@ -30,7 +30,16 @@ function mesh({ size = 3, word = 'converged', kinds = [], last, link }: Mesh, t_
 
   const made = snapshot(t_ms, t_ms, gateways);
   made.verdict.word = word;
-  made.incidents = kinds.map((kind) => ({ kind, severity: 'warning', what: kind, where: '', since_ms: 10_000, effect: '', action: '', changes: [] }));
+  made.incidents = kinds.map((kind) => ({
+    kind,
+    severity: 'warning',
+    what: kind,
+    where: '',
+    since_ms: 10_000,
+    effect: '',
+    action: '',
+    changes: [],
+  }));
   return made;
 }
 
@@ -38,7 +47,10 @@ const health = (state: MeshSnapshot) => [...new HealthTracker().next(state, stat
 const conditions = (state: MeshSnapshot) => health(state).map(({ condition }) => condition);
 const diagnoses = (options: Mesh) => diagnose(mesh(options), health(mesh(options)));
 const lastLags: Mesh['link'] = (from) => from === 2 && LATE;
-const cutAt = (first: number): Mesh['link'] => (from, to) => (from < first) !== (to < first) && SILENT;
+const cutAt =
+  (first: number): Mesh['link'] =>
+  (from, to) =>
+    from < first !== to < first && SILENT;
 const slowClock = { clock: 'behind', clock_ahead_ms: -30_000 };
 
 describe('the diagnosis', () => {
@@ -46,8 +58,14 @@ describe('the diagnosis', () => {
     ['All 3 gateways are in sync', { kinds: ['worker_down'] }],
     ['All 2 gateways are in sync', { last: { left: true } }],
     ['g0 is the only gateway', { size: 1 }],
-    ['Network partition: g62 and g63 are cut off from g0, g1, g2 and 59 more', { size: 64, word: 'partitioned', kinds: ['partition'], link: cutAt(62) }],
-    ['g1 is unreachable: stopped, stalled or cut off by the network', { size: 2, word: 'partitioned', kinds: ['partition'], link: cutAt(1) }],
+    [
+      'Network partition: g62 and g63 are cut off from g0, g1, g2 and 59 more',
+      { size: 64, word: 'partitioned', kinds: ['partition'], link: cutAt(62) },
+    ],
+    [
+      'g1 is unreachable: stopped, stalled or cut off by the network',
+      { size: 2, word: 'partitioned', kinds: ['partition'], link: cutAt(1) },
+    ],
     ['Lagging: g2 is 4.0 s behind', { word: 'converging', link: lastLags }],
     ['Wrong clock: g2 is 30 s slow', { word: 'degraded', kinds: ['wrong_clock'], last: slowClock, link: lastLags }],
     ['g2 is copying the cache index', { word: 'converging', last: { phase: 'joining' } }],
@@ -60,20 +78,31 @@ describe('the diagnosis', () => {
     expect(diagnoses(options).map(({ headline }) => headline.replaceAll('\u202f', ' '))).toEqual([expected]);
   });
   it('puts a broken link before the lag that it may cause', () => {
-    expect(diagnoses({ word: 'partitioned', link: lastLags, kinds: ['pair_cut'] })).toMatchObject([{ headline: 'pair_cut' }, {}]);
+    expect(diagnoses({ word: 'partitioned', link: lastLags, kinds: ['pair_cut'] })).toMatchObject([
+      { headline: 'pair_cut' },
+      {},
+    ]);
   });
   it('advises a restart only after a lag has lasted', () => {
     expect(diagnoses({ word: 'converging', link: lastLags })[0]?.action).toMatch(/^Wait/);
     expect(diagnoses({ word: 'converging', link: lastLags, kinds: ['lagging'] })[0]?.action).toMatch(/restart/);
   });
   it("uses the incident's start if the problem is older than the history", () => {
-    expect(diagnoses({ word: 'degraded', kinds: ['wrong_clock'], last: slowClock })[0]?.lasted).toEqual({ for_ms: 50_000, isLowerBound: false });
+    expect(diagnoses({ word: 'degraded', kinds: ['wrong_clock'], last: slowClock })[0]?.lasted).toEqual({
+      for_ms: 50_000,
+      isLowerBound: false,
+    });
   });
 });
 
 describe('a gateway', () => {
   it('has no lag or clock offset while it is unreachable', () => {
-    expect(health(mesh({ link: cutAt(2), last: slowClock }))[2]).toMatchObject({ condition: 'unreachable', for_ms: 9000, lag: null, clock_ahead_ms: null });
+    expect(health(mesh({ link: cutAt(2), last: slowClock }))[2]).toMatchObject({
+      condition: 'unreachable',
+      for_ms: 9000,
+      lag: null,
+      clock_ahead_ms: null,
+    });
   });
   it('is not in sync if it has lost all its peers', () => {
     const state = mesh({ link: cutAt(1) });
@@ -84,7 +113,11 @@ describe('a gateway', () => {
     expect(conditions(mesh({ link: (_, to) => to === 2 && cell(false) }))[2]).toBe('unknown');
   });
   it('is reachable through a third gateway', () => {
-    expect(conditions(mesh({ word: 'partitioned', link: (from, to) => from + to === 2 && SILENT }))).toEqual(['link_down', 'in_sync', 'link_down']);
+    expect(conditions(mesh({ word: 'partitioned', link: (from, to) => from + to === 2 && SILENT }))).toEqual([
+      'link_down',
+      'in_sync',
+      'link_down',
+    ]);
   });
   it("is judged from the largest group in the simulator's global view", () => {
     const state = mesh({ link: cutAt(1) });
@@ -96,7 +129,11 @@ describe('a gateway', () => {
     store.push(mesh({}, 1000));
     for (const t_ms of [2000, 3000, 30_000, 31_000]) store.push(mesh({ last: slowClock }, t_ms));
 
-    expect(periods(store.entries, 'g2').map(Object.values)).toEqual([['in_sync', 1000, 2000], ['wrong_clock', 2000, 3000], ['wrong_clock', 30_000, 31_000]]);
+    expect(periods(store.entries, 'g2').map(Object.values)).toEqual([
+      ['in_sync', 1000, 2000],
+      ['wrong_clock', 2000, 3000],
+      ['wrong_clock', 30_000, 31_000],
+    ]);
     expect(store.entries[2]?.derived.health.get('g2')).toMatchObject({ for_ms: 1000, isLowerBound: false });
   });
 });

@@ -20,8 +20,16 @@ describe('counters', () => {
   });
 });
 
-const bytes = (push: number): { push: { frames: number; bytes: number }; control: { frames: number; bytes: number }; repair: { frames: number; bytes: number } } => ({
-  push: { frames: push / 10, bytes: push }, control: { frames: 0, bytes: 0 }, repair: { frames: 0, bytes: 0 },
+const bytes = (
+  push: number,
+): {
+  push: { frames: number; bytes: number };
+  control: { frames: number; bytes: number };
+  repair: { frames: number; bytes: number };
+} => ({
+  push: { frames: push / 10, bytes: push },
+  control: { frames: 0, bytes: 0 },
+  repair: { frames: 0, bytes: 0 },
 });
 
 describe('rates', () => {
@@ -44,13 +52,16 @@ describe('rates', () => {
     const deriver = new Deriver();
     const rates = Array.from({ length: 40 }, (_, second) => {
       const counted = second % 3 === 1 ? second - 1 : second;
-      return deriver.next(snapshot(second + 1, second * 1000, [gateway('a', { traffic: bytes(counted * 1000) })])).traffic?.push.bytes;
+      return deriver.next(snapshot(second + 1, second * 1000, [gateway('a', { traffic: bytes(counted * 1000) })]))
+        .traffic?.push.bytes;
     });
     expect(new Set(rates.slice(2))).toEqual(new Set([1000]));
   });
   it('fall to 0 if nothing is sent any more', () => {
     const deriver = new Deriver();
-    const rates = Array.from({ length: 30 }, (_, second) => deriver.next(snapshot(second + 1, second * 1000, [gateway('a', { traffic: bytes(Math.min(second, 5) * 1000) })])));
+    const rates = Array.from({ length: 30 }, (_, second) =>
+      deriver.next(snapshot(second + 1, second * 1000, [gateway('a', { traffic: bytes(Math.min(second, 5) * 1000) })])),
+    );
     expect(rates.at(-1)?.traffic?.push.bytes).toBe(0);
   });
   it('of a restarted gateway start at 0', () => {
@@ -60,7 +71,9 @@ describe('rates', () => {
     expect(got.traffic?.push.bytes).toBe(300);
   });
   it('do not include earlier traffic', () => {
-    const got = new Deriver().next(snapshot(1, 1000, [gateway('a', { age_ms: 0, traffic: bytes(90_000), propagation: [5, 5] })]));
+    const got = new Deriver().next(
+      snapshot(1, 1000, [gateway('a', { age_ms: 0, traffic: bytes(90_000), propagation: [5, 5] })]),
+    );
     expect(got.traffic).toBeNull();
     expect(got.propagation).toBeNull();
   });
@@ -68,18 +81,34 @@ describe('rates', () => {
     const deriver = new Deriver();
     deriver.next(snapshot(1, 1000, [gateway('a', { age_ms: 0, propagation: [5, 0] })]));
     deriver.next(snapshot(2, 2000, [gateway('a', { age_ms: null, propagation: null })]));
-    expect(deriver.next(snapshot(3, 3000, [gateway('a', { age_ms: 0, propagation: [7, 4] })])).propagation).toEqual([2, 4]);
+    expect(deriver.next(snapshot(3, 3000, [gateway('a', { age_ms: 0, propagation: [7, 4] })])).propagation).toEqual([
+      2, 4,
+    ]);
   });
 });
 
 describe('router effect', () => {
-  const effect = (measured: number, hit: number, more: Record<string, number> = {}): RoutingView => ({ measured, prompt_tokens: measured * 100, predicted_tokens: measured * 60, cached_tokens: measured * 50, in_flight: 2, outcomes: { hit, ...more } });
+  const effect = (measured: number, hit: number, more: Record<string, number> = {}): RoutingView => ({
+    measured,
+    prompt_tokens: measured * 100,
+    predicted_tokens: measured * 60,
+    cached_tokens: measured * 50,
+    in_flight: 2,
+    outcomes: { hit, ...more },
+  });
   const increases = (...steps: [replica_id: string, RoutingView][]): (RoutingView | null)[] => {
     const deriver = new Deriver();
-    return steps.map(([replica_id, of], at) => deriver.next(snapshot(at + 1, (at + 1) * 1000, [gateway('a', { replica_id, routing: of })])).routing);
+    return steps.map(
+      ([replica_id, of], at) =>
+        deriver.next(snapshot(at + 1, (at + 1) * 1000, [gateway('a', { replica_id, routing: of })])).routing,
+    );
   };
   it('continues in a new replica ID of the process', () => {
-    const [, second, third] = increases(['x', effect(1000, 700)], ['y', effect(1004, 703, { miss: 1 })], ['z', effect(1004, 703, { miss: 1 })]);
+    const [, second, third] = increases(
+      ['x', effect(1000, 700)],
+      ['y', effect(1004, 703, { miss: 1 })],
+      ['z', effect(1004, 703, { miss: 1 })],
+    );
     expect(second).toEqual(effect(4, 3, { miss: 1 }));
     expect(third).toEqual({ ...effect(0, 0, { miss: 0 }), in_flight: 2 });
   });
@@ -94,7 +123,17 @@ describe('router effect', () => {
 
 describe('cuts', () => {
   const at = (seq: number, watermarks: [number | null, number | null], incarnation = 1): ReturnType<typeof snapshot> =>
-    snapshot(seq, seq * 1000, [gateway('a'), gateway('b')], [worker('w', watermarks.map((watermark) => coverage({ watermark, incarnation })))]);
+    snapshot(
+      seq,
+      seq * 1000,
+      [gateway('a'), gateway('b')],
+      [
+        worker(
+          'w',
+          watermarks.map((watermark) => coverage({ watermark, incarnation })),
+        ),
+      ],
+    );
   it('result from higher watermarks', () => {
     const deriver = new Deriver();
     expect(deriver.next(at(1, [100, null])).cuts.count).toBe(0);
@@ -113,9 +152,27 @@ describe('cuts', () => {
 });
 
 describe('mismatches', () => {
-  const two = (vector: string, watermarks: [number, number], phase: 'clean' | 'dirty' = 'clean', t_ms = 1000): ReturnType<typeof snapshot> =>
-    snapshot(1, t_ms, [gateway('a', { vector: 'v', phase: 'clean' }), gateway('b', { vector, phase })], [worker('w', watermarks.map((watermark) => coverage({ watermark })))]);
-  const seenByAll = (of: ReturnType<typeof snapshot>): ReturnType<typeof snapshot> => ({ ...of, source: { ...of.source, viewer: null } });
+  const two = (
+    vector: string,
+    watermarks: [number, number],
+    phase: 'clean' | 'dirty' = 'clean',
+    t_ms = 1000,
+  ): ReturnType<typeof snapshot> =>
+    snapshot(
+      1,
+      t_ms,
+      [gateway('a', { vector: 'v', phase: 'clean' }), gateway('b', { vector, phase })],
+      [
+        worker(
+          'w',
+          watermarks.map((watermark) => coverage({ watermark })),
+        ),
+      ],
+    );
+  const seenByAll = (of: ReturnType<typeof snapshot>): ReturnType<typeof snapshot> => ({
+    ...of,
+    source: { ...of.source, viewer: null },
+  });
   it('are different watermarks at equal clean vectors', () => {
     expect(watermarkMismatches(two('v', [1, 2]))).toEqual([{ worker: 'w', one: 'a', other: 'b', watermarks: [1, 2] }]);
   });
@@ -133,14 +190,35 @@ describe('mismatches', () => {
   });
   it('are reported by a gateway only if they last', () => {
     const deriver = new Deriver();
-    const counts = [[1, 2], [3, 2], [3, 4], [3, 4], [3, 4]].map((watermarks, at) => deriver.next(two('v', watermarks as [number, number], 'clean', at * 3000)).mismatches.length);
+    const counts = [
+      [1, 2],
+      [3, 2],
+      [3, 4],
+      [3, 4],
+      [3, 4],
+    ].map(
+      (watermarks, at) => deriver.next(two('v', watermarks as [number, number], 'clean', at * 3000)).mismatches.length,
+    );
     expect(counts).toEqual([0, 0, 0, 0, 1]);
   });
   it('are reported if a gateway has counted one', () => {
-    const repair = { applied_ops: 0, duplicate_ops: 0, pulled_logs: 0, started: 0, done: 0, aborted: 0, deferred: 0, segments: 0, segments_new: 0, mismatches: 0 };
+    const repair = {
+      applied_ops: 0,
+      duplicate_ops: 0,
+      pulled_logs: 0,
+      started: 0,
+      done: 0,
+      aborted: 0,
+      deferred: 0,
+      segments: 0,
+      segments_new: 0,
+      mismatches: 0,
+    };
     const deriver = new Deriver();
     deriver.next(snapshot(1, 1000, [gateway('a', { repair })]));
-    expect(deriver.next(snapshot(2, 2000, [gateway('a', { repair: { ...repair, mismatches: 2 } })])).mismatches[0]?.text).toContain('2 mismatches found by a');
+    expect(
+      deriver.next(snapshot(2, 2000, [gateway('a', { repair: { ...repair, mismatches: 2 } })])).mismatches[0]?.text,
+    ).toContain('2 mismatches found by a');
   });
 });
 

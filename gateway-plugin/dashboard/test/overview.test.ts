@@ -8,8 +8,20 @@ import { Store } from '../src/store';
 import { model, results, snapshot } from './made';
 
 describe('a model', () => {
-  const withCurve = (ratios: number[]) => model({ curve: { capacity_tokens: 1, points: ratios.map((ratio, at) => [2 ** (at - 2), ratio]) } });
-  const needing = (needed_workers: number) => model({ headroom: { compute_utilization: 0.5, cache_utilization: null, needed_workers, is_held: false, is_slo_unreachable: false, limit: 'compute', cheapest_worker: 'w7' } });
+  const withCurve = (ratios: number[]) =>
+    model({ curve: { capacity_tokens: 1, points: ratios.map((ratio, at) => [2 ** (at - 2), ratio]) } });
+  const needing = (needed_workers: number) =>
+    model({
+      headroom: {
+        compute_utilization: 0.5,
+        cache_utilization: null,
+        needed_workers,
+        is_held: false,
+        is_slo_unreachable: false,
+        limit: 'compute',
+        cheapest_worker: 'w7',
+      },
+    });
 
   it('shows no second hit ratio in its cache curve', () => {
     const texts = ['−36 points', '−16 points', '+11 points', '+14 points'].map((text) => ({ text }));
@@ -20,11 +32,18 @@ describe('a model', () => {
     expect(cacheSizing(model({ cache_advice: 'Advice.' }))).toBe('Advice.');
   });
   it('names a bottleneck only if it has too few workers', () => {
-    expect([4.1, 2].map((needed) => JSON.stringify(headroom(needing(needed))).includes('Limited by'))).toEqual([true, false]);
+    expect([4.1, 2].map((needed) => JSON.stringify(headroom(needing(needed))).includes('Limited by'))).toEqual([
+      true,
+      false,
+    ]);
   });
   it('gives no scaling advice while its estimate is held', () => {
     const held = model({ eligible_workers: 0, headroom: { ...needing(3).headroom!, is_held: true } });
-    expect(headroom(held)).toMatchObject({ value: '3', bars: [{}, {}], note: expect.stringContaining('before the outage') });
+    expect(headroom(held)).toMatchObject({
+      value: '3',
+      bars: [{}, {}],
+      note: expect.stringContaining('before the outage'),
+    });
   });
   it('has an unknown time to first token without streaming', () => {
     const aspect = latency(model({ results: results({ time_ms: { queue: 5, first_token: null, decoding: 900 } }) }));
@@ -35,10 +54,13 @@ describe('a model', () => {
     expect([4.1, 2].map((needed) => JSON.stringify(headroom(needing(needed))).includes('w7'))).toEqual([false, true]);
   });
   it('misses its SLO only with a known goodput', () => {
-    expect([0.89, 0.9, null].map((goodput_ratio) => missesSlo(model({ results: results({ goodput_ratio }) })))).toEqual([true, false, false]);
+    expect([0.89, 0.9, null].map((goodput_ratio) => missesSlo(model({ results: results({ goodput_ratio }) })))).toEqual(
+      [true, false, false],
+    );
   });
   it('does not show unknown values as 0', () => {
-    for (const aspect of ASPECTS.map(({ compute: of }) => of(model()))) expect(typeof aspect === 'string' || aspect.value === '–').toBe(true);
+    for (const aspect of ASPECTS.map(({ compute: of }) => of(model())))
+      expect(typeof aspect === 'string' || aspect.value === '–').toBe(true);
   });
 });
 
@@ -57,13 +79,16 @@ describe('a playback', () => {
 
 it('an incident without an action is rejected', () => {
   const incident = { kind: 'k', severity: 'warning', what: '', where: '', since_ms: 0, effect: '' };
-  expect(parseSnapshot(JSON.stringify({ ...snapshot(1, 0), incidents: [incident] }))).toMatch(/incidents\[0\]\.action is missing/);
+  expect(parseSnapshot(JSON.stringify({ ...snapshot(1, 0), incidents: [incident] }))).toMatch(
+    /incidents\[0\]\.action is missing/,
+  );
 });
 
 it('an omitted outcome is zero, but is unknown in a recording without outcomes', () => {
   const store = new Store();
   const outcomes: (Record<string, number> | undefined)[] = [{ empty: 2 }, {}, undefined];
-  for (const [index, outcomes_per_s] of outcomes.entries()) store.push({ ...snapshot(index, index), results: results({ outcomes_per_s }) });
+  for (const [index, outcomes_per_s] of outcomes.entries())
+    store.push({ ...snapshot(index, index), results: results({ outcomes_per_s }) });
   const empty = CHARTS[0]?.lines.find(({ label }) => label === 'empty');
   expect(store.entries.map((entry) => empty?.value(entry))).toEqual([2, 0, null]);
 });

@@ -23,11 +23,17 @@ it.each(['#t=', '#t=1x', '#verdict', '#/constructor'])('the invalid fragment "%s
 
 it('unknown values come last in both directions', () => {
   const column = { name: '', label: '', ...numeric<number | null>((value) => value, String) };
-  expect([true, false].map((ascending) => sorted([2, null, 10, 0], { column, ascending }))).toEqual([[0, 2, 10, null], [10, 2, 0, null]]);
+  expect([true, false].map((ascending) => sorted([2, null, 10, 0], { column, ascending }))).toEqual([
+    [0, 2, 10, null],
+    [10, 2, 0, null],
+  ]);
 });
 
 it('names are sorted by their numbers', () => {
-  expect(sorted(['w10', 'w2'], { column: { name: '', label: '', text: String }, ascending: true })).toEqual(['w2', 'w10']);
+  expect(sorted(['w10', 'w2'], { column: { name: '', label: '', text: String }, ascending: true })).toEqual([
+    'w2',
+    'w10',
+  ]);
 });
 
 it('the load fraction counts tenants that are not listed', () => {
@@ -41,7 +47,11 @@ it('an invalid list of requests is rejected', () => {
 });
 
 it.each<[string | null, number | null, boolean]>([
-  ['completed', 200, false], [null, null, false], ['completed', 400, true], ['empty', 200, true], ['failed', null, true],
+  ['completed', 200, false],
+  [null, null, false],
+  ['completed', 400, true],
+  ['empty', 200, true],
+  ['failed', null, true],
 ])('ending %s with status %s is a failure: %s', (ending, status, expected) => {
   expect(hasFailed({ ending, status })).toBe(expected);
 });

@@ -11,7 +11,16 @@ import { cell, coverage, gateway, model, results, snapshot, worker } from './mad
 const ALL = Array.from({ length: 64 }, (_, at) => at);
 
 function mesh(isLinked: (from: number, to: number) => boolean, group: (at: number) => number = () => 0): MeshSnapshot {
-  return snapshot(1, 0, ALL.map((at) => gateway(`gw-${at}`, { group: group(at), links: ALL.map((to) => (to === at ? null : cell(isLinked(at, to), at === 9 && to === 7 ? 5 : 0))) })));
+  return snapshot(
+    1,
+    0,
+    ALL.map((at) =>
+      gateway(`gw-${at}`, {
+        group: group(at),
+        links: ALL.map((to) => (to === at ? null : cell(isLinked(at, to), at === 9 && to === 7 ? 5 : 0))),
+      }),
+    ),
+  );
 }
 
 const linesOf = (of: MeshSnapshot): number[][] => groupLines(of, displayOrder(of.gateways));
@@ -20,18 +29,31 @@ const names = (of: MeshSnapshot): string[] => linesOf(of).map((line) => lineName
 describe('the matrix of 64 gateways', () => {
   test('has one line for healthy gateways, and one for each side of a partition', () => {
     expect(names(mesh(() => true))).toEqual(['gw-0 +63']);
-    expect(names(mesh((from, to) => from < 40 === to < 40, (at) => Number(at >= 40)))).toEqual(['gw-0 +39', 'gw-40 +23']);
+    expect(
+      names(
+        mesh(
+          (from, to) => from < 40 === to < 40,
+          (at) => Number(at >= 40),
+        ),
+      ),
+    ).toEqual(['gw-0 +39', 'gw-40 +23']);
   });
 
   test('shows both gateways of a cut pair, and the worst link of a cell', () => {
     const cut = mesh((from, to) => from * to !== 7 * 61);
     expect(names(cut)).toEqual(['gw-0 +61', 'gw-7', 'gw-61']);
     const [rest = [], seven = []] = linesOf(cut);
-    expect([worstPair(cut, rest, seven), worstPair(cut, rest, rest)]).toEqual([[9, 7], [0, 0]]);
+    expect([worstPair(cut, rest, seven), worstPair(cut, rest, rest)]).toEqual([
+      [9, 7],
+      [0, 0],
+    ]);
   });
 
   test('is bounded and hides no broken link if all gateways differ', () => {
-    const separated = mesh(() => false, (at) => at);
+    const separated = mesh(
+      () => false,
+      (at) => at,
+    );
     const lines = linesOf(separated);
     expect([lines.length, lines.flat().length]).toEqual([LINES_MAX, 64]);
     const last = lines[LINES_MAX - 1] ?? [];
@@ -40,7 +62,15 @@ describe('the matrix of 64 gateways', () => {
 });
 
 describe('the search', () => {
-  const of = { ...snapshot(1, 0, [gateway('a'), gateway('b')], [worker('w10', [], { state: 'asleep' }), worker('w1', [], { url: 'http://Host:1' })]), workers_hidden: 7 };
+  const of = {
+    ...snapshot(
+      1,
+      0,
+      [gateway('a'), gateway('b')],
+      [worker('w10', [], { state: 'asleep' }), worker('w1', [], { url: 'http://Host:1' })],
+    ),
+    workers_hidden: 7,
+  };
 
   test('finds IDs, addresses and states, and counts the workers that a snapshot lacks', () => {
     const ids = (text: string): string[] => searchSnapshot(of, text).workers.map(({ id }) => id);
@@ -49,7 +79,9 @@ describe('the search', () => {
   });
 
   test('assigns the coverage in a response by the names of the gateways', () => {
-    expect(alignToSnapshot({ gateways: ['b'], workers: [worker('w', [coverage()])], matches: 1 }, of).workers[0]?.coverage).toEqual([null, coverage()]);
+    expect(
+      alignToSnapshot({ gateways: ['b'], workers: [worker('w', [coverage()])], matches: 1 }, of).workers[0]?.coverage,
+    ).toEqual([null, coverage()]);
   });
 });
 
@@ -67,7 +99,8 @@ describe('the store', () => {
     const tenants = ALL.map((at) => ({ name: `k${at}`, model: 'm', results: results() }));
     const workers = ALL.map((at) => worker(`w${at}`, [], { results: results() }));
     const models = ALL.slice(32).map(() => model({ queue: { gateways: 2, for_kv_cache: 0, overdue: 0, engines: 1 } }));
-    for (let second = 1; second <= 3700; second += 1) store.push({ ...snapshot(second, second * 1000), tenants, workers, models });
+    for (let second = 1; second <= 3700; second += 1)
+      store.push({ ...snapshot(second, second * 1000), tenants, workers, models });
     expect(storedBytes(store)).toBeLessThanOrEqual(BYTES_MAX);
     expect(store.entries.find(({ tables }) => !tables)?.derived.queue).toEqual({ gateways: 64, engines: 32 });
   });

@@ -34,7 +34,10 @@ describe('the store', () => {
     expect(store.entries.map(({ snapshot: { seq } }) => seq)).toEqual(Array.from({ length: 102 }, (_, at) => at + 1));
     expect(store.entries.slice(-3).map(({ t_ms }) => t_ms)).toEqual([149_000, 149_001, 150_001]);
     expect(store.entries.slice(-3).map(({ snapshot: { t_ms } }) => t_ms)).toEqual([149_000, 90_000, 91_000]);
-    expect(store.events().map(({ event: { kind, text }, index }) => [kind, text, index])).toEqual([['clock', 'the gateway clock stepped back by 59 s; the displayed time continues', 100], ['other', 'x', 100]]);
+    expect(store.events().map(({ event: { kind, text }, index }) => [kind, text, index])).toEqual([
+      ['clock', 'the gateway clock stepped back by 59 s; the displayed time continues', 100],
+      ['other', 'x', 100],
+    ]);
     expect([store.indexAt(149_000), store.indexAt(149_001), store.indexAt(150_500)]).toEqual([99, 100, 101]);
     expect(store.push(snapshot(102, 91_000))).toBe('repeated');
     const cursor = new Cursor(store);
@@ -49,17 +52,32 @@ describe('the store', () => {
     expect(store.events()).toHaveLength(3);
   });
   it('keeps all snapshots if the viewer restarts', () => {
-    const of = (seq: number, t_ms: number, replica_id: string) => snapshot(seq, t_ms, [gateway('a', { me: true, replica_id })]);
+    const of = (seq: number, t_ms: number, replica_id: string) =>
+      snapshot(seq, t_ms, [gateway('a', { me: true, replica_id })]);
     const store = new Store();
     [1, 2, 3].forEach((seq) => store.push(of(seq, 10_000 + seq * 1000, 'x')));
     expect([store.push(of(1, 2000, 'y')), store.push(of(2, 3000, 'y'))]).toEqual(['restarted', 'added']);
-    expect(store.entries.map(({ snapshot: { seq }, t_ms, gap }) => [seq, t_ms, gap])).toEqual([[1, 11_000, false], [2, 12_000, false], [3, 13_000, false], [1, 13_001, true], [2, 14_001, false]]);
+    expect(store.entries.map(({ snapshot: { seq }, t_ms, gap }) => [seq, t_ms, gap])).toEqual([
+      [1, 11_000, false],
+      [2, 12_000, false],
+      [3, 13_000, false],
+      [1, 13_001, true],
+      [2, 14_001, false],
+    ]);
     expect(store.events().map(({ event: { kind } }) => kind)).toEqual(['replica_id', 'clock']);
     // Repeated snapshots of any replica ID are ignored. A new replica ID of the same process is not a restart.
-    expect([store.push(of(3, 13_000, 'x')), store.push(of(2, 3000, 'y')), store.push(of(3, 4000, 'z'))]).toEqual(['repeated', 'repeated', 'added']);
+    expect([store.push(of(3, 13_000, 'x')), store.push(of(2, 3000, 'y')), store.push(of(3, 4000, 'z'))]).toEqual([
+      'repeated',
+      'repeated',
+      'added',
+    ]);
   });
   it('continues rates and faults after a step of the clock', () => {
-    const traffic = (bytes: number) => ({ push: { frames: 0, bytes }, control: { frames: 0, bytes: 0 }, repair: { frames: 0, bytes: 0 } });
+    const traffic = (bytes: number) => ({
+      push: { frames: 0, bytes },
+      control: { frames: 0, bytes: 0 },
+      repair: { frames: 0, bytes: 0 },
+    });
     const store = new Store();
     const fault = (since_ms: number) => ({ faults: [{ kind: 'cut', gateways: ['a'], text: 'cut', since_ms }] });
     store.push(snapshot(1, 60_000, [gateway('a', { traffic: traffic(1000) })]));
@@ -90,8 +108,12 @@ describe('the store', () => {
   });
   it('removes old tables of large meshes, but not the lanes', () => {
     const store = new Store(100, 3000);
-    const gateways = () => [gateway('a', { links: [null, [true, 1, 5, 1, 1, 1]] }), gateway('b', { links: [null, null] })];
-    for (let seq = 1; seq <= 5; seq += 1) store.push(snapshot(seq, seq * 1000, gateways(), [worker('w', [coverage(), coverage()])]));
+    const gateways = () => [
+      gateway('a', { links: [null, [true, 1, 5, 1, 1, 1]] }),
+      gateway('b', { links: [null, null] }),
+    ];
+    for (let seq = 1; seq <= 5; seq += 1)
+      store.push(snapshot(seq, seq * 1000, gateways(), [worker('w', [coverage(), coverage()])]));
     expect(store.entries.map(({ tables }) => !tables)).toEqual([true, true, false, false, false]);
     expect(store.entries[0]?.derived.lanes.get('a')?.lag).toBe(5);
     expect(store.entries.map((entry) => store.unpack(entry).workers.length)).toEqual([0, 0, 1, 1, 1]);
@@ -120,7 +142,9 @@ describe('the cursor', () => {
     expect(cursor.t_ms()).toBe(2000);
   });
   it('steps from event to event', () => {
-    const cursor = new Cursor(held([0, 1000, 2000, 3000, 4000], (time) => (time === 1000 || time === 3000 ? { events: [event('x')] } : {})));
+    const cursor = new Cursor(
+      held([0, 1000, 2000, 3000, 4000], (time) => (time === 1000 || time === 3000 ? { events: [event('x')] } : {})),
+    );
     cursor.home();
     cursor.stepEvent(1);
     expect(cursor.t_ms()).toBe(1000);
@@ -191,7 +215,12 @@ describe('lines', () => {
     const list = timePoints(held([1000, 2000, 3000]), 0, 4000);
     const part = [1, 0, 3];
     let [a, b] = [0, 0];
-    const ratio = trailingRatio(list, 2000, () => part[a++ % 3] ?? 0, () => [2, 0, 4][b++ % 3] ?? 0);
+    const ratio = trailingRatio(
+      list,
+      2000,
+      () => part[a++ % 3] ?? 0,
+      () => [2, 0, 4][b++ % 3] ?? 0,
+    );
     expect(ratio[0]).toBe(0.5);
     expect(ratio[1]).toBe(0.5);
     expect(ratio[2]).toBeCloseTo(0.75);
@@ -201,8 +230,19 @@ describe('lines', () => {
 describe('faults', () => {
   it('have one lane each while they overlap', () => {
     const fault = (kind: string, since_ms: number) => ({ kind, gateways: ['a'], text: kind, since_ms });
-    const on: Record<number, ReturnType<typeof fault>[]> = { 1000: [fault('cut', 800)], 2000: [fault('cut', 800), fault('loss', 2000)], 3000: [fault('loss', 2000)], 5000: [fault('cut', 5000)] };
-    const found = faultPeriods(held([0, 1000, 2000, 3000, 4000, 5000], (time) => ({ faults: on[time] ?? [], kind: 'simulated' })).entries);
-    expect(found.map(({ kind, from_ms, to_ms, lane }) => [kind, from_ms, to_ms, lane])).toEqual([['cut', 800, 3000, 0], ['loss', 2000, 4000, 1], ['cut', 5000, 5000, 0]]);
+    const on: Record<number, ReturnType<typeof fault>[]> = {
+      1000: [fault('cut', 800)],
+      2000: [fault('cut', 800), fault('loss', 2000)],
+      3000: [fault('loss', 2000)],
+      5000: [fault('cut', 5000)],
+    };
+    const found = faultPeriods(
+      held([0, 1000, 2000, 3000, 4000, 5000], (time) => ({ faults: on[time] ?? [], kind: 'simulated' })).entries,
+    );
+    expect(found.map(({ kind, from_ms, to_ms, lane }) => [kind, from_ms, to_ms, lane])).toEqual([
+      ['cut', 800, 3000, 0],
+      ['loss', 2000, 4000, 1],
+      ['cut', 5000, 5000, 0],
+    ]);
   });
 });

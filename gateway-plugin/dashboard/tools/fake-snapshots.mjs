@@ -19,7 +19,17 @@ const sent = () => ({ frames: 0, bytes: 0 });
 
 /** A simulated mesh. */
 export class FakeMesh {
-  constructor({ gateways = 4, workers = 6, seed = 7, simulated = false, start_ms = 0, models = 1, tenants = 3, shadow = false, outage = false } = {}) {
+  constructor({
+    gateways = 4,
+    workers = 6,
+    seed = 7,
+    simulated = false,
+    start_ms = 0,
+    models = 1,
+    tenants = 3,
+    shadow = false,
+    outage = false,
+  } = {}) {
     this.story = { models, tenants, shadow, outage };
     this.next = random(seed);
     this.seed = seed;
@@ -30,7 +40,12 @@ export class FakeMesh {
     this.n = gateways;
     this.made = Array(gateways).fill(0);
     this.pieces = Array.from({ length: gateways }, (_, at) => this.gateway(at));
-    this.workers = Array.from({ length: workers }, (_, at) => ({ id: `w${at}`, blocks: 200 + at * 90, watermark: null, newest: 0 }));
+    this.workers = Array.from({ length: workers }, (_, at) => ({
+      id: `w${at}`,
+      blocks: 200 + at * 90,
+      watermark: null,
+      newest: 0,
+    }));
     this.events = [];
     this.word = 'unknown';
     this.since = 0;
@@ -40,10 +55,34 @@ export class FakeMesh {
 
   gateway(at) {
     return {
-      name: `gw-${at + 1}`, replica_id: hex(this.next, 32), known: Array(this.n ?? 0).fill(0), last_seen: 0, traffic: { push: sent(), control: sent(), repair: sent() },
-      repair: { applied_ops: 0, duplicate_ops: 0, pulled_logs: 0, started: 0, done: 0, aborted: 0, deferred: 0, segments: 0, segments_new: 0, mismatches: 0 },
-      propagation: Array(BOUNDS.length + 1).fill(0), phase: 'clean', down: false,
-      routing: { measured: 0, prompt_tokens: 0, predicted_tokens: 0, cached_tokens: 0, in_flight: 0, outcomes: { hit: 0, miss: 0, none: 0, too_short: 0 } },
+      name: `gw-${at + 1}`,
+      replica_id: hex(this.next, 32),
+      known: Array(this.n ?? 0).fill(0),
+      last_seen: 0,
+      traffic: { push: sent(), control: sent(), repair: sent() },
+      repair: {
+        applied_ops: 0,
+        duplicate_ops: 0,
+        pulled_logs: 0,
+        started: 0,
+        done: 0,
+        aborted: 0,
+        deferred: 0,
+        segments: 0,
+        segments_new: 0,
+        mismatches: 0,
+      },
+      propagation: Array(BOUNDS.length + 1).fill(0),
+      phase: 'clean',
+      down: false,
+      routing: {
+        measured: 0,
+        prompt_tokens: 0,
+        predicted_tokens: 0,
+        cached_tokens: 0,
+        in_flight: 0,
+        outcomes: { hit: 0, miss: 0, none: 0, too_short: 0 },
+      },
     };
   }
 
@@ -79,23 +118,36 @@ export class FakeMesh {
   }
 
   ops(ms) {
-    for (let at = 0; at < this.n; at += 1) this.made[at] += Math.round((8 + 6 * Math.sin(this.t / 9000 + at) + 4 * this.next()) * (ms / 1000));
+    for (let at = 0; at < this.n; at += 1)
+      this.made[at] += Math.round((8 + 6 * Math.sin(this.t / 9000 + at) + 4 * this.next()) * (ms / 1000));
   }
 
   gossip(ms) {
     this.pieces.forEach((to, row) => {
       this.pieces.forEach((from, column) => {
-        if (row === column) { to.known[column] = this.made[column]; return; }
+        if (row === column) {
+          to.known[column] = this.made[column];
+          return;
+        }
         if (this.isCut(row) !== this.isCut(column)) return;
         const lacks = this.made[column] - to.known[column];
         const keeps = this.next() < 0.25 ? Math.min(lacks, Math.floor(this.next() * 4)) : 0;
         const takes = Math.max(0, Math.min(lacks - keeps, 160));
         to.known[column] += takes;
         const late = lacks > 60;
-        for (let op = 0; op < takes; op += 1) to.propagation[late ? 13 : Math.min(BOUNDS.length, Math.floor(1 + 1.6 * this.next() + (this.next() < 0.03 ? 4 * this.next() : 0)))] += 1;
+        for (let op = 0; op < takes; op += 1)
+          to.propagation[
+            late
+              ? 13
+              : Math.min(BOUNDS.length, Math.floor(1 + 1.6 * this.next() + (this.next() < 0.03 ? 4 * this.next() : 0)))
+          ] += 1;
         to.repair.applied_ops += takes;
         to.repair.duplicate_ops += this.next() < 0.2 ? 1 : 0;
-        if (late) { to.repair.pulled_logs += 1; from.traffic.repair.bytes += takes * 90; from.traffic.repair.frames += 3; }
+        if (late) {
+          to.repair.pulled_logs += 1;
+          from.traffic.repair.bytes += takes * 90;
+          from.traffic.repair.frames += 3;
+        }
         from.traffic.push.bytes += takes * 110;
         from.traffic.push.frames += Math.ceil(takes / 3);
         from.traffic.control.bytes += Math.round(0.9 * ms);
@@ -113,10 +165,14 @@ export class FakeMesh {
     for (const { routing } of this.pieces) {
       const prompt = Math.round(1500 * this.next() * (ms / 1000));
       const share = 0.62 + 0.2 * Math.sin(this.t / 20_000);
-      routing.measured += 1; routing.prompt_tokens += prompt;
-      routing.predicted_tokens += Math.round(prompt * share); routing.cached_tokens += Math.round(prompt * (share - 0.03 * this.next()));
+      routing.measured += 1;
+      routing.prompt_tokens += prompt;
+      routing.predicted_tokens += Math.round(prompt * share);
+      routing.cached_tokens += Math.round(prompt * (share - 0.03 * this.next()));
       routing.in_flight = Math.floor(this.next() * 4);
-      routing.outcomes[this.next() < 0.7 ? 'hit' : this.next() < 0.5 ? 'miss' : this.next() < 0.7 ? 'none' : 'too_short'] += 1;
+      routing.outcomes[
+        this.next() < 0.7 ? 'hit' : this.next() < 0.5 ? 'miss' : this.next() < 0.7 ? 'none' : 'too_short'
+      ] += 1;
     }
   }
 
@@ -130,12 +186,33 @@ export class FakeMesh {
     const cut = this.pieces.some((_, at) => this.isCut(at));
     const joining = this.pieces.some(({ phase }) => phase !== 'clean');
     const word = cut ? 'partitioned' : joining ? 'degraded' : worst > 30 ? 'converging' : 'converged';
-    const why = { partitioned: `${this.pieces[this.lonely].name} cannot be reached by the others`, degraded: 'gw-2 is joining', converging: 'missing updates are being fetched', converged: 'all gateways agree' }[word];
-    if (word !== this.word) { this.since = this.t; this.say(null, 'verdict', word === 'converged' ? 'info' : word === 'partitioned' ? 'bad' : 'warn', `${word}: ${why}`); this.word = word; }
+    const why = {
+      partitioned: `${this.pieces[this.lonely].name} cannot be reached by the others`,
+      degraded: 'gw-2 is joining',
+      converging: 'missing updates are being fetched',
+      converged: 'all gateways agree',
+    }[word];
+    if (word !== this.word) {
+      this.since = this.t;
+      this.say(
+        null,
+        'verdict',
+        word === 'converged' ? 'info' : word === 'partitioned' ? 'bad' : 'warn',
+        `${word}: ${why}`,
+      );
+      this.word = word;
+    }
     if (word === 'converged') this.converged = this.t;
     return {
-      word, why, since_ms: this.start_ms + this.since, converged_ms: this.converged === null ? null : this.start_ms + this.converged, worst_lag_ops: worst,
-      worst_lag_ms: worst === 0 ? 0 : cut ? this.t - 20_000 : 12, eta_ms: word === 'converging' ? worst * 9 : null, seen: this.n - (cut ? 1 : 0), missing: cut ? 1 : 0,
+      word,
+      why,
+      since_ms: this.start_ms + this.since,
+      converged_ms: this.converged === null ? null : this.start_ms + this.converged,
+      worst_lag_ops: worst,
+      worst_lag_ms: worst === 0 ? 0 : cut ? this.t - 20_000 : 12,
+      eta_ms: word === 'converging' ? worst * 9 : null,
+      seen: this.n - (cut ? 1 : 0),
+      missing: cut ? 1 : 0,
     };
   }
 
@@ -147,13 +224,41 @@ export class FakeMesh {
     const gateways = this.pieces.map((piece, at) => this.view(piece, at, viewer));
     const events = this.events;
     this.events = [];
-    const faults = this.simulated && this.t >= 20_000 && this.t < 40_000 ? [{ kind: 'partition', gateways: [this.pieces[this.lonely].name], text: `partition: ${this.pieces[this.lonely].name} cut off`, since_ms: 20_000 }] : [];
-    if (this.simulated && this.t >= 30_000 && this.t < 52_000) faults.push({ kind: 'loss', gateways: [], text: 'loss 5 % everywhere', since_ms: 30_000 });
-    if (this.simulated && this.t >= 55_000 && this.t < 58_000) faults.push({ kind: 'crash', gateways: ['gw-2'], text: 'crash: gw-2', since_ms: 55_000 });
+    const faults =
+      this.simulated && this.t >= 20_000 && this.t < 40_000
+        ? [
+            {
+              kind: 'partition',
+              gateways: [this.pieces[this.lonely].name],
+              text: `partition: ${this.pieces[this.lonely].name} cut off`,
+              since_ms: 20_000,
+            },
+          ]
+        : [];
+    if (this.simulated && this.t >= 30_000 && this.t < 52_000)
+      faults.push({ kind: 'loss', gateways: [], text: 'loss 5 % everywhere', since_ms: 30_000 });
+    if (this.simulated && this.t >= 55_000 && this.t < 58_000)
+      faults.push({ kind: 'crash', gateways: ['gw-2'], text: 'crash: gw-2', since_ms: 55_000 });
     return {
-      schema: 'covey-mesh-snapshot', version: 5, seq: this.seq, t_ms,
-      source: { kind: this.simulated ? 'simulated' : 'live', viewer, cluster: 'demo', package_version: '0.1.0', seed: this.simulated ? this.seed : null },
-      ...answers(this), verdict, gateways, workers: this.workers.slice(0, 64).map((worker, at) => this.worker(worker, at)), workers_hidden: Math.max(0, this.workers.length - 64), events, faults, propagation_bounds_ms: BOUNDS,
+      schema: 'covey-mesh-snapshot',
+      version: 5,
+      seq: this.seq,
+      t_ms,
+      source: {
+        kind: this.simulated ? 'simulated' : 'live',
+        viewer,
+        cluster: 'demo',
+        package_version: '0.1.0',
+        seed: this.simulated ? this.seed : null,
+      },
+      ...answers(this),
+      verdict,
+      gateways,
+      workers: this.workers.slice(0, 64).map((worker, at) => this.worker(worker, at)),
+      workers_hidden: Math.max(0, this.workers.length - 64),
+      events,
+      faults,
+      propagation_bounds_ms: BOUNDS,
     };
   }
 
@@ -161,12 +266,45 @@ export class FakeMesh {
     const old = viewer !== null && this.isCut(at);
     const lone = this.isCut(at);
     return {
-      name: piece.name, replica_id: piece.replica_id, me: piece.name === viewer, left: false, age_ms: piece.name === viewer ? 0 : old ? this.t - 20_000 : Math.round(200 + 300 * this.next()),
-      phase: piece.phase, digest: piece.phase === 'clean' ? `${lone ? 'b' : 'a'}${String(this.t).padStart(31, '0')}` : null, vector: (this.t + (lone ? 1e6 : 0)).toString(16).padStart(16, '0'),
-      group: piece.phase === 'joining' || old ? null : lone || this.lagsMuch(at) ? 1 : 0, clock: 'good', clock_ahead_ms: Math.round((at - this.n / 2) * 0.8),
-      replica: { ops_applied: piece.known.reduce((a, b) => a + b, 0), ops_held: lone ? 0 : Math.floor(this.next() * 3), replica_ids: this.n, workers: this.workers.length, holders: this.workers.length, blocks: 3000, log_bytes: 120_000, repairing: piece.phase === 'joining' },
-      traffic: structuredClone(piece.traffic), repair: { ...piece.repair }, propagation: [...piece.propagation], routing: structuredClone(piece.routing),
-      links: this.pieces.map((_, column) => (column === at ? null : old ? null : [this.isCut(column) === lone, this.isCut(column) === lone ? Math.round(240 * this.next()) : this.t - 20_000, this.lag(at, column), this.lag(at, column) === 0 ? 0 : 15, Math.round(300 + 500 * this.next()), Math.round((column - at) * 0.8)])),
+      name: piece.name,
+      replica_id: piece.replica_id,
+      me: piece.name === viewer,
+      left: false,
+      age_ms: piece.name === viewer ? 0 : old ? this.t - 20_000 : Math.round(200 + 300 * this.next()),
+      phase: piece.phase,
+      digest: piece.phase === 'clean' ? `${lone ? 'b' : 'a'}${String(this.t).padStart(31, '0')}` : null,
+      vector: (this.t + (lone ? 1e6 : 0)).toString(16).padStart(16, '0'),
+      group: piece.phase === 'joining' || old ? null : lone || this.lagsMuch(at) ? 1 : 0,
+      clock: 'good',
+      clock_ahead_ms: Math.round((at - this.n / 2) * 0.8),
+      replica: {
+        ops_applied: piece.known.reduce((a, b) => a + b, 0),
+        ops_held: lone ? 0 : Math.floor(this.next() * 3),
+        replica_ids: this.n,
+        workers: this.workers.length,
+        holders: this.workers.length,
+        blocks: 3000,
+        log_bytes: 120_000,
+        repairing: piece.phase === 'joining',
+      },
+      traffic: structuredClone(piece.traffic),
+      repair: { ...piece.repair },
+      propagation: [...piece.propagation],
+      routing: structuredClone(piece.routing),
+      links: this.pieces.map((_, column) =>
+        column === at
+          ? null
+          : old
+            ? null
+            : [
+                this.isCut(column) === lone,
+                this.isCut(column) === lone ? Math.round(240 * this.next()) : this.t - 20_000,
+                this.lag(at, column),
+                this.lag(at, column) === 0 ? 0 : 15,
+                Math.round(300 + 500 * this.next()),
+                Math.round((column - at) * 0.8),
+              ],
+      ),
     };
   }
 
@@ -176,21 +314,56 @@ export class FakeMesh {
 
   feed(worker, at) {
     const owner = this.pieces[at % this.n].name;
-    const state = at === 4 ? 'bootstrapping' : at === 2 && this.t % 20_000 > 17_000 ? 'gap' : this.isCut(at % this.n) ? 'stale' : 'exact';
+    const state =
+      at === 4
+        ? 'bootstrapping'
+        : at === 2 && this.t % 20_000 > 17_000
+          ? 'gap'
+          : this.isCut(at % this.n)
+            ? 'stale'
+            : 'exact';
     const known = (value) => (state === 'stale' ? null : value);
     return {
-      publishers: [owner], standbys: [this.pieces[(at + 1) % this.n].name], state, for_ms: known(this.t), lag_ms: known(at + 2), position: known(Math.round(this.t / 50)),
-      stored_blocks: worker.blocks, is_complete: at !== 4, age_ms: state === 'stale' ? this.t : 300,
+      publishers: [owner],
+      standbys: [this.pieces[(at + 1) % this.n].name],
+      state,
+      for_ms: known(this.t),
+      lag_ms: known(at + 2),
+      position: known(Math.round(this.t / 50)),
+      stored_blocks: worker.blocks,
+      is_complete: at !== 4,
+      age_ms: state === 'stale' ? this.t : 300,
     };
   }
 
   worker(worker, at) {
     const differs = at === 3 && this.t >= 70_000 && this.t < 76_000;
     return {
-      id: worker.id, url: `http://10.0.0.${at + 10}:8000`, up: true, capacity_tokens: at === 5 ? null : 180_000, capacity_source: at === 5 ? null : 'probed',
-      requests: Math.floor(this.next() * 6), queued_tokens: Math.floor(this.next() * 4000), differs, feed: at === 5 ? null : this.feed(worker, at),
-      results: at === 5 ? null : results(this, at), slowness: at === 4 ? 9.6 : null, uptime_ms: at === 5 ? null : this.t + (at === 2 ? 0 : 7_200_000), restarts: at === 2 ? 4 : 0,
-      coverage: this.pieces.map((piece, row) => (piece.phase === 'joining' || this.isCut(row) ? null : [1, worker.blocks - (differs && row === 1 ? 40 : 0), differs && row === 1 ? 'b'.repeat(16) : 'a'.repeat(16), worker.watermark === null ? null : this.start_ms + worker.watermark, this.start_ms + worker.newest - Math.round(this.next() * 20), 0])),
+      id: worker.id,
+      url: `http://10.0.0.${at + 10}:8000`,
+      up: true,
+      capacity_tokens: at === 5 ? null : 180_000,
+      capacity_source: at === 5 ? null : 'probed',
+      requests: Math.floor(this.next() * 6),
+      queued_tokens: Math.floor(this.next() * 4000),
+      differs,
+      feed: at === 5 ? null : this.feed(worker, at),
+      results: at === 5 ? null : results(this, at),
+      slowness: at === 4 ? 9.6 : null,
+      uptime_ms: at === 5 ? null : this.t + (at === 2 ? 0 : 7_200_000),
+      restarts: at === 2 ? 4 : 0,
+      coverage: this.pieces.map((piece, row) =>
+        piece.phase === 'joining' || this.isCut(row)
+          ? null
+          : [
+              1,
+              worker.blocks - (differs && row === 1 ? 40 : 0),
+              differs && row === 1 ? 'b'.repeat(16) : 'a'.repeat(16),
+              worker.watermark === null ? null : this.start_ms + worker.watermark,
+              this.start_ms + worker.newest - Math.round(this.next() * 20),
+              0,
+            ],
+      ),
     };
   }
 }

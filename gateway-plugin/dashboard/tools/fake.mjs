@@ -9,15 +9,26 @@ import { pathToFileURL } from 'node:url';
 import { requests, results } from './fake-answers.mjs';
 import { FakeMesh, recorded } from './fake-snapshots.mjs';
 
-export const POLICY = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; base-uri 'none'; frame-ancestors 'none'; form-action 'none'";
-const TYPES = { '.html': 'text/html; charset=utf-8', '.js': 'text/javascript', '.css': 'text/css', '.svg': 'image/svg+xml' };
+export const POLICY =
+  "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; base-uri 'none'; frame-ancestors 'none'; form-action 'none'";
+const TYPES = {
+  '.html': 'text/html; charset=utf-8',
+  '.js': 'text/javascript',
+  '.css': 'text/css',
+  '.svg': 'image/svg+xml',
+};
 const dist = new URL('../dist/', import.meta.url).pathname;
 
 function asset(path, answer) {
   const name = normalize(path === '/' ? '/index.html' : path);
   const file = join(dist, name);
   if (!file.startsWith(dist) || !existsSync(file)) return answer.writeHead(404).end('not here');
-  return answer.writeHead(200, { 'content-type': TYPES[extname(file)] ?? 'application/octet-stream', 'content-security-policy': POLICY }).end(readFileSync(file));
+  return answer
+    .writeHead(200, {
+      'content-type': TYPES[extname(file)] ?? 'application/octet-stream',
+      'content-security-policy': POLICY,
+    })
+    .end(readFileSync(file));
 }
 
 const RANKS = {
@@ -38,11 +49,23 @@ function findWorkers(mesh, query) {
 
 function explain(id, answer) {
   if (id === 'unknown') return answer.writeHead(404).end('No gateway has this request.');
-  return answer.writeHead(200, { 'content-type': 'text/plain' }).end(`request ${id}\n\nworker  cached  cost\nw1      1600    52 ms\nw2      0       260 ms\n`);
+  return answer
+    .writeHead(200, { 'content-type': 'text/plain' })
+    .end(`request ${id}\n\nworker  cached  cost\nw1      1600    52 ms\nw2      0       260 ms\n`);
 }
 
 /** Starts the server. */
-export function serve({ playback = false, port = 0, gateways = 4, workers = 6, seed = 7, past = 60, every_ms = 1000, snapshots, ...story } = {}) {
+export function serve({
+  playback = false,
+  port = 0,
+  gateways = 4,
+  workers = 6,
+  seed = 7,
+  past = 60,
+  every_ms = 1000,
+  snapshots,
+  ...story
+} = {}) {
   const held = [];
   const listeners = new Set();
   const mesh = new FakeMesh({ gateways, workers, seed, start_ms: Date.now() - past * 1000, ...story });
@@ -56,34 +79,66 @@ export function serve({ playback = false, port = 0, gateways = 4, workers = 6, s
   if (!playback) for (let at = 0; at < past; at += 1) beat();
   const timer = playback ? undefined : setInterval(beat, every_ms);
   const recording = playback ? (snapshots ?? recorded({ gateways, workers, seed, ...story })) : [];
-  const json = (answer, value) => answer.writeHead(200, { 'content-type': 'application/json' }).end(JSON.stringify(value));
+  const json = (answer, value) =>
+    answer.writeHead(200, { 'content-type': 'application/json' }).end(JSON.stringify(value));
   const server = createServer((request, answer) => {
     const url = new URL(request.url, 'http://localhost');
-    if (url.pathname === '/api/info') return json(answer, { mode: playback ? 'playback' : 'live', label: playback ? `seed ${seed}` : 'gw-1', package_version: '0.1.0' });
+    if (url.pathname === '/api/info')
+      return json(answer, {
+        mode: playback ? 'playback' : 'live',
+        label: playback ? `seed ${seed}` : 'gw-1',
+        package_version: '0.1.0',
+      });
     if (url.pathname === '/api/snapshot') return json(answer, playback ? recording.at(-1) : held.at(-1));
-    if (url.pathname === '/api/recording') return answer.writeHead(200, { 'content-type': 'application/jsonl' }).end(recording.map((snapshot) => JSON.stringify(snapshot)).join('\n'));
+    if (url.pathname === '/api/recording')
+      return answer
+        .writeHead(200, { 'content-type': 'application/jsonl' })
+        .end(recording.map((snapshot) => JSON.stringify(snapshot)).join('\n'));
     if (url.pathname === '/api/workers') return json(answer, findWorkers(mesh, url.searchParams));
     if (url.pathname === '/api/requests') return json(answer, requests(mesh, url.searchParams.get('order')));
-    if (url.pathname.startsWith('/api/requests/')) return explain(decodeURIComponent(url.pathname.split('/')[3]), answer);
+    if (url.pathname.startsWith('/api/requests/'))
+      return explain(decodeURIComponent(url.pathname.split('/')[3]), answer);
     if (url.pathname !== '/api/snapshots') return asset(url.pathname, answer);
     answer.writeHead(200, { 'content-type': 'text/event-stream', 'cache-control': 'no-store' });
-    const send = (snapshot) => answer.write(`event: snapshot\nid: ${snapshot.seq}\ndata: ${JSON.stringify(snapshot)}\n\n`);
+    const send = (snapshot) =>
+      answer.write(`event: snapshot\nid: ${snapshot.seq}\ndata: ${JSON.stringify(snapshot)}\n\n`);
     const after = url.searchParams.get('after');
-    held.filter((snapshot) => after === null ? snapshot === held.at(-1) : snapshot.seq > Number(after)).forEach(send);
+    held.filter((snapshot) => (after === null ? snapshot === held.at(-1) : snapshot.seq > Number(after))).forEach(send);
     listeners.add(send);
     request.on('close', () => listeners.delete(send));
     return undefined;
   });
-  return new Promise((resolve) => server.listen(port, '127.0.0.1', () => resolve({
-    server, url: `http://127.0.0.1:${server.address().port}/`, pause: () => clearInterval(timer), mesh,
-    close: () => { clearInterval(timer); server.closeAllConnections(); server.close(); },
-  })));
+  return new Promise((resolve) =>
+    server.listen(port, '127.0.0.1', () =>
+      resolve({
+        server,
+        url: `http://127.0.0.1:${server.address().port}/`,
+        pause: () => clearInterval(timer),
+        mesh,
+        close: () => {
+          clearInterval(timer);
+          server.closeAllConnections();
+          server.close();
+        },
+      }),
+    ),
+  );
 }
 
 if (import.meta.url === pathToFileURL(process.argv[1]).href) {
   const [flag, number] = [{ type: 'boolean' }, { type: 'string' }];
   const { values } = parseArgs({
-    options: { playback: flag, shadow: flag, outage: flag, port: number, gateways: number, workers: number, seed: number, models: number, tenants: number },
+    options: {
+      playback: flag,
+      shadow: flag,
+      outage: flag,
+      port: number,
+      gateways: number,
+      workers: number,
+      seed: number,
+      models: number,
+      tenants: number,
+    },
   });
   const options = Object.entries(values).map(([name, value]) => [name, value === true || Number(value)]);
   const { url } = await serve({ port: 9099, ...Object.fromEntries(options) });

@@ -7,7 +7,9 @@ const MAX = 120_000;
 const dist = new URL('../dist/', import.meta.url).pathname;
 // The licence of uPlot must be distributed with the bundle.
 copyFileSync(new URL('../node_modules/uplot/LICENSE', import.meta.url), join(dist, 'assets/uplot-license.txt'));
-const files = readdirSync(dist, { recursive: true, withFileTypes: true }).filter((entry) => entry.isFile() && !entry.name.endsWith('.gz'));
+const files = readdirSync(dist, { recursive: true, withFileTypes: true }).filter(
+  (entry) => entry.isFile() && !entry.name.endsWith('.gz'),
+);
 let sum = 0;
 for (const entry of files) {
   const path = join(entry.parentPath ?? entry.path, entry.name);

@@ -20,10 +20,24 @@ async function shot(browser, url, name, { selector = 'main', ...how } = {}) {
 
 async function playback(browser) {
   const [port] = await freePorts(1);
-  const served = new Process('covey-sim run --watch', binary('covey-sim'), ['run', '--watch', '--seed', '42', '--listen', `127.0.0.1:${port}`]);
+  const served = new Process('covey-sim run --watch', binary('covey-sim'), [
+    'run',
+    '--watch',
+    '--seed',
+    '42',
+    '--listen',
+    `127.0.0.1:${port}`,
+  ]);
   try {
     const url = `http://127.0.0.1:${port}/`;
-    while (served.child.exitCode === null && !(await fetch(url).then((answer) => answer.ok, () => false))) await pause(200);
+    while (
+      served.child.exitCode === null &&
+      !(await fetch(url).then(
+        (answer) => answer.ok,
+        () => false,
+      ))
+    )
+      await pause(200);
     await shot(browser, `${url}#/convergence?t=4.25`, 'playback');
   } finally {
     await served.kill();
@@ -47,7 +61,8 @@ try {
   // The results cover the last minute, and the timeline still shows the partition.
   await pause(65_000);
   await shot(browser, admin, 'light', { selector: '[data-aspect="cache curve"] li' });
-  for (const name of ['workers', 'tenants', 'requests']) await shot(browser, `${admin}#/${name}`, name, { height: 560 });
+  for (const name of ['workers', 'tenants', 'requests'])
+    await shot(browser, `${admin}#/${name}`, name, { height: 560 });
   await shot(browser, admin, 'dark', { scheme: 'dark' });
   await shot(browser, admin, 'narrow', { width: 390, height: 844, scale: 2 });
   await fleet.stop();

@@ -30,7 +30,7 @@ class Guide:
         (self.folder / "gateway-plugin").symlink_to(Path("gateway-plugin").resolve())
         (self.folder / "variables").touch()
         self.commands = []
-        for language, text in re.findall(r"^```(\w+)\n(.*?)^```", PAGE.read_text(), re.M | re.S):
+        for language, text in re.findall(r"^```(\w+)\n(.*?)^```", PAGE.read_text(), re.MULTILINE | re.DOTALL):
             if language == "sh":
                 self.commands.append(text)
             elif language == "yaml":
@@ -40,7 +40,7 @@ class Guide:
         """Runs the next block, which must contain the words."""
         block = self.commands.pop(0)
         expect(words in block, f"the next block of {PAGE} contains `{words}`", block, quiet=True)
-        return run(f"set -eu; cd {self.folder}; source variables\n{block}\necho \"worker=${{worker:-}}\" > variables")
+        return run(f'set -eu; cd {self.folder}; source variables\n{block}\necho "worker=${{worker:-}}" > variables')
 
 
 def get(what):
@@ -52,7 +52,9 @@ def pods(release="covey", namespace="default"):
     listed = []
 
     def is_ready(pod):
-        return "deletionTimestamp" not in pod["metadata"] and all(c["ready"] for c in pod["status"].get("containerStatuses", [{"ready": False}]))
+        return "deletionTimestamp" not in pod["metadata"] and all(
+            c["ready"] for c in pod["status"].get("containerStatuses", [{"ready": False}])
+        )
 
     def are_ready():
         listed[:] = get(f"pods -n {namespace} -l app.kubernetes.io/instance={release}")["items"]
@@ -109,18 +111,35 @@ def expect_hits(address, prompts, when):
 def start_workers():
     labels = {"app": "vllm"}
     container = {
-        "name": "worker", "image": "localhost/worker:test",
+        "name": "worker",
+        "image": "localhost/worker:test",
         "args": ["--model=my-model", "--listen=0.0.0.0:8000", "--id=$(NAME)", "--cache-tokens=4000000"],
         "env": [{"name": "NAME", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}],
-        "securityContext": {"runAsNonRoot": True, "allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]},
-                            "seccompProfile": {"type": "RuntimeDefault"}},
+        "securityContext": {
+            "runAsNonRoot": True,
+            "allowPrivilegeEscalation": False,
+            "capabilities": {"drop": ["ALL"]},
+            "seccompProfile": {"type": "RuntimeDefault"},
+        },
     }
     apply(
-        {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "vllm"}, "spec": {
-            "replicas": WORKERS, "selector": {"matchLabels": labels},
-            "template": {"metadata": {"labels": labels}, "spec": {"containers": [container]}}}},
+        {
+            "apiVersion": "apps/v1",
+            "kind": "Deployment",
+            "metadata": {"name": "vllm"},
+            "spec": {
+                "replicas": WORKERS,
+                "selector": {"matchLabels": labels},
+                "template": {"metadata": {"labels": labels}, "spec": {"containers": [container]}},
+            },
+        },
         # The chart is not told the port of the pods.
-        {"apiVersion": "v1", "kind": "Service", "metadata": {"name": "vllm"}, "spec": {"selector": labels, "ports": [{"port": 80, "targetPort": 8000}]}},
+        {
+            "apiVersion": "v1",
+            "kind": "Service",
+            "metadata": {"name": "vllm"},
+            "spec": {"selector": labels, "ports": [{"port": 80, "targetPort": 8000}]},
+        },
     )
     run("kubectl rollout status deployment/vllm --timeout 5m")
 
@@ -166,7 +185,10 @@ def check_upgrade(guide):
 def check_invalid_setting():
     before = pods()
     run(f"helm upgrade covey {CHART} --reuse-values --set config.limits.reqests=1")
-    until("the new pod's status has the message", lambda: "reqests" in run("kubectl describe pods -l app.kubernetes.io/instance=covey"))
+    until(
+        "the new pod's status has the message",
+        lambda: "reqests" in run("kubectl describe pods -l app.kubernetes.io/instance=covey"),
+    )
     run("helm rollback covey --wait")
     expect(pods() == before, "an invalid setting stops only the new pod, with a message")
 
@@ -194,7 +216,10 @@ def check_pickers(guide):
     picked = {text: pick(first, text) for text in (prompt() for _ in range(PROMPTS))}
     converged("covey-picker")
     same = sum(pick(second, text) == worker for text, worker in picked.items())
-    expect(same == PROMPTS and len(set(picked.values())) > 1, f"another picker names the same worker for {same} of {PROMPTS} follow-ups")
+    expect(
+        same == PROMPTS and len(set(picked.values())) > 1,
+        f"another picker names the same worker for {same} of {PROMPTS} follow-ups",
+    )
     # The node has room for two releases.
     run("kubectl scale deployment/covey-picker --replicas 0")
 
@@ -202,9 +227,25 @@ def check_pickers(guide):
 def check_persistence(guide):
     for number in range(3):
         Path(f"/var/lib/volume-{number}").mkdir()
-        apply({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": f"volume-{number}"}, "spec": {
-            "capacity": {"storage": "2Gi"}, "accessModes": ["ReadWriteOnce"], "local": {"path": f"/var/lib/volume-{number}"},
-            "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "Exists"}]}]}}}})
+        apply(
+            {
+                "apiVersion": "v1",
+                "kind": "PersistentVolume",
+                "metadata": {"name": f"volume-{number}"},
+                "spec": {
+                    "capacity": {"storage": "2Gi"},
+                    "accessModes": ["ReadWriteOnce"],
+                    "local": {"path": f"/var/lib/volume-{number}"},
+                    "nodeAffinity": {
+                        "required": {
+                            "nodeSelectorTerms": [
+                                {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "Exists"}]}
+                            ]
+                        }
+                    },
+                },
+            }
+        )
     guide.run("create namespace")
     guide.run("helm template")
     converged(namespace="gateways")
@@ -224,20 +265,35 @@ def check_persistence(guide):
 def check_own_secret():
     """Rotates the user's Secret as the guide describes, and then replaces the pods of the StatefulSet."""
     before, prompts = pods(namespace="gateways"), cached("covey.gateways")
-    old, new = get("secret mesh -n gateways")["data"]["mesh.secret"], base64.b64encode(secrets.token_hex(32).encode()).decode()
-    steps = [{"mesh.next.secret": new}, {"mesh.secret": new, "mesh.next.secret": None, "mesh.previous.secret": old}, {"mesh.previous.secret": None}]
-    volumes = [Path("/var/lib/kubelet/pods", pod["metadata"]["uid"], "volumes/kubernetes.io~projected/secrets") for pod in get("pods -n gateways")["items"]]
+    old, new = (
+        get("secret mesh -n gateways")["data"]["mesh.secret"],
+        base64.b64encode(secrets.token_hex(32).encode()).decode(),
+    )
+    steps = [
+        {"mesh.next.secret": new},
+        {"mesh.secret": new, "mesh.next.secret": None, "mesh.previous.secret": old},
+        {"mesh.previous.secret": None},
+    ]
+    volumes = [
+        Path("/var/lib/kubelet/pods", pod["metadata"]["uid"], "volumes/kubernetes.io~projected/secrets")
+        for pod in get("pods -n gateways")["items"]
+    ]
     with Load("covey.gateways") as load:
         for number, step in enumerate(steps):
             run(f"kubectl -n gateways patch secret mesh --patch '{json.dumps({'data': step})}'")
             # A change of a pod makes the kubelet update its volumes earlier.
             run(f"kubectl -n gateways annotate pods --all --overwrite step={number}")
-            until("the files have changed", lambda: all((volume / name).exists() == bool(step[name]) for volume in volumes for name in step))
+            until(
+                "the files have changed",
+                lambda: all((volume / name).exists() == bool(step[name]) for volume in volumes for name in step),
+            )
             expect(converged(namespace="gateways") == before, "the pods have not been replaced", quiet=True)
         # A new pod has only the new secret, so it joins only if the others have read that.
         run("kubectl -n gateways delete pod covey-0")
         converged(namespace="gateways")
-        run("kubectl -n gateways rollout restart statefulset/covey && kubectl -n gateways rollout status statefulset/covey")
+        run(
+            "kubectl -n gateways rollout restart statefulset/covey && kubectl -n gateways rollout status statefulset/covey"
+        )
         converged(namespace="gateways")
     load.report("a rotation of the user's Secret and a restart of the StatefulSet")
     expect_hits("covey.gateways", prompts, "afterwards")
@@ -252,7 +308,10 @@ def check_secret_files():
         kubectl create secret tls certificate --key {key} --cert {certificate}
         kubectl create secret generic worker --from-literal key={secrets.token_hex(16)}
         helm install tls {CHART} --wait --set replicas=1,workers.service=vllm,admissionControl=true,tlsSecret=certificate,workers.apiKeySecret=worker,service.port=443""")
-    until("it serves TLS", lambda: "my-model" in attempt(f"curl --cacert {certificate} https://tls-covey.default/v1/models").stdout)
+    until(
+        "it serves TLS",
+        lambda: "my-model" in attempt(f"curl --cacert {certificate} https://tls-covey.default/v1/models").stdout,
+    )
     print("ok  a release with tlsSecret and workers.apiKeySecret serves TLS")
     run("helm uninstall tls")
 
@@ -261,10 +320,15 @@ def check_monitoring(guide):
     before = pods()
     guide.run("monitoring.podMonitor")
     rules = [rule for group in get("prometheusrule covey")["spec"]["groups"] for rule in group["rules"]]
-    source = re.findall(r"^\s*- (?:alert|record):", Path("gateway-plugin/ops/covey.rules.yml").read_text(), re.M)
+    source = re.findall(
+        r"^\s*- (?:alert|record):", Path("gateway-plugin/ops/covey.rules.yml").read_text(), re.MULTILINE
+    )
     expect(len(rules) == len(source) > 0, f"the PrometheusRule has all {len(source)} rules", len(rules))
     dashboard = json.loads(get("configmap covey-grafana")["data"]["covey.json"])
-    expect(dashboard == json.loads(Path("gateway-plugin/ops/covey.grafana.json").read_text()), "the ConfigMap has the dashboard")
+    expect(
+        dashboard == json.loads(Path("gateway-plugin/ops/covey.grafana.json").read_text()),
+        "the ConfigMap has the dashboard",
+    )
     monitor = get("podmonitor covey")["spec"]
     selector = ",".join(f"{label}={value}" for label, value in monitor["selector"]["matchLabels"].items())
     targets = [
@@ -274,7 +338,11 @@ def check_monitoring(guide):
         if port["name"] == monitor["podMetricsEndpoints"][0]["port"]
     ]
     scraped = sum("covey_gateway_ready 1" in run(f"curl -s http://{target}/metrics") for target in targets)
-    expect(scraped == 3 and pods() == before, "the PodMonitor selects the metrics of three pods, which were not replaced", scraped)
+    expect(
+        scraped == 3 and pods() == before,
+        "the PodMonitor selects the metrics of three pods, which were not replaced",
+        scraped,
+    )
 
 
 def main():

@@ -57,7 +57,9 @@ class Load:
         self.stopped = threading.Event()
         self.results = {"requests": [], "streams": [], "failures": []}
         clients = [("requests", lambda: complete(service, "Hello."))] * 2 + [("streams", lambda: stream(service))] * 8
-        self.threads = [threading.Thread(target=self.repeat, args=(*client, 2 * number)) for number, client in enumerate(clients)]
+        self.threads = [
+            threading.Thread(target=self.repeat, args=(*client, 2 * number)) for number, client in enumerate(clients)
+        ]
 
     def repeat(self, kind, send, delay_seconds):
         # Streams that start together would also end together.
@@ -107,11 +109,27 @@ def pick(address, text):
         field(2, headers((":method", "POST"), (":path", "/v1/completions"))),
         field(4, whole_body(model="my-model", prompt=text)),
         field(3, headers((":status", "200"))),
-        field(5, whole_body(choices=[{"index": 0, "text": "a"}], usage={"prompt_tokens": len(text) // 4, "completion_tokens": 1})),
+        field(
+            5,
+            whole_body(
+                choices=[{"index": 0, "text": "a"}], usage={"prompt_tokens": len(text) // 4, "completion_tokens": 1}
+            ),
+        ),
     ]
     frames = b"".join(len(message).to_bytes(5, "big") + message for message in messages)
     url = f"https://{address}:9002/envoy.service.ext_proc.v3.ExternalProcessor/Process"
-    command = ["curl", "-sSk", "--http2", "--max-time", "60", "-H", "content-type: application/grpc", "--data-binary", "@-", url]
+    command = [
+        "curl",
+        "-sSk",
+        "--http2",
+        "--max-time",
+        "60",
+        "-H",
+        "content-type: application/grpc",
+        "--data-binary",
+        "@-",
+        url,
+    ]
     result = subprocess.run(command, input=frames, capture_output=True)
     named = re.search(rb"10\.\d+\.\d+\.\d+:8000", result.stdout)
     expect(named, f"the picker {address} names a worker", result, quiet=True)

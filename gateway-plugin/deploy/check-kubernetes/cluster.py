@@ -77,7 +77,9 @@ def write(name, content):
 def start(command):
     arguments = command.split()
     with open(WORK / f"{arguments[0]}.log", "w") as log:
-        SERVERS[arguments[0]] = subprocess.Popen(arguments, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
+        SERVERS[arguments[0]] = subprocess.Popen(
+            arguments, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+        )
 
 
 def program_image(name, program, *arguments):
@@ -95,7 +97,11 @@ def program_image(name, program, *arguments):
         "rootfs": {"type": "layers", "diff_ids": [f"sha256:{hashlib.sha256(layer.getvalue()).hexdigest()}"]},
     }
     manifest = [{"Config": "config.json", "RepoTags": [f"localhost/{name}:test"], "Layers": ["layer.tar"]}]
-    parts = {"layer.tar": layer.getvalue(), "config.json": json.dumps(config).encode(), "manifest.json": json.dumps(manifest).encode()}
+    parts = {
+        "layer.tar": layer.getvalue(),
+        "config.json": json.dumps(config).encode(),
+        "manifest.json": json.dumps(manifest).encode(),
+    }
     with tarfile.open(WORK / f"{name}.tar", "w") as archive:
         for part, content in parts.items():
             entry = tarfile.TarInfo(part)
@@ -125,7 +131,9 @@ def isolate():
         ip link set eth0 up && ip link set void up
         ip address add {NODE}/24 dev eth0
         ip route add default dev eth0""")
-    for name in [name for name in os.environ if name.lower().endswith("_proxy") or name.startswith(("COVEY_", "HELM_"))]:
+    for name in [
+        name for name in os.environ if name.lower().endswith("_proxy") or name.startswith(("COVEY_", "HELM_"))
+    ]:
         del os.environ[name]
     os.environ["HOME"] = str(WORK)
 
@@ -134,21 +142,42 @@ def start_control_plane():
     token = secrets.token_hex(16)
     tokens = write("tokens.csv", f"{token},admin,admin,system:masters\n")
     key, certificate = WORK / "accounts.key", WORK / "certificates/apiserver.crt"
-    config = write("kubeconfig", {
-        "apiVersion": "v1", "kind": "Config", "current-context": "test",
-        "clusters": [{"name": "test", "cluster": {"server": f"https://{NODE}:6443", "certificate-authority": str(certificate)}}],
-        "users": [{"name": "test", "user": {"token": token}}],
-        "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
-    })
+    config = write(
+        "kubeconfig",
+        {
+            "apiVersion": "v1",
+            "kind": "Config",
+            "current-context": "test",
+            "clusters": [
+                {
+                    "name": "test",
+                    "cluster": {"server": f"https://{NODE}:6443", "certificate-authority": str(certificate)},
+                }
+            ],
+            "users": [{"name": "test", "user": {"token": token}}],
+            "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
+        },
+    )
     config.chmod(0o600)
     os.environ["KUBECONFIG"] = str(config)
     # Every namespace enforces the level `restricted`.
-    admission = write("admission.json", {
-        "apiVersion": "apiserver.config.k8s.io/v1", "kind": "AdmissionConfiguration",
-        "plugins": [{"name": "PodSecurity", "configuration": {
-            "apiVersion": "pod-security.admission.config.k8s.io/v1", "kind": "PodSecurityConfiguration",
-            "defaults": {"enforce": "restricted", "warn": "restricted"}}}],
-    })
+    admission = write(
+        "admission.json",
+        {
+            "apiVersion": "apiserver.config.k8s.io/v1",
+            "kind": "AdmissionConfiguration",
+            "plugins": [
+                {
+                    "name": "PodSecurity",
+                    "configuration": {
+                        "apiVersion": "pod-security.admission.config.k8s.io/v1",
+                        "kind": "PodSecurityConfiguration",
+                        "defaults": {"enforce": "restricted", "warn": "restricted"},
+                    },
+                }
+            ],
+        },
+    )
     run(f"openssl genrsa -out {key} 2048")
     start("etcd --data-dir /var/lib/etcd")
     start(f"""kube-apiserver --etcd-servers http://127.0.0.1:2379 --advertise-address {NODE} --cert-dir {certificate.parent}
@@ -157,16 +186,30 @@ def start_control_plane():
         --kubelet-preferred-address-types InternalIP""")
     until("the API server is ready", lambda: attempt("kubectl get --raw /readyz").returncode == 0)
     common = f"--kubeconfig {config} --leader-elect=false --secure-port 0"
-    start(f"kube-controller-manager {common} --root-ca-file {certificate} --flex-volume-plugin-dir /var/lib/volume-plugins")
+    start(
+        f"kube-controller-manager {common} --root-ca-file {certificate} --flex-volume-plugin-dir /var/lib/volume-plugins"
+    )
     start(f"kube-scheduler {common}")
-    zones = write("Corefile", f"cluster.local:53 {{\n bind {NODE}\n kubernetes {{\n  kubeconfig {config} test\n }}\n}}\n")
+    zones = write(
+        "Corefile", f"cluster.local:53 {{\n bind {NODE}\n kubernetes {{\n  kubeconfig {config} test\n }}\n}}\n"
+    )
     start(f"coredns -conf {zones}")
 
 
 def start_runtime(images):
-    network = write("cni/pods.conflist", {"cniVersion": "0.4.0", "name": "pods", "plugins": [
-        {"type": "ptp", "ipam": {"type": "host-local", "subnet": PODS, "routes": [{"dst": "0.0.0.0/0"}]}}]})
-    config = write("containerd.toml", f"""version = 2
+    network = write(
+        "cni/pods.conflist",
+        {
+            "cniVersion": "0.4.0",
+            "name": "pods",
+            "plugins": [
+                {"type": "ptp", "ipam": {"type": "host-local", "subnet": PODS, "routes": [{"dst": "0.0.0.0/0"}]}}
+            ],
+        },
+    )
+    config = write(
+        "containerd.toml",
+        f"""version = 2
         disabled_plugins = ["io.containerd.internal.v1.opt"]
         [plugins."io.containerd.grpc.v1.cri"]
         sandbox_image = "localhost/pause:test"
@@ -175,7 +218,8 @@ def start_runtime(images):
         restrict_oom_score_adj = true
         containerd.snapshotter = "native"
         cni = {{ bin_dir = "{os.environ["TOOLS"]}/lib/cni", conf_dir = "{network.parent}" }}
-        """)
+        """,
+    )
     start(f"containerd --config {config}")
     until("containerd is ready", lambda: attempt("ctr version").returncode == 0)
     for image in [*images, program_image("pause", shutil.which("sleep"), "infinity")]:
@@ -184,16 +228,31 @@ def start_runtime(images):
 
 
 def start_node():
-    config = write("kubelet.json", {
-        "apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration",
-        "authentication": {"anonymous": {"enabled": True}, "webhook": {"enabled": False}}, "authorization": {"mode": "AlwaysAllow"},
-        "containerRuntimeEndpoint": f"unix://{SOCKET}", "clusterDNS": [NODE], "clusterDomain": "cluster.local", "resolvConf": "",
-        "volumePluginDir": "/var/lib/volume-plugins", "failSwapOn": False, "oomScoreAdj": 0,
-        "cgroupsPerQOS": False, "enforceNodeAllocatable": [], "localStorageCapacityIsolation": False,
-        "imageGCHighThresholdPercent": 100, "evictionHard": {"memory.available": "0%"},
-    })
+    config = write(
+        "kubelet.json",
+        {
+            "apiVersion": "kubelet.config.k8s.io/v1beta1",
+            "kind": "KubeletConfiguration",
+            "authentication": {"anonymous": {"enabled": True}, "webhook": {"enabled": False}},
+            "authorization": {"mode": "AlwaysAllow"},
+            "containerRuntimeEndpoint": f"unix://{SOCKET}",
+            "clusterDNS": [NODE],
+            "clusterDomain": "cluster.local",
+            "resolvConf": "",
+            "volumePluginDir": "/var/lib/volume-plugins",
+            "failSwapOn": False,
+            "oomScoreAdj": 0,
+            "cgroupsPerQOS": False,
+            "enforceNodeAllocatable": [],
+            "localStorageCapacityIsolation": False,
+            "imageGCHighThresholdPercent": 100,
+            "evictionHard": {"memory.available": "0%"},
+        },
+    )
     start(f"kubelet --config {config} --kubeconfig {os.environ['KUBECONFIG']} --node-ip {NODE}")
-    until("the node is ready", lambda: attempt("kubectl wait node/node --for condition=Ready --timeout 0").returncode == 0)
+    until(
+        "the node is ready", lambda: attempt("kubectl wait node/node --for condition=Ready --timeout 0").returncode == 0
+    )
     start(f"""kube-proxy --kubeconfig {os.environ["KUBECONFIG"]} --cluster-cidr {PODS} --oom-score-adj 0 --conntrack-max-per-core 0
         --conntrack-tcp-timeout-established 0 --conntrack-tcp-timeout-close-wait 0""")
 

@@ -12,30 +12,67 @@ SERVICE = {"workers": {"service": "vllm"}, "admissionControl": True}
 
 VARIANTS = {
     "default": SERVICE,
-    "picker": {"mode": "picker", "workers": {"pool": "llama", "port": 8000}, "admissionControl": True,
-               "extraArgs": ["--endpoints-max=1"], "networkPolicy": {"clients": [PEER]}},
-    "persistent": {**SERVICE, "persistence": {"enabled": True, "storageClass": "fast"}, "secret": {"rotation": "accept"}},
+    "picker": {
+        "mode": "picker",
+        "workers": {"pool": "llama", "port": 8000},
+        "admissionControl": True,
+        "extraArgs": ["--endpoints-max=1"],
+        "networkPolicy": {"clients": [PEER]},
+    },
+    "persistent": {
+        **SERVICE,
+        "persistence": {"enabled": True, "storageClass": "fast"},
+        "secret": {"rotation": "accept"},
+    },
     "a-release-with-the-longest-name-that-helm-allows.53-x": {**SERVICE, "persistence": {"enabled": True}},
     "least": {
         "admissionControl": False,
-        "config": {"workers": [{"url": "http://10.0.0.1:8000"}]}, "replicas": 1, "spreadOver": [], "secret": {"existing": "mesh"},
-        "disruptionBudget": {"enabled": False}, "networkPolicy": {"enabled": False}, "rbac": {"create": False}, "serviceAccount": {"existing": "default"},
+        "config": {"workers": [{"url": "http://10.0.0.1:8000"}]},
+        "replicas": 1,
+        "spreadOver": [],
+        "secret": {"existing": "mesh"},
+        "disruptionBudget": {"enabled": False},
+        "networkPolicy": {"enabled": False},
+        "rbac": {"create": False},
+        "serviceAccount": {"existing": "default"},
         "podSecurityContext": {"runAsUser": None, "runAsGroup": None, "fsGroup": None},
     },
     "most": {
-        "workers": {"service": "vllm", "namespace": "kube-public", "apiKeySecret": "worker"}, "ipv6": True, "admissionControl": True,
-        "config": {"workers": [{"url": "http://prefill:8000", "discover": "endpoints", "role": "prefill"}], "tenant_header": "x-covey-tenant",
-                   "admission_control": {"my-model": False}},
-        "image": {"repository": "registry.example.com/covey", "digest": "sha256:" + "0" * 64}, "imagePullSecrets": [{"name": "registry"}],
-        "apiKeys": [{"name": "a", "secret": "a", "isolate": True, "allow_commands": True, "trusted_proxy": True},
-                    {"name": "b", "secret": "b", "tokens_per_minute": 2000000, "weight": 0.5}], "tlsSecret": "tls",
-        "service": {"type": "LoadBalancer", "port": 443, "annotations": {"a": "b"}}, "serviceAccount": {"annotations": {"a": "b"}},
-        "disruptionBudget": {"maxUnavailable": "25%"}, "networkPolicy": {"clients": [PEER], "admin": []},
+        "workers": {"service": "vllm", "namespace": "kube-public", "apiKeySecret": "worker"},
+        "ipv6": True,
+        "admissionControl": True,
+        "config": {
+            "workers": [{"url": "http://prefill:8000", "discover": "endpoints", "role": "prefill"}],
+            "tenant_header": "x-covey-tenant",
+            "admission_control": {"my-model": False},
+        },
+        "image": {"repository": "registry.example.com/covey", "digest": "sha256:" + "0" * 64},
+        "imagePullSecrets": [{"name": "registry"}],
+        "apiKeys": [
+            {"name": "a", "secret": "a", "isolate": True, "allow_commands": True, "trusted_proxy": True},
+            {"name": "b", "secret": "b", "tokens_per_minute": 2000000, "weight": 0.5},
+        ],
+        "tlsSecret": "tls",
+        "service": {"type": "LoadBalancer", "port": 443, "annotations": {"a": "b"}},
+        "serviceAccount": {"annotations": {"a": "b"}},
+        "disruptionBudget": {"maxUnavailable": "25%"},
+        "networkPolicy": {"clients": [PEER], "admin": []},
         "monitoring": {"podMonitor": True, "rules": True, "grafana": True, "labels": {"release": "prometheus"}},
-        "nodeSelector": {"a": "b"}, "tolerations": [{"operator": "Exists"}], "priorityClassName": "system-cluster-critical",
-        "affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [{"topologyKey": "rack", "labelSelector": {"matchLabels": {"a": "b"}}}]}},
-        "podLabels": {"a": "b"}, "podAnnotations": {"a": "b"}, "extraEnv": [{"name": "A", "value": "b"}],
-        "extraVolumes": [{"name": "models", "emptyDir": {}}], "extraVolumeMounts": [{"name": "models", "mountPath": "/models"}],
+        "nodeSelector": {"a": "b"},
+        "tolerations": [{"operator": "Exists"}],
+        "priorityClassName": "system-cluster-critical",
+        "affinity": {
+            "podAntiAffinity": {
+                "requiredDuringSchedulingIgnoredDuringExecution": [
+                    {"topologyKey": "rack", "labelSelector": {"matchLabels": {"a": "b"}}}
+                ]
+            }
+        },
+        "podLabels": {"a": "b"},
+        "podAnnotations": {"a": "b"},
+        "extraEnv": [{"name": "A", "value": "b"}],
+        "extraVolumes": [{"name": "models", "emptyDir": {}}],
+        "extraVolumeMounts": [{"name": "models", "mountPath": "/models"}],
     },
 }
 
@@ -54,8 +91,12 @@ MISTAKES = {
 }
 
 # These kinds belong to other projects. Their stand-ins accept all fields.
-KINDS = {"InferencePool": "inference.networking.k8s.io", "HTTPRoute": "gateway.networking.k8s.io",
-         "PodMonitor": "monitoring.coreos.com", "PrometheusRule": "monitoring.coreos.com"}
+KINDS = {
+    "InferencePool": "inference.networking.k8s.io",
+    "HTTPRoute": "gateway.networking.k8s.io",
+    "PodMonitor": "monitoring.coreos.com",
+    "PrometheusRule": "monitoring.coreos.com",
+}
 STRICT = "kubectl create --dry-run=server --validate=strict --warnings-as-errors -o json -f -"
 
 
@@ -63,10 +104,19 @@ def define_kinds():
     for kind, group in KINDS.items():
         plural = f"{kind.lower()}s"
         schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
-        apply({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
-               "metadata": {"name": f"{plural}.{group}", "annotations": {"api-approved.kubernetes.io": "unapproved"}},
-               "spec": {"group": group, "scope": "Namespaced", "names": {"kind": kind, "plural": plural},
-                        "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}]}})
+        apply(
+            {
+                "apiVersion": "apiextensions.k8s.io/v1",
+                "kind": "CustomResourceDefinition",
+                "metadata": {"name": f"{plural}.{group}", "annotations": {"api-approved.kubernetes.io": "unapproved"}},
+                "spec": {
+                    "group": group,
+                    "scope": "Namespaced",
+                    "names": {"kind": kind, "plural": plural},
+                    "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}],
+                },
+            }
+        )
     run("kubectl wait crd --all --for condition=Established")
 
 
@@ -89,10 +139,16 @@ def check():
         objects = json.loads(run(f"helm template {name} {CHART} --values {file} | {STRICT} | jq --slurp"))
         pod = pod_of(objects)
         run(STRICT, json.dumps(pod))
-        print(f"ok  strict validation and Pod Security accept the {len(objects)} objects and the pod of the variant `{name}`")
+        print(
+            f"ok  strict validation and Pod Security accept the {len(objects)} objects and the pod of the variant `{name}`"
+        )
     del pod["spec"]["containers"][0]["securityContext"]
     refusal = attempt(STRICT, json.dumps(pod)).stderr
-    expect('violates PodSecurity "restricted' in refusal and "Forbidden" in refusal, "the pod is refused without its security settings", refusal)
+    expect(
+        'violates PodSecurity "restricted' in refusal and "Forbidden" in refusal,
+        "the pod is refused without its security settings",
+        refusal,
+    )
     for values, words in MISTAKES.items():
         result = attempt(f"helm install wrong {CHART} --set '{values}'")
         expect(result.returncode and words in result.stderr, f"--set {values} is refused", result.stderr)

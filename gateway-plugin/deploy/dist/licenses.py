@@ -39,8 +39,21 @@ def license_files(folder):
 def crates(target, features):
     # `cargo metadata` alone would include the dependencies of tests and of unused features.
     selection = ["--locked", "--features", features]
-    tree = run("cargo", "tree", *selection, "--target", target, "-p", "covey-gateway", "-p", "covey-lab",
-               "--edges", "normal,no-proc-macro", "--prefix", "none")
+    tree = run(
+        "cargo",
+        "tree",
+        *selection,
+        "--target",
+        target,
+        "-p",
+        "covey-gateway",
+        "-p",
+        "covey-lab",
+        "--edges",
+        "normal,no-proc-macro",
+        "--prefix",
+        "none",
+    )
     linked = set(re.findall(r"^(\S+) v(\S+)", tree, re.MULTILINE))
     metadata = run("cargo", "metadata", *selection, "--filter-platform", target, "--format-version", "1")
     for package in json.loads(metadata)["packages"]:
@@ -71,12 +84,20 @@ def first_files(component, *alternatives):
 
 def toolchain():
     rust = Path(run("rustc", "--print", "sysroot").strip(), "share/doc/rust/COPYRIGHT-library.html")
-    yield Component(f"Rust standard library {run('rustc', '--version').split()[1]}", "MIT OR Apache-2.0",
-                    "https://github.com/rust-lang/rust", first_files("Rust", [rust]))
+    yield Component(
+        f"Rust standard library {run('rustc', '--version').split()[1]}",
+        "MIT OR Apache-2.0",
+        "https://github.com/rust-lang/rust",
+        first_files("Rust", [rust]),
+    )
     debian = ["/usr/share/doc/libc6/copyright", "/usr/share/common-licenses/LGPL-2.1"]
     fedora = ["/usr/share/licenses/glibc/LICENSES", "/usr/share/licenses/glibc/COPYING.LIB"]
-    yield Component(run("getconf", "GNU_LIBC_VERSION").strip(), "LGPL-2.1-or-later", "https://sourceware.org/glibc/",
-                    first_files("glibc", debian, fedora))
+    yield Component(
+        run("getconf", "GNU_LIBC_VERSION").strip(),
+        "LGPL-2.1-or-later",
+        "https://sourceware.org/glibc/",
+        first_files("glibc", debian, fedora),
+    )
     # The exception permits distribution without a notice.
     yield Component("GCC runtime library", "GPL-3.0-or-later WITH GCC-exception-3.1", "https://gcc.gnu.org/", [])
 

@@ -50,7 +50,7 @@ def with_staged_links(text, folder, page):
 def markdown(path, page):
     if path.suffix == ".md":
         # The comments are for the tests, and can contain code blocks.
-        text = re.sub(r"^ *<!--.*?-->", "", path.read_text(), flags=re.M | re.S)
+        text = re.sub(r"^ *<!--.*?-->", "", path.read_text(), flags=re.MULTILINE | re.DOTALL)
         return with_staged_links(with_list_indents(text), path.parent, page)
     head = f"---\nsearch: {{exclude: true}}\nhide: [toc]\n---\n# {path.name}\n\n`{path.relative_to(ROOT)}` in the repository:\n\n"
     if path.is_dir():

@@ -1,23 +1,23 @@
 // Runs requests with one JavaScript library, using its default settings. `libraries.py` describes the protocol.
 // This is a CommonJS module, because only `require` finds packages through NODE_PATH.
 
-const readline = require("node:readline");
+const readline = require('node:readline');
 
 // Standard output carries the replies, so libraries must log to standard error.
 globalThis.console = new console.Console(process.stderr);
 
-const apiKey = "unused";
+const apiKey = 'unused';
 
 function ofType(items, type) {
   return items.filter((item) => item.type === type);
 }
 
 function joinField(items, field) {
-  return items.map((item) => item[field] ?? "").join("");
+  return items.map((item) => item[field] ?? '').join('');
 }
 
 function chatArguments({ model, messages, tool }) {
-  return { model, messages, tools: [{ type: "function", function: tool }] };
+  return { model, messages, tools: [{ type: 'function', function: tool }] };
 }
 
 async function openaiChat(client, request) {
@@ -29,8 +29,8 @@ async function openaiChat(client, request) {
   const summary = {
     role: message.role,
     id: completion.id,
-    text: message.content ?? "",
-    reasoning: message.reasoning ?? message.reasoning_content ?? "",
+    text: message.content ?? '',
+    reasoning: message.reasoning ?? message.reasoning_content ?? '',
     tool_calls: calls.map((call) => [call.id, call.function.name, JSON.parse(call.function.arguments)]),
     finish_reason,
     usage: [completion.usage?.prompt_tokens, completion.usage?.completion_tokens],
@@ -40,7 +40,7 @@ async function openaiChat(client, request) {
 
 // Reads the stream as many applications do: it trusts the first chunk, and assumes that `choices[0]` exists.
 async function openaiChatLoop(client, request) {
-  const summary = { text: "", reasoning: "", usage: null };
+  const summary = { text: '', reasoning: '', usage: null };
   const chunks = [];
   const calls = [];
 
@@ -48,13 +48,13 @@ async function openaiChatLoop(client, request) {
     chunks.push(chunk);
     const { delta, finish_reason } = chunk.choices[0];
 
-    summary.text += delta.content ?? "";
-    summary.reasoning += delta.reasoning ?? delta.reasoning_content ?? "";
+    summary.text += delta.content ?? '';
+    summary.reasoning += delta.reasoning ?? delta.reasoning_content ?? '';
     summary.finish_reason = finish_reason;
 
     for (const call of delta.tool_calls ?? []) {
-      calls[call.index] ??= { id: call.id, name: call.function.name, arguments: "" };
-      calls[call.index].arguments += call.function.arguments ?? "";
+      calls[call.index] ??= { id: call.id, name: call.function.name, arguments: '' };
+      calls[call.index].arguments += call.function.arguments ?? '';
     }
   }
 
@@ -65,17 +65,17 @@ async function openaiChatLoop(client, request) {
 }
 
 async function openaiResponses(client, { model, messages, tool }) {
-  const stream = client.responses.stream({ model, input: messages, tools: [{ type: "function", ...tool }] });
+  const stream = client.responses.stream({ model, input: messages, tools: [{ type: 'function', ...tool }] });
   const response = await stream.finalResponse();
 
   const parts = response.output.flatMap((item) => item.content ?? []);
-  const calls = ofType(response.output, "function_call");
+  const calls = ofType(response.output, 'function_call');
   const summary = {
     // Only message items have a role in this API.
-    role: ofType(response.output, "message")[0]?.role ?? "assistant",
+    role: ofType(response.output, 'message')[0]?.role ?? 'assistant',
     id: response.id,
-    text: joinField(ofType(parts, "output_text"), "text"),
-    reasoning: joinField(ofType(parts, "reasoning_text"), "text"),
+    text: joinField(ofType(parts, 'output_text'), 'text'),
+    reasoning: joinField(ofType(parts, 'reasoning_text'), 'text'),
     tool_calls: calls.map((call) => [call.call_id, call.name, JSON.parse(call.arguments)]),
     finish_reason: response.status,
     usage: [response.usage.input_tokens, response.usage.output_tokens],
@@ -84,15 +84,15 @@ async function openaiResponses(client, { model, messages, tool }) {
 }
 
 function callOpenai(request) {
-  const { OpenAI } = require("openai");
+  const { OpenAI } = require('openai');
 
-  const modes = { chat: openaiChat, "chat-loop": openaiChatLoop, responses: openaiResponses };
+  const modes = { chat: openaiChat, 'chat-loop': openaiChatLoop, responses: openaiResponses };
   const client = new OpenAI({ apiKey, baseURL: `${request.url}/v1` });
   return modes[request.mode](client, request);
 }
 
 async function callAnthropic({ url, model, messages, tool }) {
-  const { Anthropic } = require("@anthropic-ai/sdk");
+  const { Anthropic } = require('@anthropic-ai/sdk');
 
   const client = new Anthropic({ apiKey, baseURL: url });
   const tools = [{ name: tool.name, input_schema: tool.parameters }];
@@ -101,9 +101,9 @@ async function callAnthropic({ url, model, messages, tool }) {
   const summary = {
     role: message.role,
     id: message.id,
-    text: joinField(message.content, "text"),
-    reasoning: joinField(message.content, "thinking"),
-    tool_calls: ofType(message.content, "tool_use").map((block) => [block.id, block.name, block.input]),
+    text: joinField(message.content, 'text'),
+    reasoning: joinField(message.content, 'thinking'),
+    tool_calls: ofType(message.content, 'tool_use').map((block) => [block.id, block.name, block.input]),
     finish_reason: message.stop_reason,
     usage: [message.usage.input_tokens, message.usage.output_tokens],
   };
@@ -111,19 +111,19 @@ async function callAnthropic({ url, model, messages, tool }) {
 }
 
 function langchainModel({ mode, url, model }) {
-  const { ChatAnthropic } = require("@langchain/anthropic");
-  const { ChatOpenAI } = require("@langchain/openai");
+  const { ChatAnthropic } = require('@langchain/anthropic');
+  const { ChatOpenAI } = require('@langchain/openai');
 
-  if (mode === "messages") {
+  if (mode === 'messages') {
     return new ChatAnthropic({ model, apiKey, anthropicApiUrl: url });
   }
 
   const configuration = { baseURL: `${url}/v1` };
-  return new ChatOpenAI({ model, apiKey, configuration, useResponsesApi: mode === "responses" });
+  return new ChatOpenAI({ model, apiKey, configuration, useResponsesApi: mode === 'responses' });
 }
 
 async function callLangchain(request) {
-  const model = langchainModel(request).bindTools([{ type: "function", function: request.tool }]);
+  const model = langchainModel(request).bindTools([{ type: 'function', function: request.tool }]);
 
   let message;
   for await (const chunk of await model.stream(request.messages)) {
@@ -132,10 +132,10 @@ async function callLangchain(request) {
 
   const metadata = { ...message.additional_kwargs, ...message.response_metadata };
   const summary = {
-    role: message.type === "ai" ? "assistant" : message.type,
+    role: message.type === 'ai' ? 'assistant' : message.type,
     id: message.id,
     text: message.text,
-    reasoning: metadata.reasoning_content ?? joinField(message.contentBlocks, "reasoning"),
+    reasoning: metadata.reasoning_content ?? joinField(message.contentBlocks, 'reasoning'),
     tool_calls: (message.tool_calls ?? []).map((call) => [call.id, call.name, call.args]),
     finish_reason: metadata.finish_reason ?? metadata.stop_reason ?? metadata.status,
     usage: [message.usage_metadata?.input_tokens, message.usage_metadata?.output_tokens],
@@ -147,26 +147,26 @@ function vercelModel({ mode, url, model }) {
   const settings = { apiKey, baseURL: `${url}/v1` };
 
   switch (mode) {
-    case "chat":
-      return require("@ai-sdk/openai").createOpenAI(settings).chat(model);
-    case "chat-compatible":
-      return require("@ai-sdk/openai-compatible").createOpenAICompatible({ ...settings, name: "engine" })(model);
-    case "responses":
-      return require("@ai-sdk/openai").createOpenAI(settings).responses(model);
-    case "messages":
-      return require("@ai-sdk/anthropic").createAnthropic(settings)(model);
+    case 'chat':
+      return require('@ai-sdk/openai').createOpenAI(settings).chat(model);
+    case 'chat-compatible':
+      return require('@ai-sdk/openai-compatible').createOpenAICompatible({ ...settings, name: 'engine' })(model);
+    case 'responses':
+      return require('@ai-sdk/openai').createOpenAI(settings).responses(model);
+    case 'messages':
+      return require('@ai-sdk/anthropic').createAnthropic(settings)(model);
   }
 }
 
 async function callVercel(request) {
-  const { jsonSchema, streamText } = require("ai");
+  const { jsonSchema, streamText } = require('ai');
 
   const tools = { [request.tool.name]: { inputSchema: jsonSchema(request.tool.parameters) } };
   const result = streamText({ model: vercelModel(request), messages: request.messages, tools });
 
   // This SDK reports errors as stream parts instead of throwing them.
   for await (const part of result.fullStream) {
-    if (part.type === "error") {
+    if (part.type === 'error') {
       throw part.error;
     }
   }
@@ -174,14 +174,14 @@ async function callVercel(request) {
   const [step] = await result.steps;
   const { content, finishReason, usage, providerMetadata, response } = step;
   // The Responses API has a status instead of a finish reason, and the SDK exposes only its own interpretation.
-  const isCompleted = request.mode === "responses" && ["stop", "tool-calls"].includes(finishReason);
+  const isCompleted = request.mode === 'responses' && ['stop', 'tool-calls'].includes(finishReason);
   const summary = {
     role: response.messages[0]?.role,
     id: response.id,
     text: step.text,
-    reasoning: step.reasoningText ?? "",
+    reasoning: step.reasoningText ?? '',
     tool_calls: step.toolCalls.map((call) => [call.toolCallId, call.toolName, call.input]),
-    finish_reason: isCompleted ? "completed" : step.rawFinishReason,
+    finish_reason: isCompleted ? 'completed' : step.rawFinishReason,
     usage: [usage.inputTokens, usage.outputTokens],
   };
 
@@ -192,7 +192,7 @@ async function callVercel(request) {
 const libraries = { openai: callOpenai, anthropic: callAnthropic, langchain: callLangchain, vercel: callVercel };
 const callLibrary = libraries[process.argv[2]];
 
-readline.createInterface({ input: process.stdin }).on("line", async (line) => {
+readline.createInterface({ input: process.stdin }).on('line', async (line) => {
   const request = JSON.parse(line);
 
   let reply;

@@ -41,7 +41,9 @@ class Network:
         self.resolver.setblocking(False)
 
     def attempts(self):
-        names, values = (line.split() for line in Path("/proc/net/snmp").read_text().splitlines() if line.startswith("Ip:"))
+        names, values = (
+            line.split() for line in Path("/proc/net/snmp").read_text().splitlines() if line.startswith("Ip:")
+        )
         count = int(values[names.index("OutNoRoutes")])
         try:
             while self.resolver.recv(512):
@@ -67,7 +69,9 @@ async def compare(args):
     async def measure(title, start, *options):
         print(f"{title}: ", end="")
         directory = args.logs / title.lower().replace(",", "").replace(" ", "-")
-        runs[title] = await comparison.measure(start, directory, [f"--sessions={args.sessions}", f"--seed={args.seed}", *options])
+        runs[title] = await comparison.measure(
+            start, directory, [f"--sessions={args.sessions}", f"--seed={args.seed}", *options]
+        )
         print(f"{points(runs[title]):.1f} %, {runs[title]['errors']} failed")
         return runs[title]
 
@@ -78,7 +82,9 @@ async def compare(args):
         run = await measure(title, lambda fleet: fleet.start_with_sidecars(proxy))
         problems += [f"{title}: {problem}" for problem in run["problems"]]
         if points(run) < points(own) - POINTS_MAX:
-            problems.append(f"{title}: {points(run):.1f} % is more than {POINTS_MAX:g} point below Covey's {points(own):.1f} %")
+            problems.append(
+                f"{title}: {points(run):.1f} % is more than {POINTS_MAX:g} point below Covey's {points(own):.1f} %"
+            )
         for routing, setup in comparison.ALONE[proxy].items():
             await measure(f"{proxy.name} alone, {routing}", *setup)
     print(f"\n{table(runs)}\n")

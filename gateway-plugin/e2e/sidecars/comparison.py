@@ -19,8 +19,12 @@ async def covey(fleet):
 async def smg(fleet, options):
     """`options` has the additional options of each host."""
     for host, more in options.items():
-        fleet.start(SMG.name, host, f"smg launch --host 10.0.0.{host} --port {SMG.port} --prometheus-host 127.0.0.{host} --policy cache_aware "
-                    f"--disable-tokenizer-autoload --worker-startup-check-interval 1 --load-monitor-interval 1 {more} --worker-urls {' '.join(WORKERS)}")
+        fleet.start(
+            SMG.name,
+            host,
+            f"smg launch --host 10.0.0.{host} --port {SMG.port} --prometheus-host 127.0.0.{host} --policy cache_aware "
+            f"--disable-tokenizer-autoload --worker-startup-check-interval 1 --load-monitor-interval 1 {more} --worker-urls {' '.join(WORKERS)}",
+        )
     urls = await ready(fleet, SMG, options)
 
     async def has_loads():
@@ -41,7 +45,10 @@ async def smg_with_sessions(fleet):
 
 
 async def litellm(fleet):
-    models = [{"model_name": MODEL, "litellm_params": {"model": f"hosted_vllm/{MODEL}", "api_base": f"{url}/v1"}} for url in WORKERS]
+    models = [
+        {"model_name": MODEL, "litellm_params": {"model": f"hosted_vllm/{MODEL}", "api_base": f"{url}/v1"}}
+        for url in WORKERS
+    ]
     settings = {"model_list": models, "router_settings": {"optional_pre_call_checks": ["session_affinity"]}}
     # Several instances would need Redis to share their sessions.
     fleet.start(LITELLM.name, 1, documented(LITELLM, 1)[0], {"litellm.yaml": json.dumps(settings)})
@@ -49,7 +56,9 @@ async def litellm(fleet):
 
 
 async def nginx(fleet):
-    servers = "hash $http_x_session_id consistent;" + "".join(f"server {url.removeprefix('http://')};" for url in WORKERS)
+    servers = "hash $http_x_session_id consistent;" + "".join(
+        f"server {url.removeprefix('http://')};" for url in WORKERS
+    )
     for host in HOSTS:
         settings = documented(NGINX, host)[1]["covey.conf"].replace(f"server 127.0.0.{host}:8080 max_fails=0;", servers)
         fleet.start(NGINX.name, host, NGINX_COMMAND, {"nginx.conf": NGINX_MAIN, "covey.conf": settings})
@@ -82,8 +91,18 @@ async def measure(start, directory, arguments):
         for url in WORKERS:
             await fleet.ready(f"{url}/health")
         gateways = [f"--gateway={url}" for url in await start(fleet)]
-        client = await asyncio.create_subprocess_exec("covey-sim", "live", "send", "--json", f"--model={MODEL}", f"--api-key={fleet.key}",
-                                                      *gateways, *arguments, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+        client = await asyncio.create_subprocess_exec(
+            "covey-sim",
+            "live",
+            "send",
+            "--json",
+            f"--model={MODEL}",
+            f"--api-key={fleet.key}",
+            *gateways,
+            *arguments,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+        )
         results, text = await client.communicate()
         expect(results, f"covey-sim has no results: {text.decode()}")
         fleet.check()

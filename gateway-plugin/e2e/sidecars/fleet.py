@@ -54,7 +54,9 @@ async def get(url, key=None):
 
 async def covey(*arguments):
     """Returns the output of a command for operators."""
-    command = await asyncio.create_subprocess_exec("covey", *arguments, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+    command = await asyncio.create_subprocess_exec(
+        "covey", *arguments, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+    )
     return (await command.communicate())[0].decode()
 
 
@@ -94,8 +96,15 @@ class Process:
     def start(self):
         command, directory, environment = self.arguments
         with self.log.open("a") as log:
-            self.child = subprocess.Popen(["bash", "-ec", command], cwd=directory, env=environment, stdin=subprocess.DEVNULL,
-                                          stdout=log, stderr=log, start_new_session=True)
+            self.child = subprocess.Popen(
+                ["bash", "-ec", command],
+                cwd=directory,
+                env=environment,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
 
     def kill(self):
         with contextlib.suppress(ProcessLookupError):

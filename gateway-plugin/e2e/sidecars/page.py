@@ -9,7 +9,7 @@ PAGE = Path(__file__).resolve().parents[2] / "gateway-plugin/docs/sidecar.md"
 def blocks(heading, language):
     """Returns the code blocks of a section that have this language."""
     section = PAGE.read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    return re.findall(rf"^```{language}\n(.*?)^```$", section, re.M | re.S)
+    return re.findall(rf"^```{language}\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)
 
 
 def block(heading, language):

@@ -33,7 +33,9 @@ class Protocol:
 
     def post(self, instance, api, request, headers=None):
         headers = {"authorization": f"Bearer {self.fleet.key}", **(headers or {})}
-        return aiohttp.request("POST", self.urls[instance] + api, json=request, headers=headers, timeout=aiohttp.ClientTimeout(TIMEOUT_S))
+        return aiohttp.request(
+            "POST", self.urls[instance] + api, json=request, headers=headers, timeout=aiohttp.ClientTimeout(TIMEOUT_S)
+        )
 
     async def send(self, *request):
         async with self.post(*request) as response:
@@ -45,7 +47,10 @@ class Protocol:
         status, text = await self.send(instance, api, request, headers)
         expect(status == 200, f"{api}: status {status}: {text[:300]}")
         records = self.received[before:]
-        expect([record.path for record in records] == [api], f"{api}: the workers received {[record.path for record in records]}")
+        expect(
+            [record.path for record in records] == [api],
+            f"{api}: the workers received {[record.path for record in records]}",
+        )
         expect(f"from-{records[0].worker}" in text, f"{api}: the response lacks the worker's text: {text[:300]}")
         return records[0], text
 
@@ -66,11 +71,17 @@ class Protocol:
                 for stream in (False, True):
                     record, text = await self.served(stream, api, body(api, [prompt()], model, stream=stream))
                     expect(MODELS[record.worker] == model, f"{api}: {model} was served by {record.worker}")
-                    expect(ends[api] in text if stream else "usage" in json.loads(text), f"{api}: an incomplete response: {text[-300:]}")
+                    expect(
+                        ends[api] in text if stream else "usage" in json.loads(text),
+                        f"{api}: an incomplete response: {text[-300:]}",
+                    )
 
     async def list_of_models(self):
         status, text = await get(self.urls[0] + "/v1/models", self.fleet.key)
-        expect(status == 200 and sorted(card["id"] for card in json.loads(text)["data"]) == [MODEL, OTHER_MODEL], f"status {status}: {text[:300]}")
+        expect(
+            status == 200 and sorted(card["id"] for card in json.loads(text)["data"]) == [MODEL, OTHER_MODEL],
+            f"status {status}: {text[:300]}",
+        )
 
     async def begin(self, instance, api):
         """Starts conversations. Returns their first prompts and workers."""
@@ -93,7 +104,9 @@ class Protocol:
         firsts = [await self.served(0, RESPONSES, body(RESPONSES, [prompt()])) for _ in range(REPEATS)]
         await self.fleet.converged()
         for first, text in firsts:
-            await self.reaches(first.worker, 1, RESPONSES, body(RESPONSES, ["Go on."], previous_response_id=json.loads(text)["id"]))
+            await self.reaches(
+                first.worker, 1, RESPONSES, body(RESPONSES, ["Go on."], previous_response_id=json.loads(text)["id"])
+            )
 
     async def sessions(self):
         """A session only decides between workers with equal load. This runs before the other instance has reported any."""
@@ -110,7 +123,10 @@ class Protocol:
         expect(status >= 400 and len(self.received) == before, f"a wrong key got status {status}")
         for api in APIS:
             record, _ = await self.served(0, api, body(api, ["Hello"]))
-            expect(record.headers.get("authorization") == f"Bearer {self.fleet.worker_key}", f"{api}: the worker did not get its key")
+            expect(
+                record.headers.get("authorization") == f"Bearer {self.fleet.worker_key}",
+                f"{api}: the worker did not get its key",
+            )
             expect(self.fleet.key not in str(record.headers) + record.text, f"{api}: the worker got the client's key")
 
     async def large_prompt(self):
@@ -149,7 +165,10 @@ class Protocol:
         before = len(self.received)
         statuses = [(await self.send(0, CHAT, body(CHAT, [FAIL], OTHER_MODEL)))[0] for _ in range(FAILURES)]
         count = len(self.received) - before
-        expect(statuses == [500] * FAILURES and count == FAILURES, f"the worker received {count} of {FAILURES} requests; statuses: {statuses}")
+        expect(
+            statuses == [500] * FAILURES and count == FAILURES,
+            f"the worker received {count} of {FAILURES} requests; statuses: {statuses}",
+        )
         await self.served(0, CHAT, body(CHAT, [prompt()]))
 
     async def restart_of_a_sidecar(self):
@@ -172,15 +191,26 @@ class Protocol:
         await self.follow(0, CHAT, begun)
 
 
-CHECKS = (Protocol.sessions, Protocol.apis_and_models, Protocol.list_of_models, Protocol.follow_ups_at_the_other_instance,
-          Protocol.stored_responses_at_the_other_instance, Protocol.keys, Protocol.large_prompt,
-          Protocol.first_tokens_and_disconnects, Protocol.restart_of_a_sidecar, Protocol.failing_model)
+CHECKS = (
+    Protocol.sessions,
+    Protocol.apis_and_models,
+    Protocol.list_of_models,
+    Protocol.follow_ups_at_the_other_instance,
+    Protocol.stored_responses_at_the_other_instance,
+    Protocol.keys,
+    Protocol.large_prompt,
+    Protocol.first_tokens_and_disconnects,
+    Protocol.restart_of_a_sidecar,
+    Protocol.failing_model,
+)
 
 
 async def check(proxy, directory):
     """Runs all checks for a proxy. Returns the problems."""
     received, problems = [], []
-    workers = {f"10.0.0.{10 + number}": Worker(name, model, received) for number, (name, model) in enumerate(MODELS.items())}
+    workers = {
+        f"10.0.0.{10 + number}": Worker(name, model, received) for number, (name, model) in enumerate(MODELS.items())
+    }
     for address, worker in workers.items():
         await worker.start(address, 8000)
     try:

@@ -44,13 +44,22 @@ class Worker:
         return web.Response()
 
     async def models(self, _):
-        card = {"id": self.model, "object": "model", "created": 0, "owned_by": "vllm", "root": self.model, "max_model_len": 1 << 22}
+        card = {
+            "id": self.model,
+            "object": "model",
+            "created": 0,
+            "owned_by": "vllm",
+            "root": self.model,
+            "max_model_len": 1 << 22,
+        }
         return web.json_response({"object": "list", "data": [card]})
 
     async def generate(self, request):
         text = await request.text()
         body = json.loads(text)
-        record = Received(self.name, request.path, {name.lower(): value for name, value in request.headers.items()}, text)
+        record = Received(
+            self.name, request.path, {name.lower(): value for name, value in request.headers.items()}, text
+        )
         self.received.append(record)
         previous = body.get("previous_response_id")
         if body["model"] != self.model or (previous and previous not in self.stored):
@@ -87,7 +96,9 @@ def encode(events):
 
 
 def error(status, message):
-    return web.json_response({"error": {"message": message, "type": "error", "param": None, "code": status}}, status=status)
+    return web.json_response(
+        {"error": {"message": message, "type": "error", "param": None, "code": status}}, status=status
+    )
 
 
 # Each of the following returns a non-streaming response, the events up to the first token, and the other events.
@@ -97,21 +108,50 @@ def chat(model, text, tokens):
     head = {"id": f"chatcmpl-{uuid.uuid4().hex}", "created": 1, "model": model}
     usage = {"prompt_tokens": tokens, "completion_tokens": 1, "total_tokens": tokens + 1}
     message = {"role": "assistant", "content": text}
-    chunk = lambda delta, reason: {**head, "object": "chat.completion.chunk", "choices": [{"index": 0, "delta": delta, "finish_reason": reason}]}
-    whole = {**head, "object": "chat.completion", "choices": [{"index": 0, "message": message, "finish_reason": "stop"}], "usage": usage}
+    chunk = lambda delta, reason: {
+        **head,
+        "object": "chat.completion.chunk",
+        "choices": [{"index": 0, "delta": delta, "finish_reason": reason}],
+    }
+    whole = {
+        **head,
+        "object": "chat.completion",
+        "choices": [{"index": 0, "message": message, "finish_reason": "stop"}],
+        "usage": usage,
+    }
     return whole, [chunk(message, None)], [chunk({}, "stop"), {**chunk({}, None), "choices": [], "usage": usage}]
 
 
 def responses(model, text, tokens):
     part = {"type": "output_text", "text": text, "annotations": []}
-    item = {"id": f"msg_{uuid.uuid4().hex}", "type": "message", "role": "assistant", "status": "completed", "content": [part]}
+    item = {
+        "id": f"msg_{uuid.uuid4().hex}",
+        "type": "message",
+        "role": "assistant",
+        "status": "completed",
+        "content": [part],
+    }
     usage = {"input_tokens": tokens, "output_tokens": 1, "total_tokens": tokens + 1}
-    whole = {"id": f"resp_{uuid.uuid4().hex}", "object": "response", "created_at": 1, "model": model, "status": "completed",
-             "output": [item], "usage": usage, "parallel_tool_calls": True, "tool_choice": "auto", "tools": []}
+    whole = {
+        "id": f"resp_{uuid.uuid4().hex}",
+        "object": "response",
+        "created_at": 1,
+        "model": model,
+        "status": "completed",
+        "output": [item],
+        "usage": usage,
+        "parallel_tool_calls": True,
+        "tool_choice": "auto",
+        "tools": [],
+    }
     place = {"item_id": item["id"], "output_index": 0, "content_index": 0}
     events = [
         {"type": "response.created", "response": {**whole, "status": "in_progress", "output": [], "usage": None}},
-        {"type": "response.output_item.added", "output_index": 0, "item": {**item, "status": "in_progress", "content": []}},
+        {
+            "type": "response.output_item.added",
+            "output_index": 0,
+            "item": {**item, "status": "in_progress", "content": []},
+        },
         {"type": "response.content_part.added", **place, "part": {**part, "text": ""}},
         {"type": "response.output_text.delta", **place, "delta": text, "logprobs": []},
         {"type": "response.output_item.done", "output_index": 0, "item": item},
@@ -122,8 +162,15 @@ def responses(model, text, tokens):
 
 
 def messages(model, text, tokens):
-    whole = {"id": f"msg_{uuid.uuid4().hex}", "type": "message", "role": "assistant", "model": model, "stop_reason": "end_turn",
-             "content": [{"type": "text", "text": text}], "usage": {"input_tokens": tokens, "output_tokens": 1}}
+    whole = {
+        "id": f"msg_{uuid.uuid4().hex}",
+        "type": "message",
+        "role": "assistant",
+        "model": model,
+        "stop_reason": "end_turn",
+        "content": [{"type": "text", "text": text}],
+        "usage": {"input_tokens": tokens, "output_tokens": 1},
+    }
     events = [
         {"type": "message_start", "message": {**whole, "content": [], "stop_reason": None}},
         {"type": "content_block_start", "index": 0, "content_block": {"type": "text", "text": ""}},

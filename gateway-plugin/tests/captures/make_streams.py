@@ -108,11 +108,19 @@ def engine_settings(layout, model_folder):
             "blocks_per_chunk": host.blocks_per_chunk,
             "self_describing_kv_events": host.self_describing,
         }
-        transfer = settings.KVTransferConfig(kv_connector="OffloadingConnector", kv_role="kv_both", kv_connector_extra_config=extra)
+        transfer = settings.KVTransferConfig(
+            kv_connector="OffloadingConnector", kv_role="kv_both", kv_connector_extra_config=extra
+        )
     config = settings.VllmConfig(
-        model_config=settings.ModelConfig(model=model_folder, skip_tokenizer_init=True, dtype="float32", enforce_eager=True),
+        model_config=settings.ModelConfig(
+            model=model_folder, skip_tokenizer_init=True, dtype="float32", enforce_eager=True
+        ),
         scheduler_config=settings.SchedulerConfig(
-            max_num_seqs=4, max_num_batched_tokens=STEP_TOKENS_MAX, max_model_len=1024, is_encoder_decoder=False, async_scheduling=False
+            max_num_seqs=4,
+            max_num_batched_tokens=STEP_TOKENS_MAX,
+            max_model_len=1024,
+            is_encoder_decoder=False,
+            async_scheduling=False,
         ),
         cache_config=settings.CacheConfig(enable_prefix_caching=True),
         kv_events_config=settings.KVEventsConfig(enable_kv_cache_events=True, publisher="null"),
@@ -217,7 +225,9 @@ class Engine:
 
     def reset(self):
         host = self.layout.host
-        self.lines.append({"op": "reset", "ok": self.scheduler.reset_prefix_cache(reset_connector=bool(host and host.is_reset))})
+        self.lines.append(
+            {"op": "reset", "ok": self.scheduler.reset_prefix_cache(reset_connector=bool(host and host.is_reset))}
+        )
 
 
 def workload(rng):

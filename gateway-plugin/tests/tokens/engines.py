@@ -24,8 +24,15 @@ import shapes
 
 HERE = pathlib.Path(__file__).parent
 CONFIG = {
-    "architectures": ["LlamaForCausalLM"], "model_type": "llama", "torch_dtype": "float32", "vocab_size": 2048, "hidden_size": 64,
-    "intermediate_size": 64, "num_attention_heads": 2, "num_hidden_layers": 1, "max_position_embeddings": 16384,
+    "architectures": ["LlamaForCausalLM"],
+    "model_type": "llama",
+    "torch_dtype": "float32",
+    "vocab_size": 2048,
+    "hidden_size": 64,
+    "intermediate_size": 64,
+    "num_attention_heads": 2,
+    "num_hidden_layers": 1,
+    "max_position_embeddings": 16384,
 }
 MIRROR = """{# Reasoning is written between <think> and </think>. #}
 {{ [reasoning_effort | default(none), enable_thinking | default(none), documents | default(none)] | tojson }}
@@ -37,14 +44,17 @@ MIRROR = """{# Reasoning is written between <think> and </think>. #}
 MIRRORS = {
     "mirror": MIRROR,
     # Both engines pass parts, and vLLM keeps the role.
-    "mirror of parts": "{# 'developer' #}{% for m in messages %}{% for part in m.content %}{% endfor %}{% endfor %}" + MIRROR,
+    "mirror of parts": "{# 'developer' #}{% for m in messages %}{% for part in m.content %}{% endfor %}{% endfor %}"
+    + MIRROR,
     # Only vLLM finds this loop. Both engines merge system messages, as for Qwen3.5.
     "mirror with system first": (
         "{% macro show(value) %}{% for part in value %}{% endfor %}{% endmacro %}{% for x in messages %}{{ show(x.content) }}"
-        "{% if x.role == 'system' and not loop.first %}{{ raise_exception('system must be first') }}{% endif %}{% endfor %}" + MIRROR
+        "{% if x.role == 'system' and not loop.first %}{{ raise_exception('system must be first') }}{% endif %}{% endfor %}"
+        + MIRROR
     ),
     # Only SGLang passes parts, because of a word. It also merges system messages, because later ones are dropped.
-    "mirror without later system": "{# image #}" + MIRROR.replace("in messages", "in messages[:1] + messages[1:] | rejectattr('role', 'eq', 'system') | list"),
+    "mirror without later system": "{# image #}"
+    + MIRROR.replace("in messages", "in messages[:1] + messages[1:] | rejectattr('role', 'eq', 'system') | list"),
     # vLLM uses the effort `low` to disable thinking. SGLang tries again with tools that are not wrapped.
     "efforts and flat tools": "{# </think> #}{{ reasoning_effort == 'low' }}{% for tool in tools or [] %}{{ tool.name + '!' }}{% endfor %}",
 }
@@ -63,8 +73,13 @@ async def vllm(directory):
 
     config = ModelConfig(model=directory)
     renderer = OnlineRenderer(
-        config, renderer_from_config(VllmConfig(model_config=config)), request_logger=None, chat_template=None,
-        chat_template_content_format="auto", enable_auto_tools=True, tool_parser="pythonic",
+        config,
+        renderer_from_config(VllmConfig(model_config=config)),
+        request_logger=None,
+        chat_template=None,
+        chat_template_content_format="auto",
+        enable_auto_tools=True,
+        tool_parser="pythonic",
     )
     anthropic = object.__new__(AnthropicServingMessages)
     anthropic.online_renderer, anthropic.model_config = renderer, config
@@ -78,7 +93,11 @@ async def vllm(directory):
             return (await renderer.render_completion(CompletionRequest(**body)))[0]["prompt_token_ids"]
         if api == "responses":
             return (await renderer.render_responses(ResponsesRequest(**body))).engine_input["prompt_token_ids"]
-        request = ChatCompletionRequest(**body) if api == "chat" else anthropic.to_chat_completion_request(AnthropicMessagesRequest(**body), **options)
+        request = (
+            ChatCompletionRequest(**body)
+            if api == "chat"
+            else anthropic.to_chat_completion_request(AnthropicMessagesRequest(**body), **options)
+        )
         _, (prompt,) = await renderer.render_chat(request)
         return prompt["prompt_token_ids"]
 
@@ -102,8 +121,13 @@ async def sglang(directory):
     publish(arguments, role="tokenizer")
     tokenizer = get_tokenizer(directory)
     manager = SimpleNamespace(
-        tokenizer=tokenizer, processor=None, model_config=ModelConfig(directory), model_path=directory, served_model_name="m",
-        server_args=arguments, config_value={"reasoning_parser": "qwen3"}.get,
+        tokenizer=tokenizer,
+        processor=None,
+        model_config=ModelConfig(directory),
+        model_path=directory,
+        served_model_name="m",
+        server_args=arguments,
+        config_value={"reasoning_parser": "qwen3"}.get,
     )
     templates = TemplateManager()
     templates.load_chat_template(manager, None, directory)
@@ -111,13 +135,19 @@ async def sglang(directory):
 
     async def token_ids(api, body):
         if api == "completions":
-            prompt, _ = OpenAIServingCompletion(manager, templates)._convert_to_internal_request(CompletionRequest(**body))
+            prompt, _ = OpenAIServingCompletion(manager, templates)._convert_to_internal_request(
+                CompletionRequest(**body)
+            )
             # `TokenizerManager._tokenize_texts` encodes the text.
             return tokenizer.encode(prompt.text if isinstance(prompt.text, str) else prompt.text[0])
         if api == "responses":
             _, _, (prompt,), _ = await serving._make_request(ResponsesRequest(**body), None, tokenizer)
             return prompt
-        request = ChatCompletionRequest(**body) if api == "chat" else AnthropicServing(serving)._convert_to_chat_completion_request(AnthropicMessagesRequest(**body))
+        request = (
+            ChatCompletionRequest(**body)
+            if api == "chat"
+            else AnthropicServing(serving)._convert_to_chat_completion_request(AnthropicMessagesRequest(**body))
+        )
         if error := serving._validate_request(request):
             raise ValueError(error)
         return serving._convert_to_internal_request(request)[0].input_ids
@@ -130,21 +160,30 @@ async def main(engine):
 
     cases = json.loads((HERE / "cases.json").read_text())
     models = cases["models"]
-    models += [{**models[0], "name": name, "config": {**models[0]["config"], "chat_template": source}} for name, source in MIRRORS.items()]
+    models += [
+        {**models[0], "name": name, "config": {**models[0]["config"], "chat_template": source}}
+        for name, source in MIRRORS.items()
+    ]
     requests = [{"api": api, "name": name, "body": body} for api, name, body in shapes.requests()]
     for model in models:
         tokenizer = json.dumps(cases["tokenizers"][model["tokenizer"]])
         decoder = Tokenizer.from_str(tokenizer)
         model["prompts"] = []
         with tempfile.TemporaryDirectory() as directory:
-            for name, content in [("tokenizer", tokenizer), ("tokenizer_config", json.dumps(model["config"])), ("config", json.dumps(CONFIG))]:
+            for name, content in [
+                ("tokenizer", tokenizer),
+                ("tokenizer_config", json.dumps(model["config"])),
+                ("config", json.dumps(CONFIG)),
+            ]:
                 pathlib.Path(directory, name + ".json").write_text(content)
             token_ids = await {"vllm": vllm, "sglang": sglang}[engine](directory)
             logging.disable(logging.ERROR)
             for request in requests:
                 try:
                     ids = await token_ids(request["api"], copy.deepcopy(request["body"]))
-                    model["prompts"].append({"tokens": len(ids), "text": decoder.decode(ids, skip_special_tokens=False)})
+                    model["prompts"].append(
+                        {"tokens": len(ids), "text": decoder.decode(ids, skip_special_tokens=False)}
+                    )
                 except Exception as error:
                     print(f"{model['name']}: {request['api']}, {request['name']}: rejected: {error!r:.150}")
                     model["prompts"].append(None)

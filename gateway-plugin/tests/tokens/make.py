@@ -22,7 +22,14 @@ from transformers import PreTrainedTokenizerFast
 
 HERE = pathlib.Path(__file__).parent
 SPECIALS = [
-    "<|begin|>", "<|end|>", "<|head|>", "<|body|>", "<|eot|>", "<|im_start|>", "<|im_end|>", "<|pad|>",
+    "<|begin|>",
+    "<|end|>",
+    "<|head|>",
+    "<|body|>",
+    "<|eot|>",
+    "<|im_start|>",
+    "<|im_end|>",
+    "<|pad|>",
 ]
 PLAIN_ADDED = ["<think>", "</think>", "<tool_call>", "</tool_call>"]
 
@@ -207,21 +214,30 @@ PARTS = """{% for message in messages %}{{ '<|head|>' + message.role + '<|body|>
 def byte_level():
     tokenizer = Tokenizer(models.BPE(ignore_merges=True))
     split = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
-    tokenizer.pre_tokenizer = pre_tokenizers.Sequence([
-        pre_tokenizers.Split(Regex(split), behavior="isolated"),
-        pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False),
-    ])
+    tokenizer.pre_tokenizer = pre_tokenizers.Sequence(
+        [
+            pre_tokenizers.Split(Regex(split), behavior="isolated"),
+            pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False),
+        ]
+    )
     tokenizer.decoder = decoders.ByteLevel()
     trainer = trainers.BpeTrainer(
-        vocab_size=1500, special_tokens=SPECIALS, initial_alphabet=sorted(pre_tokenizers.ByteLevel.alphabet()), show_progress=False
+        vocab_size=1500,
+        special_tokens=SPECIALS,
+        initial_alphabet=sorted(pre_tokenizers.ByteLevel.alphabet()),
+        show_progress=False,
     )
     tokenizer.train_from_iterator(corpus(), trainer)
     tokenizer.add_tokens([AddedToken(text, normalized=False, special=False) for text in PLAIN_ADDED])
     begin = tokenizer.token_to_id("<|begin|>")
-    tokenizer.post_processor = processors.Sequence([
-        processors.ByteLevel(trim_offsets=False),
-        processors.TemplateProcessing(single="<|begin|> $A", pair="<|begin|> $A <|begin|>:1 $B:1", special_tokens=[("<|begin|>", begin)]),
-    ])
+    tokenizer.post_processor = processors.Sequence(
+        [
+            processors.ByteLevel(trim_offsets=False),
+            processors.TemplateProcessing(
+                single="<|begin|> $A", pair="<|begin|> $A <|begin|>:1 $B:1", special_tokens=[("<|begin|>", begin)]
+            ),
+        ]
+    )
     return tokenizer
 
 
@@ -236,10 +252,20 @@ def metaspace():
     # Bytes are vocabulary, not tokens that a text can name.
     data["added_tokens"] = [token for token in data["added_tokens"] if not token["content"].startswith("<0x")]
     tokenizer = Tokenizer.from_str(json.dumps(data))
-    names = ["[INST]", "[/INST]", "[AVAILABLE_TOOLS]", "[/AVAILABLE_TOOLS]", "[TOOL_CALLS]", "[TOOL_RESULTS]", "[/TOOL_RESULTS]"]
+    names = [
+        "[INST]",
+        "[/INST]",
+        "[AVAILABLE_TOOLS]",
+        "[/AVAILABLE_TOOLS]",
+        "[TOOL_CALLS]",
+        "[TOOL_RESULTS]",
+        "[/TOOL_RESULTS]",
+    ]
     tokenizer.add_special_tokens([AddedToken(name, normalized=False, special=True) for name in names])
     begin = tokenizer.token_to_id("<s>")
-    tokenizer.post_processor = processors.TemplateProcessing(single="<s> $A", pair="<s> $A <s>:1 $B:1", special_tokens=[("<s>", begin)])
+    tokenizer.post_processor = processors.TemplateProcessing(
+        single="<s> $A", pair="<s> $A <s>:1 $B:1", special_tokens=[("<s>", begin)]
+    )
     return tokenizer
 
 
@@ -253,10 +279,19 @@ def engine_view(request, parts):
     messages = []
     for message in copy.deepcopy(request["messages"]):
         content = message.get("content")
-        texts = [] if content is None else [content] if isinstance(content, str) else [
-            part if isinstance(part, str) else part["text"] for part in content
-        ]
-        out = {"role": message["role"], "content": [{"type": "text", "text": text} for text in texts] if parts and message["role"] != "tool" else "\n".join(texts)}
+        texts = (
+            []
+            if content is None
+            else [content]
+            if isinstance(content, str)
+            else [part if isinstance(part, str) else part["text"] for part in content]
+        )
+        out = {
+            "role": message["role"],
+            "content": [{"type": "text", "text": text} for text in texts]
+            if parts and message["role"] != "tool"
+            else "\n".join(texts),
+        }
         if message["role"] == "assistant":
             if message.get("tool_calls"):
                 out["tool_calls"] = [tool_call(call) for call in message["tool_calls"]]
@@ -271,7 +306,12 @@ def engine_view(request, parts):
     tools = request.get("tools")
     if tools is not None:
         tools = [
-            {"type": tool.get("type", "function"), "function": ordered({"description": None, "parameters": None, **tool["function"]}, ["name", "description", "parameters"])}
+            {
+                "type": tool.get("type", "function"),
+                "function": ordered(
+                    {"description": None, "parameters": None, **tool["function"]}, ["name", "description", "parameters"]
+                ),
+            }
             for tool in tools
         ]
     return messages, tools
@@ -280,12 +320,17 @@ def engine_view(request, parts):
 def tool_call(call):
     function = dict(call["function"])
     arguments = function.get("arguments")
-    function["arguments"] = (arguments if isinstance(arguments, (dict, list)) else json.loads(arguments)) if arguments else {}
+    function["arguments"] = (
+        (arguments if isinstance(arguments, (dict, list)) else json.loads(arguments)) if arguments else {}
+    )
     return ordered({**call, "function": ordered(function, ["arguments", "name"])}, ["id", "function", "type"])
 
 
 def ordered(of, first):
-    return {**{key: of[key] for key in first if key in of}, **{key: value for key, value in of.items() if key not in first}}
+    return {
+        **{key: of[key] for key in first if key in of},
+        **{key: value for key, value in of.items() if key not in first},
+    }
 
 
 def chat_ids(tokenizer, request, parts):
@@ -295,47 +340,110 @@ def chat_ids(tokenizer, request, parts):
     if request.get("reasoning_effort") is not None:
         kwargs["reasoning_effort"] = request["reasoning_effort"]
     text = tokenizer.apply_chat_template(
-        messages, tools=tools, documents=request.get("documents"), chat_template=request.get("chat_template"), tokenize=False,
-        add_generation_prompt=request.get("add_generation_prompt", not is_open), continue_final_message=is_open, **kwargs,
+        messages,
+        tools=tools,
+        documents=request.get("documents"),
+        chat_template=request.get("chat_template"),
+        tokenize=False,
+        add_generation_prompt=request.get("add_generation_prompt", not is_open),
+        continue_final_message=is_open,
+        **kwargs,
     )
     return tokenizer.encode(text, add_special_tokens=request.get("add_special_tokens", False))
 
 
-WEATHER = {"type": "function", "function": {
-    "name": "get_weather", "description": "The weather of a <city> & more", "parameters": {
-        "type": "object", "properties": {"city": {"type": "string"}, "days": {"type": "integer", "minimum": 1.0}}, "required": ["city"]}}}
+WEATHER = {
+    "type": "function",
+    "function": {
+        "name": "get_weather",
+        "description": "The weather of a <city> & more",
+        "parameters": {
+            "type": "object",
+            "properties": {"city": {"type": "string"}, "days": {"type": "integer", "minimum": 1.0}},
+            "required": ["city"],
+        },
+    },
+}
 BARE = {"function": {"name": "now", "strict": True}, "type": "function"}
-CALL = {"type": "function", "id": "call12345", "function": {"name": "get_weather", "arguments": "{\"days\": 2, \"city\": \"Zürich\"}"}}
+CALL = {
+    "type": "function",
+    "id": "call12345",
+    "function": {"name": "get_weather", "arguments": '{"days": 2, "city": "Zürich"}'},
+}
 SAID = [
-    "Hello!", "  What is the weather in Paris?  ", "Größe 日本語 😀 <b>&amp;</b> \"quoted\" it's\n\n\nlines\tand tabs ",
-    "A text that names <|im_end|> and <|eot|> and [INST] and </s> inside.", "def f(x):\n    return x + 1\n", "12345 67 8.9e-7",
+    "Hello!",
+    "  What is the weather in Paris?  ",
+    'Größe 日本語 😀 <b>&amp;</b> "quoted" it\'s\n\n\nlines\tand tabs ',
+    "A text that names <|im_end|> and <|eot|> and [INST] and </s> inside.",
+    "def f(x):\n    return x + 1\n",
+    "12345 67 8.9e-7",
 ]
 
 
 def conversations():
     yield [{"role": "user", "content": SAID[0]}]
     yield [{"role": "system", "content": " Be brief. "}, {"role": "user", "content": SAID[1]}]
-    yield [{"role": "user", "content": SAID[2]}, {"role": "assistant", "content": SAID[4]}, {"role": "user", "content": SAID[5]}]
-    yield [{"role": "system", "content": "S"}] + [
-        {"role": role, "content": f"{SAID[(turn + at) % len(SAID)]} ({turn})"}
-        for turn in range(6) for at, role in enumerate(["user", "assistant"])
-    ] + [{"role": "user", "content": SAID[3]}]
+    yield [
+        {"role": "user", "content": SAID[2]},
+        {"role": "assistant", "content": SAID[4]},
+        {"role": "user", "content": SAID[5]},
+    ]
+    yield (
+        [{"role": "system", "content": "S"}]
+        + [
+            {"role": role, "content": f"{SAID[(turn + at) % len(SAID)]} ({turn})"}
+            for turn in range(6)
+            for at, role in enumerate(["user", "assistant"])
+        ]
+        + [{"role": "user", "content": SAID[3]}]
+    )
     yield [{"role": "user", "content": [{"type": "text", "text": "one"}, {"text": " two", "type": "text"}, "three"]}]
-    yield [{"role": "user", "content": "x", "name": "ann", "extra": 1}, {"role": "assistant", "content": None}, {"role": "user", "content": ""}]
-    yield [{"role": "user", "content": "why?"}, {"role": "assistant", "reasoning_content": "Let me think.\nTwo lines.\n", "content": "Because."}, {"role": "user", "content": "ok"}]
-    yield [{"role": "user", "content": "why?"}, {"role": "assistant", "content": "<think>\nhm\n</think>\n\nBecause."}, {"role": "user", "content": "ok"}]
+    yield [
+        {"role": "user", "content": "x", "name": "ann", "extra": 1},
+        {"role": "assistant", "content": None},
+        {"role": "user", "content": ""},
+    ]
+    yield [
+        {"role": "user", "content": "why?"},
+        {"role": "assistant", "reasoning_content": "Let me think.\nTwo lines.\n", "content": "Because."},
+        {"role": "user", "content": "ok"},
+    ]
+    yield [
+        {"role": "user", "content": "why?"},
+        {"role": "assistant", "content": "<think>\nhm\n</think>\n\nBecause."},
+        {"role": "user", "content": "ok"},
+    ]
 
 
 def with_tools():
     asked = [{"role": "user", "content": "Weather?"}]
-    called = asked + [{"role": "assistant", "content": "", "reasoning": "I need a tool", "tool_calls": [CALL]},
-                      {"role": "tool", "tool_call_id": "call12345", "content": "{\"t\": 21.0}"}]
+    called = asked + [
+        {"role": "assistant", "content": "", "reasoning": "I need a tool", "tool_calls": [CALL]},
+        {"role": "tool", "tool_call_id": "call12345", "content": '{"t": 21.0}'},
+    ]
     yield {"messages": asked, "tools": [WEATHER]}
     yield {"messages": asked, "tools": [BARE, WEATHER]}
     yield {"messages": called, "tools": [WEATHER]}
-    yield {"messages": called + [{"role": "assistant", "content": "21 degrees."}, {"role": "user", "content": "And now?"}], "tools": [WEATHER, BARE]}
-    yield {"messages": asked + [{"role": "assistant", "content": "", "tool_calls": [CALL, {**CALL, "id": "call67890"}]}], "tools": [WEATHER]}
-    yield {"messages": asked + [{"role": "assistant", "content": None, "tool_calls": [CALL]}, {"role": "tool", "tool_call_id": "call12345", "content": [{"type": "text", "text": "a"}, {"type": "text", "text": "b"}]}], "tools": [WEATHER]}
+    yield {
+        "messages": called + [{"role": "assistant", "content": "21 degrees."}, {"role": "user", "content": "And now?"}],
+        "tools": [WEATHER, BARE],
+    }
+    yield {
+        "messages": asked + [{"role": "assistant", "content": "", "tool_calls": [CALL, {**CALL, "id": "call67890"}]}],
+        "tools": [WEATHER],
+    }
+    yield {
+        "messages": asked
+        + [
+            {"role": "assistant", "content": None, "tool_calls": [CALL]},
+            {
+                "role": "tool",
+                "tool_call_id": "call12345",
+                "content": [{"type": "text", "text": "a"}, {"type": "text", "text": "b"}],
+            },
+        ],
+        "tools": [WEATHER],
+    }
 
 
 def options(name):
@@ -343,12 +451,20 @@ def options(name):
     yield {"messages": user, "add_generation_prompt": False}
     yield {"messages": user, "add_special_tokens": True}
     yield {"messages": user, "chat_template_kwargs": {"enable_thinking": False}}
-    yield {"messages": user, "chat_template_kwargs": {"enable_thinking": True, "custom": [1, None]}, "reasoning_effort": "low"}
+    yield {
+        "messages": user,
+        "chat_template_kwargs": {"enable_thinking": True, "custom": [1, None]},
+        "reasoning_effort": "low",
+    }
     yield {"messages": user, "documents": [{"title": "T", "text": "Doc text é"}]}
     yield {"messages": user, "tools": []}
     if name in ("headed", "chatml", "parts"):
         for ending in ["Once upon", "Once upon a time, ", "Lines\n\n"]:
-            yield {"messages": user + [{"role": "assistant", "content": ending}], "continue_final_message": True, "add_generation_prompt": False}
+            yield {
+                "messages": user + [{"role": "assistant", "content": ending}],
+                "continue_final_message": True,
+                "add_generation_prompt": False,
+            }
     if name == "inst":
         yield {"messages": user, "chat_template": "tool_use"}
 
@@ -364,11 +480,29 @@ def main():
     tokenizers = {"byte_level": byte_level(), "metaspace": metaspace()}
     named = {
         "byte_level": {"bos_token": "<|begin|>", "eos_token": "<|im_end|>", "pad_token": "<|pad|>"},
-        "metaspace": {"bos_token": "<s>", "eos_token": {"content": "</s>", "__type": "AddedToken", "lstrip": False, "rstrip": False, "normalized": False, "single_word": False, "special": True}},
+        "metaspace": {
+            "bos_token": "<s>",
+            "eos_token": {
+                "content": "</s>",
+                "__type": "AddedToken",
+                "lstrip": False,
+                "rstrip": False,
+                "normalized": False,
+                "single_word": False,
+                "special": True,
+            },
+        },
     }
     models_ = [
-        ("headed", "byte_level", HEADED, False), ("chatml", "byte_level", CHATML, False), ("reasoning", "byte_level", REASONING, False),
-        ("inst", "metaspace", [{"name": "default", "template": INST}, {"name": "tool_use", "template": INST_TOOLS}], False),
+        ("headed", "byte_level", HEADED, False),
+        ("chatml", "byte_level", CHATML, False),
+        ("reasoning", "byte_level", REASONING, False),
+        (
+            "inst",
+            "metaspace",
+            [{"name": "default", "template": INST}, {"name": "tool_use", "template": INST_TOOLS}],
+            False,
+        ),
         ("parts", "byte_level", PARTS, True),
     ]
     out = {"made_with": f"transformers {transformers.__version__}", "tokenizers": {}, "models": [], "cases": []}

@@ -40,13 +40,17 @@ PARTS = {**DEFAULT_PARTS, "vllm-grpc": vllm_grpc.real_engines}
 
 def parse_arguments():
     listing = "\n".join(f"  {name:12}{part.__doc__}" for name, part in PARTS.items())
-    parser = argparse.ArgumentParser(description=__doc__, epilog=f"parts:\n{listing}", formatter_class=argparse.RawTextHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, epilog=f"parts:\n{listing}", formatter_class=argparse.RawTextHelpFormatter
+    )
     parser.add_argument("parts", nargs="*", metavar="PART", help="parts to run (default: all except vllm-grpc)")
     parser.add_argument("--smg", type=program, required=True, help="SMG with Covey")
     parser.add_argument("--stock-smg", type=program, required=True, help="SMG from PyPI")
     parser.add_argument("--covey", type=program, required=True)
     parser.add_argument("--covey-sim", type=program, required=True)
-    parser.add_argument("--vllm-python", type=os.path.abspath, help="Python with vLLM and smg-grpc-servicer, for vllm-grpc")
+    parser.add_argument(
+        "--vllm-python", type=os.path.abspath, help="Python with vLLM and smg-grpc-servicer, for vllm-grpc"
+    )
     parser.add_argument("--keep-logs", action="store_true", help="keep the process logs even if all parts pass")
 
     arguments = parser.parse_intermixed_args()

@@ -41,7 +41,9 @@ async def send(lab, url, body, headers, timeout_s):
     reply = Reply()
     started = time.monotonic()
     try:
-        async with lab.http.post(url + CHAT, json=body, headers=headers, timeout=aiohttp.ClientTimeout(timeout_s)) as response:
+        async with lab.http.post(
+            url + CHAT, json=body, headers=headers, timeout=aiohttp.ClientTimeout(timeout_s)
+        ) as response:
             text = await response.text()
             reply.status = response.status
     except (aiohttp.ClientError, TimeoutError) as error:
@@ -77,7 +79,13 @@ class Conversation:
     async def turn(self, routers):
         tokens = self.follow_up_tokens if self.messages else self.first_tokens
         question = {"role": "user", "content": " ".join(self.random.choices(WORDS, k=tokens))}
-        body = {"model": MODEL, "messages": [*self.messages, question], "max_tokens": 16, "stream": self.random.random() < 0.5, **self.fields}
+        body = {
+            "model": MODEL,
+            "messages": [*self.messages, question],
+            "max_tokens": 16,
+            "stream": self.random.random() < 0.5,
+            **self.fields,
+        }
         if body["stream"]:
             body["stream_options"] = {"include_usage": True}
 

@@ -21,6 +21,9 @@ async def start_simulated(lab, count, options, model=MODEL):
     """Starts simulated vLLM engines, which batch requests and evict from a bounded KV cache."""
     engines = [Engine("http", free_port()) for _ in range(count)]
     for number, engine in enumerate(engines):
-        lab.start(f"worker-{number}", [lab.programs.covey_sim, "worker", f"--listen={HOST}:{engine.port}", f"--model={model}", *options])
+        lab.start(
+            f"worker-{number}",
+            [lab.programs.covey_sim, "worker", f"--listen={HOST}:{engine.port}", f"--model={model}", *options],
+        )
         await lab.until_ok(f"{engine.url}/health")
     return engines

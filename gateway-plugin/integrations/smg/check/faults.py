@@ -21,8 +21,10 @@ async def check_second_turns(report, label, group, instances, workers):
     replies = await play(group, instances)
     hit_rate = take_hit_rate(workers)
     report.row(label, len(replies), failures(replies), f"{hit_rate:.1%}")
-    report.target(not failures(replies) and hit_rate >= SECOND_TURN_HIT_RATE - TOLERANCE,
-                  f"{label}: no request fails, and the hit rate is within 2 points of perfect routing")
+    report.target(
+        not failures(replies) and hit_rate >= SECOND_TURN_HIT_RATE - TOLERANCE,
+        f"{label}: no request fails, and the hit rate is within 2 points of perfect routing",
+    )
 
 
 async def restart(lab, report):
@@ -87,12 +89,19 @@ async def placements(lab, report):
                 for stream in (False, True):
                     label = f"{transport}, {status} from {'one worker' if is_served else 'all workers'}{', stream' if stream else ''}"
                     attempts = script_rejection(workers, status, only_first=is_served)
-                    reply, actual, recorded = await trace_placement(Conversation(arm, label, stream=stream), instances, workers)
+                    reply, actual, recorded = await trace_placement(
+                        Conversation(arm, label, stream=stream), instances, workers
+                    )
 
                     report.row(label, reply.status, len(attempts), len(actual), len(set.union(*recorded)))
-                    report.target(all(placed == actual for placed in recorded), f"{label}: all replicas match the workers")
+                    report.target(
+                        all(placed == actual for placed in recorded), f"{label}: all replicas match the workers"
+                    )
                     if not attempts or reply.is_complete != is_served:
-                        report.target(False, f"{label}: the request {'succeeds on another worker' if is_served else 'fails at a worker'}")
+                        report.target(
+                            False,
+                            f"{label}: the request {'succeeds on another worker' if is_served else 'fails at a worker'}",
+                        )
             report.target(await arm.eventually(lambda: are_idle(instances)), f"{transport}: no load remains")
 
 
@@ -140,13 +149,21 @@ async def cancel(lab, report):
         async with lab.arm(transport) as arm:
             workers = await start_workers(arm, transport, 3)
             instances = await start_embedded(arm, workers, 2)
-            for phase, prefill_s, stream in (("while streaming", 0, True), ("before the first token", FOREVER_S, True), ("not streaming", 0, False)):
+            for phase, prefill_s, stream in (
+                ("while streaming", 0, True),
+                ("before the first token", FOREVER_S, True),
+                ("not streaming", 0, False),
+            ):
                 for worker in workers:
                     worker.prefill_s = prefill_s
                     worker.decode_s = FOREVER_S
-                is_counted, is_released = await abandon(arm, conversations(arm, 6, seed=phase, stream=stream), instances, workers)
+                is_counted, is_released = await abandon(
+                    arm, conversations(arm, 6, seed=phase, stream=stream), instances, workers
+                )
                 report.row(f"{transport}, {phase}", is_counted, is_released)
-                report.target(is_counted and is_released, f"{transport}, {phase}: the load is counted, and then released")
+                report.target(
+                    is_counted and is_released, f"{transport}, {phase}: the load is counted, and then released"
+                )
 
 
 async def abandon(lab, group, instances, workers):

@@ -75,4 +75,6 @@ async def compare(lab, report, transport, names, role=None):
     required = hit_rates[ONE] - TOLERANCE
     report.target(hit_rates[ONE] >= HIT_RATE_MIN, f"{transport}: one instance reaches {HIT_RATE_MIN:.0%}")
     report.target(hit_rates[FOUR] >= required, f"{transport}: four instances are within 2 points of one")
-    report.target(hit_rates[STOCK_FOUR] < required, f"{transport}: control: four independent instances fall further behind")
+    report.target(
+        hit_rates[STOCK_FOUR] < required, f"{transport}: control: four independent instances fall further behind"
+    )

@@ -39,8 +39,15 @@ class Process:
         # The user's environment can contain API keys, proxies and Covey settings.
         environment = {"PATH": os.environ["PATH"], "HOME": log.parent, "NO_COLOR": "1", **variables}
         with log.open("a") as output:
-            self.child = subprocess.Popen(command, cwd=log.parent, env=environment, start_new_session=True,
-                                          stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+            self.child = subprocess.Popen(
+                command,
+                cwd=log.parent,
+                env=environment,
+                start_new_session=True,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+            )
 
     def kill(self):
         if self.is_killed:

@@ -25,7 +25,9 @@ class Network:
         loop = asyncio.get_running_loop()
         for member in members:
             member.advertised_port = free_port()
-            relay, _ = await loop.create_datagram_endpoint(partial(Relay, self, member.mesh_port), (HOST, member.advertised_port))
+            relay, _ = await loop.create_datagram_endpoint(
+                partial(Relay, self, member.mesh_port), (HOST, member.advertised_port)
+            )
             self.relays[member.mesh_port] = relay
             self.lab.callback(relay.close)
 

@@ -47,7 +47,9 @@ async def change_workers(lab, report, transport):
         await instance.add_worker(added)
     await until_usable(kept, removed, killed, added)
     report.target(await served_by(added, "added") > 0, f"{transport}: the added worker gets requests")
-    report.target(bool(removed.served and killed.served), f"{transport}: control: the departing workers hold conversations")
+    report.target(
+        bool(removed.served and killed.served), f"{transport}: control: the departing workers hold conversations"
+    )
 
     for instance in instances:
         await instance.remove_worker(removed)
@@ -90,7 +92,10 @@ async def observe(lab, program, transport):
                 order += [worker] * len(worker.served)
                 worker.served.clear()
 
-        responses = [await raw_response(lab, instance, fields) for fields in ({}, {"stream": True}, {"model": "unknown"}, {"messages": 1})]
+        responses = [
+            await raw_response(lab, instance, fields)
+            for fields in ({}, {"stream": True}, {"model": "unknown"}, {"messages": 1})
+        ]
         lab.write("responses.json", json.dumps(responses, indent=2))
         return {
             # SMG registers workers concurrently, so they are numbered by their first request.
@@ -131,7 +136,9 @@ async def dashboard(lab, report):
     viewer = instances[0]
     sent = {instance.name: 4 * number for number, instance in enumerate(instances, 1)}
     for instance in instances:
-        await play(conversations(lab, sent[instance.name], seed=instance.name, headers={"x-team": "team-a"}), [instance])
+        await play(
+            conversations(lab, sent[instance.name], seed=instance.name, headers={"x-team": "team-a"}), [instance]
+        )
 
     async def has_counts():
         return request_counts(await viewer.admin("/api/snapshot")) == sent
@@ -143,18 +150,28 @@ async def dashboard(lab, report):
     for name, count in sent.items():
         report.row(name, count, request_counts(snapshot).get(name))
 
-    report.target({worker["id"] for worker in snapshot["workers"]} == {worker.url for worker in workers}, "the dashboard shows all workers")
-    report.target(set(snapshot["results"]["outcomes_per_s"]) == {"completed"}, "the dashboard shows only completed requests")
+    report.target(
+        {worker["id"] for worker in snapshot["workers"]} == {worker.url for worker in workers},
+        "the dashboard shows all workers",
+    )
+    report.target(
+        set(snapshot["results"]["outcomes_per_s"]) == {"completed"}, "the dashboard shows only completed requests"
+    )
     report.target(snapshot["results"]["output_tokens_per_s"] > 0, "the dashboard shows token usage")
 
     page = await lab.get(f"http://{viewer.admin_address}/")
     if "<html" in page:
         report.target(True, "the page is served")
     else:
-        report.target(all(name in page for name in sent), "the text page lists all instances (built without `make dashboard`)")
+        report.target(
+            all(name in page for name in sent), "the text page lists all instances (built without `make dashboard`)"
+        )
 
     metrics = await lab.get(f"http://{viewer.admin_address}/metrics")
-    report.target(f'covey_model_requests_total{{model="{MODEL}",status="200"}} {sent[viewer.name]}\n' in metrics, "/metrics counts the requests")
+    report.target(
+        f'covey_model_requests_total{{model="{MODEL}",status="200"}} {sent[viewer.name]}\n' in metrics,
+        "/metrics counts the requests",
+    )
 
     async def status_agrees():
         return "3 gateways agree" in await run_command(lab, viewer, "status")
@@ -162,15 +179,27 @@ async def dashboard(lab, report):
     report.target(await lab.eventually(status_agrees), "`covey status` shows three instances that agree")
     request = (await viewer.admin("/api/requests"))["requests"][0]
     report.target("team-a" in (request["tenant"] or ""), "requests have SMG's tenant")
-    report.target(request["worker"] in await run_command(lab, viewer, "explain", request["id"]), "`covey explain` shows a request's worker")
+    report.target(
+        request["worker"] in await run_command(lab, viewer, "explain", request["id"]),
+        "`covey explain` shows a request's worker",
+    )
 
 
 def request_counts(snapshot):
-    return {gateway["name"]: sum(gateway["routing"]["outcomes"].values()) for gateway in snapshot["gateways"] if gateway["routing"]}
+    return {
+        gateway["name"]: sum(gateway["routing"]["outcomes"].values())
+        for gateway in snapshot["gateways"]
+        if gateway["routing"]
+    }
 
 
 async def run_command(lab, instance, *arguments):
-    process = await asyncio.create_subprocess_exec(lab.programs.covey, *arguments, f"--admin={instance.admin_address}",
-                                                   stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT)
+    process = await asyncio.create_subprocess_exec(
+        lab.programs.covey,
+        *arguments,
+        f"--admin={instance.admin_address}",
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.STDOUT,
+    )
     output, _ = await process.communicate()
     return output.decode()

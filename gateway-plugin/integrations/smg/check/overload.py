@@ -20,7 +20,12 @@ from workers import cached_share
 ROUTERS = 2
 WORKERS = 2
 CACHE_TOKENS = 24_000
-ENGINE = [f"--cache-tokens={CACHE_TOKENS}", "--prefill-tokens-per-s=1500", "--decode-step-ms=50", "--stream-interval=16"]
+ENGINE = [
+    f"--cache-tokens={CACHE_TOKENS}",
+    "--prefill-tokens-per-s=1500",
+    "--decode-step-ms=50",
+    "--stream-interval=16",
+]
 FIRST_TOKENS = 2000
 FOLLOW_UP_TOKENS = 64
 MEAN_CONTEXT_TOKENS = 2250
@@ -60,7 +65,9 @@ ARMS = {BASELINE: partial(start_covey, count=ROUTERS), **CANDIDATES, **CONTROLS}
 async def agent(lab, routers, number, tasks, replies):
     await asyncio.sleep(RAMP_S * number / AGENTS)
     for task in tasks:
-        conversation = Conversation(lab, task, FIRST_TOKENS, FOLLOW_UP_TOKENS, credentials("team-a"), timeout_s=None, stream=True)
+        conversation = Conversation(
+            lab, task, FIRST_TOKENS, FOLLOW_UP_TOKENS, credentials("team-a"), timeout_s=None, stream=True
+        )
         # Lengths cycle from 4 to 8 turns. Random lengths would add noise to such a short measurement.
         for _ in range(4 + task % 5):
             replies.append(await conversation.turn(routers))
@@ -70,7 +77,9 @@ async def agent(lab, routers, number, tasks, replies):
 async def watch(phase, seconds, replies):
     deadline = time.monotonic() + seconds
     while (remaining := deadline - time.monotonic()) > 0:
-        progress(f"{phase}, {remaining:.0f} s left; load average {os.getloadavg()[0]:.1f}; turns per arm: {[len(turns) for turns in replies.values()]}")
+        progress(
+            f"{phase}, {remaining:.0f} s left; load average {os.getloadavg()[0]:.1f}; turns per arm: {[len(turns) for turns in replies.values()]}"
+        )
         await asyncio.sleep(min(20, remaining))
 
 
@@ -96,17 +105,26 @@ async def throughput(lab, report):
     await watch("warming up", WARMUP_S, replies)
     warmup_turns = {name: len(replies[name]) for name in ARMS}
     await watch("measuring", MEASUREMENT_S, replies)
-    measured = {name: [reply for reply in replies[name][warmup_turns[name]:] if reply.is_complete] for name in ARMS}
+    measured = {name: [reply for reply in replies[name][warmup_turns[name] :] if reply.is_complete] for name in ARMS}
 
     report.row("routers", "turns/min", "ratio", "cached tokens", "median turn", "slowest turn", "failed")
     for name, turns in measured.items():
         ratio = len(turns) / max(1, len(measured[BASELINE]))
         slowest_s = max((turn.latency_s for turn in turns), default=0)
         failed = failures(replies[name])
-        report.row(name, round(len(turns) * 60 / MEASUREMENT_S), f"{ratio:.2f}", f"{cached_share(turns):.0%}",
-                   f"{median_latency(turns):.2f} s", f"{slowest_s:.0f} s", failed)
+        report.row(
+            name,
+            round(len(turns) * 60 / MEASUREMENT_S),
+            f"{ratio:.2f}",
+            f"{cached_share(turns):.0%}",
+            f"{median_latency(turns):.2f} s",
+            f"{slowest_s:.0f} s",
+            failed,
+        )
         if name in CONTROLS:
-            report.target(0 < ratio <= CONTROL_RATIO_MAX, f"control: {name}: throughput collapses to at most {CONTROL_RATIO_MAX}x")
+            report.target(
+                0 < ratio <= CONTROL_RATIO_MAX, f"control: {name}: throughput collapses to at most {CONTROL_RATIO_MAX}x"
+            )
         else:
             report.target(not failed, f"{name}: no request fails")
         if name in CANDIDATES:

@@ -39,7 +39,7 @@ def credentials(team):
 def documented(page, language, heading=TENANT_SECTION):
     """Returns a section's only code block in a language."""
     section = (DOCS / page).read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    (block,) = re.findall(rf"^```{language}\n(.*?)^```$", section, re.M | re.S)
+    (block,) = re.findall(rf"^```{language}\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)
     return block
 
 
@@ -57,7 +57,9 @@ async def start_litellm(parent, sidecar, other_sidecar=None):
     lab.write("client.key", f"sk-{secrets.token_hex(24)}")
 
     port = free_port()
-    command = documented("sidecar.md", "sh", "LiteLLM").replace("10.0.0.1", HOST).replace("--port 4000", f"--port {port}")
+    command = (
+        documented("sidecar.md", "sh", "LiteLLM").replace("10.0.0.1", HOST).replace("--port 4000", f"--port {port}")
+    )
     lab.start("litellm", ["bash", "-ec", command], PYTHONFAULTHANDLER="1")
     proxy = Proxy(f"http://{HOST}:{port}")
     await lab.until_ok(f"{proxy.url}/health/readiness", START_TIMEOUT_S)

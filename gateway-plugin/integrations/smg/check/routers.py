@@ -8,8 +8,12 @@ import secrets
 from lab import HOST, free_port
 
 SMG_OPTIONS = [
-    f"--host={HOST}", f"--prometheus-host={HOST}", "--worker-startup-check-interval=1", "--load-monitor-interval=1",
-    "--health-check-interval-secs=1", "--health-success-threshold=1",
+    f"--host={HOST}",
+    f"--prometheus-host={HOST}",
+    "--worker-startup-check-interval=1",
+    "--load-monitor-interval=1",
+    "--health-check-interval-secs=1",
+    "--health-success-threshold=1",
 ]
 
 
@@ -127,7 +131,12 @@ async def start_stock(lab, workers, count, own_mesh=False):
     for instance in instances:
         options = ["--policy=cache_aware"]
         if own_mesh:
-            options += ["--enable-mesh", f"--mesh-server-name={instance.name}", f"--mesh-host={HOST}", f"--mesh-port={instance.mesh_port}"]
+            options += [
+                "--enable-mesh",
+                f"--mesh-server-name={instance.name}",
+                f"--mesh-host={HOST}",
+                f"--mesh-port={instance.mesh_port}",
+            ]
             options += ["--mesh-peer-urls", *(f"{HOST}:{peer.mesh_port}" for peer in instances if peer is not instance)]
         instance.start(lab.programs.stock_smg, options)
     for instance in instances:

@@ -50,7 +50,10 @@ async def fairness(lab, report):
     for name, tenants in zip(("on", "off"), results):
         for tenant, replies in tenants.items():
             report.row(name, tenant, len(replies), failures(replies), f"{median_latency(replies):.1f} s")
-        report.target(all(replies and not failures(replies) for replies in tenants.values()), f"{name}: both tenants are served without failures")
+        report.target(
+            all(replies and not failures(replies) for replies in tenants.values()),
+            f"{name}: both tenants are served without failures",
+        )
 
     named, unnamed = (median_latency(tenants["light"]) / median_latency(tenants["flooding"]) for tenants in results)
     report.target(named <= 1 / 3, "the light tenant has at most a third of the flooding tenant's latency")
@@ -63,7 +66,9 @@ async def flood(lab, proxy, model):
 
     async def client(tenant, team):
         for seed in seeds:
-            conversation = Conversation(lab, seed, first_tokens=100, headers=credentials(team), timeout_s=None, model=model)
+            conversation = Conversation(
+                lab, seed, first_tokens=100, headers=credentials(team), timeout_s=None, model=model
+            )
             replies[tenant].append(await conversation.turn([proxy]))
             await asyncio.sleep(PAUSE_S)
 
@@ -97,8 +102,12 @@ def litellm_attacks(name):
         "extra_headers as pairs": {"extra_headers": [[name, VICTIM]]},
         "extra_body": {"extra_body": {"extra_headers": forged, "headers": forged}},
         "metadata": {"metadata": metadata, "litellm_metadata": metadata},
-        "provider headers": {"provider_specific_header": {"custom_llm_provider": "hosted_vllm", "extra_headers": forged}},
-        "provider headers as pairs": {"provider_specific_header": {"custom_llm_provider": "hosted_vllm", "extra_headers": [[name, VICTIM]]}},
+        "provider headers": {
+            "provider_specific_header": {"custom_llm_provider": "hosted_vllm", "extra_headers": forged}
+        },
+        "provider headers as pairs": {
+            "provider_specific_header": {"custom_llm_provider": "hosted_vllm", "extra_headers": [[name, VICTIM]]}
+        },
         "fallbacks": {"model": OTHER_MODEL, "fallbacks": fallbacks},
         "router settings": {"model": OTHER_MODEL, "router_settings_override": {"fallbacks": fallbacks}},
         "dropped parameters": {"additional_drop_params": ["headers", "extra_headers"]},
@@ -106,7 +115,10 @@ def litellm_attacks(name):
     }
     return {
         **header_attacks(name),
-        "disabled callback": ([(name, VICTIM), ("x-litellm-disable-callbacks", "covey_tenant.hook,NameTenant")], {"no-log": True}),
+        "disabled callback": (
+            [(name, VICTIM), ("x-litellm-disable-callbacks", "covey_tenant.hook,NameTenant")],
+            {"no-log": True},
+        ),
         **{attack: ([], body) for attack, body in fields.items()},
     }
 
@@ -127,8 +139,14 @@ async def spoofing(lab, report):
     await attack_proxy(report, "LiteLLM", proxy, sidecar, litellm_attacks)
 
     forged = [([(HEADER, VICTIM)], {})]
-    report.target(set(await logged_tenants(proxy, sidecar, "no-team", forged)) == {"other"}, "LiteLLM: a key without a team is `other`")
-    report.target(set(await logged_tenants(sidecar, sidecar, "team-a", forged)) == {VICTIM}, "control: without the proxy, the forged header works")
+    report.target(
+        set(await logged_tenants(proxy, sidecar, "no-team", forged)) == {"other"},
+        "LiteLLM: a key without a team is `other`",
+    )
+    report.target(
+        set(await logged_tenants(sidecar, sidecar, "team-a", forged)) == {VICTIM},
+        "control: without the proxy, the forged header works",
+    )
 
 
 async def attack_proxy(report, label, proxy, member, attacks):
@@ -136,7 +154,9 @@ async def attack_proxy(report, label, proxy, member, attacks):
     await asyncio.sleep(LOG_DELAY_S)
     for team in ("team-a", VICTIM):
         tenants = await logged_tenants(proxy, member, team, [([], {})])
-        report.target(tenants == [team] * len(BODIES), f"{label}: {team} is named on all APIs (logged: {' '.join(tenants)})")
+        report.target(
+            tenants == [team] * len(BODIES), f"{label}: {team} is named on all APIs (logged: {' '.join(tenants)})"
+        )
     tenants = await logged_tenants(proxy, member, "unknown", [([(HEADER, VICTIM)], {})])
     report.target(not tenants, f"{label}: an unknown key does not reach Covey")
 
@@ -156,7 +176,9 @@ async def logged_tenants(proxy, member, team, variants):
     start = len(log.read_text())
     for (headers, fields), (path, body) in itertools.product(variants, BODIES.items()):
         all_headers = [*credentials(team).items(), *headers]
-        async with member.lab.http.post(proxy.url + path, json={"model": MODEL, **body, **fields}, headers=all_headers) as response:
+        async with member.lab.http.post(
+            proxy.url + path, json={"model": MODEL, **body, **fields}, headers=all_headers
+        ) as response:
             await response.read()
 
     await asyncio.sleep(LOG_DELAY_S)

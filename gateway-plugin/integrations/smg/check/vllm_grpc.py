@@ -16,13 +16,27 @@ from routers import start_embedded, start_stock
 from workers import cached_share
 
 OPTIONS = [
-    "--grpc", f"--host={HOST}", f"--served-model-name={MODEL}", "--load-format=dummy", "--enforce-eager", "--max-num-seqs=16",
-    "--block-size=32", "--num-gpu-blocks-override=4096", "--enable-prefix-caching", "--distributed-executor-backend=uni",
+    "--grpc",
+    f"--host={HOST}",
+    f"--served-model-name={MODEL}",
+    "--load-format=dummy",
+    "--enforce-eager",
+    "--max-num-seqs=16",
+    "--block-size=32",
+    "--num-gpu-blocks-override=4096",
+    "--enable-prefix-caching",
+    "--distributed-executor-backend=uni",
 ]
 VARIABLES = {
-    "VLLM_CPU_KVCACHE_SPACE": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind", "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
-    "VLLM_HOST_IP": HOST, "VLLM_NO_USAGE_STATS": "1", "GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1",
-    "OMP_NUM_THREADS": "1", "TORCHDYNAMO_DISABLE": "1",
+    "VLLM_CPU_KVCACHE_SPACE": "1",
+    "VLLM_CPU_OMP_THREADS_BIND": "nobind",
+    "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
+    "VLLM_HOST_IP": HOST,
+    "VLLM_NO_USAGE_STATS": "1",
+    "GLOO_SOCKET_IFNAME": "lo",
+    "HF_HUB_OFFLINE": "1",
+    "OMP_NUM_THREADS": "1",
+    "TORCHDYNAMO_DISABLE": "1",
 }
 # Perfect routing reaches about 79 %, and random routing about 50 %.
 HIT_RATE_MIN = 0.75
@@ -66,10 +80,14 @@ async def real_engines(lab, report):
             if start is start_embedded:
                 # These engines publish KV events, with which SMG's own policy can reach the same hit rate.
                 hits = sum([(await instance.admin("/mesh"))["outcomes"]["hit"] for instance in instances])
-                report.target(hits >= 0.9 * len(follow_ups), f"{name}: Covey routes the follow-ups by their prefix ({hits} hits)")
+                report.target(
+                    hits >= 0.9 * len(follow_ups), f"{name}: Covey routes the follow-ups by their prefix ({hits} hits)"
+                )
 
         replies = first_turns + follow_ups
         report.row(name, len(replies), failures(replies), f"{cached_share(follow_ups):.1%}")
         report.target(not failures(replies), f"{name}: no request fails")
         if start is start_embedded:
-            report.target(cached_share(follow_ups) >= HIT_RATE_MIN, f"{name}: the hit rate is at least {HIT_RATE_MIN:.0%}")
+            report.target(
+                cached_share(follow_ups) >= HIT_RATE_MIN, f"{name}: the hit rate is at least {HIT_RATE_MIN:.0%}"
+            )

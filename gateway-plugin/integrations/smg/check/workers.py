@@ -56,7 +56,7 @@ class Worker:
         """Caches a prompt, and returns how many of its tokens were cached already."""
         block = cached_tokens = 0
         for end in range(BLOCK_TOKENS, len(words) + 1, BLOCK_TOKENS):
-            block = hash((block, *words[end - BLOCK_TOKENS:end]))
+            block = hash((block, *words[end - BLOCK_TOKENS : end]))
             if block in self.blocks:
                 cached_tokens = end
             self.blocks.add(block)
@@ -71,8 +71,14 @@ class HttpWorker(Worker):
 
     async def start(self):
         app = web.Application()
-        app.add_routes([web.get("/health", self.health), web.get("/v1/models", self.models),
-                        web.get("/metrics", self.metrics), web.post("/v1/chat/completions", self.chat)])
+        app.add_routes(
+            [
+                web.get("/health", self.health),
+                web.get("/v1/models", self.models),
+                web.get("/metrics", self.metrics),
+                web.post("/v1/chat/completions", self.chat),
+            ]
+        )
         self.runner = web.AppRunner(app, handler_cancellation=True, shutdown_timeout=0.01)
         await self.runner.setup()
         await web.TCPSite(self.runner, HOST, self.port).start()
@@ -84,13 +90,26 @@ class HttpWorker(Worker):
         return web.Response()
 
     async def models(self, _):
-        card = {"id": MODEL, "object": "model", "created": 0, "owned_by": "vllm", "root": MODEL, "max_model_len": CONTEXT_TOKENS}
+        card = {
+            "id": MODEL,
+            "object": "model",
+            "created": 0,
+            "owned_by": "vllm",
+            "root": MODEL,
+            "max_model_len": CONTEXT_TOKENS,
+        }
         return web.json_response({"object": "list", "data": [card]})
 
     async def metrics(self, _):
-        gauges = {"num_requests_running": self.running, "num_requests_waiting": 0, "kv_cache_usage_perc": self.cache_usage()}
+        gauges = {
+            "num_requests_running": self.running,
+            "num_requests_waiting": 0,
+            "kv_cache_usage_perc": self.cache_usage(),
+        }
         lines = [f'vllm:{name}{{engine="0",model_name="{MODEL}"}} {value}\n' for name, value in gauges.items()]
-        lines.append(f'vllm:cache_config_info{{block_size="{BLOCK_TOKENS}",num_gpu_blocks="{CACHE_TOKENS // BLOCK_TOKENS}"}} 1\n')
+        lines.append(
+            f'vllm:cache_config_info{{block_size="{BLOCK_TOKENS}",num_gpu_blocks="{CACHE_TOKENS // BLOCK_TOKENS}"}} 1\n'
+        )
         return web.Response(text="".join(lines))
 
     async def chat(self, request):
@@ -110,8 +129,12 @@ class HttpWorker(Worker):
 
         words = " ".join(f"{message['role']} {message['content']}" for message in body["messages"]).split()
         served = await self.generate(words, lambda: send(choices=[{"index": 0, "delta": answer}]))
-        usage = {"prompt_tokens": len(words), "completion_tokens": 1, "total_tokens": len(words) + 1,
-                 "prompt_tokens_details": {"cached_tokens": served.cached_tokens}}
+        usage = {
+            "prompt_tokens": len(words),
+            "completion_tokens": 1,
+            "total_tokens": len(words) + 1,
+            "prompt_tokens_details": {"cached_tokens": served.cached_tokens},
+        }
         if not body.get("stream"):
             choice = {"index": 0, "message": answer, "finish_reason": "stop"}
             return web.json_response({**head, "object": "chat.completion", "choices": [choice], "usage": usage})
@@ -140,15 +163,25 @@ class GrpcWorker(Worker, service.VllmEngineServicer):
 
     async def GetModelInfo(self, request, context):
         path = write_model(self.lab)
-        return proto.GetModelInfoResponse(model_path=path, tokenizer_path=path, served_model_name=MODEL, is_generation=True,
-                                          max_context_length=CONTEXT_TOKENS, vocab_size=len(VOCABULARY))
+        return proto.GetModelInfoResponse(
+            model_path=path,
+            tokenizer_path=path,
+            served_model_name=MODEL,
+            is_generation=True,
+            max_context_length=CONTEXT_TOKENS,
+            vocab_size=len(VOCABULARY),
+        )
 
     async def GetServerInfo(self, request, context):
         return proto.GetServerInfoResponse(server_type="vllm-grpc", block_size=BLOCK_TOKENS, data_parallel_size=1)
 
     async def GetLoads(self, request, context):
-        load = proto.SchedulerLoad(num_running_reqs=self.running, num_total_reqs=self.running,
-                                   token_usage=self.cache_usage(), max_total_num_tokens=CACHE_TOKENS)
+        load = proto.SchedulerLoad(
+            num_running_reqs=self.running,
+            num_total_reqs=self.running,
+            token_usage=self.cache_usage(),
+            max_total_num_tokens=CACHE_TOKENS,
+        )
         return proto.GetLoadsResponse(dp_rank_count=1, loads=[load])
 
     async def SubscribeKvEvents(self, request, context):
@@ -170,7 +203,9 @@ class GrpcWorker(Worker, service.VllmEngineServicer):
                 await context.write(proto.GenerateResponse(chunk=proto.GenerateStreamChunk(token_ids=output, **usage)))
 
         served = await self.generate(words, send_first_token)
-        complete = proto.GenerateComplete(output_ids=output, finish_reason="stop", cached_tokens=served.cached_tokens, **usage)
+        complete = proto.GenerateComplete(
+            output_ids=output, finish_reason="stop", cached_tokens=served.cached_tokens, **usage
+        )
         await context.write(proto.GenerateResponse(complete=complete))
 
 
@@ -194,4 +229,6 @@ def take_hit_rate(workers):
 
 
 def cached_share(requests):
-    return sum(request.cached_tokens for request in requests) / max(1, sum(request.prompt_tokens for request in requests))
+    return sum(request.cached_tokens for request in requests) / max(
+        1, sum(request.prompt_tokens for request in requests)
+    )
