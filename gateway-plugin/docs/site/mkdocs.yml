@@ -1,6 +1,6 @@
 # `make docs` builds the site from the pages that stage.py has prepared.
 site_name: Covey
-site_description: A KV-cache-aware gateway for LLM inference
+site_description: A KV-cache-aware gateway mesh for LLM inference
 site_url: !ENV [SITE_URL, ""]
 docs_dir: ../../../target/site-pages
 site_dir: ../../../target/site
@@ -63,7 +63,7 @@ nav:
       - health.md
       - failures.md
       - autoscaling.md
-      - sizing.md
+      - gateway-resources.md
       - upgrade.md
       - restart.md
       - troubleshooting.md
@@ -80,7 +80,6 @@ nav:
       - simulator.md
       - calibrate.md
       - accuracy.md
-      - index-cost.md
       - limitations.md
       - Security: security.md
   - Reference:
@@ -90,8 +89,11 @@ nav:
       - Metrics: metrics.md
       - Scenario keys: scenario-keys.md
   - Project:
-      - architecture.md
-      - protocol.md
-      - design-notes.md
       - contributing.md
       - changelog.md
+  - Internals:
+      - architecture.md
+      - protocol.md
+      - controllers.md
+      - design-notes.md
+      - index-cost.md
