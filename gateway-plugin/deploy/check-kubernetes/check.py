@@ -12,10 +12,12 @@ from pathlib import Path
 
 import variants
 from clients import Load, complete, pick, prompt
-from cluster import WORK, Failure, apply, attempt, cluster, expect, program_image, run, until
+from cluster import WORK, apply, attempt, cluster, expect, program_image, run, until
+from rig.docs import code_blocks
+from rig.expectations import CheckFailure
 from variants import CHART
 
-PAGE = Path("gateway-plugin/docs/kubernetes.md")
+PAGE = "kubernetes.md"
 WORKERS = 4
 PROMPTS = 20
 SERVICE = "covey.default"
@@ -29,12 +31,11 @@ class Guide:
         self.folder.mkdir()
         (self.folder / "gateway-plugin").symlink_to(Path("gateway-plugin").resolve())
         (self.folder / "variables").touch()
-        self.commands = []
-        for language, text in re.findall(r"^```(\w+)\n(.*?)^```", PAGE.read_text(), re.MULTILINE | re.DOTALL):
-            if language == "sh":
-                self.commands.append(text)
-            elif language == "yaml":
-                (self.folder / text.split()[1]).write_text(text)
+
+        self.commands = code_blocks(PAGE, "sh")
+        for text in code_blocks(PAGE, "yaml"):
+            file_name = text.split()[1]
+            (self.folder / file_name).write_text(text)
 
     def run(self, words):
         """Runs the next block, which must contain the words."""
@@ -71,7 +72,7 @@ def converged(release="covey", namespace="default"):
     found = pods(release, namespace)
     for name in found:
 
-        def agrees():
+        def agrees(name=name):
             status = attempt(f"kubectl -n {namespace} exec {name} -- covey status")
             (WORK / "status.txt").write_text(status.stdout + status.stderr)
             return status.returncode == 0 and re.search(r"converged\s+3 gateways agree", status.stdout)
@@ -285,7 +286,9 @@ def check_own_secret():
             run(f"kubectl -n gateways annotate pods --all --overwrite step={number}")
             until(
                 "the files have changed",
-                lambda: all((volume / name).exists() == bool(step[name]) for volume in volumes for name in step),
+                lambda step=step: all(
+                    (volume / name).exists() == bool(step[name]) for volume in volumes for name in step
+                ),
             )
             expect(converged(namespace="gateways") == before, "the pods have not been replaced", quiet=True)
         # A new pod has only the new secret, so it joins only if the others have read that.
@@ -370,5 +373,5 @@ def main():
 if __name__ == "__main__":
     try:
         main()
-    except Failure as failure:
+    except CheckFailure as failure:
         sys.exit(f"FAILED: {failure}\nThe logs are in target/kubernetes.")

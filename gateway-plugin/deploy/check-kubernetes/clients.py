@@ -8,7 +8,8 @@ import subprocess
 import threading
 from collections import namedtuple
 
-from cluster import WORK, Failure, expect
+from cluster import WORK, expect
+from rig.expectations import CheckFailure
 
 Answer = namedtuple("Answer", "worker cached_tokens")
 KEY = WORK / "guide/team-a.key"
@@ -31,11 +32,11 @@ def post(address, **fields):
         response = connection.getresponse()
         body = response.read().decode()
     except (OSError, http.client.HTTPException) as error:
-        raise Failure(f"a request to {address} has failed: {error!r}") from error
+        raise CheckFailure(f"a request to {address} has failed: {error!r}") from error
     finally:
         connection.close()
     if response.status != 200:
-        raise Failure(f"{address} has answered {response.status}: {body}")
+        raise CheckFailure(f"{address} has answered {response.status}: {body}")
     return body
 
 
@@ -47,7 +48,7 @@ def complete(address, text):
 
 def stream(address):
     if "[DONE]" not in post(address, prompt="Count.", max_tokens=STREAM_TOKENS, ignore_eos=True, stream=True):
-        raise Failure(f"a stream of {address} has ended early")
+        raise CheckFailure(f"a stream of {address} has ended early")
 
 
 class Load:
@@ -67,7 +68,7 @@ class Load:
         while not self.stopped.wait(0.05):
             try:
                 self.results[kind].append(send())
-            except Failure as failure:
+            except CheckFailure as failure:
                 self.results["failures"].append(str(failure))
 
     def __enter__(self):
@@ -130,7 +131,7 @@ def pick(address, text):
         "@-",
         url,
     ]
-    result = subprocess.run(command, input=frames, capture_output=True)
+    result = subprocess.run(command, input=frames, capture_output=True, check=False)
     named = re.search(rb"10\.\d+\.\d+\.\d+:8000", result.stdout)
     expect(named, f"the picker {address} names a worker", result, quiet=True)
     return named[0].decode()

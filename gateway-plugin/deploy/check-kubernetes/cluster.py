@@ -17,6 +17,9 @@ import tarfile
 import time
 from pathlib import Path
 
+from rig.expectations import CheckFailure
+from rig.processes import Process
+
 WORK = Path(os.environ["WORK"])
 NODE = "10.200.0.1"
 PODS = "10.201.0.0/24"
@@ -28,13 +31,9 @@ WAIT_SECONDS_MAX = 300
 SERVERS = {}
 
 
-class Failure(Exception):
-    """A command has failed, or a result is wrong."""
-
-
 def expect(condition, claim, found=None, quiet=False):
     if not condition:
-        raise Failure(f"expected: {claim}" + ("" if found is None else f"\nfound: {found}"))
+        raise CheckFailure(f"expected: {claim}" + ("" if found is None else f"\nfound: {found}"))
     if not quiet:
         print(f"ok  {claim}")
 
@@ -42,24 +41,24 @@ def expect(condition, claim, found=None, quiet=False):
 def attempt(command, stdin=None):
     """Runs a shell command. The result has its exit code and output."""
     shell = ["timeout", str(3 * WAIT_SECONDS_MAX), "bash", "-o", "pipefail", "-c", command]
-    return subprocess.run(shell, input=stdin or "", capture_output=True, text=True)
+    return subprocess.run(shell, input=stdin or "", capture_output=True, text=True, check=False)
 
 
 def run(command, stdin=None):
     """Returns the standard output of a shell command that must succeed."""
     result = attempt(command, stdin)
     if result.returncode:
-        raise Failure(f"`{command}` has failed:\n{result.stdout[-2000:]}{result.stderr[-2000:]}")
+        raise CheckFailure(f"`{command}` has failed:\n{result.stdout[-2000:]}{result.stderr[-2000:]}")
     return result.stdout
 
 
 def until(what, condition):
     deadline = time.monotonic() + WAIT_SECONDS_MAX
     while not condition():
-        for name, server in SERVERS.items():
-            expect(server.poll() is None, f"{name} runs (see {name}.log)", quiet=True)
+        for server in SERVERS.values():
+            server.check()
         if time.monotonic() > deadline:
-            raise Failure(f"this has not happened: {what}")
+            raise CheckFailure(f"this has not happened: {what}")
         time.sleep(1)
 
 
@@ -76,10 +75,8 @@ def write(name, content):
 
 def start(command):
     arguments = command.split()
-    with open(WORK / f"{arguments[0]}.log", "w") as log:
-        SERVERS[arguments[0]] = subprocess.Popen(
-            arguments, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
-        )
+    name = arguments[0]
+    SERVERS[name] = Process(arguments, WORK / f"{name}.log")
 
 
 def program_image(name, program, *arguments):
@@ -112,7 +109,7 @@ def program_image(name, program, *arguments):
 
 def isolate():
     if os.getppid() != 1:
-        raise Failure("this script changes mounts and addresses: start it with `make check-kubernetes`")
+        raise CheckFailure("this script changes mounts and addresses: start it with `make check-kubernetes`")
     resolver = write("resolv.conf", f"nameserver {NODE}\nsearch svc.cluster.local\noptions ndots:5\n")
     run(f"""set -e
         mount --bind {resolver} /etc/resolv.conf

@@ -27,6 +27,8 @@ rm -rf "$WORK" && mkdir -p "$WORK"
 buildah push --quiet "${IMAGE:-localhost/covey:$VERSION}" "docker-archive:$WORK/covey.tar:localhost/covey:$VERSION"
 
 export PATH="$TOOLS/bin:$PATH" TOOLS WORK SIM VERSION
+export PYTHONPATH="$PWD/gateway-plugin/e2e"
+
 # The shell is process 1, and reaps orphans. When it exits, the kernel ends all other processes.
 exec unshare --net --mount --uts --ipc --pid --fork --kill-child --mount-proc \
   bash -c 'python3 -u gateway-plugin/deploy/check-kubernetes/check.py "$@"; exit $?' check "$@"

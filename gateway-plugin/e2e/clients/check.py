@@ -10,7 +10,6 @@ import contextlib
 import itertools
 import json
 import resource
-import signal
 import sys
 import time
 from collections import defaultdict
@@ -21,7 +20,9 @@ from answers import ANSWERS, expected_summary
 from conditions import CONDITIONS, Immediate
 from formats import ENGINES
 from libraries import HERE, LIBRARIES, LIMITATIONS, Case, Driver
-from servers import CheckFailure, Gateway, serve
+from rig.expectations import CheckFailure
+from rig.processes import cancel_on_signals
+from servers import Gateway, serve
 
 DIRECT = "direct"
 
@@ -75,8 +76,7 @@ class Check:
         self.outcomes = defaultdict(dict)
 
     async def run(self):
-        # Cancellation stops the child processes.
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
+        cancel_on_signals()
         self.logs.mkdir(parents=True, exist_ok=True)
 
         async with contextlib.AsyncExitStack() as stack:
@@ -196,7 +196,7 @@ class Check:
 def parse_arguments():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary", type=Path, help="the path of the covey binary")
-    parser.add_argument("--logs", type=Path, default=HERE.parents[1] / "target/clients", help="the output directory")
+    parser.add_argument("--logs", type=Path, default=HERE.parents[2] / "target/clients", help="the output directory")
 
     filters = {
         "library": list(LIBRARIES),
@@ -222,7 +222,7 @@ def main():
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(10240, hard_limit), hard_limit))
 
-    check = Check(arguments.binary.resolve(), arguments.logs, cases, conditions)
+    check = Check(arguments.binary.resolve(), arguments.logs.resolve(), cases, conditions)
     try:
         asyncio.run(check.run())
     except (CheckFailure, FileNotFoundError) as failure:

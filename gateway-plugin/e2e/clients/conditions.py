@@ -7,19 +7,15 @@ from aiohttp import web
 
 from answers import ANSWERS, RESPONSE_ID
 from formats import FORMATS
-from servers import CheckFailure, WireTap, require, wait_until
+from rig.expectations import CheckFailure, require, wait_until
+from rig.mock_worker import start_stream
+from servers import WireTap
 
 SHORT_INTERVAL_SECONDS = 0.2
 
 # One process serves hundreds of workers. On a busy machine, frequent health checks would time out and prevent retries.
 INFREQUENT_PROBES = 'limits.health_interval = "10m"\nlimits.probe_interval = "10m"\n'
 FREQUENT_KEEP_ALIVES = f'limits.keep_alive_interval = "{SHORT_INTERVAL_SECONDS * 1000:.0f}ms"\n'
-
-
-async def start_stream(request):
-    response = web.StreamResponse(headers={"content-type": "text/event-stream"})
-    await response.prepare(request)
-    return response
 
 
 def first_output_index(events):

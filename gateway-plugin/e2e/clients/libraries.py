@@ -15,7 +15,7 @@ from fnmatch import fnmatch
 from pathlib import Path
 
 from answers import TOOL_NAME
-from servers import CheckFailure
+from rig.expectations import CheckFailure
 
 HERE = Path(__file__).resolve().parent
 CALL_SECONDS_MAX = 180

@@ -1,32 +1,13 @@
 """The servers on a request's path: library -> wire tap -> gateway -> scripted worker."""
 
-import asyncio
 import contextlib
 import re
 
 import aiohttp
 from aiohttp import web
 
-# Waits end when their event occurs. This limit only turns a hang into a failure.
-WAIT_SECONDS_MAX = 30
-
-
-class CheckFailure(Exception):
-    """An expectation of the check was not met."""
-
-
-def require(is_met, problem):
-    if not is_met:
-        raise CheckFailure(problem)
-
-
-async def wait_until(predicate, description):
-    try:
-        async with asyncio.timeout(WAIT_SECONDS_MAX):
-            while not predicate():
-                await asyncio.sleep(0.1)
-    except TimeoutError:
-        raise CheckFailure(f"timed out waiting for {description}") from None
+from rig.expectations import require, wait_until
+from rig.processes import Process
 
 
 @contextlib.asynccontextmanager
@@ -55,37 +36,33 @@ class Gateway:
 
     @contextlib.asynccontextmanager
     async def running(self):
-        with self.log_path.open("w") as log:
-            process = await asyncio.create_subprocess_exec(
-                self.binary, "gateway", "--config", self.config_path, stdout=log, stderr=log, env={}
-            )
+        # The addresses are read from the log, so it must not contain an earlier run.
+        self.log_path.unlink(missing_ok=True)
+        process = Process([self.binary, "gateway", "--config", self.config_path], self.log_path, environment={})
+
+        def has_started():
+            process.check()
+            return self.addresses()
 
         try:
-            await wait_until(lambda: self.addresses() or process.returncode is not None, "the gateway to start")
-            require(process.returncode is None, f"the gateway has exited; see {self.log_path}")
+            await wait_until(has_started, "the gateway to start")
             self.url = self.addresses()["client"]
             self.admin_url = self.addresses()["admin"]
 
             connector = aiohttp.TCPConnector(limit=0)
             async with aiohttp.ClientSession(connector=connector, auto_decompress=False) as self.session:
-                await self.wait_until_ready()
+                await wait_until(self.is_ready, "the gateway to become ready")
                 yield self
         finally:
-            if process.returncode is None:
-                process.kill()
-            await process.wait()
+            process.kill()
 
     def addresses(self):
         pattern = r"clients (?P<client>http://\S+), admin (?P<admin>http://\S+),"
         return re.search(pattern, self.log_path.read_text())
 
-    async def wait_until_ready(self):
-        async with asyncio.timeout(WAIT_SECONDS_MAX):
-            while True:
-                async with self.session.get(self.admin_url + "/readyz") as response:
-                    if response.ok:
-                        return
-                await asyncio.sleep(0.1)
+    async def is_ready(self):
+        async with self.session.get(self.admin_url + "/readyz", timeout=aiohttp.ClientTimeout(30)) as response:
+            return response.ok
 
     async def decisions(self, request_id):
         async with self.session.get(f"{self.admin_url}/decisions/{request_id}") as response:

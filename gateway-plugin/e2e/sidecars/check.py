@@ -5,11 +5,13 @@ import asyncio
 import socket
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import comparison
 import protocol
-from fleet import LITELLM, NGINX, SMG, Failed
+from fleet import LITELLM, NGINX, SMG, Fleet
+from rig.expectations import CheckFailure
 
 PROXIES = {proxy.name.lower(): proxy for proxy in (SMG, LITELLM, NGINX)}
 # Percentage points by which the cached share with sidecars can be below that of Covey's own gateways.
@@ -79,7 +81,7 @@ async def compare(args):
     problems = [f"Covey: {problem}" for problem in own["problems"]]
     for proxy in args.proxies:
         title = f"{proxy.name} with sidecars"
-        run = await measure(title, lambda fleet: fleet.start_with_sidecars(proxy))
+        run = await measure(title, partial(Fleet.start_with_sidecars, proxy=proxy))
         problems += [f"{title}: {problem}" for problem in run["problems"]]
         if points(run) < points(own) - POINTS_MAX:
             problems.append(
@@ -99,7 +101,7 @@ async def main():
                 problems += await protocol.check(proxy, args.logs / f"{proxy.name.lower()}-protocol")
         if args.only != "protocol":
             problems += await compare(args)
-    except Failed as error:
+    except CheckFailure as error:
         problems.append(str(error))
     if attempts := network.attempts():
         problems.append(f"the programs tried {attempts} times to reach another host or to resolve a name")

@@ -5,7 +5,8 @@ import json
 import subprocess
 from dataclasses import replace
 
-from fleet import HOSTS, LITELLM, MODEL, NGINX, NGINX_COMMAND, NGINX_MAIN, SMG, Fleet, documented, expect, get, until
+from fleet import HOSTS, LITELLM, MODEL, NGINX, NGINX_COMMAND, NGINX_MAIN, SMG, START_TIMEOUT_S, Fleet, documented, get
+from rig.expectations import require, wait_until
 
 WORKERS = [f"http://10.0.0.{10 + number}:8000" for number in range(6)]
 # The engines of `make race`.
@@ -23,7 +24,8 @@ async def smg(fleet, options):
             SMG.name,
             host,
             f"smg launch --host 10.0.0.{host} --port {SMG.port} --prometheus-host 127.0.0.{host} --policy cache_aware "
-            f"--disable-tokenizer-autoload --worker-startup-check-interval 1 --load-monitor-interval 1 {more} --worker-urls {' '.join(WORKERS)}",
+            f"--disable-tokenizer-autoload --worker-startup-check-interval 1 --load-monitor-interval 1 "
+            f"{more} --worker-urls {' '.join(WORKERS)}",
         )
     urls = await ready(fleet, SMG, options)
 
@@ -31,7 +33,7 @@ async def smg(fleet, options):
         pages = [json.loads((await get(f"{url}/workers"))[1]) for url in urls]
         return all(worker.get("engine_load") for page in pages for worker in page["workers"])
 
-    await until("SMG reads the load of all workers", has_loads)
+    await wait_until(has_loads, "SMG to read the load of all workers", START_TIMEOUT_S)
     return urls
 
 
@@ -104,6 +106,6 @@ async def measure(start, directory, arguments):
             stderr=subprocess.PIPE,
         )
         results, text = await client.communicate()
-        expect(results, f"covey-sim has no results: {text.decode()}")
+        require(results, f"covey-sim has no results: {text.decode()}")
         fleet.check()
         return json.loads(results)["runs"][0]

@@ -1,45 +1,45 @@
 """The processes of a run: two proxies, with or without sidecars, or two gateways of Covey."""
 
-import asyncio
 import contextlib
 import json
 import os
 import shutil
-import signal
 import subprocess
-import time
 from dataclasses import dataclass
 
 import aiohttp
 
 from page import block, blocks, on_host
+from rig.expectations import wait_until
+from rig.processes import Process, output_of
 
 HOSTS = (1, 2)
-MODEL, OTHER_MODEL = "my-model", "org/other-model"
+MODEL = "my-model"
+OTHER_MODEL = "org/other-model"
+# SMG registers its sidecar once for each model.
+SIDECAR_BACKENDS = 2
 # LiteLLM needs most of a minute to start on a busy machine.
-PATIENCE_S = 300
+START_TIMEOUT_S = 300
 SIDECAR = "The sidecar"
 # The part of nginx's configuration that a distribution provides, without paths outside the directory.
-NGINX_MAIN = """daemon off; master_process off; user root; pid nginx.pid; error_log stderr; events { worker_connections 4096; }
-http { access_log off; client_body_temp_path body; proxy_temp_path proxy; fastcgi_temp_path fastcgi; uwsgi_temp_path uwsgi;
-       scgi_temp_path scgi; include covey.conf; }"""
+NGINX_MAIN = """
+daemon off;
+master_process off;
+user root;
+pid nginx.pid;
+error_log stderr;
+events { worker_connections 4096; }
+http {
+    access_log off;
+    client_body_temp_path body;
+    proxy_temp_path proxy;
+    fastcgi_temp_path fastcgi;
+    uwsgi_temp_path uwsgi;
+    scgi_temp_path scgi;
+    include covey.conf;
+}
+"""
 NGINX_COMMAND = 'nginx -e stderr -p "$PWD" -c nginx.conf'
-
-
-class Failed(Exception):
-    """A check has failed."""
-
-
-def expect(condition, problem):
-    if not condition:
-        raise Failed(problem)
-
-
-async def until(description, holds, patience_s=PATIENCE_S):
-    started = time.monotonic()
-    while not await holds():
-        expect(time.monotonic() - started < patience_s, f"still waiting after {patience_s} s: {description}")
-        await asyncio.sleep(0.1)
 
 
 async def get(url, key=None):
@@ -50,14 +50,6 @@ async def get(url, key=None):
             return response.status, await response.text()
     except (aiohttp.ClientError, TimeoutError):
         return 0, ""
-
-
-async def covey(*arguments):
-    """Returns the output of a command for operators."""
-    command = await asyncio.create_subprocess_exec(
-        "covey", *arguments, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
-    )
-    return (await command.communicate())[0].decode()
 
 
 @dataclass(frozen=True)
@@ -85,40 +77,6 @@ def documented(proxy, host):
     return on_host(block(proxy.name, "sh"), host), {file: on_host(block(proxy.name, language), host)}
 
 
-class Process:
-    """A shell command in its own process group."""
-
-    def __init__(self, name, command, directory, environment=None):
-        self.log = directory / f"{name}.log"
-        self.arguments = (command, directory, {**os.environ, "HOME": str(directory), **(environment or {})})
-        self.start()
-
-    def start(self):
-        command, directory, environment = self.arguments
-        with self.log.open("a") as log:
-            self.child = subprocess.Popen(
-                ["bash", "-ec", command],
-                cwd=directory,
-                env=environment,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
-
-    def kill(self):
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(self.child.pid, signal.SIGKILL)
-        self.child.wait()
-        # If the shell has started the program as a child, this process inherits it.
-        with contextlib.suppress(ChildProcessError):
-            while True:
-                os.waitpid(-self.child.pid, 0)
-
-    def check(self):
-        expect(self.child.poll() is None, f"a program has ended with exit code {self.child.returncode}; see {self.log}")
-
-
 class Fleet(contextlib.AbstractContextManager):
     """The directories and processes of two hosts. Leaving the context ends the processes."""
 
@@ -126,9 +84,10 @@ class Fleet(contextlib.AbstractContextManager):
         self.directory, self.workers = directory, workers
         self.processes, self.sidecars = [], {}
         shutil.rmtree(directory, ignore_errors=True)
-        directory.mkdir(parents=True)
+        self.home(1).mkdir(parents=True)
+
         secrets, self.sidecar_command = blocks(SIDECAR, "sh")
-        subprocess.run(["bash", "-ec", secrets], cwd=self.home(1, is_new=True), check=True)
+        subprocess.run(["bash", "-ec", secrets], cwd=self.home(1), check=True)
         shutil.copytree(self.home(1), self.home(2))
         self.key, self.worker_key = ((self.home(1) / name).read_text().strip() for name in ("client.key", "worker.key"))
 
@@ -136,28 +95,29 @@ class Fleet(contextlib.AbstractContextManager):
         for process in self.processes:
             process.kill()
 
-    def home(self, host, is_new=False):
-        path = self.directory / f"host-{host}"
-        if is_new:
-            path.mkdir()
-        return path
+    def home(self, host):
+        return self.directory / f"host-{host}"
 
     def start(self, name, host, command, files=None, environment=None):
         for file, text in (files or {}).items():
             (self.home(host) / file).write_text(text)
-        self.processes.append(Process(name, command, self.home(host), environment))
-        return self.processes[-1]
+
+        home = self.home(host)
+        variables = {**os.environ, "HOME": str(home), **(environment or {})}
+        process = Process(["bash", "-ec", command], home / f"{name}.log", variables)
+        self.processes.append(process)
+        return process
 
     def check(self):
         for process in self.processes:
             process.check()
 
     async def ready(self, url):
-        async def holds():
+        async def responds():
             self.check()
             return (await get(url, self.key))[0] == 200
 
-        await until(f"{url} answers 200", holds)
+        await wait_until(responds, f"{url} to return 200", START_TIMEOUT_S)
 
     async def start_gateways(self, additions=""):
         """Starts Covey's gateways. Returns their URLs."""
@@ -173,14 +133,14 @@ class Fleet(contextlib.AbstractContextManager):
         for host in HOSTS:
             await self.ready(f"http://127.0.0.{host}:8080/readyz")
 
-        async def holds():
-            if "2 gateways agree" not in await covey("status", "--admin", "127.0.0.1:9080"):
+        async def agree():
+            if "2 gateways agree" not in await output_of("covey", "status", "--admin", "127.0.0.1:9080"):
                 return False
             pages = [json.loads((await get(f"http://127.0.0.{host}:9080/mesh"))[1]) for host in HOSTS]
             first, second = (page["status"]["digest"] for page in pages)
             return first is not None and first == second
 
-        await until("the sidecars agree", holds)
+        await wait_until(agree, "the sidecars to agree", START_TIMEOUT_S)
 
     async def start_with_sidecars(self, proxy):
         """Starts the proxies before their sidecars, which is the harder order. Returns the URLs for clients."""
@@ -192,13 +152,13 @@ class Fleet(contextlib.AbstractContextManager):
             self.check()
             return all([(await get(url + proxy.ready_path))[0] for url in urls])
 
-        await until(f"{proxy.name} listens", listen)
+        await wait_until(listen, f"{proxy.name} to listen", START_TIMEOUT_S)
         await self.start_gateways("".join(blocks(proxy.name, "toml")))
         for url in urls:
             await self.serving(proxy, url)
         return urls
 
-    async def serving(self, proxy, url, backends=len((MODEL, OTHER_MODEL))):
+    async def serving(self, proxy, url, backends=SIDECAR_BACKENDS):
         """Waits until a proxy uses all its backends."""
         await self.ready(url + proxy.ready_path)
 
@@ -208,4 +168,4 @@ class Fleet(contextlib.AbstractContextManager):
 
         # SMG is ready with the first one.
         if proxy is SMG:
-            await until("SMG uses all its workers", has_all)
+            await wait_until(has_all, "SMG to use all its workers", START_TIMEOUT_S)

@@ -1,21 +1,18 @@
 """The commands and files of docs/sidecar.md."""
 
 import re
-from pathlib import Path
 
-PAGE = Path(__file__).resolve().parents[2] / "gateway-plugin/docs/sidecar.md"
+from rig.docs import code_block, code_blocks
+
+PAGE = "sidecar.md"
 
 
 def blocks(heading, language):
-    """Returns the code blocks of a section that have this language."""
-    section = PAGE.read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    return re.findall(rf"^```{language}\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)
+    return code_blocks(PAGE, language, heading)
 
 
 def block(heading, language):
-    """Returns the only such block. The check fails for a second one, which it would not run."""
-    (text,) = blocks(heading, language)
-    return text
+    return code_block(PAGE, language, heading)
 
 
 def on_host(text, host):

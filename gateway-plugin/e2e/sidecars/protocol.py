@@ -6,8 +6,11 @@ import uuid
 
 import aiohttp
 
-from fleet import HOSTS, MODEL, OTHER_MODEL, Failed, Fleet, covey, expect, get, until
-from worker import APIS, CHAT, FAIL, HOLD, MESSAGES, RESPONSES, Worker
+from fleet import HOSTS, MODEL, OTHER_MODEL, Fleet, get
+from rig.expectations import CheckFailure, require, wait_until
+from rig.mock_worker import CHAT
+from rig.processes import output_of
+from worker import APIS, FAIL, HOLD, MESSAGES, RESPONSES, Worker
 
 MODELS = {"w0": MODEL, "w1": MODEL, "w2": MODEL, "w3": OTHER_MODEL}
 # With three workers, random choices pass a check of this many requests with a probability below 0.1 %.
@@ -45,13 +48,13 @@ class Protocol:
         """Returns the worker's record of a request that must succeed, and the response."""
         before = len(self.received)
         status, text = await self.send(instance, api, request, headers)
-        expect(status == 200, f"{api}: status {status}: {text[:300]}")
+        require(status == 200, f"{api}: status {status}: {text[:300]}")
         records = self.received[before:]
-        expect(
+        require(
             [record.path for record in records] == [api],
             f"{api}: the workers received {[record.path for record in records]}",
         )
-        expect(f"from-{records[0].worker}" in text, f"{api}: the response lacks the worker's text: {text[:300]}")
+        require(f"from-{records[0].worker}" in text, f"{api}: the response lacks the worker's text: {text[:300]}")
         return records[0], text
 
     async def worker(self, *request):
@@ -61,8 +64,8 @@ class Protocol:
         request_id = prompt(1)
         worker = await self.worker(instance, api, request, {"x-request-id": request_id, **(headers or {})})
         if worker != expected:
-            reason = await covey("explain", request_id, "--admin", f"127.0.0.{HOSTS[instance]}:9080")
-            raise Failed(f"{api}: a request reached {worker} instead of {expected}\n{reason}")
+            reason = await output_of("covey", "explain", request_id, "--admin", f"127.0.0.{HOSTS[instance]}:9080")
+            raise CheckFailure(f"{api}: a request reached {worker} instead of {expected}\n{reason}")
 
     async def apis_and_models(self):
         ends = {CHAT: "[DONE]", RESPONSES: "response.completed", MESSAGES: "message_stop"}
@@ -70,15 +73,15 @@ class Protocol:
             for model in (MODEL, OTHER_MODEL):
                 for stream in (False, True):
                     record, text = await self.served(stream, api, body(api, [prompt()], model, stream=stream))
-                    expect(MODELS[record.worker] == model, f"{api}: {model} was served by {record.worker}")
-                    expect(
+                    require(MODELS[record.worker] == model, f"{api}: {model} was served by {record.worker}")
+                    require(
                         ends[api] in text if stream else "usage" in json.loads(text),
                         f"{api}: an incomplete response: {text[-300:]}",
                     )
 
     async def list_of_models(self):
         status, text = await get(self.urls[0] + "/v1/models", self.fleet.key)
-        expect(
+        require(
             status == 200 and sorted(card["id"] for card in json.loads(text)["data"]) == [MODEL, OTHER_MODEL],
             f"status {status}: {text[:300]}",
         )
@@ -87,7 +90,7 @@ class Protocol:
         """Starts conversations. Returns their first prompts and workers."""
         prompts = [prompt() for _ in range(REPEATS)]
         begun = [(text, await self.worker(instance, api, body(api, [text]))) for text in prompts]
-        expect(len({worker for _, worker in begun}) > 1, f"{api}: all conversations began at one worker")
+        require(len({worker for _, worker in begun}) > 1, f"{api}: all conversations began at one worker")
         await self.fleet.converged()
         return begun
 
@@ -120,19 +123,19 @@ class Protocol:
     async def keys(self):
         before = len(self.received)
         status, _ = await self.send(0, CHAT, body(CHAT, ["Hello"]), {"authorization": "Bearer sk-wrong"})
-        expect(status >= 400 and len(self.received) == before, f"a wrong key got status {status}")
+        require(status >= 400 and len(self.received) == before, f"a wrong key got status {status}")
         for api in APIS:
             record, _ = await self.served(0, api, body(api, ["Hello"]))
-            expect(
+            require(
                 record.headers.get("authorization") == f"Bearer {self.fleet.worker_key}",
                 f"{api}: the worker did not get its key",
             )
-            expect(self.fleet.key not in str(record.headers) + record.text, f"{api}: the worker got the client's key")
+            require(self.fleet.key not in str(record.headers) + record.text, f"{api}: the worker got the client's key")
 
     async def large_prompt(self):
         text = prompt(64_000)
         record, _ = await self.served(0, CHAT, body(CHAT, [text]))
-        expect(text in record.text, "the prompt has changed")
+        require(text in record.text, "the prompt has changed")
 
     async def first_tokens_and_disconnects(self):
         for api in APIS:
@@ -148,24 +151,24 @@ class Protocol:
                     if b"from-w" in line:
                         first_token.set()
 
-        async def has_started():
+        def has_started():
             return first_token.is_set() if stream else len(self.received) > before
 
-        async def is_cancelled():
+        def is_cancelled():
             return self.received[before].is_cancelled
 
         client = asyncio.create_task(read())
         try:
-            await until(f"{api}, stream={stream}: the response starts", has_started, TIMEOUT_S / 2)
+            await wait_until(has_started, f"the response to start ({api}, stream={stream})", TIMEOUT_S / 2)
         finally:
             client.cancel()
-        await until(f"{api}, stream={stream}: the request is cancelled at the worker", is_cancelled, TIMEOUT_S / 2)
+        await wait_until(is_cancelled, f"the cancellation to reach the worker ({api}, stream={stream})", TIMEOUT_S / 2)
 
     async def failing_model(self):
         before = len(self.received)
         statuses = [(await self.send(0, CHAT, body(CHAT, [FAIL], OTHER_MODEL)))[0] for _ in range(FAILURES)]
         count = len(self.received) - before
-        expect(
+        require(
             statuses == [500] * FAILURES and count == FAILURES,
             f"the worker received {count} of {FAILURES} requests; statuses: {statuses}",
         )
@@ -180,10 +183,10 @@ class Protocol:
         self.fleet.sidecars[1].kill()
         try:
             status, _ = await self.send(0, CHAT, body(CHAT, ["Hello"]))
-            expect(status >= 500, f"status {status} without a sidecar")
+            require(status >= 500, f"status {status} without a sidecar")
             await self.served(1, CHAT, body(CHAT, ["Hello"]))
             if self.proxy.follows_sidecar:
-                await until("the proxy reports that it is not ready", is_not_ready, TIMEOUT_S)
+                await wait_until(is_not_ready, "the proxy to report that it is not ready", TIMEOUT_S)
         finally:
             self.fleet.sidecars[1].start()
         await self.fleet.converged()
@@ -221,7 +224,7 @@ async def check(proxy, directory):
                 try:
                     await step(protocol)
                     print(f"ok      {title}")
-                except (Failed, aiohttp.ClientError, TimeoutError) as error:
+                except (CheckFailure, aiohttp.ClientError, TimeoutError) as error:
                     print(f"FAILED  {title}")
                     problems.append(f"{title}: {str(error) or 'timeout'}")
     finally:

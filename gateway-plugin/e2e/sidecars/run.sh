@@ -4,7 +4,7 @@
 set -euo pipefail
 here="$(cd "$(dirname "$0")" && pwd)"
 programs="$(realpath "$1")"
-target="$(realpath -m "$here/../../target")"
+target="$(realpath -m "$here/../../../target")"
 PATH="$PATH:/usr/sbin:/sbin"
 
 fail() {
@@ -19,4 +19,5 @@ isolate=(unshare --net --pid --fork --kill-child)
 command -v openssl > /dev/null || fail "openssl is not installed; on Debian: apt-get install openssl"
 
 # Without the user's environment, which can contain keys, proxies and settings of Covey.
-exec "${isolate[@]}" env -i PATH="$programs:$PATH" python -B -u "$here/check.py" --logs "$target/sidecars" "${@:2}"
+exec "${isolate[@]}" env -i PATH="$programs:$PATH" PYTHONPATH="$here/.." \
+  python -B -u "$here/check.py" --logs "$target/sidecars" "${@:2}"

@@ -4,7 +4,6 @@ import argparse
 import asyncio
 import os
 import shutil
-import signal
 import sys
 import tempfile
 import time
@@ -18,7 +17,9 @@ import overload
 import tenants
 import vllm_grpc
 from lab import Lab
-from report import Failed, Report
+from report import Report
+from rig.expectations import CheckFailure
+from rig.processes import cancel_on_signals
 
 DEFAULT_PARTS = {
     "http": hit_rate.over_http,
@@ -75,7 +76,7 @@ async def run_part(name, programs, logs):
     try:
         async with Lab(programs, logs / name) as lab:
             await PARTS[name](lab, report)
-    except Failed as error:
+    except CheckFailure as error:
         report.target(False, str(error))
     except Exception as error:
         traceback.print_exc()
@@ -87,9 +88,7 @@ async def run_part(name, programs, logs):
 
 
 async def main(arguments):
-    # Cancellation unwinds the running part, which stops its processes.
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        asyncio.get_running_loop().add_signal_handler(number, asyncio.current_task().cancel)
+    cancel_on_signals()
 
     logs = Path(tempfile.mkdtemp(prefix="covey-check-smg-"))
     print(f"Process logs: {logs}")

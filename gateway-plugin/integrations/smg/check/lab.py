@@ -6,14 +6,12 @@ import itertools
 import os
 import random
 import re
-import signal
 import socket
-import subprocess
-import time
 
 import aiohttp
 
-from report import Failed
+from rig.expectations import CheckFailure, eventually
+from rig.processes import Process
 
 HOST = "127.0.0.1"
 # LiteLLM and vLLM need minutes to start on a busy machine.
@@ -28,38 +26,6 @@ def free_port():
             tcp.bind((HOST, port))
             udp.bind((HOST, port))
             return port
-
-
-class Process:
-    """A program in its own process group."""
-
-    def __init__(self, command, log, variables):
-        self.log = log
-        self.is_killed = False
-        # The user's environment can contain API keys, proxies and Covey settings.
-        environment = {"PATH": os.environ["PATH"], "HOME": log.parent, "NO_COLOR": "1", **variables}
-        with log.open("a") as output:
-            self.child = subprocess.Popen(
-                command,
-                cwd=log.parent,
-                env=environment,
-                start_new_session=True,
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-            )
-
-    def kill(self):
-        if self.is_killed:
-            return
-        self.is_killed = True
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(self.child.pid, signal.SIGKILL)
-        self.child.wait()
-
-    def check(self):
-        if not self.is_killed and self.child.poll() is not None:
-            raise Failed(f"a program exited with code {self.child.returncode}; see {self.log}")
 
 
 class Lab(contextlib.AsyncExitStack):
@@ -90,7 +56,10 @@ class Lab(contextlib.AsyncExitStack):
         return path
 
     def start(self, name, command, **variables):
-        process = Process(command, self.directory / f"{name}.log", variables)
+        # Do not inherit the user's environment, which can contain API keys, proxies and Covey settings.
+        environment = {"PATH": os.environ["PATH"], "HOME": self.directory, "NO_COLOR": "1", **variables}
+        process = Process(command, self.directory / f"{name}.log", environment)
+
         self.processes.append(process)
         self.callback(process.kill)
         self.callback(process.check)
@@ -111,19 +80,21 @@ class Lab(contextlib.AsyncExitStack):
 
     async def eventually(self, condition, timeout_s=15):
         """Returns whether an async condition became true in time. An HTTP error counts as false."""
-        deadline = time.monotonic() + timeout_s
-        while time.monotonic() < deadline:
+
+        async def is_met():
             for process in self.processes:
                 process.check()
-            with contextlib.suppress(aiohttp.ClientError, TimeoutError):
-                if await condition():
-                    return True
-            await asyncio.sleep(0.1)
-        return False
+
+            try:
+                return await condition()
+            except (aiohttp.ClientError, TimeoutError):
+                return False
+
+        return await eventually(is_met, timeout_s)
 
     async def until(self, description, condition, timeout_s=60):
         if not await self.eventually(condition, timeout_s):
-            raise Failed(f"timed out after {timeout_s} s waiting until {description}")
+            raise CheckFailure(f"timed out after {timeout_s} s waiting until {description}")
 
     async def until_ok(self, url, timeout_s=60):
         async def responds():

@@ -1,6 +1,5 @@
 """What an operator does: changing workers, leaving mesh mode off, and reading the dashboard."""
 
-import asyncio
 import contextlib
 import json
 import os
@@ -10,6 +9,7 @@ from pathlib import Path
 from clients import CHAT, Conversation, conversations, failures, play
 from model import MODEL
 from report import progress
+from rig.processes import output_of
 from routers import Smg, start_embedded
 from workers import TRANSPORTS, start_workers
 
@@ -194,12 +194,4 @@ def request_counts(snapshot):
 
 
 async def run_command(lab, instance, *arguments):
-    process = await asyncio.create_subprocess_exec(
-        lab.programs.covey,
-        *arguments,
-        f"--admin={instance.admin_address}",
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.STDOUT,
-    )
-    output, _ = await process.communicate()
-    return output.decode()
+    return await output_of(lab.programs.covey, *arguments, f"--admin={instance.admin_address}")

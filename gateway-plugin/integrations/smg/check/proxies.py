@@ -1,15 +1,13 @@
 """Starts LiteLLM and Envoy with the configurations in sidecar.md, envoy.md and envoy.yaml."""
 
-import re
 import secrets
 from dataclasses import dataclass
-from pathlib import Path
 
 import yaml
 
 from lab import HOST, START_TIMEOUT_S, free_port
+from rig.docs import DOCS, code_block
 
-DOCS = Path(__file__).resolve().parents[3] / "docs"
 TENANT_SECTION = "Name the tenant"
 # The second model in the documented LiteLLM configuration.
 OTHER_MODEL = "org/other-model"
@@ -37,10 +35,7 @@ def credentials(team):
 
 
 def documented(page, language, heading=TENANT_SECTION):
-    """Returns a section's only code block in a language."""
-    section = (DOCS / page).read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    (block,) = re.findall(rf"^```{language}\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)
-    return block
+    return code_block(page, language, heading)
 
 
 async def start_litellm(parent, sidecar, other_sidecar=None):

@@ -1,10 +1,6 @@
 """The results of a part: a table of measurements, and the targets that were met or missed."""
 
 
-class Failed(Exception):
-    """A part cannot continue."""
-
-
 def progress(text):
     print(f"  ... {text}")
 

@@ -1,8 +1,9 @@
 """Scripted vLLM workers for HTTP and gRPC. Each has an unbounded prefix cache, and records what it served."""
 
 import asyncio
-import json
+import contextlib
 from dataclasses import dataclass
+from typing import ClassVar
 
 import grpc
 from aiohttp import web
@@ -11,6 +12,7 @@ from smg_grpc_proto import vllm_engine_pb2_grpc as service
 
 from lab import HOST, free_port
 from model import CONTEXT_TOKENS, MODEL, VOCABULARY, WORDS, write_model
+from rig.mock_worker import CHAT, chat_answer, error_response, respond, start_server
 
 BLOCK_TOKENS = 16
 CACHE_TOKENS = 1_600_000
@@ -40,17 +42,20 @@ class Worker:
         # Returns the HTTP status with which a worker rejects the next request, or None.
         self.rejection = lambda worker: None
 
-    async def generate(self, words, send_first_token):
+    @contextlib.asynccontextmanager
+    async def prefill(self, words):
+        """Computes a prompt and yields its record. The request counts as running until the context ends."""
         self.running += 1
         try:
             await asyncio.sleep(self.prefill_s)
             served = Served(len(words), self.cache(words), is_follow_up=words.count("user") > 1)
             self.served.append(served)
-            await send_first_token()
-            await asyncio.sleep(self.decode_s)
-            return served
+            yield served
         finally:
             self.running -= 1
+
+    async def decode(self):
+        await asyncio.sleep(self.decode_s)
 
     def cache(self, words):
         """Caches a prompt, and returns how many of its tokens were cached already."""
@@ -70,35 +75,11 @@ class HttpWorker(Worker):
     scheme = "http"
 
     async def start(self):
-        app = web.Application()
-        app.add_routes(
-            [
-                web.get("/health", self.health),
-                web.get("/v1/models", self.models),
-                web.get("/metrics", self.metrics),
-                web.post("/v1/chat/completions", self.chat),
-            ]
-        )
-        self.runner = web.AppRunner(app, handler_cancellation=True, shutdown_timeout=0.01)
-        await self.runner.setup()
-        await web.TCPSite(self.runner, HOST, self.port).start()
+        routes = [web.get("/metrics", self.metrics), web.post(CHAT, self.chat)]
+        self.runner = await start_server(HOST, self.port, MODEL, CONTEXT_TOKENS, routes)
 
     async def stop(self):
         await self.runner.cleanup()
-
-    async def health(self, _):
-        return web.Response()
-
-    async def models(self, _):
-        card = {
-            "id": MODEL,
-            "object": "model",
-            "created": 0,
-            "owned_by": "vllm",
-            "root": MODEL,
-            "max_model_len": CONTEXT_TOKENS,
-        }
-        return web.json_response({"object": "list", "data": [card]})
 
     async def metrics(self, _):
         gauges = {
@@ -115,39 +96,17 @@ class HttpWorker(Worker):
     async def chat(self, request):
         body = await request.json()
         if status := self.rejection(self):
-            return web.json_response({"error": {"message": "scripted rejection", "code": status}}, status=status)
-
-        head = {"id": "chatcmpl-1", "created": 1, "model": MODEL}
-        answer = {"role": "assistant", "content": ANSWER}
-        stream = web.StreamResponse(headers={"content-type": "text/event-stream"})
-
-        async def send(**fields):
-            if body.get("stream"):
-                await stream.prepare(request)
-                event = {**head, "object": "chat.completion.chunk", **fields}
-                await stream.write(f"data: {json.dumps(event)}\n\n".encode())
+            return error_response(status, "scripted rejection")
 
         words = " ".join(f"{message['role']} {message['content']}" for message in body["messages"]).split()
-        served = await self.generate(words, lambda: send(choices=[{"index": 0, "delta": answer}]))
-        usage = {
-            "prompt_tokens": len(words),
-            "completion_tokens": 1,
-            "total_tokens": len(words) + 1,
-            "prompt_tokens_details": {"cached_tokens": served.cached_tokens},
-        }
-        if not body.get("stream"):
-            choice = {"index": 0, "message": answer, "finish_reason": "stop"}
-            return web.json_response({**head, "object": "chat.completion", "choices": [choice], "usage": usage})
-
-        await send(choices=[{"index": 0, "delta": {}, "finish_reason": "stop"}])
-        await send(choices=[], usage=usage)
-        await stream.write(b"data: [DONE]\n\n")
-        return stream
+        async with self.prefill(words) as served:
+            answer = chat_answer(MODEL, ANSWER, served.prompt_tokens, served.cached_tokens)
+            return await respond(request, answer, self.decode)
 
 
 class GrpcWorker(Worker, service.VllmEngineServicer):
     scheme = "grpc"
-    CODES = {400: grpc.StatusCode.INVALID_ARGUMENT, 503: grpc.StatusCode.UNAVAILABLE}
+    CODES: ClassVar = {400: grpc.StatusCode.INVALID_ARGUMENT, 503: grpc.StatusCode.UNAVAILABLE}
 
     async def start(self):
         self.server = grpc.aio.server()
@@ -198,11 +157,11 @@ class GrpcWorker(Worker, service.VllmEngineServicer):
         output = [VOCABULARY.index(ANSWER)]
         usage = {"prompt_tokens": len(words), "completion_tokens": 1}
 
-        async def send_first_token():
+        async with self.prefill(words) as served:
             if request.stream:
                 await context.write(proto.GenerateResponse(chunk=proto.GenerateStreamChunk(token_ids=output, **usage)))
+            await self.decode()
 
-        served = await self.generate(words, send_first_token)
         complete = proto.GenerateComplete(
             output_ids=output, finish_reason="stop", cached_tokens=served.cached_tokens, **usage
         )
