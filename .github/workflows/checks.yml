@@ -23,7 +23,7 @@ jobs:
       - uses: Swatinem/rust-cache@v2
       - run: .ci/run
 
-  # `make check` runs only above. The instruction counts (`make check-costs`) are checked in nightly.yml.
+  # `make check` runs only in the job above. nightly.yml checks the instruction counts (`make check-costs`).
   platforms:
     strategy:
       fail-fast: false

@@ -1,4 +1,4 @@
-# Publishes the documentation. In the settings of the repository, the source of Pages must be "GitHub Actions".
+# Publishes the documentation. In the repository settings, set the Pages source to "GitHub Actions".
 name: Documentation
 
 on:

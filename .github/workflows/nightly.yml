@@ -16,7 +16,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: ./.github/actions/setup
       - uses: Swatinem/rust-cache@v2
-      # Each run has new seeds. The output names those that fail.
+      # Each run uses new seeds, and prints the ones that fail.
       - run: |
           first=$((GITHUB_RUN_NUMBER * 1000000))
           cargo run --locked --release -p covey-lab -- swarm --seeds "$first..$((first + 1000000))" --jobs "$(nproc)" --time 3600s
@@ -60,7 +60,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/actions/setup
-      # A cache entry cannot change, so each run saves a new one and starts with the latest.
+      # Cache entries are immutable, so each run restores the latest entry and saves a new one.
       - uses: actions/cache@v4
         with:
           path: target/fuzz/corpus

@@ -1,4 +1,5 @@
-# A tag creates a draft release with the archives, wheels, images and the chart. Nothing is sent to PyPI, crates.io or an image registry.
+# Pushing a tag creates a draft release with the archives, wheels, images and Helm chart. Nothing is published to PyPI,
+# crates.io or an image registry.
 name: Release
 
 on:

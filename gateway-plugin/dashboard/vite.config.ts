@@ -1,4 +1,5 @@
-// Build configuration. Relative URLs allow any path of a proxy. Inline content is not allowed by the content security policy.
+// Relative URLs let a reverse proxy serve the dashboard under any path. Nothing is inlined, because the content
+// security policy forbids it.
 import { defineConfig } from 'vite';
 import { runbook } from './tools/runbook.mjs';
 

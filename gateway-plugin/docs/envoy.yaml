@@ -16,12 +16,12 @@ static_resources:
             - name: workers
               domains: ["*"]
               routes:
-              # Other paths administer a worker.
+              # Route only these paths, so that clients cannot reach the workers' admin endpoints.
               - match: { safe_regex: { regex: "/(health|v1/(models|chat|completions|responses|messages|embeddings)(/.*)?)" } }
                 route:
                   cluster: workers
                   timeout: 0s
-                  # Envoy sends the request to the next endpoint of the picker's list.
+                  # A retry goes to the next endpoint in the picker's list.
                   retry_policy: { retry_on: "connect-failure,refused-stream", num_retries: 3 }
           http_filters:
           # To separate tenants, authenticate clients here, before ext_proc. See "Name the tenant" in envoy.md.
@@ -29,7 +29,7 @@ static_resources:
             typed_config:
               "@type": type.googleapis.com/envoy.extensions.filters.http.ext_proc.v3.ExternalProcessor
               grpc_service: { envoy_grpc: { cluster_name: pickers } }
-              # Without a picker, requests go to the workers in turn.
+              # If no picker is reachable, Envoy falls back to round robin.
               failure_mode_allow: true
               # Longer than limits.queue_timeout, or a request that has waited this long would bypass admission control.
               message_timeout: 610s
@@ -47,7 +47,7 @@ static_resources:
   clusters:
   - name: workers
     connect_timeout: 2s
-    # Envoy's defaults are 1,024 requests and 3 retries at the same time.
+    # By default, Envoy allows only 1,024 concurrent requests and 3 concurrent retries.
     circuit_breakers: { thresholds: [{ max_connections: 100000, max_pending_requests: 100000, max_requests: 100000, max_retries: 10000 }] }
     load_balancing_policy:
       policies:
@@ -57,7 +57,7 @@ static_resources:
             "@type": type.googleapis.com/envoy.extensions.load_balancing_policies.override_host.v3.OverrideHost
             override_host_sources:
             - metadata: { key: envoy.lb, path: [{ key: x-gateway-destination-endpoint }] }
-            # Some versions of Envoy have the name selected_endpoint_key.
+            # Some Envoy versions call this field selected_endpoint_key.
             selected_host_key: { key: envoy.lb, path: [{ key: x-gateway-destination-endpoint-served }] }
             fallback_policy:
               policies:
@@ -86,7 +86,7 @@ static_resources:
       envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
         "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
         explicit_http_config: { http2_protocol_options: { connection_keepalive: { interval: 5s, timeout: 2s } } }
-    # The pickers' certificates are new at each start, and not checked.
+    # Pickers generate a new certificate at each start, so Envoy does not verify it.
     transport_socket:
       name: envoy.transport_sockets.tls
       typed_config:

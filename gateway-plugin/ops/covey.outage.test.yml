@@ -1,5 +1,5 @@
-# Tests that a total outage is critical within 30 s, at the resolution of the rules. Each outage begins just after the scrape at 10 s.
-# All other tests are in covey.rules.test.yml, whose evaluation interval is too long for these.
+# Tests that a total outage raises a critical alert within 30 s. Each outage begins just after the scrape at 10 s.
+# These tests need a shorter evaluation interval than the others, which are in covey.rules.test.yml.
 rule_files: [covey.rules.yml]
 evaluation_interval: 5s
 tests:

@@ -1,5 +1,5 @@
-# Tests of the alerts in covey.rules.yml, run by `make check`. The expected alerts are complete: no other alert may fire, and
-# each fires once. A series has one value per minute unless its test states another interval.
+# Tests for the alerts in covey.rules.yml, run by `make check`. Each expected alert must fire exactly once, and no other
+# alert may fire. A series has one value per minute unless its test sets another interval.
 rule_files: [covey.rules.yml]
 evaluation_interval: 1m
 group_eval_order: [covey-recording, covey-scaling, covey-incidents, covey-outside, covey-trends]
@@ -267,7 +267,7 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyNoWorker", severity="critical"}', value: 1}, {labels: '{alertname="CoveyWorkerDown", severity="warning"}', value: 1}]}
 
-  # The other kinds of incidents. Two gateways report each, and its alert waits.
+  # The remaining incident kinds. Two gateways report each incident, and its alert fires after a delay.
   - name: requests_failing
     interval: 1m
     input_series:
@@ -503,7 +503,7 @@ tests:
       - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyDiverged", severity="critical"}', value: 1}]}
       - {expr: *firing, eval_time: 20m, exp_samples: []}
 
-  # Problems that are no incidents.
+  # Problems that gateways do not report as incidents.
   - name: two meshes that have never met
     interval: 1m
     input_series:
@@ -647,7 +647,7 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 3m, exp_samples: [{labels: '{alertname="CoveyFeedConflict", severity="warning"}', value: 1}]}
 
-  # The query of an autoscaler.
+  # Autoscaler queries.
   - name: gateways do not add up, and other models and meshes do not count
     interval: 1m
     input_series:

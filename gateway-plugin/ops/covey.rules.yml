@@ -71,7 +71,7 @@ groups:
       # The incidents that any gateway reports. Recording them in this group gives the alerts the current evaluation's value.
       - record: covey:incidents:max
         expr: max by (job, kind) (covey_incident_active) > 0
-      # Incidents that separate replicas. They explain lag, repair traffic and wrong predictions.
+      # Incidents that keep replicas from converging. They explain lag, repair traffic and wrong predictions.
       - record: covey:mesh_incidents:max
         expr: max by (job) (covey:incidents:max{kind=~"partition|refused|mesh_thread_stalled|gateway_silent|pair_cut|mesh_full|no_seed|wrong_clock|settings_differ"})
       # When a model loses all its workers, gateways stop listing them individually. Any workers still listed serve another model.
@@ -324,7 +324,7 @@ groups:
           where: *where
           since: *since
       - alert: CoveySettingsDiffer
-        # A new value needs some time to reach all gateways.
+        # A changed value takes some time to reach all gateways.
         expr: >-
           covey:incidents:max{kind="settings_differ"}
           unless on (job) covey:incidents:max{kind="discovery_failed"}

@@ -10,7 +10,7 @@ out=${CARGO_TARGET_DIR:-$PWD/target}/fuzz
 # Sanitizers need a nightly compiler, and the project has no unsafe code. `--cfg fuzzing` would change the behaviour of dependencies.
 options=(--fuzz-dir sim/fuzz --target-dir "$out" --dev --sanitizer none --no-cfg-fuzzing)
 
-# Prints the sources of a target's decoder.
+# Prints the source paths of the decoder that a target fuzzes.
 sources() {
   case $1 in
     edit) echo gateway-plugin/gateway/src/proxy/rules.rs ;;
@@ -25,7 +25,7 @@ sources() {
   esac
 }
 
-# Prints the dictionary of a target: the string literals of its decoder, and values at the limits of JSON and of numbers.
+# Prints a target's fuzzing dictionary: the string literals in its decoder, plus JSON and numeric edge cases.
 dictionary() {
   grep -rhoE '"[A-Za-z_/:][A-Za-z0-9_/:.-]{1,50}"' $(sources "$1") | sort -u
   printf '"%s"\n' null true false '[]' '{}' -1 1e999 NaN 4294967296 18446744073709551615 '\\u0000' '\\ud83d' '\\\"' '\xfe\xfd\xfc'
@@ -47,4 +47,7 @@ for target in ${*:-$(cargo fuzz list --fuzz-dir sim/fuzz)}; do
     failed+=("$target")
   fi
 done
-[ ${#failed[@]} = 0 ] || { echo "FAILED: ${failed[*]}" >&2; exit 1; }
+[ ${#failed[@]} = 0 ] || {
+  echo "FAILED: ${failed[*]}" >&2
+  exit 1
+}

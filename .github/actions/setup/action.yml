@@ -3,7 +3,7 @@ description: Installs the toolchains. The targets of the Makefile install their 
 runs:
   using: composite
   steps:
-    # The minimum version of the workspace, because lints and instruction counts depend on the compiler.
+    # Pin the minimum supported Rust version, because lints and instruction counts depend on the compiler.
     - shell: bash
       run: |
         version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml).0

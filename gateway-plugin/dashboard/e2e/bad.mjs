@@ -1,4 +1,4 @@
-// Tests of the page in a real Chromium with invalid recordings and snapshots, extreme numbers, clocks that are set back, and errors of the page.
+// Browser tests with invalid recordings and snapshots, extreme numbers, clocks that jump back, and dashboard errors.
 import assert from 'node:assert/strict';
 import { after, before, test } from 'node:test';
 

@@ -1,6 +1,6 @@
 // Measures the CPU time of each page with a large generated fleet.
 //
-// It controls Chromium directly. Playwright inspects the network, which makes the page copy each snapshot to the debugger.
+// This test drives Chromium directly, because Playwright's network inspection copies every snapshot to the debugger.
 import assert from 'node:assert/strict';
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
@@ -13,7 +13,7 @@ import { setTimeout as pause } from 'node:timers/promises';
 import { serve } from '../tools/fake.mjs';
 import { ARGS, CHROMIUM, PAGES } from './browser.mjs';
 
-/** Snapshots that fill the displayed period. */
+/** The number of snapshots needed to fill the displayed time range. */
 const PAST = 180;
 
 test(
@@ -41,7 +41,7 @@ test(
       await pause(15_000);
       const two = await metrics();
       assert.ok((await drawn()) >= first + 10, 'the page keeps drawing');
-      // The time of the process includes the threads of the garbage collector and of rasterization.
+      // Process CPU time includes the garbage collection and rasterization threads.
       shares.push((100 * (two.ProcessTime - one.ProcessTime)) / (two.Timestamp - one.Timestamp));
       console.log(`    ${name}: ${shares.at(-1).toFixed(1)} % of a core`);
     }
@@ -49,7 +49,7 @@ test(
   },
 );
 
-/** Starts Chromium for one test. Returns a function that sends one command of the DevTools protocol at a time. */
+/** Starts Chromium for one test. Returns a function that sends one DevTools command at a time. */
 function launch(context) {
   const profile = mkdtempSync(join(tmpdir(), 'covey-cpu-'));
   const args = [

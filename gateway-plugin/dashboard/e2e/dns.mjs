@@ -1,10 +1,10 @@
-// A DNS server that answers every question for an IPv4 address with 127.0.0.1, or fails (RFC 1035, section 4.1).
+// A DNS server that answers every A query with 127.0.0.1, or fails (RFC 1035, section 4.1).
 import { createSocket } from 'node:dgram';
 
 const HEADER_BYTES = 12;
 const TYPE_A = 1;
 const SERVER_FAILURE = 2;
-/** Pointer to the name of the question, type A, class IN, valid for 1 s, four bytes of address. */
+/** The answer record: a pointer to the queried name, type A, class IN, a TTL of 1 s, and the four address bytes. */
 const ANSWER = Buffer.from([0xc0, HEADER_BYTES, 0, TYPE_A, 0, 1, 0, 0, 0, 1, 0, 4, 127, 0, 0, 1]);
 
 export class Dns {

@@ -1,7 +1,8 @@
-// Ten faults of a fleet with five gateways, how they are healed, and what the page of gw-1 must show.
+// Ten faults for a five-gateway fleet. Each defines how it is healed, and what the dashboard on gw-1 must show.
 //
-// `fleet` has options of `Fleet.start`, `prepare` changes the fleet before its processes start. `incidents` are the expected kinds in their order,
-// each with a pattern for its place; no others are allowed. `serving` and `verdict` are the verdicts that change.
+// - `fleet` holds options for `Fleet.start`, and `prepare` modifies the fleet before its processes start.
+// - `incidents` lists the expected kinds in order, each with a pattern for its location. No others may appear.
+// - `serving` and `verdict` are the expected verdicts, if the fault changes them.
 import { randomBytes } from 'node:crypto';
 import { existsSync, readFileSync, readdirSync } from 'node:fs';
 
@@ -63,7 +64,7 @@ export const FAULTS = [
   },
   {
     name: 'wrong-secret',
-    // A refused gateway cannot prove its name, so the others may know only its address.
+    // A rejected gateway cannot authenticate its name, so the others may know only its address.
     incidents: { refused: /gw-5|127\.0\.0\.1:\d+/ },
     what: /secret/,
     verdict: 'degraded',

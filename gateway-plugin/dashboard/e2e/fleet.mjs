@@ -65,7 +65,7 @@ export class Process {
     throw new Error(`${this.name} did not print "${text}"; its output:\n${this.said}`);
   }
 
-  /** Sends a signal, and waits for the end of the process. */
+  /** Sends a signal, and waits for the process to exit. */
   kill(signal = 'SIGKILL') {
     return new Promise((resolve) => {
       if (this.child.exitCode !== null || this.child.signalCode !== null) resolve();
@@ -85,15 +85,18 @@ export class Fleet {
   workers = [];
   answered = 0;
   failed = 0;
-  /** Lines in the configuration of all gateways. */
+  /** Configuration lines that all gateways share. */
   settings = [];
 
-  /** `events`: workers publish KV events. `keys` are names of API keys. `prepare` can change the fleet before its processes start. */
+  /**
+   * Starts a fleet. If `events` is set, the workers publish KV events. `keys` lists API key names. `prepare` can modify
+   * the fleet before its processes start.
+   */
   static async start({ gateways = 3, workers = 3, keys = [], prepare, ...engine } = {}) {
     const fleet = new Fleet();
     fleet.#engine = engine;
     try {
-      // Ports are selected together, so that they differ.
+      // Allocate all ports at once, so that they are distinct.
       const ports = await freePorts(3 * gateways + 3 * workers);
       for (let at = 0; at < workers; at += 1) await fleet.addWorker(ports.splice(0, 3));
       await fleet.#addGateways(gateways, ports);
@@ -121,7 +124,7 @@ export class Fleet {
   async addWorker(ports) {
     const [port, eventsPort, replayPort] = ports ?? (await freePorts(3));
     const { cache_tokens = 2500, decode_step_ms = 8, slots = 256, events = false } = this.#engine;
-    // Without replays, the first events are lost, and no self-check can fail with an incomplete feed.
+    // Without replay, the first events would be lost, and the self-check never fails on an incomplete feed.
     const [name, endpoint, replay] = [
       `w${this.workers.length}`,
       `tcp://127.0.0.1:${eventsPort}`,
@@ -186,7 +189,10 @@ export class Fleet {
     this.secret = this.file('secret', randomBytes(32).toString('base64'));
     this.switch = await Switch.start(ports.slice(2 * count));
     for (let at = 0; at < count; at += 1) {
-      const [name, listen, admin, mesh] = [`gw-${at + 1}`, ports[at], ports[count + at], ports[2 * count + at]];
+      const name = `gw-${at + 1}`;
+      const listen = ports[at];
+      const admin = ports[count + at];
+      const mesh = ports[2 * count + at];
       const seeds = this.switch.faces
         .filter((_, other) => other !== at)
         .map((port) => `127.0.0.1:${port}`)
@@ -253,14 +259,17 @@ export class Fleet {
     throw new Error(`${gateway.name} is not ready; its output:\n${gateway.process.said}`);
   }
 
-  /** Replaces a gateway as a rollout does: it gets no requests until its successor is ready. `changes` can have `secret` and `settings`. */
+  /**
+   * Replaces a gateway as a rolling update does: it receives no requests until the new process is ready. `changes` can
+   * override `secret` and `settings`.
+   */
   async restart(gateway, changes = {}) {
     gateway.isReady = false;
     await gateway.process.kill('SIGTERM');
     await this.startGateway(Object.assign(gateway, changes));
   }
 
-  /** Applies the present workers and these settings to all gateways. */
+  /** Applies the current worker list and these settings to all gateways. */
   async reload(settings = this.settings) {
     this.settings = settings;
     await Promise.all(
@@ -273,8 +282,9 @@ export class Fleet {
   }
 
   /**
-   * Sends conversations to alternating gateways until the fleet stops. `client` can change while they run. It can have the name of a `key`,
-   * a `timeout_ms`, the `document_bytes` that only one conversation has, and `hasTimestamp`, which starts each prompt with the time.
+   * Sends conversations to alternating gateways until the fleet stops. The `client` options can change meanwhile:
+   * `key` names an API key, `timeout_ms` limits each request, `document_bytes` sizes each conversation's unique
+   * document, and `hasTimestamp` starts each prompt with the current time.
    */
   talk(conversations = 4, think_ms = 250, client = {}) {
     for (let at = 0; at < conversations; at += 1)

@@ -1,7 +1,8 @@
-// Tests of the first screen with five real gateways under light load: each fault is named in time, and normal changes are no incident.
+// Tests the overview with five real gateways under light load. It must report each fault in time, and must not report
+// routine changes as incidents. Each case has its own fleet, so a failure does not affect the others.
 //
-// `CASES=partition,outage` selects cases by name. `SHOTS=DIR` saves the first screen of each fault as 1.png … 10.png, so that the name
-// does not reveal the cause. Each case has its own fleet, so a failure does not affect the others.
+// `CASES=partition,outage` selects cases by name. `SHOTS=DIR` saves a screenshot of each fault as 1.png to 10.png, so
+// that the file name does not reveal the cause.
 import assert from 'node:assert/strict';
 import { after, before, test } from 'node:test';
 
@@ -11,11 +12,11 @@ import { Fleet, pause } from './fleet.mjs';
 
 const NAMED_MS = 10_000;
 const SETTLED_MS = 30_000;
-/** Largest error of the start of an incident. A problem is noticed only after a timeout or a check. */
+/** Tolerance for an incident's start time. Gateways notice a problem only after a timeout or a check. */
 const SINCE_ERROR_MS = 6000;
-/** Time after healing in which a verdict could still change again. */
+/** How long to watch for a flapping verdict after the fault has healed. */
 const AFTERWARDS_MS = 2000;
-/** Longer than the delay of the incidents that a change of the fleet could cause. */
+/** Long enough for any incident that a fleet change might cause to appear. */
 const QUIET_MS = 7000;
 const SCREEN = { width: 1280, height: 800 };
 const ROLLOUT = 'rollout';
@@ -67,12 +68,12 @@ async function check(fault, number, fleet, page) {
   await recordVerdicts(page);
   const injected_ms = Date.now();
   await fault.inject(fleet);
-  // A wrong setting is in effect from the start of its gateway.
+  // A misconfiguration takes effect when its gateway starts.
   const start_ms = Math.max(injected_ms, ...fleet.gateways.map(({ started_ms }) => started_ms));
   const start = performance.now() - (Date.now() - start_ms);
   const seconds = (from) => `${((performance.now() - from) / 1000).toFixed(1)} s`;
   let took_ms;
-  // Waits longer than allowed, so that a late incident is reported with its time.
+  // Wait beyond the deadline, so that a failure can say how late the incident was.
   const named = await until(page, 'the incident', start + 2 * NAMED_MS, (shown) => isNamed(fault, shown)).finally(
     async () => {
       took_ms = performance.now() - start;
@@ -169,7 +170,7 @@ async function rollout(fleet) {
   );
 }
 
-/** Collects the incidents of all snapshots of a gateway until its process ends. Returns the number of the snapshots. */
+/** Collects the incidents from a gateway's snapshots until it exits. Returns the number of snapshots. */
 async function watch(gateway, seen) {
   let [text, count] = ['', 0];
   try {
@@ -205,7 +206,7 @@ function hasIncidents(fault, { incidents }) {
   );
 }
 
-/** Records each word of the two verdicts in `globalThis.verdicts` of the page. */
+/** Records every value that the two verdicts take in the page's `globalThis.verdicts`. */
 const recordVerdicts = (page) =>
   page.evaluate(() => {
     globalThis.verdicts = {};

@@ -1,4 +1,4 @@
-// Tests of the page with three real gateways: data in all panels, a partition, a killed gateway.
+// Tests the dashboard with three real gateways: all panels show data, and a partition and a crash become visible.
 //
 // `SHOTS=DIR` also saves screenshots.
 import assert from 'node:assert/strict';
@@ -10,7 +10,10 @@ import { Fleet, pause } from './fleet.mjs';
 
 const PANELS = ['matrix', 'ribbon', 'propagation', 'cuts', 'traffic', 'gateways', 'routing', 'events'];
 const SEEN_MS = 2000;
-/** Verdicts have hysteresis: the other gateways must confirm the loss, and it must last for 2 s. The limit is that of all incidents. */
+/**
+ * The same deadline as for any incident. Verdicts have hysteresis: the other gateways must confirm the loss, and it
+ * must last for 2 s.
+ */
 const VERDICT_MS = 10_000;
 const HEALED_MS = 15_000;
 const shots = process.env.SHOTS;

@@ -1,4 +1,4 @@
-// Tests of the first screen in a real Chromium with generated snapshots: its content, narrow screens, and explanations.
+// Browser tests for the overview, using generated snapshots: its content, narrow screens and explanations.
 import assert from 'node:assert/strict';
 import { after, before, test } from 'node:test';
 
@@ -16,7 +16,7 @@ after(async () => {
   await browser?.close();
 });
 
-/** Runs a test with a recording at its 30th second, in which the mesh is partitioned, or at `hash`. */
+/** Runs a test on a recording, opened at `hash`. The default is second 30, when the mesh is partitioned. */
 async function on(options, { hash = '#t=30', ...how }, body) {
   const fake = await serve({ playback: true, ...options });
   const { page, wrong, close } = await open(browser, fake.url + hash, how);
@@ -141,7 +141,7 @@ test('nothing overlaps or scrolls sideways at 390 px, in light and dark, with 5 
         await page.waitForSelector('#verdict[data-word="partitioned"]');
         assert.equal(await onScreen(page, '.card, .incident:first-child'), 3);
         await details(page);
-        // All panels are drawn only if they are in the window.
+        // Panels are drawn only while they are in the viewport.
         await page.setViewportSize({ ...PHONE, height: 8000 });
         await page.waitForSelector('#traffic[data-state="ok"]');
         for (const name of PAGES) {

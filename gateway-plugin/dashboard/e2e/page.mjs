@@ -1,5 +1,5 @@
-// Tests of the page in a real Chromium with generated snapshots: many gateways, interrupted streams, keys, narrow screens, files, the content
-// security policy.
+// Browser tests with generated snapshots: large meshes, interrupted streams, keyboard controls, narrow screens, files
+// and the content security policy.
 import assert from 'node:assert/strict';
 import { after, before, test } from 'node:test';
 

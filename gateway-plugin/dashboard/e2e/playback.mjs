@@ -1,4 +1,4 @@
-// Tests of the page with a recording of `covey-sim run --watch`.
+// Tests the dashboard with a recording from `covey-sim run --watch`.
 import assert from 'node:assert/strict';
 import { after, before, test } from 'node:test';
 

@@ -1,7 +1,8 @@
-// Tests of the overview with real gateways whose clients are served badly: each cause is named within a minute, with the default SLO.
+// Tests the overview with real gateways whose service is degraded. With the default SLO, the dashboard must identify
+// each cause within a minute.
 //
-// `CASES=overload,healthy` selects cases by name. `SHOTS=DIR` saves the first screen and the snapshot of each case as serving-1.png,
-// serving-1.json and so on, so that the name does not reveal the cause.
+// `CASES=overload,healthy` selects cases by name. `SHOTS=DIR` saves each case's screenshot and snapshot as
+// serving-1.png, serving-1.json and so on, so that the file name does not reveal the cause.
 import assert from 'node:assert/strict';
 import { writeFileSync } from 'node:fs';
 import { after, before, test } from 'node:test';
@@ -10,11 +11,11 @@ import { launch, open, until, visit } from './browser.mjs';
 import { Fleet } from './fleet.mjs';
 
 const NAMED_MS = 60_000;
-/** Time for which the page must keep naming the causes. */
+/** How long the dashboard must keep showing the causes. */
 const STAYS_MS = 5000;
 const SCREEN = { width: 1280, height: 800 };
 const KEYS = ['team-a', 'team-b', 'team-c'];
-/** The engines are slow, so that 10 requests per second fill them. The healthy load is 40 % of that. */
+/** The engines are slow, so that 10 requests per second saturate them. The healthy load is 40 % of that. */
 const FLEET = { gateways: 3, workers: 4, keys: KEYS, cache_tokens: 200_000, decode_step_ms: 40, slots: 6 };
 
 const SLOW_WORKER = {
@@ -33,7 +34,7 @@ const FLOOD = {
   inject: (fleet, clients) => fleet.talk(160, 500, clients[2]),
 };
 
-/** `incidents` must be shown, with `text` in their title or place. Of other kinds, only the `tolerated` consequences may be shown. */
+/** The `incidents` must appear, with `text` in their title or location. Only `tolerated` kinds may accompany them. */
 const CASES = {
   overload: {
     // The caches have room, so the title must not blame them.
@@ -124,7 +125,7 @@ async function save(name, fleet, page) {
   writeFileSync(`${path}.json`, await (await fetch(`${fleet.gateways[0].admin}api/snapshot`)).text());
 }
 
-/** Checks that the tables have the results of all workers and keys, and that a request of another gateway is explained. */
+/** Checks that the tables cover all workers and tenants, and that another gateway's request can be explained. */
 async function checkTables(page) {
   for (const [name, rows] of [
     ['workers', FLEET.workers],

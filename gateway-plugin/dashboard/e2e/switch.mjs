@@ -1,5 +1,5 @@
-// A switch in user space for the datagrams of the mesh. Gateways advertise a port of the switch, which forwards datagrams to their real
-// ports. Links can be interrupted in one or both directions.
+// A user-space UDP switch for mesh traffic. Each gateway advertises a port on the switch, which forwards datagrams to
+// the gateway's real port. Tests can cut a link in one or both directions.
 import { createSocket } from 'node:dgram';
 
 export class Switch {
@@ -29,14 +29,14 @@ export class Switch {
     this.#sockets[from].send(bytes, this.#homes[to], '127.0.0.1', () => {});
   }
 
-  /** Interrupts all links between these gateways and the others. */
+  /** Cuts all links between these gateways and the others. */
   isolate(...gateways) {
     for (const other of this.#homes.keys()) {
       if (!gateways.includes(other)) gateways.forEach((gateway) => this.cut(gateway, other));
     }
   }
 
-  /** Interrupts the link of one pair. */
+  /** Cuts the link between two gateways. */
   cut(one, other) {
     this.#cut.add(`${one} ${other}`).add(`${other} ${one}`);
   }

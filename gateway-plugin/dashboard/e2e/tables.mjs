@@ -1,4 +1,4 @@
-// Tests of the URLs, and of the pages of workers, tenants and requests, in a real Chromium with generated snapshots.
+// Browser tests for URL routing and the worker, tenant and request pages, using generated snapshots.
 import assert from 'node:assert/strict';
 import { after, before, test } from 'node:test';
 

@@ -1,8 +1,8 @@
-// Generates the parts of a snapshot about serving: its verdict, incidents, results, models and tenants. Also generates single requests.
+// Generates a snapshot's serving data (verdict, incidents, results, models and tenants), and individual requests.
 
 const NAMES = ['qwen3-32b', 'meta-llama/Llama-3.3-70B-Instruct', 'gpt-oss-120b'];
 const MULTIPLES = [0.25, 0.5, 1, 2, 4];
-/** Hit ratios of a pool that is limited by its caches, and of one that is not. */
+/** Hit rate curves for a pool that is limited by its cache size, and for one that is not. */
 const CURVES = [
   [0.41, 0.6, 0.76, 0.87, 0.9],
   [0.7, 0.86, 0.91, 0.91, 0.92],
@@ -22,7 +22,7 @@ const REJECTED = {
 };
 const SEPARATE = 'No requests fail. A conversation that moves between these gateways may miss the cache.';
 
-/** Returns these parts for the present state of a `FakeMesh`. */
+/** Returns the serving data for the current state of a `FakeMesh`. */
 export function answers(mesh) {
   const { models, tenants, outage } = mesh.story;
   const serving = outage

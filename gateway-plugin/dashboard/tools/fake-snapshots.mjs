@@ -1,5 +1,6 @@
-// Generates snapshots without a gateway, for development and tests: a partition from 20 to 40 s, a restart at 55 s, cuts from 12 s on, and a
-// different replica at 70 s. With `outage`, all workers of a model are down and further incidents last.
+// Generates snapshots without a gateway, for development and tests. Capacity cuts begin at 12 s, the mesh is
+// partitioned from 20 to 40 s, a gateway restarts at 55 s, and a replica diverges at 70 s. With `outage`, all workers
+// of one model are down, and additional incidents stay open.
 import { answers, results } from './fake-answers.mjs';
 
 /** Seeded random numbers. */

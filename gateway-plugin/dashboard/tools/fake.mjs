@@ -1,5 +1,5 @@
-// Serves generated snapshots like a gateway, or with `--playback` like `covey-sim play`. Options: `--gateways N`, `--workers N`, `--port N`,
-// `--seed N`, `--models N`, `--tenants N`, `--shadow`, `--outage`.
+// Serves generated snapshots like a gateway, or with `--playback` like `covey-sim play`.
+// Options: --gateways N, --workers N, --port N, --seed N, --models N, --tenants N, --shadow, --outage.
 import { readFileSync, existsSync } from 'node:fs';
 import { createServer } from 'node:http';
 import { extname, join, normalize } from 'node:path';

@@ -1,4 +1,5 @@
-// Takes a screenshot of a page: `node tools/shot.mjs URL OUT.png [--width N] [--height N] [--dark] [--full] [--scale N] [--wait MS]`.
+// Takes a screenshot of a page.
+// Usage: `node tools/shot.mjs URL OUT.png [--width N] [--height N] [--dark] [--full] [--scale N] [--wait MS]`.
 import { parseArgs } from 'node:util';
 
 import { launch, open } from '../e2e/browser.mjs';

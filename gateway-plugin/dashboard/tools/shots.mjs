@@ -1,5 +1,5 @@
-// Takes the screenshots for the README and the documentation from five real gateways and a recording. Takes two minutes.
-// `node tools/shots.mjs [DIR]`. Needs the binaries (see e2e/fleet.mjs), built after `make dashboard`.
+// Takes the documentation's screenshots from five real gateways and a recording, in about two minutes.
+// Usage: `node tools/shots.mjs [DIR]`. Run `make dashboard` first, and then build the binaries (see e2e/fleet.mjs).
 import { mkdirSync } from 'node:fs';
 
 import { launch, open } from '../e2e/browser.mjs';

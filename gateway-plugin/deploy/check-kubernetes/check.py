@@ -24,7 +24,7 @@ SERVICE = "covey.default"
 
 
 class Guide:
-    """The blocks of the page. A YAML block is a file, whose name is in its first line."""
+    """Runs the guide's shell blocks in order. Each YAML block is saved to the file that its first line names."""
 
     def __init__(self):
         self.folder = WORK / "guide"
@@ -49,7 +49,7 @@ def get(what):
 
 
 def pods(release="covey", namespace="default"):
-    """Returns the addresses of the release's pods by name, when no old pod is left and three are ready."""
+    """Waits until the release has exactly three pods, all ready. Returns their IP addresses by pod name."""
     listed = []
 
     def is_ready(pod):
@@ -68,7 +68,7 @@ def pods(release="covey", namespace="default"):
 
 
 def converged(release="covey", namespace="default"):
-    """Returns the pods, when `covey status` in each one reports a converged mesh, and each one lists all workers."""
+    """Waits until every pod reports a converged mesh, checks that each lists all workers, and returns the pods."""
     found = pods(release, namespace)
     for name in found:
 
@@ -96,10 +96,10 @@ def secret():
 
 
 def cached(address):
-    """Returns new prompts, each of which one worker has cached."""
+    """Sends new prompts, so that each is cached on one worker, and returns them."""
     prompts = [prompt() for _ in range(PROMPTS)]
     served = {complete(address, text).worker for text in prompts}
-    # Otherwise, a gateway without the coverage would find them, too.
+    # If one worker had all the prompts, even a gateway that had lost its coverage could hit the cache.
     expect(len(served) > 1, "new prompts go to several workers", served, quiet=True)
     return prompts
 
@@ -134,7 +134,7 @@ def start_workers():
                 "template": {"metadata": {"labels": labels}, "spec": {"containers": [container]}},
             },
         },
-        # The chart is not told the port of the pods.
+        # The Service port differs from the pod port, which the gateways must discover by themselves.
         {
             "apiVersion": "v1",
             "kind": "Service",
@@ -149,9 +149,11 @@ def check_install(guide):
     guide.run("helm install covey")
     first, second, _ = converged().values()
     expect("my-model" in guide.run("/v1/models"), "the Service lists the model")
+
     prompts = cached(first)
     converged()
     expect_hits(second, prompts, "at another pod")
+
     for verb in ["get secrets", "list pods", "create endpointslices", "list endpointslices -n kube-system"]:
         answer = attempt(f"kubectl auth can-i {verb} --as system:serviceaccount:default:covey").stdout.strip()
         expect(answer == "no", f"the service account cannot {verb}", answer)
@@ -164,21 +166,28 @@ def check_commands(guide):
     until("all pods know the drain", lambda: all(len(drained(pod)) == 1 for pod in found))
     guide.run("workers add")
     until("no worker is drained", lambda: not any(drained(pod) for pod in found))
+
     name, address = next(iter(found.items()))
     body = json.dumps({"worker": workers(name)[0]["id"]})
+
     status = run(f"curl -s -o /dev/null -w '%{{http_code}}' --json '{body}' http://{address}:9080/workers/drain")
     expect(status == "401", "a drain works in a pod without flags, and gets 401 from outside", status)
 
 
 def check_upgrade(guide):
-    before, old, prompts = secret(), pods(), cached(SERVICE)
+    before = secret()
+    old = pods()
+    prompts = cached(SERVICE)
+
     with Load(SERVICE) as load:
         guide.run("--values values.yaml")
         new = converged()
     expect(not old.keys() & new.keys(), "the upgrade has replaced all pods")
+
     load.report("the upgrade")
     expect(secret() == before, "the upgrade has kept the secret, the hash key and the token")
     expect_hits(SERVICE, prompts, "after the upgrade")
+
     status = run(f"curl -s -o /dev/null -w '%{{http_code}}' http://{SERVICE}:8080/v1/models")
     expect(status == "401", "a client without the API key gets 401", status)
 
@@ -197,11 +206,15 @@ def check_invalid_setting():
 def check_rotation(guide):
     early = attempt(f"helm upgrade covey {CHART} --reuse-values --set secret.rotation=present")
     expect("secret.rotation=accept first" in early.stderr, "a rotation cannot skip its first step", early.stderr)
-    before, prompts = secret(), cached(SERVICE)
+    before = secret()
+    prompts = cached(SERVICE)
+
     with Load(SERVICE) as load:
         guide.run("secret.rotation")
         converged()
+
     load.report("the rotation")
+
     after = secret()
     changed = [name for name in before | after if before.get(name) != after.get(name)]
     expect(changed == ["mesh.secret"], "the rotation has changed only mesh.secret", changed)
@@ -214,6 +227,7 @@ def check_pickers(guide):
     first, second, _ = converged("covey-picker").values()
     addresses = {f"{pod['status']['podIP']}:8000" for pod in get("pods -l app=vllm")["items"]}
     expect(pick("covey-picker.default", prompt()) in addresses, "the pickers' Service names a pod of the pool")
+
     picked = {text: pick(first, text) for text in (prompt() for _ in range(PROMPTS))}
     converged("covey-picker")
     same = sum(pick(second, text) == worker for text, worker in picked.items())
@@ -221,7 +235,8 @@ def check_pickers(guide):
         same == PROMPTS and len(set(picked.values())) > 1,
         f"another picker names the same worker for {same} of {PROMPTS} follow-ups",
     )
-    # The node has room for two releases.
+
+    # Free the pickers' resources, because the node has room for only two releases.
     run("kubectl scale deployment/covey-picker --replicas 0")
 
 
@@ -247,14 +262,17 @@ def check_persistence(guide):
                 },
             }
         )
+
     guide.run("create namespace")
     guide.run("helm template")
     converged(namespace="gateways")
+
     worker = workers("covey-0", "gateways")[0]["id"]
     run(f"kubectl -n gateways exec covey-0 -- covey workers drain {worker}")
     until("all pods know the drain", lambda: all(drained(f"covey-{number}", "gateways") for number in range(3)))
     prompts = cached("covey.gateways")
-    # A StatefulSet would replace the first pod while the last one still runs.
+
+    # Scale to zero instead of deleting the pods. Otherwise, a new pod could copy its state from a terminating one.
     run("kubectl -n gateways scale statefulset/covey --replicas 0")
     until("all pods have stopped", lambda: not get("pods -n gateways")["items"])
     run("kubectl -n gateways scale statefulset/covey --replicas 3")
@@ -265,11 +283,10 @@ def check_persistence(guide):
 
 def check_own_secret():
     """Rotates the user's Secret as the guide describes, and then replaces the pods of the StatefulSet."""
-    before, prompts = pods(namespace="gateways"), cached("covey.gateways")
-    old, new = (
-        get("secret mesh -n gateways")["data"]["mesh.secret"],
-        base64.b64encode(secrets.token_hex(32).encode()).decode(),
-    )
+    before = pods(namespace="gateways")
+    prompts = cached("covey.gateways")
+    old = get("secret mesh -n gateways")["data"]["mesh.secret"]
+    new = base64.b64encode(secrets.token_hex(32).encode()).decode()
     steps = [
         {"mesh.next.secret": new},
         {"mesh.secret": new, "mesh.next.secret": None, "mesh.previous.secret": old},
@@ -279,10 +296,11 @@ def check_own_secret():
         Path("/var/lib/kubelet/pods", pod["metadata"]["uid"], "volumes/kubernetes.io~projected/secrets")
         for pod in get("pods -n gateways")["items"]
     ]
+
     with Load("covey.gateways") as load:
         for number, step in enumerate(steps):
             run(f"kubectl -n gateways patch secret mesh --patch '{json.dumps({'data': step})}'")
-            # A change of a pod makes the kubelet update its volumes earlier.
+            # Annotating a pod makes the kubelet refresh its Secret volumes sooner.
             run(f"kubectl -n gateways annotate pods --all --overwrite step={number}")
             until(
                 "the files have changed",
@@ -291,26 +309,29 @@ def check_own_secret():
                 ),
             )
             expect(converged(namespace="gateways") == before, "the pods have not been replaced", quiet=True)
-        # A new pod has only the new secret, so it joins only if the others have read that.
+
+        # A new pod has only the new secret, so it joins only if the others have reloaded it.
         run("kubectl -n gateways delete pod covey-0")
         converged(namespace="gateways")
-        run(
-            "kubectl -n gateways rollout restart statefulset/covey && kubectl -n gateways rollout status statefulset/covey"
-        )
+        run("kubectl -n gateways rollout restart statefulset/covey")
+        run("kubectl -n gateways rollout status statefulset/covey")
         converged(namespace="gateways")
+
     load.report("a rotation of the user's Secret and a restart of the StatefulSet")
     expect_hits("covey.gateways", prompts, "afterwards")
     run("kubectl -n gateways delete statefulset/covey --wait=false")
 
 
 def check_secret_files():
-    """Runs the values that mount other Secrets, which the guide only lists."""
-    key, certificate = WORK / "tls.key", WORK / "tls.crt"
+    """Tests tlsSecret and workers.apiKeySecret, for which the guide has no runnable example."""
+    key = WORK / "tls.key"
+    certificate = WORK / "tls.crt"
     run(f"""set -e
         openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=tls-covey.default -keyout {key} -out {certificate}
         kubectl create secret tls certificate --key {key} --cert {certificate}
         kubectl create secret generic worker --from-literal key={secrets.token_hex(16)}
-        helm install tls {CHART} --wait --set replicas=1,workers.service=vllm,admissionControl=true,tlsSecret=certificate,workers.apiKeySecret=worker,service.port=443""")
+        helm install tls {CHART} --wait --set replicas=1,workers.service=vllm,admissionControl=true \\
+            --set tlsSecret=certificate,workers.apiKeySecret=worker,service.port=443""")
     until(
         "it serves TLS",
         lambda: "my-model" in attempt(f"curl --cacert {certificate} https://tls-covey.default/v1/models").stdout,
@@ -327,11 +348,13 @@ def check_monitoring(guide):
         r"^\s*- (?:alert|record):", Path("gateway-plugin/ops/covey.rules.yml").read_text(), re.MULTILINE
     )
     expect(len(rules) == len(source) > 0, f"the PrometheusRule has all {len(source)} rules", len(rules))
+
     dashboard = json.loads(get("configmap covey-grafana")["data"]["covey.json"])
     expect(
         dashboard == json.loads(Path("gateway-plugin/ops/covey.grafana.json").read_text()),
         "the ConfigMap has the dashboard",
     )
+
     monitor = get("podmonitor covey")["spec"]
     selector = ",".join(f"{label}={value}" for label, value in monitor["selector"]["matchLabels"].items())
     targets = [

@@ -13,7 +13,7 @@ from rig.expectations import CheckFailure
 
 Answer = namedtuple("Answer", "worker cached_tokens")
 KEY = WORK / "guide/team-a.key"
-# With the workers' 12 ms for a token, a stream lasts longer than the time for which a stopping pod accepts connections.
+# At 12 ms per token, a stream outlasts the shutdown delay during which a terminating pod still accepts connections.
 STREAM_TOKENS = 1500
 
 
@@ -26,6 +26,7 @@ def post(address, **fields):
     headers = {"content-type": "application/json"}
     if KEY.exists():
         headers["authorization"] = f"Bearer {KEY.read_text().strip()}"
+
     connection = http.client.HTTPConnection(address, 8080, timeout=60)
     try:
         connection.request("POST", "/v1/completions", json.dumps({"model": "my-model", **fields}), headers)
@@ -35,6 +36,7 @@ def post(address, **fields):
         raise CheckFailure(f"a request to {address} has failed: {error!r}") from error
     finally:
         connection.close()
+
     if response.status != 200:
         raise CheckFailure(f"{address} has answered {response.status}: {body}")
     return body
@@ -63,7 +65,7 @@ class Load:
         ]
 
     def repeat(self, kind, send, delay_seconds):
-        # Streams that start together would also end together.
+        # Stagger the clients, so that some streams are always in flight.
         self.stopped.wait(delay_seconds)
         while not self.stopped.wait(0.05):
             try:
@@ -88,15 +90,15 @@ class Load:
 
 
 def field(number, content):
-    """Encodes a field of Protocol Buffers with up to 16,383 bytes."""
+    """Encodes a length-delimited protobuf field of up to 16,383 bytes."""
     length = len(content)
     return bytes([number << 3 | 2, *([length] if length < 128 else [length & 127 | 128, length >> 7])]) + content
 
 
 def pick(address, text):
-    """Sends a picker the messages of Envoy for one request and its response. Returns the first worker that it names.
+    """Sends a picker Envoy's ext_proc messages for one request and response. Returns the first worker that it picks.
 
-    The numbers are those of `ProcessingRequest` in envoy/service/ext_proc/v3/external_processor.proto.
+    The field numbers come from `ProcessingRequest` in envoy/service/ext_proc/v3/external_processor.proto.
     """
 
     def headers(*pairs):
@@ -118,6 +120,7 @@ def pick(address, text):
         ),
     ]
     frames = b"".join(len(message).to_bytes(5, "big") + message for message in messages)
+
     url = f"https://{address}:9002/envoy.service.ext_proc.v3.ExternalProcessor/Process"
     command = [
         "curl",
@@ -132,6 +135,7 @@ def pick(address, text):
         url,
     ]
     result = subprocess.run(command, input=frames, capture_output=True, check=False)
+
     named = re.search(rb"10\.\d+\.\d+\.\d+:8000", result.stdout)
     expect(named, f"the picker {address} names a worker", result, quiet=True)
     return named[0].decode()

@@ -1,7 +1,7 @@
 """A Kubernetes cluster with one node: control plane, kubelet, containerd, kube-proxy and CoreDNS.
 
-It must run in the namespaces that run.sh creates. The kubelet cannot change the host's kernel settings. Nothing enforces network policies
-or the limits of resources.
+The cluster must run in the namespaces that run.sh creates, and its kubelet cannot change the host's kernel settings.
+Network policies and resource limits are not enforced.
 """
 
 import contextlib
@@ -25,7 +25,7 @@ NODE = "10.200.0.1"
 PODS = "10.201.0.0/24"
 SERVICES = "10.202.0.0/24"
 SOCKET = "/run/containerd/containerd.sock"
-# Only ends a check that hangs.
+# Waits end as soon as their condition holds. This limit only turns a hang into a failure.
 WAIT_SECONDS_MAX = 300
 # The processes of the cluster, by name.
 SERVERS = {}
@@ -87,6 +87,7 @@ def program_image(name, program, *arguments):
         files.add(program, inside)
         for library in re.findall(r"(/\S+) \(0x", attempt(f"ldd '{program}'").stdout):
             files.add(library)
+
     config = {
         "architecture": run("dpkg --print-architecture").strip(),
         "os": "linux",
@@ -99,6 +100,7 @@ def program_image(name, program, *arguments):
         "config.json": json.dumps(config).encode(),
         "manifest.json": json.dumps(manifest).encode(),
     }
+
     with tarfile.open(WORK / f"{name}.tar", "w") as archive:
         for part, content in parts.items():
             entry = tarfile.TarInfo(part)
@@ -110,13 +112,14 @@ def program_image(name, program, *arguments):
 def isolate():
     if os.getppid() != 1:
         raise CheckFailure("this script changes mounts and addresses: start it with `make check-kubernetes`")
+
     resolver = write("resolv.conf", f"nameserver {NODE}\nsearch svc.cluster.local\noptions ndots:5\n")
     run(f"""set -e
         mount --bind {resolver} /etc/resolv.conf
         # The kubelet and containerd have fixed paths in these directories.
         for folder in /run /var/lib /var/log; do mount -t tmpfs -o mode=755 tmpfs $folder; done
         [ -e /etc/resolv.conf ] || install -D {resolver} "$(realpath -m /etc/resolv.conf)"
-        # The kubelet would change these settings for the whole host. It gets copies.
+        # The kubelet would change these settings for the whole host, so give it copies.
         for folder in /proc/sys/vm /proc/sys/kernel; do mount --bind -o ro $folder $folder; done
         for file in /proc/sys/{{vm/{{overcommit_memory,panic_on_oom}},kernel/{{panic,panic_on_oops,keys/root_max*}}}}; do
             cat $file > /run/${{file##*/}} && mount --bind /run/${{file##*/}} $file
@@ -128,6 +131,7 @@ def isolate():
         ip link set eth0 up && ip link set void up
         ip address add {NODE}/24 dev eth0
         ip route add default dev eth0""")
+
     for name in [
         name for name in os.environ if name.lower().endswith("_proxy") or name.startswith(("COVEY_", "HELM_"))
     ]:
@@ -138,7 +142,8 @@ def isolate():
 def start_control_plane():
     token = secrets.token_hex(16)
     tokens = write("tokens.csv", f"{token},admin,admin,system:masters\n")
-    key, certificate = WORK / "accounts.key", WORK / "certificates/apiserver.crt"
+    key = WORK / "accounts.key"
+    certificate = WORK / "certificates/apiserver.crt"
     config = write(
         "kubeconfig",
         {
@@ -157,7 +162,8 @@ def start_control_plane():
     )
     config.chmod(0o600)
     os.environ["KUBECONFIG"] = str(config)
-    # Every namespace enforces the level `restricted`.
+
+    # Every namespace enforces the `restricted` Pod Security Standard.
     admission = write(
         "admission.json",
         {
@@ -175,18 +181,25 @@ def start_control_plane():
             ],
         },
     )
+
     run(f"openssl genrsa -out {key} 2048")
     start("etcd --data-dir /var/lib/etcd")
-    start(f"""kube-apiserver --etcd-servers http://127.0.0.1:2379 --advertise-address {NODE} --cert-dir {certificate.parent}
-        --service-cluster-ip-range {SERVICES} --authorization-mode RBAC --token-auth-file {tokens} --admission-control-config-file {admission}
-        --service-account-issuer https://kubernetes.default.svc --service-account-key-file {key} --service-account-signing-key-file {key}
+    start(f"""kube-apiserver --etcd-servers http://127.0.0.1:2379 --advertise-address {NODE}
+        --cert-dir {certificate.parent}
+        --service-cluster-ip-range {SERVICES} --authorization-mode RBAC --token-auth-file {tokens}
+        --admission-control-config-file {admission}
+        --service-account-issuer https://kubernetes.default.svc --service-account-key-file {key}
+        --service-account-signing-key-file {key}
         --kubelet-preferred-address-types InternalIP""")
     until("the API server is ready", lambda: attempt("kubectl get --raw /readyz").returncode == 0)
+
     common = f"--kubeconfig {config} --leader-elect=false --secure-port 0"
     start(
-        f"kube-controller-manager {common} --root-ca-file {certificate} --flex-volume-plugin-dir /var/lib/volume-plugins"
+        f"kube-controller-manager {common} --root-ca-file {certificate} "
+        "--flex-volume-plugin-dir /var/lib/volume-plugins"
     )
     start(f"kube-scheduler {common}")
+
     zones = write(
         "Corefile", f"cluster.local:53 {{\n bind {NODE}\n kubernetes {{\n  kubeconfig {config} test\n }}\n}}\n"
     )
@@ -219,6 +232,7 @@ def start_runtime(images):
     )
     start(f"containerd --config {config}")
     until("containerd is ready", lambda: attempt("ctr version").returncode == 0)
+
     for image in [*images, program_image("pause", shutil.which("sleep"), "infinity")]:
         run(f"ctr --namespace k8s.io images import --snapshotter native {image}")
         image.unlink()
@@ -250,7 +264,8 @@ def start_node():
     until(
         "the node is ready", lambda: attempt("kubectl wait node/node --for condition=Ready --timeout 0").returncode == 0
     )
-    start(f"""kube-proxy --kubeconfig {os.environ["KUBECONFIG"]} --cluster-cidr {PODS} --oom-score-adj 0 --conntrack-max-per-core 0
+    start(f"""kube-proxy --kubeconfig {os.environ["KUBECONFIG"]} --cluster-cidr {PODS} --oom-score-adj 0
+        --conntrack-max-per-core 0
         --conntrack-tcp-timeout-established 0 --conntrack-tcp-timeout-close-wait 0""")
 
 
@@ -266,6 +281,7 @@ def cluster(images):
     finally:
         SERVERS["kubelet"].kill()
         attempt(f"cp -r /var/log/pods {WORK}; kubectl get all,events --all-namespaces -o wide > {WORK}/objects.txt")
-        # The control groups of containers would outlive the namespaces.
+
+        # Delete the containers explicitly, because their cgroups would outlive the namespaces.
         runc = "runc --root /run/containerd/runc/k8s.io"
         attempt(f"{runc} list --quiet | xargs -n 1 {runc} delete --force")

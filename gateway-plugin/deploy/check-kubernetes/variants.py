@@ -1,4 +1,4 @@
-"""Checks the chart's objects at the API server without running them, and its messages about wrong values."""
+"""Validates variants of the chart with a server-side dry run, and checks the error messages for invalid values."""
 
 import json
 import os
@@ -76,7 +76,7 @@ VARIANTS = {
     },
 }
 
-# Wrong values, and words of their messages.
+# Invalid values, each with a text that its error message must contain.
 MISTAKES = {
     "replicas=3": "--set workers.service=NAME",
     "workers.service=vllm": "covey_fleet_model_waiting_requests",
@@ -90,7 +90,7 @@ MISTAKES = {
     "workers.pool=llama,mode=picker,apiKeys[0].name=a,apiKeys[0].secret=a": "pickers check no keys",
 }
 
-# These kinds belong to other projects. Their stand-ins accept all fields.
+# These custom resources belong to other projects. The check defines stub CRDs that accept any field.
 KINDS = {
     "InferencePool": "inference.networking.k8s.io",
     "HTTPRoute": "gateway.networking.k8s.io",
@@ -130,7 +130,8 @@ def pod_of(objects):
 
 
 def check():
-    chart, version = Path(CHART, "Chart.yaml").read_text(), os.environ["VERSION"]
+    chart = Path(CHART, "Chart.yaml").read_text()
+    version = os.environ["VERSION"]
     expect(f'\nversion: {version}\nappVersion: "{version}"\n' in chart, f"Chart.yaml has the version {version}")
     define_kinds()
     for name, values in VARIANTS.items():
@@ -140,8 +141,10 @@ def check():
         pod = pod_of(objects)
         run(STRICT, json.dumps(pod))
         print(
-            f"ok  strict validation and Pod Security accept the {len(objects)} objects and the pod of the variant `{name}`"
+            f"ok  strict validation and Pod Security accept the {len(objects)} objects "
+            f"and the pod of the variant `{name}`"
         )
+
     del pod["spec"]["containers"][0]["securityContext"]
     refusal = attempt(STRICT, json.dumps(pod)).stderr
     expect(
@@ -149,6 +152,7 @@ def check():
         "the pod is refused without its security settings",
         refusal,
     )
+
     for values, words in MISTAKES.items():
         result = attempt(f"helm install wrong {CHART} --set '{values}'")
         expect(result.returncode and words in result.stderr, f"--set {values} is refused", result.stderr)

@@ -6,37 +6,42 @@ source "$(dirname "$0")/common.sh"
 FEATURES=covey-gateway/default,covey-gateway/kubernetes,covey-gateway/otel
 target=$(rustc --print host-tuple)
 
-[[ $target = *-linux-gnu ]] || fail "packages are built on Linux with glibc, not on $target; see \"From source\" in gateway-plugin/docs/install.md"
+[[ $target = *-linux-gnu ]] ||
+  fail "packages are built on Linux with glibc, not on $target; see \"From source\" in gateway-plugin/docs/install.md"
 
-# With an explicit target, build scripts and macros do not get the flags. They cannot be static.
+# An explicit target keeps the flags away from build scripts and procedural macros, which cannot be linked statically.
 options=(--locked --profile dist --target "$target" --target-dir "$root/target/dist-build" --features "$FEATURES")
 flags=(-Ctarget-feature=+crt-static "-Clink-arg=$here/nss.c" "--remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}=/cargo")
 CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f'; echo "${flags[*]}")
 export CARGO_ENCODED_RUSTFLAGS
+
 if [ -e .git ]; then
   export COVEY_COMMIT=${COVEY_COMMIT:-$(git describe --always --abbrev=12 --exclude '*' --dirty)}
   # Not exported as SOURCE_DATE_EPOCH: each commit would then rebuild the C libraries and all crates that use them.
   committed=$(git log -1 --format=%ct)
 fi
 
-# The files keep their paths in the repository, so that the links and commands of the guides work in both places.
+# The archive mirrors the repository's layout, so that the guides' links and commands work in both.
 write_archive() {
   mkdir "$out/$name"
   cp -r "$out/bin" "$out/THIRD-PARTY-LICENSES.txt" "$out/$name"
   tar -c ./*.md LICENSE sim/scenarios/examples gateway-plugin/{docs,ops,examples,dashboard/docs} \
     gateway-plugin/deploy/{Containerfile,helm,systemd/covey.service} | tar -x -C "$out/$name"
-  # The user of the image must be able to run the program, whatever the umask was.
+
+  # The image's non-root user must be able to run the binary, regardless of the builder's umask.
   chmod -R u=rwX,go=rX "$out/$name"
   tar -c -C "$out" --sort=name --owner=0 --group=0 --numeric-owner --mtime="@${committed:-$(date +%s)}" "$name" |
     gzip -n > "$out/$name.tar.gz"
 }
 
-# Maturin builds one package. With the same options, it finds covey-sim already built. `covey` is added as a script.
+# Maturin can build only one package. It reuses the existing covey-sim build because the options are identical, and
+# `covey` is added to the wheel as a script.
 write_wheel() (
   mkdir -p "$out/wheel/data/scripts"
   cp "$here/pyproject.toml" LICENSE "$out/THIRD-PARTY-LICENSES.txt" "$out/wheel"
   cp "$here/wheel.md" "$out/wheel/README.md"
   cp "$out/bin/covey" "$out/wheel/data/scripts"
+
   cd "$out/wheel"
   "$root/target/tools/maturin/bin/maturin" build "${options[@]}" --out "$out" --compatibility manylinux_2_17
   rm -r "$out/wheel"

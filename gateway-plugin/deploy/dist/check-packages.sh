@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Part of `make check-dist`: follows docs/install.md, and runs the archive, the wheel and the image in containers.
-# It has its own network namespace and its own image store.
+# It uses a private network namespace and image store, so it leaves nothing behind on the host.
 # shellcheck source-path=SCRIPTDIR
 source "$(dirname "$0")/common.sh"
 
@@ -14,7 +14,8 @@ if [ "${1:-}" != --isolated ]; then
   exec unshare --net "$here/check-packages.sh" --isolated
 fi
 ip link set lo up
-# The users in the containers must be able to read the files.
+
+# The containers' non-root users must be able to read the files.
 umask 022
 work=$(mktemp -d)
 cd "$work"
@@ -42,7 +43,8 @@ tmp_dir = "$work/engine"
 EOF
 trap clean_up EXIT
 
-# Prints a section of a page as a script. A block whose first line is a comment with a file name writes this file.
+# Usage: section PAGE HEADING. Prints the section's code blocks as a shell script. A block that starts with a file name
+# in a comment becomes a command that writes that file.
 section() {
   awk -v heading="## $2" '
     /^```/ && is_block { if (is_file) print "EOF"; is_block = is_file = is_code = 0; next }
@@ -53,7 +55,7 @@ section() {
     END { exit !found }' "$root/$1" || fail "$1 has no commands under \"$2\""
 }
 
-# Repeats a command until its output contains a text.
+# Usage: until_output TEXT COMMAND... Retries the command until its output contains the text.
 until_output() {
   local text=$1 output
   shift
@@ -69,16 +71,21 @@ follow_guide() {
   local page=gateway-plugin/docs/install.md heading
   cp "$out"/{*.tar.gz,*.whl,SHA256SUMS} .
   {
-    # `make check-dist` has already built the sources. Of these commands, only the targets, paths and features are checked.
+    # Everything is already built, so stub out make and cargo. The stubs only validate targets, paths and features.
     cat << 'EOF'
 make() { env -u MAKEFLAGS make --dry-run --directory "$REPOSITORY" "$@" > /dev/null; }
-cargo() { [ "$1 $2 $3" = "install --locked --path" ] && command cargo tree --offline --manifest-path "$REPOSITORY/$4/Cargo.toml" "${@:5}" > /dev/null; }
+cargo() {
+  [ "$1 $2 $3" = "install --locked --path" ] &&
+    command cargo tree --offline --manifest-path "$REPOSITORY/$4/Cargo.toml" "${@:5}" > /dev/null
+}
 EOF
     while read -r heading; do
       section "$page" "$heading"
     done < <(awk '/^## / { heading = substr($0, 4) } /^```sh/ { print heading }' "$root/$page" | uniq)
   } > guide.sh
-  REPOSITORY=$root PIP_DISABLE_PIP_VERSION_CHECK=1 bash -euxo pipefail guide.sh > guide.log 2>&1 || fail "a command of $page"
+  REPOSITORY=$root PIP_DISABLE_PIP_VERSION_CHECK=1 bash -euxo pipefail guide.sh > guide.log 2>&1 ||
+    fail "a command of $page"
+
   for program in covey covey-sim; do
     cmp "covey/bin/$program" "venv/bin/$program" || fail "the wheel and the archive have different builds of $program"
   done
@@ -88,6 +95,7 @@ EOF
   for component in glibc uplot kube opentelemetry tokio; do
     grep -q "^$component [0-9].*: " covey/THIRD-PARTY-LICENSES.txt || fail "the list of licences has no $component"
   done
+
   rm guide.log
   echo "ok: the commands of install.md"
 }
@@ -104,18 +112,22 @@ write_tools() {
   done
 }
 
-# Runs the README's mesh with the programs of a folder.
+# Usage: check_readme LABEL FOLDER. Runs the README's mesh example with the binaries in the folder.
 check_readme() {
   {
     declare -f fail until_output
-    # A reader waits until the gateways have converged.
+    # Wait for the gateways to converge before `covey status`, as a human reader would.
     cat << 'EOF'
-covey() { [ "$1" != status ] || until_output 'converged  2 gateways agree' command covey status; command covey "$@"; }
+covey() {
+  [ "$1" != status ] || until_output 'converged  2 gateways agree' command covey status
+  command covey "$@"
+}
 EOF
     section README.md "One gateway" | grep '^covey-sim worker'
     section README.md "Enable mesh mode"
     echo "until_output assets/ curl --silent http://127.0.0.1:9080/"
   } > readme.sh
+
   timeout 180 podman run --rm --user 1000 --read-only --tmpfs /tmp --workdir /tmp --env PATH=/opt/bin:/usr/bin \
     --volume "$work/$2:/opt/bin:ro" --volume "$work/readme.sh:/readme.sh:ro" \
     --rootfs "$work/tools" bash -euo pipefail /readme.sh > readme.log 2>&1 || fail "the README's gateways from the $1"
@@ -130,8 +142,11 @@ check_image() {
   read -r bytes user < <(podman image inspect --format '{{.Size}} {{.Config.User}}' "$image")
   ((bytes <= IMAGE_BYTES_MAX)) || fail "the image has $bytes bytes, more than $IMAGE_BYTES_MAX"
   [ "$user" = 65532:65532 ] || fail "the user of the image is \"$user\""
+
   shown=$(podman run --rm "$image" --version)
-  [[ $shown =~ ^"covey $version (commit "[0-9a-f]{12}(-dirty)?", wire versions "[0-9]+" to "[0-9]+")"$ ]] || fail "--version prints $shown"
+  [[ $shown =~ ^"covey $version (commit "[0-9a-f]{12}(-dirty)?", wire versions "[0-9]+" to "[0-9]+")"$ ]] ||
+    fail "--version prints $shown"
+
   # The image has no C library, so only a static program starts in it.
   [ "$(podman run --rm --volume "$work/covey/bin:/opt:ro" --entrypoint /opt/covey-sim "$image" --version)" = "covey-sim ${shown#covey }" ] ||
     fail "covey-sim does not print the same version in the image"
@@ -139,7 +154,7 @@ check_image() {
   echo "ok: the image has $((bytes / 1000000)) MB and runs as $user: $shown"
 }
 
-# Starts gateway number $1 in the image. The other arguments are options of podman.
+# Starts gateway number $1 in the image. The other arguments are passed to podman.
 start_gateway() {
   podman run --read-only --cap-drop all --volume "$work/names:/etc/covey:ro" --volume "$work/names/resolv.conf:/etc/resolv.conf:ro" \
     --add-host in-hosts.test:127.0.0.1 "${@:2}" "$image" gateway --config /etc/covey/covey.toml --mesh-name "g$1" \
@@ -149,7 +164,7 @@ start_gateway() {
 check_names() {
   mkdir names
   printf 'nameserver 127.0.0.53\nsearch covey.test\n' > names/resolv.conf
-  # These modules belong to the host's C library, and the programs must not depend on them.
+  # These NSS modules belong to the host's C library. The static binaries must resolve names without them.
   echo 'hosts: mdns4_minimal [NOTFOUND=return] myhostname resolve' > names/nsswitch.conf
   head -c 32 /dev/urandom | base64 > names/mesh.secret
   cat > names/covey.toml << 'EOF'
@@ -160,11 +175,15 @@ EOF
   printf 'workers = [{ url = "http://vllm:8000", discover = "endpoints" }]\n' > names/kubernetes.toml
   chmod 600 names/mesh.secret
   chown 65532 names/mesh.secret
+
   python3 "$root/$here/dns.py" &
-  for n in 1 2; do covey/bin/covey-sim worker --model "m$n" --listen "127.0.0.1:800$n" > "w$n.log" 2>&1 & done
+  for n in 1 2; do
+    covey/bin/covey-sim worker --model "m$n" --listen "127.0.0.1:800$n" > "w$n.log" 2>&1 &
+  done
   start_gateway 0
   start_gateway 1 --volume "$work/names/nsswitch.conf:/etc/nsswitch.conf:ro"
   until_output 'converged  2 gateways agree' covey/bin/covey status --admin 127.0.0.1:9081
+
   for port in 8080 8081; do
     for model in m1 m2; do
       until_output '"usage"' curl --silent --noproxy '*' --json "{\"model\": \"$model\", \"prompt\": \"a\"}" "http://127.0.0.1:$port/v1/completions"

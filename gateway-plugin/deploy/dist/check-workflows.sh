@@ -5,8 +5,11 @@ source "$(dirname "$0")/common.sh"
 
 actionlint .github/workflows/*.yml
 shellcheck --external-sources "$here"/*.sh .ci/{check,coverage,format,install,run,verify}
+
 grep -ohE '\bmake( [a-z][a-z-]*)+' .github/workflows/*.yml | tr ' ' '\n' | grep -vx make | sort -u | while read -r goal; do
-  grep -q "^$goal:" Makefile || grep -q "^${goal//-/_}()" .ci/check || fail "a workflow runs \`make $goal\`, which does not exist"
+  grep -q "^$goal:" Makefile || grep -q "^${goal//-/_}()" .ci/check ||
+    fail "a workflow runs \`make $goal\`, which does not exist"
 done
+
 grep -qE "^## ${version//./\\.}( |$)" CHANGELOG.md || fail "CHANGELOG.md has no section for $version"
 echo "ok: workflows, scripts and changelog"

@@ -1,4 +1,4 @@
-# Names and functions of the scripts in this folder. Changes to the root of the repository.
+# Variables and functions shared by the scripts in this folder. Sourcing this file changes to the repository root.
 # shellcheck shell=bash disable=SC2034
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../../.."

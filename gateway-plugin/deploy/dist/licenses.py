@@ -1,4 +1,7 @@
-"""Prints the licences of all code in the static programs: licenses.py TARGET FEATURES. Runs in the root of the repository."""
+"""Prints the licences of all code in the static binaries.
+
+Usage, from the repository root: licenses.py TARGET FEATURES
+"""
 
 import html
 import json
@@ -32,7 +35,7 @@ def run(*command):
 
 
 def license_files(folder):
-    # Also in subfolders, because some crates bundle C libraries.
+    # Search subfolders too, because some crates bundle C libraries.
     return sorted(path for path in folder.rglob("*") if LICENSE_FILE.match(path.name) and path.is_file())
 
 
@@ -55,9 +58,11 @@ def crates(target, features):
         "none",
     )
     linked = set(re.findall(r"^(\S+) v(\S+)", tree, re.MULTILINE))
+
     metadata = run("cargo", "metadata", *selection, "--filter-platform", target, "--format-version", "1")
     for package in json.loads(metadata)["packages"]:
-        name, version = package["name"], package["version"]
+        name = package["name"]
+        version = package["version"]
         if package["source"] and (name, version) in linked:
             files = license_files(Path(package["manifest_path"]).parent)
             source = f"https://crates.io/crates/{name}/{version}"
@@ -69,7 +74,8 @@ def crates(target, features):
 def npm_packages():
     for path, package in json.loads((DASHBOARD / "package-lock.json").read_text())["packages"].items():
         if path and not package.get("dev"):
-            name, version = path.rpartition("node_modules/")[2], package["version"]
+            name = path.rpartition("node_modules/")[2]
+            version = package["version"]
             source = f"https://www.npmjs.com/package/{name}/v/{version}"
             yield Component(f"{name} {version}", package["license"], source, license_files(DASHBOARD / path))
 
@@ -90,6 +96,7 @@ def toolchain():
         "https://github.com/rust-lang/rust",
         first_files("Rust", [rust]),
     )
+
     debian = ["/usr/share/doc/libc6/copyright", "/usr/share/common-licenses/LGPL-2.1"]
     fedora = ["/usr/share/licenses/glibc/LICENSES", "/usr/share/licenses/glibc/COPYING.LIB"]
     yield Component(
@@ -98,7 +105,8 @@ def toolchain():
         "https://sourceware.org/glibc/",
         first_files("glibc", debian, fedora),
     )
-    # The exception permits distribution without a notice.
+
+    # The GCC Runtime Library Exception permits distribution without a notice.
     yield Component("GCC runtime library", "GPL-3.0-or-later WITH GCC-exception-3.1", "https://gcc.gnu.org/", [])
 
 
@@ -113,12 +121,14 @@ def main():
     components = [*toolchain(), *npm_packages(), *crates(*sys.argv[1:])]
     sys.stdout.reconfigure(encoding="utf-8")
     print(INTRODUCTION)
+
     users = defaultdict(list)
     for component in components:
         remark = "" if component.files else " (no licence file; the standard text applies)"
         print(f"{component.name}: {component.license}{remark}\n    {component.source}")
         for text in dict.fromkeys(map(text_of, component.files)):
             users[text].append(component.name)
+
     for text, names in users.items():
         print(f"\n{'=' * 100}\n{', '.join(names)}\n{'=' * 100}\n\n{text}")
 

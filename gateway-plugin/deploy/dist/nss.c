@@ -1,5 +1,6 @@
-// Linked into the static programs. A static glibc would load the modules that the host's /etc/nsswitch.conf names (mdns,
-// myhostname, resolve, sss). These are built for the host's glibc and can crash another one. `files` and `dns` are built in.
+// Restricts the static binaries to glibc's built-in NSS modules, `files` and `dns`. Otherwise, glibc would load the
+// modules listed in the host's /etc/nsswitch.conf (mdns, myhostname, resolve, sss). Those are built for the host's
+// glibc version, and can crash a binary that contains a different one.
 #include <features.h>
 #include <nss.h>
 

@@ -19,14 +19,14 @@ dir=$root/target/optimized
 build() {
   local flags=(${CARGO_ENCODED_RUSTFLAGS:+"$CARGO_ENCODED_RUSTFLAGS"} "${@:2}")
 
-  # With an explicit target, build scripts and macros do not get the flags.
+  # An explicit target keeps the flags away from build scripts and procedural macros.
   CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f'; echo "${flags[*]}") \
     cargo build --locked --profile optimized --target "$target" --target-dir "$dir/build" \
     -p covey-gateway --bin covey "${cargo_options[@]}"
   install "$dir/build/$target/optimized/covey" "$1"
 }
 
-# The tool must come from the compiler's version of LLVM.
+# llvm-profdata must match the compiler's LLVM version.
 profdata=$(rustc --print target-libdir)/../bin/llvm-profdata
 if ! [ -x "$profdata" ]; then
   .ci/install llvm || fail "llvm-profdata is missing; run \`rustup component add llvm-tools\`"

@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
-# Runs in the container of check.sh: installs the unit with the commands of gateways.md, and operates it.
+# Runs inside the container that check.sh boots. Installs the unit as gateways.md describes, and then tests reloads,
+# secret rotation, graceful shutdown and restarts.
 set -Eeuo pipefail
 trap 'echo "FAILED: $BASH_COMMAND"; journalctl --no-pager -u covey | tail -n 30' ERR
 
-# Prints the blocks of a language in a section of the page.
+# Usage: blocks HEADING LANGUAGE. Prints the matching code blocks from gateways.md.
 blocks() { sed -n "/^## $1\$/,/^## /p" gateways.md | sed -n "/^\`\`\`$2\$/,/^\`\`\`\$/p" | grep -v '^```'; }
 
 eventually() {
@@ -31,17 +32,20 @@ prints 'process_resident_memory_bytes [1-9]' curl --silent http://127.0.0.1:9080
 echo "ok: the commands of the page start a gateway without privileges"
 
 echo 'nonsense = 1' >> /etc/covey/covey.toml
-if systemctl reload covey 2> /dev/null; then false; fi
+if systemctl reload covey 2> /dev/null; then
+  false
+fi
 printf '\n[aliases]\nother = "demo"\n' | cat covey.toml - > /etc/covey/covey.toml
 systemctl reload covey
 eventually request '"max_tokens": 1, "model": "other"'
 echo "ok: a reload applies a valid file, and fails with an invalid one"
 
-# This peer has only the next secret.
+# The peer knows only the new secret, so it can join only if the running gateway has reloaded the file.
 (umask 077; head -c 32 /dev/urandom | base64 > mesh.secret)
 install -m 640 -g covey-config mesh.secret /etc/covey/new
 mv /etc/covey/new /etc/covey/mesh.secret
-covey gateway --config covey.toml --mesh-name peer --mesh-listen 10.0.0.2:7080 --listen 127.0.0.1:8081 --admin-listen 127.0.0.1:9081 > /dev/null 2>&1 &
+covey gateway --config covey.toml --mesh-name peer --mesh-listen 10.0.0.2:7080 \
+  --listen 127.0.0.1:8081 --admin-listen 127.0.0.1:9081 > /dev/null 2>&1 &
 eventually prints '2 gateways agree' covey status
 [[ $(pid) = "$first" ]]
 kill -INT $! && wait $!

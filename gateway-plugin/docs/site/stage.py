@@ -1,6 +1,6 @@
 """Copies the pages to target/site-pages, in the form that MkDocs needs. Their originals are written for GitHub.
 
-A file or folder that a page links to becomes a page, too. So the site does not depend on the URL of the repository.
+Linked source files and folders also become pages, so that the site does not depend on the repository's URL.
 """
 
 import os
@@ -17,15 +17,20 @@ IMAGES = {".png", ".svg"}
 
 def with_list_indents(text):
     """Indents the content of list items by four spaces, and starts lists after an empty line, for Python-Markdown."""
-    lines, columns, is_code, has_gap = [], [], False, False
+    lines = []
+    columns = []
+    is_code = False
+    has_gap = False
     for line in text.splitlines():
         if not line.strip():
             lines.append("")
             has_gap = True
             continue
+
         item = not is_code and re.match(r" *(-|\d+\.) ", line)
         if item and (has_gap or not columns):
             lines.append("")
+
         columns = [column for column in columns if line.startswith(" " * column)]
         lines.append("    " * len(columns) + line[max(columns, default=0) :])
         if item:
@@ -52,7 +57,9 @@ def markdown(path, page):
         # The comments are for the tests, and can contain code blocks.
         text = re.sub(r"^ *<!--.*?-->", "", path.read_text(), flags=re.MULTILINE | re.DOTALL)
         return with_staged_links(with_list_indents(text), path.parent, page)
-    head = f"---\nsearch: {{exclude: true}}\nhide: [toc]\n---\n# {path.name}\n\n`{path.relative_to(ROOT)}` in the repository:\n\n"
+
+    front_matter = "---\nsearch: {exclude: true}\nhide: [toc]\n---\n"
+    head = f"{front_matter}# {path.name}\n\n`{path.relative_to(ROOT)}` in the repository:\n\n"
     if path.is_dir():
         entries = "".join(f"- [`{entry.name}`]({entry.name})\n" for entry in sorted(path.iterdir()))
         return head + with_staged_links(entries, path, page)
@@ -67,9 +74,10 @@ def stage(path):
         # MkDocs skips names that start with a dot.
         name = "/".join(part.lstrip(".") for part in path.relative_to(ROOT).parts)
         staged = OUT / "source" / (name if path.suffix in IMAGES else name + ".md")
+
     if not staged.exists():
         staged.parent.mkdir(parents=True, exist_ok=True)
-        staged.touch()  # Links can form cycles.
+        staged.touch()  # Mark the page as visited first, because links can form cycles.
         staged.write_bytes(path.read_bytes() if path.suffix in IMAGES else markdown(path, staged).encode())
     return staged
 

@@ -157,7 +157,7 @@ async def answer(call, request):
     try:
         message, summary = await call(request)
         reply = {"summary": summary, "message": message}
-    except Exception as error:
+    except Exception as error:  # noqa: BLE001 - Any library error is a result to report.
         traceback.print_exc()
         reply = {"error": repr(error)}
 

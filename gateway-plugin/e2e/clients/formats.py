@@ -11,6 +11,7 @@ IDs and timestamps are constant, so that results are comparable. Most echoed req
 
 import json
 from dataclasses import dataclass
+from typing import ClassVar
 
 from answers import INPUT_TOKENS, OUTPUT_TOKENS, TOOL_NAME, calls_tools, finish_reason
 
@@ -141,7 +142,7 @@ class ChatFormat(Format):
 class MessagesFormat(Format):
     """Anthropic's Messages API."""
 
-    DELTAS = {
+    DELTAS: ClassVar = {
         "text": ("text_delta", "text"),
         "reasoning": ("thinking_delta", "thinking"),
         "tool": ("input_json_delta", "partial_json"),
@@ -204,7 +205,7 @@ class MessagesFormat(Format):
 class ResponsesFormat(Format):
     """The Responses API. llama.cpp omits all indices and sequence numbers, and several event types."""
 
-    CONTENT_TYPES = {"text": "output_text", "reasoning": "reasoning_text", "tool": "function_call_arguments"}
+    CONTENT_TYPES: ClassVar = {"text": "output_text", "reasoning": "reasoning_text", "tool": "function_call_arguments"}
     sequence_number = 0
 
     def events(self):

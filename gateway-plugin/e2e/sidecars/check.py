@@ -14,7 +14,7 @@ from fleet import LITELLM, NGINX, SMG, Fleet
 from rig.expectations import CheckFailure
 
 PROXIES = {proxy.name.lower(): proxy for proxy in (SMG, LITELLM, NGINX)}
-# Percentage points by which the cached share with sidecars can be below that of Covey's own gateways.
+# How far the cache hit rate with sidecars may fall below that of standalone Covey gateways, in percentage points.
 POINTS_MAX = 1.0
 
 
@@ -25,6 +25,7 @@ def arguments():
     parser.add_argument("--sessions", default="64", help="conversations of the comparison (default: 64)")
     parser.add_argument("--seed", default="1", help="determines the conversations (default: 1)")
     parser.add_argument("--logs", type=Path, required=True, help="directory for the files and logs of the programs")
+
     args = parser.parse_args()
     if unknown := set(args.proxies) - set(PROXIES):
         parser.error(f"unknown proxy {', '.join(unknown)}; choose from {', '.join(PROXIES)}")
@@ -33,11 +34,11 @@ def arguments():
 
 
 class Network:
-    """Sets up the namespace, and counts the attempts to leave it."""
+    """Configures the network namespace, and counts attempts to reach the outside."""
 
     def __init__(self):
         subprocess.run("ip link set lo up && ip address add 10.0.0.0/24 dev lo", shell=True, check=True)
-        # A resolver on loopback has a route, so its queries are counted here.
+        # DNS queries to a loopback resolver cause no routing errors, so receive and count them separately.
         self.resolver = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self.resolver.bind(("0.0.0.0", 53))
         self.resolver.setblocking(False)
@@ -59,13 +60,13 @@ def points(run):
 
 
 def table(runs):
-    lines = [f"{'gateways':<42}{'requests':>9}{'failed':>8}{'cached share of follow-ups':>28}"]
+    lines = [f"{'gateways':<42}{'requests':>9}{'failed':>8}{'hit rate of follow-ups':>28}"]
     lines += [f"{title:<42}{run['requests']:>9}{run['errors']:>8}{points(run):>26.1f} %" for title, run in runs.items()]
     return "\n".join(lines)
 
 
 async def compare(args):
-    """Prints the table. Returns the problems."""
+    """Measures the cache hit rate of each setup and prints a table. Returns the problems found."""
     runs = {}
 
     async def measure(title, start, *options):
@@ -87,6 +88,7 @@ async def compare(args):
             problems.append(
                 f"{title}: {points(run):.1f} % is more than {POINTS_MAX:g} point below Covey's {points(own):.1f} %"
             )
+
         for routing, setup in comparison.ALONE[proxy].items():
             await measure(f"{proxy.name} alone, {routing}", *setup)
     print(f"\n{table(runs)}\n")
@@ -94,7 +96,9 @@ async def compare(args):
 
 
 async def main():
-    args, network, problems = arguments(), Network(), []
+    args = arguments()
+    network = Network()
+    problems = []
     try:
         if args.only != "comparison":
             for proxy in args.proxies:
@@ -103,8 +107,10 @@ async def main():
             problems += await compare(args)
     except CheckFailure as error:
         problems.append(str(error))
+
     if attempts := network.attempts():
         problems.append(f"the programs tried {attempts} times to reach another host or to resolve a name")
+
     for problem in problems:
         print(f"FAILED: {problem}")
     print(f"The logs are in {args.logs}." if problems else "All checks passed. No program tried to reach another host.")

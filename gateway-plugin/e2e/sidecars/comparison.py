@@ -1,4 +1,4 @@
-"""Sends the same conversations through each kind of gateways. Each run has new engine models, with empty caches."""
+"""Sends the same conversations through each gateway setup. Each run starts new simulated workers with empty caches."""
 
 import asyncio
 import json
@@ -9,7 +9,7 @@ from fleet import HOSTS, LITELLM, MODEL, NGINX, NGINX_COMMAND, NGINX_MAIN, SMG, 
 from rig.expectations import require, wait_until
 
 WORKERS = [f"http://10.0.0.{10 + number}:8000" for number in range(6)]
-# The engines of `make race`.
+# The same engine settings as in `make benchmark`.
 ENGINE = f"covey-sim worker --model {MODEL} --cache-tokens 240000 --prefill-tokens-per-s 16000 --decode-step-ms 10"
 
 
@@ -18,7 +18,7 @@ async def covey(fleet):
 
 
 async def smg(fleet, options):
-    """`options` has the additional options of each host."""
+    """Starts SMG without sidecars. `options` maps each host to its additional flags."""
     for host, more in options.items():
         fleet.start(
             SMG.name,
@@ -67,7 +67,7 @@ async def nginx(fleet):
     return await ready(fleet, replace(NGINX, ready_path="/health"))
 
 
-# The proxies without sidecars. Each kind of routing has a function that starts it, and the options of its clients.
+# The baselines without sidecars. Each entry has a function that starts the proxy, followed by load generator flags.
 ALONE = {
     SMG: {
         "cache_aware and its own mesh": [smg_with_mesh],
@@ -92,6 +92,7 @@ async def measure(start, directory, arguments):
             fleet.start(f"w{number}", 1, f"{ENGINE} --id w{number} --listen {url.removeprefix('http://')}")
         for url in WORKERS:
             await fleet.ready(f"{url}/health")
+
         gateways = [f"--gateway={url}" for url in await start(fleet)]
         client = await asyncio.create_subprocess_exec(
             "covey-sim",

@@ -1,4 +1,4 @@
-"""The processes of a run: two proxies, with or without sidecars, or two gateways of Covey."""
+"""Starts the processes for one run: two proxies with or without sidecars, or two standalone Covey gateways."""
 
 import contextlib
 import json
@@ -21,7 +21,7 @@ SIDECAR_BACKENDS = 2
 # LiteLLM needs most of a minute to start on a busy machine.
 START_TIMEOUT_S = 300
 SIDECAR = "The sidecar"
-# The part of nginx's configuration that a distribution provides, without paths outside the directory.
+# Replaces the main nginx.conf that a distribution would provide. All paths stay inside the working directory.
 NGINX_MAIN = """
 daemon off;
 master_process off;
@@ -43,7 +43,7 @@ NGINX_COMMAND = 'nginx -e stderr -p "$PWD" -c nginx.conf'
 
 
 async def get(url, key=None):
-    """Returns the status and the text of a response. The status is 0 if there is none."""
+    """Returns the response's status and body, or status 0 if the request fails."""
     headers = {"authorization": f"Bearer {key}"} if key else {}
     try:
         async with aiohttp.request("GET", url, headers=headers, timeout=aiohttp.ClientTimeout(30)) as response:
@@ -54,7 +54,7 @@ async def get(url, key=None):
 
 @dataclass(frozen=True)
 class Proxy:
-    """A proxy. Its name is the heading of its section."""
+    """A proxy under test. Its name is also its section heading in the guide."""
 
     name: str
     port: int
@@ -70,7 +70,7 @@ NGINX = Proxy("nginx", 8000, "/readyz", True, AGENT_HEADERS + ("session-id", "se
 
 
 def documented(proxy, host):
-    """Returns the command and the files of a proxy in front of its sidecar."""
+    """Returns the guide's command and configuration files for running a proxy in front of its sidecar."""
     if proxy is NGINX:
         return NGINX_COMMAND, {"nginx.conf": NGINX_MAIN, "covey.conf": on_host(block(proxy.name, "nginx"), host)}
     file, language = ("smg.json", "json") if proxy is SMG else ("litellm.yaml", "yaml")
@@ -81,8 +81,11 @@ class Fleet(contextlib.AbstractContextManager):
     """The directories and processes of two hosts. Leaving the context ends the processes."""
 
     def __init__(self, directory, workers):
-        self.directory, self.workers = directory, workers
-        self.processes, self.sidecars = [], {}
+        self.directory = directory
+        self.workers = workers
+        self.processes = []
+        self.sidecars = {}
+
         shutil.rmtree(directory, ignore_errors=True)
         self.home(1).mkdir(parents=True)
 
@@ -123,7 +126,8 @@ class Fleet(contextlib.AbstractContextManager):
         """Starts Covey's gateways. Returns their URLs."""
         for host in HOSTS:
             settings = block(SIDECAR, "toml").replace("127.0.0.1", f"127.0.0.{host}") + additions
-            command, workers = on_host(self.sidecar_command, host), {"COVEY_WORKER": ",".join(self.workers)}
+            command = on_host(self.sidecar_command, host)
+            workers = {"COVEY_WORKER": ",".join(self.workers)}
             self.sidecars[host] = self.start("covey", host, command, {"covey.toml": settings}, workers)
         await self.converged()
         return [f"http://127.0.0.{host}:8080" for host in HOSTS]
@@ -166,6 +170,6 @@ class Fleet(contextlib.AbstractContextManager):
             workers = json.loads((await get(f"{url}/workers", self.key))[1])["workers"]
             return sum(worker["is_healthy"] for worker in workers) == backends
 
-        # SMG is ready with the first one.
+        # SMG reports readiness as soon as its first backend is healthy.
         if proxy is SMG:
             await wait_until(has_all, "SMG to use all its workers", START_TIMEOUT_S)

@@ -1,4 +1,4 @@
-"""The commands and files of docs/sidecar.md."""
+"""Reads the commands and configuration files from docs/sidecar.md."""
 
 import re
 
@@ -16,5 +16,5 @@ def block(heading, language):
 
 
 def on_host(text, host):
-    """Returns a text of the page, which describes host 1, for any host. All hosts share one network namespace."""
+    """Rewrites the guide's addresses for host 1 to those of another host. All hosts share one network namespace."""
     return re.sub(r"\b(10|127)\.0\.0\.1\b", rf"\1.0.0.{host}", text)

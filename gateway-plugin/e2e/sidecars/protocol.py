@@ -1,4 +1,4 @@
-"""Checks of two proxies with sidecars, in front of scripted workers."""
+"""Checks how two proxy instances with sidecars handle requests, using scripted workers."""
 
 import asyncio
 import json
@@ -15,7 +15,7 @@ from worker import APIS, FAIL, HOLD, MESSAGES, RESPONSES, Worker
 MODELS = {"w0": MODEL, "w1": MODEL, "w2": MODEL, "w3": OTHER_MODEL}
 # With three workers, random choices pass a check of this many requests with a probability below 0.1 %.
 REPEATS = 8
-# More than open SMG's circuit breaker (10).
+# Enough failures to open SMG's circuit breaker, whose threshold is 10.
 FAILURES = 12
 TIMEOUT_S = 60
 
@@ -32,7 +32,10 @@ def body(api, turns, model=MODEL, **fields):
 
 class Protocol:
     def __init__(self, proxy, fleet, urls, received):
-        self.proxy, self.fleet, self.urls, self.received = proxy, fleet, urls, received
+        self.proxy = proxy
+        self.fleet = fleet
+        self.urls = urls
+        self.received = received
 
     def post(self, instance, api, request, headers=None):
         headers = {"authorization": f"Bearer {self.fleet.key}", **(headers or {})}
@@ -45,10 +48,11 @@ class Protocol:
             return response.status, await response.text()
 
     async def served(self, instance, api, request, headers=None):
-        """Returns the worker's record of a request that must succeed, and the response."""
+        """Sends a request that must succeed. Returns the worker's record of it, and the response body."""
         before = len(self.received)
         status, text = await self.send(instance, api, request, headers)
         require(status == 200, f"{api}: status {status}: {text[:300]}")
+
         records = self.received[before:]
         require(
             [record.path for record in records] == [api],
@@ -95,7 +99,7 @@ class Protocol:
         return begun
 
     async def follow(self, instance, api, begun):
-        # In another order, so that round robin does not pass.
+        # Reverse the order, so that round robin cannot pass by accident.
         for text, first in reversed(begun):
             await self.reaches(first, instance, api, body(api, [text, f"from-{first}", "Go on."], stream=True))
 
@@ -112,7 +116,7 @@ class Protocol:
             )
 
     async def sessions(self):
-        """A session only decides between workers with equal load. This runs before the other instance has reported any."""
+        """Must run before the other instance reports load, because sessions only break ties between workers."""
         for name in (*self.proxy.session_headers, "prompt_cache_key"):
             session = prompt(1)
             fields, headers = ({name: session}, {}) if name == "prompt_cache_key" else ({}, {name: session})
@@ -143,7 +147,8 @@ class Protocol:
                 await self.disconnect(api, stream)
 
     async def disconnect(self, api, stream):
-        before, first_token = len(self.received), asyncio.Event()
+        before = len(self.received)
+        first_token = asyncio.Event()
 
         async def read():
             async with self.post(0, api, body(api, [HOLD], stream=stream)) as response:
@@ -175,7 +180,8 @@ class Protocol:
         await self.served(0, CHAT, body(CHAT, [prompt()]))
 
     async def restart_of_a_sidecar(self):
-        begun, ready_url = await self.begin(0, CHAT), self.urls[0] + self.proxy.ready_path
+        begun = await self.begin(0, CHAT)
+        ready_url = self.urls[0] + self.proxy.ready_path
 
         async def is_not_ready():
             return (await get(ready_url))[0] >= 500
@@ -210,7 +216,8 @@ CHECKS = (
 
 async def check(proxy, directory):
     """Runs all checks for a proxy. Returns the problems."""
-    received, problems = [], []
+    received = []
+    problems = []
     workers = {
         f"10.0.0.{10 + number}": Worker(name, model, received) for number, (name, model) in enumerate(MODELS.items())
     }

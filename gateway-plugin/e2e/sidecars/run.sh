@@ -12,12 +12,12 @@ fail() {
   exit 1
 }
 
-# The end of the first process of a PID namespace ends all others.
+# When the first process in a PID namespace exits, the kernel kills all the others.
 isolate=(unshare --net --pid --fork --kill-child)
 [ "$(id -u)" = 0 ] || isolate+=(--map-root-user)
 "${isolate[@]}" ip link set lo up 2> /dev/null || fail "it needs Linux, unshare, ip, and root or user namespaces"
 command -v openssl > /dev/null || fail "openssl is not installed; on Debian: apt-get install openssl"
 
-# Without the user's environment, which can contain keys, proxies and settings of Covey.
+# Clear the user's environment, which can contain API keys, proxies and Covey settings.
 exec "${isolate[@]}" env -i PATH="$programs:$PATH" PYTHONPATH="$here/.." \
   python -B -u "$here/check.py" --logs "$target/sidecars" "${@:2}"

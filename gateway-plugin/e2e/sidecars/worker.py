@@ -1,7 +1,7 @@
 """A scripted worker with the chat, Responses and Messages APIs of vLLM. It records the requests that it receives.
 
-Its responses contain its name. Words in a prompt control it: with HOLD, it sends the first token of a stream and waits
-until the connection closes. With FAIL, it answers 500.
+Each response contains the worker's name. Keywords in the prompt control its behavior: HOLD makes it stall after the
+first token until the client disconnects, and FAIL makes it return status 500.
 """
 
 import asyncio
@@ -13,7 +13,8 @@ from aiohttp import web
 
 from rig.mock_worker import CHAT, Answer, chat_answer, error_response, respond, start_server
 
-HOLD, FAIL = "hold-this-request", "fail-this-request"
+HOLD = "hold-this-request"
+FAIL = "fail-this-request"
 RESPONSES = "/v1/responses"
 MESSAGES = "/v1/messages"
 APIS = (CHAT, RESPONSES, MESSAGES)
@@ -31,7 +32,9 @@ class Received:
 
 class Worker:
     def __init__(self, name, model, received):
-        self.name, self.model, self.received = name, model, received
+        self.name = name
+        self.model = model
+        self.received = received
         self.stored = set()
 
     async def start(self, host, port):
@@ -48,6 +51,7 @@ class Worker:
             self.name, request.path, {name.lower(): value for name, value in request.headers.items()}, text
         )
         self.received.append(record)
+
         previous = body.get("previous_response_id")
         if body["model"] != self.model or (previous and previous not in self.stored):
             return error_response(404, "unknown model or response")
@@ -92,6 +96,7 @@ def responses_answer(model, text, tokens):
         "tool_choice": "auto",
         "tools": [],
     }
+
     place = {"item_id": item["id"], "output_index": 0, "content_index": 0}
     events = [
         {"type": "response.created", "response": {**body, "status": "in_progress", "output": [], "usage": None}},

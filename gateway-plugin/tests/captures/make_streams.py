@@ -2,8 +2,8 @@
 
 Usage: .ci/install vllm -- python3 make_streams.py FOLDER [LAYOUT...]
 
-A capture has one JSON object per line: the configuration, then each request with the tokens that the engine reused, the batches
-of KV events that followed, and resets of the cache. `covey doctor --capture` reads it. Written for vLLM 0.32.0.
+A capture has one JSON object per line. The configuration comes first, followed by requests with their cached token
+counts, KV event batches and cache resets. `covey doctor --capture` reads this format. Written for vLLM 0.32.0.
 """
 
 import gzip
@@ -78,7 +78,7 @@ class Layout:
     host: Host | None = None
 
 
-# A name has the kind and the block size of each group.
+# Each layout is named after the kind and block size of its attention groups.
 LAYOUTS = {
     "full16_window32": Layout([full(16), window(32, 96)], 220),
     "full64_window16": Layout([full(64), window(16, 40)], 160),
@@ -134,7 +134,8 @@ def engine_settings(layout, model_folder):
     cache.prefix_cache_retention_interval = layout.retention
     for group in layout.groups:
         if isinstance(group, caches.MambaSpec):
-            cache.mamba_cache_mode, cache.mamba_block_size = "align", group.block_size
+            cache.mamba_cache_mode = "align"
+            cache.mamba_block_size = group.block_size
     return config
 
 
@@ -158,7 +159,9 @@ class Engine:
         self.hasher = kv_cache_utils.get_request_block_hasher(unit, sha256_cbor)
         self.scheduler = Scheduler(config, cache, StructuredOutputManager(config), block, unit)
         self.scheduler.kv_event_publisher = self
-        self.layout, self.batches, self.stores = layout, 0, []
+        self.layout = layout
+        self.batches = 0
+        self.stores = []
         self.lines = [
             {
                 "op": "config",
@@ -183,16 +186,18 @@ class Engine:
         ]
 
     def publish(self, batch):
-        # Without the time, two runs write the same file.
-        batch.ts, batch.data_parallel_rank = 0.0, 0
+        # Clear the timestamp, so that the output is reproducible.
+        batch.ts = 0.0
+        batch.data_parallel_rank = 0
         self.lines.append({"op": "batch", "seq": self.batches, "payload_hex": msgspec.msgpack.encode(batch).hex()})
         self.batches += 1
 
     def transfer(self, jobs):
-        """Stands for the connector's worker side, which starts a store in the step after the scheduler has asked for it."""
+        """Emulates the connector's worker side, which starts a store one step after the scheduler requests it."""
         if jobs is None:
             return None
-        done, self.stores = [*self.stores, *jobs.load_jobs], list(jobs.store_jobs)
+        done = [*self.stores, *jobs.load_jobs]
+        self.stores = list(jobs.store_jobs)
         return KVConnectorOutput(
             finished_recving={job.req_id for job in jobs.load_jobs.values()},
             kv_connector_worker_meta=OffloadingWorkerMetadata(completed_jobs=dict.fromkeys(done, 1)),
@@ -234,7 +239,7 @@ def workload(rng):
     """Yields prompt, salt and answer: new conversations with shared prefixes, next turns, repetitions and branches."""
 
     def text(least, most):
-        # Runs of one token compress well. Chained hashes still differ from the first other token on.
+        # Repeated tokens compress well. Chained block hashes still diverge at the first token that differs.
         tokens = []
         length = rng.randint(least, most)
         while len(tokens) < length:
@@ -255,16 +260,18 @@ def workload(rng):
         elif kind == "salt":
             salt = rng.choice(["tenant-a", "tenant-b"])
         if kind == "new" or len(prompt) > PROMPT_TOKENS_MAX:
-            prompt, salt = rng.choice(systems) + text(5, 150), None
+            prompt = rng.choice(systems) + text(5, 150)
+            salt = None
         if kind != "repeat" and rng.random() < 0.15:
-            # The last token is always computed, which matters if a prompt ends with a block.
+            # The last token is always computed, which matters if a prompt ends on a block boundary.
             prompt = prompt + [0] * (-len(prompt) % rng.choice([16, 64]))
         turns.append((prompt, salt, text(1, 24)))
         yield turns[-1]
 
 
 def main():
-    folder, names = Path(sys.argv[1]), sys.argv[2:] or LAYOUTS
+    folder = Path(sys.argv[1])
+    names = sys.argv[2:] or LAYOUTS
     with tempfile.TemporaryDirectory() as model_folder:
         model = {"architectures": ["LlamaForCausalLM"], "model_type": "llama", "max_position_embeddings": 1024}
         Path(model_folder, "config.json").write_text(json.dumps(model))

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Makes ENGINE.json.gz: the prompts that the code of an engine renders for the requests of `shapes.py`.
+"""Generates ENGINE.json.gz: the prompts that an engine's own code renders for the requests in `shapes.py`.
 
     python engines.py vllm      # in the environment of `make check-vllm`
     python engines.py sglang    # in the environment of `make check-sglang`
@@ -43,16 +43,17 @@ MIRROR = """{# Reasoning is written between <think> and </think>. #}
 {{ add_generation_prompt }}"""
 MIRRORS = {
     "mirror": MIRROR,
-    # Both engines pass parts, and vLLM keeps the role.
+    # Both engines pass the content to this template as a list of parts, and vLLM keeps the role.
     "mirror of parts": "{# 'developer' #}{% for m in messages %}{% for part in m.content %}{% endfor %}{% endfor %}"
     + MIRROR,
-    # Only vLLM finds this loop. Both engines merge system messages, as for Qwen3.5.
+    # Only vLLM detects this loop over content parts. Both engines merge system messages, as for Qwen3.5.
     "mirror with system first": (
         "{% macro show(value) %}{% for part in value %}{% endfor %}{% endmacro %}{% for x in messages %}{{ show(x.content) }}"
         "{% if x.role == 'system' and not loop.first %}{{ raise_exception('system must be first') }}{% endif %}{% endfor %}"
         + MIRROR
     ),
-    # Only SGLang passes parts, because of a word. It also merges system messages, because later ones are dropped.
+    # Only SGLang passes content parts, because it detects a keyword in the template. It also merges system messages,
+    # because the template drops later ones.
     "mirror without later system": "{# image #}"
     + MIRROR.replace("in messages", "in messages[:1] + messages[1:] | rejectattr('role', 'eq', 'system') | list"),
     # vLLM uses the effort `low` to disable thinking. SGLang tries again with tools that are not wrapped.
@@ -61,7 +62,7 @@ MIRRORS = {
 
 
 async def vllm(directory):
-    """Returns a function from a request to its token IDs, with the flags --enable-auto-tool-choice --tool-call-parser."""
+    """Returns a function that tokenizes a request like vLLM with --enable-auto-tool-choice --tool-call-parser."""
     from vllm.config import ModelConfig, VllmConfig
     from vllm.entrypoints.anthropic.protocol import AnthropicMessagesRequest
     from vllm.entrypoints.anthropic.serving import AnthropicServingMessages
@@ -82,7 +83,8 @@ async def vllm(directory):
         tool_parser="pythonic",
     )
     anthropic = object.__new__(AnthropicServingMessages)
-    anthropic.online_renderer, anthropic.model_config = renderer, config
+    anthropic.online_renderer = renderer
+    anthropic.model_config = config
     options = {
         "merge_inline_system": anthropic._should_merge_inline_system(renderer),
         "disabled_thinking_effort": await anthropic._probe_disabled_thinking_effort(),
@@ -105,7 +107,7 @@ async def vllm(directory):
 
 
 async def sglang(directory):
-    """Returns a function from a request to its token IDs, with the flag --reasoning-parser qwen3."""
+    """Returns a function that tokenizes a request like SGLang with --reasoning-parser qwen3."""
     from sglang.srt.configs.model_config import ModelConfig
     from sglang.srt.entrypoints.anthropic.protocol import AnthropicMessagesRequest
     from sglang.srt.entrypoints.anthropic.serving import AnthropicServing
@@ -184,7 +186,7 @@ async def main(engine):
                     model["prompts"].append(
                         {"tokens": len(ids), "text": decoder.decode(ids, skip_special_tokens=False)}
                     )
-                except Exception as error:
+                except Exception as error:  # noqa: BLE001 - Any error means that the engine rejects the request.
                     print(f"{model['name']}: {request['api']}, {request['name']}: rejected: {error!r:.150}")
                     model["prompts"].append(None)
     out = {"made_with": f"{engine} {importlib.metadata.version(engine)}", "requests": requests, "models": models}

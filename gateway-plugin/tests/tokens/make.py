@@ -1,14 +1,15 @@
 #!/usr/bin/env python3
-"""Makes cases.json: requests, and the token ids that the Python stack of an engine gives them.
+"""Generates cases.json: requests, and the token IDs that an engine's Python stack produces for them.
 
     pip install transformers tokenizers jinja2
     python make.py            # writes cases.json beside this file
 
-Two small tokenizers are trained on the text below, in the two styles in use: byte-level BPE behind a GPT-like split, and
-BPE behind a metaspace with byte fallback. Five models have a chat template each, in the styles in use; none is copied from a
-model. For every request the conversation is brought into the form in which vLLM hands it to `apply_chat_template`
-(`engine_view`, after `vllm/entrypoints/chat_utils.py`), rendered, and encoded without special tokens; completions are
-encoded with them. What is written down is what `transformers` says, never what this repository's own code says.
+The script trains two small tokenizers on the text below: byte-level BPE with a GPT-style pre-tokenizer, and Metaspace
+BPE with byte fallback. It defines five models whose chat templates imitate common styles, without copying a real one.
+
+Each conversation is converted to the form that vLLM passes to `apply_chat_template` (see `engine_view`, which follows
+`vllm/entrypoints/chat_utils.py`), rendered, and encoded without special tokens. Completion prompts are encoded with
+special tokens. All expected values come from `transformers`, never from Covey's own code.
 """
 
 import copy
@@ -46,7 +47,7 @@ Numbers: 1, 12, 123, 1234, 12345, 3.14159, 1e-7. Code: if (a && b) { return x->y
 The quick brown fox jumps over the lazy dog. Sphinx of black quartz, judge my vow. Pack my box with five dozen jugs.
 """
 
-# A template in the manner of Llama 3: a header for each role, BOS written by the template, tools in the first message.
+# Llama 3 style: each role has a header, the template writes the BOS token, and tools go into the first message.
 HEADED = """{{- bos_token }}
 {%- if custom_tools is defined %}{% set tools = custom_tools %}{% endif %}
 {%- if messages[0]['role'] == 'system' %}
@@ -94,7 +95,7 @@ HEADED = """{{- bos_token }}
 {%- endif %}
 """
 
-# ChatML with a default system message, and the mark that training uses.
+# ChatML with a default system message, and the `generation` tag that marks assistant tokens for training.
 CHATML = """{% for message in messages %}
 {% if loop.first and message['role'] != 'system' %}
 {{ '<|im_start|>system\\nYou are a helpful assistant.<|im_end|>\\n' }}
@@ -109,7 +110,7 @@ CHATML = """{% for message in messages %}
 {% if add_generation_prompt %}{{ '<|im_start|>assistant\\n' }}{% endif %}
 """
 
-# Reasoning: dropped from all turns but the present one, switched off by an option; tool calls as tagged JSON.
+# A reasoning model: only the current turn keeps its reasoning, and an option disables it. Tool calls are tagged JSON.
 REASONING = """{%- macro calls(message) -%}
     {%- for tool_call in message.tool_calls -%}
         {%- if tool_call.function is defined -%}{%- set tool_call = tool_call.function -%}{%- endif -%}
@@ -165,7 +166,7 @@ REASONING = """{%- macro calls(message) -%}
 {%- endif -%}
 """
 
-# In the manner of Mistral: instructions in brackets, strict alternation, tools before the last user message (`tool_use`).
+# Mistral style: bracketed instructions, strictly alternating roles, and tools before the last user message.
 INST = """{{ bos_token }}{% for message in messages %}
 {%- if message['role'] == 'user' %}{% if not loop.last and loop.nextitem['role'] == 'user' %}{{ raise_exception('Roles must alternate') }}{% endif %}{{ '[INST] ' + message['content'] + ' [/INST]' }}
 {%- elif message['role'] == 'assistant' %}{{ ' ' + message['content'] + eos_token }}
@@ -207,7 +208,7 @@ INST_TOOLS = """{%- set user_messages = messages | selectattr("role", "equalto",
 {%- endfor %}
 """
 
-# Content in parts, as multimodal models have it.
+# Multimodal style: message content is a list of parts.
 PARTS = """{% for message in messages %}{{ '<|head|>' + message.role + '<|body|>' }}{% for part in message['content'] %}{% if part['type'] == 'text' %}{{ part['text'] }}{% elif part['type'] == 'image' %}{{ '<image>' }}{% endif %}{% endfor %}{{ '<|eot|>' }}{% endfor %}{% if add_generation_prompt %}{{ '<|head|>assistant<|body|>' }}{% endif %}"""
 
 
@@ -249,7 +250,7 @@ def metaspace():
     trainer = trainers.BpeTrainer(vocab_size=900, special_tokens=specials, show_progress=False, max_token_length=8)
     tokenizer.train_from_iterator(corpus(), trainer)
     data = json.loads(tokenizer.to_str())
-    # Bytes are vocabulary, not tokens that a text can name.
+    # Byte fallback tokens belong in the vocabulary. As added tokens, their names would be matched in the input text.
     data["added_tokens"] = [token for token in data["added_tokens"] if not token["content"].startswith("<0x")]
     tokenizer = Tokenizer.from_str(json.dumps(data))
     names = [
@@ -274,7 +275,7 @@ def corpus():
     return [line for line in lines for _ in range(3)]
 
 
-# What vLLM makes of a request before it asks for a rendering.
+# How vLLM preprocesses a request before it renders the chat template.
 def engine_view(request, parts):
     messages = []
     for message in copy.deepcopy(request["messages"]):
@@ -521,8 +522,9 @@ def main():
         for request in requests:
             try:
                 ids = chat_ids(tokenizer, request, parts)
-            except Exception as error:  # the template refuses the conversation, as it may
-                ids, refused = None, refused + 1
+            except Exception as error:  # noqa: BLE001 - A template may reject a conversation.
+                ids = None
+                refused += 1
                 print(f"{name}: refused: {str(error)[:80]}")
             out["cases"].append({"model": name, "api": "chat", "request": request, "ids": ids})
         if name in ("chatml", "inst"):

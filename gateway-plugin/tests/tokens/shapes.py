@@ -1,4 +1,4 @@
-"""Requests for `engines.py`: the shapes in which clients and agents use each API. The texts are not those of any agent."""
+"""Requests for `engines.py`, structured like those of real clients and agents. The texts are made up."""
 
 
 def text(words, kind="text", **more):

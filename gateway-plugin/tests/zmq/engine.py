@@ -1,7 +1,7 @@
-"""The socket side of an engine over the real libzmq, as vLLM has it: PUB with a topic, ROUTER that replays.
+"""Emulates vLLM's KV event sockets with the real libzmq: a PUB socket with a topic, and a ROUTER socket for replays.
 
-Used by `make check` alone. Prints its two ports, has published 300 batches before anybody listens, answers replays,
-and publishes 5,000 more once the first replay was answered.
+The script prints its two ports, and starts with 300 batches in its replay buffer. After it has answered the first
+replay request, it publishes 5,000 more batches. Only `make check` runs it.
 """
 
 import collections
@@ -9,7 +9,8 @@ import struct
 
 import zmq
 
-PAST, LIVE = 300, 5_000
+PAST = 300
+LIVE = 5_000
 
 
 def payload(seq):
@@ -19,13 +20,17 @@ def payload(seq):
 
 
 context = zmq.Context()
-publisher, router = context.socket(zmq.PUB), context.socket(zmq.ROUTER)
+publisher = context.socket(zmq.PUB)
+router = context.socket(zmq.ROUTER)
 publisher.set_hwm(100_000)
 router.setsockopt(zmq.SNDHWM, 20_000)
+
 ports = [socket.bind_to_random_port("tcp://127.0.0.1") for socket in (publisher, router)]
 print(*ports, flush=True)
+
 kept = collections.deque(((seq, payload(seq)) for seq in range(PAST)), maxlen=10_000)
-seq, asked = PAST, False
+seq = PAST
+asked = False
 while True:
     if router.poll(0 if asked and seq < PAST + LIVE else 20):
         client, empty, start = router.recv_multipart()

@@ -2,7 +2,7 @@ apiVersion: v2
 name: covey
 description: Gateways or endpoint pickers for LLM workers, with a mesh that shares which worker has which prompts cached
 type: application
-# Both are the version of the workspace. `make check-kubernetes` compares them.
+# Both must match the Cargo workspace version. `make check-kubernetes` verifies this.
 version: 0.1.0
 appVersion: "0.1.0"
 kubeVersion: ">=1.27.0-0"

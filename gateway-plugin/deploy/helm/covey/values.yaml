@@ -1,63 +1,90 @@
-# All values of the chart, with their defaults. You must set `admissionControl`, and `workers.service` or `workers.pool`.
+# Default values for the Covey chart. You must set `admissionControl`, and `workers.service` or `workers.pool`.
 # The guide is gateway-plugin/docs/kubernetes.md.
 
-mode: gateway            # gateway: clients send requests to it; picker: Envoy asks it for a worker
-replicas: 3              # at most 256
+# `gateway` proxies client requests. `picker` runs an endpoint picker, which tells Envoy which worker to use.
+mode: gateway
+# Number of pods, at most 256.
+replicas: 3
 
 workers:
-  service: ""            # name of the workers' Service
-  pool: ""               # or the name of their InferencePool
-  namespace: ""          # of that object; default: the namespace of the release
-  port: null             # of the pods; default: the port named `http` or else the first, or all target ports of a pool
-  apiKeySecret: ""       # Secret whose entry `key` is the API key that the workers require
+  # Name of the workers' Service. Set either `service` or `pool`.
+  service: ""
+  # Name of the workers' InferencePool.
+  pool: ""
+  # Namespace of the Service or InferencePool. Defaults to the release namespace.
+  namespace: ""
+  # Port on the worker pods. For a Service, defaults to the port named `http`, or else the first port. For an
+  # InferencePool, defaults to all its target ports.
+  port: null
+  # If the workers require an API key, the name of a Secret that stores it under `key`.
+  apiKeySecret: ""
 
-# Required. true: new conversations wait in Covey while the KV caches are full. false: requests wait only at the workers' concurrency limits.
-# Either way, an autoscaler must read covey_fleet_model_waiting_requests instead of vllm:num_requests_waiting; see docs/autoscaling.md.
+# Required. If true, new conversations wait in Covey while the KV caches are full. If false, requests wait only when the
+# workers reach their concurrency limits. Either way, an autoscaler must read covey_fleet_model_waiting_requests instead
+# of vllm:num_requests_waiting. See docs/autoscaling.md.
 admissionControl: null
 
 image:
-  repository: localhost/covey   # the name that `make image` uses
-  tag: ""                # default: the version of the chart
-  digest: ""             # sha256:…; replaces the tag
+  # The default is the image that `make image` builds.
+  repository: localhost/covey
+  # Defaults to the chart's appVersion.
+  tag: ""
+  # An image digest (sha256:...), which takes precedence over the tag.
+  digest: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# Further settings, with the names and the structure of docs/covey.toml. A change restarts the pods one at a time.
+# Additional Covey settings, structured as in docs/covey.toml. Changing them triggers a rolling restart.
 config: {}
-#   slo: {ttft: 2s, tpot: 50ms}                        # the SLO of the dashboard and the alerts
-#   limits: {queue_timeout: 50s}                       # longest wait in an overload; default: 10m
-#   admission_control: {my-model: false}               # exceptions to admissionControl, by model
-extraArgs: []            # further flags, for example --endpoints-max=1 for a picker behind agentgateway
+#   slo: {ttft: 2s, tpot: 50ms}                        # the SLO that the dashboard and alerts use
+#   limits: {queue_timeout: 50s}                       # maximum time in the queue (default: 10m)
+#   admission_control: {my-model: false}               # per-model overrides of admissionControl
+
+# Additional command-line flags, such as --endpoints-max=1 for a picker behind agentgateway.
+extraArgs: []
 
 secret:
-  # Your own Secret, for tools that render the chart without a cluster, such as Argo CD. Its entries are mesh.secret, hash.key and
-  # admin.token, and during a rotation mesh.next.secret or mesh.previous.secret. Default: the chart generates one, and keeps its values.
+  # Name of an existing Secret. By default, the chart generates a Secret and preserves it across upgrades. Provide your
+  # own if your tool renders the chart without cluster access, as Argo CD does. It must contain mesh.secret, hash.key
+  # and admin.token. During a rotation, it also contains mesh.next.secret or mesh.previous.secret.
   existing: ""
-  rotation: none         # step of a rotation of the generated mesh.secret: accept, then present, then none
+  # To rotate the generated mesh.secret, upgrade three times: with `accept`, then `present`, then `none`.
+  rotation: none
 
-# API keys of clients. `secret` names a Secret with the entry `key`; the other fields are those of [[keys]] in docs/covey.toml.
-# Without keys, every client has access. Limits and weights hold for all pods together.
+# Client API keys. If the list is empty, clients are not authenticated. `secret` names a Secret that stores the API key
+# under `key`. The other fields are the same as in [[keys]] in docs/covey.toml. Limits and weights apply across all pods.
 # Example: [{name: team-a, secret: team-a, tokens_per_minute: 2000000, weight: 2}]
 apiKeys: []
-tlsSecret: ""            # Secret of the type kubernetes.io/tls; default: plain HTTP, or a self-signed certificate for a picker
+
+# Name of a kubernetes.io/tls Secret. Without one, gateways serve plain HTTP and pickers use a self-signed certificate.
+tlsSecret: ""
 
 service:
   type: ClusterIP
-  port: null             # default: 8080, or 9002 for pickers
+  # Defaults to 8080 for gateways and 9002 for pickers.
+  port: null
   annotations: {}
-ipv6: false              # true if the first address of a pod is an IPv6 address
+
+# Set to true if the pods' primary IP addresses are IPv6.
+ipv6: false
 
 shutdown:
-  delaySeconds: 10       # a stopping pod accepts connections for this time, while the Service forgets it
-  timeoutSeconds: 3600   # then its requests in flight have this time to end, including those that still wait
+  # How long a terminating pod keeps accepting connections, while Kubernetes removes it from the Service.
+  delaySeconds: 10
+  # How long the pod then waits for its running and queued requests to finish.
+  timeoutSeconds: 3600
 
-# The saved replica. Without persistence, it is in an emptyDir, and survives only a restart of the container.
+# Storage for each pod's replica of the mesh state. The default is an emptyDir, which survives only container restarts.
 persistence:
-  enabled: false         # true: a StatefulSet with one volume for each pod
-  size: 2Gi              # enough for 2,000 workers; see docs/sizing.md
-  storageClass: ""       # default: that of the cluster
+  # If true, the chart creates a StatefulSet with one persistent volume per pod.
+  enabled: false
+  # Enough for 2,000 workers. See docs/gateway-resources.md.
+  size: 2Gi
+  # Defaults to the cluster's default StorageClass.
+  storageClass: ""
 
-resources:               # no CPU limit, because throttling delays streams
+# There is no CPU limit, because throttling would delay streamed tokens.
+resources:
   requests: {cpu: 250m, memory: 1Gi}
   limits: {memory: 2Gi}
 
@@ -65,36 +92,45 @@ disruptionBudget:
   enabled: true
   maxUnavailable: 1
 
-# Pods prefer different values of these labels of nodes.
+# Topology keys across which the pods are spread, on a best-effort basis.
 spreadOver: [kubernetes.io/hostname, topology.kubernetes.io/zone]
 nodeSelector: {}
 tolerations: []
 affinity: {}
 priorityClassName: ""
 
-# Restricts incoming traffic. The pods of the release can always reach the mesh and admin ports of each other.
+# Restricts incoming traffic. The release's pods can always reach each other's mesh and admin ports.
 networkPolicy:
   enabled: true
-  clients: []            # peers that can send requests, as in `from` of a NetworkPolicy; empty: all
-  admin:                 # peers that can reach the admin port; empty: none
+  # Who may send requests, in the format of a NetworkPolicy's `from` field. An empty list allows everyone.
+  clients: []
+  # Who else may reach the admin port. An empty list allows no one.
+  admin:
     - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}
 
 rbac:
-  create: true           # Roles that can only list and watch the objects that name the workers
+  # Creates the Roles for worker discovery, which grant only `list` and `watch`.
+  create: true
 serviceAccount:
-  existing: ""           # default: the chart creates one
+  # Name of an existing ServiceAccount. By default, the chart creates one.
+  existing: ""
   annotations: {}
 
 monitoring:
-  podMonitor: false      # needs the Prometheus Operator
-  rules: false           # a PrometheusRule. It covers all meshes, so enable it in one release only
-  grafana: false         # a ConfigMap with the label `grafana_dashboard`
-  interval: 10s          # between two scrapes
-  labels: {}             # by which your Prometheus selects these objects, for example {release: kube-prometheus-stack}
+  # Creates a PodMonitor. Requires the Prometheus Operator.
+  podMonitor: false
+  # Creates a PrometheusRule. The rules cover all meshes, so enable them in only one release.
+  rules: false
+  # Creates a ConfigMap with the Grafana dashboard, labeled `grafana_dashboard`.
+  grafana: false
+  # The scrape interval.
+  interval: 10s
+  # Labels that your Prometheus uses to select these objects, such as {release: kube-prometheus-stack}.
+  labels: {}
 
 podLabels: {}
 podAnnotations: {}
-# On OpenShift, set the three IDs to null.
+# On OpenShift, set runAsUser, runAsGroup and fsGroup to null.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 65532
@@ -107,5 +143,6 @@ securityContext:
   capabilities: {drop: [ALL]}
 
 extraEnv: []
-extraVolumes: []         # for example, with a tokenizer
+# Additional volumes, for example to mount a tokenizer.
+extraVolumes: []
 extraVolumeMounts: []

@@ -78,7 +78,7 @@ async def run_part(name, programs, logs):
             await PARTS[name](lab, report)
     except CheckFailure as error:
         report.target(False, str(error))
-    except Exception as error:
+    except Exception as error:  # noqa: BLE001 - The remaining parts must still run.
         traceback.print_exc()
         report.target(False, repr(error))
 

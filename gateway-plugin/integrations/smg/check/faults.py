@@ -1,6 +1,7 @@
 """Restarts, partitions, and requests that do not end normally."""
 
 import asyncio
+from functools import partial
 
 from clients import Conversation, conversations, failures, play
 from hit_rate import TOLERANCE
@@ -102,7 +103,7 @@ async def placements(lab, report):
                             False,
                             f"{label}: the request {'succeeds on another worker' if is_served else 'fails at a worker'}",
                         )
-            report.target(await arm.eventually(lambda: are_idle(instances)), f"{transport}: no load remains")
+            report.target(await arm.eventually(partial(are_idle, instances)), f"{transport}: no load remains")
 
 
 def script_rejection(workers, status, only_first):

@@ -2,6 +2,7 @@
 
 import os
 import sys
+from functools import partial
 
 import grpc
 from smg_grpc_proto import vllm_engine_pb2 as proto
@@ -67,7 +68,7 @@ async def real_engines(lab, report):
     for number, engine in enumerate(engines):
         lab.start(f"vllm-{number}", [*serve, f"--port={engine.port}"], **VARIABLES)
     for engine in engines:
-        await lab.until("vLLM is healthy", lambda: is_healthy(engine), START_TIMEOUT_S)
+        await lab.until("vLLM is healthy", partial(is_healthy, engine), START_TIMEOUT_S)
 
     report.row("routers", "requests", "failed", "hit rate of follow-ups")
     for name, start in (("stock SMG", start_stock), ("SMG with Covey", start_embedded)):

@@ -33,7 +33,7 @@
 {{- toJson (set $byModel "*" .Values.admissionControl) -}}
 {{- end -}}
 
-{{/* Converts whole numbers in a table to integers. Helm reads all numbers of a values file as floats, which TOML distinguishes. */}}
+{{/* Converts whole numbers to integers, recursively. Helm reads all numbers as floats, but TOML distinguishes the two. */}}
 {{- define "covey.integers" -}}
 {{- $table := . -}}
 {{- range $key, $value := $table -}}
@@ -49,7 +49,7 @@
 {{- end -}}
 {{- end -}}
 
-{{/* Rejects settings in `config` that other objects of the chart depend on. */}}
+{{/* Rejects settings in `config` that the chart manages itself, because its other objects depend on them. */}}
 {{- define "covey.checkConfig" -}}
 {{- $owned := dict
   "listen" "service.port" "admin_listen" "" "state_dir" "persistence" "keys" "apiKeys" "tls" "tlsSecret"

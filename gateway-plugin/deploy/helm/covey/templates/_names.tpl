@@ -1,7 +1,7 @@
-{{/* Name of the objects. The limit leaves room for the suffixes that a StatefulSet adds to labels. */}}
+{{/* The base name of all objects. The length limit leaves room for the suffixes that a StatefulSet adds to labels. */}}
 {{- define "covey.name" -}}
 {{- $name := ternary .Release.Name (printf "%s-covey" .Release.Name) (contains "covey" .Release.Name) | replace "." "-" -}}
-{{- /* The name of a Service must start with a letter. */ -}}
+{{- /* A Service name must start with a letter. */ -}}
 {{- if regexMatch "^[0-9]" $name }}{{ $name = printf "covey-%s" $name }}{{ end -}}
 {{- if gt (len $name) 52 -}}
 {{- $name = printf "%s-%s" (trunc 43 $name) (sha256sum $name | trunc 8) -}}
@@ -34,7 +34,7 @@ labels:
 {{ .Values.serviceAccount.existing | default (include "covey.name" .) | quote }}
 {{- end -}}
 
-{{/* The port of the pods for clients, or for Envoy. */}}
+{{/* The container port that clients or Envoy connect to. */}}
 {{- define "covey.port" -}}
 {{ ternary 9002 8080 (eq .Values.mode "picker") }}
 {{- end -}}

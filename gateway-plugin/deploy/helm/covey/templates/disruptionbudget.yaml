@@ -5,7 +5,7 @@ metadata:
   {{- include "covey.metadata" . | nindent 2 }}
 spec:
   maxUnavailable: {{ .Values.disruptionBudget.maxUnavailable }}
-  # Without workers, no pod is ready. That must not block the drain of a node.
+  # Pods are not ready while they have no workers, which must not block a node drain.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:

@@ -14,7 +14,7 @@ spec:
     - port: admin
       interval: {{ .Values.monitoring.interval }}
       relabelings:
-        # The rules and the dashboard need one job for each mesh, whose name starts with `covey`.
+        # The rules and the Grafana dashboard expect one job per mesh, with a name that starts with `covey`.
         - {action: replace, targetLabel: job, replacement: covey/{{ .Release.Namespace }}/{{ .Release.Name }}}
 {{- end }}
 {{- if .Values.monitoring.rules }}

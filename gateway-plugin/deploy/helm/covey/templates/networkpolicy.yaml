@@ -1,5 +1,5 @@
 {{- if .Values.networkPolicy.enabled }}
-# Outgoing traffic is not restricted: the addresses of the API server, of DNS and of added workers are not known here.
+# Egress is unrestricted, because the chart cannot know the addresses of the API server, DNS or workers added later.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -29,7 +29,7 @@ metadata:
   {{- end }}
 {{- end }}
 {{- if .Values.rbac.create }}
-{{- /* Releases with one name in several namespaces can watch the same workers. */}}
+{{- /* Include the namespace, because releases with the same name in different namespaces may watch the same workers. */}}
 {{- $role := printf "%s.%s" (include "covey.name" .) .Release.Namespace }}
 {{- range $namespace, $rules := include "covey.watched" . | fromJson }}
 ---

@@ -4,7 +4,7 @@
 {{- fail "secret.rotation changes only a Secret that the chart has generated: remove it, and change the entries of your own Secret" }}
 {{- end }}
 {{- else }}
-{{- /* Each step can be repeated, because it starts from the entries in the cluster. */}}
+{{- /* Each rotation step is idempotent, because it starts from the Secret that is currently in the cluster. */}}
 {{- $old := (lookup "v1" "Secret" .Release.Namespace (include "covey.name" .)).data | default dict }}
 {{- $data := dict }}
 {{- range list "mesh.secret" "hash.key" "admin.token" "mesh.next.secret" }}

@@ -20,7 +20,7 @@ spec:
       name: {{ ternary "http" "https" (empty .Values.tlsSecret) }}
       {{- end }}
 ---
-# The seeds of the mesh.
+# A headless Service through which the pods discover their mesh peers.
 apiVersion: v1
 kind: Service
 metadata:
@@ -30,7 +30,7 @@ metadata:
     {{- include "covey.labels" . | nindent 4 }}
 spec:
   clusterIP: None
-  # A pod is ready only after it has joined the mesh.
+  # Pods become ready only after joining the mesh, so they must be able to find each other before that.
   publishNotReadyAddresses: true
   selector:
     {{- include "covey.selector" . | nindent 4 }}

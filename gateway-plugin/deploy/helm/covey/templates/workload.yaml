@@ -6,7 +6,7 @@ metadata:
   {{- include "covey.metadata" . | nindent 2 }}
 spec:
   replicas: {{ int .Values.replicas }}
-  # The next pod stops only after the Service has had time to add the new one.
+  # During a rollout, give the Service time to add each new pod before the next old pod stops.
   minReadySeconds: 5
   selector:
     matchLabels:
@@ -26,7 +26,7 @@ spec:
         {{- end }}
   {{- else }}
   strategy:
-    # A new pod is ready, and thus has the coverage, before an old one stops.
+    # Stop an old pod only when its replacement is ready, and has therefore received the coverage.
     type: RollingUpdate
     rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
   {{- end }}
@@ -36,7 +36,8 @@ spec:
         {{- toYaml (merge (include "covey.labels" . | fromYaml) .Values.podLabels) | nindent 8 }}
       annotations:
         checksum/config: {{ include "covey.config" . | sha256sum | quote }}
-        # Kubelets update mounted Secrets with a delay. New pods make `helm upgrade --wait` return only when a step has reached all.
+        # Kubelets update mounted Secrets with a delay. Replacing the pods at each rotation step ensures that all of
+        # them have the new secrets when `helm upgrade --wait` returns.
         covey/rotation: {{ .Values.secret.rotation }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
@@ -44,9 +45,9 @@ spec:
     spec:
       serviceAccountName: {{ include "covey.serviceAccount" . }}
       automountServiceAccountToken: {{ not (empty (include "covey.watched" . | fromJson)) }}
-      # Services would add variables that start with COVEY_.
+      # Service links would inject COVEY_* environment variables, the prefix that Covey uses for its settings.
       enableServiceLinks: false
-      # The margin is for saving the replica, which takes up to 30 s, and leaving the mesh.
+      # The extra minute allows for saving the replica, which takes up to 30 s, and for leaving the mesh.
       terminationGracePeriodSeconds: {{ add .Values.shutdown.delaySeconds .Values.shutdown.timeoutSeconds 60 }}
       securityContext:
         {{- toYaml .Values.podSecurityContext | nindent 8 }}
@@ -88,7 +89,7 @@ spec:
           env:
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
-            # For commands that `kubectl exec` runs.
+            # Authenticates `covey` commands that run through `kubectl exec`.
             - {name: COVEY_ADMIN_TOKEN_FILE, value: /run/covey/admin.token}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
@@ -107,12 +108,12 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 3
           livenessProbe:
-            # A restart ends all streams, so it needs a minute without a response.
+            # A restart cuts all streams, so the probe fails only after a full minute without a response.
             httpGet: {path: /healthz, port: admin}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          # `kubectl describe pod` then shows the message about an invalid setting.
+          # Makes configuration errors visible in `kubectl describe pod`.
           terminationMessagePolicy: FallbackToLogsOnError
           resources:
             {{- toYaml .Values.resources | nindent 12 }}
@@ -130,7 +131,7 @@ spec:
           configMap: {name: {{ $name }}}
         - name: secrets
           projected:
-            # 0440. A gateway rejects a secret that others can read.
+            # 0440 in octal. Covey rejects secret files that are world-readable.
             defaultMode: 288
             sources:
               - secret: {name: {{ .Values.secret.existing | default $name | quote }}}
