@@ -1,7 +1,7 @@
 //! [`Tuning`] holds the scoring and admission control parameters, whose values were chosen by simulation.
 //!
 //! Gateways always use the defaults. A scenario can override them in its `[tuning]` table to measure what each rule
-//! contributes (see `docs/policy.md`). A weight of 0 disables its rule.
+//! contributes (see `docs/controllers.md`). A weight of 0 disables its rule.
 
 use serde::{Deserialize, Serialize};
 

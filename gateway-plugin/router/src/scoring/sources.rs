@@ -16,7 +16,7 @@ use crate::index::{IndexSnapshot, Overlap, Reuse, ReuseLookup, ReuseSettings, St
 use crate::prediction::Correction;
 use crate::workers::{Pool, WorkerNo};
 
-/// How many of the workers with the longest cached prefix are compared. Chosen by simulation (see `docs/policy.md`).
+/// How many of the workers with the longest cached prefix are compared. Chosen by simulation.
 pub(crate) const HOLDERS: usize = 2;
 /// The relative error of a token count that is estimated from text.
 const ESTIMATE_ERROR_SHARE: f64 = 0.125;
