@@ -3,7 +3,7 @@
 
 .DEFAULT_GOAL := help
 .PHONY: help demo dashboard docs reference test test-build check slow-tests page-tests check-costs checks lint verify fix mutants coverage fuzz soak \
-  benchmark benchmark-admission benchmark-build race cpu chart fit-engines suite goodput bench bench-baselines bench-rivals smg optimized dist image cargo release
+  benchmark benchmark-admission benchmark-build cpu chart fit-engines suite goodput bench bench-baselines smg optimized dist image cargo release
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 PROGRAMS := -p covey-gateway --bin covey -p covey-lab --bin covey-sim
@@ -134,9 +134,6 @@ benchmark-admission: benchmark-build ## Check admission control's targets with r
 	-@.ci/install routers
 	@$(ADMISSION) $(ARGS)
 
-race: benchmark
-	@echo "warning: \`make race\` has been renamed to \`make benchmark\`" >&2
-
 cpu: benchmark-build ## Compare the CPU time per request with nginx and other routers
 	-@.ci/install nginx
 	-@.ci/install routers
@@ -165,10 +162,6 @@ BASELINES := --release --manifest-path benches/baselines/Cargo.toml --target-dir
 bench-baselines: cargo ## Compare the index with the crate kv-index
 	@cargo test $(BASELINES)
 	@cargo run $(BASELINES) -- $(ARGS)
-
-bench-rivals:
-	@echo "warning: \`make bench-rivals\` was renamed to \`make bench-baselines\`" >&2
-	@$(MAKE) --no-print-directory bench-baselines
 
 smg: cargo ## Build SMG with Covey's mesh mode into target/smg (needs protoc)
 	@gateway-plugin/integrations/smg/build.sh $(ARGS)

@@ -2,7 +2,6 @@
 //!
 //! Both programs parse their arguments with [`parse`], and their tests enforce the conventions with [`violations`].
 
-use std::ffi::OsString;
 use std::io::Write as _;
 use std::process::ExitCode;
 use std::sync::LazyLock;
@@ -54,15 +53,9 @@ pub fn command<C: Parser>() -> Command {
 /// Parses the process arguments. Exits the process after printing help, completions or a usage error.
 #[must_use]
 pub fn parse<C: Parser>() -> C {
-    parse_from(std::env::args_os())
-}
-
-/// Like [`parse`], for the given arguments. The first argument is the program name.
-#[must_use]
-pub fn parse_from<C: Parser>(arguments: impl IntoIterator<Item = OsString>) -> C {
     let mut program = command::<C>();
     let matches = program
-        .try_get_matches_from_mut(arguments)
+        .try_get_matches_from_mut(std::env::args_os())
         .unwrap_or_else(|error| error.exit());
 
     if let Some(shell) = matches.get_one::<Shell>("completions") {

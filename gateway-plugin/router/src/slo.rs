@@ -13,10 +13,8 @@ pub struct Slo {
     /// The additional TTFT allowed per 1,000 prompt tokens, in milliseconds.
     pub ttft_per_1000_tokens_ms: f64,
     /// The limit for a response's mean time per output token (TPOT), in milliseconds.
-    #[serde(rename = "tpot_ms", alias = "time_per_output_token_ms")]
     pub tpot_ms: f64,
     /// The fraction of requests that must meet both limits, from 0 to 1.
-    #[serde(rename = "target", alias = "share")]
     pub target: f64,
 }
 

@@ -97,8 +97,6 @@ pub fn node_name(node: usize) -> String {
 pub fn plan_hash(plan: &Plan) -> String {
     let text = serde_json::to_string(plan).expect("the plan should be serializable");
 
-    // The `covey` methods used to be called `mesh`. Hashing the old name keeps earlier failure reports comparable.
-    let text = text.replace(r#""method":"covey"#, r#""method":"mesh"#);
     format!("{:016x}", xxhash_rust::xxh3::xxh3_64(text.as_bytes()))
 }
 

@@ -80,7 +80,7 @@ impl ConfigError {
 }
 
 /// Returns the 1-based number of the line that contains the byte at `offset`.
-pub(super) fn line_number(text: &str, offset: usize) -> usize {
+fn line_number(text: &str, offset: usize) -> usize {
     let before = text.get(..offset).unwrap_or_default();
     before.matches('\n').count() + 1
 }

@@ -13,7 +13,6 @@ mod mesh;
 mod models;
 mod paths;
 pub(crate) mod quantity;
-mod renamed;
 mod secret_files;
 mod secrets;
 mod settings;
@@ -127,8 +126,6 @@ pub struct Config {
     /// Whether a picker lets clients use any path and choose their workers, as the conformance tests of the Gateway API
     /// Inference Extension require.
     pub conformance_testing: bool,
-    /// Warnings about deprecated keys in the configuration file.
-    pub deprecations: Vec<String>,
 }
 
 /// The protocol served on the client port.
@@ -207,7 +204,6 @@ impl Config {
             endpoints_max: endpoints_max(settings)?,
             test_hooks: false,
             conformance_testing: false,
-            deprecations: settings.deprecations.clone(),
         })
     }
 
@@ -281,11 +277,11 @@ impl Config {
         Ok(self)
     }
 
-    /// Returns the problems that do not stop the gateway: deprecated settings, tokenizer warnings, and a queue that
-    /// an autoscaler may overlook.
+    /// Returns the problems that do not stop the gateway: tokenizer warnings, and a queue that an autoscaler may
+    /// overlook.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        let mut warnings = self.deprecations.clone();
+        let mut warnings = Vec::new();
         for (model, tokenizer) in &self.covey.tokens.tokenizers {
             for warning in tokenizer.warnings() {
                 warnings.push(format!("the tokenizer of {model}: {warning}"));

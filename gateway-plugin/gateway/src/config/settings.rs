@@ -14,9 +14,9 @@ use toml::de::DeTable;
 use super::error::ConfigError;
 use super::key_path::KeyPath;
 use super::mesh::MeshSettings;
+use super::paths;
 use super::quantity::{bytes, duration, duration_or_zero, optional_duration};
 use super::slo::SloSettings;
-use super::{paths, renamed};
 
 /// All settings of a gateway.
 #[derive(Clone, Debug, Deserialize)]
@@ -94,9 +94,6 @@ pub struct Settings {
     pub log: LogSettings,
     /// OpenTelemetry tracing.
     pub traces: TraceSettings,
-    /// Warnings about deprecated keys in the file. Filled in by the parser; not a setting.
-    #[serde(skip)]
-    pub deprecations: Vec<String>,
 }
 
 impl Default for Settings {
@@ -136,7 +133,6 @@ impl Default for Settings {
             limits: LimitSettings::default(),
             log: LogSettings::default(),
             traces: TraceSettings::default(),
-            deprecations: Vec::new(),
         }
     }
 }
@@ -501,11 +497,7 @@ impl Settings {
         })?;
 
         let directory = path.parent().unwrap_or(Path::new(""));
-        let mut settings = Self::parse_in(&text, directory).map_err(|error| error.in_file(path))?;
-        for warning in &mut settings.deprecations {
-            *warning = format!("{}, {warning}", path.display());
-        }
-        Ok(settings)
+        Self::parse_in(&text, directory).map_err(|error| error.in_file(path))
     }
 
     /// Returns whether the file at `path` sets the top-level `key`. An unreadable or invalid file sets nothing.
@@ -523,20 +515,14 @@ impl Settings {
         Self::parse_in(text, Path::new(""))
     }
 
-    /// Parses TOML text, accepting renamed keys and resolving relative paths against `directory`.
+    /// Parses TOML text, resolving relative paths against `directory`.
     pub(super) fn parse_in(text: &str, directory: &Path) -> Result<Self, ConfigError> {
         let syntax_error = |error| ConfigError::syntax(text, &error, is_top_level_key);
         let mut document = DeTable::parse(text).map_err(syntax_error)?;
 
-        let deprecations = renamed::migrate(document.get_mut(), text)?;
         paths::resolve_all(document.get_mut(), directory)?;
 
-        let settings =
-            Self::deserialize(toml::de::Deserializer::from(document)).map_err(syntax_error)?;
-        Ok(Self {
-            deprecations,
-            ..settings
-        })
+        Self::deserialize(toml::de::Deserializer::from(document)).map_err(syntax_error)
     }
 }
 

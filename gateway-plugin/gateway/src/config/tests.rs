@@ -1,7 +1,6 @@
 //! Mistakes of operators: each message contains the setting, the problem and the solution.
 
 mod mesh;
-mod renamed;
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
@@ -105,7 +104,6 @@ fn the_example_file_contains_every_key_with_its_default() {
     for key in all
         .split([' ', '{', '('])
         .filter_map(|word| word.strip_suffix(':'))
-        .filter(|field| *field != "deprecations")
     {
         let contains = |line: &str| {
             line.starts_with(&format!("{key} = ")) || line.contains(&format!("{key}]"))

@@ -60,10 +60,6 @@ impl Reloader {
 
     /// Switches to the `new` configuration. Settings that need a restart are returned and do not take effect.
     fn apply(&self, new: Config) -> Result<Vec<&'static str>, ConfigError> {
-        for warning in &new.deprecations {
-            warn!("{warning}");
-        }
-
         let old = self.config.load_full();
         let needs_restart = old.fixed_differences(&new);
 

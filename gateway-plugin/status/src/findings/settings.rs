@@ -98,23 +98,14 @@ fn describe_drift(setting: &str, values: GatewaysByValue<'_>) -> Finding {
         return Finding::new(IncidentKind::VersionsDiffer, "", list(&outliers), text);
     }
 
-    let name = config_name(setting);
     let text = Text::new(
-        format!("The setting `{name}` differs between gateways: {summary}"),
+        format!("The setting `{setting}` differs between gateways: {summary}"),
         effect_of_drift(setting),
-        format!("Set the same `{name}` on all gateways, and reload or restart the changed ones."),
+        format!(
+            "Set the same `{setting}` on all gateways, and reload or restart the changed ones."
+        ),
     );
     Finding::new(IncidentKind::SettingsDiffer, setting, list(&outliers), text)
-}
-
-/// Returns a setting's name in the configuration file. Renamed settings keep their original names on the wire, so that
-/// gateways of different versions can still compare them.
-fn config_name(wire_name: &str) -> &str {
-    match wire_name {
-        "admission" => "admission_control",
-        "goodput" => "slo",
-        _ => wire_name,
-    }
 }
 
 /// Explains what happens to requests while gateways disagree on a setting.

@@ -14,9 +14,9 @@ use xxhash_rust::xxh3::xxh3_64;
 pub fn shared_settings(config: &Config) -> Vec<(&'static str, String)> {
     let slos = format!("{:?} {:?}", config.slo, config.slo_by_model);
     vec![
-        ("admission", admission_control(config)),
+        ("admission_control", admission_control(config)),
         ("block_bytes", config.mesh.block_bytes.to_string()),
-        ("goodput", short_hash(&slos)),
+        ("slo", short_hash(&slos)),
         ("policy", config.policy.to_string()),
         ("routing_mode", routing_mode(config)),
         ("tokenizer", tokenizers(config)),

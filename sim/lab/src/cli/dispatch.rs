@@ -8,7 +8,6 @@ use covey_gateway::command_line::{self, COULD_NOT_RUN};
 use tokio::runtime::Runtime;
 
 use super::args::{Cli, Command, Live};
-use super::deprecated;
 use crate::live::{demo, external};
 
 /// Runs `covey-sim` with the process's arguments, and returns an exit code as defined in [`command_line`].
@@ -17,17 +16,10 @@ use crate::live::{demo, external};
 #[must_use]
 #[inline(never)]
 pub fn main() -> ExitCode {
-    // Messages use `writeln!`, because `eprintln!` panics if the reader has closed the pipe.
-    let mut stderr = std::io::stderr();
-
-    let mut arguments: Vec<_> = std::env::args_os().collect();
-    for warning in deprecated::replace_old_names(&mut arguments) {
-        let _ = writeln!(stderr, "covey-sim: warning: {warning}");
-    }
-
-    let cli: Cli = command_line::parse_from(arguments);
+    let cli: Cli = command_line::parse();
     dispatch(cli.command).unwrap_or_else(|error| {
-        let _ = writeln!(stderr, "covey-sim: {error:#}");
+        // Unlike `writeln!`, `eprintln!` panics if the reader has closed the pipe.
+        let _ = writeln!(std::io::stderr(), "covey-sim: {error:#}");
         ExitCode::from(COULD_NOT_RUN)
     })
 }

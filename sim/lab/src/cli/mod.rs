@@ -7,7 +7,6 @@
 mod args;
 mod calibrate;
 mod checked;
-mod deprecated;
 mod dispatch;
 mod failure;
 pub mod history;
@@ -24,15 +23,12 @@ mod timeline;
 mod units;
 mod workload_swarm;
 
-use std::collections::BTreeSet;
 use std::io::{self, Write as _};
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
 use covey_gateway::command_line::{COULD_NOT_RUN, exit_code};
 use covey_sim::check::mutant::{COMPILED_IN, MUTANTS, Mutant};
-use covey_sim::scenario::file::{Description, Rename};
-use parking_lot::Mutex;
 use serde::Serialize;
 
 pub use args::{Cli, Command, Live};
@@ -64,18 +60,6 @@ fn print_json(results: &impl Serialize) {
 /// Prints a line to standard error, ignoring write errors.
 fn print_stderr(line: &str) {
     let _ = writeln!(io::stderr(), "{line}");
-}
-
-/// Warns about each deprecated name in a scenario. Each warning is printed once per process, because a sweep reads the
-/// same file many times.
-fn warn_about_deprecated_names(description: &Description) {
-    static REPORTED: Mutex<BTreeSet<Rename>> = Mutex::new(BTreeSet::new());
-
-    for rename in description.deprecated_names() {
-        if REPORTED.lock().insert(rename) {
-            print_stderr(&format!("warning: {rename}"));
-        }
-    }
 }
 
 /// Writes a text file, and includes its path in any error.

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use serde_json::json;
 
 use super::sweep_args::SweepArgs;
-use super::{exit_code, print_stderr, warn_about_deprecated_names};
+use super::{exit_code, print_stderr};
 use crate::report::{SweepPoint, sizing_report};
 
 /// The minimum time between progress lines, in seconds.
@@ -92,9 +92,6 @@ pub fn plan(args: &PlanArgs) -> Result<ExitCode> {
         let description = Description::read(&args.file, overrides)?;
         Ok((description.scenario()?, description))
     })?;
-    for (_, (_, description)) in &inputs {
-        warn_about_deprecated_names(description);
-    }
 
     let progress = Mutex::new(SearchProgress::start());
     let on_run = |method, trial: &Scenario| progress.lock().on_run(method, trial);

@@ -9,8 +9,6 @@ use covey_sim::check::run::CheckedRun;
 use covey_sim::scenario::file::{Description, EXAMPLE, Overrides, Scenario};
 use covey_sim::scenario::{Plan, presets};
 
-use super::warn_about_deprecated_names;
-
 /// The help heading for options that apply only to runs that check invariants.
 pub(super) const CHECKS_HEADING: &str = "Protocol checks";
 
@@ -75,7 +73,6 @@ impl ScenarioArgs {
             }
             None => Description::parse(EXAMPLE, Path::new("the example"), overrides)?,
         };
-        warn_about_deprecated_names(&description);
 
         let mut scenario = description.scenario()?;
         if let Some(seed) = self.seed {

@@ -184,19 +184,6 @@ async fn an_invalid_file_changes_nothing_and_fixed_settings_are_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_renamed_setting_is_logged_at_startup_and_on_reload() {
-    let worker = FakeWorker::start(|_| Vec::new()).await;
-    let process = Process::start(&worker, &["goodput.ttft = '2s'"]).await;
-    let warning = "`goodput` is deprecated; rename it to `slo`";
-    let warnings = || process.child.log().matches(warning).count();
-    until("startup logs the warning", || warnings() == 1).await;
-
-    process.signal(Signal::HUP);
-    until("the reload logs it again", || warnings() == 2).await;
-    process.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn sighup_reloads_the_file() {
     let (one, two) = (
         FakeWorker::start(|_| vec![chat_json("1")]).await,

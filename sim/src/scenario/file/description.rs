@@ -3,7 +3,6 @@
 //! Parsing and building are separate steps, because the same file can run at different sizes. `--quick` scales the
 //! fleet down, and a capacity search tries many fleet sizes and loads. A *pool* is all workers that serve one model.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
 use covey_mesh::limits::GATEWAYS_MAX;
@@ -92,12 +91,6 @@ impl Description {
     #[must_use]
     pub fn text(&self) -> &str {
         &self.origin.text
-    }
-
-    /// Returns the deprecated names that the file or its overrides use. The caller should warn about each one.
-    #[must_use]
-    pub fn deprecated_names(&self) -> BTreeSet<Rename> {
-        self.origin.deprecated_names()
     }
 
     /// Returns the worker groups. There is always at least one.

@@ -20,7 +20,6 @@ mod keys;
 mod origin;
 mod outages;
 pub mod quantity;
-mod renames;
 mod schedule;
 mod setting;
 mod targets;
@@ -43,7 +42,6 @@ pub use error::FileError;
 pub use expect::{Expectation, Metric, ProtocolMetric, Unit, Verdict, describe_verdicts};
 pub use faults::{FAULT_RECOVERY_MS, FaultWindow};
 pub use groups::WORKERS_MAX;
-pub use renames::Rename;
 pub use schedule::to_file_seconds;
 pub use setting::{Setting, SettingError};
 
@@ -95,7 +93,7 @@ pub struct Scenario {
 }
 
 impl Scenario {
-    /// Parses a scenario file's text. Use [`Description`] instead if you need warnings about deprecated names.
+    /// Parses a scenario file's text.
     ///
     /// # Errors
     /// Fails if a trace cannot be read, or a key is invalid.

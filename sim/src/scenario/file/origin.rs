@@ -1,14 +1,12 @@
 //! Merges a scenario file with its `--set` overrides, and remembers where each key came from.
 //!
-//! Validation errors can then point at the line or the option that the user wrote, even if it uses a deprecated name.
+//! Validation errors can then point at the line or the option that the user wrote.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
 use super::error::{FileError, KeyError, strip_path_prefix};
-use super::renames::{Migration, Rename};
 use super::setting::Setting;
 
 /// The sources of a scenario's keys.
@@ -17,21 +15,18 @@ pub(super) struct Origin {
     path: PathBuf,
     pub(super) text: String,
     overrides: Vec<Override>,
-    file_migration: Migration,
-    override_migration: Migration,
 }
 
 /// A `--set` option that was applied.
 #[derive(Debug)]
 struct Override {
-    /// The key's canonical path, with current names and numeric list indices.
+    /// The key's canonical path, with numeric list indices.
     key: String,
     setting: Setting,
 }
 
 impl Origin {
-    /// Parses a file, replaces deprecated names, and applies the overrides in order. Returns the resulting document
-    /// together with its origin.
+    /// Parses a file and applies the overrides in order. Returns the resulting document together with its origin.
     pub(super) fn load(
         text: &str,
         path: &Path,
@@ -43,19 +38,11 @@ impl Origin {
             path: path.to_owned(),
             text: text.to_owned(),
             overrides: Vec::new(),
-            file_migration: Migration::default(),
-            override_migration: Migration::default(),
         };
-
-        // Migrate the file first, so that an override replaces the file's value whichever name each of them uses.
-        origin
-            .file_migration
-            .migrate(&mut document, "")
-            .map_err(|error| origin.locate(error))?;
 
         for setting in settings {
             let key = setting
-                .apply(&mut document, &mut origin.override_migration)
+                .apply(&mut document)
                 .map_err(|error| FileError::Setting {
                     setting: setting.to_string(),
                     problem: error.to_string(),
@@ -66,7 +53,6 @@ impl Origin {
             });
         }
 
-        origin.file_migration.drop_removed_keys(&mut document);
         Ok((document, origin))
     }
 
@@ -75,12 +61,8 @@ impl Origin {
         self.overrides.iter().any(|applied| applied.key == key)
     }
 
-    pub(super) fn deprecated_names(&self) -> BTreeSet<Rename> {
-        &self.file_migration.applied | &self.override_migration.applied
-    }
-
     /// Attributes an error to the last `--set` option that affects its key, or else to a line in the file.
-    pub(super) fn locate(&self, mut error: KeyError) -> FileError {
+    pub(super) fn locate(&self, error: KeyError) -> FileError {
         let culprit = self.overrides.iter().rfind(|applied| {
             strip_path_prefix(&applied.key, &error.key).is_some()
                 || strip_path_prefix(&error.key, &applied.key).is_some()
@@ -92,7 +74,6 @@ impl Origin {
             };
         }
 
-        error.key = self.file_migration.original_path(&error.key);
         error.in_file(&self.path, &self.text)
     }
 }

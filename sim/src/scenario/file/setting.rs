@@ -8,7 +8,6 @@ use serde_json::{Map, Value};
 
 use super::error::child_path;
 use super::quantity::text_of;
-use super::renames::Migration;
 
 /// Keys whose value is a list. For any other key, a list of values is a sweep.
 const LIST_KEYS: [&str; 5] = ["compare", "fault", "group", "groups", "load"];
@@ -43,9 +42,6 @@ pub enum SettingError {
         /// The tables in the list.
         names: Vec<String>,
     },
-    /// The value is a table that sets this deprecated key as well as its replacement.
-    #[error("`{0}` is set under both its old and its new name; keep only the new one")]
-    ConflictingNames(String),
 }
 
 impl Setting {
@@ -81,15 +77,10 @@ impl Setting {
         text_of(&self.value)
     }
 
-    /// Sets the key in a parsed file, creating missing tables on the way. `migration` replaces deprecated names in both
-    /// the key and the value.
+    /// Sets the key in a parsed file, creating missing tables on the way.
     ///
     /// Returns the key's canonical path, such as `group[1].workers`, which is the form that validation errors use.
-    pub(super) fn apply(
-        &self,
-        document: &mut Value,
-        migration: &mut Migration,
-    ) -> Result<String, SettingError> {
+    pub(super) fn apply(&self, document: &mut Value) -> Result<String, SettingError> {
         let dotted_key = self.key.replace('[', ".").replace(']', "");
         let mut remaining = dotted_key.as_str();
         let mut path = String::new();
@@ -99,7 +90,6 @@ impl Setting {
             match current {
                 Value::Object(table) => {
                     let (segment, rest) = remaining.split_once('.').unwrap_or((remaining, ""));
-                    let segment = migration.migrate_key(&path, segment);
                     path = child_path(&path, segment);
                     current = table.entry(segment).or_insert_with(|| empty_value(segment));
 
@@ -121,9 +111,6 @@ impl Setting {
         }
 
         *current = self.value.clone();
-        migration
-            .migrate(current, &path)
-            .map_err(|conflict| SettingError::ConflictingNames(conflict.key))?;
         Ok(path)
     }
 }

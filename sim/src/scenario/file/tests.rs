@@ -428,126 +428,20 @@ fn all_published_scenarios_are_valid() {
     }
 }
 
-/// Parses a file with `--set` options. Returns the scenario and its deprecation warnings.
-fn parse_with(text: &str, options: &[&str]) -> Result<(Scenario, Vec<String>), FileError> {
-    let settings: Vec<_> = options
-        .iter()
-        .flat_map(|option| Setting::parse_all(option).expect("a valid option"))
-        .collect();
+#[test]
+fn an_invalid_override_is_reported_as_the_option_and_not_as_a_line() {
     let overrides = Overrides {
-        settings: &settings,
+        settings: &Setting::parse_all("slo.target=7").expect("a valid option"),
         ..Overrides::default()
     };
 
-    let description = Description::parse(text, Path::new("f.toml"), overrides)?;
-    let warnings = description
-        .deprecated_names()
-        .iter()
-        .map(ToString::to_string)
-        .collect();
-    Ok((description.scenario()?, warnings))
-}
+    let result = Scenario::parse("slo.target = '5%'", Path::new("f.toml"), overrides);
 
-#[test]
-fn old_and_new_names_are_interchangeable_in_files_and_overrides() {
-    let percentages = ["'50%'", "'60%'"];
-    let hit_rates = ["'> 50%'", "'> 60%'"];
-    let cases = [
-        ("goodput.ttft", "slo.ttft", ["'2s'", "'3s'"]),
-        ("goodput.share", "slo.target", percentages),
-        ("slo.share", "slo.target", percentages),
-        (
-            "goodput.time_per_output_token",
-            "slo.tpot",
-            ["'2s'", "'3s'"],
-        ),
-        ("expect.cached", "expect.cache_hit_rate", hit_rates),
-        (
-            "expect.cached_followups",
-            "expect.followup_cache_hit_rate",
-            hit_rates,
-        ),
-        (
-            "expect.time_per_output_token",
-            "expect.tpot",
-            ["'< 2s'", "'< 3s'"],
-        ),
-        ("workload.key", "workload.tenant", ["'a'", "'b'"]),
-    ];
-
-    for (old, new, [overridden, value]) in cases {
-        let expected = parse(&format!("{new} = {value}")).expect(new);
-        assert_eq!(parse(&format!("{old} = {value}")).expect(old), expected);
-
-        for (in_file, in_option) in [(old, new), (new, old), (old, old), (new, new)] {
-            let file = format!("{in_file} = {overridden}");
-            let option = format!("{in_option}={value}");
-            let (scenario, warnings) = parse_with(&file, &[&option]).expect(old);
-
-            assert_eq!(scenario, expected, "{file} with {option}");
-            assert_eq!(warnings.is_empty(), in_file == new && in_option == new);
-        }
-    }
-}
-
-#[test]
-fn old_names_work_inside_values() {
-    for (old, new) in [
-        (
-            "compare=['mesh', 'mesh-events']",
-            "compare=['covey', 'covey-events']",
-        ),
-        (
-            "advanced.serving.method='mesh-events'",
-            "advanced.serving.method='covey-events'",
-        ),
-        ("goodput={ share = '5%' }", "slo.target='5%'"),
-    ] {
-        assert_eq!(parse(old).expect(old), parse(new).expect(new));
-        assert_eq!(parse_with("", &[old]), parse_with(old, &[]));
-    }
-}
-
-#[test]
-fn each_old_name_is_reported_once_and_only_where_it_was_renamed() {
-    let file = "workload = [{ name = 'mesh', key = 'a' }, { key = 'b' }]\nexpect.goodput = '> 1%'";
-    let (scenario, warnings) = parse_with(file, &["workload.mesh.key=c"]).expect("a valid file");
-
-    assert_eq!(scenario.plan.traffic()[0].name, "mesh");
-    assert_eq!(
-        warnings,
-        ["the scenario key `key` in [workload] is deprecated; use `tenant` instead"]
+    let error = result.expect_err("an invalid value").to_string();
+    assert!(
+        error.starts_with("--set slo.target=7: 7 is not a percentage"),
+        "{error}"
     );
-}
-
-#[test]
-fn removed_tuning_keys_are_ignored_with_a_warning() {
-    for table in ["tuning", "advanced.serving.tuning"] {
-        let kept = format!("{table}.busy_weight = 3.0");
-        let removed = format!("{table}.overfull=99");
-        let in_file = parse_with(&format!("{kept}\n{removed}"), &[]).expect(table);
-        let in_override = parse_with(&kept, &[&removed]).expect(table);
-
-        for (scenario, warnings) in [in_file, in_override] {
-            assert_eq!(scenario, parse(&kept).expect(table));
-            assert_eq!(
-                warnings,
-                ["the scenario key `overfull` in [tuning] no longer has an effect; remove it"]
-            );
-        }
-    }
-}
-
-#[test]
-fn an_invalid_override_is_reported_under_the_name_that_it_uses() {
-    for (file, option) in [
-        ("slo.target = '5%'", "goodput.share=7"),
-        ("goodput.share = '5%'", "slo.target=7"),
-    ] {
-        let error = parse_with(file, &[option]).expect_err(option).to_string();
-        let expected = format!("--set {option}: 7 is not a percentage");
-        assert!(error.starts_with(&expected), "{error}");
-    }
 }
 
 /// Each case is a file, `=>`, and the start of its error after the name of the file.
@@ -612,13 +506,10 @@ group = [{ name = "zone-a" }] ; [[fault]] ; kill = "zone_a" => line 3: fault[0].
 [[fault]] ; surge = "2x" => line 2: fault[0].surge: the factor must be
 [advanced] ; network.jiter_ms = 1 => line 2: advanced.network.jiter_ms: unknown key; did you mean `jitter_ms`?
 [advanced] ; events = [ ; { at_ms = 5, fault.crash.node = 9 }] => line 3: advanced.events[0].fault.crash.node: the value is 9
-[slo] ; [goodput] => line 2: goodput: `goodput` is the old name of `slo`, and both are set
-[goodput] ; target = "9%" ; share = "9%" => line 3: goodput.share: `share` is the old name of `target`, and both are set
-[goodput] ; ttft = "1s" ; share = 0.9 => line 3: goodput.share: 0.9 is not a percentage
-[goodput] ; share = "9%" ; ttft = 1 => line 3: goodput.ttft: 1 needs a unit
-[expect] ; cached = "> 1%" ; cached_followups = "1%" => line 3: expect.cached_followups: "1%" needs one of
-[[workload]] ; tenant = "a" ; [[workload]] ; key = 5 => line 4: workload[1].key: invalid type
-compare = ["mesh", "covey"] => line 1: compare: `covey` is listed twice
+[slo] ; ttft = "1s" ; target = 0.9 => line 3: slo.target: 0.9 is not a percentage
+[slo] ; target = "9%" ; ttft = 1 => line 3: slo.ttft: 1 needs a unit
+[[workload]] ; tenant = "a" ; [[workload]] ; tenant = 5 => line 4: workload[1].tenant: invalid type
+[tuning] ; overfull = 1.2 => line 2: tuning.overfull: unknown key
 "#;
 
 #[test]

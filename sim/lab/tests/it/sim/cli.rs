@@ -95,16 +95,6 @@ fn a_scenario_that_cannot_run_has_the_exit_code_2() {
 }
 
 #[test]
-#[cfg(not(feature = "mutants"))]
-fn mutants_need_their_build() {
-    assert!(fails(&["swarm", "--mutant", "all"], 2).contains("make mutants"));
-    assert!(
-        fails(&["run", "--seed", "1", "--mutant", "adopts-v-end"], 2)
-            .contains("--features mutants")
-    );
-}
-
-#[test]
 fn the_help_lists_at_most_ten_commands() {
     let help = String::from_utf8(covey_sim(&["--help"]).output().unwrap().stdout).unwrap();
     let commands = help.lines().skip_while(|line| *line != "Commands:").skip(1);
@@ -194,14 +184,6 @@ fn invalid_arguments_of_the_demo_are_reported_before_a_process_starts() {
     ] {
         let text = fails(&args, 2);
         assert!(text.contains(word), "{text}");
-    }
-}
-
-#[test]
-fn deprecated_names_are_accepted_with_a_warning() {
-    let text = fails(&["demo", "--arms=mesh", "--fault=kill", "--gateways=1"], 2);
-    for expected in ["use `--methods`", "use `covey`", "two gateways"] {
-        assert!(text.contains(expected), "{text}");
     }
 }
 

@@ -146,33 +146,6 @@ fn a_run_without_answers_does_not_pass_for_a_good_one() {
 }
 
 #[test]
-fn old_names_give_the_same_results_and_warn_once_per_sweep() {
-    let folder = tempfile::tempdir().unwrap();
-    let sweep = |slo_table: &str, compare: &str| {
-        let text = format!("{FLEET}seeds = 1\n{slo_table}.ttft = '100ms'");
-        std::fs::write(folder.path().join("f.toml"), text).unwrap();
-        let output = covey_sim(folder.path(), &["run", "f.toml", "--json"])
-            .args(["--set", compare, "--set", "seed=1,2"])
-            .output()
-            .unwrap();
-        assert!(output.status.success(), "{output:?}");
-        [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap())
-    };
-
-    let [old_results, old_log] = sweep("goodput", "compare=mesh");
-    let [new_results, new_log] = sweep("slo", "compare=covey");
-
-    assert_eq!(old_results, new_results);
-    assert!(!new_log.contains("deprecated"), "{new_log}");
-    for warning in [
-        "`goodput` is deprecated; use `slo`",
-        "`mesh` is deprecated; use `covey`",
-    ] {
-        assert_eq!(old_log.matches(warning).count(), 1, "{old_log}");
-    }
-}
-
-#[test]
 fn the_seed_of_the_command_line_replaces_that_of_the_file() {
     let text = format!("{FLEET}seeds = 1\ncompare = ['stick-table']\n");
     assert_eq!(
