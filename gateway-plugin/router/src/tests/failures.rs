@@ -359,6 +359,36 @@ fn one_busy_worker_does_not_slow_down_a_batch_of_invalid_requests() {
 }
 
 #[test]
+fn requests_that_fail_everywhere_do_not_keep_stalling_the_valid_ones_between_them() {
+    let fleet = Fleet::new(2);
+    let running = [fleet.fill("a"), fleet.fill("b")];
+    let queued = fleet.enqueue(Tenant::ANONYMOUS, 600);
+    let mut queued: Vec<_> = queued.into_iter().enumerate().collect();
+    drop(running);
+
+    // Nineteen of twenty requests get 500 from any worker.
+    let started_us = fleet.router.clock().now_us();
+    while !queued.is_empty() {
+        queued.retain_mut(|(number, dispatch)| {
+            let Poll::Ready(result) = poll(dispatch) else {
+                return true;
+            };
+            let is_valid = number.is_multiple_of(20);
+            let end = if is_valid {
+                End::Completed
+            } else {
+                status(500)
+            };
+            result.is_ok_and(|lease| end_attempt(dispatch, lease, end))
+        });
+        fleet.wait_ms(20);
+    }
+
+    let elapsed_us = fleet.router.clock().now_us() - started_us;
+    assert!(elapsed_us < 15_000_000, "{elapsed_us} µs");
+}
+
+#[test]
 fn the_empty_samples_of_one_prompt_do_not_eject_their_worker() {
     let fleet = Fleet::new(4);
     fleet.warm_up();

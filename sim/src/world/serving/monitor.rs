@@ -291,9 +291,10 @@ impl World {
     fn check_priorities(&mut self, started_id: usize, worker: usize) {
         let service = self.serving();
 
-        // An attempt that cannot reach the engine takes no slot there, so it overtakes nobody.
+        // An attempt that fails before it reaches the engine takes no slot, so it overtakes nobody.
         let sender = service.in_flight[&started_id].node;
-        if self.path_fault(sender, worker).is_some() {
+        let fault = self.path_fault(sender, worker);
+        if fault.is_some_and(|fault| fault != PathFault::Dropped) {
             return;
         }
 

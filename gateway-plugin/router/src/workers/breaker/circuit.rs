@@ -42,6 +42,8 @@ pub(super) struct Circuit {
     first_failure_us: u64,
     last_failure_us: u64,
     last_output_us: u64,
+    /// Whether a trial has succeeded amid the recent failures, which therefore are no outage.
+    has_passed_trial: bool,
     /// The evidence that the worker fails more than its pool, from 0 to [`SCORE_MAX`]. See [`Self::blame`].
     score: f64,
     /// How the worker fails, once that has lasted long enough to be reported.
@@ -82,6 +84,7 @@ impl Circuit {
     }
 
     pub(super) fn on_failure(&mut self, now_us: u64) {
+        self.has_passed_trial = self.fails_intermittently(now_us);
         if !self.has_just_failed(now_us) {
             self.end_streak();
         }
@@ -105,7 +108,8 @@ impl Circuit {
             alternatives.working >= alternatives.failing
         };
         // Even then, the queue waits out a short outage. Afterwards, the clients should get the responses.
-        let pause_us = if is_better_elsewhere || (is_server_error && duration_us < STREAK_US) {
+        let is_short_outage = is_server_error && !self.has_passed_trial && duration_us < STREAK_US;
+        let pause_us = if is_better_elsewhere || is_short_outage {
             duration_us.clamp(PAUSE_US_MIN, PAUSE_US_MAX)
         } else {
             0
@@ -143,6 +147,7 @@ impl Circuit {
             .backoff
             .is_none_or(|backoff| started_us >= backoff.since_us)
         {
+            self.has_passed_trial |= self.backoff.is_some();
             self.end_streak();
         }
     }
@@ -220,6 +225,10 @@ impl Circuit {
         self.streak > 0 && now_us < self.last_failure_us + STREAK_US
     }
 
+    const fn fails_intermittently(&self, now_us: u64) -> bool {
+        self.has_passed_trial && now_us < self.last_failure_us + STREAK_US
+    }
+
     pub(super) const fn has_streak(&self, now_us: u64) -> bool {
         self.streak >= STREAK_MIN && self.has_just_failed(now_us)
     }
@@ -237,7 +246,8 @@ impl Circuit {
     /// Returns whether the worker has recovered, so that the circuit can be dropped.
     pub(super) fn has_recovered(&self, now_us: u64) -> bool {
         let is_ramping_up = self.is_ejected(now_us.saturating_sub(RAMP_US));
-        !self.has_just_failed(now_us) && !self.is_blamed() && !is_ramping_up
+        let still_fails = self.has_just_failed(now_us) || self.fails_intermittently(now_us);
+        !still_fails && !self.is_blamed() && !is_ramping_up
     }
 
     /// Returns whether the failures are too old to matter. They outlast an ejection, during which nothing is learned.
