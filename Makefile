@@ -3,45 +3,93 @@
 
 .DEFAULT_GOAL := help
 .PHONY: help demo dashboard docs reference test test-build check slow-tests page-tests check-costs checks lint verify fix mutants coverage fuzz soak \
-  benchmark benchmark-admission benchmark-build cpu chart fit-engines suite goodput bench bench-baselines smg optimized dist image cargo release
+  benchmark benchmark-admission benchmark-build cpu figures fit-engines suite goodput bench bench-baselines smg optimized dist image cargo release
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
-PROGRAMS := -p covey-gateway --bin covey -p covey-lab --bin covey-sim
+PROGRAMS := -p covey-gateway --bin covey -p covey-sim --bin covey-sim
 SIM := "$(TARGET)/release/covey-sim"
+LIVE := "$(TARGET)/release/covey-live"
 PAGE := gateway-plugin/dashboard
 
 # FEATURES=full adds Kubernetes, OpenTelemetry, the model checker and the developer benchmarks to the tests and lints.
 FEATURES ?=
 slow-tests reference: FEATURES = full
 # Always build the whole workspace: `-p` would select different features, and rebuild many dependencies.
-WORKSPACE = --workspace --features "$(FEATURES)"
+WORKSPACE = --workspace $(if $(FEATURES),--features "$(FEATURES)",--exclude covey-live)
 TEST = cargo test $(WORKSPACE) --no-fail-fast
 SKIP_LOAD_TESTS = $(if $(FEATURES)$(ARGS),,$(addprefix --skip ,$(shell grep '^[a-z]' .ci/load-tests)))
 # Tests with processes mostly wait, so many run at once. They need more than the 256 open files that macOS allows by default.
 export RUST_TEST_THREADS ?= 12
 MORE_FILES := ulimit -Sn "$$(ulimit -Hn)" 2> /dev/null || ulimit -Sn 10240;
 
-# rustc's allocator is jemalloc, and huge pages make it up to a tenth faster. Not for targets that measure other programs.
+# rustc's allocator is jemalloc, and huge pages make it up to a tenth faster. Benchmarks must not inherit this setting.
 ifneq ($(wildcard /sys/kernel/mm/transparent_hugepage),)
 release demo test test-build slow-tests lint check-costs: export MALLOC_CONF ?= thp:always
 endif
 
 help:
-	@awk -F ':.*## ' '/^[a-z%-]+:.*## / { sub("%", "NAME", $$1); printf "  make %-15s %s\n", $$1, $$2 }' Makefile
-	@echo "ARGS passes options and filters: make demo ARGS=--help; make test ARGS=pools::"
+	@awk -F ':.*## ' '/^##@ / { printf "%s%s\n", gap, substr($$0, 5); gap = "\n" } \
+	  /^[a-z%-]+:.*## / { sub("%", "NAME", $$1); printf "  make %-20s %s\n", $$1, $$2 }' Makefile
+	@printf '\nARGS passes options and filters: make demo ARGS=--overload; make test ARGS=pools::\n'
 
 cargo:
 	@command -v cargo > /dev/null || { echo "cargo is missing. Install Rust 1.95 or newer from https://rustup.rs" >&2; exit 1; }
 
-release: cargo ## Build optimized programs into target/release
-	@cargo build --release $(PROGRAMS)
+##@ Everyday
 
 # Building an example makes Cargo resolve features as it does for tests, so `make test` can reuse every library.
 demo: export COVEY_DEMO_STARTED := $(shell date +%s)
-demo: cargo ## Compare Covey with a stick table, under normal load and in overload
+demo: cargo ## Compare gateways with and without the mesh, then partition them and restart one
 	@$(MAKE) dashboard > /dev/null 2>&1 || echo "the dashboard will be plain text: \`make dashboard\` shows why"
 	@cargo build $(WORKSPACE) --bin covey --bin covey-sim --example mesh_only
 	@exec "$(TARGET)/debug/covey-sim" demo $(ARGS)
+
+test: cargo ## Run the tests that need only Rust and a C compiler
+	@$(MORE_FILES) $(TEST) -- --skip slow:: $(SKIP_LOAD_TESTS) $(ARGS)
+
+test-build: cargo
+	@$(TEST) --no-run
+
+release: cargo ## Build optimized programs into target/release
+	@cargo build --release $(PROGRAMS)
+
+fix: cargo ## Format all code, and apply the linters' suggestions
+	cargo clippy $(WORKSPACE) --all-targets --fix --allow-dirty --allow-staged
+	cargo fmt --all
+	.ci/format
+
+lint: cargo ## Check the formatting and lints of Rust, Python and TypeScript
+	cargo fmt --all --check
+	.ci/format --check
+	cargo clippy $(WORKSPACE) --all-targets --quiet -- -D warnings
+	@# `--all-targets` leaves out the external tests.
+	cargo clippy $(WORKSPACE) --test external --quiet -- -D warnings
+
+docs: ## Build the documentation site into target/site (needs Python 3.11)
+	@python3 gateway-plugin/docs/site/stage.py
+	@.ci/install mkdocs -- mkdocs build --config-file gateway-plugin/docs/site/mkdocs.yml
+	@echo "To read it: python3 -m http.server --bind 127.0.0.1 --directory target/site 4000"
+
+##@ Before you submit a change
+
+check: docs slow-tests page-tests ## Run CI's other tests, which take long or need more tools
+
+slow-tests: cargo
+	@$(MORE_FILES) .ci/install prometheus pyzmq -- $(TEST) --tests -- $(or $(ARGS),slow::)
+
+page-tests: dashboard
+	cd $(PAGE) && npm test --silent
+
+verify: lint ## Also check features, rustdoc, dependencies and licences
+	@.ci/verify
+
+reference: cargo ## Regenerate the reference pages for settings, commands, metrics and scenario keys
+	@COVEY_WRITE_GOLDEN=1 $(TEST) --tests -- reference::
+
+figures: release ## Regenerate the simulated tables and charts in the documentation
+	@.ci/install gpu-data -- python3 -B benches/figures --simulator $(SIM) $(ARGS)
+
+##@ Packages
 
 dashboard: $(PAGE)/dist/index.html.gz ## Build the dashboard's page (needs npm)
 
@@ -54,29 +102,21 @@ $(PAGE)/node_modules/.package-lock.json: $(PAGE)/package-lock.json
 $(PAGE)/dist/index.html.gz: $(PAGE)/node_modules/.package-lock.json gateway-plugin/docs/runbook.md $(shell find $(PAGE)/src $(PAGE)/test $(PAGE)/tools $(PAGE)/*.*)
 	cd $(PAGE) && npm run build --silent
 
-docs: ## Build the documentation site into target/site (needs Python 3.11)
-	@python3 gateway-plugin/docs/site/stage.py
-	@.ci/install mkdocs -- mkdocs build --config-file gateway-plugin/docs/site/mkdocs.yml
-	@echo "To read it: python3 -m http.server --bind 127.0.0.1 --directory target/site 4000"
+dist: cargo dashboard ## Build the archive and the wheel into target/dist
+	@gateway-plugin/deploy/dist/build.sh
 
-reference: cargo ## Write the reference of settings, commands, metrics and scenario keys
-	@COVEY_WRITE_GOLDEN=1 $(TEST) --tests -- reference::
+image: dist ## Build the container image (needs buildah)
+	@gateway-plugin/deploy/dist/image.sh
 
-test: cargo ## Run the tests that need only Rust and a C compiler
-	@$(MORE_FILES) $(TEST) -- --skip slow:: $(SKIP_LOAD_TESTS) $(ARGS)
+optimized: dashboard benchmark-build ## Build a gateway that uses less CPU time into target/optimized (Linux)
+	@gateway-plugin/deploy/dist/optimize.sh $(LIVE) $(ARGS)
 
-test-build: cargo
-	@$(TEST) --no-run
+smg: cargo ## Build SMG with Covey's mesh mode into target/smg (needs protoc)
+	@gateway-plugin/integrations/smg/build.sh $(ARGS)
 
-check: docs slow-tests page-tests ## Run the other tests of CI: long ones, and those with tools
+##@ Long checks
 
-slow-tests: cargo
-	@$(MORE_FILES) .ci/install prometheus pyzmq -- $(TEST) --tests -- $(or $(ARGS),slow::)
-
-page-tests: dashboard
-	cd $(PAGE) && npm test --silent
-
-# One build for both programs, so that they share their libraries.
+# Build both programs at once, so that they share their libraries.
 check-costs: cargo ## Compare instruction counts with the committed ones (Linux)
 	@cargo build --release -p covey-benches -p covey-gateway
 	@.ci/install valgrind -- "$(TARGET)/release/covey-benches" costs $(ARGS)
@@ -87,49 +127,36 @@ check-%: cargo ## Run a check with large downloads; `make checks` lists them
 checks:
 	@.ci/check
 
-lint: cargo ## Check formatting and clippy's lints
-	cargo fmt --all --check
-	cargo clippy $(WORKSPACE) --all-targets --quiet -- -D warnings
-	@# `--all-targets` leaves out this program.
-	cargo clippy $(WORKSPACE) --test external --quiet -- -D warnings
-
-verify: lint ## Also check features, rustdoc, dependencies and licences
-	@.ci/verify
-
-fix: cargo ## Format, and apply clippy's suggestions
-	cargo clippy $(WORKSPACE) --all-targets --fix --allow-dirty --allow-staged
-	cargo fmt --all
-
-coverage: cargo ## Measure the line coverage of the product by the tests of CI
-	@.ci/coverage make FEATURES=full --keep-going dashboard test slow-tests
-
-# A separate directory, so that no program that people run is built with mutants.
+# Build into a separate directory, so that the deliberate bugs never end up in target/release.
 mutants: cargo ## Show the seed and the invariant that find each known bug
-	@cargo build --release -p covey-lab --bin covey-sim --features mutants --target-dir "$(TARGET)/mutants"
+	@cargo build --release -p covey-sim --bin covey-sim --features mutants --target-dir "$(TARGET)/mutants"
 	@"$(TARGET)/mutants/release/covey-sim" swarm --mutant all $(ARGS)
 
-fuzz: cargo ## Fuzz each decoder of outside input (MINUTES=5; needs C++)
+fuzz: cargo ## Fuzz the decoders for untrusted input (MINUTES=5; needs C++)
 	@.ci/install cargo-fuzz -- sim/fuzz/run.sh $(or $(MINUTES),5) $(ARGS)
 
-# The release programs, with the `covey-sim live` commands that only developers need.
-# Cargo would apply `--features covey-lab/benchmarks` only to that package's dev-dependency on itself.
-benchmark-build: cargo
-	@cargo build --release $(PROGRAMS) --features benchmarks
-
 soak: benchmark-build ## Run gateways under load, overload and restarts (MINUTES=90)
-	@exec $(SIM) live soak --minutes $(or $(MINUTES),90) $(ARGS)
+	@exec $(LIVE) soak --minutes $(or $(MINUTES),90) $(ARGS)
+
+coverage: cargo ## Measure the line coverage of CI's tests
+	@.ci/coverage make FEATURES=full --keep-going dashboard test slow-tests
+
+##@ Benchmarks with real processes
+
+benchmark-build: cargo ## Build the optimized programs and covey-live, which runs these benchmarks
+	@cargo build --release $(PROGRAMS) -p covey-live --bin covey-live
 
 # If the other routers cannot be installed, `benchmark` and `cpu` say so and measure the rest.
 benchmark: benchmark-build ## Compare Covey with HAProxy, SMG, vllm-router and sglang-router
 	-@.ci/install routers
 	-@.ci/install smg
 	-@.ci/install haproxy
-	@PATH="$(CURDIR)/target/tools/smg/bin:$$PATH:$(CURDIR)/target/tools/haproxy/bin" $(SIM) live benchmark --routers "$(CURDIR)/target/tools/routers/bin" $(ARGS)
+	@PATH="$(CURDIR)/target/tools/smg/bin:$$PATH:$(CURDIR)/target/tools/haproxy/bin" $(LIVE) benchmark --routers "$(CURDIR)/target/tools/routers/bin" $(ARGS)
 ifeq ($(ARGS),)
 	@[ ! -x target/tools/routers/bin/vllm-router ] || $(ADMISSION) --scenarios base,side-calls --methods covey,vllm-admission --gateways 1,3
 endif
 
-ADMISSION = $(SIM) live admission --routers "$(CURDIR)/target/tools/routers/bin"
+ADMISSION = $(LIVE) admission --routers "$(CURDIR)/target/tools/routers/bin"
 benchmark-admission: benchmark-build ## Check admission control's targets with real gateways
 	-@.ci/install routers
 	@$(ADMISSION) $(ARGS)
@@ -138,15 +165,9 @@ cpu: benchmark-build ## Compare the CPU time per request with nginx and other ro
 	-@.ci/install nginx
 	-@.ci/install routers
 	-@.ci/install smg
-	@PATH="$(CURDIR)/target/tools/smg/bin:$$PATH:$(CURDIR)/target/tools/nginx/bin" $(SIM) live cpu --routers "$(CURDIR)/target/tools/routers/bin" $(ARGS)
+	@PATH="$(CURDIR)/target/tools/smg/bin:$$PATH:$(CURDIR)/target/tools/nginx/bin" $(LIVE) cpu --routers "$(CURDIR)/target/tools/routers/bin" $(ARGS)
 
-chart: release ## Simulate throughput over load, and draw the chart of the README
-	@$(SIM) run sim/scenarios/benchmarks/throughput.toml --set workload.clients=10,20,40,60,80,100,120,160,240,320 --json | \
-	  .ci/install matplotlib -- python3 sim/scenarios/benchmarks/throughput.py gateway-plugin/docs/img/throughput.svg
-
-fit-engines: cargo ## Fit the simulated engines to published GPU measurements
-	@cargo build -p covey-roofline --example derive
-	@.ci/install gpu-data -- python3 -B sim/scenarios/accuracy/fit.py "$(TARGET)/debug/examples/derive"
+##@ Simulations and microbenchmarks
 
 suite: release ## Simulate large fleets
 	@$(SIM) run sim/scenarios/benchmarks/published.toml $(ARGS)
@@ -155,22 +176,14 @@ suite: release ## Simulate large fleets
 goodput: release ## Compare the capacity with other routing rules (TRACES=FOLDER)
 	@python3 sim/scenarios/benchmarks/capacity/report.py $(SIM) "$(or $(TRACES),.)" $(ARGS)
 
-bench: cargo ## Measure time and memory of the index
+fit-engines: cargo ## Fit the simulated engines to published GPU measurements
+	@cargo build -p covey-roofline --example derive
+	@.ci/install gpu-data -- python3 -B sim/scenarios/accuracy/fit.py "$(TARGET)/debug/examples/derive"
+
+bench: cargo ## Measure the index's speed and memory use
 	@cargo run --release -p covey-benches -- $(ARGS)
 
 BASELINES := --release --manifest-path benches/baselines/Cargo.toml --target-dir "$(TARGET)/baselines"
 bench-baselines: cargo ## Compare the index with the crate kv-index
 	@cargo test $(BASELINES)
 	@cargo run $(BASELINES) -- $(ARGS)
-
-smg: cargo ## Build SMG with Covey's mesh mode into target/smg (needs protoc)
-	@gateway-plugin/integrations/smg/build.sh $(ARGS)
-
-optimized: dashboard benchmark-build ## Build a gateway that uses less CPU time into target/optimized (Linux)
-	@gateway-plugin/deploy/dist/optimize.sh $(SIM) $(ARGS)
-
-dist: cargo dashboard ## Build the archive and the wheel into target/dist
-	@gateway-plugin/deploy/dist/build.sh
-
-image: dist ## Build the container image (needs buildah)
-	@gateway-plugin/deploy/dist/image.sh

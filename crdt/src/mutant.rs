@@ -19,8 +19,7 @@ pub fn is_active(name: &str) -> bool {
     COMPILED_IN && ACTIVE.get() == Some(name)
 }
 
-/// Runs `body` with a mutant active in the current thread.
-#[cfg(feature = "mutants")]
+/// Runs `body` with a mutant active in the current thread, if mutants are [`COMPILED_IN`].
 pub fn with<T>(name: &'static str, body: impl FnOnce() -> T) -> T {
     /// Restores the previous mutant, even after a panic.
     struct Restore(Option<&'static str>);

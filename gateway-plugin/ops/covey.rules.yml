@@ -453,7 +453,7 @@ groups:
         for: 30s
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: a gateway dropped cache index updates for its requests"
+          summary: "{{ $labels.job }}: a gateway dropped coverage updates for its requests"
           description: "No requests fail, but no gateway knows that these prompts are cached."
           action: "Give the gateway more CPU. Also check its log, in case the replica has reached a size limit."
           runbook: "gateway-plugin/docs/runbook.md#placements_lost"

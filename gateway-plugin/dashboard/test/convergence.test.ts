@@ -68,7 +68,7 @@ describe('the diagnosis', () => {
     ],
     ['Lagging: g2 is 4.0 s behind', { word: 'converging', link: lastLags }],
     ['Wrong clock: g2 is 30 s slow', { word: 'degraded', kinds: ['wrong_clock'], last: slowClock, link: lastLags }],
-    ['g2 is copying the cache index', { word: 'converging', last: { phase: 'joining' } }],
+    ['g2 is copying the coverage', { word: 'converging', last: { phase: 'joining' } }],
     ['Waiting to confirm that g2 is in sync', { link: lastLags }],
     ['Waiting to confirm that g2 is in sync', { last: { age_ms: 9000 } }],
     ['Waiting to confirm that all gateways are in sync', { word: 'converging' }],

@@ -48,7 +48,7 @@ write_wheel() (
 )
 
 .ci/install maturin
-cargo build "${options[@]}" -p covey-gateway -p covey-lab --bins
+cargo build "${options[@]}" -p covey-gateway -p covey-sim --bins
 
 rm -rf "$out"
 mkdir -p "$out/bin"

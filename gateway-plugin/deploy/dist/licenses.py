@@ -51,7 +51,7 @@ def crates(target, features):
         "-p",
         "covey-gateway",
         "-p",
-        "covey-lab",
+        "covey-sim",
         "--edges",
         "normal,no-proc-macro",
         "--prefix",

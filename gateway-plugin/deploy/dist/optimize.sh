@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Usage: optimize.sh COVEY_SIM [CARGO_OPTION...]
-# `make optimized`: builds target/optimized/covey with profile-guided optimization. COVEY_SIM generates the training
+# Usage: optimize.sh COVEY_LIVE [CARGO_OPTION...]
+# `make optimized`: builds target/optimized/covey with profile-guided optimization. COVEY_LIVE generates the training
 # traffic, and must come from `make benchmark-build`.
 #
 # A request runs through much more code than the CPU's instruction cache holds. A profile lets the compiler move the
@@ -8,7 +8,7 @@
 # shellcheck source-path=SCRIPTDIR
 source "$(dirname "$0")/common.sh"
 
-simulator=$1
+covey_live=$1
 cargo_options=("${@:2}")
 target=$(rustc --print host-tuple)
 dir=$root/target/optimized
@@ -49,7 +49,7 @@ chmod +x "$dir/covey-training"
 echo "2/3: sending it requests"
 rm -rf "$dir/profiles"
 # Two gateways also exercise the mesh. The seed differs from that of `make cpu`.
-LLVM_PROFILE_FILE=$dir/profiles/%p.profraw "$simulator" live cpu --covey "$dir/covey-training" \
+LLVM_PROFILE_FILE=$dir/profiles/%p.profraw "$covey_live" cpu --covey "$dir/covey-training" \
   --methods covey --gateways 2 --runs 1 --requests 3000 --seed 1000 > /dev/null
 
 # Each gateway holds the lock until it has exited.

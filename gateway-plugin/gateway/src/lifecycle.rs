@@ -1,6 +1,6 @@
 //! Tracks whether a gateway is starting, serving or shutting down, for readiness probes and graceful shutdown.
 //!
-//! A gateway becomes ready once it has joined the mesh, which gives it a replica of the shared cache index, and has
+//! A gateway becomes ready once it has joined the mesh, which gives it a replica of the shared coverage, and has
 //! health-checked its workers.
 
 use std::sync::Arc;

@@ -386,13 +386,13 @@ fn discovery_failed(reports: &Reports<'_>) -> Text {
     )
 }
 
-/// Describes a failure to save or restore the replica, which holds the cache index and operators' changes to workers.
+/// Describes a failure to save or restore the replica, which holds the coverage and operators' changes to workers.
 fn state_unusable(reports: &Reports<'_>) -> Text {
     let detail = reports.detail;
     if reports.subject == "save" {
         Text::new(
             format!("A gateway cannot save its replica: {detail}"),
-            "No requests fail. If all gateways restart, cache index updates and drains since the last save are lost.",
+            "No requests fail. If all gateways restart, coverage updates and drains since the last save are lost.",
             "Check the free space and the permissions of `state_dir`.",
         )
     } else {

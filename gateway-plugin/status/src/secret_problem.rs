@@ -23,7 +23,7 @@ impl SecretProblem {
     /// Describes the problem, its effect and the remedy. `error` is used only for [`Self::Unusable`].
     #[must_use]
     pub fn text(self, error: &str) -> Text {
-        const KEY_CHANGE_EFFECT: &str = "No requests fail. After a restart, the gateway will have a different hash key and an empty cache index, and its peers will refuse it.";
+        const KEY_CHANGE_EFFECT: &str = "No requests fail. After a restart, the gateway will have a different hash key and no coverage, and its peers will refuse it.";
         match self {
             Self::Unusable => Text::new(
                 format!("A secret file cannot be used: {error}"),
@@ -43,7 +43,7 @@ impl SecretProblem {
             Self::KeyFileChanged => Text::new(
                 "The hash key file differs from the key in use",
                 KEY_CHANGE_EFFECT,
-                "If the other gateways already refuse this one, restart it. Otherwise, restore the file. To change the key, restart all gateways with the new one; this discards the cache index.",
+                "If the other gateways already refuse this one, restart it. Otherwise, restore the file. To change the key, restart all gateways with the new one; this discards the coverage.",
             ),
         }
     }

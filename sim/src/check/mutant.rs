@@ -4,7 +4,7 @@
 //! such as P1 and R5 refer to the numbered rules in `gateway-plugin/docs/protocol.md`.
 
 /// Whether this build can activate mutants.
-pub const COMPILED_IN: bool = cfg!(feature = "mutants");
+pub const COMPILED_IN: bool = covey_crdt::mutant::COMPILED_IN;
 
 /// A deliberate bug that a test can activate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,9 +20,7 @@ pub struct Mutant {
 impl Mutant {
     /// Runs `work` with this bug active in the current thread, if mutants are [`COMPILED_IN`].
     pub fn with<T>(self, work: impl FnOnce() -> T) -> T {
-        #[cfg(feature = "mutants")]
-        let work = || covey_crdt::mutant::with(self.name, work);
-        work()
+        covey_crdt::mutant::with(self.name, work)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Admission control must do no harm to short questions, rollouts, started tasks, or clients with timeouts.
 
-use covey_sim::compare::Results;
+use covey_simulator::compare::Results;
 
 use crate::routing::results;
 

@@ -1,7 +1,7 @@
 //! I10 is violated if a mesh cannot converge: in this plan, gateways connect again too late.
 
-use covey_sim::scenario::{Cut, Event, Fault, LinkPlan, Plan};
-use covey_sim::world::run;
+use covey_simulator::scenario::{Cut, Event, Fault, LinkPlan, Plan};
+use covey_simulator::world::run;
 
 fn plan(redial_ms: (u64, u64)) -> Plan {
     let cut = Fault::Cut {

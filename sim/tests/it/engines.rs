@@ -1,7 +1,7 @@
 //! Engine variants: external KV stores, incomplete reports, and the KV cache metrics in results.
 
 use covey_mesh::input::RoutingStats;
-use covey_sim::world::{Checks, RunOptions, World};
+use covey_simulator::world::{Checks, RunOptions, World};
 
 use super::routing::{results, scenario, served_from};
 

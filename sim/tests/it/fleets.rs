@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
-use covey_sim::scenario::file::START_MS;
-use covey_sim::world::Served;
+use covey_simulator::scenario::file::START_MS;
+use covey_simulator::world::Served;
 
 use super::routing::{results, served_from};
 

@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use covey_sim::scenario::Plan;
-use covey_sim::scenario::file::{Overrides, Scenario};
-use covey_sim::world::run;
+use covey_simulator::scenario::Plan;
+use covey_simulator::scenario::file::{Overrides, Scenario};
+use covey_simulator::world::run;
 use rayon::prelude::*;
 
 /// Returns the name, the past violation and the plan of each file.

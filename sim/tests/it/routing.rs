@@ -3,9 +3,9 @@
 
 use std::path::Path;
 
-use covey_sim::compare::{Results, compare};
-use covey_sim::scenario::file::{Overrides, START_MS, Scenario};
-use covey_sim::world::{Checks, RunOptions, Served, World};
+use covey_simulator::compare::{Results, compare};
+use covey_simulator::scenario::file::{Overrides, START_MS, Scenario};
+use covey_simulator::world::{Checks, RunOptions, Served, World};
 
 const INTERACTIVE_SLO: &str =
     "slo = { ttft = '1s', ttft_per_1000_tokens = '62.5ms', tpot = '50ms' }";

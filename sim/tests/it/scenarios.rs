@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use covey_sim::check::run::{CheckedRun, Results};
-use covey_sim::scenario::presets::{Preset, SMALL};
+use covey_simulator::check::run::{CheckedRun, Results};
+use covey_simulator::scenario::presets::{Preset, SMALL};
 use rayon::prelude::*;
 
 #[test]

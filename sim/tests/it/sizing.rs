@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use covey_sim::compare::{Goal, Sizing, SloVerdict, add_sensitivity, size};
-use covey_sim::scenario::file::{Description, Overrides};
+use covey_simulator::compare::{Goal, Sizing, SloVerdict, add_sensitivity, size};
+use covey_simulator::scenario::file::{Description, Overrides};
 
 use super::routing::{results, scenario_text};
 

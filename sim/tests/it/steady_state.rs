@@ -1,6 +1,6 @@
 //! The automatic warm-up, and the verdict on runs that have no steady state.
 
-use covey_sim::compare::Unsettled;
+use covey_simulator::compare::Unsettled;
 
 use super::routing::results;
 

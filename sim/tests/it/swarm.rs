@@ -3,9 +3,9 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use covey_sim::check::swarm::{Batch, CHECKED_SEEDS, run_traced, swarm, swarm_by};
-use covey_sim::scenario::Plan;
-use covey_sim::world::{Outcome, run};
+use covey_simulator::check::swarm::{Batch, CHECKED_SEEDS, run_traced, swarm, swarm_by};
+use covey_simulator::scenario::Plan;
+use covey_simulator::world::{Outcome, run};
 
 #[test]
 fn forty_seeds_have_no_violation() {

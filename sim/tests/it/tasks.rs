@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use covey_sim::compare::compare;
-use covey_sim::scenario::file::{Overrides, Scenario, to_toml};
-use covey_sim::workload::{DistributionFamily, RequestRole, Sessions};
-use covey_sim::world::{RunOptions, Served, World};
+use covey_simulator::compare::compare;
+use covey_simulator::scenario::file::{Overrides, Scenario, to_toml};
+use covey_simulator::workload::{DistributionFamily, RequestRole, Sessions};
+use covey_simulator::world::{RunOptions, Served, World};
 
 use super::routing::{results, scenario, served_from};
 

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use covey_sim::check::trace::{Collected, Collector, first_difference};
-use covey_sim::scenario::Plan;
-use covey_sim::world::{Outcome, RunOptions, World, run};
+use covey_simulator::check::trace::{Collected, Collector, first_difference};
+use covey_simulator::scenario::Plan;
+use covey_simulator::world::{Outcome, RunOptions, World, run};
 
 /// Runs a small plan with several kinds of faults. Returns its events, too.
 fn traced() -> (Outcome, Collected) {

@@ -1,7 +1,7 @@
 //! The traffic of scenario files: texts, several workloads, changing load, impatient clients, and traces.
 
-use covey_sim::scenario::file::START_MS;
-use covey_sim::world::Served;
+use covey_simulator::scenario::file::START_MS;
+use covey_simulator::world::Served;
 
 use super::routing::{results, served_from};
 

@@ -1,5 +1,5 @@
 // Explains the state of the mesh to an operator: which gateway has a problem, how large it is, whether requests are
-// affected, and what to do. The texts avoid protocol terms, and call a replica the "cache index".
+// affected, and what to do. The texts avoid protocol terms.
 import { count, duration, pluralize } from '../format';
 import type { Incident, MeshSnapshot } from '../snapshot';
 import { CONDITIONS, needsAttention, type Condition, type GatewayHealth } from './health';
@@ -8,7 +8,7 @@ const NAMES_MAX = 3;
 /** How long a gateway may take to catch up before an operator should act. Equals the `lagging` incident's delay. */
 const CATCH_UP_MS = 30_000;
 
-/** The kinds of incident that keep gateways from sharing their cache index. */
+/** The kinds of incident that keep gateways from sharing their coverage. */
 const MESH_INCIDENTS = [
   'diverged',
   'partition',
@@ -166,7 +166,7 @@ function explainLag(evidence: Evidence): Explanation {
 
 function explainSyncing(evidence: Evidence): Explanation {
   return {
-    headline: `${namesAre(evidence.affected)} copying the cache index`,
+    headline: `${namesAre(evidence.affected)} copying the coverage`,
     detail: 'A gateway copies the index from a peer when it starts, or after it has missed many updates.',
     effect: cacheMissEffect(evidence.affected),
     action: catchUpAction(evidence),

@@ -1,7 +1,7 @@
 //! The `/mesh` report: a gateway's state and counters as JSON, for `covey status` and scripts. Unknown values are
 //! `null`.
 //!
-//! Each gateway holds a *replica* of the shared cache index, and an *op* is one update to it. A *placement* is the op
+//! Each gateway holds a *replica* of the shared coverage, and an *op* is one update to it. A *placement* is the op
 //! that records which worker accepted a prompt.
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Paginated dumps of this gateway's replica of the cache index, at `/mesh/state` and `/mesh/state/stored`.
+//! Paginated dumps of this gateway's replica of the coverage, at `/mesh/state` and `/mesh/state/stored`.
 //!
 //! Pages contain only names and keyed hashes, never prompts.
 

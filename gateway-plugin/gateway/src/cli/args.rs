@@ -35,7 +35,7 @@ pub enum Command {
     /// Show whether requests are succeeding and the gateways are in sync, along with incidents, latency and cache hit
     /// rates.
     Status(StatusArgs),
-    /// Compare two gateways' cache indexes and explain any differences. Pass both addresses to --admin.
+    /// Compare two gateways' coverage and explain any differences. Pass both addresses to --admin.
     Diff(DiffArgs),
     /// Diagnose configuration, worker and cache prediction problems, and suggest fixes. Can also record a worker's KV
     /// events and replay them offline.
@@ -48,7 +48,7 @@ pub enum Command {
     /// List workers, or add, drain or remove a worker across the mesh without a restart.
     Workers(WorkersArgs),
     /// Print the hash key that gateways derive from a mesh secret. Save the key in `mesh.hash_key_file` to rotate the
-    /// secret without losing the cache index.
+    /// secret without losing the coverage.
     HashKey {
         /// File containing the secret that the gateways were started with.
         #[arg(value_name = "FILE")]

@@ -52,7 +52,7 @@ pub struct GatewayArgs {
         value_name = "[MODEL=]PATH"
     )]
     pub tokenizer: Vec<String>,
-    /// Directory for saving the mesh state, so that the cache index and worker drains survive a restart of all
+    /// Directory for saving the mesh state, so that the coverage and worker drains survive a restart of all
     /// gateways. Default: none.
     #[arg(long, env = "COVEY_STATE_DIR", value_name = "DIR")]
     pub state_dir: Option<PathBuf>,

@@ -1,7 +1,7 @@
 //! The `covey status` command. The admin port serves the same text at `/plain`.
 //!
 //! The output starts with two verdicts from [`covey_status`]: whether requests are being served, and whether the
-//! gateways' replicas of the cache index have converged. Incidents, request statistics, gateways and workers follow.
+//! gateways' replicas of the coverage have converged. Incidents, request statistics, gateways and workers follow.
 //! Lists are truncated to fit on a screen, with unhealthy entries first.
 
 mod results_text;

@@ -534,7 +534,7 @@ fn tenant_header(settings: &Settings) -> Result<Option<HeaderName>, ConfigError>
     }
 }
 
-/// Returns where and how often the cache index is saved for warm restarts, or `None` if `state_dir` is unset or empty.
+/// Returns where and how often the coverage is saved for warm restarts, or `None` if `state_dir` is unset or empty.
 fn state(settings: &Settings) -> Result<Option<StateConfig>, ConfigError> {
     let interval = settings.save_interval;
     // The upper bound leaves a margin, because gateways ignore saved state that is more than a day old.

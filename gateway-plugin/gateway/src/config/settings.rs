@@ -69,9 +69,9 @@ pub struct Settings {
     /// How long an unused prompt is assumed to stay in a worker's cache.
     #[serde(deserialize_with = "duration")]
     pub placement_ttl: Duration,
-    /// Directory in which the cache index is saved for warm restarts.
+    /// Directory in which the coverage is saved for warm restarts.
     pub state_dir: Option<PathBuf>,
-    /// How often the cache index is saved.
+    /// How often the coverage is saved.
     #[serde(deserialize_with = "duration")]
     pub save_interval: Duration,
     /// Tokenization.

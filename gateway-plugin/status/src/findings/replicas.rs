@@ -1,4 +1,4 @@
-//! Describes problems with individual gateways and their replicas of the shared cache index: clock skew, divergence,
+//! Describes problems with individual gateways and their replicas of the shared coverage: clock skew, divergence,
 //! replication lag, and a stalled mesh thread (the thread that runs the replication protocol).
 
 use super::{Finding, OUT_OF_SYNC_EFFECT, Text};

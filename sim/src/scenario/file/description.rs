@@ -15,7 +15,7 @@ use super::quantity::Time;
 use super::schedule::Schedule;
 use super::targets::FleetSize;
 use super::workloads::{Context, parse_workloads};
-use super::{EngineProfile, Overrides, Rename, START_MS, Scenario, advanced, decode, groups};
+use super::{EngineProfile, Overrides, START_MS, Scenario, advanced, decode, groups};
 use crate::scenario::{NetworkPlan, Plan, SavePlan, Serving, WorkerGroup};
 use crate::workload::{Arrivals, Source, Traffic};
 

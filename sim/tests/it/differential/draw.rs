@@ -2,10 +2,10 @@
 //!
 //! All workloads are open loops of single requests, so their arrivals do not depend on the routing method.
 
-use covey_sim::compare::Method;
-use covey_sim::kernel::Random;
-use covey_sim::scenario::{DescriptionPlan, EnginePlan, Event, Fault, Plan, Serving};
-use covey_sim::workload::{
+use covey_simulator::compare::Method;
+use covey_simulator::kernel::Random;
+use covey_simulator::scenario::{DescriptionPlan, EnginePlan, Event, Fault, Plan, Serving};
+use covey_simulator::workload::{
     Arrivals, ClientPlan, Distribution, RequestForm, Sessions, Shape, Source, Traffic,
 };
 

@@ -10,10 +10,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
 
-use covey_sim::compare::Method;
-use covey_sim::scenario::Plan;
-use covey_sim::workload::RequestForm;
-use covey_sim::world::{Checks, RunOptions, World};
+use covey_simulator::compare::Method;
+use covey_simulator::scenario::Plan;
+use covey_simulator::workload::RequestForm;
+use covey_simulator::world::{Checks, RunOptions, World};
 
 /// The coverage counters that show that the seeds have exercised queues and every kind of fault.
 const REQUIRED_COUNTERS: [&str; 5] = [

@@ -10,13 +10,13 @@ use covey_crdt::id::WorkerId;
 use covey_crdt::mutant;
 use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
-use covey_sim::check::mutant::MUTANTS;
-use covey_sim::check::mutant_search::search_all;
-use covey_sim::compare::{Period, measure};
-use covey_sim::scenario::file::{Overrides, Scenario};
-use covey_sim::scenario::presets;
-use covey_sim::scenario::{Cut, Event, Fault, FeedPlan, Plan};
-use covey_sim::world::{Checks, RunOptions, World};
+use covey_simulator::check::mutant::MUTANTS;
+use covey_simulator::check::mutant_search::search_all;
+use covey_simulator::compare::{Period, measure};
+use covey_simulator::scenario::file::{Overrides, Scenario};
+use covey_simulator::scenario::presets;
+use covey_simulator::scenario::{Cut, Event, Fault, FeedPlan, Plan};
+use covey_simulator::world::{Checks, RunOptions, World};
 
 #[test]
 fn every_mutant_is_found_by_a_seed_that_is_sound_without_it() {
@@ -250,7 +250,7 @@ fn leaving_a_worker_to_a_peer_that_cannot_reach_it_violates_i19() {
         .expect("a valid file");
 
     let outcome = mutant::with("peers-use-every-worker", || {
-        covey_sim::world::run(&scenario.plan)
+        covey_simulator::world::run(&scenario.plan)
     });
     assert_eq!(
         outcome

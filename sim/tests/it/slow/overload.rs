@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use covey_sim::compare::{Method, compare, compare_random_scenario};
-use covey_sim::scenario::file::{Description, Overrides};
+use covey_simulator::compare::{Method, compare, compare_random_scenario};
+use covey_simulator::scenario::file::{Description, Overrides};
 
 #[test]
 fn each_file_meets_its_expectations_with_its_first_seed() {

@@ -1,4 +1,4 @@
-//! `covey diff` compares two running gateways' replicas of the cache index, and explains their differences.
+//! `covey diff` compares two running gateways' replicas of the coverage, and explains their differences.
 //!
 //! Traffic keeps changing both replicas, and they cannot be read at exactly the same moment. The command therefore
 //! reads them repeatedly, to tell updates that are still in flight from real divergence.

@@ -1,7 +1,7 @@
 //! Metrics from the mesh's QUIC driver: latency, restarts, traffic, connections, membership and saved state.
 //!
 //! Gateways exchange *frames*, which are counted by traffic class, such as push or repair. An *op* is one update to the
-//! replicated cache index.
+//! replicated coverage.
 
 use std::fmt::Error;
 

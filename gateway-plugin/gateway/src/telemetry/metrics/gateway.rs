@@ -1,7 +1,7 @@
 //! Metrics about the gateway process and its workers.
 //!
 //! Only workers in this gateway's fleet have series, so peers cannot inflate the cardinality. The gateway's *replica*
-//! is its copy of the shared cache index. An *op* updates that index, and a *placement* is the op that records which
+//! is its copy of the shared coverage. An *op* updates the coverage, and a *placement* is the op that records which
 //! worker accepted a prompt.
 
 use std::fmt::Error;

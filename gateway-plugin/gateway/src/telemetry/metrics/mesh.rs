@@ -1,6 +1,6 @@
 //! Metrics about mesh convergence, the local replica, the clock and protocol events. Unknown values are omitted (I12).
 //!
-//! Each gateway holds a *replica* of the shared cache index, and an *op* is one update to it. A *feed* carries one
+//! Each gateway holds a *replica* of the shared coverage, and an *op* is one update to it. A *feed* carries one
 //! worker's KV events. *Repair* (anti-entropy) fetches missing state from a peer in *segments*.
 
 use std::fmt::Error;

@@ -1,7 +1,7 @@
 //! Per-peer metrics: replication lag, last contact, clock offset and connection statistics. Peers that left have no
 //! series.
 //!
-//! An *op* is one update to the replicated cache index. Lag is exported both as a duration and as the timestamp up to
+//! An *op* is one update to the replicated coverage. Lag is exported both as a duration and as the timestamp up to
 //! which all ops were applied. If the mesh thread stalls, the duration is unknown and omitted (I12), while the
 //! timestamp stops advancing and can still trigger alerts.
 

@@ -1,6 +1,6 @@
 //! Generates `docs/metrics.md` from a scrape that includes every optional metric. `make reference` writes the page.
 
-#[path = "../../../../../sim/lab/tests/it/reference/page.rs"]
+#[path = "../../../../e2e/tests/it/reference/page.rs"]
 mod markdown;
 
 use std::collections::BTreeMap;

@@ -14,15 +14,15 @@ use covey_mesh::mesh_event::MeshEvent;
 use covey_mesh::node::{Node, NodeConfig};
 use covey_mesh::output::Output;
 use covey_mesh::status::Phase;
-use covey_sim::check::invariants::{self, EngineStates, NodeState};
-use covey_sim::check::oracle::Oracle;
+use covey_simulator::check::invariants::{self, EngineStates, NodeState};
+use covey_simulator::check::oracle::Oracle;
 
 /// Number of gateways.
 pub(crate) const NODES: usize = 3;
 /// Duration of a round in milliseconds: longer than the periods of exchanges and maintenance.
 const ROUND_MS: u64 = 300;
 /// Rounds within which the nodes must converge: the bound of the simulator (I10).
-const ROUNDS_MAX: u64 = covey_sim::world::CONVERGE_MS / ROUND_MS;
+const ROUNDS_MAX: u64 = covey_simulator::world::CONVERGE_MS / ROUND_MS;
 /// Wall time when monotonic time is 0, milliseconds since 1970.
 const EPOCH_MS: u64 = 1_764_000_000_000;
 

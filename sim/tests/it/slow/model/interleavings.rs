@@ -15,8 +15,8 @@ use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 use covey_mesh::class::Class;
-use covey_sim::check::invariants::Violation;
-use covey_sim::check::oracle::Oracle;
+use covey_simulator::check::invariants::Violation;
+use covey_simulator::check::oracle::Oracle;
 use parking_lot::{Mutex, MutexGuard};
 use stateright::{Model, Property};
 

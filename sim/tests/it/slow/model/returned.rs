@@ -8,8 +8,8 @@ use covey_crdt::change::HolderKey;
 use covey_crdt::id::Incarnation;
 use covey_crdt::op::Op;
 use covey_crdt::timestamp::{LruRank, Timestamp, Watermark};
-use covey_sim::check::invariants::{NodeState, Violation};
-use covey_sim::check::oracle::Oracle;
+use covey_simulator::check::invariants::{NodeState, Violation};
+use covey_simulator::check::oracle::Oracle;
 
 pub(crate) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
     let mut found = Vec::new();

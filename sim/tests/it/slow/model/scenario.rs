@@ -8,7 +8,7 @@ use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
 use covey_mesh::input::{Input, Local};
 use covey_mesh::limits::{PUSH_DELAY_MS, REPAIR_TIMEOUT_MS, Sizes};
 use covey_mesh::node::Node;
-use covey_sim::check::oracle::Oracle;
+use covey_simulator::check::oracle::Oracle;
 
 use super::cluster::{Cluster, Frame, NODES, start};
 

@@ -17,8 +17,8 @@ use covey_mesh::input::{Input, Link};
 use covey_mesh::mesh_event::MeshEvent;
 use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
-use covey_sim::check::invariants::{self, EngineStates, HighWater, NodeState, Violation};
-use covey_sim::check::oracle::Oracle;
+use covey_simulator::check::invariants::{self, EngineStates, HighWater, NodeState, Violation};
+use covey_simulator::check::oracle::Oracle;
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::cluster::{Frame, Outputs, replica_id, turn};

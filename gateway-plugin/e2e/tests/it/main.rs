@@ -1,0 +1,79 @@
+//! Tests with real sockets and processes on loopback. They are named after hazards, and share one [`kit`].
+
+#![expect(clippy::unwrap_used, reason = "tests")]
+
+mod access;
+mod accounting;
+mod adapters;
+mod attention;
+#[cfg(feature = "full")]
+mod benchmarks;
+mod binary;
+mod captures;
+mod client_view;
+mod commit_point;
+mod dashboard;
+mod decisions;
+mod demo;
+mod discovery;
+mod embedded;
+mod engine_kinds;
+mod event_sources;
+mod event_tokens;
+mod failures;
+mod feeds;
+mod fleet_status;
+mod health;
+mod hooks;
+mod hostile;
+mod hostile_servers;
+mod http2;
+mod identical;
+mod incidents;
+mod init;
+mod keep_alives;
+mod key_limits;
+mod kit;
+#[cfg(feature = "full")]
+mod kubernetes;
+mod leaving;
+mod local_faults;
+mod mesh;
+#[path = "../../../examples/mesh_only.rs"]
+#[expect(dead_code, reason = "the test calls `run` instead of `main`")]
+mod mesh_only;
+mod operator;
+mod ops;
+#[cfg(feature = "full")]
+mod otel;
+mod outliers;
+mod pass_through;
+mod paths;
+mod picker;
+mod pools;
+mod prefill;
+#[path = "../../../examples/proxy.rs"]
+#[expect(dead_code, reason = "the test calls `run` instead of `main`")]
+mod proxy;
+mod proxying;
+mod quotas;
+mod ranks;
+mod reference;
+mod refusals;
+mod registry;
+mod reload;
+mod rotation;
+mod routing;
+mod saved_replica;
+mod scheduler;
+mod settings;
+mod simulated_engines;
+mod slow;
+mod sources;
+mod streaming;
+mod tokens;
+mod trace;
+mod usage_convergence;
+mod waiting;
+mod websocket;
+mod workers;

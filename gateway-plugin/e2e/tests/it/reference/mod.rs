@@ -1,0 +1,229 @@
+//! Generates the reference of settings, commands and scenario keys. `make reference` writes the pages.
+
+mod page;
+
+use std::collections::BTreeMap;
+
+use clap::{Arg, Command};
+use covey_gateway::command_line::command;
+use covey_gateway::config::{Settings, flag_for_setting};
+
+use self::page::{check, escaped, table};
+
+fn read(path: &str) -> String {
+    std::fs::read_to_string(format!("{}/../../{path}", env!("CARGO_MANIFEST_DIR"))).unwrap()
+}
+
+/// Returns the default and the meaning of each key and table in `covey.toml`. A unit test checks its values.
+fn described_settings() -> BTreeMap<String, [String; 2]> {
+    let (mut all, mut header) = (BTreeMap::<String, [String; 2]>::new(), "");
+    let file = read("gateway-plugin/docs/covey.toml");
+    for line in file.lines() {
+        let text = line.trim_start_matches("# ");
+        let (code, comment) = text.split_once(" # ").unwrap_or((text, ""));
+        let (code, comment) = (code.trim(), comment.trim());
+        let (meaning, default) = comment
+            .split_once("; default: ")
+            .unwrap_or((comment, "none"));
+        if code.starts_with('[') {
+            header = code.trim_matches(['[', ']']);
+            all.insert(header.to_owned(), [default, meaning].map(str::to_owned));
+        } else if code.starts_with('"') {
+            all.get_mut(header).unwrap()[1] += &format!(". Example: `{code}`");
+        } else if let Some((key, value)) = code.split_once(" = ") {
+            assert_ne!(meaning, "", "{key} needs a comment in covey.toml");
+            let entry = match meaning.strip_suffix("; required") {
+                Some(meaning) => [
+                    "required".to_owned(),
+                    format!("{meaning}. Example: `{value}`"),
+                ],
+                None if text == line || default == value => {
+                    [format!("`{value}`"), meaning.to_owned()]
+                }
+                None => [default.to_owned(), format!("{meaning}. Example: `{value}`")],
+            };
+            all.insert(
+                format!("{header}.{key}").trim_start_matches('.').to_owned(),
+                entry,
+            );
+        }
+    }
+    all
+}
+
+/// Returns the keys that the parser accepts below a header. Its error for an unknown key lists them.
+fn keys_below(header: &str) -> Option<Vec<String>> {
+    let error = Settings::parse(&format!("{header}\n'?' = 0"))
+        .err()?
+        .to_string();
+    let (_, keys) = error.split_once("valid keys are: ")?;
+    Some(keys.split(", ").map(str::to_owned).collect())
+}
+
+/// Returns the table of the settings below a header, and the sections of its inner tables.
+fn settings_below(
+    header: &str,
+    prefix: &str,
+    described: &mut BTreeMap<String, [String; 2]>,
+) -> String {
+    let covey = command::<covey_gateway::cli::args::Cli>();
+    // A picker has all flags of a gateway.
+    let flags = || covey.find_subcommand("picker").unwrap().get_arguments();
+    let (mut rows, mut sections) = (Vec::new(), String::new());
+    for key in keys_below(header).unwrap() {
+        let key = format!("{prefix}{key}");
+        let [default, mut meaning] = described
+            .remove(&key)
+            .unwrap_or_else(|| panic!("covey.toml lacks {key}"));
+        meaning[..1].make_ascii_uppercase();
+        meaning.push('.');
+        if let Some(flag) = flags().find(|it| it.get_long() == Some(&flag_for_setting(&key))) {
+            meaning += &format!(" Flag: `--{}`.{}", flag_for_setting(&key), variable(flag));
+        }
+        match [format!("[{key}]"), format!("[[{key}]]")]
+            .iter()
+            .find(|it| keys_below(it).is_some())
+        {
+            Some(header) => {
+                sections += &format!(
+                    "\n## `{header}`\n\n{meaning}\n{}",
+                    settings_below(header, &format!("{key}."), described)
+                )
+            }
+            None => rows.push([format!("`{key}`"), default, meaning]),
+        }
+    }
+    table(["key", "default", "meaning"], rows) + &sections
+}
+
+#[test]
+fn settings() {
+    let mut described = described_settings();
+    check("settings.md", |_| settings_below("", "", &mut described));
+    assert!(described.is_empty(), "not on the page: {described:?}");
+}
+
+fn variable(flag: &Arg) -> String {
+    flag.get_env()
+        .map(|name| format!(" Variable: `{}`.", name.display()))
+        .unwrap_or_default()
+}
+
+fn arguments(command: &Command) -> Vec<[String; 2]> {
+    let row = |arg: &Arg| {
+        let help = arg
+            .get_long_help()
+            .or(arg.get_help())
+            .unwrap_or_else(|| panic!("{arg} has no help"));
+        let mut meaning = format!("{}.", help.to_string().trim_end_matches('.'));
+        let values = Vec::from_iter(
+            arg.get_possible_values()
+                .iter()
+                .map(|it| it.get_name().to_owned()),
+        );
+        let defaults = Vec::from_iter(
+            arg.get_default_values()
+                .iter()
+                .map(|it| it.display().to_string()),
+        );
+        for (name, list) in [("Values", values), ("Default", defaults)] {
+            if arg.get_action().takes_values() && !list.concat().is_empty() {
+                meaning += &format!(" {name}: `{}`.", list.join("`, `"));
+            }
+        }
+        // GitHub and MkDocs have no common escape for a bar within code.
+        let name = format!("`{arg}`").replace('|', " or ");
+        [name, meaning + &variable(arg)]
+    };
+    command
+        .get_arguments()
+        .filter(|it| !it.is_hide_set() && it.get_id() != "help")
+        .map(row)
+        .collect()
+}
+
+/// Returns the sections of a command and its subcommands. `gateway` has the arguments of `covey gateway`.
+fn sections(command: &Command, level: &str, gateway: &[[String; 2]]) -> String {
+    let name = command.get_bin_name().unwrap_or(command.get_name());
+    let about = escaped(
+        &command
+            .get_long_about()
+            .or(command.get_about())
+            .unwrap()
+            .to_string(),
+    );
+    let usage = command.clone().render_usage();
+    let mut text = format!(
+        "\n{level} {name}\n\n{}.\n\n```text\n{usage}\n```\n",
+        about.trim_end_matches('.')
+    );
+    let mut rows = arguments(command);
+    if name == "covey picker" {
+        rows.retain(|row| !gateway.contains(row));
+        text += "\nIt also has the other flags of [`covey gateway`](#covey-gateway).\n";
+    }
+    text += &table(["argument", "meaning"], rows);
+    let inner = command
+        .get_subcommands()
+        .filter(|it| it.get_name() != "help");
+    text.extend(inner.map(|it| sections(it, "###", gateway)));
+    text
+}
+
+#[test]
+fn commands() {
+    let mut programs = [
+        command::<covey_gateway::cli::args::Cli>(),
+        command::<covey_sim::commands::Cli>(),
+    ];
+    programs.iter_mut().for_each(Command::build);
+    let gateway = arguments(programs[0].find_subcommand("gateway").unwrap());
+    check("commands.md", |_| {
+        programs
+            .iter()
+            .map(|it| sections(it, "##", &gateway))
+            .collect()
+    });
+}
+
+/// Returns the keys of a struct with their doc comments.
+fn fields<'a>(source: &'a str, name: &str) -> Vec<(&'a str, String)> {
+    let (_, body) = source.split_once(&format!("struct {name} {{\n")).unwrap();
+    let (mut all, mut doc, mut renamed) = (Vec::new(), Vec::new(), None);
+    for line in body.lines().take_while(|line| *line != "}").map(str::trim) {
+        if let Some(text) = line.strip_prefix("/// ") {
+            doc.push(text);
+        } else if line.starts_with("#[serde(rename") {
+            renamed = line.split('"').nth(1);
+        } else if let Some((field, _)) = line.split_once(": ") {
+            let key = renamed.take().or(field.rsplit(' ').next()).unwrap();
+            all.push((key, std::mem::take(&mut doc).join(" ")));
+        }
+    }
+    all
+}
+
+/// A unit test of the simulator compares the keys and defaults on the page with those of its parser.
+#[test]
+fn scenario_keys() {
+    let files = [
+        "sim/src/scenario/file/keys.rs",
+        "sim/src/scenario/file/expect.rs",
+        "gateway-plugin/router/src/tuning.rs",
+    ];
+    let source = files.map(read).concat();
+    let tuning = serde_json::to_value(covey_router::Tuning::DEFAULT).unwrap();
+    check("scenario-keys.md", |part| {
+        let (name, prefix) = part.split_once(' ').unwrap_or((part, ""));
+        let rows = fields(&source, name).into_iter().map(|(key, doc)| {
+            assert_ne!(doc, "", "{prefix}{key} needs a doc comment");
+            let (meaning, default) = doc.split_once(" Default: ").unwrap_or((&doc, "none"));
+            let default = match name {
+                "Tuning" => tuning[key].to_string(),
+                _ => default.trim_end_matches('.').to_owned(),
+            };
+            [format!("`{prefix}{key}`"), default, meaning.to_owned()]
+        });
+        table(["key", "default", "meaning"], rows)
+    });
+}

@@ -1,0 +1,10 @@
+//! Tests that take long or need other tools. `make test` skips them, and `make check` runs them.
+
+mod answers;
+mod deployments;
+mod docs;
+#[cfg(feature = "full")]
+mod events;
+#[cfg(target_os = "linux")]
+mod page_cost;
+mod prometheus;

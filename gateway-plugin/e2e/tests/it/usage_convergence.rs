@@ -1,0 +1,102 @@
+//! Gateway processes agree on a tenant's usage after a link between two of them was cut (I19).
+
+use std::time::{Duration, Instant};
+
+use covey_testbed::launch::Switch;
+use futures_util::future::join_all;
+use tokio::time::sleep;
+
+use crate::key_limits::{Keys, keys, secret_text};
+use crate::kit::*;
+
+const GATEWAYS: usize = 3;
+const REQUESTS_PER_S: u32 = 5;
+/// With this pause between requests, the tenant offers up to twice its limit.
+const PAUSE: Duration = Duration::from_millis(100);
+
+async fn start_behind_switch(
+    mesh: &Mesh,
+    worker: &FakeWorker,
+    keys: &Keys,
+) -> (Switch, Vec<Process>) {
+    let members: Vec<_> = (0..GATEWAYS)
+        .map(|index| mesh.add_member(&format!("gw{index}")))
+        .collect();
+    let (switch, ports) = Switch::start(mesh.addresses()).await.unwrap();
+
+    let mut gateways = Vec::new();
+    for (index, member) in members.iter().enumerate() {
+        let advertise = format!("mesh.advertise = '{}'", ports[index]);
+        let seeds = if index == 0 {
+            String::new()
+        } else {
+            Mesh::seeds(&ports[..index])
+        };
+        gateways.push(Process::start(worker, &[member, &advertise, &seeds, &keys.setting]).await);
+    }
+
+    until_converged(&Vec::from_iter(&gateways)).await;
+    (switch, gateways)
+}
+
+/// Lists the models, which is the cheapest call that counts as a request.
+async fn send(gateway: &Process) -> reqwest::Response {
+    response_of(
+        client()
+            .get(gateway.url("/v1/models"))
+            .bearer_auth(secret_text(0)),
+    )
+    .await
+}
+
+/// Sends requests to the gateways in turn.
+async fn overload(gateways: &[Process], seconds: u64) {
+    let end = Instant::now() + Duration::from_secs(seconds);
+    while Instant::now() < end {
+        for gateway in gateways {
+            send(gateway).await;
+            sleep(PAUSE).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn usage_converges_after_one_link_was_cut() {
+    let mesh = Mesh::new().unwrap();
+    let keys = keys(&[&format!("requests_per_minute = {}", 60 * REQUESTS_PER_S)]);
+    let worker = FakeWorker::start(|_| Vec::new()).await;
+    let (switch, gateways) = start_behind_switch(&mesh, &worker, &keys).await;
+
+    // Empty the bucket.
+    for gateway in gateways.iter().cycle().take(60 * REQUESTS_PER_S as usize) {
+        send(gateway).await;
+    }
+
+    switch.cut_link(0, 1);
+    overload(&gateways, if is_full() { 40 } else { 15 }).await;
+    switch.heal();
+    overload(&gateways, 5).await;
+
+    // Let the bucket refill a little, because the header shows 0 for a debt of any size.
+    sleep(Duration::from_secs(5)).await;
+    let start = Instant::now();
+    let responses = join_all(gateways.iter().map(send)).await;
+    let tolerance = f64::from(REQUESTS_PER_S) * (1.0 + start.elapsed().as_secs_f64());
+
+    let remaining: Vec<u32> = responses
+        .iter()
+        .map(|response| {
+            header(response, "x-ratelimit-remaining-requests")
+                .parse()
+                .unwrap()
+        })
+        .collect();
+    let lowest = *remaining.iter().min().unwrap();
+    let highest = *remaining.iter().max().unwrap();
+    assert!(lowest > 0, "a gateway locks the tenant out: {remaining:?}");
+    assert!(f64::from(highest - lowest) <= tolerance, "{remaining:?}");
+    assert!(
+        highest < 30 * REQUESTS_PER_S,
+        "usage was forgotten: {remaining:?}"
+    );
+}

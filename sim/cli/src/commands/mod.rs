@@ -1,0 +1,104 @@
+//! The `covey-sim` commands for running scenarios, sizing fleets, playing recordings and testing the mesh protocol.
+//!
+//! Results go to standard output, as text or (with `--json`) as JSON. Progress and hints go to standard error.
+//!
+//! Several commands accept a *mutant*: a deliberately planted bug, which verifies that the invariant checks detect it.
+
+mod args;
+mod calibrate;
+mod checked;
+mod dispatch;
+mod failure;
+pub mod history;
+mod plan;
+mod play;
+mod progress;
+mod run;
+mod scenario_args;
+mod scenarios;
+mod send;
+mod shrink;
+mod swarm;
+mod sweep_args;
+mod timeline;
+mod units;
+mod workload_swarm;
+
+use std::io::{self, Write as _};
+use std::path::Path;
+
+use anyhow::{Context as _, Result, bail};
+use covey_gateway::command_line::{COULD_NOT_RUN, exit_code};
+use covey_simulator::check::mutant::{COMPILED_IN, MUTANTS, Mutant};
+use serde::Serialize;
+
+pub use args::{Cli, Command, Live};
+pub use calibrate::{CalibrateArgs, calibrate};
+pub use dispatch::main;
+pub use plan::{PlanArgs, plan};
+pub use play::{PlayArgs, play};
+pub use run::{RunArgs, run};
+pub use scenarios::{ScenariosArgs, scenarios};
+pub use send::{SendArgs, send};
+pub use shrink::{ShrinkArgs, shrink};
+pub use swarm::{SwarmArgs, swarm};
+
+/// Writes to standard output, ignoring a closed pipe. Any other error, such as a full disk, exits with code 2, so that
+/// scripts do not continue with partial results.
+fn print(text: &str) {
+    if let Err(error) = io::stdout().write_all(text.as_bytes())
+        && error.kind() != io::ErrorKind::BrokenPipe
+    {
+        print_stderr(&format!("covey-sim: cannot write the output: {error}"));
+        std::process::exit(COULD_NOT_RUN.into());
+    }
+}
+
+fn print_json(results: &impl Serialize) {
+    let json = serde_json::to_string_pretty(results).expect("the results should be serializable");
+    print(&(json + "\n"));
+}
+
+/// Prints a line to standard error, ignoring write errors.
+fn print_stderr(line: &str) {
+    let _ = writeln!(io::stderr(), "{line}");
+}
+
+/// Writes a text file, and includes its path in any error.
+fn write_file(path: &Path, text: &str) -> Result<()> {
+    std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// Resolves the value of `--mutant`, which is either one mutant's name or `all`.
+fn find_mutants(name: &str) -> Result<&'static [Mutant]> {
+    if !COMPILED_IN {
+        bail!(
+            "--mutant needs a build with mutants: run `make mutants`, or \
+             `cargo build --release -p covey-sim --features mutants --target-dir target/mutants`"
+        );
+    }
+
+    if let Some(mutant) = MUTANTS.iter().find(|mutant| mutant.name == name) {
+        return Ok(std::slice::from_ref(mutant));
+    }
+    if name == "all" {
+        return Ok(MUTANTS);
+    }
+
+    let names: Vec<_> = MUTANTS.iter().map(|mutant| mutant.name).collect();
+    bail!(
+        "--mutant {name:?} is unknown: use one of {}",
+        names.join(", ")
+    )
+}
+
+/// Runs a command, with the given mutant enabled if there is one.
+fn with_mutant<T>(name: Option<&str>, command: impl FnOnce() -> Result<T>) -> Result<T> {
+    let Some(name) = name else {
+        return command();
+    };
+    let [mutant] = find_mutants(name)? else {
+        bail!("--mutant all only works with `covey-sim swarm`: specify a single mutant");
+    };
+    mutant.with(command)
+}

@@ -1,0 +1,406 @@
+//! The report for `covey-sim run`, which compares routing methods in one scenario.
+//!
+//! The conclusion is about the first method, and the others are its baselines. Each method runs once per seed, and the
+//! report shows means across seeds, so even counts can be fractional. A [`Period`] holds the metrics for the whole run
+//! or for a part of it, such as a fault. Goodput is shown as the fraction of requests that meet the SLO's latency
+//! limits: time to first token (TTFT) and time per output token (TPOT).
+
+use covey_simulator::compare::{Comparison, MethodResults, Period, Results};
+use covey_simulator::scenario::file::{Scenario, describe_verdicts, to_file_seconds};
+
+use super::chart::{Axis, Chart, ChartSection, Line};
+use super::format::{count, or_dash, percent, time};
+use super::table::{METRICS, Metric, Row, Table, metrics_row};
+use super::{Report, scenario, tasks};
+
+/// The conclusion mentions throughput only if it differs between methods by more than this factor.
+const NOTABLE_THROUGHPUT_RATIO: f64 = 1.25;
+/// The conclusion explains SLO misses only if goodput is below this fraction.
+const NOTABLE_GOODPUT: f64 = 0.995;
+
+/// A metric that is plotted over time but left out of the tables.
+const WAITING: Metric = Metric {
+    header: "waiting",
+    title: "Requests waiting for their first token",
+    value: |period| period.waiting,
+    format: count,
+};
+
+/// Builds the report for `covey-sim run` without a sweep.
+pub(crate) fn comparison_report(scenario: &Scenario, comparison: &Comparison) -> Report {
+    let methods: Vec<_> = comparison.methods.iter().collect();
+    let first = methods[0];
+
+    let mut conclusion = Vec::new();
+    conclusion.extend(describe_slo_misses(scenario, first));
+    conclusion.extend(describe_key_metrics(first, &methods[1..]));
+    conclusion.extend(describe_main_miss_cause(first));
+    conclusion.extend(scenario::steady_state_warnings(scenario, &methods));
+    conclusion.extend(describe_fault_impact(first));
+    conclusion.extend(describe_verdicts(
+        &scenario.expectations,
+        &comparison.expectations,
+    ));
+
+    let mut remarks = Vec::new();
+    remarks.extend(comparison.methods.iter().filter_map(describe_gateway_cost));
+    remarks.extend(comparison.methods.iter().filter_map(describe_unfinished));
+    remarks.extend(scenario::legend(scenario));
+
+    let mut tables = tables(scenario, &methods);
+    let whole_run = ("whole run".to_owned(), comparison.methods.as_slice());
+    tables.extend(tasks::tables(scenario, &[whole_run]));
+
+    Report {
+        warnings: None,
+        summary: None,
+        conclusion,
+        setup: vec![
+            scenario::describe_fleet(scenario),
+            scenario::describe_measurement(scenario, &methods),
+        ],
+        tables,
+        remarks,
+        chart_sections: vec![time_series(scenario, &methods)],
+    }
+}
+
+/// Describes the first method's goodput, cache hit rate, latency and errors, with the baselines in parentheses.
+fn describe_key_metrics(first: &MethodResults, baselines: &[&MethodResults]) -> Vec<String> {
+    let method = first.method;
+    let whole_run = &first.mean.whole;
+    if whole_run.requests == 0.0 {
+        return vec![
+            "No request arrived after the warm-up; raise the load or `duration`.".to_owned(),
+        ];
+    }
+    if whole_run.cache_hit_rate.is_none() {
+        return vec![format!("With {method}, no request received a response.")];
+    }
+
+    let goodput = with_baselines(first, baselines, " of requests meet the SLO", |period| {
+        or_dash(period.goodput_ratio, percent)
+    });
+    let hit_rate = with_baselines(first, baselines, "", |period| {
+        or_dash(period.cache_hit_rate, percent)
+    });
+    let median_ttft = with_baselines(first, baselines, "", |period| {
+        or_dash(period.ttft_median_s, time)
+    });
+    let mut sentences = vec![
+        format!("With {method}, {goodput}."),
+        format!("The cache hit rate is {hit_rate}."),
+        format!("The median TTFT is {median_ttft}."),
+    ];
+
+    // Under overload, methods trade tail latency for throughput, so the two are reported together.
+    if baselines
+        .iter()
+        .any(|baseline| throughput_differs(whole_run, &baseline.mean.whole))
+    {
+        let p99_ttft = with_baselines(first, baselines, "", |period| {
+            or_dash(period.ttft_p99_s, time)
+        });
+        let throughput = with_baselines(first, baselines, " requests/s", |period| {
+            or_dash(period.throughput_per_s, |rate| format!("{rate:.2}"))
+        });
+        sentences.push(format!("The p99 TTFT is {p99_ttft}."));
+        sentences.push(format!("The throughput is {throughput}."));
+    }
+
+    sentences.push(describe_errors(&first.mean));
+    sentences
+}
+
+/// Formats a metric for the first method, followed by `suffix` and the baselines' values. An example is
+/// "9.50 requests/s (stick-table: 4.20)".
+fn with_baselines(
+    first: &MethodResults,
+    baselines: &[&MethodResults],
+    suffix: &str,
+    format: fn(&Period) -> String,
+) -> String {
+    let value = format(&first.mean.whole) + suffix;
+    if baselines.is_empty() {
+        return value;
+    }
+
+    let baseline_values: Vec<_> = baselines
+        .iter()
+        .map(|baseline| format!("{}: {}", baseline.method, format(&baseline.mean.whole)))
+        .collect();
+    format!("{value} ({})", baseline_values.join(", "))
+}
+
+/// Returns whether two throughputs differ by more than [`NOTABLE_THROUGHPUT_RATIO`].
+fn throughput_differs(left: &Period, right: &Period) -> bool {
+    match (left.throughput_per_s, right.throughput_per_s) {
+        (Some(left), Some(right)) => left.max(right) > NOTABLE_THROUGHPUT_RATIO * left.min(right),
+        _ => false,
+    }
+}
+
+/// Lists the periods and workloads whose goodput is below the SLO target, because the average for the whole run can
+/// hide them. Returns `None` if all of them meet the target.
+pub(super) fn describe_slo_misses(scenario: &Scenario, method: &MethodResults) -> Option<String> {
+    let results = &method.mean;
+    let target = scenario.slo.target;
+
+    let mut periods = vec![("without a fault".to_owned(), results.before_faults)];
+    for fault in &results.faults {
+        periods.push((format!("during `{}`", fault.name), fault.during));
+    }
+    if let Some(period) = results.after_faults {
+        periods.push(("after the faults".to_owned(), period));
+    }
+    if results.workloads.len() > 1 {
+        for workload in &results.workloads {
+            periods.push((format!("for {}", workload.name), workload.whole));
+        }
+    }
+
+    let mut misses = Vec::new();
+    for (label, period) in periods {
+        if let Some(goodput) = period.goodput_ratio
+            && goodput < target
+        {
+            misses.push(format!("{label} ({})", percent(goodput)));
+        }
+    }
+    if misses.is_empty() {
+        return None;
+    }
+
+    Some(format!(
+        "With {}, the SLO target of {} is missed {}.",
+        method.method,
+        percent(target),
+        misses.join(", ")
+    ))
+}
+
+/// Reports the most common reason why requests miss the SLO, or `None` if almost all of them meet it.
+pub(super) fn describe_main_miss_cause(method: &MethodResults) -> Option<String> {
+    let whole_run = method.mean.whole;
+    let goodput = whole_run
+        .goodput_ratio
+        .filter(|goodput| *goodput < NOTABLE_GOODPUT)?;
+
+    // Errors and TPOT misses are counted directly. All remaining misses are attributed to TTFT.
+    let misses = whole_run.requests * (1.0 - goodput);
+    let ttft_misses = misses - whole_run.errors - whole_run.tpot_violations;
+    let causes = [
+        (whole_run.errors, "an error"),
+        (whole_run.tpot_violations, "high TPOT"),
+        (ttft_misses, "high TTFT"),
+    ];
+
+    let (_, cause) = causes
+        .into_iter()
+        .max_by(|(left, _), (right, _)| left.total_cmp(right))?;
+    Some(format!(
+        "With {}, the most common reason for missing the SLO is {cause}.",
+        method.method
+    ))
+}
+
+/// Reports how many requests failed, and during which faults. If none failed, reports any that never finished.
+fn describe_errors(results: &Results) -> String {
+    let errors = results.whole.errors;
+    let requests = count(results.whole.requests.round());
+    if errors == 0.0 && results.whole.unfinished > 0.0 {
+        let unfinished = count(results.whole.unfinished);
+        return format!("{unfinished} of {requests} requests never finished.");
+    }
+    if errors == 0.0 {
+        return format!("None of the {requests} requests failed.");
+    }
+
+    let faults_with_errors: Vec<_> = results
+        .faults
+        .iter()
+        .filter(|fault| fault.during.errors > 0.0)
+        .collect();
+    let breakdown = match faults_with_errors[..] {
+        [only] if only.during.errors >= errors => format!(", all in `{}`", only.name),
+        _ => faults_with_errors
+            .iter()
+            .map(|fault| format!(", {} in `{}`", count(fault.during.errors), fault.name))
+            .collect(),
+    };
+    format!(
+        "{} of {requests} requests failed{breakdown}.",
+        count(errors)
+    )
+}
+
+/// Reports the fault with the lowest cache hit rate, any faults that saw no traffic, and the longest time that the
+/// gateways needed to get back in sync.
+fn describe_fault_impact(method: &MethodResults) -> Vec<String> {
+    let results = &method.mean;
+    let mut sentences = Vec::new();
+
+    let worst_fault = results
+        .faults
+        .iter()
+        .filter_map(|fault| Some((fault.during.cache_hit_rate?, &fault.name)))
+        .min_by(|(left, _), (right, _)| left.total_cmp(right));
+    if let Some((hit_rate, name)) = worst_fault {
+        let before = match results.before_faults.cache_hit_rate {
+            Some(normal_rate) => format!(" ({} before the faults)", percent(normal_rate)),
+            None => String::new(),
+        };
+        sentences.push(format!(
+            "The fault with the lowest cache hit rate is `{name}`: {}{before}.",
+            percent(hit_rate)
+        ));
+    }
+
+    for fault in &results.faults {
+        if fault.during.requests == 0.0 {
+            sentences.push(format!("No request arrived during `{}`.", fault.name));
+        }
+    }
+
+    if method.method.has_mesh() && !results.faults.is_empty() {
+        sentences.push(match results.converge_s_max() {
+            Some(longest_s) => format!(
+                "After each fault, the gateways were back in sync within {}.",
+                time(longest_s)
+            ),
+            None => "The run ended before the gateways were back in sync; set a longer `duration`."
+                .to_owned(),
+        });
+    }
+    sentences
+}
+
+/// Builds the results table, with a section for each period and workload. If the fleet has several worker groups, a
+/// second table shows their utilization.
+pub(super) fn tables(scenario: &Scenario, methods: &[&MethodResults]) -> Vec<Table> {
+    let has_faults = !scenario.faults.is_empty();
+    let mut table = Table::with_metrics(has_faults.then_some("in sync"));
+
+    if has_faults {
+        table.add_section("before the faults", methods, |method| {
+            metrics_row(method, &method.mean.before_faults)
+        });
+    }
+    for (index, fault) in scenario.faults.iter().enumerate() {
+        let from_s = to_file_seconds(fault.during_ms.start);
+        let to_s = to_file_seconds(fault.during_ms.end);
+        let heading = format!("{}, {from_s} s to {to_s} s", fault.name);
+        table.add_section(&heading, methods, |method| fault_row(method, index));
+    }
+    if methods[0].mean.after_faults.is_some() {
+        table.add_section("after the faults", methods, |method| {
+            metrics_row(method, &method.mean.after_faults.unwrap_or_default())
+        });
+    }
+
+    let workloads = &methods[0].mean.workloads;
+    if workloads.len() > 1 {
+        for (index, workload) in workloads.iter().enumerate() {
+            let heading = format!("workload {}", workload.name);
+            table.add_section(&heading, methods, |method| {
+                metrics_row(method, &method.mean.workloads[index].whole)
+            });
+        }
+    }
+    table.add_whole_run("whole run", methods);
+
+    let mut groups_table = Table::new([]);
+    groups_table.add_worker_groups("", methods);
+
+    [table, groups_table]
+        .into_iter()
+        .filter(Table::has_several_value_columns)
+        .collect()
+}
+
+/// Returns a method's metrics during a fault, followed by the time its gateways needed to get back in sync.
+fn fault_row(method: &MethodResults, fault_index: usize) -> Row {
+    let fault = &method.mean.faults[fault_index];
+
+    let mut row = metrics_row(method, &fault.during);
+    row.push(match fault.converge_s {
+        Some(converge_s) => time(converge_s),
+        None if method.method.has_mesh() => "not yet".to_owned(),
+        None => "-".to_owned(),
+    });
+    row
+}
+
+/// Plots each metric over time, with the faults shaded. The charts show the seed with the first method's lowest
+/// goodput, because averaging across seeds would smooth over a collapse.
+pub(super) fn time_series(scenario: &Scenario, methods: &[&MethodResults]) -> ChartSection {
+    let runs = &methods[0].runs;
+    let worst_run = runs
+        .iter()
+        .map(|run| run.results.whole.goodput_ratio.unwrap_or_default())
+        .enumerate()
+        .min_by(|(_, left), (_, right)| left.total_cmp(right))
+        .map_or(0, |(index, _)| index);
+
+    let mut heading = format!("Over time, with seed {}", runs[worst_run].seed);
+    if runs.len() > 1 {
+        heading += " (the first method's worst seed)";
+    }
+
+    let mut axis = Axis::new("seconds");
+    for fault in &scenario.faults {
+        let during_s = to_file_seconds(fault.during_ms.start)..to_file_seconds(fault.during_ms.end);
+        axis.faults.push((fault.name.clone(), during_s));
+    }
+
+    let mut charts = Vec::new();
+    for metric in METRICS.iter().chain([&WAITING]) {
+        let lines: Vec<_> = methods
+            .iter()
+            .map(|method| time_series_line(method, worst_run, metric))
+            .collect();
+        let has_data = lines
+            .iter()
+            .flat_map(|line| &line.points)
+            .any(|&(_, value)| value > 0.0);
+        if has_data {
+            charts.push(Chart::new(metric.title, &axis, &lines, metric.format));
+        }
+    }
+    ChartSection::new(&heading, charts)
+}
+
+/// Returns a metric's values over time in one run, skipping intervals without a value.
+fn time_series_line(method: &MethodResults, run_index: usize, metric: &Metric) -> Line {
+    let intervals = &method.runs[run_index].results.over_time;
+    Line {
+        name: method.method.to_string(),
+        points: intervals
+            .iter()
+            .filter_map(|(at_s, period)| Some((*at_s, (metric.value)(period)?)))
+            .collect(),
+    }
+}
+
+/// Reports the mesh traffic and memory per gateway, if they were measured for this method.
+fn describe_gateway_cost(method: &MethodResults) -> Option<String> {
+    let cost = method.mean.gateway?;
+    Some(format!(
+        "With {}, one gateway sends {} kB/s to its peers and needs about {} MiB (an estimate).",
+        method.method,
+        count((cost.sent_bytes_per_s / 1e3).round()),
+        count((cost.memory_estimate_bytes / f64::from(1 << 20)).round()),
+    ))
+}
+
+/// Reports the requests that were still queued or running at the end, if any.
+fn describe_unfinished(method: &MethodResults) -> Option<String> {
+    let unfinished = method.mean.whole.unfinished;
+    (unfinished > 0.0).then(|| {
+        format!(
+            "With {}, {} requests never finished. They count as SLO misses.",
+            method.method,
+            count(unfinished)
+        )
+    })
+}

@@ -1,0 +1,165 @@
+//! Sentences that all reports use to describe a scenario's fleet, traffic and measurement period.
+//!
+//! Each routing method runs once per seed. A run starts with a warm-up, during which its caches, sessions and queues
+//! should settle into a steady state. If they do not, the results depend on the run's length, and the report says so.
+
+use covey_router::Slo;
+use covey_simulator::compare::{MethodResults, Unsettled, WorkloadResults};
+use covey_simulator::scenario::file::Scenario;
+
+use super::format::{pluralize, rate};
+
+/// Describes the number of gateways and workers, and their traffic.
+pub(super) fn describe_fleet(scenario: &Scenario) -> String {
+    let gateways = pluralize(scenario.plan.nodes, "gateway");
+    let workers = pluralize(scenario.plan.workers, "worker");
+    format!("{gateways}, {workers}, {}", describe_traffic(scenario))
+}
+
+/// Lists each workload with its load.
+pub(super) fn describe_traffic(scenario: &Scenario) -> String {
+    let workloads: Vec<_> = scenario
+        .plan
+        .traffic()
+        .iter()
+        .map(|workload| format!("{} of {}", workload.arrivals, workload.name))
+        .collect();
+    workloads.join(" and ")
+}
+
+/// Describes how long the runs warmed up, how long they were measured, and which seeds they used.
+pub(super) fn describe_measurement(scenario: &Scenario, methods: &[&MethodResults]) -> String {
+    let runs = methods.iter().flat_map(|method| &method.runs);
+    let measured = duration_range(runs.clone().map(|run| run.results.measured_s));
+    let warmup = duration_range(runs.map(|run| run.results.warmup_s));
+
+    let first_seed = scenario.plan.seed;
+    let seeds = match scenario.seeds {
+        1 => format!("seed {first_seed}"),
+        count => format!("mean ± standard deviation of {count} seeds, from seed {first_seed}"),
+    };
+    format!("{measured} after a warm-up of {warmup}; {seeds}")
+}
+
+/// Formats durations as a range such as "30 to 45 s", or as "30 s" if they all round to the same value.
+fn duration_range(seconds: impl Iterator<Item = f64> + Clone) -> String {
+    let min = seconds.clone().fold(f64::NAN, f64::min).round();
+    let max = seconds.fold(f64::NAN, f64::max).round();
+
+    if min == max {
+        format!("{max} s")
+    } else {
+        format!("{min} to {max} s")
+    }
+}
+
+/// Warns about methods that did not reach a steady state. Each overloaded method gets a separate sentence, and a final
+/// sentence lists the methods whose warm-up was too short.
+pub(super) fn steady_state_warnings(
+    scenario: &Scenario,
+    methods: &[&MethodResults],
+) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let mut unsettled_methods = Vec::new();
+    let mut causes = Vec::new();
+
+    for results in methods {
+        let workloads = &results.mean.workloads;
+        if let Some(growth_per_s) = queue_growth_per_s(workloads) {
+            warnings.push(overload_warning(results, growth_per_s));
+        } else if let Some(cause) = workloads
+            .iter()
+            .filter_map(|workload| workload.unsettled)
+            .min()
+        {
+            unsettled_methods.push(results.method.to_string());
+            causes.push(cause);
+        }
+    }
+
+    // Only one cause is reported: the first that applies, in the order below.
+    let subject = match causes.iter().min() {
+        None => return warnings,
+        Some(Unsettled::Caches) => "the caches",
+        Some(Unsettled::Sessions) => "the sessions",
+        Some(Unsettled::Queue | Unsettled::Overload) => "the queues",
+    };
+    warnings.push(format!(
+        "With {}, {subject} had not settled when the warm-up ended. {}.",
+        unsettled_methods.join(", "),
+        warmup_advice(scenario)
+    ));
+    warnings
+}
+
+/// Returns the total queue growth in requests per second, or `None` if no workload's queue is growing.
+fn queue_growth_per_s(workloads: &[WorkloadResults]) -> Option<f64> {
+    workloads
+        .iter()
+        .filter_map(|workload| workload.queue_growth_per_s)
+        .reduce(|sum, growth| sum + growth)
+}
+
+/// Reports how fast a method's queue grows. If only some seeds are overloaded, the warning says how many.
+fn overload_warning(results: &MethodResults, growth_per_s: f64) -> String {
+    let overloaded = results
+        .runs
+        .iter()
+        .filter(|run| queue_growth_per_s(&run.results.workloads).is_some())
+        .count();
+    let seeds = if overloaded < results.runs.len() {
+        format!(" in {overloaded} of {} seeds", results.runs.len())
+    } else {
+        String::new()
+    };
+
+    format!(
+        "With {}, there is no steady state{seeds}: the queue grows by {} requests/s.",
+        results.method,
+        rate(growth_per_s)
+    )
+}
+
+/// Suggests a change to the scenario file that would let the runs settle.
+fn warmup_advice(scenario: &Scenario) -> &'static str {
+    let has_automatic_warmup = scenario.has_automatic_warmup;
+    let workloads = scenario.plan.traffic();
+    let finite_workload = workloads.iter().find(|workload| workload.is_finite());
+
+    match finite_workload {
+        Some(workload) if workload.trace().is_some() => {
+            "For a steady state, use a longer trace or `repeat = true`"
+        }
+        Some(_) => "For a steady state, remove `total_sessions`",
+        None if has_automatic_warmup => "Set a longer `warmup`",
+        None => "Remove `warmup` to wait until they settle",
+    }
+}
+
+/// Returns the definitions of goodput, TTFT and TPOT with the scenario's SLO, followed by the scenario's notes.
+pub(super) fn legend(scenario: &Scenario) -> Vec<String> {
+    let definition = format!(
+        "Goodput counts the requests that meet the SLO: {}.",
+        describe_limits(&scenario.slo)
+    );
+
+    let mut legend = vec![definition];
+    legend.extend_from_slice(&scenario.notes);
+    legend
+}
+
+/// Describes an SLO's latency limits.
+pub(super) fn describe_limits(slo: &Slo) -> String {
+    let mut ttft_limit = format!("{} ms", slo.ttft_ms);
+    if slo.ttft_per_1000_tokens_ms > 0.0 {
+        ttft_limit += &format!(
+            " + {} ms per 1,000 prompt tokens",
+            slo.ttft_per_1000_tokens_ms
+        );
+    }
+
+    format!(
+        "a time to first token (TTFT) of at most {ttft_limit}, and a time per output token (TPOT) of at most {} ms",
+        slo.tpot_ms
+    )
+}

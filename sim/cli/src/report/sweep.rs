@@ -1,0 +1,193 @@
+//! The report for a parameter sweep, which runs one scenario with every combination of the values given to `--set`.
+//!
+//! Each combination is a [`SweepPoint`]. Conclusions are about the scenario's first routing method.
+
+use std::collections::BTreeSet;
+
+use covey_simulator::compare::Comparison;
+use covey_simulator::scenario::file::{Scenario, Setting, describe_verdicts};
+
+use super::chart::{Axis, Chart, ChartSection, Line};
+use super::format::{or_dash, percent, time};
+use super::table::{METRICS, Metric, Table};
+use super::tasks::{self, LATENCY_METRICS, TASK_METRICS};
+use super::{Report, scenario};
+
+/// One combination of swept values, with its results.
+pub(crate) struct SweepPoint<T> {
+    /// The value of each swept key. Empty if the command has no sweep.
+    pub(crate) settings: Vec<Setting>,
+    pub(crate) scenario: Scenario,
+    pub(crate) results: T,
+}
+
+impl<T> SweepPoint<T> {
+    /// Returns a label such as `workers=8 gateways=2`.
+    pub(super) fn label(&self) -> String {
+        let settings: Vec<_> = self.settings.iter().map(ToString::to_string).collect();
+        settings.join(" ")
+    }
+}
+
+/// Builds the report for `covey-sim run` with a sweep. `points` must not be empty.
+pub(crate) fn sweep_report(points: &[SweepPoint<Comparison>]) -> Report {
+    let mut results_table = Table::with_metrics(None);
+    let mut groups_table = Table::new([]);
+    let mut conclusion = vec![describe_slo_outcome(points)];
+    let mut warnings = Vec::new();
+
+    for point in points {
+        let label = point.label();
+        let methods: Vec<_> = point.results.methods.iter().collect();
+        results_table.add_whole_run(&label, &methods);
+        groups_table.add_worker_groups(&format!("{label}: "), &methods);
+
+        let whole_run = methods[0].mean.whole;
+        conclusion.push(format!(
+            "{label}: {} meet the SLO, cache hit rate {}, median TTFT {}.",
+            or_dash(whole_run.goodput_ratio, percent),
+            or_dash(whole_run.cache_hit_rate, percent),
+            or_dash(whole_run.ttft_median_s, time)
+        ));
+
+        let mut sentences = scenario::steady_state_warnings(&point.scenario, &methods);
+        sentences.extend(describe_verdicts(
+            &point.scenario.expectations,
+            &point.results.expectations,
+        ));
+        for sentence in sentences {
+            warnings.push(format!("{label}: {sentence}"));
+        }
+    }
+    conclusion.extend(warnings);
+
+    let first = &points[0];
+    let all_results: Vec<_> = points
+        .iter()
+        .flat_map(|point| &point.results.methods)
+        .collect();
+    let setup = vec![
+        format!(
+            "With {}: {}",
+            first.label(),
+            scenario::describe_fleet(&first.scenario)
+        ),
+        scenario::describe_measurement(&first.scenario, &all_results),
+    ];
+    let comparisons: Vec<_> = points
+        .iter()
+        .map(|point| (point.label(), point.results.methods.as_slice()))
+        .collect();
+    let charts = METRICS
+        .iter()
+        .chain(&TASK_METRICS)
+        .chain(&LATENCY_METRICS)
+        .map(|metric| metric_chart(metric, points))
+        .collect();
+
+    Report {
+        warnings: None,
+        summary: None,
+        conclusion,
+        setup,
+        tables: [results_table, groups_table]
+            .into_iter()
+            .filter(Table::has_several_value_columns)
+            .chain(tasks::tables(&first.scenario, &comparisons))
+            .collect(),
+        remarks: legend(points),
+        chart_sections: vec![ChartSection::new("Sweep", charts)],
+    }
+}
+
+/// Merges the legends of all points, removing duplicate sentences.
+pub(super) fn legend<T>(points: &[SweepPoint<T>]) -> Vec<String> {
+    let mut seen = BTreeSet::new();
+    points
+        .iter()
+        .flat_map(|point| scenario::legend(&point.scenario))
+        .filter(|sentence| seen.insert(sentence.clone()))
+        .collect()
+}
+
+/// Returns a sentence that lists the swept values for which the first method meets the SLO.
+fn describe_slo_outcome(points: &[SweepPoint<Comparison>]) -> String {
+    let passing: Vec<_> = points
+        .iter()
+        .filter(|point| meets_slo(point))
+        .map(SweepPoint::label)
+        .collect();
+    let values = if passing.is_empty() {
+        "none of these values".to_owned()
+    } else if passing.len() == points.len() {
+        "all these values".to_owned()
+    } else {
+        passing.join(", ")
+    };
+
+    // The routing method can itself be a swept key.
+    let method = points[0].scenario.methods[0];
+    if points
+        .iter()
+        .all(|point| point.scenario.methods[0] == method)
+    {
+        format!("With {method}, the SLO is met for {values}.")
+    } else {
+        format!("The first method meets the SLO for {values}.")
+    }
+}
+
+/// Returns whether the first method meets the SLO for every workload.
+fn meets_slo(point: &SweepPoint<Comparison>) -> bool {
+    let workloads = &point.results.methods[0].mean.workloads;
+    workloads
+        .iter()
+        .all(|workload| workload.meets_slo(&point.scenario) == Some(true))
+}
+
+/// Plots each method's mean for one metric across the sweep.
+fn metric_chart(metric: &Metric, points: &[SweepPoint<Comparison>]) -> Chart {
+    chart(metric.title, points, metric.format, |comparison| {
+        let mut values = Vec::new();
+        for results in &comparison.methods {
+            if let Some(value) = (metric.value)(&results.mean.whole) {
+                values.push((results.method.to_string(), value));
+            }
+        }
+        values
+    })
+}
+
+/// Draws a chart with the first swept key on the x-axis, and one line for each combination of a method and the other
+/// swept keys. `values_by_method` extracts (method name, y value) pairs from a point's results.
+pub(super) fn chart<T>(
+    title: &str,
+    points: &[SweepPoint<T>],
+    format: fn(f64) -> String,
+    values_by_method: impl Fn(&T) -> Vec<(String, f64)>,
+) -> Chart {
+    let mut axis = Axis::new(&points[0].settings[0].key);
+    let mut lines = Vec::<Line>::new();
+
+    for point in points {
+        // The first key varies slowest, so points with the same x value are adjacent.
+        axis.categories.push(point.settings[0].value_text());
+        axis.categories.dedup();
+        let x = (axis.categories.len() - 1) as f64;
+
+        for (mut name, y) in values_by_method(&point.results) {
+            for setting in &point.settings[1..] {
+                name += &format!(" {setting}");
+            }
+            match lines.iter_mut().find(|line| line.name == name) {
+                Some(line) => line.points.push((x, y)),
+                None => lines.push(Line {
+                    name,
+                    points: vec![(x, y)],
+                }),
+            }
+        }
+    }
+
+    Chart::new(title, &axis, &lines, format)
+}
