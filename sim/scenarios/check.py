@@ -96,7 +96,9 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--simulator", required=True, help="path of covey-sim")
     parser.add_argument("--traces", type=Path, required=True, help="folder with the traces")
-    parser.add_argument("--allow-missing-traces", action="store_true", help="report their scenarios as not run instead of failing")
+    parser.add_argument(
+        "--allow-missing-traces", action="store_true", help="report their scenarios as not run instead of failing"
+    )
     parser.add_argument("filters", nargs="*", help="run only the scenarios whose path contains one of these strings")
     args = parser.parse_args()
 

@@ -10,13 +10,13 @@ import subprocess
 import sys
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import redirect_stdout
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
 import numpy
 
 import fleets
-import plot
 from measurements import (
     PREFILL_RATES,
     PREFILL_TOKENS,
@@ -29,7 +29,6 @@ from measurements import (
 
 FOLDER = Path(__file__).resolve().parent
 ERRORS_FILE = FOLDER.parent / "engine-errors.toml"
-PLOT_FILE = FOLDER.parents[2] / "gateway-plugin/docs/img/accuracy.svg"
 
 # Limits for the median and the p90 of the throughput error.
 PRESET_LIMITS = (0.07, 0.20)
@@ -138,13 +137,25 @@ def error_table(name, comparisons, all_engines, margin_min=0):
     )
 
 
+def token_rates(comparisons):
+    """Returns each model's pairs of measured and predicted output tokens per second."""
+    rates = {}
+    for comparison in comparisons:
+        measured = comparison.measured
+        tokens = measured.load.mean(measured.load.output_tokens)
+        pair = (measured.throughput * tokens, comparison.throughput * tokens)
+        rates.setdefault(measured.deployment.model, []).append(pair)
+    return rates
+
+
 class Checker:
-    """Runs the checks, prints one line for each, and counts the failures."""
+    """Runs the checks, prints one line for each, counts the failures, and collects the results for --json."""
 
     def __init__(self, simulator):
         self.simulator = simulator
         self.points = load_measurements()
         self.failures = 0
+        self.results = {"presets": {}, "prefill": {}, "fleets": [], "plans": {}}
         self.errors_toml = "# Written by `make check-accuracy ARGS=--write`. Do not edit.\n"
 
     def report(self, line, has_passed=True):
@@ -156,6 +167,7 @@ class Checker:
         tpot = median_and_p90(comparison.tpot_ratio for comparison in comparisons)
         columns = "".join(f"{error:9.1%}" for error in [*throughput, *tpot])
         self.report(f"  {name:40}{len(comparisons):6}{columns}", all(throughput <= limits))
+        return {"points": len(comparisons), "throughput": list(throughput), "tpot": list(tpot)}
 
     def presets(self, margin_min):
         """Checks each preset against the engine that it was fitted to, and returns those comparisons."""
@@ -166,21 +178,24 @@ class Checker:
             all_engines = compare(self.simulator, points, preset=name)
             same_engine = [comparison for comparison in all_engines if comparison.measured.engine == engine]
 
-            self.report_errors(f"{name} ({engine})", same_engine, PRESET_LIMITS)
+            errors = self.report_errors(f"{name} ({engine})", same_engine, PRESET_LIMITS)
+            self.results["presets"][name] = {"engine": engine, **errors}
             self.errors_toml += error_table(name, same_engine, all_engines, margin_min)
             fitted += same_engine
         return fitted
 
-    def roofline(self, title, models):
+    def roofline(self, key, title, models):
         """Checks the roofline model on the given models, and returns the comparisons."""
         print(title)
+        errors_by_model = {}
         comparisons = []
         for model in sorted(models):
             of_model = compare(self.simulator, [point for point in self.points if point.deployment.model == model])
-            self.report_errors(model, of_model)
+            errors_by_model[model] = self.report_errors(model, of_model)
             comparisons += of_model
 
-        self.report_errors("all", comparisons, ROOFLINE_LIMITS)
+        errors = self.report_errors("all", comparisons, ROOFLINE_LIMITS)
+        self.results[key] = {"models": errors_by_model, "all": errors}
         return comparisons
 
     def prefill_rates(self):
@@ -192,12 +207,16 @@ class Checker:
             error = rate / published - 1
             line = f"  {deployment.model}: {rate:,.0f} tokens/s, published {published:,} ({error:+.0%})"
             self.report(line, abs(error) <= PREFILL_LIMIT)
+            self.results["prefill"][deployment.model] = error
 
     def fleet_experiments(self):
         print("Fleet experiments")
         for result in fleets.compare(self.simulator):
-            line = "  {experiment}, {method}: TTFT off by a factor of {median_ttft_factor:.2f}, TPOT by {tpot_error:+.0%}"
+            line = (
+                "  {experiment}, {method}: TTFT off by a factor of {median_ttft_factor:.2f}, TPOT by {tpot_error:+.0%}"
+            )
             self.report(line.format(**result), result["median_ttft_factor"] <= FLEET_TTFT_FACTOR_LIMIT)
+            self.results["fleets"].append(result)
 
     def fleet_sizes(self):
         print("Capacity plans")
@@ -206,21 +225,16 @@ class Checker:
             fewest, most = (plan["range"][end]["capacity"]["workers"] for end in ("optimistic", "pessimistic"))
             line = f"  {scenario}: {plan['workers']} workers ({fewest} to {most}), measurements imply {real}"
             self.report(line, fewest <= real <= most <= 2 * fewest)
+            self.results["plans"][scenario] = {"workers": plan["workers"], "fewest": fewest, "most": most, "real": real}
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--simulator", default="covey-sim", help="path of covey-sim")
-    parser.add_argument("--write", action="store_true", help="update engine-errors.toml and the documentation's plot")
-    options = parser.parse_args()
-
-    checker = Checker(options.simulator)
+def run_checks(checker, should_write):
     test_models = {point.deployment.model for point in checker.points} - TRAINING_MODELS
 
     print(f"{'':48}{'throughput error':>18}{'TPOT error':>18}")
     print(f"{'':42}points" + "   median      p90" * 2)
-    checker.roofline("Roofline model, on the models that it was fitted to", TRAINING_MODELS)
-    held_out = checker.roofline("Roofline model, on held-out models", test_models)
+    checker.roofline("training", "Roofline model, on the models that it was fitted to", TRAINING_MODELS)
+    held_out = checker.roofline("held_out", "Roofline model, on held-out models", test_models)
 
     # A preset's errors come from the points that it was fitted to, so they understate its error on other workloads. Its
     # range is therefore never narrower than the typical error on held-out data.
@@ -228,16 +242,34 @@ def main():
     presets = checker.presets(margin_min=held_out_median)
     errors_toml = checker.errors_toml + error_table("roofline", held_out, held_out)
 
-    if options.write:
+    checker.results["preset_points"] = token_rates(presets)
+    checker.results["held_out_points"] = token_rates(held_out)
+
+    if should_write:
         ERRORS_FILE.write_text(errors_toml, encoding="utf-8")
-        plot.draw({"Presets (fitted)": presets, "Roofline model (held-out models)": held_out}, PLOT_FILE)
     elif ERRORS_FILE.read_text(encoding="utf-8") != errors_toml:
         checker.report(f"{ERRORS_FILE.name} is out of date; run `make check-accuracy ARGS=--write`", has_passed=False)
 
     checker.prefill_rates()
     checker.fleet_experiments()
     checker.fleet_sizes()
-    sys.exit(1 if checker.failures else 0)
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--simulator", default="covey-sim", help="path of covey-sim")
+    parser.add_argument("--write", action="store_true", help="update engine-errors.toml")
+    parser.add_argument("--json", action="store_true", help="if all checks pass, print the results for `make figures`")
+    options = parser.parse_args()
+
+    checker = Checker(options.simulator)
+    with redirect_stdout(sys.stderr if options.json else sys.stdout):
+        run_checks(checker, options.write)
+
+    if checker.failures:
+        sys.exit(1)
+    if options.json:
+        print(json.dumps(checker.results))
 
 
 if __name__ == "__main__":

@@ -131,7 +131,9 @@ def simulate(simulator_path, scenario, *options):
     results = {entry["method"]: entry["mean"] for entry in json.loads(process.stdout)["methods"]}
     for method, mean in results.items():
         if mean["whole"]["errors"] or mean["whole"]["unfinished"]:
-            raise RuntimeError(f"{scenario.name}: requests failed or did not finish with {method}; check the engine preset")
+            raise RuntimeError(
+                f"{scenario.name}: requests failed or did not finish with {method}; check the engine preset"
+            )
     return results
 
 
@@ -171,10 +173,16 @@ def print_result(result):
     print("{experiment}, {method}".format(**result))
     print("  requests/s  published TTFT  simulated TTFT  factor")
     for row in result["stages"]:
-        print("  {requests_per_s:10}  {published_ttft_s:12.3f} s  {simulated_ttft_s:12.3f} s  {factor:6.2f}".format(**row))
+        print(
+            "  {requests_per_s:10}  {published_ttft_s:12.3f} s  {simulated_ttft_s:12.3f} s  {factor:6.2f}".format(**row)
+        )
 
     print("  median TTFT factor: {median_ttft_factor:.2f}".format(**result))
-    print("  TPOT: {published_tpot_s:.3f} s published, {simulated_tpot_s:.3f} s simulated ({tpot_error:+.0%})\n".format(**result))
+    print(
+        "  TPOT: {published_tpot_s:.3f} s published, {simulated_tpot_s:.3f} s simulated ({tpot_error:+.0%})\n".format(
+            **result
+        )
+    )
 
 
 def main():

@@ -16,7 +16,7 @@ COVEY = ["covey", "covey-events"]
 def simulate(program, command, arguments, settings):
     """Runs covey-sim with `settings` as --set options, and returns each method's results."""
     options = [f"--set={key}={value}" for key, value in settings.items()]
-    process = subprocess.run([program, *command, *arguments, "--json", *options], stdout=subprocess.PIPE)
+    process = subprocess.run([program, *command, *arguments, "--json", *options], stdout=subprocess.PIPE, check=False)
     if not process.stdout:
         sys.exit(process.returncode)
     return json.loads(process.stdout)["methods"]
@@ -63,7 +63,9 @@ def print_table(title, results, cell):
     """Prints a row per method and a column per workload. `cell` formats a result, given all results in its column."""
     print(f"\n| {title} | {' | '.join(results)} |\n" + "|---" * (len(results) + 1) + "|")
     for sizings in zip(*results.values()):
-        cells = [cell(sizing, others) if sizing["is_met"] else "none" for sizing, others in zip(sizings, results.values())]
+        cells = [
+            cell(sizing, others) if sizing["is_met"] else "none" for sizing, others in zip(sizings, results.values())
+        ]
         print(f"| {sizings[0]['method']} | {' | '.join(cells)} |", flush=True)
 
 
@@ -78,7 +80,9 @@ def main():
     parser.add_argument("program", help="path of covey-sim")
     parser.add_argument("traces", type=Path, help="folder with the traces")
     parser.add_argument("--only", nargs="+", help="run only these workloads")
-    parser.add_argument("--longer", action="store_true", help="also check each result with runs that are four times as long")
+    parser.add_argument(
+        "--longer", action="store_true", help="also check each result with runs that are four times as long"
+    )
     args = parser.parse_args()
 
     results = {}

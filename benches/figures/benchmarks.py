@@ -1,0 +1,234 @@
+"""The figures of the README and of benchmarks.md.
+
+Each figure starts all of its simulations before it reads a result, so that they run in parallel.
+"""
+
+from functools import partial
+
+import charts
+from pages import Chart, Figure, percent, rate, seconds, table
+
+HIT_RATE_SCENARIO = "benchmarks/published-agents.toml"
+HIT_RATE = "followup_cache_hit_rate"
+GATEWAYS = [1, 2, 4, 8]
+# By default, the method `hash` weighs the hashed worker against the load. These weights make it all but ignore the
+# load, which gave the highest hit rate of the settings that we tried.
+STRICT_HASHING = ["tuning.uncached_weight=10000", "tuning.fallback_factor=10000"]
+
+THROUGHPUT_SCENARIO = "benchmarks/throughput.toml"
+THROUGHPUT = "throughput_per_s"
+AGENTS = [20, 40, 80, 100, 120, 160, 200]
+OVERLOAD_AGENTS = 160
+
+# With long outputs, requests wait for longer than the default measurement window.
+LONG_OUTPUTS = ["workload.output_tokens=2000", "warmup=20m", "duration=60m"]
+OFFLOADING = "engine.host_tokens=1_000_000"
+WORKLOADS = {
+    "As in the chart": [],
+    "Mean pause of 8 s": ["workload.pause.mean=8s"],
+    "500 output tokens": ["workload.output_tokens=500"],
+    "2,000 output tokens": LONG_OUTPUTS,
+    "CPU offloading that loads 80,000 tokens/s": [OFFLOADING, "engine.host_tokens_per_s=80_000"],
+    "CPU offloading that loads 300,000 tokens/s": [OFFLOADING, "engine.host_tokens_per_s=300_000"],
+}
+
+
+class Comparison:
+    """Covey and a baseline in the same scenario."""
+
+    def __init__(self, simulator, scenario, *settings, baseline="stick-table"):
+        self.covey = simulator.run(scenario, "covey", *settings)
+        self.baseline = simulator.run(scenario, baseline, *settings)
+
+    @property
+    def gain(self):
+        return self.covey[THROUGHPUT] / self.baseline[THROUGHPUT]
+
+    def cells(self, columns, workload=None):
+        """Formats each column as "Covey / baseline", for one workload or else for all requests."""
+        runs = [self.covey, self.baseline]
+        if workload:
+            runs = [run.workload(workload) for run in runs]
+        return [" / ".join(COLUMNS[name](run) for run in runs) for name in columns]
+
+
+COLUMNS = {
+    "Requests/s": lambda run: rate(run[THROUGHPUT]),
+    "Goodput": lambda run: percent(run["goodput_ratio"]),
+    "Median TTFT": lambda run: seconds(run["ttft_median_s"]),
+    "p99 TTFT": lambda run: seconds(run["ttft_p99_s"]),
+    "Failed requests": lambda run: percent(run["errors"] / run["requests"]),
+}
+
+
+def run_gateways(simulator, method, *settings, gateways=GATEWAYS[-1]):
+    return simulator.run(HIT_RATE_SCENARIO, method, f"gateways={gateways}", *settings)
+
+
+def hit_rate_chart(simulator):
+    def sweep(*arguments):
+        return [run_gateways(simulator, *arguments, gateways=count) for count in GATEWAYS]
+
+    sweeps = [sweep("covey"), sweep("hash", *STRICT_HASHING), sweep("no-mesh")]
+    mesh, hashing, no_mesh = ([run[HIT_RATE] for run in runs] for runs in sweeps)
+
+    alt_text = (
+        f"Simulated cache hit rate as gateways are added. With {GATEWAYS[-1]} gateways, it is {percent(mesh[-1])} with "
+        f"the mesh, {percent(hashing[-1])} with prefix hashing, and {percent(no_mesh[-1])} without the mesh"
+    )
+    return Chart("hit-rate.svg", alt_text, partial(charts.hit_rate, GATEWAYS, mesh, hashing, no_mesh))
+
+
+def readme_hit_rate(simulator):
+    chart = hit_rate_chart(simulator)
+    single = run_gateways(simulator, "covey", gateways=1)[HIT_RATE]
+    mesh = run_gateways(simulator, "covey")[HIT_RATE]
+    no_mesh = run_gateways(simulator, "no-mesh")[HIT_RATE]
+    hashing = run_gateways(simulator, "hash", *STRICT_HASHING)[HIT_RATE]
+
+    text = (
+        f"In a simulation of agents that send no session IDs, follow-up turns have a cache hit rate of "
+        f"{percent(single)} with one gateway, and **{percent(mesh)} with a mesh of {GATEWAYS[-1]}**.\n"
+        f"Independent gateways fall to {percent(no_mesh)}, and prefix hashing reaches {percent(hashing)} "
+        f"if it [ignores the workers' load](gateway-plugin/docs/benchmarks.md#hit-rate-across-gateways)."
+    )
+    return Figure(text, chart)
+
+
+def hit_rate(simulator):
+    session_ids = "workload.session_ids=true"
+    methods = [
+        ("**Covey mesh**", "no", run_gateways(simulator, "covey")),
+        ("No mesh", "no", run_gateways(simulator, "no-mesh")),
+        ("Prefix hashing that ignores load, as in the chart", "no", run_gateways(simulator, "hash", *STRICT_HASHING)),
+        ("Prefix hashing that also considers load", "no", run_gateways(simulator, "hash")),
+        ("llm-d's algorithm with its peer syncer", "no", run_gateways(simulator, "llm-d-syncer")),
+        ("Hashing the session ID", "yes", run_gateways(simulator, "sticky", session_ids)),
+        ("Stick table", "yes", run_gateways(simulator, "stick-table", session_ids)),
+    ]
+    chart = hit_rate_chart(simulator)
+
+    header = [f"With {GATEWAYS[-1]} gateways", "Session IDs", "Follow-up hit rate", "Mean TTFT"]
+    rows = [
+        [name, has_ids, percent(run[HIT_RATE], digits=1), seconds(run["ttft_mean_s"])] for name, has_ids, run in methods
+    ]
+    return Figure(table(header, rows), chart)
+
+
+def compare_agents(simulator, agents, *settings):
+    return Comparison(simulator, THROUGHPUT_SCENARIO, f"workload.clients={agents}", *settings)
+
+
+def compare_workloads(simulator):
+    return {name: compare_agents(simulator, OVERLOAD_AGENTS, *settings) for name, settings in WORKLOADS.items()}
+
+
+def throughput_chart(simulator):
+    def sweep(method):
+        return [simulator.run(THROUGHPUT_SCENARIO, method, f"workload.clients={count}") for count in AGENTS]
+
+    sweeps = [sweep("covey"), sweep("stick-table"), sweep("llm-d")]
+    covey, stick_table, llm_d = ([run[THROUGHPUT] for run in runs] for runs in sweeps)
+
+    alt_text = (
+        f"Simulated throughput as load increases. With {AGENTS[-1]} agents, Covey serves {rate(covey[-1])} requests "
+        f"per second, a stick table {rate(stick_table[-1])}, and llm-d's routing algorithm {rate(llm_d[-1])}"
+    )
+    return Chart("throughput.svg", alt_text, partial(charts.throughput, AGENTS, covey, stick_table, llm_d))
+
+
+def readme_overload(simulator):
+    overload = compare_agents(simulator, OVERLOAD_AGENTS)
+    workloads = compare_workloads(simulator)
+    chart = throughput_chart(simulator)
+
+    covey = overload.covey
+    baseline = overload.baseline
+    gains = [comparison.gain for comparison in workloads.values()]
+    text = (
+        f"With {OVERLOAD_AGENTS} simulated agents that send session IDs, Covey has "
+        f"**{overload.gain:.1f} times the throughput** of sticky sessions (a stick table).\n"
+        f"The median time to first token is {seconds(covey['ttft_median_s'])} instead of "
+        f"{seconds(baseline['ttft_median_s'])}, but the p99 is {seconds(covey['ttft_p99_s'])} instead of "
+        f"{seconds(baseline['ttft_p99_s'])}, because new conversations wait.\n"
+        f"The gain ranges from {min(gains):.1f} to {max(gains):.1f} times, "
+        f"[depending on the workload](gateway-plugin/docs/benchmarks.md#how-the-gain-depends-on-the-workload)."
+    )
+    return Figure(text, chart)
+
+
+def overload(simulator):
+    chart = throughput_chart(simulator)
+
+    columns = ["Requests/s", "Goodput", "Median TTFT", "p99 TTFT"]
+    rows = [[agents, *compare_agents(simulator, agents).cells(columns)] for agents in (80, 100, 120, OVERLOAD_AGENTS)]
+    return Figure(table(["Agents", *columns], rows), chart)
+
+
+def overload_workloads(simulator):
+    columns = ["Requests/s", "Goodput", "p99 TTFT"]
+    rows = [
+        [name, f"{comparison.gain:.1f}×", *comparison.cells(columns)]
+        for name, comparison in compare_workloads(simulator).items()
+    ]
+    return Figure(table(["Workload", "Throughput gain", *columns], rows))
+
+
+def workers_needed(simulator):
+    # A few fixed fleet sizes take much less time than a search with `covey-sim plan`.
+    sizes = [12, 18, 24]
+    methods = {"Covey": "covey", "Stick table": "stick-table", "llm-d's algorithm": "llm-d"}
+    sweeps = {
+        name: [simulator.run("benchmarks/workers-saved.toml", method, f"workers={size}") for size in sizes]
+        for name, method in methods.items()
+    }
+
+    rows = [[name, *map(COLUMNS["Goodput"], runs)] for name, runs in sweeps.items()]
+    return Figure(table(["Goodput", *(f"{size} workers" for size in sizes)], rows))
+
+
+def fairness(simulator):
+    session_ids = ["workload.flood.session_ids=true", "workload.light.session_ids=true"]
+    floods = {
+        "Compute, with single requests": Comparison(simulator, "benchmarks/keys/flood.toml", *session_ids),
+        "The KV caches, with agents": Comparison(simulator, "benchmarks/keys/flood-of-agents.toml", *session_ids),
+    }
+
+    rows = []
+    for name, comparison in floods.items():
+        light_tenant = comparison.cells(["Goodput", "p99 TTFT"], workload="light")
+        rows.append([name, *light_tenant, *comparison.cells(["Requests/s"])])
+
+    header = ["The flood saturates", "Light tenant's goodput", "Light tenant's p99 TTFT", "Total requests/s"]
+    return Figure(table(header, rows))
+
+
+def losses(simulator):
+    def compare(scenario, *settings, baseline="stick-table"):
+        return Comparison(simulator, scenario, "seeds=3", "workload.session_ids=true", *settings, baseline=baseline)
+
+    impatient = "admission/impatient-clients.toml"
+    cases = {
+        "Caches almost full (100 agents)": compare_agents(simulator, 100),
+        "Batch slots almost full": compare("benchmarks/published-busy.toml"),
+        "Rollouts, against admission control off": compare("admission/rollout-groups.toml", baseline="no-admission"),
+        "External KV store": compare("admission/external-kv-store.toml"),
+        "Impatient clients, default `queue_timeout`": compare(impatient, "limits.queue_timeout=10m"),
+        "Impatient clients, `queue_timeout` of 5 s": compare(impatient, "limits.queue_timeout=5s"),
+    }
+
+    columns = ["Requests/s", "Goodput", "p99 TTFT", "Failed requests"]
+    rows = [[name, len(case.covey.results["runs"]), *case.cells(columns)] for name, case in cases.items()]
+    return Figure(table(["Case", "Seeds", *columns], rows))
+
+
+FIGURES = {
+    "readme-hit-rate": readme_hit_rate,
+    "readme-overload": readme_overload,
+    "hit-rate": hit_rate,
+    "overload": overload,
+    "overload-workloads": overload_workloads,
+    "workers-needed": workers_needed,
+    "fairness": fairness,
+    "losses": losses,
+}
