@@ -243,7 +243,7 @@ impl Fleet {
             .map(|index| self.mesh.add_member(&format!("g{index}")))
             .collect();
         let mut advertised = self.mesh.addresses();
-        if setup.fault == Some(Fault::Cut) {
+        if setup.has_switch || setup.fault == Some(Fault::Cut) {
             let (switch, switch_ports) = Switch::start(advertised)
                 .await
                 .context("cannot start the network switch")?;
@@ -348,7 +348,7 @@ impl Fleet {
 
     /// Counts the running gateways that are out of sync: those that report no digest of their replicated state, or a
     /// different digest from the first gateway's.
-    pub(crate) async fn count_out_of_sync(&self) -> usize {
+    pub async fn count_out_of_sync(&self) -> usize {
         let pages = join_all(self.running().map(|gateway| self.mesh_status(gateway))).await;
         let digests: Vec<_> = pages
             .into_iter()

@@ -6,7 +6,6 @@
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
 use covey_simulator::kernel::Random;
 use covey_simulator::workload::{Session, Workload};
 use futures_util::stream::{self, StreamExt as _};
@@ -93,6 +92,17 @@ pub struct Sample {
     pub sent: Instant,
     /// The response's timing and token counts.
     pub reply: Reply,
+    /// Whether an injected fault interrupted the request, so that the client had to send it again.
+    pub was_resent: bool,
+}
+
+/// The record of one request that got no correct response.
+#[derive(Clone, Debug)]
+pub struct FailedRequest {
+    /// When the last attempt was sent.
+    pub sent: Instant,
+    /// Identifies the request, and says what went wrong.
+    pub message: String,
 }
 
 /// The gateways, as clients see them.
@@ -168,8 +178,8 @@ pub struct LoadGenerator<'a> {
 }
 
 impl LoadGenerator<'_> {
-    /// Plays all conversations. Returns the successful requests in send order, and a message for each failed one.
-    pub async fn run(&self) -> (Vec<Sample>, Vec<String>) {
+    /// Plays all conversations. Returns the successful requests in send order, and the failed ones.
+    pub async fn run(&self) -> (Vec<Sample>, Vec<FailedRequest>) {
         let started = Instant::now();
         let concurrency = match &self.load.pacing {
             Pacing::Closed { concurrency, .. } | Pacing::Timed { concurrency, .. } => *concurrency,
@@ -186,7 +196,7 @@ impl LoadGenerator<'_> {
         for result in results.into_iter().flatten() {
             match result {
                 Ok(sample) => samples.push(sample),
-                Err(error) => errors.push(format!("{error:#}")),
+                Err(error) => errors.push(error),
             }
         }
         samples.sort_by_key(|sample| sample.sent);
@@ -194,7 +204,11 @@ impl LoadGenerator<'_> {
     }
 
     /// Sends a conversation's requests in order, each when it is due. `started` is the start time of the whole run.
-    async fn run_session(&self, session: &Session, started: Instant) -> Vec<Result<Sample>> {
+    async fn run_session(
+        &self,
+        session: &Session,
+        started: Instant,
+    ) -> Vec<Result<Sample, FailedRequest>> {
         let deadline = self
             .load
             .pacing
@@ -251,7 +265,12 @@ impl LoadGenerator<'_> {
 
     /// Sends one turn of a conversation, failing over to another gateway if `gateway` is stopped. Only failures that an
     /// injected fault can explain are retried.
-    async fn request(&self, session: &Session, turn: usize, mut gateway: usize) -> Result<Sample> {
+    async fn request(
+        &self,
+        session: &Session,
+        turn: usize,
+        mut gateway: usize,
+    ) -> Result<Sample, FailedRequest> {
         let messages = session.messages(turn);
         let chat = Chat {
             model: &self.targets.model,
@@ -285,14 +304,16 @@ impl LoadGenerator<'_> {
                         gateway,
                         sent,
                         reply,
+                        was_resent: retries > 0,
                     });
                 }
                 Err(_) if hit_fault && retries < RETRIES => retries += 1,
                 Err(failure) => {
-                    return Err(failure).context(format!(
-                        "conversation {}, request {turn}, gateway g{gateway}",
+                    let message = format!(
+                        "conversation {}, request {turn}, gateway g{gateway}: {failure}",
                         session.index
-                    ));
+                    );
+                    return Err(FailedRequest { sent, message });
                 }
             }
         }

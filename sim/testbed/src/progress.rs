@@ -29,7 +29,7 @@ impl Progress {
     }
 
     /// Starts a run with a fixed duration.
-    pub(crate) fn timed(title: &str, duration: Duration) -> Self {
+    pub fn timed(title: &str, duration: Duration) -> Self {
         let description = format!("new requests for {} s", duration.as_secs());
         let template = format!("{{elapsed:>4}} [{description}] {{pos:>4}} completed, {{msg}}");
         Self::start(title, &template, &description)

@@ -37,6 +37,8 @@ pub struct Run {
     pub requests: Option<usize>,
     /// Requests without a correct response.
     pub errors: Option<usize>,
+    /// Requests that succeeded after the client had lost its gateway and sent them to another one.
+    pub resent_requests: Option<usize>,
     /// The duration of the run.
     pub seconds: Option<f64>,
     /// The throughput. Measured only in a closed loop.
@@ -58,6 +60,8 @@ pub struct Run {
     /// How many gateways were out of sync at the end of the run.
     #[serde(rename = "differing_gateways")]
     pub out_of_sync_gateways: Option<usize>,
+    /// How long all replicas took to become identical after a fault had ended.
+    pub converge_ms: Option<f64>,
     /// The fraction of requests for which the gateway predicted the number of cached tokens exactly.
     pub exact_prediction_rate: Option<f64>,
     /// The injected fault, and how the fleet recovered from it.
@@ -108,10 +112,13 @@ impl HitCounter {
 /// A table row: its label, and a function that formats a run's cell if the value was measured.
 type Row = (&'static str, fn(&Run) -> Option<String>);
 
-const ROWS: [Row; 20] = [
+const ROWS: [Row; 22] = [
     ("", |run| Some(run.title.clone())),
     ("requests", |run| Some(run.requests?.to_string())),
     ("failed requests", |run| Some(run.errors?.to_string())),
+    ("resent from the killed gateway", |run| {
+        Some(run.resent_requests?.to_string())
+    }),
     ("duration", |run| Some(format!("{:.0} s", run.seconds?))),
     ("requests per minute", |run| {
         Some(format!("{:.0}", run.requests_per_minute?))
@@ -146,6 +153,9 @@ const ROWS: [Row; 20] = [
     }),
     ("gateways out of sync at the end", |run| {
         Some(run.out_of_sync_gateways?.to_string())
+    }),
+    ("time to converge", |run| {
+        Some(format!("{:.0} ms", run.converge_ms?))
     }),
     ("exact cache hit predictions", |run| {
         run.exact_prediction_rate.map(percent)

@@ -94,9 +94,9 @@ impl Setup<'_> {
         // Request errors fail the command only for Covey. A baseline's errors are just printed.
         for error in errors.iter().take(ERRORS_SHOWN_MAX) {
             if self.method.runs_covey() {
-                run.problems.push(error.clone());
+                run.problems.push(error.message.clone());
             } else {
-                progress.print(error);
+                progress.print(&error.message);
             }
         }
 

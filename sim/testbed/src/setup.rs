@@ -24,6 +24,8 @@ pub struct Setup<'a> {
     pub method: Method,
     /// The fault to inject once a quarter of the requests have completed.
     pub fault: Option<Fault>,
+    /// Whether mesh traffic passes through a switch that can cut links. [`Fault::Cut`] implies this.
+    pub has_switch: bool,
     /// Whether to start a spare engine that can be added to the gateways during the run.
     pub has_scaling: bool,
     /// How many KV event batches engines keep for replay. If `None`, engines publish no KV events.
@@ -51,6 +53,7 @@ impl<'a> Setup<'a> {
             options,
             method,
             fault: None,
+            has_switch: false,
             has_scaling: false,
             replay_steps: None,
             envoys: None,

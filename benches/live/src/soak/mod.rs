@@ -294,7 +294,8 @@ async fn run_load(load: &Load, client: &Client, targets: &Targets, totals: &RefC
 
     let mut totals = totals.borrow_mut();
     let errors_to_print = ERRORS_SHOWN_MAX.saturating_sub(totals.errors);
-    for error in errors.iter().take(errors_to_print) {
+    for failure in errors.iter().take(errors_to_print) {
+        let error = &failure.message;
         eprintln!("error: {error}");
     }
 

@@ -98,7 +98,11 @@ pub async fn send(args: &SendArgs) -> Result<ExitCode> {
     let runs = [Run {
         title: TITLE.to_owned(),
         name: "gateways".to_owned(),
-        problems: errors.iter().take(ERRORS_SHOWN_MAX).cloned().collect(),
+        problems: errors
+            .iter()
+            .take(ERRORS_SHOWN_MAX)
+            .map(|error| error.message.clone())
+            .collect(),
         ..Run::from_samples(&samples, errors.len(), started.elapsed().as_secs_f64())
     }];
     finish(&table(&runs), &runs, args.json)

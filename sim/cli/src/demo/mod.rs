@@ -1,9 +1,10 @@
-//! `covey-sim demo`: sends the same conversations through several routing *methods*, first under normal load and then
-//! under overload. By default, the methods are Covey, a stick table (session affinity), and Covey without its mesh.
+//! `covey-sim demo`: sends the same conversations through several routing *methods* under normal load. By default, these
+//! are gateways with the mesh, gateways without it, and a single gateway. A fault drill or an overload follows.
 //!
 //! Each method gets a separate *fleet* of gateways and simulated engines. All fleets run concurrently, so a busy
 //! machine affects them equally.
 
+mod drill;
 mod simulated;
 
 use std::io::{IsTerminal as _, stdout};
@@ -22,7 +23,7 @@ use covey_testbed::launch::directory;
 use covey_testbed::load::{BalancingPolicy, Load, LoadGenerator, Pacing};
 use covey_testbed::method::{Method, installed};
 use covey_testbed::progress::Progress;
-use covey_testbed::report::{Run, finish, print, table};
+use covey_testbed::report::{Run, finish, percent, print, table};
 use covey_testbed::setup::Setup;
 use covey_testbed::{Options, interruptible, optimum, up_to};
 use futures_util::future::try_join_all;
@@ -35,6 +36,10 @@ const RECORDING: RecordingConfig = RecordingConfig {
 };
 /// How many times more conversations run during overload. With the defaults, about half of them fit in the caches.
 const OVERLOAD_FACTOR: usize = 4;
+/// The default duration of the overload phase.
+const OVERLOAD_SECONDS: u64 = 30;
+/// With these flags, the demo ends after the comparison under normal load.
+const SINGLE_RUN_FLAGS: [&str; 3] = ["fault", "conversations", "simulate"];
 /// Throughputs within this ratio count as a tie, because runs this short vary by several percent between seeds.
 const TIE_RATIO: f64 = 1.1;
 /// Concurrent conversations while the dashboard stays open after the comparison.
@@ -52,15 +57,13 @@ const START_TIME_ENV_VAR: &str = "COVEY_DEMO_STARTED";
     mut_arg("prefill_tokens_per_s", |arg| arg.default_value("8000"))
 )]
 pub struct DemoArgs {
-    /// Routing methods to compare. They run concurrently
-    #[arg(
-        long,
-        value_delimiter = ',',
-        value_enum,
-        default_value = "covey,stick-table,off"
-    )]
+    /// Compare Covey with a stick table under normal load and overload, instead of testing the mesh under faults
+    #[arg(long, conflicts_with_all = SINGLE_RUN_FLAGS)]
+    overload: bool,
+    /// Routing methods to compare. They run concurrently [default: covey,off,one; with --overload: covey,stick-table,off]
+    #[arg(long, value_delimiter = ',', value_enum)]
     methods: Vec<Method>,
-    /// Fault to inject into the `covey` method's run
+    /// Inject only this fault, into the `covey` method's run
     #[arg(long, value_enum)]
     fault: Option<Fault>,
     /// Total number of conversations under normal load
@@ -69,9 +72,13 @@ pub struct DemoArgs {
     /// Number of concurrent conversations. The overload phase has four times as many
     #[arg(long, default_value_t = 12, value_parser = up_to(10_000))]
     live: usize,
-    /// Duration of the overload phase. The phase is skipped with 0, --fault, --conversations or --simulate
-    #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(..=3_600), conflicts_with_all = ["fault", "conversations", "simulate"])]
-    overload_seconds: u64,
+    /// Duration of the overload phase, or 0 to skip it. Implies --overload [default: 30]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(..=3_600), conflicts_with_all = SINGLE_RUN_FLAGS)]
+    overload_seconds: Option<u64>,
+    /// Duration of each fault phase (healthy, partitioned, healed and restarted), or 0 to skip the faults
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(..=900))]
+    #[arg(conflicts_with_all = SINGLE_RUN_FLAGS, conflicts_with_all = ["overload", "overload_seconds"])]
+    phase_seconds: u64,
     /// Mean pause between a response and the next request, in milliseconds
     #[arg(long, default_value_t = 300, conflicts_with = "conversations")]
     think_ms: u64,
@@ -103,10 +110,33 @@ impl DemoArgs {
         }
 
         let needs_covey = self.simulate || self.record.is_some() || self.fault.is_some();
-        if needs_covey && !self.methods.contains(&Method::Covey) {
+        if needs_covey && !self.methods().contains(&Method::Covey) {
             bail!("--fault, --simulate and --record need `covey` in --methods");
         }
         Ok(())
+    }
+
+    const fn compares_overload(&self) -> bool {
+        self.overload || self.overload_seconds.is_some()
+    }
+
+    fn methods(&self) -> &[Method] {
+        if !self.methods.is_empty() {
+            &self.methods
+        } else if self.compares_overload() {
+            &[Method::Covey, Method::StickTable, Method::Off]
+        } else {
+            &[Method::Covey, Method::Off, Method::One]
+        }
+    }
+
+    /// Returns whether the fault drill follows the comparison.
+    const fn has_drill(&self) -> bool {
+        let is_single_run = self.fault.is_some() || self.conversations.is_some() || self.simulate;
+        !is_single_run
+            && !self.compares_overload()
+            && self.phase_seconds > 0
+            && self.options.gateways > 1
     }
 
     /// Returns the distributions that generated conversations are drawn from.
@@ -137,20 +167,22 @@ impl DemoArgs {
 
     /// Returns the load for the overload phase, or `None` if that phase is skipped.
     fn overload(&self) -> Option<Load> {
-        let is_skipped = self.fault.is_some() || self.conversations.is_some() || self.simulate;
-        let seconds = self.overload_seconds;
-        if is_skipped || seconds == 0 {
+        let seconds = self.overload_seconds.unwrap_or(OVERLOAD_SECONDS);
+        if !self.compares_overload() || seconds == 0 {
             return None;
         }
+        Some(self.timed_load(self.live * OVERLOAD_FACTOR, seconds))
+    }
 
+    /// Returns a load that keeps `concurrency` new conversations going for `seconds`.
+    fn timed_load(&self, concurrency: usize, seconds: u64) -> Load {
         // Use a different seed, because the first phase's conversations are already cached.
         let seed = self.options.seed.wrapping_add(1);
-        let concurrency = self.live * OVERLOAD_FACTOR;
 
         // Generate more conversations than the clients can finish. An average conversation has over 1,000 output
         // tokens, so it takes at least `decode_step_ms` seconds.
         let sessions_per_client = (seconds / self.options.decode_step_ms.max(1)) as usize + 2;
-        Some(Load {
+        Load {
             workload: Workload::new(&self.shape(), concurrency * sessions_per_client, seed),
             pacing: Pacing::Timed {
                 concurrency,
@@ -158,7 +190,7 @@ impl DemoArgs {
             },
             request_format: RequestFormat::Streamed,
             seed,
-        })
+        }
     }
 }
 
@@ -190,53 +222,87 @@ pub async fn run(args: &DemoArgs) -> Result<ExitCode> {
 }
 
 const OVERLOAD_CAVEAT: &str = "Short pauses and short outputs, the demo's defaults, are the best case for Covey.\n\
-    See gateway-plugin/docs/overload.md for workloads where it gains less or loses.\n\n";
+    See gateway-plugin/docs/overload.md for workloads where it gains less or loses.\n";
 
-const NEXT_STEPS: &str = "Next: README.md shows how to enable the mesh. `make demo ARGS='--fault kill'` kills a gateway.";
+const NEXT_STEPS: &str = "Next: README.md shows how to enable mesh mode. `make demo ARGS=--help` lists other demos, such as --overload.";
 
-/// Runs both phases and prints the results after each. Returns all results, and Covey's fleet, which is still running.
+/// Runs both parts and prints the results after each. Returns all results, and Covey's fleet, which is still running.
 async fn compare(args: &DemoArgs, load: &Load) -> Result<(Vec<Run>, Option<Fleet>)> {
-    let Options {
-        gateways,
-        workers,
-        json,
-        ..
-    } = args.options;
-
     let mut fleets = start_fleets(args).await?;
-    let introduction = format!(
-        "Agents talk to {workers} simulated LLM engines. Each method has its own engines.\n\
-         Covey has {gateways} real gateways, and each request goes to a random one.\n\
-         A stick table is the best simple load balancer: it pins each conversation to one engine.\n\n"
-    );
-    print(&introduction, json)?;
+    print(&introduction(args), args.options.json)?;
 
     let mut runs = measure_normal_load(args, &mut fleets, load).await?;
-    print_phase("NORMAL LOAD", args.live, &runs, json)?;
+    let conclusion = if args.compares_overload() {
+        verdicts(&runs)
+    } else {
+        hit_rate_summary(&runs)
+    };
+    print_part(args, "NORMAL LOAD", args.live, &runs, &conclusion)?;
 
     if let Some(load) = args.overload() {
-        let measurements = fleets
-            .iter_mut()
-            .map(|(setup, fleet)| setup.measure_on(fleet, &load));
-        let overload_runs = try_join_all(measurements).await?;
-        print_phase(
-            "OVERLOAD",
-            args.live * OVERLOAD_FACTOR,
-            &overload_runs,
-            json,
-        )?;
-        print(OVERLOAD_CAVEAT, json)?;
-
-        for mut run in overload_runs {
-            run.name += "-overload";
-            runs.push(run);
-        }
+        runs.extend(measure_overload(args, &mut fleets, &load).await?);
     }
 
-    let covey = fleets
-        .into_iter()
-        .find(|(setup, _)| setup.method == Method::Covey);
-    Ok((runs, covey.map(|(_, fleet)| fleet)))
+    // Dropping the other methods' fleets stops them.
+    fleets.retain(|(setup, _)| setup.method == Method::Covey);
+    let mut covey_fleet = fleets.pop().map(|(_, fleet)| fleet);
+
+    if args.has_drill()
+        && let Some(fleet) = &mut covey_fleet
+    {
+        let seconds = args.phase_seconds * drill::Phase::ALL.len() as u64;
+        let phases = drill::run(fleet, &args.timed_load(args.live, seconds)).await?;
+        print_part(
+            args,
+            "FAULTS IN THE MESH",
+            args.live,
+            &phases,
+            &drill_summary(&phases),
+        )?;
+        runs.extend(phases);
+    }
+    Ok((runs, covey_fleet))
+}
+
+fn introduction(args: &DemoArgs) -> String {
+    let Options {
+        gateways, workers, ..
+    } = args.options;
+    let mut text = format!(
+        "Agents talk to {workers} simulated LLM engines. Each method has its own engines.\n\
+         Covey has {gateways} real gateways. Each request goes to a random one, without a session ID.\n"
+    );
+
+    if args.methods().contains(&Method::StickTable) {
+        text += "A stick table is the best simple load balancer: it pins each session ID to one engine.\n";
+    }
+    text + "The optimum is the hit rate of a single cache as large as all engines' caches together.\n\n"
+}
+
+/// Measures all fleets under overload, and prints the results.
+async fn measure_overload(
+    args: &DemoArgs,
+    fleets: &mut [(Setup<'_>, Fleet)],
+    load: &Load,
+) -> Result<Vec<Run>> {
+    let measurements = fleets
+        .iter_mut()
+        .map(|(setup, fleet)| setup.measure_on(fleet, load));
+    let mut runs = try_join_all(measurements).await?;
+
+    let conclusion = format!("{}\n{OVERLOAD_CAVEAT}", verdicts(&runs));
+    print_part(
+        args,
+        "OVERLOAD",
+        args.live * OVERLOAD_FACTOR,
+        &runs,
+        &conclusion,
+    )?;
+
+    for run in &mut runs {
+        run.name += "-overload";
+    }
+    Ok(runs)
 }
 
 /// Starts one fleet per installed method. The fault, if any, applies only to Covey's fleet.
@@ -244,23 +310,29 @@ async fn start_fleets(args: &DemoArgs) -> Result<Vec<(Setup<'_>, Fleet)>> {
     let client = Client::new()?;
 
     let mut fleets = Vec::new();
-    for method in installed(&args.methods, &args.options) {
+    for method in installed(args.methods(), &args.options) {
         let mut setup = Setup::new(&args.options, method);
         if method == Method::Covey {
             setup.fault = args.fault;
+            setup.has_switch = args.has_drill();
         }
         fleets.push((setup, Fleet::start(&setup, &client).await?));
     }
     Ok(fleets)
 }
 
-fn print_phase(title: &str, agents: usize, runs: &[Run], is_json: bool) -> Result<()> {
+fn print_part(
+    args: &DemoArgs,
+    title: &str,
+    agents: usize,
+    runs: &[Run],
+    conclusion: &str,
+) -> Result<()> {
     let text = format!(
-        "\n{title}: {agents} agents at a time\n{}\n{}\n",
-        table(runs),
-        verdicts(runs)
+        "\n{title}: {agents} agents at a time\n{}\n{conclusion}\n",
+        table(runs)
     );
-    print(&text, is_json)
+    print(&text, args.options.json)
 }
 
 /// Measures all fleets under normal load. Returns one result per fleet, followed by the simulator's results if
@@ -318,6 +390,43 @@ fn read_conversations(file: &Path) -> Result<Workload> {
         "{name}: {requests} requests in {sessions} conversations; {skipped} empty prompts skipped, {truncated_responses} responses truncated"
     );
     Ok(workload)
+}
+
+/// Compares the follow-up hit rates with the mesh, without it, and with one gateway, as far as these methods ran.
+fn hit_rate_summary(runs: &[Run]) -> String {
+    let descriptions = [
+        (Method::Covey, "with the mesh"),
+        (Method::Off, "without the mesh"),
+        (Method::One, "with a single gateway"),
+    ];
+
+    let mut clauses = Vec::new();
+    for (method, description) in descriptions {
+        if let Some(run) = runs.iter().find(|run| run.name == method.name())
+            && let Some(hit_rate) = run.followup_cache_hit_rate
+        {
+            clauses.push(format!("{} {description}", percent(hit_rate)));
+        }
+    }
+
+    if clauses.is_empty() {
+        return String::new();
+    }
+    format!("Follow-up cache hit rate: {}.\n", clauses.join(", "))
+}
+
+fn drill_summary(phases: &[Run]) -> String {
+    let requests: usize = phases.iter().filter_map(|phase| phase.requests).sum();
+    let failed: usize = phases.iter().filter_map(|phase| phase.errors).sum();
+    let resent: usize = phases
+        .iter()
+        .filter_map(|phase| phase.resent_requests)
+        .sum();
+
+    format!(
+        "{failed} of {requests} requests failed. The killed gateway had {resent} in flight, which the agents sent again.\n\
+         The time to converge runs from the end of a fault until all gateways have identical replicas.\n"
+    )
 }
 
 /// Describes how Covey did against each of the other methods.
