@@ -19,7 +19,7 @@ jobs:
       # Each run uses new seeds, and prints the ones that fail.
       - run: |
           first=$((GITHUB_RUN_NUMBER * 1000000))
-          cargo run --locked --release -p covey-lab -- swarm --seeds "$first..$((first + 1000000))" --jobs "$(nproc)" --time 3600s
+          cargo run --locked --release -p covey-sim -- swarm --seeds "$first..$((first + 1000000))" --jobs "$(nproc)" --time 3600s
 
   costs:
     runs-on: ubuntu-24.04
@@ -52,7 +52,8 @@ jobs:
       # The traces have no public download. Each scenario that needs one appears as a warning on the summary page.
       - run: make check-scenarios ARGS=--allow-missing-traces
       - if: ${{ !cancelled() }}
-        run: make check-accuracy
+        # Includes `make check-accuracy`.
+        run: make figures ARGS=--check
 
   fuzz:
     runs-on: ubuntu-24.04
