@@ -389,6 +389,23 @@ fn requests_that_fail_everywhere_do_not_keep_stalling_the_valid_ones_between_the
 }
 
 #[test]
+fn the_queue_waits_out_a_short_outage_despite_earlier_client_errors() {
+    let fleet = Fleet::new(1);
+    for _ in 0..20 {
+        for end in [status(400), status(400), status(400), End::Completed] {
+            fleet.send(Tenant::ANONYMOUS, |_| end);
+        }
+    }
+
+    let running = fleet.fill("a");
+    let mut queued = fleet.enqueue(Tenant::ANONYMOUS, 100);
+    drop(running);
+    fleet.drain(&mut queued, 5, status(500));
+
+    assert!(queued.len() >= 80, "only {} are left", queued.len());
+}
+
+#[test]
 fn the_empty_samples_of_one_prompt_do_not_eject_their_worker() {
     let fleet = Fleet::new(4);
     fleet.warm_up();

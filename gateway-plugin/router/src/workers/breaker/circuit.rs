@@ -37,13 +37,13 @@ pub(super) struct Circuit {
     backoff: Option<Backoff>,
     /// The latest ejection, which may have ended.
     ejection: Option<Ejection>,
+    /// The latest outage, which may have ended.
+    outage: Option<Outage>,
     /// The failures since the last output, whatever their cause.
     streak: u32,
     first_failure_us: u64,
     last_failure_us: u64,
     last_output_us: u64,
-    /// Whether a trial has succeeded amid the recent failures, which therefore are no outage.
-    has_passed_trial: bool,
     /// The evidence that the worker fails more than its pool, from 0 to [`SCORE_MAX`]. See [`Self::blame`].
     score: f64,
     /// How the worker fails, once that has lasted long enough to be reported.
@@ -58,6 +58,14 @@ struct Backoff {
     next_trial_us: u64,
     /// Whether requests that have not been queued avoid the worker too.
     diverts_arrivals: bool,
+}
+
+/// A period with streaks of server errors. It outlasts the successes between them. Otherwise, requests that fail on
+/// every worker would start one short outage after another, and hold up the queue forever.
+#[derive(Clone, Copy, Debug)]
+struct Outage {
+    since_us: u64,
+    until_us: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -84,7 +92,6 @@ impl Circuit {
     }
 
     pub(super) fn on_failure(&mut self, now_us: u64) {
-        self.has_passed_trial = self.fails_intermittently(now_us);
         if !self.has_just_failed(now_us) {
             self.end_streak();
         }
@@ -108,7 +115,7 @@ impl Circuit {
             alternatives.working >= alternatives.failing
         };
         // Even then, the queue waits out a short outage. Afterwards, the clients should get the responses.
-        let is_short_outage = is_server_error && !self.has_passed_trial && duration_us < STREAK_US;
+        let is_short_outage = is_server_error && self.extend_outage(now_us) < STREAK_US;
         let pause_us = if is_better_elsewhere || is_short_outage {
             duration_us.clamp(PAUSE_US_MIN, PAUSE_US_MAX)
         } else {
@@ -126,6 +133,22 @@ impl Circuit {
             next_trial_us: now_us + pause_us,
             diverts_arrivals: is_better_elsewhere && (is_server_error || is_at_fault || is_flood),
         });
+    }
+
+    /// Starts or extends an outage, and returns how long it has lasted.
+    fn extend_outage(&mut self, now_us: u64) -> u64 {
+        let since_us = self
+            .current_outage(now_us)
+            .map_or(now_us, |outage| outage.since_us);
+        self.outage = Some(Outage {
+            since_us,
+            until_us: now_us + STREAK_US,
+        });
+        now_us.saturating_sub(since_us)
+    }
+
+    fn current_outage(&self, now_us: u64) -> Option<Outage> {
+        self.outage.filter(|outage| now_us < outage.until_us)
     }
 
     /// Records the start of an attempt. Trials follow each other ever faster until one fails, because a non-streaming
@@ -147,7 +170,6 @@ impl Circuit {
             .backoff
             .is_none_or(|backoff| started_us >= backoff.since_us)
         {
-            self.has_passed_trial |= self.backoff.is_some();
             self.end_streak();
         }
     }
@@ -225,10 +247,6 @@ impl Circuit {
         self.streak > 0 && now_us < self.last_failure_us + STREAK_US
     }
 
-    const fn fails_intermittently(&self, now_us: u64) -> bool {
-        self.has_passed_trial && now_us < self.last_failure_us + STREAK_US
-    }
-
     pub(super) const fn has_streak(&self, now_us: u64) -> bool {
         self.streak >= STREAK_MIN && self.has_just_failed(now_us)
     }
@@ -246,7 +264,7 @@ impl Circuit {
     /// Returns whether the worker has recovered, so that the circuit can be dropped.
     pub(super) fn has_recovered(&self, now_us: u64) -> bool {
         let is_ramping_up = self.is_ejected(now_us.saturating_sub(RAMP_US));
-        let still_fails = self.has_just_failed(now_us) || self.fails_intermittently(now_us);
+        let still_fails = self.has_just_failed(now_us) || self.current_outage(now_us).is_some();
         !still_fails && !self.is_blamed() && !is_ramping_up
     }
 
