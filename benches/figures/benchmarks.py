@@ -82,14 +82,16 @@ def hit_rate_chart(simulator):
 def readme_hit_rate(simulator):
     chart = hit_rate_chart(simulator)
     single = run_gateways(simulator, "covey", gateways=1)[HIT_RATE]
-    mesh = run_gateways(simulator, "covey")[HIT_RATE]
-    no_mesh = run_gateways(simulator, "no-mesh")[HIT_RATE]
+    mesh = run_gateways(simulator, "covey")
+    no_mesh = run_gateways(simulator, "no-mesh")
+    slowdown = no_mesh["ttft_mean_s"] / mesh["ttft_mean_s"]
     hashing = run_gateways(simulator, "hash", *STRICT_HASHING)[HIT_RATE]
 
     text = (
         f"In a simulation of agents that send no session IDs, follow-up turns have a cache hit rate of "
-        f"{percent(single)} with one gateway, and **{percent(mesh)} with a mesh of {GATEWAYS[-1]}**.\n"
-        f"Independent gateways fall to {percent(no_mesh)}, and prefix hashing reaches {percent(hashing)} "
+        f"{percent(single)} with one gateway, and **{percent(mesh[HIT_RATE])} with a mesh of {GATEWAYS[-1]}**.\n"
+        f"Independent gateways fall to {percent(no_mesh[HIT_RATE])}, and their mean time to first token is "
+        f"{slowdown:.0f} times as long.\nPrefix hashing reaches {percent(hashing)} "
         f"if it [ignores the workers' load](gateway-plugin/docs/benchmarks.md#hit-rate-across-gateways)."
     )
     return Figure(text, chart)

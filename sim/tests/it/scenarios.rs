@@ -1,5 +1,5 @@
 //! The small scenarios are within their limits and have the committed results: every change of the protocol's cost is
-//! visible. `COVEY_WRITE_GOLDEN=1 cargo test -p covey-sim --test it scenarios` writes the results.
+//! visible. `COVEY_WRITE_GOLDEN=1 cargo test -p covey-simulator --test it scenarios` writes the results.
 
 use std::path::Path;
 

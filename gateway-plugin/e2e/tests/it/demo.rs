@@ -70,13 +70,14 @@ fn gateways_with_the_mesh_find_nearly_all_that_is_cached_and_agree_at_the_end() 
 
 #[test]
 fn the_default_demo_splits_the_mesh_and_restarts_a_gateway_without_a_failed_request() {
-    let flags = "--methods=covey --gateways=2 --workers=2 --sessions=1 --live=1 --phase-seconds=5";
+    let flags = "--methods=covey --gateways=2 --workers=2 --sessions=1 --live=2 --phase-seconds=8";
     let (_, text, runs) = play(covey_sim(&["demo"]), &flags.split(' ').collect::<Vec<_>>());
 
     let [healthy, partitioned, healed, restarted] = [2, 3, 4, 5].map(|index| &runs[index]);
     for phase in [healthy, partitioned, healed, restarted] {
         assert_eq!(phase["errors"], 0, "{text}");
     }
+    assert!(partitioned["requests"].as_u64() > Some(0), "{text}");
     assert_eq!(partitioned["differing_gateways"], 1, "{text}");
     for phase in [healed, restarted] {
         assert!(phase["converge_ms"].as_f64() > Some(0.0), "{text}");

@@ -95,19 +95,25 @@ impl Observation {
             .iter()
             .filter(|failure| self.period.contains(&failure.sent));
         let errors = failures.clone().count();
+        let requests = samples.clone().count() + errors;
+
         let messages = failures.map(|failure| failure.message.clone());
+        let mut problems: Vec<_> = messages.take(ERRORS_SHOWN_MAX).collect();
+        if requests == 0 {
+            problems.push("no request was sent in this phase; raise --phase-seconds".to_owned());
+        }
 
         Run {
             title: self.phase.name().to_owned(),
             name: format!("covey-{}", self.phase.name()),
-            requests: Some(samples.clone().count() + errors),
+            requests: Some(requests),
             errors: Some(errors),
             resent_requests: (self.phase == Phase::Restarted).then(|| resent.count()),
             cache_hit_rate: cache_hit_rate(samples),
             followup_cache_hit_rate: cache_hit_rate(followups),
             out_of_sync_gateways: self.out_of_sync_gateways,
             converge_ms: self.time_to_converge.map(|time| time.as_secs_f64() * 1e3),
-            problems: messages.take(ERRORS_SHOWN_MAX).collect(),
+            problems,
             ..Run::default()
         }
     }

@@ -75,7 +75,8 @@ pub struct DemoArgs {
     /// Duration of the overload phase, or 0 to skip it. Implies --overload [default: 30]
     #[arg(long, value_parser = clap::value_parser!(u64).range(..=3_600), conflicts_with_all = SINGLE_RUN_FLAGS)]
     overload_seconds: Option<u64>,
-    /// Duration of each fault phase (healthy, partitioned, healed and restarted), or 0 to skip the faults
+    /// Duration of each fault phase (healthy, partitioned, healed and restarted), or 0 to skip the faults. They need
+    /// the `covey` method and at least two gateways
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(..=900))]
     #[arg(conflicts_with_all = SINGLE_RUN_FLAGS, conflicts_with_all = ["overload", "overload_seconds"])]
     phase_seconds: u64,
@@ -103,7 +104,9 @@ impl DemoArgs {
     /// Rejects flag combinations that the demo cannot run.
     fn check(&self) -> Result<()> {
         if self.fault.is_some_and(Fault::needs_events) {
-            bail!("this fault needs engines with KV events: use `covey-live events --faults`");
+            bail!(
+                "this fault needs engines with KV events: run `make benchmark-build`, and use `covey-live events --faults`"
+            );
         }
         if self.fault.is_some() && self.options.gateways < 2 {
             bail!("--fault needs at least two gateways");
@@ -232,7 +235,8 @@ async fn compare(args: &DemoArgs, load: &Load) -> Result<(Vec<Run>, Option<Fleet
     print(&introduction(args), args.options.json)?;
 
     let mut runs = measure_normal_load(args, &mut fleets, load).await?;
-    let conclusion = if args.compares_overload() {
+    let has_other_routers = args.methods().iter().any(|method| !method.runs_covey());
+    let conclusion = if args.compares_overload() || has_other_routers {
         verdicts(&runs)
     } else {
         hit_rate_summary(&runs)
@@ -276,7 +280,7 @@ fn introduction(args: &DemoArgs) -> String {
     if args.methods().contains(&Method::StickTable) {
         text += "A stick table is the best simple load balancer: it pins each session ID to one engine.\n";
     }
-    text + "The optimum is the hit rate of a single cache as large as all engines' caches together.\n\n"
+    text + "The best possible hit rate is that of a single cache as large as all engines' caches together.\n\n"
 }
 
 /// Measures all fleets under overload, and prints the results.
@@ -425,7 +429,7 @@ fn drill_summary(phases: &[Run]) -> String {
 
     format!(
         "{failed} of {requests} requests failed. The killed gateway had {resent} in flight, which the agents sent again.\n\
-         The time to converge runs from the end of a fault until all gateways have identical replicas.\n"
+         The time to converge runs from the heal or the kill until all gateways have identical replicas.\n"
     )
 }
 

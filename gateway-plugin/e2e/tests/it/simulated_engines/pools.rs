@@ -1,6 +1,6 @@
 //! Several models behind three gateway processes that know only the URLs of their workers.
 //!
-//! `cargo test -p covey-sim --test it sim::pools:: -- --nocapture` prints the measurements.
+//! `cargo test -p covey-e2e --test it simulated_engines::pools:: -- --nocapture` prints the measurements.
 
 use std::time::Duration;
 

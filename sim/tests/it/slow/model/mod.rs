@@ -5,7 +5,7 @@
 //! expected event never occurs. Not covered: different clocks, different choices of the random generator (see `turns`),
 //! loads and engine events.
 //!
-//! `cargo test -p covey-sim model:: -- --nocapture` prints the number of states.
+//! `cargo test -p covey-simulator --features model-check model:: -- --nocapture` prints the number of states.
 
 mod cluster;
 mod interleavings;
