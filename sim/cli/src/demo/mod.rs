@@ -77,7 +77,7 @@ pub struct DemoArgs {
     overload_seconds: Option<u64>,
     /// Duration of each fault phase (healthy, partitioned, healed and restarted), or 0 to skip the faults. They need
     /// the `covey` method and at least two gateways
-    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(..=900))]
+    #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u64).range(..=900))]
     #[arg(conflicts_with_all = SINGLE_RUN_FLAGS, conflicts_with_all = ["overload", "overload_seconds"])]
     phase_seconds: u64,
     /// Mean pause between a response and the next request, in milliseconds
