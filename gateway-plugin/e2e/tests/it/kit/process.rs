@@ -15,8 +15,8 @@ use super::api::Api;
 use super::gateway::settings;
 use super::wait::until;
 
-/// Returns the path of the `covey` binary, in a directory that also contains `covey-sim`. Set `COVEY_BINARY` to test
-/// another build.
+/// Returns the path of the `covey` binary, in a directory that also contains `covey-sim` and `covey-live`. Set
+/// `COVEY_BINARY` to test another build.
 pub(crate) fn binary() -> std::path::PathBuf {
     if let Some(path) = std::env::var_os("COVEY_BINARY") {
         return path.into();
@@ -28,6 +28,7 @@ pub(crate) fn binary() -> std::path::PathBuf {
     // Another test may have created the links already.
     let _ = std::os::unix::fs::symlink("../covey-under-test", dir.join("covey"));
     let _ = std::os::unix::fs::symlink("../covey-sim-under-test", dir.join("covey-sim"));
+    let _ = std::os::unix::fs::symlink("../covey-live-under-test", dir.join("covey-live"));
     dir.join("covey")
 }
 

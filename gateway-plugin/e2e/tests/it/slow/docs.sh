@@ -71,8 +71,14 @@ make() {
   recipe=$(env -u ARGS -u MAKEFLAGS -u MAKELEVEL make --dry-run --directory "$REPOSITORY" "$@")
   [[ $recipe != *".ci/check "* ]] || grep -q "^${1//-/_}()" "$REPOSITORY/.ci/check"
   while read -r arguments; do
-    eval "covey-sim ${arguments%% | *}"
-  done < <(sed -n '/report.py/!s/.*covey-sim" //p' <<< "$recipe")
+    eval "covey-sim $arguments"
+  done < <(sed -n '/python3/!s/.*covey-sim" //p' <<< "$recipe")
+
+  # The benchmarks are built only with FEATURES=full, as in `make check`.
+  command -v covey-live > /dev/null || return 0
+  while read -r arguments; do
+    eval "covey-live $arguments --help" > /dev/null
+  done < <(sed -n 's/.*covey-live" //p' <<< "$recipe")
 }
 
 # Checks that the packages exist. Instead of the library's example, it starts a gateway with the same addresses.
