@@ -266,7 +266,7 @@ fn in_routers_dir(name: &str, options: &Options) -> Option<PathBuf> {
     path.is_file().then_some(path)
 }
 
-/// Looks for a program in `PATH`, and then in [`SYSTEM_DIRS`].
+/// Looks for a program in `PATH`, and then in the usual `sbin` directories.
 pub fn on_path(name: &str) -> Option<PathBuf> {
     std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default())
         .chain(SYSTEM_DIRS.map(PathBuf::from))
