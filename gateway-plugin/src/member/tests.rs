@@ -117,8 +117,14 @@ fn a_follow_up_at_another_member_matches_the_prompt_and_the_output() {
     first.finish(End::Completed);
     expect_matches(&two, Prompt::text("m", &text), &[("b", 1_536)]);
 
-    let follow_up = lease(&mut two.dispatch(two.request(Prompt::text("m", &text))));
-    assert_eq!(follow_up.target().id, id("b"));
+    // Load travels separately from placements, so the first request may still seem to occupy the worker's only slot.
+    let goes_to_b = |_| {
+        let follow_up = lease(&mut two.dispatch(two.request(Prompt::text("m", &text))));
+        follow_up.target().id == id("b")
+    };
+    until("all follow-ups find their worker", || {
+        (0..32).all(goes_to_b)
+    });
 }
 
 #[test]
