@@ -80,7 +80,7 @@ pub const fn for_mesh_event(event: &MeshEvent) -> &'static str {
         MeshEvent::DigestMismatch { .. } => "digest-mismatch",
         MeshEvent::TargetsDropped { .. } => "targets-dropped",
         MeshEvent::VectorCut { .. } => "vector-cut",
-        MeshEvent::Joined => "joined",
+        MeshEvent::Joined { .. } => "joined",
         MeshEvent::Clean => "clean",
         MeshEvent::Dirty => "dirty",
         MeshEvent::Clock { .. } => "clock",
@@ -163,7 +163,7 @@ const REQUIRED: &str = "
     repair-bootstrap repair-deferred repair-done repair-periodic repair-trimmed restored rolling-restart same-name stagger
     targets-dropped boot-id-flaps boot-id-repeated tombstone-cut vector-cut worker-removed worker-replaced worker-returned
     writable content-requested repair-unresolved pending-burst partial-list hit-limited-by-lane hit-in-two-tiers
-    worker-probed metrics-read owner-blocked owners-frozen
+    worker-probed metrics-read owner-blocked owners-frozen restart-counted
     worker-killed request-rejected request-repeated request-queued room-awaited queue-full request-pushed-out key-passed-flood request-preempted
     request-text request-non-streaming request-second-pool request-transferred request-abandoned prefill-failed
     warm-restart warm-restart-in-sections

@@ -67,6 +67,8 @@ impl Plan {
         plan.draw_pending();
         plan.draw_serving_faults();
         plan.draw_scheduling_features();
+        plan.draw_missing_start_times();
+        plan.draw_maintenance();
 
         plan.events.sort_by_key(|event| event.at_ms);
         plan

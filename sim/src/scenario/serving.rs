@@ -198,6 +198,9 @@ pub struct EnginePlan {
     /// Whether responses leave out `cached_tokens`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub omits_cached_tokens: bool,
+    /// Whether the metrics leave out the start time, so that gateways must infer restarts from the counters.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub omits_start_time: bool,
     /// What the engine reports about itself, or `None` if the gateways take its model from their settings.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub description: Option<DescriptionPlan>,
@@ -267,6 +270,7 @@ impl Default for EnginePlan {
             external_store_tokens_per_s: None,
             reported_cache_tokens: None,
             omits_cached_tokens: false,
+            omits_start_time: false,
             description: None,
         }
     }

@@ -10,6 +10,7 @@ mod fair_shares;
 mod fleets;
 mod overload;
 mod regressions;
+mod restarts;
 mod routing;
 mod scenarios;
 mod sizing;

@@ -13,6 +13,7 @@ mod failing_disk;
 mod hazards;
 mod idle;
 mod loopback;
+mod membership;
 mod network;
 mod platform;
 mod play;

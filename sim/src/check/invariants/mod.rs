@@ -12,6 +12,7 @@ mod i14_shares;
 pub(crate) mod i16_limits;
 pub(crate) mod i16_probes;
 pub(crate) mod i16_queues;
+pub(crate) mod i16_restarts;
 pub(crate) mod i17_estimates;
 pub(crate) mod i18_reservations;
 pub(crate) mod i19_local_faults;

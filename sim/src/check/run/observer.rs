@@ -100,7 +100,7 @@ impl Tracer for Observer {
         let mut measured = self.lock();
         match event {
             MeshEvent::Applied { delay_ms } => measured.add_delay(*delay_ms),
-            MeshEvent::Joined => measured.ready_ms = measured.ready_ms.max(now.us / 1_000),
+            MeshEvent::Joined { .. } => measured.ready_ms = measured.ready_ms.max(now.us / 1_000),
             MeshEvent::Dropped {
                 reason: DropReason::Limit,
             } => measured.rejected += 1,

@@ -398,7 +398,8 @@ pub(super) struct EngineKeys {
     /// The rate at which each worker loads from the external KV store. Loading delays the whole step. Default: four
     /// times the prefill rate.
     pub(super) external_store_tokens_per_s: Option<u64>,
-    /// The GPU KV cache size that the engine reports to gateways. Default: the actual size.
+    /// The GPU KV cache size that the engine reports to gateways. They treat less than half of the actual size as
+    /// unknown, because the engine accepts requests that fill its cache. Default: the actual size.
     pub(super) reported_cache_tokens: Option<u64>,
     /// Whether responses leave out `cached_tokens`, like vLLM without `--enable-prompt-tokens-details`. Default:
     /// `true`.

@@ -57,7 +57,8 @@ impl World {
         };
 
         let is_checked = self.options.checks > Checks::Off;
-        let probing = if is_checked || service.has_imperfect_paths {
+        let infers_restarts = (0..self.plan.workers).any(|worker| self.omits_start_time(worker));
+        let probing = if is_checked || infers_restarts || service.has_imperfect_paths {
             Probing::Http(ProbeTasks::default())
         } else {
             Probing::Instant(InstantProber::default())
