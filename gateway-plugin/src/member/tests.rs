@@ -1,4 +1,4 @@
-//! Members whose workers do not exist. Only the public API is used, without an async runtime.
+//! Members whose workers do not exist. They are driven through the public API, without an async runtime.
 
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
@@ -112,19 +112,19 @@ fn a_follow_up_at_another_member_matches_the_prompt_and_the_output() {
     let two = start("two", Some(&one));
     let text = "x".repeat(8_192);
 
+    let worker = two.router().worker(&id("b")).expect("a worker");
+    let in_flight = || two.router().link().in_flight(&worker);
+
     let mut first = route(&one, "b", Prompt::text("m", &text[..4_096]));
+    until("the peer sees the request", || in_flight() == 1);
     first.generated(Content::Text(&text[..2_048]));
     first.finish(End::Completed);
     expect_matches(&two, Prompt::text("m", &text), &[("b", 1_536)]);
 
     // Load travels separately from placements, so the first request may still seem to occupy the worker's only slot.
-    let goes_to_b = |_| {
-        let follow_up = lease(&mut two.dispatch(two.request(Prompt::text("m", &text))));
-        follow_up.target().id == id("b")
-    };
-    until("all follow-ups find their worker", || {
-        (0..32).all(goes_to_b)
-    });
+    until("the peer sees its end", || in_flight() == 0);
+    let follow_up = lease(&mut two.dispatch(two.request(Prompt::text("m", &text))));
+    assert_eq!(follow_up.target().id, id("b"));
 }
 
 #[test]

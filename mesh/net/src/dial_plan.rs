@@ -27,7 +27,6 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::addresses::{AddressProblem, Addresses, PeerAddress};
 use crate::metrics::LinkFailure;
-use crate::refusals::RefusalCause;
 use crate::transport::HANDSHAKE_TIMEOUT;
 
 const BACKOFF_MS_MIN: u64 = 1_000;
@@ -41,7 +40,7 @@ const STABLE_LINK_MS: u64 = 5_000;
 /// How long quick redials continue after a stable link is lost. Replicas must agree within two seconds after a
 /// partition heals, and only a dial can detect that it has. After this period, the normal backoff applies.
 const QUICK_REDIAL_WINDOW_MS: u64 = 300_000;
-/// Delay between quick redials. A dial takes a few packets, so an unreachable peer costs the others about 4 kB/s each.
+/// Delay between quick redials. A dial takes a few packets, so an unreachable peer costs the others about 7 kB/s each.
 const QUICK_REDIAL_MS: u64 = 500;
 /// Timeout for the first reply to a quick redial. QUIC retransmits with exponential backoff, so a longer attempt would
 /// spend most of its time sending nothing.
@@ -461,10 +460,10 @@ impl DialPlan {
         };
 
         target.refused_incoming_at = Some(now);
-        if target
-            .failure
-            .is_none_or(|failure| RefusalCause::from_failure(failure).is_none())
-        {
+        if !matches!(
+            target.failure,
+            Some(LinkFailure::Secret | LinkFailure::Clock)
+        ) {
             target.next_at = target.next_at.min(now.plus_ms(FIRST_REDIAL_MS));
         }
     }

@@ -11,7 +11,6 @@ use parking_lot::Mutex;
 use tracing::info;
 
 use crate::platform::Platform;
-use crate::transport::canonical;
 
 /// The gateway's own addresses. They outlive its replica IDs.
 #[derive(Debug)]
@@ -32,7 +31,7 @@ impl OwnAddress {
         if let Some(advertise) = advertise {
             let port = advertise.port().unwrap_or(bound.port());
             match advertise.ip() {
-                Some(ip) => configured = Some(canonical(SocketAddr::new(ip, port))),
+                Some(ip) => configured = Some(SocketAddr::new(ip.to_canonical(), port)),
                 None => host_name = Some(format!("{}:{port}", advertise.host())),
             }
         }

@@ -156,7 +156,7 @@ pub const fn for_subscriber_event(event: &subscriber::SubscriberEvent) -> &'stat
 /// Coverage counters that every batch of at least 300 seeds must hit.
 const REQUIRED: &str = "
     applied blocked capacity-grew capacity-shrank clean clock clock-far clock-frozen cloned cut dirty dropped-clock
-    dropped-incarnation dropped-unknown-worker expiry-moved flap frame-delayed generation-outrun generation-raised
+    dropped-incarnation dropped-unknown-worker expiry-moved degrade flap frame-delayed generation-outrun generation-raised
     hash-collision heal held-for-clock inexact joined joint-start left-clock left-cut left-dead left-slow link-lost
     link-replaced link-timeout membership-wrong new-replica-id-below-watermark new-replica-id-clock-stepped new-replica-id-cloned
     new-replica-id-restored newer-version paused pulled queue-overflow removed-again repair-aborted-future repair-aborted-link

@@ -38,6 +38,8 @@ impl Plan {
 
         // Network faults.
         plan.draw_network();
+        plan.draw_loss();
+        plan.draw_zones();
         plan.draw_send_queues();
         plan.draw_partitions();
 

@@ -30,11 +30,15 @@ pub(super) const CHECK_US: u64 = 250_000;
 pub(super) const FULL_CHECK_US: u64 = 1_000_000;
 
 impl World {
-    /// Runs the expensive checks if `is_full` is set, or else the cheap ones, and schedules their next run.
+    /// Runs the periodic checks, and schedules their next run.
     pub(super) fn check(&mut self, is_full: bool) {
         let period_us = if is_full { FULL_CHECK_US } else { CHECK_US };
         self.schedule_after(period_us, Event::Check { is_full });
+        self.run_checks(is_full);
+    }
 
+    /// Runs the expensive checks if `is_full` is set, or else the cheap ones.
+    pub(super) fn run_checks(&mut self, is_full: bool) {
         if is_full {
             self.check_boot_ids();
             if self.options.checks == Checks::Full {

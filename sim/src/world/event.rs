@@ -145,6 +145,9 @@ pub(super) enum FollowUp {
         cut: Cut,
         for_ms: u64,
     },
+    DegradationEnds {
+        number: u64,
+    },
     CutEnds {
         number: u64,
     },

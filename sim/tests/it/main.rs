@@ -8,6 +8,8 @@ mod differential;
 mod engines;
 mod fair_shares;
 mod fleets;
+mod mesh_results;
+mod networks;
 mod overload;
 mod regressions;
 mod restarts;

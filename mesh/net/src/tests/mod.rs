@@ -15,6 +15,7 @@ mod idle;
 mod loopback;
 mod membership;
 mod network;
+mod network_model;
 mod platform;
 mod play;
 mod process;

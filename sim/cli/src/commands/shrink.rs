@@ -16,7 +16,7 @@ use covey_simulator::scenario::Plan;
 use covey_simulator::scenario::file::{Overrides, to_toml};
 use indicatif::{ProgressBar, ProgressStyle};
 
-use super::scenario_args::{ScenarioArgs, Selected};
+use super::scenario_args::ScenarioArgs;
 use super::{failure, print, with_mutant, write_file};
 
 /// Arguments for `covey-sim shrink`.
@@ -42,9 +42,11 @@ pub fn shrink(args: &ShrinkArgs) -> Result<ExitCode> {
 
 /// Shrinks the selected plan, prints and optionally saves the result, and explains its violation.
 fn shrink_and_print(args: &ShrinkArgs) -> Result<ExitCode> {
-    let Selected::Checked(original) = args.scenario.select(Overrides::default())? else {
+    let original = args.scenario.select(Overrides::default())?.scenario;
+    if !original.is_checked() {
         bail!("shrink needs --seed, --scenario, or a file with `check = true`");
-    };
+    }
+
     let mut rerun_arguments = args.scenario.to_command_line();
     let Some(shrunk) = shrink_with_progress(&original.plan, args.runs) else {
         bail!("the plan has no violation to shrink: see covey-sim run {rerun_arguments}");

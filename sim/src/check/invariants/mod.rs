@@ -57,11 +57,12 @@ pub use i20_rejections::RejectedRequest;
 pub(crate) const PROPAGATION_US: u64 = 200_000;
 
 /// A violation of an invariant.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Violation {
     /// The invariant's name, such as `I3`.
     pub invariant: &'static str,
     /// A description of what went wrong.
+    #[serde(rename = "what")]
     pub message: String,
 }
 

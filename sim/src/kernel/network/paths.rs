@@ -1,0 +1,251 @@
+//! [`Paths`]: the delay, jitter, packet loss and bandwidth from each gateway to each other one.
+//!
+//! A lost packet delays its frame until QUIC would have retransmitted it (RFC 9002, section 6). The stream then holds back
+//! the frames behind it, which is head-of-line blocking.
+//!
+//! There is deliberately no congestion control. Real QUIC also slows down after losses, so the model is optimistic about
+//! bulk transfers over lossy paths.
+
+use std::collections::BTreeMap;
+
+use covey_mesh::class::Class;
+
+use super::Route;
+use crate::kernel::Random;
+use crate::scenario::{MILLION, NetworkPlan, PathOverride};
+
+/// The jitter that every path has, in addition to the configured jitter.
+const BASE_JITTER_US: u64 = 100;
+/// The size of a full packet, with all headers.
+const PACKET_BYTES: u64 = 1_480;
+/// QUIC's default `max_ack_delay`, which is part of the probe timeout.
+const ACK_DELAY_US: u64 = 25_000;
+/// The traffic classes by their stream priority, highest first.
+const PRIORITIES: [Class; 3] = [Class::Control, Class::Push, Class::Repair];
+
+/// The current properties of one direction between two gateways.
+#[derive(Clone, Copy, Debug, Default)]
+struct Path {
+    delay_us: u64,
+    jitter_us: u64,
+    loss_ppm: u64,
+    bandwidth: Option<Bandwidth>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Bandwidth {
+    bytes_per_s: u64,
+    /// Identifies the setting that imposes this limit. All of a sender's paths under one setting share the bandwidth.
+    setting: usize,
+}
+
+/// When a frame is sent for the last time, and when it arrives, in virtual microseconds.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Transit {
+    pub(super) departure_us: u64,
+    pub(super) arrival_us: u64,
+}
+
+/// All paths, and the state that determines how long the next frame takes on each.
+#[derive(Clone, Debug)]
+pub(super) struct Paths {
+    nodes: usize,
+    /// Indexed by sender and receiver.
+    paths: Vec<Path>,
+    /// When each path last carried a frame.
+    last_sent_us: Vec<u64>,
+    /// For each sender and bandwidth setting, when the backlog of each traffic class will have been sent.
+    busy_until_us: BTreeMap<(usize, usize), [u64; 3]>,
+    /// A connection breaks if a packet needs this long.
+    idle_timeout_us: u64,
+    delays: Random,
+    losses: Random,
+}
+
+impl Paths {
+    pub(super) fn new(seed: u64, nodes: usize, idle_timeout_ms: u64) -> Self {
+        Self {
+            nodes,
+            paths: vec![Path::default(); nodes * nodes],
+            last_sent_us: vec![0; nodes * nodes],
+            busy_until_us: BTreeMap::new(),
+            idle_timeout_us: idle_timeout_ms * 1_000,
+            delays: Random::new(seed, "delays"),
+            losses: Random::new(seed, "losses"),
+        }
+    }
+
+    /// Recomputes all paths from the plan and the active `faults`, and forgets the backlogs. Later settings win.
+    pub(super) fn configure<'a>(
+        &mut self,
+        plan: &'a NetworkPlan,
+        faults: impl Iterator<Item = &'a PathOverride>,
+    ) {
+        self.busy_until_us.clear();
+        self.paths.fill(Path {
+            delay_us: plan.delay_us(),
+            jitter_us: plan.jitter_ms * 1_000,
+            loss_ppm: plan.loss_ppm,
+            bandwidth: plan.bytes_per_s.map(|bytes_per_s| Bandwidth {
+                bytes_per_s,
+                setting: 0,
+            }),
+        });
+
+        for (setting, change) in (1..).zip(plan.overrides.iter().chain(faults)) {
+            let bandwidth = change.bytes_per_s.map(|bytes_per_s| Bandwidth {
+                bytes_per_s,
+                setting,
+            });
+            for (index, path) in self.paths.iter_mut().enumerate() {
+                if change.links.stops(index / self.nodes, index % self.nodes) {
+                    path.delay_us = change.delay_us.unwrap_or(path.delay_us);
+                    path.jitter_us = change.jitter_us.unwrap_or(path.jitter_us);
+                    path.loss_ppm = change.loss_ppm.unwrap_or(path.loss_ppm);
+                    path.bandwidth = bandwidth.or(path.bandwidth);
+                }
+            }
+        }
+    }
+
+    fn path(&self, from: usize, to: usize) -> &Path {
+        &self.paths[from * self.nodes + to]
+    }
+
+    /// Returns the probability that a packet is lost.
+    pub(super) fn loss(&self, from: usize, to: usize) -> f64 {
+        self.path(from, to).loss_ppm as f64 / MILLION as f64
+    }
+
+    /// Returns whether a path loses or delays packets so much that QUIC cannot tell it from a partition.
+    pub(super) fn is_dead(&self, from: usize, to: usize) -> bool {
+        let path = self.path(from, to);
+        path.loss_ppm >= MILLION || path.delay_us >= self.idle_timeout_us
+    }
+
+    fn mean_round_trip_us(&self, one: usize, other: usize) -> u64 {
+        let mean_delay_us = |path: &Path| path.delay_us + path.jitter_us / 2;
+        mean_delay_us(self.path(one, other)) + mean_delay_us(self.path(other, one))
+    }
+
+    /// Returns the longest round trip on any path. On a lossy path, this includes one retransmission.
+    pub(super) fn longest_round_trip_us(&self) -> u64 {
+        let round_trips = self.paths.iter().map(|path| {
+            let round_trip_us = 2 * (path.delay_us + path.jitter_us + BASE_JITTER_US);
+            if path.loss_ppm == 0 {
+                round_trip_us
+            } else {
+                2 * round_trip_us + ACK_DELAY_US
+            }
+        });
+        round_trips.max().unwrap_or(0)
+    }
+
+    /// Returns the lowest bandwidth on any path, in bytes per second.
+    pub(super) fn lowest_bandwidth(&self) -> Option<u64> {
+        self.paths
+            .iter()
+            .filter_map(|path| Some(path.bandwidth?.bytes_per_s))
+            .min()
+    }
+
+    /// Draws the duration of a handshake in which the gateways take turns to send `flights` times. Returns `None` if the
+    /// dialler gives up first.
+    pub(super) fn handshake_us(
+        &mut self,
+        mut from: usize,
+        mut to: usize,
+        flights: u64,
+    ) -> Option<u64> {
+        if self.mean_round_trip_us(from, to) >= self.idle_timeout_us {
+            return None;
+        }
+
+        let mut duration_us = 0;
+        for _ in 0..flights {
+            duration_us += self.path(from, to).delay_us
+                + self.retransmission_us(from, to, PACKET_BYTES, u64::MAX)?;
+            std::mem::swap(&mut from, &mut to);
+        }
+        Some(duration_us)
+    }
+
+    /// Sends `bytes` bytes at `now_us`. Returns `None` if so many packets are lost that the connection times out.
+    pub(super) fn transmit(&mut self, route: Route, now_us: u64, bytes: u64) -> Option<Transit> {
+        let Route { from, to, .. } = route;
+        let path = *self.path(from, to);
+
+        let mut departure_us = now_us;
+        if let Some(bandwidth) = path.bandwidth {
+            departure_us = self.enqueue(route, bandwidth, now_us, bytes);
+        }
+
+        // The frames on a dead path wait for the idle timeout, as they do in a partition.
+        if path.loss_ppm > 0 && !self.is_dead(from, to) {
+            let last_sent_us =
+                std::mem::replace(&mut self.last_sent_us[from * self.nodes + to], now_us);
+            departure_us +=
+                self.retransmission_us(from, to, bytes, now_us.saturating_sub(last_sent_us))?;
+        }
+
+        let delay_us = path.delay_us + self.delays.below(path.jitter_us + BASE_JITTER_US);
+        Some(Transit {
+            departure_us,
+            arrival_us: departure_us + delay_us,
+        })
+    }
+
+    /// Queues bytes behind those of the same or a higher priority, and returns when they will have been sent.
+    fn enqueue(&mut self, route: Route, bandwidth: Bandwidth, now_us: u64, bytes: u64) -> u64 {
+        let duration_us = (bytes * 1_000_000).div_ceil(bandwidth.bytes_per_s);
+        let backlogs = self
+            .busy_until_us
+            .entry((route.from, bandwidth.setting))
+            .or_default();
+
+        for class in PRIORITIES
+            .into_iter()
+            .skip_while(|class| *class != route.class)
+        {
+            let busy_until_us = &mut backlogs[class as usize];
+            *busy_until_us = now_us.max(*busy_until_us) + duration_us;
+        }
+        backlogs[route.class as usize]
+    }
+
+    /// Draws the time that a frame loses to retransmissions, or `None` if that exceeds the idle timeout.
+    ///
+    /// The sender notices a loss when a later packet is acknowledged, or else at the probe timeout. `gap_us` estimates
+    /// the time until that later packet.
+    fn retransmission_us(
+        &mut self,
+        from: usize,
+        to: usize,
+        bytes: u64,
+        gap_us: u64,
+    ) -> Option<u64> {
+        let round_trip_us = self.mean_round_trip_us(from, to);
+        let probe_timeout_us = round_trip_us + self.path(from, to).jitter_us + ACK_DELAY_US;
+        let detection_us = if gap_us < probe_timeout_us {
+            round_trip_us + gap_us.max(round_trip_us / 8)
+        } else {
+            probe_timeout_us
+        };
+
+        let loss = self.loss(from, to);
+        let mut missing_packets = bytes.div_ceil(PACKET_BYTES) as usize;
+        let mut delay_us = 0;
+        while delay_us < self.idle_timeout_us {
+            missing_packets = (0..missing_packets)
+                .filter(|_| self.losses.chance(loss))
+                .count();
+            if missing_packets == 0 {
+                return Some(delay_us);
+            }
+
+            // QUIC's timers have a granularity of one millisecond.
+            delay_us += detection_us.max(1_000);
+        }
+        None
+    }
+}
