@@ -1,7 +1,7 @@
 //! Measures how long the mesh takes to converge after a fault or the load ends.
 //!
 //! Under load, replicas are never equal, because new operations are always in transit. The mesh therefore counts as
-//! converged once every running gateway is connected to all others, has applied everything that any gateway knew when
+//! converged once every gateway is running and connected to all others, has applied everything that any gateway knew when
 //! the fault ended, and is *clean*, which means that its version vector describes its state exactly. In the recovery
 //! phase, which has no load, the replicas must be identical.
 
@@ -28,8 +28,9 @@ pub(super) struct Convergence {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Obstacle {
     RunEnded,
-    NoGateway,
+    NotRunning,
     Disconnected(usize, usize),
+    TooFarApart(usize, usize),
     Repairing(usize),
     MissingUpdates,
 }
@@ -61,8 +62,9 @@ impl Convergence {
             .filter(|(gateway, ..)| world.plan().defect(*gateway).is_none())
             .map(|(gateway, node, _)| (gateway, node))
             .unzip();
-        if nodes.is_empty() {
-            return Err(Obstacle::NoGateway);
+        // With overlapping faults, the remaining gateways could otherwise agree without the one that lost touch.
+        if nodes.len() + world.plan().broken.len() < world.plan().nodes {
+            return Err(Obstacle::NotRunning);
         }
         let target = self
             .target
@@ -70,9 +72,13 @@ impl Convergence {
 
         for (position, &gateway) in gateways.iter().enumerate() {
             for &peer in &gateways[position + 1..] {
-                if !world.are_connected(gateway, peer) {
-                    return Err(Obstacle::Disconnected(gateway, peer));
+                if world.are_connected(gateway, peer) {
+                    continue;
                 }
+                if world.is_too_slow_to_connect(gateway, peer) {
+                    return Err(Obstacle::TooFarApart(gateway, peer));
+                }
+                return Err(Obstacle::Disconnected(gateway, peer));
             }
             if nodes[position].phase() != Phase::Clean {
                 return Err(Obstacle::Repairing(gateway));
@@ -97,7 +103,11 @@ impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::RunEnded => write!(f, "the run ended early"),
-            Self::NoGateway => write!(f, "no gateway is running"),
+            Self::NotRunning => write!(f, "some gateways are not running"),
+            Self::TooFarApart(one, other) => write!(
+                f,
+                "gw-{one} and gw-{other} are not connected (their round trip exceeds the handshake timeout)"
+            ),
             Self::Disconnected(one, other) => {
                 write!(f, "gw-{one} and gw-{other} are not connected")
             }

@@ -67,6 +67,13 @@ impl MeshObserver {
 
         for scheduled_us in self.upcoming_us.extract_if(..=now_us, |_| true) {
             world.propagation().start_interval(now_us);
+            if self
+                .faults
+                .iter()
+                .any(|(fault, _)| fault.start == scheduled_us)
+            {
+                world.propagation().start_faults(now_us);
+            }
             self.boundaries.insert(scheduled_us, Boundary::now(world));
         }
         for (_, convergence) in &mut self.faults {

@@ -80,18 +80,14 @@ impl Results {
         }
     }
 
-    /// Returns the longest convergence time after a fault in seconds, or that at the end if there were no faults. Returns
+    /// Returns the longest convergence time in seconds, after any fault or at the end. Returns
     /// `None` if the mesh failed to converge after some fault or at the end.
     #[must_use]
     pub fn converge_s_max(&self) -> Option<f64> {
-        if let Some(mesh) = &self.mesh {
-            let final_s = mesh.converge_s?;
-            if self.faults.is_empty() {
-                return Some(final_s);
-            }
-        }
-
-        let mut longest_s: f64 = 0.0;
+        let mut longest_s = self
+            .mesh
+            .as_ref()
+            .map_or(Some(0.0), |mesh| mesh.converge_s)?;
         for fault in &self.faults {
             longest_s = longest_s.max(fault.converge_s?);
         }

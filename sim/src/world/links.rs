@@ -23,6 +23,11 @@ impl World {
         })
     }
 
+    /// Returns whether the network is too slow for two gateways to complete a handshake.
+    pub(crate) fn is_too_slow_to_connect(&self, one: usize, other: usize) -> bool {
+        self.network.is_too_slow_to_connect(one, other)
+    }
+
     /// Returns both replica IDs if two gateways are running, can reach each other and are not yet connected.
     fn can_connect(&self, one: usize, other: usize) -> Option<(ReplicaId, ReplicaId)> {
         let one_id = self.replica_ids[one]?;

@@ -16,6 +16,9 @@ use covey_mesh::node::Node;
 
 use super::Delays;
 
+/// The longest one-way delay at which gateways can connect. A younger op may simply be in transit.
+const TRANSIT_US_MAX: u64 = 1_500_000;
+
 /// The ops that are on their way, and the delays of those that have arrived.
 pub(crate) struct Propagation {
     /// When each op in each gateway's log was written, in sequence order.
@@ -57,7 +60,11 @@ struct Feed {
 
 /// Consecutive time intervals, each with its start and the delays of the ops written in it. The first starts at zero.
 #[derive(Clone)]
-struct Intervals(Vec<(u64, Delays)>);
+struct Intervals {
+    list: Vec<(u64, Delays)>,
+    /// When the first fault started, if it has.
+    first_fault_us: Option<u64>,
+}
 
 impl Propagation {
     pub(super) fn new(gateways: usize) -> Self {
@@ -65,7 +72,10 @@ impl Propagation {
             written_us: Table::default(),
             feeds: Table::default(),
             receivers: vec![None; gateways],
-            intervals: Intervals(vec![(0, Delays::default())]),
+            intervals: Intervals {
+                list: vec![(0, Delays::default())],
+                first_fault_us: None,
+            },
         }
     }
 
@@ -162,7 +172,12 @@ impl Propagation {
 
     /// Starts a new interval, so that [`Self::delays`] can separate later ops from earlier ones.
     pub(crate) fn start_interval(&mut self, now_us: u64) {
-        self.intervals.0.push((now_us, Delays::default()));
+        self.intervals.list.push((now_us, Delays::default()));
+    }
+
+    /// Attributes the ops that are in transit to the first fault, whose interval starts now.
+    pub(crate) fn start_faults(&mut self, now_us: u64) {
+        self.intervals.first_fault_us.get_or_insert(now_us);
     }
 
     /// Returns the delays of the ops written between two interval starts. Ops that are still due count as undelivered.
@@ -175,7 +190,7 @@ impl Propagation {
         }
 
         let mut merged = Delays::default();
-        for (start_us, delays) in &intervals.0 {
+        for (start_us, delays) in &intervals.list {
             if written_us.contains(start_us) {
                 merged.merge(delays);
             }
@@ -225,11 +240,17 @@ impl Feed {
 }
 
 impl Intervals {
-    fn at(&mut self, written_us: u64) -> &mut Delays {
+    fn at(&mut self, mut written_us: u64) -> &mut Delays {
+        if let Some(fault_us) = self.first_fault_us
+            && written_us + TRANSIT_US_MAX >= fault_us
+        {
+            written_us = written_us.max(fault_us);
+        }
+
         let started = self
-            .0
+            .list
             .partition_point(|(start_us, _)| *start_us <= written_us);
-        &mut self.0[started - 1].1
+        &mut self.list[started - 1].1
     }
 
     fn add_undelivered(&mut self, written_us: &[u64]) {

@@ -36,9 +36,7 @@ impl World {
         };
         self.count_idle_frame(from, to, &bytes);
 
-        let metered_before = self.wire_bytes().total();
-        self.meter_frame(from, to, class, &bytes);
-        let wire_bytes = (self.wire_bytes().total() - metered_before).round() as u64;
+        let wire_bytes = self.meter_frame(from, to, class, &bytes);
 
         let bytes = if self.slots[from].is_newer {
             with_newer_version(&bytes)

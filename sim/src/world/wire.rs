@@ -236,22 +236,36 @@ impl MeteredLink {
 impl World {
     /// Returns the bytes that all gateways together have sent since the run started.
     #[must_use]
-    pub const fn wire_bytes(&self) -> WireBytes {
-        self.wire.bytes
+    pub fn wire_bytes(&self) -> WireBytes {
+        // Frames are metered when they are queued, but a saturated link may not have sent them yet.
+        let mut bytes = self.wire.bytes;
+        for (class, frame) in self.network.unsent(self.now_us) {
+            *bytes.counter_for(class, &frame.bytes) -= frame.bytes.len() as f64;
+            bytes.transport -= (frame.wire_bytes - frame.bytes.len() as u64) as f64;
+        }
+        bytes
     }
 
-    /// Counts a frame and the packets that carry it.
-    pub(super) fn meter_frame(&mut self, from: usize, to: usize, class: Class, frame: &[u8]) {
+    /// Counts a frame and the packets that carry it, and returns their total size.
+    pub(super) fn meter_frame(
+        &mut self,
+        from: usize,
+        to: usize,
+        class: Class,
+        frame: &[u8],
+    ) -> u64 {
         let link = self.wire.link(from, to);
         let overhead_bytes = link.send(usize::from(from < to), frame.len(), self.now_us);
 
         let bytes = &mut self.wire.bytes;
+        let transport_before = bytes.transport;
         *bytes.counter_for(class, frame) += frame.len() as f64;
         bytes.add_transport(
             frame.len() as f64,
             overhead_bytes as f64,
             self.network.loss(from, to),
         );
+        frame.len() as u64 + (bytes.transport - transport_before) as u64
     }
 
     /// Counts a completed handshake.
@@ -285,10 +299,12 @@ impl World {
             return;
         }
 
+        let can_connect = self.network.are_mutually_reachable(one, other)
+            && !self.network.is_too_slow_to_connect(one, other);
         let period_s = match link.last_up_us {
             Some(up_us) if self.now_us - up_us <= QUICK_REDIAL_WINDOW_US => QUICK_REDIAL_PERIOD_S,
             // The gateways have not met yet, and their first dial will be answered.
-            None if active_ends < 2 || self.network.are_mutually_reachable(one, other) => return,
+            None if active_ends < 2 || can_connect => return,
             Some(_) | None => SLOW_REDIAL_PERIOD_S,
         };
         let dials = f64::from(active_ends) * seconds / period_s;

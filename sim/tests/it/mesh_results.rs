@@ -131,7 +131,7 @@ fn disconnected_gateways_have_not_converged_even_without_faults_or_requests() {
     assert!(!mesh.has_converged && !comparison.has_passed());
     assert_eq!(
         mesh.divergence.as_deref(),
-        Some("gw-0 and gw-1 are not connected")
+        Some("gw-0 and gw-1 are not connected (their round trip exceeds the handshake timeout)")
     );
 }
 

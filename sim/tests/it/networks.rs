@@ -7,7 +7,7 @@ use covey_simulator::scenario::Fault;
 use covey_simulator::scenario::file::{FileError, Overrides, Scenario};
 
 const SMALL_FLEET: &str = "workers = 2
-    workload = { kind = 'agents', sessions = '4/s' }
+    workload = { kind = 'agents', sessions = '2/s' }
     compare = ['covey']
     seeds = 1
     warmup = '5s'";
@@ -63,7 +63,7 @@ fn a_degraded_link_is_slow_only_while_the_fault_lasts() {
         ));
 
         assert!(
-            mesh.before_faults.propagation_p50_s.unwrap() < 0.03,
+            mesh.before_faults.propagation_p99_s.unwrap() < 0.03,
             "{property}"
         );
         assert!(
@@ -76,6 +76,16 @@ fn a_degraded_link_is_slow_only_while_the_fault_lasts() {
             mesh.converge_s
         );
     }
+}
+
+#[test]
+fn a_saturated_link_carries_no_more_than_its_bandwidth() {
+    let mesh = mesh("network.bandwidth = '5kB/s'\nduration = '15s'");
+    assert!(
+        (4_000.0..5_500.0).contains(&mesh.whole.bytes_per_s),
+        "{:?}",
+        mesh.whole
+    );
 }
 
 #[test]

@@ -34,6 +34,16 @@ pub(super) struct SweepArgs {
 }
 
 impl SweepArgs {
+    /// Creates the options for a command that has `--set` and `--trace`, but writes no results.
+    pub(super) const fn without_output(set: Vec<String>, trace: Option<PathBuf>) -> Self {
+        Self {
+            set,
+            trace,
+            report: None,
+            json: false,
+        }
+    }
+
     /// Validates the options, and calls `load` with the overrides for each point. Returns each point's swept settings
     /// together with what `load` returned. If `seed` is given, it overrides the scenario's seed.
     pub(super) fn load_points<T>(

@@ -42,7 +42,11 @@ pub(super) fn describe(results: &Results) -> Vec<String> {
     let has_faults = !results.faults.is_empty();
     let mut sentences = Vec::new();
 
-    if let (Some(longest_s), Some(final_s)) = (results.converge_s_max(), mesh.converge_s) {
+    if mesh.has_converged
+        && let Some(final_s) = mesh.converge_s
+    {
+        let after_faults_s = results.faults.iter().filter_map(|fault| fault.converge_s);
+        let longest_s = after_faults_s.fold(0.0, f64::max);
         if has_faults {
             sentences.push(format!(
                 "After each fault, the gateways were back in sync within {}.",

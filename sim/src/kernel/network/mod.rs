@@ -422,10 +422,29 @@ impl Network {
         }
     }
 
-    /// Returns the probability that a packet from one gateway to another is lost.
+    /// Returns the probability that a packet from one gateway to another is lost and has to be retransmitted.
     #[must_use]
     pub fn loss(&self, from: usize, to: usize) -> f64 {
-        self.paths.loss(from, to)
+        // Nothing acknowledges packets across a partition, so the sender only probes.
+        if self.is_reachable(from, to) {
+            self.paths.loss(from, to)
+        } else {
+            0.0
+        }
+    }
+
+    /// Returns whether the round trip between two gateways is longer than a dialler waits.
+    #[must_use]
+    pub fn is_too_slow_to_connect(&self, one: usize, other: usize) -> bool {
+        self.paths.is_too_slow_to_connect(one, other)
+    }
+
+    /// Returns the frames that have not left their senders by `now_us`.
+    pub fn unsent(&self, now_us: u64) -> impl Iterator<Item = (Class, &Frame)> {
+        let streams = Class::ALL.into_iter().cycle().zip(&self.streams);
+        let frames =
+            streams.flat_map(|(class, stream)| stream.frames().map(move |frame| (class, frame)));
+        frames.filter(move |(_, frame)| frame.departure_us > now_us)
     }
 
     /// Draws the duration of a handshake of `flights` one-way trips in microseconds, or `None` if it times out.

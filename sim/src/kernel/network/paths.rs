@@ -30,6 +30,31 @@ struct Path {
     jitter_us: u64,
     loss_ppm: u64,
     bandwidth: Option<Bandwidth>,
+    /// A second bottleneck, which a fault has added.
+    fault_bandwidth: Option<Bandwidth>,
+}
+
+impl Path {
+    fn replace(&mut self, change: &PathOverride, bandwidth: Option<Bandwidth>) {
+        self.delay_us = change.delay_us.unwrap_or(self.delay_us);
+        self.jitter_us = change.jitter_us.unwrap_or(self.jitter_us);
+        self.loss_ppm = change.loss_ppm.unwrap_or(self.loss_ppm);
+        self.bandwidth = bandwidth.or(self.bandwidth);
+    }
+
+    /// Applies a fault, which never makes a path better.
+    fn degrade(&mut self, change: &PathOverride, bandwidth: Option<Bandwidth>) {
+        self.delay_us = self.delay_us.max(change.delay_us.unwrap_or(0));
+        self.jitter_us = self.jitter_us.max(change.jitter_us.unwrap_or(0));
+        self.loss_ppm = self.loss_ppm.max(change.loss_ppm.unwrap_or(0));
+
+        let limits = self.fault_bandwidth.into_iter().chain(bandwidth);
+        self.fault_bandwidth = limits.min_by_key(|limit| limit.bytes_per_s);
+    }
+
+    fn bottlenecks(&self) -> impl Iterator<Item = Bandwidth> {
+        self.bandwidth.into_iter().chain(self.fault_bandwidth)
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -75,7 +100,7 @@ impl Paths {
         }
     }
 
-    /// Recomputes all paths from the plan and the active `faults`, and forgets the backlogs. Later settings win.
+    /// Recomputes all paths from the plan and the active `faults`, and forgets the backlogs.
     pub(super) fn configure<'a>(
         &mut self,
         plan: &'a NetworkPlan,
@@ -90,6 +115,7 @@ impl Paths {
                 bytes_per_s,
                 setting: 0,
             }),
+            fault_bandwidth: None,
         });
 
         for (setting, change) in (1..).zip(plan.overrides.iter().chain(faults)) {
@@ -98,11 +124,13 @@ impl Paths {
                 setting,
             });
             for (index, path) in self.paths.iter_mut().enumerate() {
-                if change.links.stops(index / self.nodes, index % self.nodes) {
-                    path.delay_us = change.delay_us.unwrap_or(path.delay_us);
-                    path.jitter_us = change.jitter_us.unwrap_or(path.jitter_us);
-                    path.loss_ppm = change.loss_ppm.unwrap_or(path.loss_ppm);
-                    path.bandwidth = bandwidth.or(path.bandwidth);
+                if !change.links.stops(index / self.nodes, index % self.nodes) {
+                    continue;
+                }
+                if setting <= plan.overrides.len() {
+                    path.replace(change, bandwidth);
+                } else {
+                    path.degrade(change, bandwidth);
                 }
             }
         }
@@ -121,6 +149,10 @@ impl Paths {
     pub(super) fn is_dead(&self, from: usize, to: usize) -> bool {
         let path = self.path(from, to);
         path.loss_ppm >= MILLION || path.delay_us >= self.idle_timeout_us
+    }
+
+    pub(super) fn is_too_slow_to_connect(&self, one: usize, other: usize) -> bool {
+        self.mean_round_trip_us(one, other) >= self.idle_timeout_us
     }
 
     fn mean_round_trip_us(&self, one: usize, other: usize) -> u64 {
@@ -145,7 +177,8 @@ impl Paths {
     pub(super) fn lowest_bandwidth(&self) -> Option<u64> {
         self.paths
             .iter()
-            .filter_map(|path| Some(path.bandwidth?.bytes_per_s))
+            .flat_map(Path::bottlenecks)
+            .map(|bandwidth| bandwidth.bytes_per_s)
             .min()
     }
 
@@ -157,7 +190,7 @@ impl Paths {
         mut to: usize,
         flights: u64,
     ) -> Option<u64> {
-        if self.mean_round_trip_us(from, to) >= self.idle_timeout_us {
+        if self.is_too_slow_to_connect(from, to) {
             return None;
         }
 
@@ -175,13 +208,21 @@ impl Paths {
         let Route { from, to, .. } = route;
         let path = *self.path(from, to);
 
-        let mut departure_us = now_us;
-        if let Some(bandwidth) = path.bandwidth {
-            departure_us = self.enqueue(route, bandwidth, now_us, bytes);
+        // As in a partition, the frame waits until the path recovers or the connection times out.
+        if self.is_dead(from, to) {
+            let later_us = now_us + 2 * self.idle_timeout_us;
+            return Some(Transit {
+                departure_us: later_us,
+                arrival_us: later_us,
+            });
         }
 
-        // The frames on a dead path wait for the idle timeout, as they do in a partition.
-        if path.loss_ppm > 0 && !self.is_dead(from, to) {
+        let mut departure_us = now_us;
+        for bandwidth in path.bottlenecks() {
+            departure_us = departure_us.max(self.enqueue(route, bandwidth, now_us, bytes));
+        }
+
+        if path.loss_ppm > 0 {
             let last_sent_us =
                 std::mem::replace(&mut self.last_sent_us[from * self.nodes + to], now_us);
             departure_us +=

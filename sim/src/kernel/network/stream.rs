@@ -59,6 +59,10 @@ impl FrameStream {
         deliver_us
     }
 
+    pub(super) fn frames(&self) -> impl Iterator<Item = &Frame> {
+        self.frames.iter()
+    }
+
     /// Removes the frames from the first one that has not left its sender by `now_us`.
     pub(super) fn take_unsent(&mut self, now_us: u64) -> VecDeque<Frame> {
         let sent = self

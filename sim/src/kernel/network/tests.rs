@@ -219,7 +219,12 @@ fn the_configured_paths_remain_after_the_faults() {
     let push = route(Class::Push);
 
     let _ = network.degrade(delay(Cut::Outbound { node: 0 }, 900_000));
-    assert_eq!(transit_ms(&mut network, push, 0), 900);
+    let _ = network.degrade(delay(Cut::Outbound { node: 0 }, 1_000));
+    assert_eq!(
+        transit_ms(&mut network, push, 0),
+        900,
+        "the worst fault applies"
+    );
 
     network.recover();
     assert_eq!(transit_ms(&mut network, push, 5_000), 200);

@@ -8,6 +8,7 @@ use std::path::Path;
 use covey_mesh::limits::GATEWAYS_MAX;
 
 use super::error::{FileError, KeyError, in_range};
+use super::expect::RunMode;
 use super::keys::Keys;
 use super::network::Zone;
 use super::origin::Origin;
@@ -226,7 +227,7 @@ impl Description {
         let mut scenario = Scenario {
             plan: advanced::apply(plan, &keys.advanced)?,
             is_protocol_test: keys.protocol_test,
-            checks: keys.expect.checks(keys)?,
+            checks: keys.expect.checks(keys.compare[0], run_mode(keys))?,
             methods: keys.compare.clone(),
             seeds,
             has_automatic_warmup: schedule.has_automatic_warmup,
@@ -391,4 +392,14 @@ fn check_protocol_test(keys: &Keys, overrides: Overrides<'_>) -> Result<(), KeyE
         return Err(KeyError::new("protocol_test", problem));
     }
     Ok(())
+}
+
+const fn run_mode(keys: &Keys) -> RunMode {
+    if keys.protocol_test {
+        RunMode::ProtocolTest
+    } else if keys.check {
+        RunMode::Checked
+    } else {
+        RunMode::Unchecked
+    }
 }

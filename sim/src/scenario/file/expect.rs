@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::error::{KeyError, suggest};
-use super::keys::Keys;
 use super::quantity::{Bandwidth, duration, number, rate_per_s, text_of};
+use crate::compare::Method;
 use crate::workload::Traffic;
 use crate::world::Checks;
 
@@ -60,7 +60,7 @@ pub(super) struct ExpectKeys {
     turns: Option<Value>,
     /// Requests that failed or never finished: `"== 0"` or `"<= 0.1%"`.
     errors: Option<Value>,
-    /// Longest time to converge after a fault, or at the end of a run without faults: `"<= 5s"`.
+    /// Longest time to converge, after any fault or at the end of the run: `"<= 5s"`.
     converge: Option<Value>,
     /// Requests that meet the SLO: `">= 99%"` or `">= 500/s"`. `--quick` scales a rate down with the fleet.
     goodput: Option<Value>,
@@ -90,13 +90,20 @@ pub(super) struct ExpectKeys {
     by_workload: BTreeMap<String, Self>,
 }
 
+/// What the keys `check` and `protocol_test` ask for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RunMode {
+    Unchecked,
+    Checked,
+    ProtocolTest,
+}
+
 impl ExpectKeys {
     /// Rejects expectations that the scenario cannot measure, and returns how thoroughly to check invariants.
-    pub(super) fn checks(&self, keys: &Keys) -> Result<Checks, KeyError> {
+    pub(super) fn checks(&self, first: Method, mode: RunMode) -> Result<Checks, KeyError> {
         let reject = |key, problem: &str| Err(KeyError::new(key, problem).under("expect"));
         let no_requests = "a protocol test does not measure requests; use `check = true` instead";
 
-        let first = keys.compare[0];
         for (key, metric, _) in self.conditions() {
             let measures_mesh = matches!(metric, Metric::Mesh(_));
             if measures_mesh && !first.has_mesh() {
@@ -104,15 +111,15 @@ impl ExpectKeys {
                     format!("expectations apply to the first method, and `{first}` has no mesh");
                 return reject(key, &problem);
             }
-            if !measures_mesh && keys.protocol_test {
+            if !measures_mesh && mode == RunMode::ProtocolTest {
                 return reject(key, no_requests);
             }
         }
-        if keys.protocol_test && !self.by_workload.is_empty() {
+        if mode == RunMode::ProtocolTest && !self.by_workload.is_empty() {
             return reject("by_workload", no_requests);
         }
 
-        if keys.check || keys.protocol_test {
+        if mode != RunMode::Unchecked {
             return Ok(self.invariants.unwrap_or_default());
         }
         if self.losses.is_some() {

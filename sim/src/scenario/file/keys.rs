@@ -560,7 +560,8 @@ pub(super) struct FaultKeys {
     pub(super) partition: Option<Value>,
     /// Drops all packets that these gateways or zones send to the others. The opposite direction keeps working.
     pub(super) cut: Option<Value>,
-    /// Gives all links of these gateways or zones another `delay`, `jitter`, `loss` or `bandwidth`, in both directions.
+    /// Gives all links of these gateways or zones a worse `delay`, `jitter`, `loss` or `bandwidth`, in both directions.
+    /// A link that is already worse keeps its value.
     pub(super) degrade: Option<Value>,
     /// Restarts these gateways or workers one at a time. Gateways shut down gracefully. Workers lose their requests and
     /// caches.

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use super::decode::keys_of;
 use super::expect::ExpectKeys;
 use super::keys::{
-    EngineKeys, FaultKeys, GroupKeys, ImageKeys, Keys, LimitKeys, LoadKeys, NetworkKeys,
-    SideCallKeys, SloKeys, SubAgentKeys, WorkloadKeys,
+    EngineKeys, FaultKeys, GroupKeys, ImageKeys, Keys, LimitKeys, LinkKeys, LoadKeys, NetworkKeys,
+    SideCallKeys, SloKeys, SubAgentKeys, WorkloadKeys, ZoneKeys,
 };
 use super::*;
 use crate::scenario::{Cut, Fault, presets};
@@ -568,6 +568,8 @@ fn the_documentation_has_each_key_with_its_default() {
         ("group", keys_of::<GroupKeys>()),
         ("limits", keys_of::<LimitKeys>()),
         ("network", keys_of::<NetworkKeys>()),
+        ("network.link", keys_of::<LinkKeys>()),
+        ("zone", keys_of::<ZoneKeys>()),
         ("slo", keys_of::<SloKeys>()),
         ("fault", keys_of::<FaultKeys>()),
         ("expect", keys_of::<ExpectKeys>()),
