@@ -308,8 +308,9 @@ fn connections_of_a_panicked_thread_are_reset_by_its_successor() {
     run(async {
         let victim = victim();
         let mut bad = linked(&victim).await;
+        // Skip the panic hook, because printing a backtrace on a busy machine can outlast the idle timeout.
         victim
-            .run_on_thread(|_| panic!("requested by the test"))
+            .run_on_thread(|_| std::panic::resume_unwind(Box::new("requested by the test")))
             .expect("room in the queue");
         reached(&victim, |metrics| {
             metrics.restarts_panicked == 1 && metrics.links.is_empty()

@@ -28,7 +28,7 @@ pub struct ShrinkArgs {
     /// Override a scenario key, as in `run`
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
-    /// Replace the workload with recorded requests, as in `run`
+    /// Replace the workload with recorded requests, such as the output of `covey trace`
     #[arg(long, value_name = "FILE")]
     trace: Option<PathBuf>,
     /// Scale down the fleet and its load, as in `run`
