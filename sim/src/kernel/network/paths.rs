@@ -8,8 +8,6 @@
 
 use std::collections::BTreeMap;
 
-use covey_mesh::class::Class;
-
 use super::Route;
 use crate::kernel::Random;
 use crate::scenario::{MILLION, NetworkPlan, PathOverride};
@@ -20,8 +18,6 @@ const BASE_JITTER_US: u64 = 100;
 const PACKET_BYTES: u64 = 1_480;
 /// QUIC's default `max_ack_delay`, which is part of the probe timeout.
 const ACK_DELAY_US: u64 = 25_000;
-/// The traffic classes by their stream priority, highest first.
-const PRIORITIES: [Class; 3] = [Class::Control, Class::Push, Class::Repair];
 
 /// The current properties of one direction between two gateways.
 #[derive(Clone, Copy, Debug, Default)]
@@ -79,8 +75,8 @@ pub(super) struct Paths {
     paths: Vec<Path>,
     /// When each path last carried a frame.
     last_sent_us: Vec<u64>,
-    /// For each sender and bandwidth setting, when the backlog of each traffic class will have been sent.
-    busy_until_us: BTreeMap<(usize, usize), [u64; 3]>,
+    /// For each sender and bandwidth setting, when the backlog will have been sent.
+    busy_until_us: BTreeMap<(usize, usize), u64>,
     /// A connection breaks if a packet needs this long.
     idle_timeout_us: u64,
     delays: Random,
@@ -236,22 +232,16 @@ impl Paths {
         })
     }
 
-    /// Queues bytes behind those of the same or a higher priority, and returns when they will have been sent.
+    /// Queues bytes at a bottleneck, first come, first served, and returns when they will have been sent.
     fn enqueue(&mut self, route: Route, bandwidth: Bandwidth, now_us: u64, bytes: u64) -> u64 {
         let duration_us = (bytes * 1_000_000).div_ceil(bandwidth.bytes_per_s);
-        let backlogs = self
+        let busy_until_us = self
             .busy_until_us
             .entry((route.from, bandwidth.setting))
             .or_default();
 
-        for class in PRIORITIES
-            .into_iter()
-            .skip_while(|class| *class != route.class)
-        {
-            let busy_until_us = &mut backlogs[class as usize];
-            *busy_until_us = now_us.max(*busy_until_us) + duration_us;
-        }
-        backlogs[route.class as usize]
+        *busy_until_us = now_us.max(*busy_until_us) + duration_us;
+        *busy_until_us
     }
 
     /// Draws the time that a frame loses to retransmissions, or `None` if that exceeds the idle timeout.
