@@ -78,7 +78,6 @@ nav:
   - Evaluate:
       - benchmarks.md
       - simulator.md
-      - simulate-the-network.md
       - calibrate.md
       - accuracy.md
       - limitations.md

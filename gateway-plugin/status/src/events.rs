@@ -165,17 +165,7 @@ impl<'a> Diff<'a> {
         }
 
         if new.left && !old.left {
-            let departure = if new.dropped_from_dns {
-                "is no longer in DNS"
-            } else {
-                "shut down"
-            };
-            self.add(
-                Some(name),
-                "replica_id",
-                Info,
-                format!("{name} {departure}"),
-            );
+            self.add(Some(name), "replica_id", Info, format!("{name} shut down"));
         }
         // A row has no report age if there is no report from the gateway.
         if old.age_ms.is_some() && new.age_ms.is_none() {

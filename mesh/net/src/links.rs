@@ -16,7 +16,6 @@ use tokio::sync::oneshot;
 use tracing::{info, warn};
 
 use crate::context::{Event, NetContext};
-use crate::dial_plan::{LinkEnd, NewLink};
 use crate::failure_detector::FailureDetector;
 use crate::link::{Link, LinkId, Preferred};
 use crate::membership::MemberChange;
@@ -91,10 +90,10 @@ impl Links {
                 link,
                 replica_id,
                 reason,
-                end,
+                is_refused,
             } => {
                 if self.is_current(replica_id, link) {
-                    self.on_closed(replica_id, reason, end);
+                    self.on_closed(replica_id, reason, is_refused);
                 }
             }
         }
@@ -104,11 +103,7 @@ impl Links {
     pub(crate) fn on_member(&self, change: MemberChange) {
         let mut plan = self.context.plan();
         let now = self.context.now();
-        let platform = &*self.context.shared.platform;
         match change {
-            // This is an earlier process on this host.
-            MemberChange::Discovered(_, address) | MemberChange::Up(_, address)
-                if self.context.local.address.is_own(platform, address) => {}
             MemberChange::Discovered(replica_id, address) => {
                 plan.on_discovered(replica_id, address, now)
             }
@@ -172,20 +167,15 @@ impl Links {
     /// Makes `link` the peer's current link, and closes any previous one.
     fn accept(&mut self, link: Link, accept_sender: oneshot::Sender<bool>) {
         let replica_id = link.peer.replica_id;
-        if let Some(existing) = self.remove(replica_id, LinkFailure::Duplicate, LinkEnd::Lost) {
+        if let Some(existing) = self.remove(replica_id, LinkFailure::Duplicate, false) {
             existing.close(CloseCode::Duplicate);
         }
 
         let now = self.context.now();
-        let new_link = NewLink {
-            replica_id,
-            name: link.peer.name.clone(),
-            dialer: link.dialer,
-            remote: link.remote(),
-            advertised: link.advertised,
-        };
-        self.context.plan().on_link_up(new_link, now);
-        self.context.plan_changed.notify_one();
+        let addresses = [link.remote(), link.advertised];
+        self.context
+            .plan()
+            .on_link_up(replica_id, link.dialer, &addresses, now);
         info!(peer = %link.peer.name, %replica_id, address = %link.remote(), "link up");
 
         // If the task has ended, the next tick removes the link.
@@ -237,8 +227,8 @@ impl Links {
     }
 
     /// Removes a closed link. If an undecided connection from the same peer is waiting, it takes over.
-    fn on_closed(&mut self, replica_id: ReplicaId, failure: LinkFailure, end: LinkEnd) {
-        self.remove(replica_id, failure, end);
+    fn on_closed(&mut self, replica_id: ReplicaId, failure: LinkFailure, is_refused: bool) {
+        self.remove(replica_id, failure, is_refused);
         if failure == LinkFailure::ReplicaIdTaken {
             self.inputs.push_back(Input::ReplicaIdTaken);
         }
@@ -248,14 +238,19 @@ impl Links {
     }
 
     /// Removes a peer's link, and notifies the dial plan and the node. This does not close the connection.
-    fn remove(&mut self, replica_id: ReplicaId, reason: LinkFailure, end: LinkEnd) -> Option<Link> {
+    fn remove(
+        &mut self,
+        replica_id: ReplicaId,
+        reason: LinkFailure,
+        is_refused: bool,
+    ) -> Option<Link> {
         let link = self.links.remove(&replica_id)?;
         self.detector.remove(replica_id);
         info!(peer = %link.peer.name, %replica_id, address = %link.remote(), reason = reason.name(), "link down");
 
         self.context
             .plan()
-            .on_link_down(replica_id, end, self.context.now());
+            .on_link_down(replica_id, is_refused, self.context.now());
         self.context.plan_changed.notify_one();
         self.inputs
             .push_back(Input::Link(LinkInput::Down(replica_id)));
@@ -278,7 +273,7 @@ impl Links {
             }
             Some(Queued::Overflow) => {
                 self.context.counters().frames_dropped.add(class, 1);
-                if let Some(link) = self.remove(to, LinkFailure::Overloaded, LinkEnd::Lost) {
+                if let Some(link) = self.remove(to, LinkFailure::Overloaded, false) {
                     link.close(CloseCode::Overloaded);
                 }
             }
@@ -288,7 +283,7 @@ impl Links {
 
     /// Closes the link with a peer that the node has refused, after the queued frames have been sent.
     pub(crate) fn close(&mut self, peer: ReplicaId) {
-        if let Some(link) = self.remove(peer, LinkFailure::Closed, LinkEnd::Refused) {
+        if let Some(link) = self.remove(peer, LinkFailure::Closed, true) {
             self.context
                 .spawn(link.close_after_flush(CloseCode::Refused));
         }
@@ -303,7 +298,7 @@ impl Links {
             .map(|(replica_id, _)| *replica_id)
             .collect();
         for replica_id in finished {
-            if let Some(link) = self.remove(replica_id, LinkFailure::Closed, LinkEnd::Lost) {
+            if let Some(link) = self.remove(replica_id, LinkFailure::Closed, false) {
                 link.close(CloseCode::Protocol);
             }
         }

@@ -15,10 +15,8 @@ use covey_mesh::status::Status;
 use covey_mesh::summary::MeshView;
 use tokio::time::timeout;
 
-use crate::addresses::Addresses;
 use crate::metrics::{NetSnapshot, SavedState};
 use crate::on_request::OnDemand;
-use crate::own_address::OwnAddress;
 use crate::queries::{QUERY_TIMEOUT, QueryError};
 use crate::questions::Question;
 use crate::refusals::RefusalCause;
@@ -34,7 +32,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Stops the mesh when the last handle is dropped.
 struct Owner {
     shared: Arc<Shared>,
-    address: Option<Arc<OwnAddress>>,
+    bound: Option<SocketAddr>,
+    advertised: Option<SocketAddr>,
 }
 
 impl Drop for Owner {
@@ -50,9 +49,17 @@ pub struct Mesh {
 }
 
 impl Mesh {
-    pub(crate) fn new(shared: Arc<Shared>, address: Option<Arc<OwnAddress>>) -> Self {
+    pub(crate) fn new(
+        shared: Arc<Shared>,
+        bound: Option<SocketAddr>,
+        advertised: Option<SocketAddr>,
+    ) -> Self {
         Self {
-            owner: Arc::new(Owner { shared, address }),
+            owner: Arc::new(Owner {
+                shared,
+                bound,
+                advertised,
+            }),
         }
     }
 
@@ -228,20 +235,13 @@ impl Mesh {
     /// Returns the bound UDP address, or `None` if the mesh is off.
     #[must_use]
     pub fn bound_address(&self) -> Option<SocketAddr> {
-        Some(self.owner.address.as_ref()?.bound)
+        self.owner.bound
     }
 
-    /// Returns the address that peers dial. Returns `None` if the mesh is off, or if the gateway listens on a wildcard
-    /// and has found neither a seed nor a peer yet.
+    /// Returns the address that peers dial, or `None` if the mesh is off.
     #[must_use]
     pub fn advertised_address(&self) -> Option<SocketAddr> {
-        self.owner.address.as_ref()?.advertised()
-    }
-
-    /// Returns the addresses that the peers advertise, and the seeds that do not answer.
-    #[must_use]
-    pub fn addresses(&self) -> Arc<Addresses> {
-        self.shared().current.load().addresses.load_full()
+        self.owner.advertised
     }
 
     /// Announces the shutdown to the peers, sends queued frames, closes all links, saves the replica and stops the

@@ -19,7 +19,6 @@ use crossbeam::queue::ArrayQueue;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::{Notify, watch};
 
-use crate::addresses::Addresses;
 use crate::counters::NetCounters;
 use crate::metrics::{LinkSnapshot, SavedState};
 use crate::on_request::OnDemand;
@@ -76,7 +75,6 @@ pub(crate) struct ThreadState {
     pub(crate) status: OnDemand<Status>,
     pub(crate) view: OnDemand<MeshView>,
     pub(crate) links: ArcSwap<Vec<LinkSnapshot>>,
-    pub(crate) addresses: ArcSwap<Addresses>,
     heartbeat_us: AtomicU64,
     is_replaced: AtomicBool,
 }
@@ -94,7 +92,6 @@ impl ThreadState {
             status: OnDemand::new(status),
             view: OnDemand::new(MeshView::default()),
             links: ArcSwap::default(),
-            addresses: ArcSwap::default(),
             heartbeat_us: AtomicU64::new(now.us),
             is_replaced: AtomicBool::new(false),
         }

@@ -16,7 +16,6 @@ use tokio::task::JoinSet;
 use tracing::{info, warn};
 
 use crate::context::{Event, NetContext};
-use crate::dial_plan::LinkEnd;
 use crate::framing::{FrameError, Hello, read_frame, read_kind, with_header};
 use crate::identity::Identity;
 use crate::link::{LinkId, Queues};
@@ -101,11 +100,9 @@ pub(crate) async fn serve(
     tasks.spawn(Arc::clone(&streams).read(Class::Control, established.control_in));
 
     let membership = Arc::clone(&streams.context.membership);
-    let membership_task = membership.serve(
-        streams.connection.clone(),
-        established.is_dialler,
-        replica_id,
-    );
+    let peer = canonical(established.hello.advertised);
+    let membership_task =
+        membership.serve(streams.connection.clone(), established.is_dialler, peer);
     // The membership stream must stay open as long as the connection, so even a clean end is an error.
     tasks.spawn(async move {
         match membership_task.await {
@@ -119,25 +116,18 @@ pub(crate) async fn serve(
         link: id,
         replica_id: streams.replica_id,
         reason: classify_error(&error),
-        end: link_end(&error),
+        is_refused: is_refusal(&error),
     };
     // This fails only if the loop has ended.
     let _ = streams.context.events.send(closed).await;
 }
 
-/// Tells a peer's goodbye and its refusal from the other ways in which a connection ends.
-fn link_end(error: &ConnectionError) -> LinkEnd {
+/// Returns whether the peer closed the connection because it refuses this gateway or is shutting down.
+fn is_refusal(error: &ConnectionError) -> bool {
     let ConnectionError::ApplicationClosed(close) = error else {
-        return LinkEnd::Lost;
+        return false;
     };
-
-    if close.error_code == CloseCode::Leaving.code() {
-        LinkEnd::Goodbye
-    } else if close.error_code == CloseCode::Refused.code() {
-        LinkEnd::Refused
-    } else {
-        LinkEnd::Lost
-    }
+    close.error_code == CloseCode::Refused.code() || close.error_code == CloseCode::Leaving.code()
 }
 
 /// State shared by the stream tasks of one connection.

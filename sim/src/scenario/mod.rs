@@ -7,7 +7,6 @@
 //! gateways generate synthetic *placements*: records that a worker accepted a prompt.
 
 mod check;
-mod cut;
 mod draw;
 mod fault;
 pub mod file;
@@ -22,10 +21,9 @@ use crate::workload::Traffic;
 use covey_engine::Group;
 
 pub use check::InvalidPlan;
-pub(crate) use cut::has_node;
-pub use cut::{Cut, Span};
-pub use fault::{Event, Fault, PathFault};
-pub use links::{LinkPlan, MILLION, NetworkPlan, PathOverride, SendQueuePlan};
+pub(crate) use fault::has_node;
+pub use fault::{Cut, Event, Fault, PathFault};
+pub use links::{LinkPlan, NetworkPlan, SendQueuePlan};
 pub use serving::{DescriptionPlan, EnginePlan, Serving, WorkerGroup, WorkerRole};
 
 /// A gateway that stalls periodically.
@@ -291,15 +289,6 @@ impl Default for Plan {
 }
 
 impl Plan {
-    /// Returns whether any gateway's wall clock is wrong at some time.
-    pub(crate) fn has_clock_faults(&self) -> bool {
-        let changes_clock =
-            |event: &Event| matches!(event.fault, Fault::Step { .. } | Fault::Freeze { .. });
-        !self.offsets_ms.is_empty()
-            || !self.drifts_ppm.is_empty()
-            || self.events.iter().any(changes_clock)
-    }
-
     /// Returns whether the gateways connect to each other.
     #[must_use]
     pub fn has_mesh(&self) -> bool {

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use super::ReplicationCounters;
 use crate::check::invariants::Violation;
 use crate::check::trace::Tracer;
 use crate::workload::RequestRole;
@@ -30,7 +29,7 @@ pub struct RunOptions {
     pub tracer: Option<Box<dyn Tracer>>,
     /// How thoroughly invariants are checked.
     pub checks: Checks,
-    /// Stops the run at this time on the [scenario file's timeline](super::World::timeline_start_us).
+    /// Stops the run at this virtual time.
     pub until_us: Option<u64>,
 }
 
@@ -188,8 +187,6 @@ pub struct Outcome {
     pub frames: u64,
     /// The total size of all sent frames.
     pub bytes: u64,
-    /// The gateways' replication work.
-    pub replication: ReplicationCounters,
     /// Virtual milliseconds between the end of the faults and convergence.
     pub converged_ms: Option<u64>,
     /// Largest allowed value of `converged_ms`.

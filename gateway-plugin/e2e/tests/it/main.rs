@@ -17,7 +17,6 @@ mod decisions;
 mod demo;
 mod discovery;
 mod embedded;
-mod engine_facts;
 mod engine_kinds;
 mod event_sources;
 mod event_tokens;

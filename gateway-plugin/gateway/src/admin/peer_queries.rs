@@ -104,11 +104,7 @@ pub(crate) async fn fetch_handovers(gateway: Arc<Gateway>) {
         }
 
         let status = gateway.status().await;
-        let peers = status
-            .peers
-            .iter()
-            .filter(|peer| peer.is_expected())
-            .count();
+        let peers = status.peers.iter().filter(|peer| !peer.left).count();
         if answered >= peers.max(1) {
             return;
         }

@@ -118,7 +118,7 @@ impl Engine {
     pub(super) fn kind(&self) -> &'static EngineKind {
         self.ranks()
             .next()
-            .and_then(|worker| worker.reported_engine())
+            .map(|worker| worker.engine())
             .unwrap_or_default()
     }
 
@@ -133,10 +133,6 @@ impl Engine {
 
     pub(super) fn is_down(&self) -> bool {
         self.ranks().any(|worker| worker.health().is_down())
-    }
-
-    pub(super) fn is_failing(&self) -> bool {
-        self.ranks().any(|worker| worker.health().is_failing())
     }
 
     pub(super) fn is_up(&self) -> bool {

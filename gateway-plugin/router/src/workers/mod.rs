@@ -15,7 +15,6 @@ mod description;
 mod drain;
 mod eligibility;
 mod health;
-mod learned;
 mod models;
 mod outliers;
 mod pool;

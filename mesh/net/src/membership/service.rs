@@ -31,12 +31,13 @@ pub(crate) enum MemberChange {
 pub(crate) trait Membership: fmt::Debug + Send + Sync {
     /// Reports changes until the receiver is dropped.
     fn run(self: Arc<Self>, changes: mpsc::Sender<MemberChange>) -> Task<()>;
-    /// Serves the membership stream of a connection until the connection ends.
+    /// Serves the membership stream of a connection until the connection ends. `peer` is the address that the peer
+    /// advertises.
     fn serve(
         self: Arc<Self>,
         connection: Connection,
         is_dialler: bool,
-        peer: ReplicaId,
+        peer: SocketAddr,
     ) -> Task<Result<(), FrameError>>;
 }
 

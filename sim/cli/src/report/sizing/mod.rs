@@ -64,11 +64,7 @@ fn warnings(points: &[SweepPoint<Vec<Sizing>>], goal: Goal<'_>) -> Vec<String> {
             String::new()
         };
         for sizing in &point.results {
-            let divergence = super::mesh::describe_divergence(&sizing.scenario, &sizing.results);
-            for warning in divergence
-                .into_iter()
-                .chain(answer::sensitivity_warnings(sizing, goal))
-            {
+            for warning in answer::sensitivity_warnings(sizing, goal) {
                 warnings.push(format!("{prefix}{warning}"));
             }
         }
