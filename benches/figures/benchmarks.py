@@ -15,6 +15,8 @@ GATEWAYS = [1, 2, 4, 8]
 # load, which gave the highest hit rate of the settings that we tried.
 STRICT_HASHING = ["tuning.uncached_weight=10000", "tuning.fallback_factor=10000"]
 
+LOSS_PERCENTAGES = [0, 1, 5, 10]
+
 THROUGHPUT_SCENARIO = "benchmarks/throughput.toml"
 THROUGHPUT = "throughput_per_s"
 AGENTS = [20, 40, 80, 100, 120, 160, 200]
@@ -93,6 +95,25 @@ def readme_hit_rate(simulator):
         f"Independent gateways fall to {percent(no_mesh[HIT_RATE])}, and their mean time to first token is "
         f"{slowdown:.0f} times as long.\nPrefix hashing reaches {percent(hashing)} "
         f"if it [ignores the workers' load](gateway-plugin/docs/benchmarks.md#hit-rate-across-gateways)."
+    )
+    return Figure(text, chart)
+
+
+def readme_loss(simulator):
+    runs = {loss: simulator.run("network/loss.toml", "covey", f"network.loss={loss}%") for loss in LOSS_PERCENTAGES}
+
+    def delays_ms(percentile):
+        return {loss: 1_000 * run.results["mean"]["mesh"][f"propagation_{percentile}_s"] for loss, run in runs.items()}
+
+    median = delays_ms("p50")
+    p99 = delays_ms("p99")
+    draw = partial(charts.propagation, LOSS_PERCENTAGES, list(median.values()), list(p99.values()))
+    chart = Chart("packet-loss.svg", "Simulated propagation delay as the packet loss increases", draw)
+
+    text = (
+        f"At 5 % loss, 99 % of the cache updates reach a peer within {p99[5]:.0f} ms instead of {p99[0]:.0f} ms.\n"
+        f"The hit rate of follow-up turns is {percent(runs[5][HIT_RATE], 1)}, against {percent(runs[0][HIT_RATE], 1)} "
+        f"without loss."
     )
     return Figure(text, chart)
 
@@ -226,6 +247,7 @@ def losses(simulator):
 
 FIGURES = {
     "readme-hit-rate": readme_hit_rate,
+    "readme-loss": readme_loss,
     "readme-overload": readme_overload,
     "hit-rate": hit_rate,
     "overload": overload,

@@ -141,6 +141,22 @@ def throughput(agents, covey, stick_table, llm_d):
     return to_svg(axes.figure)
 
 
+def propagation(losses, median_ms, p99_ms):
+    axes = line_axes(
+        "What packet loss does to cache updates",
+        "Simulated. Four gateways that are 40 ms apart, and agents on eight workers.",
+    )
+    axes.set_xticks(losses, [f"{loss} %" for loss in losses])
+    axes.set(xlabel="Packet loss", ylabel="Propagation delay (ms)", ylim=(0, 1.15 * max(p99_ms)))
+
+    lines = [
+        Line("Median", "the typical update", median_ms, BLUE),
+        Line("p99", "waits for retransmissions", p99_ms, ORANGE, "dashed"),
+    ]
+    draw_lines(axes, losses, lines, lambda value: f"{value:.0f} ms")
+    return to_svg(axes.figure)
+
+
 def accuracy(panels):
     """Draws one scatter plot for each title in `panels`, from each model's measured and predicted throughputs."""
     figure = Figure(figsize=(9, 4.4))

@@ -484,6 +484,14 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 4m, exp_samples: []}
       - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyNameShared", severity="warning"}', value: 1}]}
+  - name: wrong_address
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="wrong_address", severity="warning"}', values: '1x5'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="wrong_address", severity="warning"}', values: '1x5'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyWrongAddress", severity="warning"}', value: 1}]}
   - name: versions_differ
     interval: 1m
     input_series:

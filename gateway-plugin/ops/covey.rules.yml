@@ -403,9 +403,9 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: gateways use the same ID for different workers"
+          summary: "{{ $labels.job }}: several engines answer under one worker ID"
           description: "No requests fail, but the coverage of these workers is repeatedly discarded."
-          action: "Give each ID in `--worker` the same address on all gateways."
+          action: "If the URL is a load balancer, use `discover` instead. Otherwise, give each ID the same address on all gateways."
           runbook: "gateway-plugin/docs/runbook.md#worker_disputed"
           where: *where
           since: *since
@@ -503,6 +503,17 @@ groups:
           description: "No requests fail. The dashboard shows only one of the two."
           action: "Give each gateway its own `--mesh-name`."
           runbook: "gateway-plugin/docs/runbook.md#name_shared"
+          where: *where
+          since: *since
+      - alert: CoveyWrongAddress
+        expr: covey:incidents:max{kind="wrong_address"}
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: a gateway's advertised address is duplicated or unreachable"
+          description: "No requests fail. The gateway is connected only to the peers that it can dial itself."
+          action: "Correct or remove its `--mesh-advertise`, and allow UDP traffic to that address."
+          runbook: "gateway-plugin/docs/runbook.md#wrong_address"
           where: *where
           since: *since
       - alert: CoveyVersionsDiffer

@@ -15,6 +15,28 @@ use crate::events::feed::FeedReport;
 
 pub use crate::observe::routing_stats::{Batch, Problem, RoutingStats, sanitize_text};
 
+/// The first boot ID of an engine that reports no start time. Gateways count the restarts of such an engine, and each one
+/// gives it the next [`counted_boot_id`].
+pub const UNTRACKED: &str = "untracked";
+
+/// Returns the boot ID of an engine without a start time, after gateways have counted this many restarts.
+#[must_use]
+pub fn counted_boot_id(restarts: u64) -> String {
+    match restarts {
+        0 => UNTRACKED.to_owned(),
+        _ => format!("{UNTRACKED}-{restarts}"),
+    }
+}
+
+/// The inverse of [`counted_boot_id`]. Returns `None` for a boot ID that comes from the engine.
+#[must_use]
+pub fn counted_restarts(boot_id: &str) -> Option<u64> {
+    match boot_id.strip_prefix(UNTRACKED)? {
+        "" => Some(0),
+        suffix => suffix.strip_prefix('-')?.parse().ok(),
+    }
+}
+
 /// A monotonic instant, measured from the start of the host process. Instants from different hosts are not comparable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MonoTime {
@@ -120,7 +142,7 @@ pub enum Local {
     },
     /// An operator asked to discard all of a worker's coverage, including updates that are still in transit.
     ///
-    /// The node starts a new incarnation with the same boot ID. Coverage derived from KV events is then republished.
+    /// The node starts a new incarnation with the same boot ID and labels. The next probe supplies its capacity.
     RaiseIncarnation {
         /// The worker.
         worker: WorkerId,

@@ -65,5 +65,5 @@ mod wire;
 mod workers;
 
 pub use events::feed;
-pub use observe::{inspection, mesh_event, status, summary};
+pub use observe::{inspection, mesh_event, seeds, status, summary};
 pub use wire::frame_kind;

@@ -54,6 +54,7 @@ use crate::observe::inspection::{Page, Query};
 use crate::observe::mesh_event::{ClockState, MeshEvent, RepairReason};
 use crate::observe::pages;
 use crate::observe::report::Components;
+use crate::observe::seeds::SeedView;
 use crate::observe::status::Status;
 use crate::observe::summary::{MeshView, Summary};
 use crate::output::{NewReplicaId, Output};
@@ -145,6 +146,11 @@ impl Node {
     /// Must be called before the first input. Both nodes must use the same monotonic clock.
     pub fn set_directory(&mut self, directory: Directory) {
         self.observer.directory = directory;
+    }
+
+    /// Tells the node what the seeds resolve to, which determines the gateways that its status expects.
+    pub fn set_seeds(&mut self, seeds: SeedView) {
+        self.observer.directory.set_seeds(seeds);
     }
 
     /// Handles an input and runs any timers that are due. The outputs are available from [`Self::poll_output`].
@@ -554,6 +560,15 @@ impl Node {
             logs.pull(ctx, members.retry_timeout_ms(), |worker| {
                 self.events.is_fetching(worker)
             });
+        }
+        if self.repair.is_partial
+            && !self
+                .observer
+                .directory
+                .expects_peers(ctx.now, &self.config.name)
+        {
+            // The rest of the state is gone with the gateways that held it.
+            self.repair.is_partial = false;
         }
         self.repair.maintain(ctx, logs, members);
 

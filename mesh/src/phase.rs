@@ -14,7 +14,7 @@ pub enum Phase {
     Joining,
     /// The version vector describes the state exactly.
     Clean,
-    /// Repair added state that the version vector does not account for yet.
+    /// Repair added state that the version vector does not account for yet, or the initial copy is incomplete.
     Dirty,
 }
 
@@ -26,8 +26,9 @@ impl Phase {
     ///
     /// A replica becomes dirty when a repair session first merges state. It is clean again once the session is over and
     /// the version vector has reached its *targets*, the log positions that the merged state reflects (P4).
-    pub(crate) const fn new(has_joined: bool, session_has_merged: bool, has_targets: bool) -> Self {
-        match (has_joined, session_has_merged || has_targets) {
+    /// `lacks_state` says that targets remain, or that the initial copy was interrupted.
+    pub(crate) const fn new(has_joined: bool, session_has_merged: bool, lacks_state: bool) -> Self {
+        match (has_joined, session_has_merged || lacks_state) {
             (false, _) => Self::Joining,
             (true, true) => Self::Dirty,
             (true, false) => Self::Clean,

@@ -1,7 +1,8 @@
 //! Settings for the network driver. These are plain values, so crates that do no I/O can hold them.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
+use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,9 +12,9 @@ use std::time::Duration;
 pub struct NetConfig {
     /// UDP address to bind. Port 0 selects a free port.
     pub listen: SocketAddr,
-    /// The address that peers should dial. Defaults to the bound address, which in that case must not be a wildcard.
-    /// Port 0 means the bound port.
-    pub advertise: Option<SocketAddr>,
+    /// The address that peers should dial. Defaults to the bound address or, if that is a wildcard, to the local
+    /// address of the route to a seed.
+    pub advertise: Option<Advertise>,
     /// Peers to dial: `host:port` or `address:port`. Names are resolved again before each dial.
     pub seeds: Vec<String>,
     /// Shared secret of the mesh, at least `covey_mesh_net::SECRET_BYTES_MIN` random bytes. Every process
@@ -48,6 +49,88 @@ impl std::fmt::Debug for NetConfig {
     }
 }
 
+/// An address to advertise, parsed from `HOST` or `HOST:PORT`. The host is a name or an IP address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Advertise {
+    host: String,
+    port: Option<u16>,
+}
+
+impl Advertise {
+    /// Returns the host, without the brackets of an IPv6 address.
+    #[must_use]
+    pub fn host(&self) -> &str {
+        &self.host
+    }
+
+    /// Returns the host's IP address, or `None` if the host is a name.
+    #[must_use]
+    pub fn ip(&self) -> Option<IpAddr> {
+        self.host.parse().ok()
+    }
+
+    /// Returns the port, or `None` to advertise the bound port.
+    #[must_use]
+    pub const fn port(&self) -> Option<u16> {
+        self.port
+    }
+}
+
+impl FromStr for Advertise {
+    type Err = InvalidAddress;
+
+    fn from_str(text: &str) -> Result<Self, InvalidAddress> {
+        let (host, port) = split_address(text)?;
+        Ok(Self {
+            host: host.to_owned(),
+            port,
+        })
+    }
+}
+
+/// Why other gateways could not dial an address. The operator must correct the setting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidAddress {
+    /// The text does not parse.
+    #[error("expected HOST or HOST:PORT, such as covey.internal, 10.0.0.1:7080 or [fd00::1]:7080")]
+    Malformed,
+    /// The host is `0.0.0.0` or `::`.
+    #[error(
+        "gateways cannot connect to a wildcard address; use the name or address with which they reach this host"
+    )]
+    Wildcard,
+}
+
+/// Splits `HOST`, `HOST:PORT` or `[IPV6]:PORT` into the unbracketed host and the port, without a DNS lookup.
+///
+/// # Errors
+/// [`InvalidAddress`] if the text has another form, the port is 0, or the host is a wildcard.
+pub fn split_address(text: &str) -> Result<(&str, Option<u16>), InvalidAddress> {
+    let (host, port) = match text.rsplit_once(':') {
+        Some((host, port)) if host.ends_with(']') || !host.contains(':') => {
+            let port = port.parse().ok().filter(|port| *port != 0);
+            (host, Some(port.ok_or(InvalidAddress::Malformed)?))
+        }
+        _ => (text, None),
+    };
+
+    let unbracketed = host
+        .strip_prefix('[')
+        .and_then(|host| host.strip_suffix(']'))
+        .unwrap_or(host);
+    let is_name_or_ipv4 = !host.is_empty() && !host.contains([':', '/', '[', ']', '@', ' ']);
+    if !is_name_or_ipv4 && unbracketed.parse::<Ipv6Addr>().is_err() {
+        return Err(InvalidAddress::Malformed);
+    }
+    if unbracketed
+        .parse()
+        .is_ok_and(|ip: IpAddr| ip.is_unspecified())
+    {
+        return Err(InvalidAddress::Wildcard);
+    }
+    Ok((unbracketed, port))
+}
+
 /// Where and how often a member saves its replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StateConfig {
@@ -60,4 +143,42 @@ pub struct StateConfig {
 impl StateConfig {
     /// The default [`Self::interval`].
     pub const INTERVAL: Duration = Duration::from_secs(30);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_is_a_host_with_an_optional_port() {
+        for (text, host, port) in [
+            ("10.0.0.1:7946", "10.0.0.1", Some(7946)),
+            ("10.0.0.1", "10.0.0.1", None),
+            ("[::1]:7946", "::1", Some(7946)),
+            ("[fd00::1]", "fd00::1", None),
+            ("fd00::1", "fd00::1", None),
+            ("covey.ns.svc:1", "covey.ns.svc", Some(1)),
+            ("covey", "covey", None),
+        ] {
+            assert_eq!(split_address(text), Ok((host, port)));
+        }
+        for text in [
+            "",
+            "host:",
+            ":1",
+            "host:0",
+            "http://h:1",
+            "h:70000",
+            "[h]:1",
+        ] {
+            assert_eq!(
+                split_address(text),
+                Err(InvalidAddress::Malformed),
+                "{text}"
+            );
+        }
+        for text in ["0.0.0.0", "0.0.0.0:1", "::", "[::]:1"] {
+            assert_eq!(split_address(text), Err(InvalidAddress::Wildcard), "{text}");
+        }
+    }
 }

@@ -28,7 +28,7 @@ use covey_crdt::worker::{WorkerMeta, WorkerRecord};
 
 use crate::context::Context;
 use crate::events::{is_owner, raise_watermark};
-use crate::input::{Local, MonoTime};
+use crate::input::{Local, MonoTime, counted_restarts};
 use crate::limits::{FLAP_WINDOW_MS, FLAPS_MAX, RESTORED_UNLISTED_MS, UNLISTED_MS, WAITING_MAX};
 use crate::load::Loads;
 use crate::log::Logs;
@@ -202,6 +202,13 @@ impl Workers {
             return report_dropped(ctx, DropReason::Incarnation);
         }
 
+        // A lower restart count only means that the gateway had not heard of the latest restarts.
+        if let Some(probed) = counted_restarts(boot_id.as_str())
+            && Some(probed) < counted_restarts(current.boot_id.as_str())
+        {
+            return report_dropped(ctx, DropReason::Incarnation);
+        }
+
         let is_new_worker = current.counter == 0;
         if is_new_worker || current.boot_id != boot_id {
             return self.raise_incarnation(ctx, logs, worker, boot_id, capacity_tokens, None);
@@ -264,8 +271,8 @@ impl Workers {
         }
     }
 
-    /// Discards everything known about a running engine's cache, by starting a new incarnation with the same boot ID,
-    /// capacity and labels (R11).
+    /// Discards everything known about a running engine's cache, by starting a new incarnation with the same boot ID
+    /// and labels (R11). The capacity is discarded too, so that the next probe can report a larger one.
     fn discard_coverage(&mut self, ctx: &mut Context, logs: &mut Logs, worker: WorkerId) {
         let Some(record) = active_record(logs, &worker).cloned() else {
             return report_dropped(ctx, DropReason::UnknownWorker);
@@ -273,7 +280,7 @@ impl Workers {
 
         let boot_id = record.incarnation.boot_id;
         let labels = record.meta.map(|meta| meta.labels);
-        self.raise_incarnation(ctx, logs, worker, boot_id, record.capacity_tokens, labels);
+        self.raise_incarnation(ctx, logs, worker, boot_id, None, labels);
     }
 
     /// Publishes a worker's next incarnation, unless there are too many workers or its boot ID is flapping.
@@ -296,7 +303,10 @@ impl Workers {
         if current.is_none() && logs.replica.counts().workers >= WORKERS_MAX as u64 / 2 {
             return report_dropped(ctx, DropReason::Limit);
         }
-        if current.is_some() && !self.try_record_boot_id_change(ctx.now, &worker) {
+        let changes_boot_id = current
+            .as_ref()
+            .is_some_and(|current| current.boot_id != boot_id);
+        if changes_boot_id && !self.try_record_boot_id_change(ctx.now, &worker) {
             return ctx.record_event(MeshEvent::BootIdFlaps { worker });
         }
 

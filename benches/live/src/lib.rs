@@ -9,6 +9,7 @@ mod envoy;
 mod events;
 mod hyper_proxy;
 mod idle;
+mod network;
 mod routers;
 mod scaling;
 mod soak;
@@ -57,6 +58,8 @@ enum Command {
     Streams(Box<streams::StreamsArgs>),
     /// Measure the overhead of an idle mesh on its gateways and workers
     Idle(Box<idle::IdleArgs>),
+    /// Compare the simulator's mesh traffic and delays with real gateways behind a UDP relay
+    Network(network::NetworkArgs),
     /// Compare predictions from KV events with the engines' reports, while caches are full and processes fail
     Events(Box<events::EventsArgs>),
     /// Send requests through a real Envoy that uses Covey pickers, and kill one picker
@@ -89,6 +92,7 @@ impl Command {
                 Self::HyperProxy(args) => hyper_proxy::run(args).await,
                 Self::Streams(args) => streams::run(args).await,
                 Self::Idle(args) => idle::run(args).await,
+                Self::Network(args) => network::run(args).await,
                 Self::Events(args) => events::run(args).await,
                 Self::Envoy(args) => envoy::run(args).await,
                 Self::Soak(args) => soak::run(args).await,

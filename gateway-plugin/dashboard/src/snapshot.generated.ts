@@ -64,6 +64,7 @@ export type GatewayView = {
   replica_id: string,
   me: boolean,
   left: boolean,
+  dropped_from_dns: boolean,
   age_ms: number | null,
   phase: Phase | null,
   digest: string | null,

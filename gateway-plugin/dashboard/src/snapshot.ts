@@ -59,6 +59,7 @@ const GATEWAY = fields({
   replica_id: text,
   me: boolean,
   left: boolean,
+  dropped_from_dns: optional(boolean),
   age_ms: nullable(nonNegative),
   phase: nullable(text),
   digest: nullable(text),

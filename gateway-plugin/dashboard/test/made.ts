@@ -17,6 +17,7 @@ export function gateway(name: string, overrides: Partial<GatewayView> = {}): Gat
     replica_id: `replica ID of ${name}`,
     me: false,
     left: false,
+    dropped_from_dns: false,
     age_ms: 0,
     phase: 'clean',
     digest: null,

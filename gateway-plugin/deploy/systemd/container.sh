@@ -44,7 +44,7 @@ echo "ok: a reload applies a valid file, and fails with an invalid one"
 (umask 077; head -c 32 /dev/urandom | base64 > mesh.secret)
 install -m 640 -g covey-config mesh.secret /etc/covey/new
 mv /etc/covey/new /etc/covey/mesh.secret
-covey gateway --config covey.toml --mesh-name peer --mesh-listen 10.0.0.2:7080 \
+covey gateway --config covey.toml --mesh-name peer --mesh-listen 10.0.0.2:7081 \
   --listen 127.0.0.1:8081 --admin-listen 127.0.0.1:9081 > /dev/null 2>&1 &
 eventually prints '2 gateways agree' covey status
 [[ $(pid) = "$first" ]]

@@ -78,6 +78,7 @@ nav:
   - Evaluate:
       - benchmarks.md
       - simulator.md
+      - simulate-the-network.md
       - calibrate.md
       - accuracy.md
       - limitations.md

@@ -320,6 +320,7 @@ fn peer_seen(index: u64, other: u64, second: u64) -> PeerSummary {
         name: gateway(other).as_str().into(),
         linked: !is_partitioned || index % 2 == other % 2,
         left: false,
+        seed_record: None,
         last_seen_ms: Some(random % 250),
         lag_ops: Some(random % 7),
         lag_ms: Some(random % 23),

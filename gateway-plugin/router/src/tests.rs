@@ -34,6 +34,7 @@ mod pending;
 mod placements;
 mod pools;
 mod probed;
+mod restarts;
 mod rig;
 mod routing_mode;
 mod scheduler;

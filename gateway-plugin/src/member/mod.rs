@@ -166,7 +166,9 @@ impl Member {
         self.workers.next_metrics_request().await
     }
 
-    /// Discards a worker's coverage on all gateways. Call this when an engine restarts, unless you report boot IDs.
+    /// Discards a worker's coverage and cache size on all gateways, but keeps its drain. Call this to apply a larger cache
+    /// size, or when an engine restarts and you report neither boot IDs nor token counters.
+    ///
     /// Returns `false` if the mesh thread is busy.
     #[must_use]
     pub fn forget_worker(&self, worker: &WorkerId) -> bool {
@@ -293,9 +295,13 @@ impl Member {
     /// Returns whether the gateway has synced with the mesh at least once. Until then, requests are routed by load.
     #[must_use]
     pub fn has_joined(&self) -> bool {
-        if !self.has_joined.load(Ordering::Relaxed)
-            && self.mesh().basic_status().phase == Phase::Clean
-        {
+        let is_usable = || match self.mesh().basic_status().phase {
+            Phase::Joining => false,
+            Phase::Clean => true,
+            // A gateway that was cut off during its initial copy serves with what it has.
+            Phase::Dirty => self.router().link().view().is_complete(),
+        };
+        if !self.has_joined.load(Ordering::Relaxed) && is_usable() {
             self.has_joined.store(true, Ordering::Relaxed);
         }
         self.has_joined.load(Ordering::Relaxed)

@@ -261,7 +261,7 @@ impl Assessor {
             1 if has_duplicate_name => {
                 "all other gateways have the same name as this one".to_owned()
             }
-            1 => "this gateway is alone".to_owned(),
+            1 => "there is one gateway".to_owned(),
             _ => format!("{reachable} gateways agree"),
         };
         (Verdict::Converged, reason)

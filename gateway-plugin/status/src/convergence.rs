@@ -21,7 +21,7 @@ pub fn out_of_sync_reason(status: &Status) -> Option<String> {
         return Some(format!("{} is {}", status.name, sync_state(status.phase)));
     }
 
-    let mut members = status.peers.iter().filter(|peer| !peer.left);
+    let mut members = status.peers.iter().filter(|peer| peer.is_expected());
     let peer = members.find(|peer| is_silent(peer) || !is_in_sync(status, peer))?;
     Some(format!("{} {}", peer.name, describe_out_of_sync(peer)))
 }

@@ -8,14 +8,16 @@
 use std::sync::Arc;
 
 use covey_crdt::id::WorkerId;
+use covey_mesh::input::counted_restarts;
 use covey_router::Router;
-use covey_router::engine::{EngineKind, Report, SGLANG, UNTRACKED, VLLM};
+use covey_router::engine::{EngineKind, Report, SGLANG, VLLM};
 use covey_router::prediction::{Diagnosis, FeedState, Mismatch};
 use covey_router::workers::{Ineligible, ModelCard, Pool, Worker};
 use serde::{Deserialize, Serialize};
 
 use crate::incident::Text;
 use crate::incident_kind::IncidentKind;
+use crate::models::ENABLE_PREFIX_CACHING;
 use crate::worker::WorkerView;
 
 /// Everything that a gateway knows about a worker, including how well it predicts the worker's cache hits.
@@ -45,6 +47,8 @@ pub struct WorkerDetails {
     pub is_stalled: bool,
     /// Whether other gateways use this worker's name for a different worker.
     pub is_disputed: bool,
+    /// Whether the engine reports that prefix caching is off.
+    pub lacks_prefix_cache: bool,
     /// One sentence for each optional probe that is failing.
     pub failing_probes: Vec<String>,
     /// How completely KV events describe the worker's cache.
@@ -82,9 +86,19 @@ impl WorkerDetails {
     pub fn problems(&self) -> impl Iterator<Item = Text> {
         let stalled = self.is_stalled.then_some(IncidentKind::WorkerStalled);
         let disputed = self.is_disputed.then_some(IncidentKind::WorkerDisputed);
+        // This raises no incident, because some models cannot cache prefixes, and the alert would never clear.
+        let uncached = self.lacks_prefix_cache.then(|| {
+            Text::new(
+                "The engine caches no prefixes",
+                "It recomputes every prompt, so cache-aware routing cannot help.",
+                ENABLE_PREFIX_CACHING,
+            )
+        });
+
         [stalled, disputed]
             .into_iter()
             .filter_map(|kind| kind?.describe(""))
+            .chain(uncached)
     }
 
     /// Returns whether an operator needs to act. Failing probes do not count, because some engines lack those
@@ -156,6 +170,7 @@ impl WorkerDetails {
             drained: router.eligibility(worker) == Err(Ineligible::Drained),
             is_stalled: worker.health().is_stalled(),
             is_disputed: worker.is_disputed(router.clock().now_us()),
+            lacks_prefix_cache: worker.lacks_prefix_cache(),
             failing_probes,
             feed,
             is_feed_late: feed != FeedState::None && !worker.has_current_events(),
@@ -187,7 +202,9 @@ fn unknown_facts(router: &Router, worker: &Worker) -> Vec<String> {
     if configured_capacity.is_none() && report.capacity_tokens.is_none() {
         facts.push("its cache size, so evictions are not predicted: set engines.capacity_tokens");
     }
-    if report.boot_id == UNTRACKED {
+    let has_counters =
+        report.queried_tokens.is_some() || report.progress.is_some() || report.prompt_tokens > 0;
+    if counted_restarts(&report.boot_id).is_some() && !has_counters {
         facts.push("its restarts, so its coverage stays stale after a restart until it expires");
     }
     facts.into_iter().map(str::to_owned).collect()

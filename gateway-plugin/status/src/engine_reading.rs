@@ -1,6 +1,7 @@
 //! [`EngineReading`] is the part of an engine's metrics that is followed over time.
 
-use covey_router::engine::{Report, UNTRACKED};
+use covey_mesh::input::counted_restarts;
+use covey_router::engine::Report;
 
 use crate::results::counts::fraction;
 
@@ -33,7 +34,10 @@ impl From<Report> for EngineReading {
                 queried_tokens,
                 hit_tokens,
             }),
-            boot_id: (report.boot_id != UNTRACKED).then_some(report.boot_id),
+            // A restart count misses an engine that keeps crashing before its first request.
+            boot_id: counted_restarts(&report.boot_id)
+                .is_none()
+                .then_some(report.boot_id),
         }
     }
 }

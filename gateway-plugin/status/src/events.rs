@@ -165,7 +165,17 @@ impl<'a> Diff<'a> {
         }
 
         if new.left && !old.left {
-            self.add(Some(name), "replica_id", Info, format!("{name} shut down"));
+            let departure = if new.dropped_from_dns {
+                "is no longer in DNS"
+            } else {
+                "shut down"
+            };
+            self.add(
+                Some(name),
+                "replica_id",
+                Info,
+                format!("{name} {departure}"),
+            );
         }
         // A row has no report age if there is no report from the gateway.
         if old.age_ms.is_some() && new.age_ms.is_none() {

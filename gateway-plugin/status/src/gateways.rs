@@ -125,7 +125,8 @@ fn set_replica_id(row: &mut GatewayView, replica_id: &str) {
 /// digest and version vector were taken at the same instant.
 fn apply_peer_status(row: &mut GatewayView, peer: &PeerStatus) {
     set_replica_id(row, &peer.replica_id);
-    row.left = peer.left;
+    row.left = !peer.is_expected();
+    row.dropped_from_dns = peer.dropped_from_dns;
     if peer.last_seen_ms.is_some() {
         row.phase = peer.phase;
         row.digest.clone_from(&peer.digest);

@@ -115,7 +115,7 @@ incident_kinds! {
         "Run fewer gateways, or lower the surge of rolling updates. The gateway joins automatically when another one leaves.",
     ));
 
-    /// A gateway has seed addresses, but no peer has either accepted or refused it.
+    /// A gateway's seeds point to other gateways, but no peer has either accepted or refused it.
     // The delay is long, because the first gateway in a new mesh is alone until the second one starts.
     NoSeed = warning(15_000).verdict(Verdict::Degraded).reported(|_| Text::new(
         "No other gateway has replied: this one is alone",
@@ -167,11 +167,12 @@ incident_kinds! {
         "Run `covey doctor` on an affected gateway, and check the proxies and access rules between it and the workers.",
     ));
 
-    /// Gateways use one ID for different workers. Names and count: the IDs.
+    /// One worker ID leads to several engines. Names and count: the IDs.
     WorkerDisputed = warning(REPORTED_MS).reported(|_| Text::new(
-        "Gateways use the same ID for different workers",
+        "Several engines answer under one worker ID",
         "No requests fail, but the coverage of these workers is repeatedly discarded.",
-        "With `--worker NAME=URL`, give each worker the same name on every gateway.",
+        "If the URL is a load balancer, list the engines behind it, or find them with the worker's `discover` setting. \
+         Otherwise, give each worker the same name on every gateway.",
     ));
 
     /// A pool's KV events do not match the gateway's tokens. Subject: the model. Names: the affected kinds of request.
@@ -219,6 +220,14 @@ incident_kinds! {
         "Two live gateways have the same name",
         "No requests fail. The dashboard shows only one of the two.",
         "Give each gateway its own `--mesh-name`.",
+    ));
+
+    /// Connected gateways cannot be dialled at the addresses that they advertise. Subject: `duplicated` or
+    /// `unreachable`. Names and count: the gateways, with their addresses.
+    WrongAddress = warning(LASTING_MS).reported(|reports| Text::new(
+        format!("A gateway's advertised address is {}", reports.subject),
+        "No requests fail. The gateway is connected only to the peers that it can dial itself.",
+        "Set `--mesh-advertise` to an address that leads to this gateway alone, or remove the setting. Allow UDP traffic to that address.",
     ));
 
     /// Gateways run different versions of Covey.

@@ -8,6 +8,10 @@ use serde::{Deserialize, Serialize};
 use crate::headroom::{Headroom, STEADY_FRACTION, Usage};
 use crate::results::counts::QueueView;
 use crate::results::view::ResultsView;
+use crate::text::plural;
+
+/// The remedy for an engine whose prefix caching is off. Only vLLM reports that.
+pub(crate) const ENABLE_PREFIX_CACHING: &str = "Start vLLM with `--enable-prefix-caching`.";
 
 /// A model and its pool. The worker counts, routing mode and cache curve come from the gateway that built the snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -88,6 +92,19 @@ impl ModelView {
                 hold: Some(router.config().autoscaling_hold),
             };
 
+            // The curve models a prefix cache, so it would promise hits that such workers cannot have.
+            let uncached = fleet
+                .resolve(pool.workers())
+                .filter(|worker| worker.lacks_prefix_cache())
+                .count();
+            let curve = pool
+                .curve(router.clock().now_us())
+                .filter(|_| uncached == 0);
+            let cache_advice = (uncached > 0).then(|| {
+                let workers = plural(uncached, "worker", "workers");
+                format!("Prefix caching is off on {uncached} {workers}. {ENABLE_PREFIX_CACHING}")
+            });
+
             views.push(Self {
                 name: ModelCard::base(pool.name()).id(),
                 workers: pool.workers().len(),
@@ -98,12 +115,12 @@ impl ModelView {
                     ..QueueView::default()
                 },
                 headroom: None,
-                cache_advice: None,
+                cache_advice,
                 usage,
                 routing_mode: base_model
                     .map_or_else(String::new, |model| model.routing_mode().to_string()),
                 results: ResultsView::default(),
-                curve: pool.curve(router.clock().now_us()).map(CurveView::from),
+                curve: curve.map(CurveView::from),
             });
         }
         views

@@ -131,8 +131,11 @@ pub struct GatewayView {
     pub replica_id: String,
     /// Whether this gateway built the snapshot.
     pub me: bool,
-    /// Whether the gateway shut down gracefully.
+    /// Whether the gateway is no longer a member: it shut down gracefully, or was dropped from DNS.
     pub left: bool,
+    /// Whether the gateway is unreachable, and the seed name that used to list it now resolves without it.
+    #[serde(default)]
+    pub dropped_from_dns: bool,
     /// The age of the report that the following fields come from. `None` if there is no report.
     pub age_ms: Option<u64>,
     /// Whether the replica is `joining`, in sync (`clean`) or syncing (`dirty`).

@@ -142,7 +142,9 @@ impl Traffic {
 
         add_gateway_queues(pool, results);
         pool.headroom = estimate_headroom(&mut history.estimator, results, pool, workers);
-        pool.cache_advice = pool.advise_on_cache().map(str::to_owned);
+        if pool.cache_advice.is_none() {
+            pool.cache_advice = pool.advise_on_cache().map(str::to_owned);
+        }
 
         // When scaling in, a slow worker should be the first to go.
         let slow = slow_workers(results, workers);

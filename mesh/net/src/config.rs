@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use covey_mesh::host::MakeHost;
 use covey_mesh::node::NodeConfig;
-pub use covey_mesh::settings::{NetConfig, StateConfig};
+pub use covey_mesh::settings::{Advertise, NetConfig, StateConfig};
 
 /// Configuration of a mesh member.
 #[derive(Clone)]

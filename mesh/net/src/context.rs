@@ -14,7 +14,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 
 use crate::counters::NetCounters;
-use crate::dial_plan::DialPlan;
+use crate::dial_plan::{DialPlan, LinkEnd};
 use crate::identity::LocalPeer;
 use crate::link::{Link, LinkId};
 use crate::log_limiter::{LogDecision, LogLimiter, LogLimiterConfig};
@@ -68,8 +68,8 @@ pub(crate) enum Event {
         replica_id: ReplicaId,
         /// The reason.
         reason: LinkFailure,
-        /// Whether the peer refused this gateway or is shutting down, which makes a quick redial pointless.
-        is_refused: bool,
+        /// Whether the peer is worth dialling again.
+        end: LinkEnd,
     },
 }
 

@@ -10,10 +10,12 @@ use std::time::Duration;
 use covey_crdt::id::ReplicaId;
 use quinn::{Connecting, Endpoint, Incoming, Side};
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::context::NetContext;
+use crate::dial_plan::Lookup;
 use crate::handshake::{ConnectError, establish};
 use crate::identity::SERVER_NAME;
 use crate::metrics::LinkFailure;
@@ -26,8 +28,13 @@ use crate::transport::{
 /// Bounds on how long the dialling task sleeps while the plan is unchanged.
 const PLAN_MS_MIN: u64 = 50;
 const PLAN_MS_MAX: u64 = 10_000;
-/// The maximum number of addresses taken from one DNS lookup.
-const ADDRESSES_MAX: usize = covey_mesh::limits::GATEWAYS_MAX;
+/// Guards against a resolver that hangs. With its default settings, glibc spends 5 s on each dead name server, and does
+/// so again for each search domain.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(90);
+/// The interval between lookups of the advertised host name.
+const OWN_NAME_INTERVAL: Duration = Duration::from_secs(5);
+/// The maximum number of addresses taken from one DNS lookup. Each gateway can have one for each IP version.
+const ADDRESSES_MAX: usize = 2 * covey_mesh::limits::GATEWAYS_MAX;
 
 /// Starts the plan's DNS lookups and dials as they become due. Never returns.
 pub(crate) async fn dial_all(context: Arc<NetContext>, endpoint: Endpoint) {
@@ -56,33 +63,58 @@ pub(crate) async fn dial_all(context: Arc<NetContext>, endpoint: Endpoint) {
 
 /// Resolves the seed at position `index` in the configuration, and reports its addresses to the plan.
 async fn resolve(context: Arc<NetContext>, index: usize, seed: String) {
-    let lookup = context.shared.platform.resolve(seed.clone());
-    let (resolved, error) = match timeout(HANDSHAKE_TIMEOUT, lookup).await {
-        Ok(Ok(addresses)) => (addresses, None),
-        Ok(Err(error)) => (Vec::new(), Some(error.to_string())),
-        Err(_) => (Vec::new(), Some("timeout".to_owned())),
-    };
-    let addresses: Vec<_> = resolved
+    let addresses = look_up(&context, &seed, "a seed").await;
+
+    let platform = &*context.shared.platform;
+    let own_address = &context.local.address;
+    own_address.learn_route(platform, &addresses);
+
+    let (own, others) = addresses
         .into_iter()
-        .map(canonical)
-        .take(ADDRESSES_MAX)
-        .collect();
-
-    if addresses.is_empty() {
-        context.counters().dials_failed.add(LinkFailure::Resolve);
-        // The log rate limit is keyed by address, so build a placeholder address from the seed's index.
-        let key = SocketAddr::from(([0, 0, 0, 0], u16::try_from(index).unwrap_or(u16::MAX)));
-        if context.may_log(key, LinkFailure::Resolve) {
-            warn!(
-                seed,
-                error = error.as_deref().unwrap_or("no addresses"),
-                "cannot resolve a seed; retrying"
-            );
-        }
-    }
-
-    context.plan().on_resolved(index, &addresses, context.now());
+        .partition(|address| own_address.is_own(platform, *address));
+    context
+        .plan()
+        .on_resolved(index, Lookup { own, others }, context.now());
     context.plan_changed.notify_one();
+}
+
+/// Keeps the advertised address current if it is configured as a host name. Returns at once if it is not.
+pub(crate) async fn resolve_own_name(context: Arc<NetContext>) {
+    let own_address = &context.local.address;
+    let Some(name) = &own_address.host_name else {
+        return;
+    };
+
+    loop {
+        let addresses = look_up(&context, name, "the name in mesh.advertise").await;
+        own_address.on_host_name_resolved(&*context.shared.platform, &addresses);
+        sleep(OWN_NAME_INTERVAL).await;
+    }
+}
+
+/// Resolves `host:port`. A failure is logged with the name's `role`, and yields no addresses.
+async fn look_up(context: &NetContext, name: &str, role: &str) -> Vec<SocketAddr> {
+    let lookup = context.shared.platform.resolve(name.to_owned());
+    let error = match timeout(LOOKUP_TIMEOUT, lookup).await {
+        Ok(Ok(addresses)) if addresses.is_empty() => "no addresses".to_owned(),
+        Ok(Ok(addresses)) => {
+            return addresses
+                .into_iter()
+                .map(canonical)
+                .take(ADDRESSES_MAX)
+                .collect();
+        }
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => "timeout".to_owned(),
+    };
+
+    context.counters().dials_failed.add(LinkFailure::Resolve);
+    // The log rate limit is keyed by address, so build a placeholder address from the name.
+    let key = SocketAddr::from(([0, 0, 0, 0], xxh3_64(name.as_bytes()) as u16));
+    if context.may_log(key, LinkFailure::Resolve) {
+        warn!(name, error, "cannot resolve {role}; retrying");
+    }
+    Vec::new()
 }
 
 /// Makes one connection attempt and reports the result to the plan, which schedules any retry.
@@ -100,16 +132,18 @@ async fn dial(
         };
     if let Err(failure) = result {
         context.counters().dials_failed.add(failure);
-        record_refusal(&context, address, failure);
-        log_failure(&context, address, failure, Side::Client);
+
+        if context.plan().reports_refusals(address, context.now()) {
+            record_refusal(&context, address, failure);
+            log_failure(&context, address, failure, Side::Client);
+        } else {
+            debug!(%address, reason = failure.name(), "no known gateway answered");
+        }
     }
 
-    let is_own_address = context
+    context
         .plan()
         .on_dialled(address, replica_id, result, context.now());
-    if is_own_address {
-        info!(%address, "a seed is this gateway's own address; ignoring it");
-    }
     context.plan_changed.notify_one();
 }
 
@@ -122,7 +156,11 @@ async fn try_dial(
 ) -> Result<ReplicaId, ConnectError> {
     let config = quinn::ClientConfig::clone(&context.client.load());
     let mut connecting = endpoint
-        .connect_with(config, reachable(address, context.local.bound), SERVER_NAME)
+        .connect_with(
+            config,
+            reachable(address, context.local.address.bound),
+            SERVER_NAME,
+        )
         .map_err(|error| {
             debug!(%address, %error, "cannot dial the peer");
             ConnectError::unidentified(LinkFailure::Unreachable)
@@ -217,8 +255,8 @@ fn record_refusal(context: &NetContext, address: SocketAddr, failure: LinkFailur
 /// Logs a failed connection attempt, at most once a minute per address and reason. Only failures that need an
 /// operator's attention are warnings.
 fn log_failure(context: &NetContext, address: SocketAddr, reason: LinkFailure, side: Side) {
-    // `dial` and the mesh handshake log these two cases in more detail.
-    if matches!(reason, LinkFailure::OwnAddress | LinkFailure::Mismatch) {
+    // The mesh handshake logs this case in more detail.
+    if reason == LinkFailure::Mismatch {
         return;
     }
 
@@ -243,7 +281,7 @@ fn log_failure(context: &NetContext, address: SocketAddr, reason: LinkFailure, s
             warn!(%address, dialled, "{address} is not a covey gateway, or runs an incompatible version");
         }
         LinkFailure::Unreachable => {
-            warn!(%address, dialled, "the listening address cannot send to {address}")
+            warn!(%address, dialled, "the listening address cannot send to {address}; to reach other hosts, set mesh.listen to [::]:PORT")
         }
         LinkFailure::TimedOut if dialled => info!(%address, "no reply from {address}; retrying"),
         LinkFailure::TimedOut
@@ -252,6 +290,7 @@ fn log_failure(context: &NetContext, address: SocketAddr, reason: LinkFailure, s
         | LinkFailure::Resolve
         | LinkFailure::OwnAddress
         | LinkFailure::Mismatch
+        | LinkFailure::AddressReused
         | LinkFailure::Overloaded
         | LinkFailure::ReplicaIdTaken => {
             debug!(%address, dialled, reason = reason.name(), "connection attempt failed")

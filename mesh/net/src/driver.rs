@@ -596,6 +596,18 @@ impl<'a> Driver<'a> {
         };
         self.setup.state.links.store(Arc::new(links.tick(now)));
 
+        let local = &network.context.local;
+        let advertised = local.address.advertised();
+        let addresses = network.context.plan().addresses(advertised);
+        self.setup.state.addresses.store(Arc::new(addresses));
+        if let Some(seeds) = network
+            .context
+            .plan()
+            .seed_view(&local.identity.name, advertised)
+        {
+            self.node.set_seeds(seeds);
+        }
+
         if let Err(error) = network.tick(now, self.setup.shared.platform.wall()) {
             self.setup.shared.counters.restarts_failed.add(1);
             error!(

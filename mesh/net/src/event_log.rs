@@ -111,7 +111,8 @@ fn line(event: &MeshEvent) -> Option<(Level, String)> {
 
         MeshEvent::TargetsDropped { .. } => Warn.line("ops were lost with the gateways that wrote them"),
         MeshEvent::VectorCut { .. } => Info.line("the oldest replica IDs were removed from the version vector"),
-        MeshEvent::Joined => Info.line("joined the mesh, or found no peers to sync with"),
+        MeshEvent::Joined { is_partial: true } => Warn.line("lost the peers while copying their coverage; serving with a part of it"),
+        MeshEvent::Joined { is_partial: false } => Info.line("joined the mesh, or found no peers to sync with"),
         MeshEvent::Clean => Info.line("the replica is in sync"),
         MeshEvent::Dirty => Debug.line("the replica is catching up with the state that it merged"),
         MeshEvent::Clock { state, .. } => clock(*state),

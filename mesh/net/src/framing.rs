@@ -124,6 +124,10 @@ pub(crate) struct Hello {
     pub(crate) dial: u64,
     /// Address at which the sender accepts connections.
     pub(crate) advertised: SocketAddr,
+    /// A hash of the sender's cluster name.
+    pub(crate) cluster: u64,
+    /// Whether the sender dialled an address that it only remembers, so that meeting another cluster is no fault.
+    pub(crate) is_from_memory: bool,
 }
 
 impl Hello {
@@ -131,6 +135,8 @@ impl Hello {
         let mut bytes = HELLO_MAGIC.to_vec();
         bytes.extend_from_slice(&self.replica_id.0.to_le_bytes());
         bytes.extend_from_slice(&self.dial.to_le_bytes());
+        bytes.extend_from_slice(&self.cluster.to_le_bytes());
+        bytes.push(self.is_from_memory.into());
         bytes.extend_from_slice(self.advertised.to_string().as_bytes());
         bytes
     }
@@ -139,10 +145,14 @@ impl Hello {
         let rest = bytes.strip_prefix(HELLO_MAGIC)?;
         let (replica_id, rest) = rest.split_first_chunk::<16>()?;
         let (dial, rest) = rest.split_first_chunk::<8>()?;
+        let (cluster, rest) = rest.split_first_chunk::<8>()?;
+        let (is_from_memory, rest) = rest.split_first()?;
         let address = rest.split(|byte| *byte == 0).next()?;
         Some(Self {
             replica_id: ReplicaId(u128::from_le_bytes(*replica_id)),
             dial: u64::from_le_bytes(*dial),
+            cluster: u64::from_le_bytes(*cluster),
+            is_from_memory: *is_from_memory != 0,
             advertised: std::str::from_utf8(address).ok()?.parse().ok()?,
         })
     }
@@ -172,6 +182,8 @@ mod tests {
             let hello = Hello {
                 replica_id: ReplicaId(5),
                 dial: 9,
+                cluster: 3,
+                is_from_memory: true,
                 advertised: advertised.parse().expect("an address"),
             };
             let bytes = hello.encode();

@@ -112,7 +112,7 @@ pub(crate) async fn establish(
 }
 
 /// Returns the peer's identity and the negotiated wire version. Closes the connection if the peer is not a gateway, is
-/// this gateway itself, or is incompatible.
+/// this gateway itself, is not the one that was dialled, or is incompatible.
 async fn identify(
     context: &NetContext,
     connection: &Connection,
@@ -128,6 +128,14 @@ async fn identify(
             reason: LinkFailure::OwnAddress,
             replica_id: Some(peer.replica_id),
         });
+    }
+
+    let address = canonical(connection.remote_address());
+    if connection.side().is_client()
+        && !context.plan().accepts(address, &peer.name, peer.replica_id)
+    {
+        connection.close(CloseCode::AddressReused.code(), b"");
+        return Err(ConnectError::unidentified(LinkFailure::AddressReused));
     }
 
     if let Some(version) = wire_version(connection, &context.local) {
@@ -148,6 +156,9 @@ async fn refuse_mismatch(context: &NetContext, connection: &Connection, peer: &I
         let _ = timeout(MISMATCH_TIMEOUT, connection.closed()).await;
     }
     connection.close(CloseCode::Mismatch.code(), b"");
+    if connection.side().is_client() && !context.plan().is_seed(address) {
+        return;
+    }
 
     // Negotiation needs a common version and the same hash key. If the versions overlap, the key must differ.
     let name = &peer.name;
@@ -184,10 +195,18 @@ async fn exchange_hellos(
     dial: Option<u64>,
 ) -> Result<EstablishedConnection, LinkFailure> {
     let local = &context.local;
+    let remote = canonical(connection.remote_address());
+    local
+        .address
+        .learn_route(&*context.shared.platform, &[remote]);
+
+    let is_from_memory = dial.is_some() && !context.plan().is_seed(remote);
     let hello = Hello {
         replica_id: local.identity.replica_id,
         dial: dial.unwrap_or(0),
-        advertised: local.advertised,
+        advertised: local.address.advertised().ok_or(LinkFailure::Unreachable)?,
+        cluster: local.cluster,
+        is_from_memory,
     }
     .encode();
 
@@ -217,6 +236,13 @@ async fn exchange_hellos(
     };
 
     match hello {
+        // Gateways of different clusters often have the same names, such as those of a StatefulSet's pods.
+        Ok(Some(hello))
+            if hello.cluster != local.cluster && (is_from_memory || hello.is_from_memory) =>
+        {
+            connection.close(CloseCode::AddressReused.code(), b"");
+            Err(LinkFailure::AddressReused)
+        }
         Ok(Some(hello)) if hello.replica_id == peer.replica_id => Ok(EstablishedConnection {
             peer,
             version,

@@ -6,7 +6,7 @@
 //!
 //! Anyone who knows the secret can claim any identity, so certificates do not protect against malicious members.
 
-use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use covey_crdt::id::{GatewayName, ReplicaId};
@@ -20,6 +20,7 @@ use ring::signature::{ED25519, UnparsedPublicKey};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use x509_parser::prelude::{FromDer, GeneralName, ParsedExtension, X509Certificate};
 
+use crate::own_address::OwnAddress;
 use crate::secret::derive;
 use crate::wire_versions::WireVersions;
 
@@ -50,10 +51,9 @@ pub(crate) struct Identity {
 #[derive(Clone, Debug)]
 pub(crate) struct LocalPeer {
     pub(crate) identity: Identity,
-    /// Address of the local socket.
-    pub(crate) bound: SocketAddr,
-    /// Address that peers dial.
-    pub(crate) advertised: SocketAddr,
+    pub(crate) address: Arc<OwnAddress>,
+    /// A hash of the cluster name.
+    pub(crate) cluster: u64,
     /// Identifies the key that is used to hash prompts. Peers must use the same key.
     pub(crate) key_id: HashKeyId,
 }

@@ -7,6 +7,7 @@
 //! Request threads never wait for the mesh thread, even if it panics or stalls (I11: a mesh fault never fails a
 //! request).
 
+mod addresses;
 mod clock;
 mod config;
 mod context;
@@ -27,6 +28,7 @@ mod mesh;
 mod metrics;
 mod network;
 mod on_request;
+mod own_address;
 mod platform;
 mod queries;
 mod questions;
@@ -50,7 +52,8 @@ mod udp_port;
 mod watchdog;
 mod wire_versions;
 
-pub use config::{MeshConfig, NetConfig, StateConfig};
+pub use addresses::{AddressProblem, Addresses, PeerAddress};
+pub use config::{Advertise, MeshConfig, NetConfig, StateConfig};
 pub use log_limiter::{LogDecision, LogLimiter, LogLimiterConfig};
 pub use mesh::Mesh;
 pub use metrics::{ByClass, LinkFailure, LinkSnapshot, NetSnapshot, Quantiles, SavedState};

@@ -16,6 +16,7 @@ use tokio::sync::oneshot;
 use tracing::{info, warn};
 
 use crate::context::{Event, NetContext};
+use crate::dial_plan::{LinkEnd, NewLink};
 use crate::failure_detector::FailureDetector;
 use crate::link::{Link, LinkId, Preferred};
 use crate::membership::MemberChange;
@@ -90,10 +91,10 @@ impl Links {
                 link,
                 replica_id,
                 reason,
-                is_refused,
+                end,
             } => {
                 if self.is_current(replica_id, link) {
-                    self.on_closed(replica_id, reason, is_refused);
+                    self.on_closed(replica_id, reason, end);
                 }
             }
         }
@@ -103,7 +104,11 @@ impl Links {
     pub(crate) fn on_member(&self, change: MemberChange) {
         let mut plan = self.context.plan();
         let now = self.context.now();
+        let platform = &*self.context.shared.platform;
         match change {
+            // This is an earlier process on this host.
+            MemberChange::Discovered(_, address) | MemberChange::Up(_, address)
+                if self.context.local.address.is_own(platform, address) => {}
             MemberChange::Discovered(replica_id, address) => {
                 plan.on_discovered(replica_id, address, now)
             }
@@ -167,15 +172,20 @@ impl Links {
     /// Makes `link` the peer's current link, and closes any previous one.
     fn accept(&mut self, link: Link, accept_sender: oneshot::Sender<bool>) {
         let replica_id = link.peer.replica_id;
-        if let Some(existing) = self.remove(replica_id, LinkFailure::Duplicate, false) {
+        if let Some(existing) = self.remove(replica_id, LinkFailure::Duplicate, LinkEnd::Lost) {
             existing.close(CloseCode::Duplicate);
         }
 
         let now = self.context.now();
-        let addresses = [link.remote(), link.advertised];
-        self.context
-            .plan()
-            .on_link_up(replica_id, link.dialer, &addresses, now);
+        let new_link = NewLink {
+            replica_id,
+            name: link.peer.name.clone(),
+            dialer: link.dialer,
+            remote: link.remote(),
+            advertised: link.advertised,
+        };
+        self.context.plan().on_link_up(new_link, now);
+        self.context.plan_changed.notify_one();
         info!(peer = %link.peer.name, %replica_id, address = %link.remote(), "link up");
 
         // If the task has ended, the next tick removes the link.
@@ -227,8 +237,8 @@ impl Links {
     }
 
     /// Removes a closed link. If an undecided connection from the same peer is waiting, it takes over.
-    fn on_closed(&mut self, replica_id: ReplicaId, failure: LinkFailure, is_refused: bool) {
-        self.remove(replica_id, failure, is_refused);
+    fn on_closed(&mut self, replica_id: ReplicaId, failure: LinkFailure, end: LinkEnd) {
+        self.remove(replica_id, failure, end);
         if failure == LinkFailure::ReplicaIdTaken {
             self.inputs.push_back(Input::ReplicaIdTaken);
         }
@@ -238,19 +248,14 @@ impl Links {
     }
 
     /// Removes a peer's link, and notifies the dial plan and the node. This does not close the connection.
-    fn remove(
-        &mut self,
-        replica_id: ReplicaId,
-        reason: LinkFailure,
-        is_refused: bool,
-    ) -> Option<Link> {
+    fn remove(&mut self, replica_id: ReplicaId, reason: LinkFailure, end: LinkEnd) -> Option<Link> {
         let link = self.links.remove(&replica_id)?;
         self.detector.remove(replica_id);
         info!(peer = %link.peer.name, %replica_id, address = %link.remote(), reason = reason.name(), "link down");
 
         self.context
             .plan()
-            .on_link_down(replica_id, is_refused, self.context.now());
+            .on_link_down(replica_id, end, self.context.now());
         self.context.plan_changed.notify_one();
         self.inputs
             .push_back(Input::Link(LinkInput::Down(replica_id)));
@@ -273,7 +278,7 @@ impl Links {
             }
             Some(Queued::Overflow) => {
                 self.context.counters().frames_dropped.add(class, 1);
-                if let Some(link) = self.remove(to, LinkFailure::Overloaded, false) {
+                if let Some(link) = self.remove(to, LinkFailure::Overloaded, LinkEnd::Lost) {
                     link.close(CloseCode::Overloaded);
                 }
             }
@@ -283,7 +288,7 @@ impl Links {
 
     /// Closes the link with a peer that the node has refused, after the queued frames have been sent.
     pub(crate) fn close(&mut self, peer: ReplicaId) {
-        if let Some(link) = self.remove(peer, LinkFailure::Closed, true) {
+        if let Some(link) = self.remove(peer, LinkFailure::Closed, LinkEnd::Refused) {
             self.context
                 .spawn(link.close_after_flush(CloseCode::Refused));
         }
@@ -298,7 +303,7 @@ impl Links {
             .map(|(replica_id, _)| *replica_id)
             .collect();
         for replica_id in finished {
-            if let Some(link) = self.remove(replica_id, LinkFailure::Closed, false) {
+            if let Some(link) = self.remove(replica_id, LinkFailure::Closed, LinkEnd::Lost) {
                 link.close(CloseCode::Protocol);
             }
         }

@@ -15,8 +15,10 @@ use covey_mesh::status::Status;
 use covey_mesh::summary::MeshView;
 use tokio::time::timeout;
 
+use crate::addresses::Addresses;
 use crate::metrics::{NetSnapshot, SavedState};
 use crate::on_request::OnDemand;
+use crate::own_address::OwnAddress;
 use crate::queries::{QUERY_TIMEOUT, QueryError};
 use crate::questions::Question;
 use crate::refusals::RefusalCause;
@@ -32,8 +34,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Stops the mesh when the last handle is dropped.
 struct Owner {
     shared: Arc<Shared>,
-    bound: Option<SocketAddr>,
-    advertised: Option<SocketAddr>,
+    address: Option<Arc<OwnAddress>>,
 }
 
 impl Drop for Owner {
@@ -49,17 +50,9 @@ pub struct Mesh {
 }
 
 impl Mesh {
-    pub(crate) fn new(
-        shared: Arc<Shared>,
-        bound: Option<SocketAddr>,
-        advertised: Option<SocketAddr>,
-    ) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>, address: Option<Arc<OwnAddress>>) -> Self {
         Self {
-            owner: Arc::new(Owner {
-                shared,
-                bound,
-                advertised,
-            }),
+            owner: Arc::new(Owner { shared, address }),
         }
     }
 
@@ -235,13 +228,20 @@ impl Mesh {
     /// Returns the bound UDP address, or `None` if the mesh is off.
     #[must_use]
     pub fn bound_address(&self) -> Option<SocketAddr> {
-        self.owner.bound
+        Some(self.owner.address.as_ref()?.bound)
     }
 
-    /// Returns the address that peers dial, or `None` if the mesh is off.
+    /// Returns the address that peers dial. Returns `None` if the mesh is off, or if the gateway listens on a wildcard
+    /// and has found neither a seed nor a peer yet.
     #[must_use]
     pub fn advertised_address(&self) -> Option<SocketAddr> {
-        self.owner.advertised
+        self.owner.address.as_ref()?.advertised()
+    }
+
+    /// Returns the addresses that the peers advertise, and the seeds that do not answer.
+    #[must_use]
+    pub fn addresses(&self) -> Arc<Addresses> {
+        self.shared().current.load().addresses.load_full()
     }
 
     /// Announces the shutdown to the peers, sends queued frames, closes all links, saves the replica and stops the

@@ -52,11 +52,13 @@ pub enum LinkFailure {
     Overloaded,
     /// Another running process uses the same replica ID, so one of them must take a new ID (P16).
     ReplicaIdTaken,
+    /// The address of a former peer now belongs to another gateway, possibly of another mesh.
+    AddressReused,
 }
 
 impl LinkFailure {
     /// All reasons.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::Resolve,
         Self::Unreachable,
         Self::TimedOut,
@@ -69,6 +71,7 @@ impl LinkFailure {
         Self::Protocol,
         Self::Overloaded,
         Self::ReplicaIdTaken,
+        Self::AddressReused,
     ];
 
     /// Returns the name used in metrics and logs.
@@ -87,6 +90,7 @@ impl LinkFailure {
             Self::Protocol => "protocol",
             Self::Overloaded => "overloaded",
             Self::ReplicaIdTaken => "replica_id_taken",
+            Self::AddressReused => "address_reused",
         }
     }
 }

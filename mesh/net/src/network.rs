@@ -2,7 +2,6 @@
 //!
 //! The certificate contains the gateway's replica ID, so the driver starts a new [`Network`] whenever that ID changes.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +14,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::{info, warn};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::config::NetConfig;
 use crate::context::{EVENTS_MAX, Event, NetContext};
@@ -22,6 +22,7 @@ use crate::dial;
 use crate::dial_plan::DialPlan;
 use crate::identity::{Identity, LocalPeer, REISSUE_AFTER};
 use crate::membership::{CHANGES_MAX, MakeMembership, MemberChange, MembershipConfig};
+use crate::own_address::OwnAddress;
 use crate::platform::{Platform, random_seed};
 use crate::secrets::Secrets;
 use crate::shared::Shared;
@@ -39,8 +40,7 @@ pub(crate) struct NetResources {
     pub(crate) port: Box<dyn Port>,
     /// The initial secrets, which apply until the first rotation.
     pub(crate) secrets: Secrets,
-    pub(crate) bound: SocketAddr,
-    pub(crate) advertised: SocketAddr,
+    pub(crate) address: Arc<OwnAddress>,
     pub(crate) make_membership: MakeMembership,
 }
 
@@ -75,8 +75,8 @@ impl Network {
                 replica_id,
                 versions: WireVersions::local(),
             },
-            bound: resources.bound,
-            advertised: resources.advertised,
+            address: Arc::clone(&resources.address),
+            cluster: xxh3_64(node.cluster.as_bytes()),
             key_id: node.key_id,
         });
 
@@ -106,12 +106,7 @@ impl Network {
             cluster: node.cluster.clone(),
             shared: Arc::clone(shared),
         });
-        let plan = DialPlan::new(
-            replica_id,
-            &[resources.bound, resources.advertised],
-            &resources.config.seeds,
-            random_seed(platform),
-        );
+        let plan = DialPlan::new(replica_id, &resources.config.seeds, random_seed(platform));
         let context = Arc::new(NetContext::new(
             local,
             Arc::clone(shared),
@@ -121,6 +116,7 @@ impl Network {
             plan,
         ));
 
+        context.spawn(dial::resolve_own_name(Arc::clone(&context)));
         let mut tasks = dial_and_accept(&context, &endpoint);
         tasks.spawn(async move {
             membership.run(change_sender).await;

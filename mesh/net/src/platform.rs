@@ -4,7 +4,7 @@
 
 use std::fmt;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -35,6 +35,10 @@ pub(crate) trait Platform: fmt::Debug + Send + Sync {
     fn quic(&self) -> Arc<dyn Runtime>;
     /// Resolves `host:port`.
     fn resolve(&self, seed: String) -> Task<io::Result<Vec<SocketAddr>>>;
+    /// Returns the local address of the route to `peer`, or `None` if there is no route.
+    fn source_address(&self, peer: SocketAddr) -> Option<IpAddr>;
+    /// Returns whether `ip` is one of this host's addresses.
+    fn is_local(&self, ip: IpAddr) -> bool;
 }
 
 /// Returns random bytes.
@@ -98,5 +102,23 @@ impl Platform for System {
 
     fn resolve(&self, seed: String) -> Task<io::Result<Vec<SocketAddr>>> {
         Box::pin(async move { Ok(tokio::net::lookup_host(seed).await?.collect()) })
+    }
+
+    fn source_address(&self, peer: SocketAddr) -> Option<IpAddr> {
+        let wildcard: IpAddr = match peer {
+            SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+            SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+        };
+
+        // Connecting a UDP socket selects a route, and sends nothing.
+        let socket = UdpSocket::bind((wildcard, 0)).ok()?;
+        socket.connect(peer).ok()?;
+        Some(socket.local_addr().ok()?.ip())
+    }
+
+    fn is_local(&self, ip: IpAddr) -> bool {
+        // Binding alone also succeeds for other addresses on hosts that set `ip_nonlocal_bind`, as load balancers do.
+        let connect_to_self = |socket: UdpSocket| socket.connect(socket.local_addr()?);
+        ip.is_loopback() || UdpSocket::bind((ip, 0)).and_then(connect_to_self).is_ok()
     }
 }

@@ -1,7 +1,7 @@
 //! Remembers recently refused connections, so that status reports can point out misconfigured peers.
 //!
-//! A refusal counts only if the peer is authenticated, or if this gateway dialled it as a seed or a known member. It is
-//! kept until the next dial is overdue. The list is capped (I9: memory is bounded).
+//! A refusal counts only if an authenticated peer dialled this gateway, or if this gateway dialled an address at which it
+//! expects a peer. It is kept until the next dial is overdue. The list is capped (I9: memory is bounded).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -49,6 +49,7 @@ impl RefusalCause {
             | LinkFailure::Duplicate
             | LinkFailure::Closed
             | LinkFailure::Protocol
+            | LinkFailure::AddressReused
             | LinkFailure::Overloaded
             | LinkFailure::ReplicaIdTaken => None,
         }

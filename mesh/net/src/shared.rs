@@ -19,6 +19,7 @@ use crossbeam::queue::ArrayQueue;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::{Notify, watch};
 
+use crate::addresses::Addresses;
 use crate::counters::NetCounters;
 use crate::metrics::{LinkSnapshot, SavedState};
 use crate::on_request::OnDemand;
@@ -75,6 +76,7 @@ pub(crate) struct ThreadState {
     pub(crate) status: OnDemand<Status>,
     pub(crate) view: OnDemand<MeshView>,
     pub(crate) links: ArcSwap<Vec<LinkSnapshot>>,
+    pub(crate) addresses: ArcSwap<Addresses>,
     heartbeat_us: AtomicU64,
     is_replaced: AtomicBool,
 }
@@ -92,6 +94,7 @@ impl ThreadState {
             status: OnDemand::new(status),
             view: OnDemand::new(MeshView::default()),
             links: ArcSwap::default(),
+            addresses: ArcSwap::default(),
             heartbeat_us: AtomicU64::new(now.us),
             is_replaced: AtomicBool::new(false),
         }

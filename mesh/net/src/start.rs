@@ -1,12 +1,14 @@
 //! Starts a mesh member. Configuration errors are detected before any thread is spawned.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
+
+use covey_mesh::settings::split_address;
 
 use crate::config::{MeshConfig, NetConfig, StateConfig};
 use crate::membership::{MakeMembership, chitchat};
 use crate::mesh::Mesh;
 use crate::network::NetResources;
+use crate::own_address::OwnAddress;
 use crate::platform::{Platform, System, new_replica_id};
 use crate::secrets::Secrets;
 use crate::shared::{Shared, ThreadState};
@@ -40,8 +42,9 @@ pub fn start(config: MeshConfig) -> Result<Mesh, StartError> {
         platform.mono(),
     );
     let shared = Arc::new(Shared::new(platform, Arc::new(initial_state)));
-    let bound = resources.as_ref().map(|resources| resources.bound);
-    let advertised = resources.as_ref().map(|resources| resources.advertised);
+    let address = resources
+        .as_ref()
+        .map(|resources| Arc::clone(&resources.address));
 
     let watchdog = Watchdog {
         config: Arc::new(config),
@@ -51,7 +54,7 @@ pub fn start(config: MeshConfig) -> Result<Mesh, StartError> {
     watchdog
         .start()
         .map_err(|error| StartError::Thread { error })?;
-    Ok(Mesh::new(shared, bound, advertised))
+    Ok(Mesh::new(shared, address))
 }
 
 /// Checks the configuration, binds the port and derives the certificate authority.
@@ -61,7 +64,11 @@ pub(crate) fn open_resources(
     make_membership: MakeMembership,
 ) -> Result<NetResources, StartError> {
     let secrets = Secrets::new(&net.secret, &net.accepted_secrets)?;
-    check_addresses(net)?;
+    for seed in &net.seeds {
+        if !matches!(split_address(seed), Ok((_, Some(_)))) {
+            return Err(StartError::Seed { seed: seed.clone() });
+        }
+    }
 
     let listen_error = |error| StartError::Listen {
         address: net.listen,
@@ -70,79 +77,11 @@ pub(crate) fn open_resources(
     let port = platform.bind(net.listen).map_err(listen_error)?;
     let bound = port.address().map_err(listen_error)?;
 
-    let mut advertised = net.advertise.unwrap_or(bound);
-    if advertised.port() == 0 {
-        advertised.set_port(bound.port());
-    }
-
     Ok(NetResources {
         config: net.clone(),
         port,
         secrets,
-        bound: canonical(bound),
-        advertised: canonical(advertised),
+        address: Arc::new(OwnAddress::new(canonical(bound), net.advertise.as_ref())),
         make_membership,
     })
-}
-
-/// Checks that peers can dial the advertised address, and that every seed has the form `host:port`.
-fn check_addresses(net: &NetConfig) -> Result<(), StartError> {
-    let address = net.advertise.unwrap_or(net.listen);
-    if address.ip().is_unspecified() {
-        return Err(StartError::AdvertiseWildcard {
-            address,
-            is_configured: net.advertise.is_some(),
-        });
-    }
-
-    match net.seeds.iter().find(|seed| !is_host_port(seed)) {
-        Some(seed) => Err(StartError::Seed { seed: seed.clone() }),
-        None => Ok(()),
-    }
-}
-
-/// Returns whether `seed` is an IP address or host name followed by a nonzero port.
-fn is_host_port(seed: &str) -> bool {
-    if seed
-        .parse::<SocketAddr>()
-        .is_ok_and(|address| address.port() != 0)
-    {
-        return true;
-    }
-    seed.rsplit_once(':').is_some_and(|(host, port)| {
-        !host.is_empty()
-            && !host.contains([':', '/', '[', ']', ' '])
-            && port.parse::<u16>().is_ok_and(|port| port != 0)
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn seeds_are_names_or_addresses_with_a_port() {
-        for good in [
-            "10.0.0.1:7946",
-            "[::1]:7946",
-            "covey.ns.svc:7946",
-            "localhost:1",
-        ] {
-            assert!(is_host_port(good), "{good}");
-        }
-        for bad in [
-            "",
-            "host",
-            "host:",
-            ":1",
-            "host:0",
-            "::1",
-            "http://h:1",
-            "h:70000",
-            "10.0.0.1",
-            "[::1]",
-        ] {
-            assert!(!is_host_port(bad), "{bad}");
-        }
-    }
 }

@@ -26,20 +26,6 @@ pub enum StartError {
         /// The number of accepted secrets.
         count: usize,
     },
-    /// The advertised address is a wildcard, which peers cannot dial.
-    #[error("{}", if *is_configured {
-        format!("cannot advertise {address}, because peers cannot dial a wildcard; \
-                 advertise an address of this host that peers can reach")
-    } else {
-        format!("peers cannot dial {address}, which is a wildcard; \
-                 listen on one address of this host, or configure the address to advertise")
-    })]
-    AdvertiseWildcard {
-        /// The address.
-        address: SocketAddr,
-        /// Whether the address was set explicitly, rather than taken from the listen address.
-        is_configured: bool,
-    },
     /// A configured seed does not have the form `host:port`.
     #[error("seed {seed:?} is not HOST:PORT (IPv6 addresses need brackets)")]
     Seed {

@@ -16,6 +16,7 @@ use tokio::task::JoinSet;
 use tracing::{info, warn};
 
 use crate::context::{Event, NetContext};
+use crate::dial_plan::LinkEnd;
 use crate::framing::{FrameError, Hello, read_frame, read_kind, with_header};
 use crate::identity::Identity;
 use crate::link::{LinkId, Queues};
@@ -100,9 +101,11 @@ pub(crate) async fn serve(
     tasks.spawn(Arc::clone(&streams).read(Class::Control, established.control_in));
 
     let membership = Arc::clone(&streams.context.membership);
-    let peer = canonical(established.hello.advertised);
-    let membership_task =
-        membership.serve(streams.connection.clone(), established.is_dialler, peer);
+    let membership_task = membership.serve(
+        streams.connection.clone(),
+        established.is_dialler,
+        replica_id,
+    );
     // The membership stream must stay open as long as the connection, so even a clean end is an error.
     tasks.spawn(async move {
         match membership_task.await {
@@ -116,18 +119,25 @@ pub(crate) async fn serve(
         link: id,
         replica_id: streams.replica_id,
         reason: classify_error(&error),
-        is_refused: is_refusal(&error),
+        end: link_end(&error),
     };
     // This fails only if the loop has ended.
     let _ = streams.context.events.send(closed).await;
 }
 
-/// Returns whether the peer closed the connection because it refuses this gateway or is shutting down.
-fn is_refusal(error: &ConnectionError) -> bool {
+/// Tells a peer's goodbye and its refusal from the other ways in which a connection ends.
+fn link_end(error: &ConnectionError) -> LinkEnd {
     let ConnectionError::ApplicationClosed(close) = error else {
-        return false;
+        return LinkEnd::Lost;
     };
-    close.error_code == CloseCode::Refused.code() || close.error_code == CloseCode::Leaving.code()
+
+    if close.error_code == CloseCode::Leaving.code() {
+        LinkEnd::Goodbye
+    } else if close.error_code == CloseCode::Refused.code() {
+        LinkEnd::Refused
+    } else {
+        LinkEnd::Lost
+    }
 }
 
 /// State shared by the stream tasks of one connection.

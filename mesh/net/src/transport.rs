@@ -72,6 +72,8 @@ pub(crate) enum CloseCode {
     ReplicaIdTaken = 9,
     /// The peer's secret is no longer accepted.
     Revoked = 10,
+    /// The dialler was looking for another gateway, which used to have this address.
+    AddressReused = 11,
 }
 
 impl CloseCode {
@@ -193,6 +195,7 @@ fn application_failure(code: VarInt) -> LinkFailure {
         (CloseCode::Protocol, LinkFailure::Protocol),
         (CloseCode::Overloaded, LinkFailure::Overloaded),
         (CloseCode::ReplicaIdTaken, LinkFailure::ReplicaIdTaken),
+        (CloseCode::AddressReused, LinkFailure::AddressReused),
         (CloseCode::Revoked, LinkFailure::Secret),
     ];
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::io;
-use std::net::{SocketAddr, UdpSocket};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 
 use quinn::{AsyncUdpSocket, Runtime, TokioRuntime};
@@ -30,13 +30,19 @@ impl Port for UdpSocket {
     }
 }
 
-/// Binds a non-blocking UDP socket with large buffers. The IPv6 wildcard address also accepts IPv4 traffic.
+/// Binds a non-blocking UDP socket with large buffers. The IPv6 wildcard address also accepts IPv4 traffic, even on a
+/// host without IPv6.
 pub(crate) fn bind(listen: SocketAddr) -> io::Result<UdpSocket> {
     let socket = Socket::new(
         Domain::for_address(listen),
         Type::DGRAM,
         Some(Protocol::UDP),
-    )?;
+    );
+    if socket.is_err() && listen.ip() == Ipv6Addr::UNSPECIFIED {
+        return bind((Ipv4Addr::UNSPECIFIED, listen.port()).into());
+    }
+
+    let socket = socket?;
     if listen.is_ipv6() {
         socket.set_only_v6(!listen.ip().is_unspecified())?;
     }

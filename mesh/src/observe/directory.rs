@@ -3,15 +3,16 @@
 //!
 //! The node hears of a gateway either directly, through its periodic *exchange* messages, or second-hand, through other
 //! gateways' summaries. Entries are keyed by name, because a gateway gets a new replica ID whenever it restarts. They
-//! expire after a while and are limited in number (I9).
+//! are limited in number (I9), and expire after a while unless a seed still lists the gateway.
 
 use std::collections::BTreeMap;
 
 use covey_crdt::id::{GatewayName, ReplicaId};
 
 use crate::input::MonoTime;
-use crate::limits::{DEPARTED_GATEWAYS_MAX, GATEWAYS_MAX, GONE_MS};
+use crate::limits::{DEPARTED_GATEWAYS_MAX, GATEWAYS_MAX, GONE_MS, SUMMARY_MS};
 use crate::members::Members;
+use crate::observe::seeds::{Occupant, SeedRecord, SeedView};
 use crate::observe::summary::PeerSummary;
 
 /// Two sightings less than this many milliseconds apart are assumed to be the same one.
@@ -19,6 +20,9 @@ use crate::observe::summary::PeerSummary;
 /// Each time a sighting is relayed, network latency makes it look slightly more recent. Without this margin, sightings
 /// circulating between gateways would keep a dead gateway's entry from ageing.
 const LAST_SEEN_MARGIN_MS: i64 = 500;
+
+/// DNS matters only once no gateway has heard from a peer for this many milliseconds.
+const SILENT_MS: u64 = 3 * SUMMARY_MS;
 
 /// A directory entry.
 #[derive(Clone, Copy, Debug)]
@@ -30,6 +34,8 @@ pub(crate) struct KnownGateway {
     seen_at_ms: i64,
     /// Whether the gateway shut down gracefully.
     pub(crate) has_left: bool,
+    /// How a seed last listed the gateway, if any seed has.
+    pub(crate) seed_record: Option<SeedRecord>,
 }
 
 impl KnownGateway {
@@ -47,9 +53,56 @@ const fn signed_ms(time: MonoTime) -> i64 {
 #[derive(Clone, Debug, Default)]
 pub struct Directory {
     entries: BTreeMap<GatewayName, KnownGateway>,
+    seeds: SeedView,
 }
 
 impl Directory {
+    /// Records what the seeds resolve to now.
+    pub(crate) fn set_seeds(&mut self, seeds: SeedView) {
+        for (record, occupant) in &seeds.records {
+            let (Occupant::Owner(name) | Occupant::Answered(name)) = occupant else {
+                continue;
+            };
+            if let Some(entry) = self.entries.get_mut(name)
+                && !entry
+                    .seed_record
+                    .is_some_and(|known| seeds.lists(name, known))
+            {
+                entry.seed_record = Some(*record);
+            }
+        }
+        self.seeds = seeds;
+    }
+
+    /// Returns whether the seeds show that this is the only gateway.
+    pub(crate) const fn seeds_list_only_self(&self) -> bool {
+        self.seeds.lists_only_self
+    }
+
+    /// Returns whether a gateway has gone silent without saying goodbye, and DNS has stopped listing it.
+    pub(crate) fn is_dropped_from_dns(
+        &self,
+        now: MonoTime,
+        name: &GatewayName,
+        entry: &KnownGateway,
+    ) -> bool {
+        let is_silent = !entry.has_left && entry.age_ms(now) > SILENT_MS;
+        is_silent
+            && entry
+                .seed_record
+                .is_some_and(|record| self.seeds.has_dropped(name, record))
+    }
+
+    /// Returns whether any gateway besides `own_name` is running, or may soon be reachable again.
+    pub(crate) fn expects_peers(&self, now: MonoTime, own_name: &GatewayName) -> bool {
+        self.iter().any(|(name, entry)| {
+            let is_gone = entry.has_left
+                || entry.age_ms(now) >= GONE_MS
+                || self.is_dropped_from_dns(now, name, entry);
+            name != own_name && !is_gone
+        })
+    }
+
     /// Records a direct sighting of a peer, after its exchange was stored in `members`.
     pub(crate) fn on_exchange(&mut self, now: MonoTime, members: &Members, from: ReplicaId) {
         let Some(name) = members.get(from).and_then(|peer| peer.name.as_ref()) else {
@@ -65,7 +118,13 @@ impl Directory {
             return;
         }
 
+        // A restarted gateway may have a new address.
+        let previous = self
+            .entries
+            .get(name)
+            .filter(|entry| entry.replica_id == Some(from));
         let entry = KnownGateway {
+            seed_record: previous.and_then(|entry| entry.seed_record),
             replica_id: Some(from),
             seen_at_ms: signed_ms(now),
             has_left: !is_sender_active,
@@ -78,9 +137,6 @@ impl Directory {
         let Some(age_ms) = report.last_seen_ms else {
             return;
         };
-        if age_ms >= GONE_MS {
-            return;
-        }
         let seen_at_ms = signed_ms(now) - age_ms.cast_signed();
 
         let Some(entry) = self.entries.get_mut(report.name.as_str()) else {
@@ -90,9 +146,14 @@ impl Directory {
                 replica_id: None,
                 seen_at_ms,
                 has_left: report.left,
+                seed_record: report.seed_record,
             };
-            return self.insert(name, entry);
+            if !is_expired(now, &self.seeds, &name, &entry) {
+                self.insert(name, entry);
+            }
+            return;
         };
+        entry.seed_record = entry.seed_record.or(report.seed_record);
 
         let newer_by_ms = seen_at_ms - entry.seen_at_ms;
         if newer_by_ms > LAST_SEEN_MARGIN_MS {
@@ -127,9 +188,10 @@ impl Directory {
         }
     }
 
-    /// Removes the gateways that have not been seen for [`GONE_MS`].
+    /// Removes the gateways that have not been seen for [`GONE_MS`], unless a seed still lists them.
     pub(crate) fn trim(&mut self, now: MonoTime) {
-        self.entries.retain(|_, entry| entry.age_ms(now) < GONE_MS);
+        self.entries
+            .retain(|name, entry| !is_expired(now, &self.seeds, name, entry));
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&GatewayName, &KnownGateway)> {
@@ -146,6 +208,13 @@ impl Directory {
         self.iter()
             .find(|(_, entry)| entry.replica_id == Some(replica_id))
     }
+}
+
+fn is_expired(now: MonoTime, seeds: &SeedView, name: &GatewayName, entry: &KnownGateway) -> bool {
+    let is_listed = entry
+        .seed_record
+        .is_some_and(|record| seeds.lists(name, record));
+    entry.age_ms(now) >= GONE_MS && (entry.has_left || !is_listed)
 }
 
 /// Returns whether a replica ID belongs to a connected peer that is not shutting down.

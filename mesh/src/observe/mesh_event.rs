@@ -142,7 +142,11 @@ pub enum MeshEvent {
         replica_ids: u32,
     },
     /// The gateway finished joining, either by merging a peer's state or because there was none to merge.
-    Joined,
+    Joined {
+        /// Whether the gateway lost its peers before it had copied their state. It serves with what it has, and stays
+        /// dirty until it has the rest.
+        is_partial: bool,
+    },
     /// The replica became clean: its version vector describes its state exactly.
     Clean,
     /// The replica became dirty: it contains state that its version vector does not account for yet.

@@ -12,5 +12,6 @@ pub(crate) mod report;
 mod reported;
 pub(crate) mod routing_stats;
 mod rows;
+pub mod seeds;
 pub mod status;
 pub mod summary;

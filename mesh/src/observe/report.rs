@@ -60,6 +60,8 @@ impl Components<'_> {
         // The directory outlives replica IDs and mesh threads. A gateway that has lost known peers is partitioned.
         let knows_peers = self.members.has_accepted_any_peer
             || self.other_gateways().any(|(_, entry)| !entry.has_left);
+        let expects_peers =
+            self.config.expect_peers && !self.observer.directory.seeds_list_only_self();
 
         Status {
             name: self.config.name.to_string(),
@@ -78,7 +80,7 @@ impl Components<'_> {
             replica_ids: counts.replica_ids,
             repairing: counts.repairing,
             refused: self.members.refused_by_cluster.clone(),
-            has_met_no_peer: self.config.expect_peers && !knows_peers,
+            has_met_no_peer: expects_peers && !knows_peers,
             is_mesh_full: self.members.is_mesh_full(now),
             shares_name,
             peers: self.peer_statuses(now),
@@ -134,6 +136,11 @@ impl Components<'_> {
         let mut status = PeerStatus {
             name: name.to_string(),
             left: entry.has_left,
+            dropped_from_dns: self
+                .observer
+                .directory
+                .is_dropped_from_dns(now, name, entry),
+            seed_record: entry.seed_record,
             last_seen_ms: Some(entry.age_ms(now)),
             ..PeerStatus::default()
         };
@@ -161,6 +168,7 @@ impl Components<'_> {
         status: &mut PeerStatus,
     ) {
         status.linked = true;
+        status.dropped_from_dns = false;
         status.member = peer.is_reported_up;
         status.rtt_us = peer.rtt_us;
 
@@ -225,7 +233,11 @@ impl Components<'_> {
         // samples cover the mesh.
         let offset = u64::from(self.ctx.replica_id.0 as u16);
         let rotation = self.ctx.wall.0 / SUMMARY_MS + offset;
-        let (peers, omitted) = select_peers(self.peer_statuses(now), rotation);
+
+        // A new gateway with other seeds could not tell that DNS has dropped a peer, and would miss it.
+        let mut peers = self.peer_statuses(now);
+        peers.retain(|peer| !peer.dropped_from_dns);
+        let (peers, omitted) = select_peers(peers, rotation);
 
         Summary {
             wall_ms: self.ctx.wall.0,

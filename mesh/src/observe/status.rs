@@ -5,6 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::observe::seeds::SeedRecord;
 pub use crate::phase::Phase;
 
 /// A node's status.
@@ -45,7 +46,8 @@ pub struct Status {
     /// The cluster name of the last peer that refused this gateway. Cleared when a peer from the same cluster connects.
     #[serde(default)]
     pub refused: Option<String>,
-    /// Whether peers are expected, none has been linked under this replica ID, and none is remembered from before.
+    /// Whether the seeds point to other gateways, none has been linked under this replica ID, and none is remembered
+    /// from before.
     #[serde(default)]
     pub has_met_no_peer: bool,
     /// Whether peers are refusing this gateway because the mesh is at its maximum size.
@@ -71,6 +73,12 @@ pub struct PeerStatus {
     pub member: Option<bool>,
     /// Whether the gateway shut down gracefully.
     pub left: bool,
+    /// Whether the peer is unreachable, and the seed name that used to list it now resolves without it.
+    #[serde(default)]
+    pub dropped_from_dns: bool,
+    /// How a seed last listed the peer. Only summaries carry this.
+    #[serde(skip)]
+    pub seed_record: Option<SeedRecord>,
     /// Milliseconds since the peer's last exchange, or `None` before the first.
     pub last_seen_ms: Option<u64>,
     /// The phase in the peer's last exchange.
@@ -102,6 +110,12 @@ pub const LAST_SEEN_MS_MAX: u64 = 1_200;
 const _: () = assert!(LAST_SEEN_MS_MAX >= crate::limits::HEARTBEAT_MS * 3 / 2);
 
 impl PeerStatus {
+    /// Returns whether the peer should be running, so that its absence is a fault.
+    #[must_use]
+    pub const fn is_expected(&self) -> bool {
+        !self.left && !self.dropped_from_dns
+    }
+
     /// Returns whether the peer is linked, is not suspected of having failed, and was seen recently.
     #[must_use]
     pub fn is_reachable(&self) -> bool {

@@ -15,6 +15,7 @@ use crate::events::feed::{FeedReport, Role};
 use crate::input::{Load, RoutingStats};
 use crate::limits::{SEQ_MAX, SUMMARY_FEEDS, SUMMARY_PEERS_MAX, SUMMARY_WORKERS};
 use crate::observe::mesh_event::{ClockState, MeshEvent};
+use crate::observe::seeds::SeedRecord;
 use crate::observe::status::PeerStatus;
 use crate::phase::Phase;
 
@@ -286,6 +287,9 @@ pub struct PeerSummary {
     pub rtt_us: Option<u64>,
     /// How far the peer's clock is ahead of the reporting gateway's, in milliseconds.
     pub offset_ms: Option<i64>,
+    /// How a seed last listed the peer.
+    #[serde(default)]
+    pub seed_record: Option<SeedRecord>,
 }
 
 impl PeerSummary {
@@ -312,6 +316,7 @@ impl From<PeerStatus> for PeerSummary {
             lag_ms: peer.lag_ms,
             rtt_us: peer.rtt_us,
             offset_ms: peer.offset_ms,
+            seed_record: peer.seed_record,
         }
     }
 }

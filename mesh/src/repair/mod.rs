@@ -62,6 +62,8 @@ const SILENT_DONOR_DIVISOR: u64 = 16;
 #[derive(Clone, Debug)]
 pub(crate) struct Repair {
     has_joined: bool,
+    /// Whether the node has begun to copy a peer's state, and has not completed any session yet.
+    pub(crate) is_partial: bool,
     /// When the node started looking for peers.
     pub(crate) started_at: MonoTime,
     /// When the node first saw that all its peers were joining too.
@@ -83,6 +85,7 @@ impl Repair {
     pub(crate) fn new(now: MonoTime, expects_peers: bool) -> Self {
         Self {
             has_joined: !expects_peers,
+            is_partial: false,
             started_at: now,
             all_joining_since: None,
             session: None,
@@ -100,7 +103,8 @@ impl Repair {
             .session
             .as_ref()
             .is_some_and(|session| session.has_merged);
-        Phase::new(self.has_joined, has_merged, !self.targets.is_empty())
+        let lacks_state = self.is_partial || !self.targets.is_empty();
+        Phase::new(self.has_joined, has_merged, lacks_state)
     }
 
     pub(crate) const fn has_joined(&self) -> bool {
@@ -315,6 +319,7 @@ impl Repair {
         };
         debug_assert!(session.is_done());
         self.overdue_ms_max = REPAIR_TIMEOUT_MS;
+        self.is_partial = false;
         self.saved.on_session_done();
 
         // Remember the digest that was merged, so that the same mismatch does not start another session.
@@ -348,7 +353,9 @@ impl Repair {
     fn mark_joined(&mut self, ctx: &mut Context) {
         if !self.has_joined {
             self.has_joined = true;
-            ctx.record_event(MeshEvent::Joined);
+            ctx.record_event(MeshEvent::Joined {
+                is_partial: self.is_partial,
+            });
         }
     }
 
@@ -384,14 +391,15 @@ impl Repair {
     }
 
     /// Starts a joining gateway's bootstrap session. If no peer has any state to offer, the gateway joins without a
-    /// session after a timeout (R7).
+    /// session after a timeout (R7). If that happens after an interrupted session, it keeps looking for a donor.
     fn try_to_join(&mut self, ctx: &mut Context, logs: &Logs, members: &Members) {
-        if self.has_joined || self.is_running() {
+        if (self.has_joined && !self.is_partial) || self.is_running() {
             return;
         }
 
         let donors = members.donors(ctx.now);
         if let Some(donor) = ctx.pick_random(&donors) {
+            self.is_partial = true;
             return self.start(ctx, logs, donor, RepairReason::Bootstrap);
         }
 
@@ -468,6 +476,7 @@ impl Repair {
 
         if !discard_replica {
             self.has_joined = previous.has_joined;
+            self.is_partial = previous.is_partial;
             self.targets = previous.targets;
         }
     }

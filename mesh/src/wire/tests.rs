@@ -15,6 +15,7 @@ use crate::limits::{
     SUMMARY_WORKERS,
 };
 use crate::observe::mesh_event::ClockState;
+use crate::observe::seeds::{SeedId, SeedRecord};
 use crate::observe::summary::{Counters, FeedSummary, PeerSummary, ReplicaCounts, WorkerSummary};
 use crate::phase::Phase;
 
@@ -178,6 +179,10 @@ fn summary() -> Summary {
         name: "gw-b".into(),
         linked: true,
         left: false,
+        seed_record: Some(SeedRecord {
+            seed: SeedId(1),
+            address: 2,
+        }),
         last_seen_ms: Some(90),
         lag_ops: Some(0),
         lag_ms: None,

@@ -4,7 +4,7 @@
 
 use serde_json::Value;
 
-use crate::WeightPrecision;
+use crate::{KvPrecision, WeightPrecision};
 
 /// No real dimension is this large. The limit keeps a corrupt file from producing absurd sizes.
 const DIMENSION_MAX: u32 = 1 << 24;
@@ -110,9 +110,55 @@ impl<'a> Config<'a> {
         Ok(self.optional(names)?.map_or(default, f64::from))
     }
 
+    /// Returns the quantization settings, or null. Older checkpoints use another name for them, or nest them.
+    fn quantization(self) -> &'a Value {
+        let mut settings = self.field("quantization_config");
+        if settings.is_null() {
+            settings = self.field("compression_config");
+        }
+        settings
+            .get("quantization")
+            .filter(|nested| nested.is_object())
+            .unwrap_or(settings)
+    }
+
+    /// Returns the KV cache format that vLLM selects with its default, `--kv-cache-dtype auto`.
+    ///
+    /// vLLM honours the declarations of ModelOpt (in `resolve_kv_cache_dtype_string`) and of compressed-tensors (in its
+    /// `Attention` layer), and ignores those of other quantization methods.
+    pub(crate) fn kv_precision(self) -> KvPrecision {
+        let quantization = self.quantization();
+
+        // ModelOpt's older files name no method.
+        let method = quantization["quant_method"]
+            .as_str()
+            .unwrap_or("modelopt")
+            .to_lowercase();
+        let is_modelopt = method.starts_with("modelopt");
+        if !is_modelopt && !method.starts_with("compressed") {
+            return KvPrecision::Bf16;
+        }
+
+        let mut scheme = &quantization["kv_cache_scheme"];
+        if scheme.is_null() && is_modelopt {
+            scheme = &quantization["kv_cache_quant_algo"];
+        }
+
+        let name = scheme.as_str().unwrap_or_default().to_lowercase();
+        let float_bits = scheme["num_bits"]
+            .as_u64()
+            .filter(|_| scheme["type"] == "float");
+        let is_unsupported = is_modelopt && scheme["dynamic"] == true;
+        match (name.as_str(), float_bits) {
+            ("fp8", _) | (_, Some(8)) if !is_unsupported => KvPrecision::Fp8,
+            ("nvfp4", _) | (_, Some(4)) if is_modelopt => KvPrecision::Fp4,
+            _ => KvPrecision::Bf16,
+        }
+    }
+
     /// Returns the checkpoint's weight format, or `None` if its quantization is not recognized.
     pub(crate) fn weight_precision(self) -> Option<WeightPrecision> {
-        let quantization = self.field("quantization_config");
+        let quantization = self.quantization();
         if quantization.is_null() {
             return Some(WeightPrecision::Bf16);
         }
@@ -130,6 +176,17 @@ impl<'a> Config<'a> {
         }
         if method.contains("fp8") {
             return Some(WeightPrecision::Fp8);
+        }
+
+        // A checkpoint can quantize only its KV cache.
+        let has_groups = quantization["config_groups"]
+            .as_object()
+            .is_some_and(|groups| !groups.is_empty());
+        if !has_groups
+            && quantization["quant_algo"].is_null()
+            && self.kv_precision() != KvPrecision::Bf16
+        {
+            return Some(WeightPrecision::Bf16);
         }
 
         // AWQ and GPTQ state `bits`, while compressed-tensors describes groups of layers.

@@ -7,6 +7,7 @@ use covey_engine::Group;
 use crate::attention::Attention;
 use crate::{Gpu, KvPrecision, Model, WeightPrecision};
 
+pub(crate) const GIB: f64 = (1 << 30) as f64;
 /// Memory that each GPU needs for activations and CUDA graphs.
 const WORKSPACE_BYTES: f64 = 4e9;
 /// Engines keep recurrent states in 32 bits, regardless of the KV cache's format.
@@ -44,6 +45,15 @@ pub enum DeploymentError {
         heads: u32,
         /// The requested tensor parallelism.
         gpus: u32,
+    },
+    /// The stated KV cache memory is too small for a request, or larger than the GPU's memory.
+    #[error(
+        "the size must be enough for one request, and less than the GPU's {gpu_gib:.0} GiB; use the size that the \
+         engine logs for one GPU, with its unit, such as \"19.5GiB\""
+    )]
+    InvalidCacheMemory {
+        /// The memory of one GPU.
+        gpu_gib: f64,
     },
     /// The weights leave no room for a KV cache.
     #[error(
@@ -107,6 +117,12 @@ impl Deployment {
     pub fn weight_bytes(&self) -> f64 {
         let embedding_bytes = self.model.embedding_parameters * WeightPrecision::Bf16.bytes();
         self.dense_bytes() + self.expert_bytes() + embedding_bytes
+    }
+
+    /// Returns the memory that a cache of [`tokens`](crate::KvCache::tokens) takes on each GPU, in GiB.
+    #[must_use]
+    pub fn cache_gib(&self, tokens: u64) -> f64 {
+        tokens as f64 * self.group_cache_bytes(Group::Full) / GIB
     }
 
     pub(crate) fn gpus(&self) -> f64 {

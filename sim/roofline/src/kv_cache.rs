@@ -2,6 +2,7 @@
 
 use covey_engine::Group;
 
+use crate::deployment::GIB;
 use crate::{Deployment, DeploymentError};
 
 /// A deployment is only usable if its cache holds a request of this length.
@@ -30,11 +31,7 @@ impl KvCache {
     /// # Errors
     /// Fails if the model cannot be split across the GPUs, or does not fit in their memory.
     pub fn derive(deployment: &Deployment) -> Result<Self, DeploymentError> {
-        let heads = deployment.model.heads;
-        let gpus = deployment.tensor_parallel;
-        if !heads.is_multiple_of(gpus) {
-            return Err(DeploymentError::UnevenSplit { heads, gpus });
-        }
+        check_split(deployment)?;
 
         Self::in_free_memory(deployment).ok_or_else(|| DeploymentError::OutOfMemory {
             deployment: deployment.to_string(),
@@ -45,16 +42,37 @@ impl KvCache {
         })
     }
 
-    /// Returns the cache, or `None` if it would be too small to use.
+    /// Derives the cache from the memory that a real engine has allocated for it on each GPU.
+    ///
+    /// # Errors
+    /// Fails if the model cannot be split across the GPUs, or if the size is impossible.
+    pub fn with_memory(
+        deployment: &Deployment,
+        bytes_per_gpu: f64,
+    ) -> Result<Self, DeploymentError> {
+        check_split(deployment)?;
+
+        let gpu_bytes = deployment.gpu.memory_bytes;
+        match Self::in_memory(deployment, bytes_per_gpu) {
+            Some(cache) if bytes_per_gpu < gpu_bytes => Ok(cache),
+            _ => Err(DeploymentError::InvalidCacheMemory {
+                gpu_gib: gpu_bytes / GIB,
+            }),
+        }
+    }
+
     fn in_free_memory(deployment: &Deployment) -> Option<Self> {
-        // All sizes here are per GPU.
-        let free_bytes =
-            (deployment.usable_bytes() - deployment.weight_bytes()) / deployment.gpus();
+        let free_bytes = deployment.usable_bytes() - deployment.weight_bytes();
+        Self::in_memory(deployment, free_bytes / deployment.gpus())
+    }
+
+    /// Returns the cache, or `None` if it would be too small to use.
+    fn in_memory(deployment: &Deployment, bytes_per_gpu: f64) -> Option<Self> {
         let token_bytes = deployment.group_cache_bytes(Group::Full);
         let to_tokens = |bytes: f64| (bytes.max(0.0) / token_bytes) as u64;
 
         let cache = Self {
-            tokens: to_tokens(free_bytes),
+            tokens: to_tokens(bytes_per_gpu),
             groups: attention_groups(deployment),
             state_tokens: to_tokens(deployment.group_cache_bytes(Group::Recurrent)),
             host_tokens_per_s: to_tokens(deployment.gpu.host_bytes_per_s),
@@ -63,6 +81,15 @@ impl KvCache {
         let request_tokens = REQUEST_TOKENS_MIN * cache.groups.len() as u64 + cache.state_tokens;
         (cache.tokens >= request_tokens).then_some(cache)
     }
+}
+
+fn check_split(deployment: &Deployment) -> Result<(), DeploymentError> {
+    let heads = deployment.model.heads;
+    let gpus = deployment.tensor_parallel;
+    if !heads.is_multiple_of(gpus) {
+        return Err(DeploymentError::UnevenSplit { heads, gpus });
+    }
+    Ok(())
 }
 
 /// Divides the layers into groups of equal size, like vLLM's [hybrid KV cache manager]. The full-attention layers form

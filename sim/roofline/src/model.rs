@@ -3,9 +3,9 @@
 use covey_engine::Group;
 use serde_json::Value;
 
-use crate::WeightPrecision;
 use crate::attention::Attention;
 use crate::config::{Config, ConfigError};
+use crate::{KvPrecision, WeightPrecision};
 
 /// The values of `model_type` for which published measurements exist.
 const VALIDATED: &[&str] = &[
@@ -66,6 +66,8 @@ pub struct Model {
     pub name: String,
     /// The checkpoint's weight format, or `None` if its quantization is not recognized.
     pub weights: Option<WeightPrecision>,
+    /// The KV cache format that vLLM uses for this checkpoint by default.
+    pub kv_cache: KvPrecision,
     pub(crate) hidden_size: f64,
     pub(crate) heads: u32,
     pub(crate) layers: Vec<Attention>,
@@ -128,6 +130,7 @@ impl Model {
         Ok(Self {
             name: name.to_owned(),
             weights: config.weight_precision(),
+            kv_cache: config.kv_precision(),
             hidden_size,
             heads: config.required(&["num_attention_heads"])?,
             layers,

@@ -38,12 +38,16 @@ impl WeightPrecision {
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "UPPERCASE")]
 pub enum KvPrecision {
-    /// Any 16-bit format. This is vLLM's default, even if the weights are quantized.
+    /// Any 16-bit format. This is vLLM's default even for quantized weights, unless the checkpoint declares a format.
     #[default]
     #[serde(alias = "fp16", alias = "bfloat16", alias = "float16")]
     Bf16,
     /// 8-bit floating point.
+    #[serde(alias = "fp8_e4m3", alias = "fp8_e5m2")]
     Fp8,
+    /// NVFP4, which has one scale byte per 16 values.
+    #[serde(alias = "nvfp4")]
+    Fp4,
 }
 
 impl KvPrecision {
@@ -51,6 +55,7 @@ impl KvPrecision {
         match self {
             Self::Bf16 => 2.0,
             Self::Fp8 => 1.0,
+            Self::Fp4 => 0.5 + 1.0 / 16.0,
         }
     }
 }

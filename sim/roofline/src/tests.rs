@@ -257,3 +257,50 @@ fn only_a_long_attention_window_gets_a_caveat() {
     assert!(caveats("Llama-4-Scout").contains("window of 8192 tokens"));
     assert!(!caveats("gpt-oss-120b").contains("window"));
 }
+
+#[test]
+fn the_kv_cache_precision_follows_the_declarations_that_vllm_honours() {
+    use KvPrecision::{Bf16, Fp4, Fp8};
+
+    let float = |bits: u32| json!({"type": "float", "num_bits": bits, "dynamic": false});
+    for (quantization, expected) in [
+        (
+            json!({"quant_method": "compressed-tensors", "kv_cache_scheme": float(8)}),
+            Fp8,
+        ),
+        (
+            json!({"quant_method": "modelopt", "kv_cache_scheme": float(8)}),
+            Fp8,
+        ),
+        (
+            json!({"quant_method": "modelopt", "kv_cache_scheme": "FP8"}),
+            Fp8,
+        ),
+        (
+            json!({"quant_method": "modelopt_fp4", "kv_cache_scheme": float(4)}),
+            Fp4,
+        ),
+        (
+            json!({"quantization": {"quant_algo": "FP8", "kv_cache_quant_algo": "FP8"}}),
+            Fp8,
+        ),
+        (
+            json!({"quant_algo": "FP8", "kv_cache_quant_algo": "INT8"}),
+            Bf16,
+        ),
+        (
+            json!({"quant_method": "fp8", "kv_cache_scheme": "static"}),
+            Bf16,
+        ),
+        (Value::Null, Bf16),
+    ] {
+        for field in ["quantization_config", "compression_config"] {
+            let mut config = small_config();
+            config[field] = quantization.clone();
+            let model = Model::from_config("test", &config).expect("the config should be valid");
+
+            assert_eq!(model.kv_cache, expected, "{quantization}");
+            assert!(model.weights.is_some(), "{quantization}");
+        }
+    }
+}

@@ -80,7 +80,7 @@ pub const fn for_mesh_event(event: &MeshEvent) -> &'static str {
         MeshEvent::DigestMismatch { .. } => "digest-mismatch",
         MeshEvent::TargetsDropped { .. } => "targets-dropped",
         MeshEvent::VectorCut { .. } => "vector-cut",
-        MeshEvent::Joined => "joined",
+        MeshEvent::Joined { .. } => "joined",
         MeshEvent::Clean => "clean",
         MeshEvent::Dirty => "dirty",
         MeshEvent::Clock { .. } => "clock",
@@ -156,14 +156,14 @@ pub const fn for_subscriber_event(event: &subscriber::SubscriberEvent) -> &'stat
 /// Coverage counters that every batch of at least 300 seeds must hit.
 const REQUIRED: &str = "
     applied blocked capacity-grew capacity-shrank clean clock clock-far clock-frozen cloned cut dirty dropped-clock
-    dropped-incarnation dropped-unknown-worker expiry-moved flap frame-delayed generation-outrun generation-raised
+    dropped-incarnation dropped-unknown-worker expiry-moved degrade flap frame-delayed generation-outrun generation-raised
     hash-collision heal held-for-clock inexact joined joint-start left-clock left-cut left-dead left-slow link-lost
     link-replaced link-timeout membership-wrong new-replica-id-below-watermark new-replica-id-clock-stepped new-replica-id-cloned
     new-replica-id-restored newer-version paused pulled queue-overflow removed-again repair-aborted-future repair-aborted-link
     repair-bootstrap repair-deferred repair-done repair-periodic repair-trimmed restored rolling-restart same-name stagger
     targets-dropped boot-id-flaps boot-id-repeated tombstone-cut vector-cut worker-removed worker-replaced worker-returned
     writable content-requested repair-unresolved pending-burst partial-list hit-limited-by-lane hit-in-two-tiers
-    worker-probed metrics-read owner-blocked owners-frozen
+    worker-probed metrics-read owner-blocked owners-frozen restart-counted
     worker-killed request-rejected request-repeated request-queued room-awaited queue-full request-pushed-out key-passed-flood request-preempted
     request-text request-non-streaming request-second-pool request-transferred request-abandoned prefill-failed
     warm-restart warm-restart-in-sections

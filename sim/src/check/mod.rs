@@ -10,7 +10,6 @@ pub mod invariants;
 pub mod mutant;
 pub mod mutant_search;
 pub mod oracle;
-pub mod run;
 pub mod shrink;
 pub mod swarm;
 pub mod trace;

@@ -100,7 +100,12 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "raised-continues",
         seed: None,
-        description: "R11 off: a subscriber does not repeat its blocks after the incarnation was raised by force",
+        description: "R11 off: a subscriber does not start a generation after the incarnation was raised by force",
+    },
+    Mutant {
+        name: "outage-is-restart",
+        seed: Some(23),
+        description: "I16: an engine without a start time counts as restarted whenever it was unreachable",
     },
     Mutant {
         name: "held-ops-unbounded",

@@ -7,11 +7,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use covey_crdt::digest::Digest;
-use covey_mesh::class::Class;
-use covey_mesh::input::MonoTime;
-use covey_mesh::mesh_event::MeshEvent;
 use parking_lot::Mutex;
 
 use crate::scenario::Plan;
@@ -42,27 +38,32 @@ pub struct Step {
     pub mesh_events: Vec<(usize, String)>,
 }
 
-impl fmt::Display for Step {
-    /// Writes one line with the time, sequence number, cause, gateway, description, digest and mesh events.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl Step {
+    /// Returns one line with the time since `start_us`, sequence number, cause, gateway, description, digest and mesh
+    /// events.
+    #[must_use]
+    pub fn to_line(&self, start_us: u64) -> String {
         let Self {
             seq, cause, text, ..
         } = self;
         let node = self.node.map_or_else(|| "-".to_owned(), node_name);
-        let at_s = self.t_us as f64 / 1e6;
-        write!(
-            f,
-            "{at_s:>12.6} s  #{seq:<7} <- #{cause:<7} {node:<6} {text}"
-        )?;
+        let at_s = (self.t_us as f64 - start_us as f64) / 1e6;
+        let mut line = format!("{at_s:>12.6} s  #{seq:<7} <- #{cause:<7} {node:<6} {text}");
 
         if let Some(digest) = self.digest {
             // Abbreviate the 128-bit digest to its first eight hex digits.
-            write!(f, ", digest {:08x}", digest.0 >> 96)?;
+            line += &format!(", digest {:08x}", digest.0 >> 96);
         }
         for (node, event) in &self.mesh_events {
-            write!(f, " [{}: {event}]", node_name(*node))?;
+            line += &format!(" [{}: {event}]", node_name(*node));
         }
-        Ok(())
+        line
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.to_line(0))
     }
 }
 
@@ -70,20 +71,6 @@ impl fmt::Display for Step {
 pub trait Tracer: Send {
     /// Called after each simulator event.
     fn step(&mut self, step: Step);
-
-    /// Returns whether the tracer needs [`Self::step`]. Returning `false` avoids the cost of formatting every event.
-    fn wants_steps(&self) -> bool {
-        true
-    }
-
-    /// Called for each mesh event, before the node's other outputs for the same input. `now` is the node's clock.
-    fn record_event(&mut self, _node: usize, _now: MonoTime, _event: &MeshEvent) {}
-
-    /// Called for each frame that a node sends.
-    fn frame(&mut self, _node: usize, _class: Class, _frame: &Bytes) {}
-
-    /// Called when a gateway applies a batch of KV events, with the time since the engine emitted the batch.
-    fn feed_op(&mut self, _delay_ms: u64) {}
 }
 
 /// Returns the name of a gateway in traces and reports.

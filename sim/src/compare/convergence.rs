@@ -1,10 +1,12 @@
-//! Measures how long the mesh takes to converge after a fault ends.
+//! Measures how long the mesh takes to converge after a fault or the load ends.
 //!
 //! Under load, replicas are never equal, because new operations are always in transit. The mesh therefore counts as
-//! converged once every running gateway has applied everything that any gateway knew when the fault ended, and is
-//! *clean*, which means that its version vector describes its state exactly.
+//! converged once every gateway is running and connected to all others, has applied everything that any gateway knew when
+//! the fault ended, and is *clean*, which means that its version vector describes its state exactly. In the recovery
+//! phase, which has no load, the replicas must be identical.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::stored::StoredKey;
@@ -18,7 +20,19 @@ use crate::world::World;
 pub(super) struct Convergence {
     end_us: u64,
     target: Option<Target>,
-    elapsed_us: Option<u64>,
+    /// The time to converge in seconds, or why the mesh has not converged yet.
+    pub(super) time_s: Result<f64, Obstacle>,
+}
+
+/// Why the mesh has not converged.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Obstacle {
+    RunEnded,
+    NotRunning,
+    Disconnected(usize, usize),
+    TooFarApart(usize, usize),
+    Repairing(usize),
+    MissingUpdates,
 }
 
 impl Convergence {
@@ -27,30 +41,81 @@ impl Convergence {
         Self {
             end_us,
             target: None,
-            elapsed_us: None,
+            time_s: Err(Obstacle::RunEnded),
         }
     }
 
     /// Checks whether the mesh has converged. The first call after the fault determines the state to reach.
     pub(super) fn observe(&mut self, world: &World) {
         // The events that end the fault are scheduled at `end_us`, so they may still be pending at that instant.
-        if self.elapsed_us.is_some() || world.now_us() <= self.end_us {
+        if self.time_s.is_ok() || world.now_us() <= self.end_us {
             return;
         }
 
-        let nodes = || world.running().map(|(_, node, _)| node);
-        let target = self
-            .target
-            .get_or_insert_with(|| Target::from_nodes(nodes()));
-        let is_any_running = nodes().next().is_some();
-        if is_any_running && nodes().all(|node| target.is_reached_by(node)) {
-            self.elapsed_us = Some(world.now_us() - self.end_us);
-        }
+        let elapsed_s = (world.now_us() - self.end_us) as f64 / 1e6;
+        self.time_s = self.check(world).map(|()| elapsed_s);
     }
 
-    /// Returns the time to converge in seconds, or `None` if the mesh has not converged yet.
-    pub(super) fn convergence_time_s(&self) -> Option<f64> {
-        self.elapsed_us.map(|us| us as f64 / 1e6)
+    fn check(&mut self, world: &World) -> Result<(), Obstacle> {
+        let (gateways, nodes): (Vec<usize>, Vec<&Node>) = world
+            .running()
+            .filter(|(gateway, ..)| world.plan().defect(*gateway).is_none())
+            .map(|(gateway, node, _)| (gateway, node))
+            .unzip();
+        // With overlapping faults, the remaining gateways could otherwise agree without the one that lost touch.
+        if nodes.len() + world.plan().broken.len() < world.plan().nodes {
+            return Err(Obstacle::NotRunning);
+        }
+        let target = self
+            .target
+            .get_or_insert_with(|| Target::from_nodes(&nodes));
+
+        for (position, &gateway) in gateways.iter().enumerate() {
+            for &peer in &gateways[position + 1..] {
+                if world.are_connected(gateway, peer) {
+                    continue;
+                }
+                if world.is_too_slow_to_connect(gateway, peer) {
+                    return Err(Obstacle::TooFarApart(gateway, peer));
+                }
+                return Err(Obstacle::Disconnected(gateway, peer));
+            }
+            if nodes[position].phase() != Phase::Clean {
+                return Err(Obstacle::Repairing(gateway));
+            }
+        }
+
+        let has_caught_up = if world.is_recovering() {
+            all_agree(&nodes, |node| {
+                (node.vector().hash(), node.replica().digest())
+            })
+        } else {
+            target.is_reached_by(&nodes)
+        };
+        if !has_caught_up {
+            return Err(Obstacle::MissingUpdates);
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for Obstacle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::RunEnded => write!(f, "the run ended early"),
+            Self::NotRunning => write!(f, "some gateways are not running"),
+            Self::TooFarApart(one, other) => write!(
+                f,
+                "gw-{one} and gw-{other} are not connected (their round trip exceeds the handshake timeout)"
+            ),
+            Self::Disconnected(one, other) => {
+                write!(f, "gw-{one} and gw-{other} are not connected")
+            }
+            Self::Repairing(gateway) => {
+                write!(f, "gw-{gateway} is still copying state from a peer")
+            }
+            Self::MissingUpdates => write!(f, "some gateways still lack updates"),
+        }
     }
 }
 
@@ -65,20 +130,16 @@ struct Target {
 
 impl Target {
     /// Takes the element-wise maximum of the nodes' version vectors.
-    fn from_nodes<'a>(nodes: impl Iterator<Item = &'a Node>) -> Self {
+    fn from_nodes(nodes: &[&Node]) -> Self {
         let mut target = Self::default();
-        for vector in nodes.map(Node::vector) {
+        for vector in nodes.iter().map(|node| node.vector()) {
             for (replica_id, seq) in vector.replica_ids() {
                 let highest = target.logs.entry(replica_id).or_default();
                 *highest = seq.max(*highest);
             }
 
             for (worker, position) in vector.feeds() {
-                if target
-                    .feeds
-                    .get(worker)
-                    .is_none_or(|latest| latest < position)
-                {
+                if target.feeds.get(worker) < Some(position) {
                     target.feeds.insert(worker.clone(), position.clone());
                 }
             }
@@ -86,23 +147,24 @@ impl Target {
         target
     }
 
-    /// Returns whether the node is clean and has caught up with every log and feed.
-    fn is_reached_by(&self, node: &Node) -> bool {
-        if node.phase() != Phase::Clean {
-            return false;
-        }
-
-        // A version vector no longer tracks the replica IDs at or below its watermark.
-        let vector = node.vector();
+    /// Returns whether the nodes agree on every log and feed up to the target. They can also agree on less, if a later
+    /// fault has destroyed the rest.
+    fn is_reached_by(&self, nodes: &[&Node]) -> bool {
         let has_all_logs = self.logs.iter().all(|(replica_id, seq)| {
-            *replica_id <= vector.watermark() || vector.seq(*replica_id) >= *seq
+            all_agree(nodes, |node| node.vector().seq(*replica_id).min(*seq))
         });
 
-        let caught_up_feeds = vector.feeds().filter(|(worker, position)| {
-            self.feeds
-                .get(*worker)
-                .is_some_and(|latest| *position >= latest)
-        });
-        has_all_logs && caught_up_feeds.count() == self.feeds.len()
+        has_all_logs
+            && self.feeds.iter().all(|(worker, latest)| {
+                all_agree(nodes, |node| {
+                    Some(latest.min(&node.replica().feed(worker)?.key))
+                })
+            })
     }
+}
+
+/// Returns whether all nodes have the same value. `nodes` must not be empty.
+fn all_agree<'a, T: PartialEq>(nodes: &[&'a Node], value: impl Fn(&'a Node) -> T) -> bool {
+    let first = value(nodes[0]);
+    nodes.iter().all(|node| value(node) == first)
 }

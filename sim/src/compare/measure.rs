@@ -15,18 +15,22 @@ use std::slice;
 
 use covey_mesh::node::Node;
 
-use super::convergence::Convergence;
+use super::CheckResults;
 use super::history::{History, is_open_loop};
+use super::mesh_observer::MeshObserver;
 use super::results::{
     FaultResults, GatewayCost, GroupResults, Period, Results, Sample, Unsettled, WorkloadResults,
+    cache_hit_rate,
 };
+use super::simulation::{Simulation, TICK_US, next_tick_us};
+use crate::check::trace::Collector;
 use crate::scenario::Plan;
 use crate::scenario::file::{FAULT_RECOVERY_MS, FaultWindow, Scenario, to_file_seconds};
 use crate::workload::{Arrivals, Traffic};
-use crate::world::{Served, World};
+use crate::world::{Checks, Process, RunOptions, Served, World};
 
-/// Virtual time between observations of the gateways, and therefore the resolution of convergence times.
-const TICK_US: u64 = 10_000;
+/// How long the mesh may take to converge after the measurement window, in seconds.
+pub const SETTLING_S_MAX: u64 = 120;
 /// Charts divide the measurement window into time buckets with about this many requests each.
 const REQUESTS_PER_BUCKET: usize = 200;
 const BUCKETS_MIN: usize = 10;
@@ -59,8 +63,11 @@ pub struct InvariantError {
 /// A simulation that has finished its warm-up.
 pub(super) struct Run<'a> {
     scenario: &'a Scenario,
-    world: World,
+    simulation: Simulation,
     history: History,
+    /// `None` if the method has no mesh.
+    mesh: Option<MeshObserver>,
+    peak_memory_bytes: u64,
     /// How much the automatic warm-up delayed the scenario's schedule. The times below include this shift.
     shift_ms: u64,
     measured_us: Range<u64>,
@@ -77,18 +84,21 @@ impl<'a> Run<'a> {
     pub(super) fn warm_up(
         scenario: &'a Scenario,
         plan: Plan,
+        options: RunOptions,
         on_tick: &mut dyn FnMut(&World),
         should_abort: &dyn Fn(&[bool]) -> bool,
     ) -> Option<Self> {
         let is_automatic = scenario.has_automatic_warmup;
         let mut history = History::new(&plan);
-        let mut world = World::for_benchmark(plan, is_automatic);
+        let has_mesh = uses_mesh(&plan);
+        let mut simulation = Simulation::new(plan, options, is_automatic);
 
         let mut shift_ms = 0;
-        while tick(&mut world) {
-            on_tick(&world);
+        while simulation.tick() {
+            let world = &mut simulation.world;
+            on_tick(world);
 
-            let took_sample = history.observe(&world);
+            let took_sample = history.observe(world);
             if took_sample && is_automatic && history.is_test_due(world.served()) {
                 if should_abort(&history.slo_unreachable(world.served(), &scenario.slo)) {
                     return None;
@@ -109,91 +119,119 @@ impl<'a> Run<'a> {
             fault.during_ms = shifted(&fault.during_ms);
         }
 
+        let measured_us = to_us(&shifted(&scenario.measured_ms));
+        let faults_us: Vec<_> = faults.iter().map(|fault| to_us(&fault.during_ms)).collect();
         Some(Self {
             scenario,
             shift_ms,
-            measured_us: to_us(&shifted(&scenario.measured_ms)),
+            mesh: has_mesh.then(|| MeshObserver::new(measured_us.start, &faults_us)),
+            peak_memory_bytes: BASE_BYTES,
+            measured_us,
             faults,
-            unsettled: history.unsettled(world.served()),
+            unsettled: history.unsettled(simulation.world.served()),
             history,
-            world,
+            simulation,
         })
     }
 
-    /// Simulates the rest of the run and returns its results, including the mesh's cost and convergence times.
+    /// Simulates the rest of the run and returns its results, including those of the mesh and the invariant checks.
     pub(super) fn finish(
         mut self,
         on_tick: &mut dyn FnMut(&World),
     ) -> Result<Results, InvariantError> {
-        let serving = self
-            .world
-            .plan()
-            .serving
-            .clone()
-            .expect("a comparison's plan should serve requests");
-        let mut convergences: Vec<_> = self
-            .faults
-            .iter()
-            .map(|fault| Convergence::new(fault.during_ms.end * 1_000))
-            .collect();
-        let warmup_bytes = self.world.outcome().bytes;
-        let mut sent_bytes = 0;
-        let mut peak_memory_bytes = BASE_BYTES;
+        self.serve_requests(on_tick);
+        self.require_no_violation()?;
+        let mut results = self.results();
 
-        while tick(&mut self.world) {
-            let world = &self.world;
-            on_tick(world);
-            for convergence in &mut convergences {
-                convergence.observe(world);
+        self.await_convergence(on_tick);
+        self.require_no_violation()?;
+        if let Some(observer) = &self.mesh {
+            for (index, fault) in results.faults.iter_mut().enumerate() {
+                fault.converge_s = observer.converge_s(index);
             }
+            results.mesh = observer.results(&mut self.simulation.world);
+            results.gateway = Some(GatewayCost {
+                sent_bytes_per_s: results
+                    .mesh
+                    .as_ref()
+                    .map_or(0.0, |mesh| mesh.whole.bytes_per_s),
+                memory_estimate_bytes: self.peak_memory_bytes as f64,
+            });
+        }
+
+        results.checks = self.simulation.finish_checks();
+        Ok(results)
+    }
+
+    const fn world(&self) -> &World {
+        &self.simulation.world
+    }
+
+    /// Simulates the measurement window, and continues until its requests have ended.
+    fn serve_requests(&mut self, on_tick: &mut dyn FnMut(&World)) {
+        let serving = self.world().plan().serving.as_ref();
+        let runs_to_end = serving.is_some_and(|serving| serving.runs_to_end);
+
+        while self.simulation.tick() {
+            let world = &mut self.simulation.world;
+            on_tick(world);
 
             // A finite workload is measured until its last session ends.
-            if serving.runs_to_end {
+            if runs_to_end {
                 self.measured_us.end = self.measured_us.end.max(world.now_us() + TICK_US);
             }
-            if world.now_us() <= self.measured_us.end {
-                sent_bytes = world.outcome().bytes - warmup_bytes;
+            if let Some(observer) = &mut self.mesh {
+                observer.observe(world, self.measured_us.end);
             }
 
             let took_sample = self.history.observe(world);
             if took_sample {
                 for (_, node, _) in world.running() {
-                    peak_memory_bytes = peak_memory_bytes.max(memory_bytes(node));
+                    self.peak_memory_bytes = self.peak_memory_bytes.max(memory_bytes(node));
                 }
                 if self.scenario.has_automatic_warmup && self.has_all_results() {
                     break;
                 }
             }
         }
+    }
 
-        if let Some(violation) = self.world.outcome().violations.first() {
-            return Err(InvariantError {
+    /// Continues until the mesh has converged, or until [`SETTLING_S_MAX`] after the measurement window.
+    fn await_convergence(&mut self, on_tick: &mut dyn FnMut(&World)) {
+        let Some(observer) = &mut self.mesh else {
+            return;
+        };
+        let simulation = &mut self.simulation;
+        let deadline_us = self.measured_us.end + SETTLING_S_MAX * 1_000_000;
+
+        simulation.world.keep_running();
+        while !observer.is_finished()
+            && simulation.world.now_us() < deadline_us
+            && simulation.tick()
+        {
+            on_tick(&simulation.world);
+            observer.observe(&mut simulation.world, self.measured_us.end);
+        }
+    }
+
+    /// Fails if a violation has stopped the run. A few cheap checks are active even without `check = true`.
+    fn require_no_violation(&self) -> Result<(), InvariantError> {
+        match self.world().outcome().violations.first() {
+            None => Ok(()),
+            Some(violation) => Err(InvariantError {
                 invariant: violation.invariant.to_string(),
                 details: violation.message.clone(),
-            });
+            }),
         }
-
-        let mut results = self.results();
-        if serving.method.has_mesh() {
-            for (fault, convergence) in results.faults.iter_mut().zip(&convergences) {
-                fault.converge_s = convergence.convergence_time_s();
-            }
-            let gateways = self.world.plan().nodes as f64;
-            results.gateway = Some(GatewayCost {
-                sent_bytes_per_s: sent_bytes as f64 / gateways / results.measured_s,
-                memory_estimate_bytes: peak_memory_bytes as f64,
-            });
-        }
-        Ok(results)
     }
 
     /// Returns whether the measurement window is over and all its requests have ended.
     fn has_all_results(&self) -> bool {
-        if self.world.now_us() < self.measured_us.end {
+        if self.world().now_us() < self.measured_us.end {
             return false;
         }
 
-        let newest_first = self.world.served().iter().rev();
+        let newest_first = self.world().served().iter().rev();
         newest_first
             .filter(|request| request.arrived_us < self.measured_us.end)
             .all(|request| request.completed_us.is_some() || request.has_failed())
@@ -208,7 +246,7 @@ impl<'a> Run<'a> {
 
     /// Aggregates the results by period, workload and worker group. [`Self::finish`] adds the mesh's results.
     fn results(&self) -> Results {
-        let plan = self.world.plan();
+        let plan = self.world().plan();
         let whole = self.whole_period(None);
 
         let first_fault_us = self
@@ -254,7 +292,7 @@ impl<'a> Run<'a> {
             warmup_s: to_file_seconds(self.measured_us.start / 1_000),
             measured_s: (self.measured_us.end - self.measured_us.start) as f64 / 1e6,
             over_time: self.time_series(whole.requests as usize),
-            gateway: None,
+            ..Results::default()
         }
     }
 
@@ -303,7 +341,7 @@ impl<'a> Run<'a> {
     /// Returns whether a workload's goodput ratio is high enough to rule out a growing queue.
     fn keeps_up(&self, traffic: &Traffic, whole: &Period) -> bool {
         let is_replay = matches!(traffic.arrivals, Arrivals::Recorded { .. });
-        let workloads = self.world.plan().traffic();
+        let workloads = self.world().plan().traffic();
         let load_varies = is_replay || workloads.iter().any(|workload| !workload.load.is_empty());
 
         // A rising load naturally puts more requests in flight. That only indicates a queue if the SLO is missed.
@@ -334,7 +372,7 @@ impl<'a> Run<'a> {
         // Stop at the scheduled end, because a trace's queue drains after its last arrival.
         let to_s = to_seconds((self.scenario.measured_ms.end + self.shift_ms) * 1_000);
         self.history
-            .in_flight_trend_per_s(workload, from_s..to_s, self.world.served())
+            .in_flight_trend_per_s(workload, from_s..to_s, self.world().served())
             .filter(|growth| *growth > 0.0)
     }
 
@@ -378,8 +416,22 @@ impl<'a> Run<'a> {
         FaultResults {
             name: fault.name.clone(),
             converge_s: None,
+            restarted_cache_hit_rate: self.restarted_cache_hit_rate(fault),
             during: self.period_with_failures(&[to_us(&fault.during_ms)], None, &counts_failure),
         }
+    }
+
+    /// Returns the cache hit rate at the gateways that a fault stopped, right after the fault.
+    fn restarted_cache_hit_rate(&self, fault: &FaultWindow) -> Option<f64> {
+        let end_ms = fault.during_ms.end;
+        let window_us = to_us(&(end_ms..end_ms + FAULT_RECOVERY_MS));
+
+        cache_hit_rate(self.world().served().iter().filter(|request| {
+            window_us.contains(&request.arrived_us)
+                && fault.stops.contains(&Process::Gateway(request.gateway))
+                && request.first_token_us.is_some()
+                && !request.has_failed()
+        }))
     }
 
     /// Aggregates all requests after the warm-up.
@@ -412,7 +464,7 @@ impl<'a> Run<'a> {
         let mut sample = Sample {
             waiting: self.history.waiting(&windows_us, workload),
             seconds: length_us as f64 / 1e6,
-            end_us: self.world.now_us(),
+            end_us: self.world().now_us(),
             ..Sample::default()
         };
 
@@ -421,7 +473,7 @@ impl<'a> Run<'a> {
             sample.utilization = self.history.utilization(&windows_us, None);
         }
 
-        for request in self.world.served() {
+        for request in self.world().served() {
             if workload.is_some_and(|selected| request.workload != selected) {
                 continue;
             }
@@ -445,7 +497,7 @@ impl<'a> Run<'a> {
             }
         }
 
-        Period::new(&sample, &self.scenario.slo, self.world.plan().workers)
+        Period::new(&sample, &self.scenario.slo, self.world().plan().workers)
     }
 
     /// Returns whether a failed request counts at all. Failures must come from the same arrival window as successes, or
@@ -459,26 +511,98 @@ impl<'a> Run<'a> {
 /// Runs one of a scenario's plans, calling `on_tick` every 10 virtual milliseconds.
 ///
 /// # Errors
-/// Fails if the run violates an invariant.
+/// Fails if a run without checks notices a violation. With checks, violations are part of the results.
 pub fn measure(
     scenario: &Scenario,
     plan: Plan,
     mut on_tick: impl FnMut(&World),
 ) -> Result<Results, InvariantError> {
-    Run::warm_up(scenario, plan, &mut on_tick, &|_| false)
+    let options = run_options(scenario, &plan);
+    if scenario.is_protocol_test {
+        return Ok(measure_protocol_test(
+            scenario,
+            World::new(plan, options),
+            on_tick,
+        ));
+    }
+
+    Run::warm_up(scenario, plan, options, &mut on_tick, &|_| false)
         .expect("the callback should never abort the run")
         .finish(&mut on_tick)
 }
 
-/// Advances the world to its next tick. Returns `false` if the run has ended.
-fn tick(world: &mut World) -> bool {
-    let due_us = (world.now_us() / TICK_US + 1) * TICK_US;
-    while world.now_us() < due_us {
-        if !world.step() {
-            return false;
-        }
+/// Repeats a run of [`measure`] with a tracer. Returns the world at the first violation, at `until_us` on the scenario
+/// file's timeline, or at the end.
+#[must_use]
+pub fn replay(scenario: &Scenario, plan: Plan, tracer: Collector, until_us: Option<u64>) -> World {
+    let options = RunOptions {
+        tracer: Some(Box::new(tracer)),
+        until_us,
+        ..run_options(scenario, &plan)
+    };
+    if scenario.is_protocol_test {
+        let mut world = World::new(plan, options);
+        world.run_to_end();
+        return world;
     }
-    true
+
+    let mut run = Run::warm_up(scenario, plan, options, &mut |_| (), &|_| false)
+        .expect("the callback should never abort the run");
+    run.serve_requests(&mut |_| ());
+    run.await_convergence(&mut |_| ());
+    run.simulation.finish_checks();
+    run.simulation.world
+}
+
+/// Runs a world exactly as the fault swarm does, and measures only its mesh.
+fn measure_protocol_test(
+    scenario: &Scenario,
+    mut world: World,
+    mut on_tick: impl FnMut(&World),
+) -> Results {
+    let measured_us = to_us(&scenario.measured_ms);
+    let mut observer = MeshObserver::new(measured_us.start, &[]);
+    let mut due_us = 0;
+
+    world.track_propagation();
+    world.run_observed(|world| {
+        if world.now_us() >= due_us {
+            due_us = next_tick_us(world.now_us());
+            on_tick(world);
+            observer.observe(world, measured_us.end);
+        }
+    });
+    if world.outcome().violations.is_empty() {
+        observer.observe(&mut world, measured_us.end);
+    }
+
+    Results {
+        warmup_s: measured_us.start as f64 / 1e6,
+        measured_s: (measured_us.end - measured_us.start) as f64 / 1e6,
+        mesh: observer.results(&mut world),
+        checks: Some(CheckResults::new(&world)),
+        ..Results::default()
+    }
+}
+
+/// Returns the options for one of a scenario's plans. The invariants describe a mesh, so other methods have no checks.
+pub(super) fn run_options(scenario: &Scenario, plan: &Plan) -> RunOptions {
+    let is_checkable = scenario.is_protocol_test || uses_mesh(plan);
+    RunOptions {
+        checks: if is_checkable {
+            scenario.checks
+        } else {
+            Checks::Off
+        },
+        ..RunOptions::default()
+    }
+}
+
+/// Returns whether a plan's routing method uses the mesh, even if there is only one gateway.
+fn uses_mesh(plan: &Plan) -> bool {
+    plan.serving
+        .as_ref()
+        .is_none_or(|serving| serving.method.has_mesh())
 }
 
 /// Returns whether a fault stops the gateway or worker whose loss broke a request.

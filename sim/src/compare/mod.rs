@@ -2,29 +2,35 @@
 
 mod active_blocks;
 mod baseline;
+mod check_results;
 mod convergence;
 mod engine_metrics;
 mod history;
 mod measure;
+mod mesh_observer;
+mod mesh_results;
 mod method;
 mod prefix_lru;
 mod results;
 mod rules;
 mod run;
 mod search;
+mod simulation;
 mod sizing;
 mod statistics;
 mod workload_swarm;
 
 pub(crate) use baseline::{BaselineRouter, Candidate};
+pub use check_results::CheckResults;
 pub use engine_metrics::EngineMetrics;
-pub use measure::{InvariantError, measure};
+pub use measure::{InvariantError, SETTLING_S_MAX, measure, replay};
+pub use mesh_results::{MeshPeriod, MeshResults, MeshSample};
 pub use method::Method;
 pub use prefix_lru::PrefixLru;
 pub use results::{
     FaultResults, GatewayCost, GroupResults, Period, Results, Unsettled, WorkloadResults,
 };
-pub use run::{Comparison, MethodResults, RunError, SeedResults, compare};
+pub use run::{Comparison, Failure, MethodResults, RunError, SeedResults, compare};
 pub use sizing::{
     CACHE_REDUCTION_PERCENT, Capacity, ErrorRange, Goal, Outcome, Sensitivity, Sizing, SizingError,
     SloVerdict, Trial, add_sensitivity, size,

@@ -7,14 +7,14 @@
 use covey_router::Slo;
 use serde::Serialize;
 
-use super::EngineMetrics;
 use super::statistics::{mean, percentile, ratio};
-use crate::scenario::file::{Expectation, Metric, Scenario, Unit};
+use super::{CheckResults, EngineMetrics, MeshResults};
+use crate::scenario::file::{Expectation, MeshMetric, Metric, Scenario, Unit};
 use crate::workload::RequestRole;
 use crate::world::{Served, TaskEnd, TaskOutcome};
 
 /// The results of one run, or the mean of several runs with the same routing method.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Results {
     /// All requests after the warm-up.
     pub whole: Period,
@@ -39,6 +39,11 @@ pub struct Results {
     pub over_time: Vec<(f64, Period)>,
     /// The mesh's overhead, or `None` for methods without a mesh.
     pub gateway: Option<GatewayCost>,
+    /// The mesh's speed and traffic, or `None` without a mesh.
+    pub mesh: Option<MeshResults>,
+    /// What the invariant checks found, or `None` without checks. A mean has those of the run with the most losses.
+    #[serde(skip)]
+    pub checks: Option<CheckResults>,
 }
 
 impl Results {
@@ -49,6 +54,8 @@ impl Results {
             .after_faults
             .is_some()
             .then(|| mean_period(runs, |run| run.after_faults.unwrap_or_default()));
+        let meshes: Vec<_> = runs.iter().filter_map(|run| run.mesh.as_ref()).collect();
+        let checks = runs.iter().filter_map(|run| run.checks.as_ref());
 
         Self {
             whole: mean_period(runs, |run| run.whole),
@@ -68,14 +75,19 @@ impl Results {
             measured_s: mean(runs.iter().map(|run| run.measured_s)).unwrap_or_default(),
             over_time: Vec::new(),
             gateway: mean_gateway_cost(runs),
+            mesh: MeshResults::mean(&meshes),
+            checks: checks.max_by_key(|checks| checks.losses()).cloned(),
         }
     }
 
-    /// Returns the longest convergence time in seconds, or 0 if there were no faults. Returns `None` if the mesh failed
-    /// to converge after some fault.
+    /// Returns the longest convergence time in seconds, after any fault or at the end. Returns
+    /// `None` if the mesh failed to converge after some fault or at the end.
     #[must_use]
     pub fn converge_s_max(&self) -> Option<f64> {
-        let mut longest_s: f64 = 0.0;
+        let mut longest_s = self
+            .mesh
+            .as_ref()
+            .map_or(Some(0.0), |mesh| mesh.converge_s)?;
         for fault in &self.faults {
             longest_s = longest_s.max(fault.converge_s?);
         }
@@ -84,8 +96,16 @@ impl Results {
 
     /// Returns the result that an expectation tests, in its unit, or `None` if it was not measured.
     pub(super) fn value(&self, expectation: &Expectation) -> Option<f64> {
-        if expectation.metric == Metric::Converge {
-            return self.converge_s_max();
+        if let Metric::Mesh(metric) = expectation.metric {
+            let mesh = self.mesh.as_ref();
+            return match metric {
+                MeshMetric::Converge => self.converge_s_max(),
+                MeshMetric::Ready => Some(mesh?.ready_s),
+                MeshMetric::PropagationP50 => mesh?.whole.propagation_p50_s,
+                MeshMetric::PropagationP99 => mesh?.whole.propagation_p99_s,
+                MeshMetric::Traffic => Some(mesh?.whole.bytes_per_s),
+                MeshMetric::Losses => Some(self.checks.as_ref()?.losses() as f64),
+            };
         }
 
         let period = match &expectation.workload {
@@ -175,8 +195,10 @@ pub struct GroupResults {
 pub struct FaultResults {
     /// The fault's kind and targets, such as `kill w0..2`.
     pub name: String,
-    /// Seconds from the end of the fault until the mesh converged. `None` without a mesh, or if the run ended first.
+    /// Seconds from the end of the fault until the mesh converged. `None` without a mesh, or if it did not converge.
     pub converge_s: Option<f64>,
+    /// The cache hit rate at the gateways that the fault stopped, in the first 5 s after the fault.
+    pub restarted_cache_hit_rate: Option<f64>,
     /// The requests during the fault.
     #[serde(flatten)]
     pub during: Period,
@@ -185,7 +207,7 @@ pub struct FaultResults {
 /// The mesh's overhead per gateway.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct GatewayCost {
-    /// Mean outgoing traffic to all peers, excluding QUIC headers.
+    /// Mean outgoing traffic to all peers, on the wire.
     pub sent_bytes_per_s: f64,
     /// Peak resident memory, estimated from the replica and log sizes. Excludes in-flight requests.
     pub memory_estimate_bytes: f64,
@@ -403,7 +425,7 @@ impl Period {
             (Metric::Goodput, Unit::Fraction) => self.goodput_ratio,
             (Metric::Goodput, _) => self.goodput_per_s,
             (Metric::Balance, _) => self.balance_requests,
-            (Metric::Converge | Metric::Protocol(_), _) => None,
+            (Metric::Mesh(_), _) => None,
         }
     }
 
@@ -489,7 +511,7 @@ fn tpot_us(request: &Served) -> Option<u64> {
     decoding_us.checked_div(u64::from(request.output_tokens.saturating_sub(1)))
 }
 
-fn cache_hit_rate<'a>(requests: impl Iterator<Item = &'a Served>) -> Option<f64> {
+pub(super) fn cache_hit_rate<'a>(requests: impl Iterator<Item = &'a Served>) -> Option<f64> {
     let mut cached_tokens = 0.0;
     let mut prompt_tokens = 0.0;
     for request in requests {
@@ -531,6 +553,10 @@ fn mean_fault(runs: &[&Results], index: usize) -> FaultResults {
     FaultResults {
         name: runs[0].faults[index].name.clone(),
         converge_s: mean_if_complete(runs, |run| run.faults[index].converge_s),
+        restarted_cache_hit_rate: mean(
+            runs.iter()
+                .filter_map(|run| run.faults[index].restarted_cache_hit_rate),
+        ),
         during: mean_period(runs, |run| run.faults[index].during),
     }
 }

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use rayon::prelude::*;
 use serde::Serialize;
 
-use super::Method;
 use super::measure::{InvariantError, measure};
 use super::results::Results;
+use super::{CheckResults, Method};
 use crate::scenario::file::{Scenario, Verdict};
 use crate::world::World;
 
@@ -19,6 +19,39 @@ pub struct Comparison {
     pub methods: Vec<MethodResults>,
     /// Whether the first method's mean results meet each expectation.
     pub expectations: Vec<Verdict>,
+}
+
+impl Comparison {
+    /// Returns the runs whose checks found a violation.
+    pub fn failures(&self) -> impl Iterator<Item = Failure<'_>> {
+        self.methods.iter().flat_map(|results| {
+            results.runs.iter().filter_map(|run| {
+                let failure = Failure {
+                    method: results.method,
+                    seed: run.seed,
+                    checks: run.results.checks.as_ref()?,
+                };
+                (!failure.checks.violations.is_empty()).then_some(failure)
+            })
+        })
+    }
+
+    /// Returns whether all invariants held and all expectations were met.
+    #[must_use]
+    pub fn has_passed(&self) -> bool {
+        self.failures().next().is_none() && self.expectations.iter().all(|verdict| verdict.is_met)
+    }
+}
+
+/// A run whose checks found a violation.
+#[derive(Clone, Copy, Debug)]
+pub struct Failure<'a> {
+    /// The run's method.
+    pub method: Method,
+    /// The run's seed.
+    pub seed: u64,
+    /// The results of the checks, with at least one violation.
+    pub checks: &'a CheckResults,
 }
 
 /// The runs of one method.
@@ -63,7 +96,7 @@ pub struct RunError {
 /// Each run calls `on_tick` with its index every 10 virtual milliseconds. Run 0 uses the first method and seed.
 ///
 /// # Errors
-/// Fails if a run violates an invariant.
+/// Fails if a run without checks notices a violation. With checks, see [`Comparison::failures`].
 pub fn compare(
     scenario: &Scenario,
     on_tick: &(dyn Fn(usize, &World) + Sync),

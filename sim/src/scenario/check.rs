@@ -11,7 +11,8 @@ use covey_engine::Group;
 use covey_mesh::limits::GATEWAYS_MAX;
 use serde_json::Value;
 
-use super::{CachePlan, Defect, EnginePlan, Plan, Serving};
+use super::{CachePlan, Defect, EnginePlan, Fault, MILLION, PathOverride, Plan, Serving};
+
 use crate::check::invariants::PENDING_NUMBERS;
 use crate::workload::Arrivals;
 
@@ -202,6 +203,21 @@ impl Plan {
         if !(0.0..=1.0).contains(&network.break_chance) {
             let problem = format!("is {}, but must be between 0 and 1", network.break_chance);
             return reject("network.break_chance", problem);
+        }
+
+        check_range("network.loss_ppm", network.loss_ppm, 0..=MILLION)?;
+        check_range(
+            "network.bytes_per_s",
+            network.bytes_per_s.unwrap_or(1),
+            1..=1 << 40,
+        )?;
+        for (index, change) in network.overrides.iter().enumerate() {
+            check_override(&format!("network.overrides[{index}]"), change)?;
+        }
+        for (index, event) in self.events.iter().enumerate() {
+            if let Fault::Degrade { change, .. } = &event.fault {
+                check_override(&format!("events[{index}].fault.degrade.change"), change)?;
+            }
         }
 
         if let Some(queues) = &network.queues {
@@ -409,6 +425,20 @@ fn reject(field: &str, problem: impl Into<String>) -> Result<(), InvalidPlan> {
         field: field.to_owned(),
         problem: problem.into(),
     })
+}
+
+fn check_override(field: &str, change: &PathOverride) -> Result<(), InvalidPlan> {
+    for (name, value, range) in [
+        ("delay_us", change.delay_us, 0..=60_000_000),
+        ("jitter_us", change.jitter_us, 0..=60_000_000),
+        ("loss_ppm", change.loss_ppm, 0..=MILLION),
+        ("bytes_per_s", change.bytes_per_s, 1..=1 << 40),
+    ] {
+        if let Some(value) = value {
+            check_range(&format!("{field}.{name}"), value, range)?;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -38,6 +38,8 @@ impl Plan {
 
         // Network faults.
         plan.draw_network();
+        plan.draw_loss();
+        plan.draw_zones();
         plan.draw_send_queues();
         plan.draw_partitions();
 
@@ -67,6 +69,8 @@ impl Plan {
         plan.draw_pending();
         plan.draw_serving_faults();
         plan.draw_scheduling_features();
+        plan.draw_missing_start_times();
+        plan.draw_maintenance();
 
         plan.events.sort_by_key(|event| event.at_ms);
         plan

@@ -4,62 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A network partition, described by the gateway links that it blocks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case", deny_unknown_fields)]
-pub enum Cut {
-    /// Between two groups of gateways.
-    Split {
-        /// One group, as a bitmask.
-        side: u64,
-    },
-    /// Between one gateway and all others.
-    Isolate {
-        /// The gateway.
-        node: usize,
-    },
-    /// From one gateway to another, but not in the other direction.
-    OneWay {
-        /// The sender.
-        from: usize,
-        /// The receiver.
-        to: usize,
-    },
-    /// Between two gateways, in both directions.
-    Pair {
-        /// One gateway.
-        one: usize,
-        /// The other gateway.
-        other: usize,
-    },
-    /// From all others to one gateway.
-    Inbound {
-        /// The gateway.
-        node: usize,
-    },
-    /// From one gateway to all others.
-    Outbound {
-        /// The gateway.
-        node: usize,
-    },
-}
-
-impl Cut {
-    /// Returns whether the partition blocks frames from `sender` to `receiver`.
-    #[must_use]
-    pub const fn stops(self, sender: usize, receiver: usize) -> bool {
-        match self {
-            Self::Split { side } => has_node(side, sender) != has_node(side, receiver),
-            Self::Isolate { node } => sender == node || receiver == node,
-            Self::OneWay { from, to } => from == sender && to == receiver,
-            Self::Pair { one, other } => {
-                (one == sender && other == receiver) || (one == receiver && other == sender)
-            }
-            Self::Inbound { node } => receiver == node,
-            Self::Outbound { node } => sender == node,
-        }
-    }
-}
+use super::{Cut, PathOverride};
 
 /// What goes wrong between a gateway and a worker whose engine keeps running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,6 +30,13 @@ pub enum Fault {
     Cut {
         /// The blocked links.
         cut: Cut,
+        /// Duration in milliseconds.
+        for_ms: u64,
+    },
+    /// Some paths become slower or lose packets.
+    Degrade {
+        /// The paths and their properties during the fault.
+        change: PathOverride,
         /// Duration in milliseconds.
         for_ms: u64,
     },
@@ -377,10 +329,4 @@ pub struct Event {
     pub at_ms: u64,
     /// The fault.
     pub fault: Fault,
-}
-
-/// Returns whether a gateway is in a bitmask. Bit 63 represents gateway 63 and all higher-numbered gateways.
-pub(crate) const fn has_node(nodes: u64, node: usize) -> bool {
-    let bit = if node < 64 { node } else { 63 };
-    nodes >> bit & 1 == 1
 }

@@ -7,6 +7,7 @@
 //! gateways generate synthetic *placements*: records that a worker accepted a prompt.
 
 mod check;
+mod cut;
 mod draw;
 mod fault;
 pub mod file;
@@ -21,9 +22,10 @@ use crate::workload::Traffic;
 use covey_engine::Group;
 
 pub use check::InvalidPlan;
-pub(crate) use fault::has_node;
-pub use fault::{Cut, Event, Fault, PathFault};
-pub use links::{LinkPlan, NetworkPlan, SendQueuePlan};
+pub(crate) use cut::has_node;
+pub use cut::{Cut, Span};
+pub use fault::{Event, Fault, PathFault};
+pub use links::{LinkPlan, MILLION, NetworkPlan, PathOverride, SendQueuePlan};
 pub use serving::{DescriptionPlan, EnginePlan, Serving, WorkerGroup, WorkerRole};
 
 /// A gateway that stalls periodically.
@@ -289,6 +291,15 @@ impl Default for Plan {
 }
 
 impl Plan {
+    /// Returns whether any gateway's wall clock is wrong at some time.
+    pub(crate) fn has_clock_faults(&self) -> bool {
+        let changes_clock =
+            |event: &Event| matches!(event.fault, Fault::Step { .. } | Fault::Freeze { .. });
+        !self.offsets_ms.is_empty()
+            || !self.drifts_ppm.is_empty()
+            || self.events.iter().any(changes_clock)
+    }
+
     /// Returns whether the gateways connect to each other.
     #[must_use]
     pub fn has_mesh(&self) -> bool {

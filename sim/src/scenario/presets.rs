@@ -4,12 +4,13 @@ use std::path::Path;
 
 use super::file::{Overrides, Scenario};
 
-/// An embedded scenario file with `check = true`.
+/// An embedded scenario file with `protocol_test = true`.
 #[derive(Clone, Copy, Debug)]
 pub struct Preset {
     /// The file name without its extension.
     pub name: &'static str,
-    text: &'static str,
+    /// The file's contents.
+    pub text: &'static str,
 }
 
 impl Preset {

@@ -13,7 +13,8 @@ pub(super) const LINE_MIB_MAX: usize = 32;
 /// Help text for a file in an unrecognized format.
 const FORMATS: &str = "a trace has one JSON object on each line, plain or compressed with zstd or gzip: \
     OpenAI-style request bodies with a `timestamp`, LiteLLM's standard logging payload, the output of `covey trace`, or \
-    requests in Mooncake's format with `timestamp` (ms), `input_length`, `output_length` and `hash_ids`";
+    requests in Mooncake's format with `timestamp` (ms), `input_length`, `output_length` and `hash_ids`. \
+    It can also be a CSV file with a header such as `timestamp,prompt_tokens,output_tokens`";
 
 /// A trace cannot be used. The message identifies the file, and the line if a single line is at fault.
 #[derive(Debug, thiserror::Error)]
@@ -49,13 +50,22 @@ pub(super) enum TraceProblem {
     Json(serde_json::Error),
     #[error("no line has a request to replay: {reasons}; {FORMATS}")]
     NoUsableLines { reasons: String },
+    #[error(
+        "the CSV header has no column for the {content}; start the file with a line such as \
+         `timestamp,prompt_tokens,output_tokens`. The column can be named {}",
+        names.join(", ")
+    )]
+    MissingColumn {
+        content: &'static str,
+        names: &'static [&'static str],
+    },
     #[error("the line is longer than {LINE_MIB_MAX} MiB")]
     LineTooLong,
     #[error(
         "no request is for the model {selected:?}; set `trace_model` to a model in the log ({models})"
     )]
     UnknownModel { selected: String, models: String },
-    #[error("`trace_model` applies only to request logs; remove the key")]
+    #[error("`trace_model` applies only to request logs and CSV traces; remove the key")]
     ModelNotSelectable,
     #[error("the file is empty")]
     Empty,

@@ -97,6 +97,11 @@ impl<'a> Lines<'a> {
         self.is_put_back = true;
     }
 
+    /// Returns everything after the current line, for another parser. The last line always ends with a line feed.
+    pub(super) fn remainder(&mut self) -> impl io::Read {
+        self.reader.by_ref().chain(&b"\n"[..])
+    }
+
     /// Reads one line, and discards whatever exceeds the size limit.
     fn read_line(&mut self) -> io::Result<()> {
         self.line.clear();

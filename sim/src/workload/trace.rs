@@ -1,4 +1,4 @@
-//! Loads a trace: a JSON Lines file of recorded requests for the simulator to replay.
+//! Loads a trace: a JSON Lines or CSV file of recorded requests for the simulator to replay.
 //!
 //! The format is detected from the first line. Each submodule converts one format to requests with block IDs.
 
@@ -38,7 +38,7 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// Reads a request log, `covey trace` output, a Mooncake trace, or recorded prompt texts. The file may be
+    /// Reads a request log, `covey trace` output, a Mooncake or CSV trace, or recorded prompt texts. The file may be
     /// compressed with zstd or gzip.
     ///
     /// # Errors
@@ -53,10 +53,10 @@ impl Trace {
         if !lines.advance()? {
             return Err(lines.file_error(TraceProblem::Empty));
         }
-        let format = Format::detect(lines.current().unwrap_or_default());
+        let format = Format::detect(path, lines.current().unwrap_or_default());
         lines.put_back();
 
-        if options.model.is_some() && format != Format::Log {
+        if options.model.is_some() && !matches!(format, Format::Log | Format::Csv) {
             return Err(lines.file_error(TraceProblem::ModelNotSelectable));
         }
 
@@ -65,6 +65,7 @@ impl Trace {
             Format::Covey => covey::read(&mut lines, &mut warnings)?,
             Format::Mooncake => mooncake::read(&mut lines, &mut warnings)?,
             Format::Text => text::read(&mut lines, &mut warnings)?,
+            Format::Csv => log::table::read(&mut lines, options, &mut warnings)?,
             Format::Log => log::read(&mut lines, options, &mut warnings)?,
         };
 
@@ -206,12 +207,13 @@ enum Format {
     Covey,
     Mooncake,
     Text,
+    Csv,
     Log,
 }
 
 impl Format {
     /// Identifies a format. Anything unrecognized counts as a request log, whose first line may be damaged.
-    fn detect(first_line: &[u8]) -> Self {
+    fn detect(path: &Path, first_line: &[u8]) -> Self {
         let line: Value = serde_json::from_slice(first_line).unwrap_or_default();
         let has_texts = ["input", "output", "session_id"]
             .iter()
@@ -223,6 +225,8 @@ impl Format {
             Self::Mooncake
         } else if has_texts && line["timestamp"].is_number() {
             Self::Text
+        } else if log::table::is_table(path, first_line) {
+            Self::Csv
         } else {
             Self::Log
         }

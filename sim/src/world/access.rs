@@ -13,7 +13,12 @@ use crate::scenario::Plan;
 impl World {
     /// Returns whether `at_us` is past the time limit set by the plan or the observer.
     pub(super) fn ends_before(&self, at_us: u64) -> bool {
-        let ends = [self.plan.end_us, self.options.until_us];
+        let until_us = self
+            .options
+            .until_us
+            .filter(|_| !self.is_warming_up)
+            .map(|until_us| until_us + self.timeline_start_us());
+        let ends = [self.plan.end_us, until_us];
         ends.into_iter().flatten().any(|end_us| at_us > end_us)
     }
 
@@ -23,7 +28,7 @@ impl World {
     }
 
     /// Like [`Self::run_to_end`], but calls `observe` between events.
-    pub(crate) fn run_observed(&mut self, mut observe: impl FnMut(&Self)) {
+    pub(crate) fn run_observed(&mut self, mut observe: impl FnMut(&mut Self)) {
         let run = || {
             while self.step() {
                 observe(self);

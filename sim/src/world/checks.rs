@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use covey_mesh::input::counted_restarts;
 use covey_mesh::limits::CLOCK_SKEW_MS_MAX;
 use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
@@ -29,11 +30,15 @@ pub(super) const CHECK_US: u64 = 250_000;
 pub(super) const FULL_CHECK_US: u64 = 1_000_000;
 
 impl World {
-    /// Runs the expensive checks if `is_full` is set, or else the cheap ones, and schedules their next run.
+    /// Runs the periodic checks, and schedules their next run.
     pub(super) fn check(&mut self, is_full: bool) {
         let period_us = if is_full { FULL_CHECK_US } else { CHECK_US };
         self.schedule_after(period_us, Event::Check { is_full });
+        self.run_checks(is_full);
+    }
 
+    /// Runs the expensive checks if `is_full` is set, or else the cheap ones.
+    pub(super) fn run_checks(&mut self, is_full: bool) {
         if is_full {
             self.check_boot_ids();
             if self.options.checks == Checks::Full {
@@ -255,7 +260,7 @@ impl World {
     /// Checks that replicas only record worker incarnations (cache lifetimes) that really existed (I5).
     ///
     /// The boot ID must be one that the engine has used. The incarnation counter must not exceed the number of engine
-    /// starts plus the increments that an operator forced (rule P12).
+    /// starts plus the increments that an operator forced (rule P12). Without a start time, only counted restarts qualify.
     fn check_boot_ids(&mut self) {
         let mut violations = Vec::new();
         for (worker, engine) in self.engines.iter().enumerate() {
@@ -278,9 +283,16 @@ impl World {
                     continue;
                 };
                 let incarnation = &record.incarnation;
-                if !boot_ids.contains(&incarnation.boot_id)
-                    || incarnation.counter > engine.incarnations() as u64
-                {
+                let is_justified = if self.omits_start_time(worker) {
+                    counted_restarts(incarnation.boot_id.as_str()).is_some_and(|restarts| {
+                        restarts <= engine.highest_count.counted
+                            && incarnation.counter
+                                <= 1 + restarts + engine.forced_incarnations as u64
+                    })
+                } else {
+                    boot_ids.contains(&incarnation.boot_id)
+                };
+                if !is_justified || incarnation.counter > engine.incarnations() as u64 {
                     let message = format!(
                         "{}: {id} has {incarnation:?}, but its engine had {boot_ids:?}",
                         slot.name

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_mesh::input::Load;
+use covey_mesh::input::counted_restarts;
 use covey_mesh::mesh_event::ClockState;
 use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
@@ -106,7 +107,15 @@ impl World {
                 .replica()
                 .record(&id)
                 .map(|record| &record.incarnation.boot_id);
-            if boot_id != Some(&self.worker_ids.boot_id(worker, engine.boot_id())) {
+            // Without a start time, a restart may go unnoticed. `i16_restarts` checks those that must not.
+            let is_current = boot_id.is_some_and(|boot_id| {
+                if self.omits_start_time(worker) {
+                    counted_restarts(boot_id.as_str()).is_some()
+                } else {
+                    *boot_id == self.worker_ids.boot_id(worker, engine.boot_id())
+                }
+            });
+            if !is_current {
                 return format!("{} recorded boot ID {boot_id:?} for {id}", slot.name);
             }
         }

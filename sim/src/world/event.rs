@@ -25,7 +25,7 @@ pub(super) struct ProbeReply {
     /// The worker's incarnation, as the gateway knew it when it sent the probe.
     pub(super) started_at: Incarnation,
     pub(super) boot_id: BootId,
-    pub(super) capacity_tokens: u64,
+    pub(super) capacity_tokens: Option<u64>,
 }
 
 /// Something that is scheduled to happen at a virtual time.
@@ -144,6 +144,9 @@ pub(super) enum FollowUp {
     Cut {
         cut: Cut,
         for_ms: u64,
+    },
+    DegradationEnds {
+        number: u64,
     },
     CutEnds {
         number: u64,

@@ -9,7 +9,7 @@ use covey_mesh::input::{Input, Local, Member};
 use super::World;
 use super::event::FollowUp;
 use super::links::CLOSE_US;
-use crate::scenario::{Cut, Fault};
+use crate::scenario::{Cut, Fault, PathOverride};
 
 /// Clock jumps of more than ten years are counted separately.
 const TEN_YEARS_MS: i64 = 315_360_000_000;
@@ -19,6 +19,7 @@ impl World {
     pub(super) fn inject_fault(&mut self, fault: Fault) {
         match fault {
             Fault::Cut { cut, for_ms } => self.cut(cut, for_ms),
+            Fault::Degrade { change, for_ms } => self.degrade(change, for_ms),
             Fault::Flap {
                 cut,
                 on_ms,
@@ -266,6 +267,15 @@ impl World {
         self.follow_up(for_ms * 1_000, FollowUp::CutEnds { number });
     }
 
+    /// Changes some paths for `for_ms`.
+    fn degrade(&mut self, change: PathOverride, for_ms: u64) {
+        let number = self.network.degrade(change);
+        self.increment_counter("degrade");
+        self.resend_waiting_frames();
+        self.paths_changed();
+        self.follow_up(for_ms * 1_000, FollowUp::DegradationEnds { number });
+    }
+
     /// Runs one cycle of a flapping partition, which is active for `on_ms` and healed for `off_ms`. The cycle repeats
     /// until `until_us`.
     fn flap(&mut self, cut: Cut, on_ms: u64, off_ms: u64, until_us: u64) {
@@ -326,6 +336,11 @@ impl World {
     pub(super) fn continue_fault(&mut self, next: FollowUp) {
         match next {
             FollowUp::Cut { cut, for_ms } => self.cut(cut, for_ms),
+            FollowUp::DegradationEnds { number } => {
+                self.network.end_degradation(number);
+                self.resend_waiting_frames();
+                self.paths_changed();
+            }
             FollowUp::CutEnds { number } => {
                 if self.network.end_cut(number) {
                     self.increment_counter("heal");

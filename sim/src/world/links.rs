@@ -23,6 +23,11 @@ impl World {
         })
     }
 
+    /// Returns whether the network is too slow for two gateways to complete a handshake.
+    pub(crate) fn is_too_slow_to_connect(&self, one: usize, other: usize) -> bool {
+        self.network.is_too_slow_to_connect(one, other)
+    }
+
     /// Returns both replica IDs if two gateways are running, can reach each other and are not yet connected.
     fn can_connect(&self, one: usize, other: usize) -> Option<(ReplicaId, ReplicaId)> {
         let one_id = self.replica_ids[one]?;
@@ -36,6 +41,8 @@ impl World {
 
     /// Starts a handshake if the two gateways can connect, and always schedules the next attempt.
     pub(super) fn dial(&mut self, one: usize, other: usize) {
+        self.meter_background(one, other);
+
         let (redial_ms_min, redial_ms_max) = self.plan.links.redial_ms;
         let redial_us = self
             .random
@@ -43,8 +50,10 @@ impl World {
             .between(redial_ms_min * 1_000, redial_ms_max * 1_000);
         self.schedule_after(redial_us, Event::Dial { one, other });
 
-        if let Some(replica_ids) = self.can_connect(one, other) {
-            let handshake_us = self.plan.links.handshake_delays * self.network.delay_ms() * 1_000;
+        let flights = self.plan.links.handshake_delays;
+        if let Some(replica_ids) = self.can_connect(one, other)
+            && let Some(handshake_us) = self.network.handshake_us(one, other, flights)
+        {
             self.schedule_after(
                 handshake_us,
                 Event::Connected {
@@ -83,6 +92,7 @@ impl World {
             return;
         }
 
+        self.meter_handshake(one, other);
         self.handle(one, Input::Link(Link::Up(other_id)));
         self.handle(other, Input::Link(Link::Up(one_id)));
         self.report_member_up(one, other_id);

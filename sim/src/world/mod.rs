@@ -20,18 +20,22 @@ mod bound;
 pub mod caches;
 mod checks;
 mod convergence;
+mod delays;
 mod disks;
 mod event;
 mod faults;
 mod feeds;
 mod links;
+mod measurement;
 mod open_sessions;
 mod outcome;
 mod pending;
 mod processes;
+mod propagation;
 mod quiet;
 mod random_ops;
 mod recovery;
+mod replication_counters;
 mod rules;
 mod serving;
 mod slot;
@@ -40,6 +44,7 @@ mod traced;
 mod transport;
 mod truth;
 mod turn;
+mod wire;
 mod worker_ids;
 mod workers;
 
@@ -60,18 +65,23 @@ use checks::{CHECK_US, FULL_CHECK_US};
 use event::{Event, FollowUp};
 use feeds::Feeds;
 use pending::Announced;
+use propagation::Propagation;
 use quiet::Quiet;
 use random_ops::RandomOps;
 use serving::Service;
 use slot::Slot;
 use truth::Truth;
+use wire::WireMeter;
 use worker_ids::WorkerIds;
 use workers::Engine;
 
 pub use bound::CONVERGE_MS;
+pub(crate) use delays::Delays;
 pub use outcome::{Checks, Outcome, Process, RunOptions, Served, TaskEnd, TaskOutcome, TrueOrigin};
 pub(crate) use outcome::{GroupGauges, WorkloadGauges};
+pub use replication_counters::{RepairCounters, ReplicationCounters};
 pub use snapshot::WorldSnapshot;
+pub use wire::WireBytes;
 
 /// Gateways without a planned start time start at a random point in this window.
 const START_WINDOW_MS: u64 = 300;
@@ -119,6 +129,7 @@ pub struct World {
     /// The replica ID in each slot. Two slots have the same replica ID after a machine was cloned.
     replica_ids: Vec<Option<ReplicaId>>,
     network: Network,
+    wire: WireMeter,
     oracle: Oracle,
     worker_ids: WorkerIds,
     random_ops: RandomOps,
@@ -131,6 +142,12 @@ pub struct World {
     feeds: Option<Feeds>,
     service: Option<Service>,
     bounds: Bounds,
+    /// The propagation delays, if they are measured.
+    propagation: Option<Propagation>,
+    /// Whether the run measures requests. A benchmark has no recovery phase unless its caller starts one.
+    is_benchmark: bool,
+    /// Whether the run ends when its requests have drained.
+    ends_with_requests: bool,
     /// Whether the caches are still warming up. The plan's timeline starts afterwards.
     is_warming_up: bool,
     /// Whether the fault phase has ended.
@@ -163,17 +180,14 @@ impl World {
     /// Creates a simulation that is ready to run `plan`.
     #[must_use]
     pub fn new(plan: Plan, options: RunOptions) -> Self {
-        Self::create(plan, options, false)
+        let is_benchmark = options.checks == Checks::Off;
+        Self::create(plan, options, is_benchmark, false)
     }
 
-    /// Creates a simulation for benchmarking, with invariant checks disabled. If `is_warming_up` is set, requests
-    /// arrive but the plan's timeline does not start until [`Self::end_warmup`].
-    pub(crate) fn for_benchmark(plan: Plan, is_warming_up: bool) -> Self {
-        let options = RunOptions {
-            checks: Checks::Off,
-            ..RunOptions::default()
-        };
-        Self::create(plan, options, is_warming_up)
+    /// Creates a simulation whose results do not depend on `options`. If `is_warming_up` is set, requests arrive but the
+    /// plan's timeline does not start until [`Self::end_warmup`].
+    pub(crate) fn for_benchmark(plan: Plan, options: RunOptions, is_warming_up: bool) -> Self {
+        Self::create(plan, options, true, is_warming_up)
     }
 
     /// Ends the warm-up by shifting the plan's timeline to start now, and extends the traffic by `cooldown_ms`. Returns
@@ -198,7 +212,12 @@ impl World {
     }
 
     /// Builds the initial state and schedules the first events.
-    fn create(mut plan: Plan, options: RunOptions, is_warming_up: bool) -> Self {
+    fn create(
+        mut plan: Plan,
+        options: RunOptions,
+        is_benchmark: bool,
+        is_warming_up: bool,
+    ) -> Self {
         // This routing method needs KV events, even if the plan does not configure them.
         if plan
             .serving
@@ -215,7 +234,13 @@ impl World {
             queue: EventQueue::new(Random::new(seed, "ties")),
             slots: Vec::new(),
             replica_ids: vec![None; plan.nodes],
-            network: Network::new(seed, plan.nodes, plan.network.clone()),
+            network: Network::new(
+                seed,
+                plan.nodes,
+                plan.network.clone(),
+                plan.links.idle_timeout_ms,
+            ),
+            wire: WireMeter::new(plan.nodes),
             oracle: Oracle::new(cuts_tombstones),
             worker_ids: WorkerIds::new(plan.workers, seed),
             random_ops: RandomOps::new(&plan),
@@ -229,6 +254,9 @@ impl World {
                 .as_ref()
                 .map(|serving| Service::new(&plan, serving)),
             bounds: Bounds::new(&plan.sizes),
+            propagation: None,
+            is_benchmark,
+            ends_with_requests: is_benchmark,
             is_warming_up,
             is_recovering: false,
             quiet: None,
@@ -286,11 +314,15 @@ impl World {
             self.schedule_at(FIRST_PLACEMENT_US, Event::Request);
         }
 
-        if self.options.checks == Checks::Off {
-            return;
+        if !self.is_benchmark {
+            self.schedule_checks();
         }
-        self.schedule_at(CHECK_US, Event::Check { is_full: false });
-        self.schedule_at(FULL_CHECK_US, Event::Check { is_full: true });
+    }
+
+    /// Schedules the periodic invariant checks and the recovery phase.
+    fn schedule_checks(&mut self) {
+        self.schedule_after(CHECK_US, Event::Check { is_full: false });
+        self.schedule_after(FULL_CHECK_US, Event::Check { is_full: true });
         self.schedule_at(self.plan.faults_ms * 1_000, Event::Recovery);
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::ReplicationCounters;
 use crate::check::invariants::Violation;
 use crate::check::trace::Tracer;
 use crate::workload::RequestRole;
@@ -29,7 +30,7 @@ pub struct RunOptions {
     pub tracer: Option<Box<dyn Tracer>>,
     /// How thoroughly invariants are checked.
     pub checks: Checks,
-    /// Stops the run at this virtual time.
+    /// Stops the run at this time on the [scenario file's timeline](super::World::timeline_start_us).
     pub until_us: Option<u64>,
 }
 
@@ -187,6 +188,8 @@ pub struct Outcome {
     pub frames: u64,
     /// The total size of all sent frames.
     pub bytes: u64,
+    /// The gateways' replication work.
+    pub replication: ReplicationCounters,
     /// Virtual milliseconds between the end of the faults and convergence.
     pub converged_ms: Option<u64>,
     /// Largest allowed value of `converged_ms`.

@@ -44,6 +44,10 @@ impl World {
         self.drop_subscribers(slot);
         self.break_links(slot, replica_id, self.plan.links.idle_timeout_ms * 1_000);
 
+        if let Some(propagation) = &mut self.propagation {
+            propagation.observe_stop(slot);
+        }
+
         let state = &mut self.slots[slot];
         state.node = None;
         state.timer_us = None;

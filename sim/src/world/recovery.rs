@@ -25,6 +25,7 @@ impl World {
     pub(super) fn start_recovery(&mut self) {
         self.is_recovering = true;
         self.network.recover();
+        self.resend_waiting_frames();
 
         let healthy: Vec<usize> = (0..self.slots.len())
             .filter(|slot| self.is_healthy(*slot))
@@ -176,12 +177,12 @@ impl World {
         });
         let (bytes, records) = sizes.max().unwrap_or_default();
 
-        bound::session_ms(
-            bytes,
-            records,
-            &self.plan.sizes,
-            self.network.recovered_round_trip_ms() + stall_ms,
-        )
+        let mut sizes = self.plan.sizes;
+        if let Some(bytes_per_s) = self.network.lowest_bandwidth() {
+            sizes.repair_bytes_per_s = sizes.repair_bytes_per_s.min(bytes_per_s);
+        }
+        let round_trip_ms = self.network.longest_round_trip_ms() + stall_ms;
+        bound::session_ms(bytes, records, &sizes, round_trip_ms)
     }
 
     /// Extends the convergence bound, at most once, when lost operations have left replicas with equal version vectors

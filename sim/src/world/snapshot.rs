@@ -10,7 +10,7 @@ use covey_mesh::status::Status;
 use covey_mesh::summary::{GatewayReport, MeshView};
 use covey_status::{FaultView, ModelView, WorkerView};
 
-use super::{Checks, World};
+use super::World;
 use crate::check::trace::node_name;
 use crate::kernel::clock::EPOCH_MS;
 use crate::scenario::{Cut, has_node};
@@ -43,17 +43,14 @@ impl World {
     /// Returns the mesh as the gateway `viewer` sees it, or the global view if `viewer` is `None`.
     ///
     /// Returns `None` if the viewer is stopped or suspended, or if the timeline has not started. In benchmark runs,
-    /// which have checks disabled, the timeline starts with the traffic, as it does in the scenario file.
+    /// the timeline starts with the traffic, as it does in the scenario file.
     #[must_use]
     pub fn snapshot(&self, viewer: Option<usize>) -> Option<WorldSnapshot> {
         if self.is_warming_up {
             return None;
         }
 
-        let start_ms = match &self.plan.serving {
-            Some(serving) if self.options.checks == Checks::Off => serving.from_ms,
-            _ => 0,
-        };
+        let start_ms = self.timeline_start_us() / 1_000;
         let router = self.router_of(viewer);
         let router = router.as_deref();
         let mut snapshot = WorldSnapshot {
@@ -113,6 +110,10 @@ impl World {
             fault_view("partition", gateways, text)
         });
         let mut faults: Vec<FaultView> = cuts.collect();
+        for change in self.network.degradations() {
+            let (gateways, _) = self.describe_cut(change.links);
+            faults.push(fault_view("network", gateways, change.to_string()));
+        }
 
         for (index, slot) in self.slots.iter().enumerate() {
             let name = slot.name.to_string();
@@ -169,6 +170,10 @@ impl World {
                 let text = format!("{} cut off from the others", names.join(", "));
                 (names, text)
             }
+            Cut::Between { one: span, .. } | Cut::Directed { from: span, .. } => (
+                span.nodes().map(node_name).collect(),
+                format!("no frames pass {cut}"),
+            ),
             Cut::Isolate { node } => single(node, "{} cut off from all others"),
             Cut::Inbound { node } => single(node, "no frames reach {}"),
             Cut::Outbound { node } => single(node, "no frames from {} arrive"),

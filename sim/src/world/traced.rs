@@ -1,8 +1,6 @@
-//! Reports simulation events to an optional tracer, which records them for debugging. Events are only formatted if the
-//! tracer asks for them.
+//! Reports simulation events to an optional tracer, which records them for debugging. Events are only formatted if
+//! there is a tracer.
 
-use bytes::Bytes;
-use covey_mesh::class::Class;
 use covey_mesh::mesh_event::MeshEvent;
 
 use super::{Event, World};
@@ -14,10 +12,7 @@ const SUBSCRIBER_CHARS_MAX: usize = 160;
 impl World {
     /// Returns whether a tracer wants a description of every event.
     pub(super) fn is_traced(&self) -> bool {
-        self.options
-            .tracer
-            .as_ref()
-            .is_some_and(|tracer| tracer.wants_steps())
+        self.options.tracer.is_some()
     }
 
     /// Describes an event that is about to execute. `cause` is the sequence number of the event that scheduled it.
@@ -111,26 +106,11 @@ impl World {
         }
     }
 
-    /// Passes a node's mesh event to the tracer. Also attaches it to the current step, unless it is a routine `Sent` or
-    /// `Applied` event.
+    /// Attaches a node's mesh event to the current step, unless it is a routine `Sent` or `Applied` event.
     pub(super) fn trace_event(&mut self, node: usize, event: &MeshEvent) {
-        let Some(mut tracer) = self.options.tracer.take() else {
-            return;
-        };
-
-        if tracer.wants_steps()
-            && !matches!(event, MeshEvent::Sent { .. } | MeshEvent::Applied { .. })
+        if self.is_traced() && !matches!(event, MeshEvent::Sent { .. } | MeshEvent::Applied { .. })
         {
             self.mesh_events.push((node, format!("{event:?}")));
-        }
-
-        tracer.record_event(node, self.mono_time(node), event);
-        self.options.tracer = Some(tracer);
-    }
-
-    pub(super) fn trace_frame(&mut self, node: usize, class: Class, frame: &Bytes) {
-        if let Some(tracer) = &mut self.options.tracer {
-            tracer.frame(node, class, frame);
         }
     }
 }

@@ -36,6 +36,8 @@ impl World {
         };
         self.count_idle_frame(from, to, &bytes);
 
+        let wire_bytes = self.meter_frame(from, to, class, &bytes);
+
         let bytes = if self.slots[from].is_newer {
             with_newer_version(&bytes)
         } else {
@@ -44,12 +46,28 @@ impl World {
         let route = Route { from, to, class };
         let frame = Frame {
             sender: replica_id,
+            wire_bytes,
             bytes,
+            departure_us: 0,
             sent_us: self.now_us,
             cause: self.outcome.events,
             due_us: 0,
         };
 
+        self.transmit(route, frame);
+    }
+
+    /// Reschedules the frames that wait for bandwidth or a retransmission. Must be called whenever a path's properties change.
+    pub(super) fn resend_waiting_frames(&mut self) {
+        for (route, frame) in self.network.take_unsent(self.now_us) {
+            if self.network.is_up(route.from, route.to) {
+                self.transmit(route, frame);
+            }
+        }
+    }
+
+    fn transmit(&mut self, route: Route, frame: Frame) {
+        let Route { from, to, .. } = route;
         match self.network.send(route, self.now_us, frame) {
             Sent::Queued {
                 deliver_us,
@@ -77,6 +95,15 @@ impl World {
     /// Delivers a route's next frame and schedules the one after it. Suspends the route instead if it is partitioned or
     /// the receiver is paused.
     pub(super) fn deliver(&mut self, route: Route) {
+        // The frame that this delivery was scheduled for may have been rescheduled.
+        if self
+            .network
+            .next(route)
+            .is_none_or(|frame| frame.due_us > self.now_us)
+        {
+            return;
+        }
+
         let Route { from, to, .. } = route;
         if !self.network.is_reachable(from, to) || self.slots[to].is_paused() {
             self.increment_counter("frame-delayed");

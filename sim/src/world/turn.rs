@@ -64,6 +64,9 @@ impl World {
         let slot = &mut self.slots[slot_index];
         let Some(node) = &slot.node else { return };
 
+        if let Some(propagation) = &mut self.propagation {
+            propagation.observe_turn(slot_index, node, self.now_us);
+        }
         if self.options.checks > Checks::Off {
             self.oracle.record_process(node, slot.process);
         }
@@ -123,7 +126,6 @@ impl World {
                 Output::Send { to, class, bytes } => {
                     frames += 1;
                     self.count_sent(slot_index, class, bytes.len());
-                    self.trace_frame(slot_index, class, &bytes);
                     self.send(slot_index, replica_id, to, class, bytes);
                 }
                 Output::Close { peer } => {
@@ -247,6 +249,8 @@ impl World {
     )]
     fn record_event(&mut self, slot_index: usize, event: &MeshEvent) {
         self.trace_event(slot_index, event);
+        let now = self.mono_time(slot_index);
+        self.outcome.replication.count(now, event);
         if self.options.checks == Checks::Off {
             return;
         }

@@ -7,12 +7,14 @@
 
 use std::ops::Range;
 
-use covey_crdt::id::{Incarnation, ModelName, WorkerId};
-use covey_mesh::input::{Input, Local};
+use covey_crdt::id::{BootId, Incarnation, ModelName, WorkerId};
+use covey_mesh::input::{Input, Local, UNTRACKED};
 use covey_mesh::limits::UNLISTED_MS;
+use covey_router::probes::EngineProcess;
 
 use super::World;
 use super::event::{Event, FollowUp, ProbeReply};
+use crate::check::invariants::i16_restarts::Scrape;
 use crate::workload::MODEL;
 
 /// The number of workers that a gateway probes per round, unless the fleet is very large.
@@ -42,6 +44,8 @@ pub(super) struct Engine {
     pub(super) forced_incarnations: usize,
     /// A bitmask of the gateways that list this worker.
     pub(super) listed_by: u64,
+    /// The first scrape with the highest restart count, if the engine reports no start time.
+    pub(super) highest_count: Scrape,
 }
 
 impl Engine {
@@ -56,6 +60,7 @@ impl Engine {
             is_disturbed: false,
             forced_incarnations: 0,
             listed_by: u64::MAX,
+            highest_count: Scrape::default(),
         }
     }
 
@@ -211,6 +216,23 @@ impl World {
     /// Probes a worker for its boot ID and cache size. The values are read now but delivered after a delay, so they can
     /// be stale on arrival.
     pub(super) fn probe_one(&mut self, slot: usize, worker: usize) {
+        self.send_probe_result(slot, worker, None);
+    }
+
+    /// Returns whether gateways have to infer a worker's restarts from its counters.
+    pub(super) fn omits_start_time(&self, worker: usize) -> bool {
+        self.service
+            .as_ref()
+            .is_some_and(|service| service.group(worker).engine.omits_start_time)
+    }
+
+    /// Like [`Self::probe_one`]. `inferred` is what a router has concluded about an engine without a start time.
+    pub(super) fn send_probe_result(
+        &mut self,
+        slot: usize,
+        worker: usize,
+        inferred: Option<EngineProcess>,
+    ) {
         let Some(replica_id) = self.replica_ids[slot] else {
             return;
         };
@@ -238,8 +260,9 @@ impl World {
             .serving
             .as_ref()
             .and_then(|serving| serving.assumed_cache_tokens);
-        let device_tokens = self.reported_capacity_tokens(worker);
-        let capacity_tokens = assumed_tokens.unwrap_or(device_tokens.max(host_tokens));
+        let device_tokens = self.believed_capacity_tokens(worker);
+        let capacity_tokens =
+            assumed_tokens.or(device_tokens.map(|tokens| tokens.max(host_tokens)));
         let boot_id = self.worker_ids.boot_id(worker, boot_id);
 
         let Some(node) = &self.slots[slot].node else {
@@ -248,6 +271,15 @@ impl World {
         let record = node.replica().record(&self.worker_ids.get(worker));
         let started_at =
             record.map_or_else(Incarnation::unknown, |record| record.incarnation.clone());
+
+        let (started_at, boot_id) = match inferred {
+            Some(process) => (process.started_at, process.boot_id),
+            None if self.omits_start_time(worker) => (
+                started_at,
+                BootId::new(UNTRACKED).expect("the boot ID should be valid"),
+            ),
+            None => (started_at, boot_id),
+        };
 
         let delay_us = self.draw_probe_delay_us();
         let worker = self.worker_ids.get(worker);
@@ -294,7 +326,6 @@ impl World {
             capacity_tokens,
             ..
         } = reply;
-        let capacity_tokens = Some(capacity_tokens);
         self.handle(
             node,
             Input::Local(Local::Probed {

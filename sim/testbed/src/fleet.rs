@@ -340,7 +340,7 @@ impl Fleet {
     }
 
     /// Returns a gateway's view of the mesh.
-    pub(crate) async fn mesh_status(&self, gateway: usize) -> Result<MeshPage> {
+    pub async fn mesh_status(&self, gateway: usize) -> Result<MeshPage> {
         let url = format!("{}/mesh", self.admin_url(gateway));
         let page = self.client.get_text(&url, ADMIN_TIMEOUT).await?;
         serde_json::from_str(&page).context(url)

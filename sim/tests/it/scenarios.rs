@@ -3,24 +3,42 @@
 
 use std::path::Path;
 
-use covey_simulator::check::run::{CheckedRun, Results};
+use covey_simulator::compare::compare;
 use covey_simulator::scenario::presets::{Preset, SMALL};
 use rayon::prelude::*;
+use serde_json::{Value, json};
+
+/// Runs a scenario, which must pass, and returns the results to commit.
+fn run(preset: &Preset) -> Value {
+    let comparison = compare(&preset.scenario(), &|_, _| ()).unwrap();
+    let results = &comparison.methods[0].mean;
+    let checks = results.checks.as_ref().unwrap();
+    let verdicts = &comparison.expectations;
+    assert!(
+        comparison.has_passed() && !verdicts.is_empty(),
+        "{}: {verdicts:?}\n{:?}",
+        preset.name,
+        checks.violations
+    );
+
+    let mesh = results.mesh.as_ref().unwrap();
+    json!({
+        "name": preset.name,
+        "ops": checks.ops,
+        "frames": checks.frames,
+        "bytes": checks.bytes,
+        "replica_ids": checks.replica_ids,
+        "replication": checks.replication,
+        "converge_s": mesh.converge_s,
+        "heal_bytes": mesh.heal_bytes.round(),
+        "propagation_p99_s": mesh.whole.propagation_p99_s,
+        "undelivered": mesh.whole.undelivered,
+    })
+}
 
 #[test]
 fn small_scenarios_are_within_their_limits_and_have_the_committed_results() {
-    let run = |preset: &Preset| {
-        let checked = CheckedRun::from(preset.scenario());
-        let (_, results) = checked.run(preset.name, None, None, |_| {});
-        let verdicts = checked.evaluate(&results);
-        let are_met = !verdicts.is_empty() && verdicts.iter().all(|it| it.is_met);
-        assert!(
-            are_met && results.violations.is_empty(),
-            "{verdicts:#?}\n{results:#?}"
-        );
-        results
-    };
-    let all: Vec<Results> = SMALL.par_iter().map(run).collect();
+    let all: Vec<Value> = SMALL.par_iter().map(run).collect();
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/scenarios.json");
     let now = serde_json::to_string_pretty(&all).unwrap() + "\n";
     if std::env::var_os("COVEY_WRITE_GOLDEN").is_some() {

@@ -176,7 +176,7 @@ fn expectations_measure_the_workload_that_they_name() {
 
 #[test]
 fn all_features_together_uphold_the_invariants_and_survive_saving() {
-    let keys = "check = true\ngateways = 2\nworkers = 2\nwarmup = '0s'\nfault = [{ kill = 'w0', for = '2s' }]
+    let keys = "gateways = 2\nworkers = 2\nwarmup = '0s'\nfault = [{ kill = 'w0', for = '2s' }]
         [workload]\nclients = 3\nrollouts = 2\nside_calls = {}\nsub_agents = {}\non_failure = 'abandon'
         images = { probability = '50%', size = '20kB' }";
 

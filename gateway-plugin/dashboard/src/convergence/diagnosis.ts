@@ -2,7 +2,7 @@
 // affected, and what to do. The texts avoid protocol terms.
 import { count, duration, pluralize } from '../format';
 import type { Incident, MeshSnapshot } from '../snapshot';
-import { CONDITIONS, needsAttention, type Condition, type GatewayHealth } from './health';
+import { isMember, CONDITIONS, needsAttention, type Condition, type GatewayHealth } from './health';
 
 const NAMES_MAX = 3;
 /** How long a gateway may take to catch up before an operator should act. Equals the `lagging` incident's delay. */
@@ -23,6 +23,7 @@ const MESH_INCIDENTS = [
   'placements_lost',
   'lagging',
   'name_shared',
+  'wrong_address',
 ];
 
 interface Explanation {
@@ -58,7 +59,7 @@ type State = Pick<MeshSnapshot, 't_ms' | 'verdict' | 'incidents'>;
 
 /** Returns one diagnosis for each problem, or a single one that describes a mesh without known problems. */
 export function diagnose(state: State, gateways: GatewayHealth[]): Diagnosis[] {
-  const members = gateways.filter(({ condition }) => condition !== 'left');
+  const members = gateways.filter(({ condition }) => isMember(condition));
   const incidents = state.incidents.filter(({ kind }) => MESH_INCIDENTS.includes(kind));
   const diagnoses: Diagnosis[] = [];
 

@@ -8,7 +8,7 @@ import { Panel, type Scene } from '../panel';
 import type { Entry } from '../store';
 import type { Seek } from '../timepanel';
 import { describeOffset, describeUpdates } from './diagnosis';
-import { CONDITIONS, LAG_MS_MAX, type Condition, type GatewayHealth } from './health';
+import { isMember, CONDITIONS, LAG_MS_MAX, type Condition, type GatewayHealth } from './health';
 import { describeStart } from './summary';
 
 /** How many rows are shown until the user asks for all. */
@@ -64,7 +64,7 @@ export class Gateways extends Panel {
     const gateways = [...entry.derived.health.values()].sort(compareHealth);
     if (gateways.length === 0) return 'No gateway is running.';
 
-    const peers = gateways.filter(({ condition }) => condition !== 'left').length - 1;
+    const peers = gateways.filter(({ condition }) => isMember(condition)).length - 1;
     const isSplit = gateways.some(({ condition }) => condition === 'unreachable');
     const entries = store.entriesToDraw(window.from_ms, window.to_ms);
 
@@ -196,7 +196,7 @@ function describeCounts(gateways: GatewayHealth[]): string {
 }
 
 function describeLag({ lag, condition }: GatewayHealth): string {
-  if (!lag) return condition === 'in_sync' || condition === 'left' ? '–' : 'unknown';
+  if (!lag) return condition === 'in_sync' || !isMember(condition) ? '–' : 'unknown';
   if (lag.ms < LAG_MS_MAX) return condition === 'syncing' ? 'unknown' : 'less than 1 s';
   return lag.updates === 0 ? duration(lag.ms) : `${duration(lag.ms)}, ${describeUpdates(lag.updates)}`;
 }

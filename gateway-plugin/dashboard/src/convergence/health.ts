@@ -21,10 +21,16 @@ export const CONDITIONS = {
   link_down: { label: 'Link down', word: 'partitioned', icon: 'warning' },
   unknown: { label: 'Unknown', word: 'unknown', icon: 'unknown' },
   in_sync: { label: 'In sync', word: 'converged', icon: 'converged' },
+  dropped: { label: 'No longer in DNS', word: 'unknown', icon: 'waiting' },
   left: { label: 'Shut down', word: 'unknown', icon: 'waiting' },
 } as const;
 
 export type Condition = keyof typeof CONDITIONS;
+
+/** Returns whether the mesh still expects a gateway in this condition. */
+export function isMember(condition: Condition): boolean {
+  return condition !== 'left' && condition !== 'dropped';
+}
 
 /** A gateway's state in one snapshot. Values that are unknown or outdated are `null`. */
 interface Observation {
@@ -46,7 +52,7 @@ export interface GatewayHealth extends Observation {
 }
 
 export function needsAttention({ condition }: GatewayHealth): boolean {
-  return condition !== 'in_sync' && condition !== 'left';
+  return condition !== 'in_sync' && isMember(condition);
 }
 
 /** Follows the gateways through consecutive snapshots. */
@@ -84,7 +90,7 @@ export class HealthTracker {
 function observe(snapshot: MeshSnapshot, gateway: GatewayView, index: number, reachable: Set<number>): Observation {
   const { gateways, verdict } = snapshot;
   const unmeasured = { name: gateway.name, lag: null, connectedPeers: null, clock_ahead_ms: null, silent_ms: null };
-  if (gateway.left) return { ...unmeasured, condition: 'left' };
+  if (gateway.left) return { ...unmeasured, condition: gateway.dropped_from_dns ? 'dropped' : 'left' };
   if (verdict.word === 'unknown') return { ...unmeasured, condition: 'unknown' };
 
   if (!reachable.has(index)) {

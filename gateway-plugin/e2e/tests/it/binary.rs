@@ -180,7 +180,7 @@ async fn a_single_gateway_is_converged_and_stops_after_a_signal() {
         .await;
         let text = String::from_utf8_lossy(&status(&admin, &[]).stdout).into_owned();
         assert!(
-            text.contains(" converged  this gateway is alone") && text.contains("(mesh off"),
+            text.contains(" converged  there is one gateway") && text.contains("(mesh off"),
             "{text}"
         );
         let json: serde_json::Value =

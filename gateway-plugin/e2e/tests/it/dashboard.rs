@@ -212,7 +212,7 @@ async fn a_page_can_only_load_files_from_this_port() {
     assert_eq!(plain.headers()["x-content-type-options"], "nosniff");
     let plain = plain.text().await.expect("a body");
     assert!(
-        plain.contains("this gateway is alone") && plain.starts_with("requests:"),
+        plain.contains("there is one gateway") && plain.starts_with("requests:"),
         "{plain}"
     );
     let info = response_of(alone.admin_get("/api/info")).await;

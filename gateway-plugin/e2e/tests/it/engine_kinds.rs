@@ -8,11 +8,11 @@ use serde_json::{Value, json};
 
 use crate::kit::*;
 
-fn json_page(body: &Value) -> Vec<Step> {
+pub(super) fn json_page(body: &Value) -> Vec<Step> {
     vec![reply("200 OK", "application/json", &body.to_string())]
 }
 
-fn missing(status: &str) -> Vec<Step> {
+pub(super) fn missing(status: &str) -> Vec<Step> {
     vec![reply(status, "text/plain", "")]
 }
 
@@ -55,7 +55,7 @@ async fn ollama(id: &'static str, owner: &'static str, has_version: bool) -> Fak
 }
 
 /// Waits until `covey doctor` prints all these texts. Returns its output.
-async fn until_doctor(gateway: &TestGateway, texts: &[&str]) -> String {
+pub(super) async fn until_doctor(gateway: &TestGateway, texts: &[&str]) -> String {
     let doctor = async || {
         output_of(&mut covey(&[
             "doctor",

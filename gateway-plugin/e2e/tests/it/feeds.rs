@@ -83,36 +83,6 @@ async fn the_standby_publishes_events_after_the_publisher_has_died() {
             .is_some_and(|tokens| tokens >= 12)
     );
     assert_eq!(predicted(&two, 500..517).await, Some(0));
-    // An operator removes the coverage. The engine has not restarted, so the publisher publishes its blocks again.
-    let forget = |worker: &str| {
-        let url = one.admin_url("/workers/forget");
-        client()
-            .post(url)
-            .json(&serde_json::json!({ "worker": worker }))
-            .send()
-    };
-    assert_eq!(forget("w9").await.expect("answered").status(), 404);
-    let plain = one
-        .admin_post("/workers/forget")
-        .body("{\"worker\":\"w0\"}")
-        .send()
-        .await;
-    assert_eq!(
-        plain.expect("answered").status(),
-        415,
-        "web pages of other sites could send this"
-    );
-    // The first probe of the worker can have started a generation already.
-    let before = feed(&one).await["generation"].as_u64();
-    assert_eq!(forget("w0").await.expect("answered").status(), 202);
-    let again = |feeds: &[Value]| {
-        at(1, 3)(feeds)
-            && feeds
-                .iter()
-                .all(|feed| feed["generation"].as_u64() > before)
-    };
-    until_feeds("both replicas have the blocks again", &[&one, &two], again).await;
-    until_events_predict(&two, 100..117, 12).await;
     // After the publisher has died, the standby publishes the next events.
     let (dead, left) = if feeds[0]["role"] == "publisher" {
         (one, two)
@@ -126,6 +96,37 @@ async fn the_standby_publishes_events_after_the_publisher_has_died() {
     engine.stored(200, 2).await;
     until_feeds("the standby published", &[&left], at(3, 4)).await;
     until_events_predict(&left, 200..209, 8).await;
+
+    // An operator removes the coverage. The feed continues without its old blocks.
+    let forget = |worker: &str| {
+        let url = left.admin_url("/workers/forget");
+        client()
+            .post(url)
+            .json(&serde_json::json!({ "worker": worker }))
+            .send()
+    };
+    assert_eq!(forget("w9").await.expect("answered").status(), 404);
+    let plain = left
+        .admin_post("/workers/forget")
+        .body("{\"worker\":\"w0\"}")
+        .send()
+        .await;
+    assert_eq!(
+        plain.expect("answered").status(),
+        415,
+        "web pages of other sites could send this"
+    );
+    assert_eq!(forget("w0").await.expect("answered").status(), 202);
+    let has = |blocks: u64| {
+        move |feeds: &[Value]| {
+            feeds
+                .iter()
+                .all(|feed| feed["blocks"] == blocks && feed["position"].as_u64() >= Some(3))
+        }
+    };
+    until_feeds("the old blocks are gone", &[&left], has(0)).await;
+    engine.stored(300, 1).await;
+    until_feeds("only the new block is known", &[&left], has(1)).await;
 }
 
 /// Publishes batches to a mesh of three gateways. Returns the prediction of the gateway that does not subscribe. This

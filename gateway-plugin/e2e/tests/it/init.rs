@@ -101,7 +101,7 @@ fn invalid_arguments_and_failed_writes_leave_nothing() {
     for (flags, words) in [
         ("--worker ftp://a", "--worker"),
         ("--worker http://a:1,http://a:1", "listed twice"),
-        ("--seed a", "expected HOST:PORT"),
+        ("--seed a:b", "expected HOST or HOST:PORT"),
         ("--seed 0.0.0.0:7080", "cannot connect"),
         ("--seed a:1,localhost:1", "loopback"),
         ("--seed a:1", "add --worker"),
@@ -124,18 +124,21 @@ fn on_several_hosts_only_the_mesh_port_is_exposed() {
     let dir = tempdir().unwrap();
     let text = printed(
         dir.path(),
-        "covey init --json --worker w=http://a:1 --seed '10.0.0.1:7,[fd00::1]:7,b:7'",
+        "covey init --json --worker w=http://a:1 --seed 10.0.0.1:7080,fd00::1,b",
     );
-    let commands = ["10.0.0.1:7", "'[fd00::1]:7'", "HOST_IP:7"]
-        .map(|it| format!("covey gateway --config covey.toml --mesh-listen {it}"));
+    let commands = ["covey gateway --config covey.toml"];
     assert_eq!(
         serde_json::from_str::<Value>(&text).unwrap(),
         json!({"files": FILES, "workers": ["w=http://a:1"], "commands": commands})
     );
-    printed(dir.path(), &commands[1].replace("--config", "--check"));
+    printed(dir.path(), &commands[0].replace("--config", "--check"));
     let settings = covey_gateway::config::Settings::read(&dir.path().join(FILES[0])).unwrap();
     assert!(settings.listen.ip().is_loopback() && settings.admin_listen.ip().is_loopback());
-    assert_eq!(settings.mesh.seeds, ["10.0.0.1:7", "[fd00::1]:7", "b:7"]);
+    assert_eq!(
+        settings.mesh.seeds,
+        ["10.0.0.1:7080", "[fd00::1]:7080", "b:7080"]
+    );
+    assert_eq!(settings.mesh.listen.to_string(), "[::]:7080");
 }
 
 #[tokio::test(flavor = "multi_thread")]

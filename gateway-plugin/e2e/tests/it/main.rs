@@ -17,6 +17,7 @@ mod decisions;
 mod demo;
 mod discovery;
 mod embedded;
+mod engine_facts;
 mod engine_kinds;
 mod event_sources;
 mod event_tokens;

@@ -13,7 +13,7 @@ const REQUESTS: usize = 1_000;
 const RELOADS: usize = 20;
 
 /// Writes the configuration file with these workers, which keep their numbers, and reloads it.
-async fn reload(
+pub(super) async fn reload(
     gateway: &TestGateway,
     workers: &[(usize, &FakeWorker)],
     more: &str,

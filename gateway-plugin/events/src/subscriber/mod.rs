@@ -439,7 +439,9 @@ impl Subscriber {
         let is_same_process = incarnation.boot_id == current.boot_id;
         self.incarnation = Some(incarnation);
         if is_same_process {
-            // An operator raised the incarnation. The engine's cache is unchanged, so publish its contents again.
+            // An operator no longer trusts the known blocks, so neither this state nor a replay may restore them (R11).
+            self.cache.remove_copies();
+            self.needs_history = false;
             if self.has_state && !mutant::is_active("raised-continues") {
                 self.start_generation(GenerationReason::Raised);
             }

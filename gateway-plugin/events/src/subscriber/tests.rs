@@ -312,7 +312,7 @@ fn a_restart_with_the_same_boot_id_is_detected_by_the_numbers_of_batches() {
 }
 
 #[test]
-fn a_raised_incarnation_of_the_same_process_keeps_the_blocks() {
+fn a_raised_incarnation_of_the_same_process_republishes_no_blocks() {
     let mut world = World::started();
     world.run(Action::Step {
         prompt: 0,
@@ -328,9 +328,12 @@ fn a_raised_incarnation_of_the_same_process_keeps_the_blocks() {
             feed.key.generation.counter,
             feed.is_complete
         ),
-        (2, 1, true)
+        (2, 1, false)
     );
-    assert_eq!((world.held(0), world.phase(0)), (4, FeedHealth::Exact));
+    assert_eq!(
+        (world.held(0), world.phase(0)),
+        (0, FeedHealth::Bootstrapping)
+    );
 }
 
 #[test]

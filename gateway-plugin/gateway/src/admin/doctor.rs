@@ -18,6 +18,7 @@ use crate::clock::unix_ms;
 use crate::config::Config;
 use crate::dashboard::History;
 use crate::gateway::Gateway;
+use crate::reload::cache_size_warning;
 
 /// One gateway's diagnostics.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,6 +56,7 @@ impl DoctorReport {
             t_ms: assessment.t_ms,
             warnings: warnings
                 .chain(gateway.lifecycle.refused_workers())
+                .chain(cache_size_warning(router))
                 .collect(),
             models_without_workers: models_without_workers(&config, fleet.models()),
             models: PoolDetails::list(router),

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use covey_mesh::input::{Problem, RoutingStats, sanitize_text};
 use covey_mesh::limits::SEQ_MAX;
 use covey_mesh::status::Status;
-use covey_mesh_net::{LinkFailure, NetSnapshot, RefusalCause, SavedState, WireVersions};
+use covey_mesh_net::{AddressProblem, NetSnapshot, RefusalCause, SavedState, WireVersions};
 use covey_router::Outcome;
 use covey_status::own::{LocalProblems, RecentIncrease, problem, shared_settings, short_hash};
 use covey_status::text::plural;
@@ -34,7 +34,7 @@ impl LocalReporter {
         let counters = gateway.counters();
         let net = gateway.mesh().metrics();
 
-        let mut problems_found = connectivity_problems(gateway, status, &net);
+        let mut problems_found = connectivity_problems(gateway, status);
         problems_found.extend(self.restart_problem(&net, gateway.router().clock().now_us()));
         problems_found.extend(gateway.reloader.rotation.lock().problem());
         problems_found.extend(saved_state_problem(&gateway.mesh().saved_state()));
@@ -142,23 +142,37 @@ fn expects_workers(gateway: &Gateway, failed: &BTreeMap<Service, String>) -> boo
 }
 
 /// Returns the problems that this gateway has in joining the mesh or connecting to peers.
-fn connectivity_problems(gateway: &Gateway, status: &Status, net: &NetSnapshot) -> Vec<Problem> {
+fn connectivity_problems(gateway: &Gateway, status: &Status) -> Vec<Problem> {
     let mut problems = refusals(gateway);
     if status.is_mesh_full {
         problems.push(problem(IncidentKind::MeshFull, "", &[], ""));
     }
 
-    // In a single-gateway deployment, the seeds resolve only to this gateway, so finding no peer is expected.
-    let dialed_only_itself = net.dials > 0
-        && net
-            .dials_failed
-            .contains(&(LinkFailure::OwnAddress, net.dials));
-    if status.has_met_no_peer && problems.is_empty() && !dialed_only_itself {
+    if status.has_met_no_peer && problems.is_empty() {
         problems.push(problem(IncidentKind::NoSeed, "", &[], ""));
     }
 
     if status.shares_name {
         problems.push(problem(IncidentKind::NameShared, &status.name, &[], ""));
+    }
+
+    let addresses = gateway.mesh().addresses();
+    for cause in [AddressProblem::Duplicated, AddressProblem::Unreachable] {
+        let affected = addresses
+            .peers
+            .iter()
+            .filter(|peer| peer.problem == Some(cause));
+        let affected: Vec<_> = affected
+            .map(|peer| format!("{} at {}", peer.name, peer.address))
+            .collect();
+        if !affected.is_empty() {
+            problems.push(problem(
+                IncidentKind::WrongAddress,
+                cause.name(),
+                &affected,
+                "",
+            ));
+        }
     }
     problems
 }

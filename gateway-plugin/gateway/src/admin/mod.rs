@@ -42,6 +42,7 @@ pub use rollout::Rollout;
 use crate::dashboard::{self, History};
 use crate::gateway::Gateway;
 use crate::lifecycle::Readiness;
+use crate::reload::cache_size_warning;
 use crate::telemetry::metrics::{self, Scrape};
 
 /// Formats a report as `covey status` prints it. The caller supplies this function, because the command-line tools
@@ -102,9 +103,14 @@ pub(crate) fn router(
 
 /// Reloads the configuration. Responds with the changed settings that need a restart, or with 422 and the error.
 async fn reload(State(gateway): State<Arc<Gateway>>) -> Response {
+    let router = Arc::clone(gateway.router());
     match spawn_blocking(move || gateway.reload()).await {
         Ok(Ok(needs_restart)) => {
-            axum::Json(serde_json::json!({"needs_restart": needs_restart})).into_response()
+            let mut body = serde_json::json!({"needs_restart": needs_restart});
+            if let Some(warning) = cache_size_warning(&router) {
+                body["warning"] = warning.into();
+            }
+            axum::Json(body).into_response()
         }
         Ok(Err(error)) => (StatusCode::UNPROCESSABLE_ENTITY, format!("{error}\n")).into_response(),
         Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),

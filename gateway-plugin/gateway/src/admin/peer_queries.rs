@@ -104,7 +104,11 @@ pub(crate) async fn fetch_handovers(gateway: Arc<Gateway>) {
         }
 
         let status = gateway.status().await;
-        let peers = status.peers.iter().filter(|peer| !peer.left).count();
+        let peers = status
+            .peers
+            .iter()
+            .filter(|peer| peer.is_expected())
+            .count();
         if answered >= peers.max(1) {
             return;
         }

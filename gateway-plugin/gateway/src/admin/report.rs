@@ -102,6 +102,12 @@ pub struct MeshReport {
     /// Every gateway's version and mesh secret fingerprints.
     #[serde(default)]
     pub rollout: Rollout,
+    /// The UDP address that each peer advertises, by gateway name.
+    #[serde(default)]
+    pub peer_addresses: BTreeMap<String, String>,
+    /// The addresses that a seed lists, and at which no gateway has ever answered.
+    #[serde(default)]
+    pub unanswered_seeds: Vec<String>,
     /// Pools, sorted by name.
     #[serde(default)]
     pub pools: Vec<PoolDetails>,
@@ -148,6 +154,7 @@ impl MeshReport {
         let link = gateway.router().link();
         let net = gateway.mesh().metrics();
         let readiness = gateway.readiness();
+        let addresses = gateway.mesh().addresses();
 
         Self {
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -160,6 +167,16 @@ impl MeshReport {
                 .unwrap_or(u64::MAX),
             config: config(gateway),
             rollout: Rollout::collect(status, &gateway.mesh().view()),
+            peer_addresses: addresses
+                .peers
+                .iter()
+                .map(|peer| (peer.name.to_string(), peer.address.to_string()))
+                .collect(),
+            unanswered_seeds: addresses
+                .unanswered_seeds
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
             pools: PoolDetails::list(gateway.router()),
             workers: WorkerDetails::list(gateway.router(), &history.overdue_workers()),
             outcomes: Outcome::VARIANTS

@@ -29,7 +29,7 @@ impl Rollout {
         let mut rollout = Self::default();
         rollout.add(&status.name, Self::reported_stats(view, &status.replica_id));
 
-        for peer in status.peers.iter().filter(|peer| !peer.left) {
+        for peer in status.peers.iter().filter(|peer| peer.is_expected()) {
             // An unreachable peer's last report may be out of date.
             let stats = if peer.is_reachable() {
                 Self::reported_stats(view, &peer.replica_id)

@@ -141,7 +141,7 @@ fn table_cells(gateway: &Gateway, status: &Status) -> usize {
 /// Every poll wakes the mesh thread, so earlier polls are skipped.
 fn ticks_until_change(status: &Status) -> u32 {
     let mut ticks = u64::from(TICKS_PER_SNAPSHOT);
-    for peer in status.peers.iter().filter(|peer| !peer.left) {
+    for peer in status.peers.iter().filter(|peer| peer.is_expected()) {
         // An unhealthy peer can recover at any time.
         let remaining_ms = ms_until_unhealthy(peer).unwrap_or(0);
         ticks = ticks.min(remaining_ms / TICK.as_millis() as u64 + 1);
@@ -228,7 +228,7 @@ fn watched_state(status: &Status, silent_ms: u64) -> WatchedState {
         is_reachable: peer.last_seen_ms.is_some_and(|ms| ms <= LAST_SEEN_MS_MAX),
         is_in_sync: peer.digest == status.digest
             || (is_lag_tolerable(peer.lag_ms) && is_lag_tolerable(peer.their_lag_ms)),
-        has_left: peer.left,
+        has_left: !peer.is_expected(),
     });
 
     WatchedState {

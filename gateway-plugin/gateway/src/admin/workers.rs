@@ -361,8 +361,8 @@ pub(super) async fn serve_remove(
     )
 }
 
-/// Discards a worker's coverage on all gateways, for example after its cache was reset without a restart. Coverage that
-/// comes from KV events is restored from the event feed.
+/// Discards a worker's coverage on all gateways, for example after its cache was reset without a restart. The new
+/// incarnation takes the current cache size, and keeps a drain.
 ///
 /// Responds with 404 for an unknown worker, and with 503 if the mesh thread is busy.
 pub(super) async fn serve_forget(

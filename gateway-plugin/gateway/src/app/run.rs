@@ -61,8 +61,6 @@ fn advice(error: &io::Error) -> &'static str {
 fn with_setting(error: &StartError) -> String {
     if let StartError::Mesh(error @ MeshError::Listen { .. }) = error {
         format!("mesh.listen (--mesh-listen): {error}")
-    } else if let StartError::Mesh(error @ MeshError::AdvertiseWildcard { .. }) = error {
-        format!("mesh.advertise (--mesh-advertise): {error}")
     } else {
         error.to_string()
     }
@@ -212,9 +210,12 @@ impl Running {
         let mesh = match self.gateway.mesh().bound_address() {
             None => "mesh off".to_owned(),
             Some(bound) => {
-                let advertised = self.gateway.mesh().advertised_address().unwrap_or(bound);
+                // With a wildcard or a host name, the advertised address may take a DNS lookup to find.
+                let advertised = self.gateway.mesh().advertised_address();
+                let advertised =
+                    advertised.map_or(String::new(), |address| format!(" (peers dial {address})"));
                 format!(
-                    "mesh {} as {} on udp {bound} (peers dial {advertised})",
+                    "mesh {} as {} on udp {bound}{advertised}",
                     config.mesh.cluster, config.mesh.name
                 )
             }

@@ -161,6 +161,7 @@ fn write_worker(text: &mut String, worker: &WorkerDetails) {
     let diagnosis = &worker.diagnosis;
     let state = match worker.view.up {
         Some(false) => "cannot be reached",
+        Some(true) | None if worker.lacks_prefix_cache => "prefix caching is off",
         Some(true) | None if diagnosis.requests == 0 => "no requests yet",
         Some(true) | None => diagnosis.mismatch.map_or("ok", |mismatch| mismatch.name()),
     };

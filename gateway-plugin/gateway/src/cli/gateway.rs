@@ -64,7 +64,8 @@ pub struct GatewayArgs {
         value_name = "NAME"
     )]
     pub mesh_name: Option<String>,
-    /// UDP address for traffic between gateways. Default: 127.0.0.1:7080.
+    /// UDP address for traffic between gateways. A wildcard such as 0.0.0.0:7080 suits every host. Default:
+    /// 127.0.0.1:7080.
     #[arg(
         long,
         env = "COVEY_MESH_LISTEN",
@@ -73,15 +74,15 @@ pub struct GatewayArgs {
         value_parser = parse_address
     )]
     pub mesh_listen: Option<SocketAddr>,
-    /// Address that other gateways use to reach this one. Default: the --mesh-listen address.
+    /// Name or address that other gateways use to reach this one. Default: the --mesh-listen address or, for a
+    /// wildcard, the local address of the route to a seed.
     #[arg(
         long,
         env = "COVEY_MESH_ADVERTISE",
         help_heading = "Mesh",
-        value_name = "ADDR:PORT",
-        value_parser = parse_address
+        value_name = "HOST[:PORT]"
     )]
-    pub mesh_advertise: Option<SocketAddr>,
+    pub mesh_advertise: Option<String>,
     /// Gateways to contact when joining the mesh (repeatable or comma-separated). Host names are resolved again on
     /// every attempt. The first gateway needs no seeds. Default: none.
     #[arg(
@@ -192,8 +193,8 @@ impl GatewayArgs {
         if let Some(listen) = self.mesh_listen {
             mesh.listen = listen;
         }
-        if let Some(advertise) = self.mesh_advertise {
-            mesh.advertise = Some(advertise);
+        if let Some(advertise) = &self.mesh_advertise {
+            mesh.advertise = Some(advertise.clone());
         }
         if let Some(secret_file) = &self.mesh_secret_file {
             mesh.secret_file = Some(secret_file.clone());

@@ -8,21 +8,20 @@
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, ErrorKind, Write as _};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use covey_mesh::settings::{InvalidAddress, split_address};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde_json::json;
 
 use crate::admin::printable::json_line;
-use crate::config::{Found, Settings, WorkerList, WorkerSettings, is_remote, split_seed};
+use crate::config::{Found, Settings, WorkerList, WorkerSettings, is_remote};
 
 /// vLLM's default address.
 const DEFAULT_WORKER: &str = "http://127.0.0.1:8000";
-/// Appears in printed commands where the user must fill in an IP address.
-const PLACEHOLDER: &str = "HOST_IP";
 /// File mode of the configuration.
 const WORLD_READABLE: u32 = 0o644;
 /// File mode of the secret and the hash key.
@@ -37,9 +36,9 @@ pub struct InitArgs {
     /// Inference worker (repeatable or comma-separated). Default: a local vLLM on port 8000.
     #[arg(long, value_delimiter = ',', value_name = "[ID=]URL")]
     worker: Vec<String>,
-    /// Mesh address of a gateway that others contact to join (repeatable or comma-separated). The default suits a
-    /// single-machine mesh.
-    #[arg(long, value_delimiter = ',', value_name = "HOST:PORT", default_value = "127.0.0.1:7080", value_parser = Seed::parse)]
+    /// DNS name of the gateways, or the address of one of them (repeatable or comma-separated). The port defaults to
+    /// 7080. Without this flag, the mesh stays on one machine.
+    #[arg(long, value_delimiter = ',', value_name = "HOST[:PORT]", default_value = "127.0.0.1:7080", value_parser = Seed::parse)]
     seed: Vec<Seed>,
     /// Print the created files and the start commands as JSON.
     #[arg(long)]
@@ -136,8 +135,7 @@ impl InitArgs {
         }
     }
 
-    /// Generates `covey.toml`. In a multi-host setup, `local_address` is `None` and the mesh address is left out,
-    /// because it differs between hosts.
+    /// Generates `covey.toml`. In a multi-host setup, `local_address` is `None` and the mesh listens on a wildcard.
     fn config(&self, local_address: Option<SocketAddr>) -> String {
         let Settings {
             listen,
@@ -158,14 +156,9 @@ impl InitArgs {
 
         let seeds =
             Vec::from_iter(self.seed.iter().map(|seed| json!(seed.text).to_string())).join(", ");
-        let mesh_listen = match local_address {
-            Some(address) => {
-                format!("listen = \"{address}\"         # UDP, for the other gateways")
-            }
-            None => {
-                "# Start each gateway with its host's address: --mesh-listen IP:PORT".to_owned()
-            }
-        };
+        let mesh_listen =
+            local_address.unwrap_or(SocketAddr::new(wildcard(&self.seed), self.seed[0].port));
+        let mesh_listen = format!("listen = \"{mesh_listen}\"");
 
         format!(
             r#"# Shared by all gateways in the mesh. Paths are relative to this file.
@@ -175,8 +168,9 @@ admin_listen = "{admin_listen}"   # dashboard and metrics; keep it private
 [mesh]
 secret_file = "mesh.secret"       # authenticates the gateways
 hash_key_file = "hash.key"        # key for prompt hashes; keep it when rotating the secret
+cluster = "covey"                 # change this if you copy these files for another mesh
 seeds = [{seeds}]
-{mesh_listen}
+{mesh_listen:<33} # UDP, for the other gateways
 "#
         )
     }
@@ -192,10 +186,11 @@ struct Seed {
 }
 
 impl Seed {
-    /// Parses `HOST:PORT` without a DNS lookup.
-    fn parse(text: &str) -> Result<Self, &'static str> {
+    /// Parses `HOST` or `HOST:PORT` without a DNS lookup.
+    fn parse(text: &str) -> Result<Self, InvalidAddress> {
         let text = text.trim();
-        let (host, port) = split_seed(text).ok_or("expected HOST:PORT, such as 10.0.0.1:7080")?;
+        let (host, port) = split_address(text)?;
+        let port = port.unwrap_or(Settings::default().mesh.listen.port());
 
         let ip = match host.parse::<IpAddr>() {
             Ok(ip) => Some(ip),
@@ -203,15 +198,14 @@ impl Seed {
             // The host is a name for the loopback address, such as `localhost`.
             Err(_) => Some(Ipv4Addr::LOCALHOST.into()),
         };
-        if ip.is_some_and(|ip| ip.is_unspecified()) {
-            return Err(
-                "gateways cannot connect to a wildcard address; use a specific host's address",
-            );
-        }
 
         let address = ip.map(|ip| SocketAddr::new(ip, port));
+        let text = match address {
+            Some(address @ SocketAddr::V6(_)) => address.to_string(),
+            _ => format!("{host}:{port}"),
+        };
         Ok(Self {
-            text: text.to_owned(),
+            text,
             port,
             address,
         })
@@ -248,25 +242,40 @@ fn single_machine_instructions(start: &str, first: SocketAddr, seeds: &[Seed]) -
     }
 }
 
-/// Explains how to start a gateway on each seed host and on any additional host. `start` is the command prefix that all
-/// hosts share.
-fn multi_host_instructions(start: &str, seeds: &[Seed]) -> Instructions {
-    let addresses = seeds.iter().map(|seed| match seed.address {
-        Some(address) => address.to_string(),
-        None => format!("{PLACEHOLDER}:{}", seed.port),
-    });
-    let other_hosts = format!("{PLACEHOLDER}:{}", seeds[0].port);
-    let mut commands: Vec<_> = addresses
-        .chain([other_hosts])
-        .map(|address| format!("{start} --mesh-listen {}", shell_quote(address)))
-        .collect();
-    commands.dedup();
+/// Returns the wildcard on which a gateway can reach all the seeds. A name may resolve to either IP version, and the
+/// IPv6 wildcard supports both.
+fn wildcard(seeds: &[Seed]) -> IpAddr {
+    if seeds
+        .iter()
+        .all(|seed| seed.address.is_some_and(|address| address.is_ipv4()))
+    {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    }
+}
 
-    let text = format!(
-        "Copy these files to each host, preserving permissions (scp -p). Then start one gateway per host, using that host's IP address:\n  {}\n\
-         Allow UDP between these addresses. If host names are not unique, add --mesh-name NAME.\n\
-         Only clients on the same host can connect. For others, add --listen {PLACEHOLDER}:8080.\n",
-        commands.join("\n  ")
+/// Explains how to start a gateway on each host with the command `start`.
+fn multi_host_instructions(start: &str, seeds: &[Seed]) -> Instructions {
+    let port = seeds[0].port;
+    let mut commands = vec![start.to_owned()];
+    let mut text = format!(
+        "Copy these files to each host, preserving permissions (scp -p). Then run this on every host:\n  {start}\n"
+    );
+
+    for seed in seeds.iter().filter(|seed| seed.port != port) {
+        let listen = SocketAddr::new(wildcard(seeds), seed.port);
+        let command = format!("{start} --mesh-listen {}", shell_quote(listen.to_string()));
+        text += &format!(
+            "The seed {} has another port, so it needs:\n  {command}\n",
+            seed.text
+        );
+        commands.push(command);
+    }
+
+    text += &format!(
+        "Allow UDP port {port} between the hosts. If host names are not unique, add --mesh-name NAME.\n\
+         Only clients on the same host can connect. For others, add --listen 0.0.0.0:8080.\n"
     );
     Instructions { commands, text }
 }

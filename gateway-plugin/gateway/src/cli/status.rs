@@ -154,13 +154,28 @@ fn gateways(report: &MeshReport) -> String {
         "good" | "" => sync_state(status.phase).to_owned(),
         clock => format!("{}, clock {clock}", sync_state(status.phase)),
     };
-    let header = ["GATEWAY", "STATE", "REPLICA", "ROUND TRIP", "LAST REPLY"];
-    let local_row = [&status.name, &local_state, "this one", "-", "-"];
+    let header = [
+        "GATEWAY",
+        "STATE",
+        "REPLICA",
+        "ROUND TRIP",
+        "LAST REPLY",
+        "ADDRESS",
+    ];
+    let local_address = report.config.advertised.as_deref().unwrap_or("-");
+    let local_row = [
+        &status.name,
+        &local_state,
+        "this one",
+        "-",
+        "-",
+        local_address,
+    ];
     let mut rows = vec![header.map(str::to_owned), local_row.map(str::to_owned)];
 
     let is_equal = |peer: &PeerStatus| compare_replica(report, peer) == "equal";
     let mut peers: Vec<&PeerStatus> = status.peers.iter().collect();
-    peers.sort_by_key(|peer| (peer.left, is_equal(peer)));
+    peers.sort_by_key(|peer| (!peer.is_expected(), is_equal(peer)));
     let (shown, hidden) = split_visible(&peers);
     rows.extend(shown.iter().map(|peer| {
         [
@@ -169,6 +184,11 @@ fn gateways(report: &MeshReport) -> String {
             compare_replica(report, peer).to_owned(),
             or_dash(peer.rtt_us, |us| format!("{:.2} ms", us as f64 / 1e3)),
             or_dash(peer.last_seen_ms, |ms| duration(ms) + " ago"),
+            report
+                .peer_addresses
+                .get(&peer.name)
+                .map_or("-", String::as_str)
+                .to_owned(),
         ]
     }));
 
@@ -180,6 +200,10 @@ fn gateways(report: &MeshReport) -> String {
             text,
             "and {more} more gateways, {equal} of them equal; --json shows all"
         );
+    }
+    if !report.unanswered_seeds.is_empty() {
+        let addresses = list(&report.unanswered_seeds);
+        let _ = writeln!(text, "unreachable seed addresses: {addresses}");
     }
     if report.config.mesh {
         text.push_str(&rollout(&report.rollout));
@@ -239,6 +263,7 @@ fn compare_replica(report: &MeshReport, peer: &PeerStatus) -> &'static str {
 fn peer_state(report: &MeshReport, peer: &PeerStatus) -> &'static str {
     match (peer.left, peer.is_reachable(), peer.phase) {
         (true, _, _) => "left",
+        _ if peer.dropped_from_dns => "no longer in DNS",
         // A clean replica can still be missing ops, and "in sync" would contradict the next column.
         (false, true, Some(Phase::Clean)) if compare_replica(report, peer) == "behind" => "syncing",
         (false, true, Some(phase)) => sync_state(phase),

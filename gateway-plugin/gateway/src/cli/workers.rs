@@ -30,6 +30,7 @@ pub async fn workers(args: &WorkersArgs) -> Result<String, ToolError> {
     let client = AdminClient::new(args.access.gateways.first(), args.access.timeout)?;
     let (action, body) = match &args.command {
         WorkersCommand::List { json } => return list(&client, *json).await,
+        WorkersCommand::Forget { workers } => return forget(&client, args, workers).await,
         WorkersCommand::Add { worker } => ("add", json!({"worker": worker})),
         WorkersCommand::Drain { worker, grace, .. } => (
             "drain",
@@ -66,6 +67,25 @@ pub async fn workers(args: &WorkersArgs) -> Result<String, ToolError> {
         return Ok(format!("{worker} is idle\n"));
     }
     Ok(reply + "\n")
+}
+
+/// Discards the coverage of each worker in turn. Stops at the first failure.
+async fn forget(
+    client: &AdminClient,
+    args: &WorkersArgs,
+    workers: &[String],
+) -> Result<String, ToolError> {
+    let token = read_token(args.access.token_file.as_deref())?;
+
+    let mut text = String::new();
+    for worker in workers {
+        let body = json!({"worker": worker});
+        text += &client
+            .post_with_retries("/workers/forget", token.as_deref(), &body, Duration::ZERO)
+            .await?;
+        text.push('\n');
+    }
+    Ok(text)
 }
 
 /// Fetches the gateway's workers and formats them as JSON or as a table.

@@ -7,7 +7,8 @@ use std::path::PathBuf;
 
 use covey::MeshSettings as Mesh;
 use covey_crdt::id::GatewayName;
-use covey_mesh_net::NetConfig;
+use covey_mesh::settings::split_address;
+use covey_mesh_net::{Advertise, NetConfig};
 use covey_router::is_localhost;
 use serde::Deserialize;
 
@@ -22,8 +23,8 @@ pub struct MeshSettings {
     pub name: Option<String>,
     /// UDP address for the other gateways.
     pub listen: SocketAddr,
-    /// The address that peers use to reach this gateway. Default: `listen`.
-    pub advertise: Option<SocketAddr>,
+    /// The `HOST` or `HOST:PORT` that peers use to reach this gateway. Default: found automatically.
+    pub advertise: Option<String>,
     /// Addresses of other gateways.
     pub seeds: Vec<String>,
     /// File with the secret that all gateways of the mesh share.
@@ -73,7 +74,7 @@ pub(super) fn parse(settings: &MeshSettings) -> Result<(Mesh, bool), ConfigError
     if let Some(seed) = settings
         .seeds
         .iter()
-        .find(|seed| split_seed(seed).is_none())
+        .find(|seed| !matches!(split_address(seed), Ok((_, Some(_)))))
     {
         return Err(ConfigError::new(
             "mesh.seeds",
@@ -81,12 +82,15 @@ pub(super) fn parse(settings: &MeshSettings) -> Result<(Mesh, bool), ConfigError
         ));
     }
 
-    let advertised = advertised(settings)?;
+    let is_advertised_remotely = settings
+        .advertise
+        .as_deref()
+        .map_or(!settings.listen.ip().is_loopback(), is_remote);
     let has_remote_peers =
-        !advertised.ip().is_loopback() || settings.seeds.iter().any(|seed| is_remote(seed));
+        is_advertised_remotely || settings.seeds.iter().any(|seed| is_remote(seed));
 
     let mut net = NetConfig::new(settings.listen, settings.seeds.clone(), keys.secret);
-    net.advertise = settings.advertise;
+    net.advertise = settings.advertise.as_deref().map(advertise).transpose()?;
     net.accepted_secrets = keys.accepted;
     mesh.hash_key = keys.hash_key;
     mesh.net = Some(net);
@@ -107,39 +111,14 @@ fn host_name() -> String {
         .into_owned()
 }
 
-/// Returns the address advertised to peers, after checking that they could dial it.
-fn advertised(settings: &MeshSettings) -> Result<SocketAddr, ConfigError> {
-    let address = settings.advertise.unwrap_or(settings.listen);
-    let lacks_port =
-        settings.advertise.is_some() && address.port() == 0 && settings.listen.port() != 0;
-
-    if address.ip().is_unspecified() || lacks_port {
-        let problem = format!(
-            "other gateways cannot connect to {address}; set the address that they use to reach this host"
-        );
-        return Err(ConfigError::new("mesh.advertise", problem));
-    }
-    Ok(address)
+fn advertise(text: &str) -> Result<Advertise, ConfigError> {
+    text.parse()
+        .map_err(|error| ConfigError::new("mesh.advertise", format!("{text:?}: {error}")))
 }
 
-/// Splits `HOST:PORT` or `[IPV6]:PORT` into the unbracketed host and the port. Returns `None` if the seed is invalid.
-pub(crate) fn split_seed(seed: &str) -> Option<(&str, u16)> {
-    let (host, port) = seed.rsplit_once(':')?;
-    let port = port.parse().ok().filter(|port| *port != 0)?;
-
-    let ipv6 = host
-        .strip_prefix('[')
-        .and_then(|host| host.strip_suffix(']'));
-    let is_valid = match ipv6 {
-        Some(address) => address.parse::<std::net::Ipv6Addr>().is_ok(),
-        None => !host.is_empty() && !host.contains([':', '/', '[', ']', '@', ' ']),
-    };
-    is_valid.then_some((ipv6.unwrap_or(host), port))
-}
-
-/// Returns whether a seed is valid and not a loopback address.
-pub(crate) fn is_remote(seed: &str) -> bool {
-    split_seed(seed).is_some_and(|(host, _)| match host.parse::<IpAddr>() {
+/// Returns whether an address is valid and does not refer to the loopback interface.
+pub(crate) fn is_remote(address: &str) -> bool {
+    split_address(address).is_ok_and(|(host, _)| match host.parse::<IpAddr>() {
         Ok(ip) => !ip.is_loopback(),
         Err(_) => !is_localhost(host),
     })

@@ -43,7 +43,7 @@ pub use self::discovery::{AddressState, Addresses, Found, Service, WorkerList};
 pub(crate) use self::endpoint::endpoint;
 pub(crate) use self::error::NO_ADDRESS;
 pub use self::error::{ConfigError, flag_for_setting};
-pub(crate) use self::mesh::{is_remote, split_seed};
+pub(crate) use self::mesh::is_remote;
 pub(crate) use self::secret_files::MeshKeys;
 pub use self::secret_files::SecretFiles;
 pub use self::secrets::{ApiKey, Secret};

@@ -1,6 +1,7 @@
 //! Hot reload: [`Reloader`] applies new settings, mesh secrets and discovered workers to a running gateway, without
 //! interrupting in-flight requests.
 
+mod cache_sizes;
 mod rotation;
 
 use std::sync::Arc;
@@ -13,6 +14,7 @@ use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 use tracing::{info, warn};
 
+pub(crate) use self::cache_sizes::cache_size_warning;
 pub(crate) use self::rotation::Rotation;
 use crate::config::{Config, ConfigError, ConfigSource, MeshKeys, SharedConfig};
 use crate::discovery::Services;
@@ -54,6 +56,9 @@ impl Reloader {
                 "configuration reloaded; these settings need a restart"
             ),
             Err(error) => warn!("the configuration is invalid, nothing has changed: {error}"),
+        }
+        if let Some(warning) = cache_size_warning(self.covey.router()) {
+            warn!("{warning}");
         }
         result
     }

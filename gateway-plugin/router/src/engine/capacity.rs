@@ -1,7 +1,7 @@
 //! [`Capacity`] estimates how many tokens a worker can cache, from its reports and the settings.
 //!
 //! The estimate errs on the high side. If it is too low, the mesh forgets prompts that the engine still has, which
-//! costs cache hits, and the capacity cannot be raised until the engine restarts (I4). If it is too high, cache hit
+//! costs cache hits, and the capacity cannot be raised within an incarnation (I4). If it is too high, cache hit
 //! predictions are merely optimistic, and each gateway [corrects](crate::prediction::Correction) those.
 
 /// The assumed size of an offloading tier whose size is not reported, as a multiple of the GPU cache. A host with eight
@@ -15,8 +15,18 @@ const UNKNOWN_OFFLOAD_FACTOR: u64 = 8;
 /// The two are equal for a plain model. In a hybrid model, the attention groups compete for the same blocks, so
 /// `all_tokens` is too high. `reported_tokens` reserves a whole batch per sliding window, although a cached prompt
 /// keeps only the window. That is too low for long conversations, so the estimate stays closer to `all_tokens`.
-pub(super) const fn usable_tokens(all_tokens: u64, reported_tokens: u64) -> u64 {
-    all_tokens - all_tokens.saturating_sub(reported_tokens) / 4
+///
+/// The result is never below `reported_tokens`, because some versions state only the smallest group's block size.
+pub(super) fn usable_tokens(all_tokens: u64, reported_tokens: u64) -> u64 {
+    let estimate = all_tokens - all_tokens.saturating_sub(reported_tokens) / 4;
+    estimate.max(reported_tokens)
+}
+
+/// Returns whether a cache size from vLLM must be wrong. vLLM does not start unless a request of the full context length
+/// fits into its cache. The margin allows for sliding windows, which need less memory per token.
+#[must_use]
+pub const fn is_understated(cache_tokens: u64, context_tokens: u64) -> bool {
+    cache_tokens < context_tokens / 2
 }
 
 /// A worker's offloading tier: a KV cache in host memory or on disk.

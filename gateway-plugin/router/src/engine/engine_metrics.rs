@@ -4,8 +4,9 @@ use covey_crdt::id::BootId;
 use http::HeaderMap;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::UNTRACKED;
 use super::capacity::Offload;
-use super::metrics::{Metrics, UNTRACKED};
+use super::metrics::Metrics;
 use super::report::{Report, Requests};
 
 /// A worker's state at one moment. Every value is optional.
@@ -17,10 +18,12 @@ use super::report::{Report, Requests};
 pub struct EngineMetrics {
     pub(crate) report: Report,
     pub(crate) offload: Offload,
+    /// See [`Metrics::context_cache_tokens`].
+    pub(crate) context_cache_tokens: Option<u64>,
 }
 
 impl EngineMetrics {
-    /// Parses the `/metrics` page of vLLM, SGLang or llama.cpp. `rank` selects one data-parallel rank.
+    /// Parses the metrics page of vLLM, SGLang, TensorRT-LLM or llama.cpp. `rank` selects one data-parallel rank.
     ///
     /// Returns `None` if the page has no metrics that Covey knows.
     #[must_use]
@@ -34,6 +37,7 @@ impl EngineMetrics {
         Some(Self {
             report,
             offload: metrics.offload(rank),
+            context_cache_tokens: metrics.context_cache_tokens(),
         })
     }
 
@@ -50,6 +54,7 @@ impl EngineMetrics {
     /// Sets the KV cache size in tokens, or 0 if it is unknown. The mesh keeps the smallest size that any gateway has
     /// reported for a boot ID.
     pub fn with_cache_tokens(mut self, tokens: u64) -> Self {
+        self.context_cache_tokens = None;
         self.report.capacity_tokens = (tokens > 0).then_some(tokens);
         self
     }
@@ -106,6 +111,7 @@ impl Default for EngineMetrics {
                 ..Report::default()
             },
             offload: Offload::Absent,
+            context_cache_tokens: None,
         }
     }
 }

@@ -13,7 +13,7 @@ use super::{Advice, EngineKind};
 pub static LLAMA_CPP: EngineKind = EngineKind {
     name: "llama.cpp",
     reads_cache_salt: false,
-    owner: "llamacpp",
+    owners: &["llamacpp"],
     // `n_ctx` is the context length of one slot. `n_ctx_train` is the model's, which can be larger.
     context_fields: &["/meta/n_ctx"],
     model_aliases: aliases,

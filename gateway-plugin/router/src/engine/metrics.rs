@@ -2,7 +2,7 @@
 //!
 //! Each [`EngineKind`] interprets the series with its name prefix, and this module aggregates the results per *rank*, a
 //! data-parallel replica within one engine. The process start time serves as the *boot ID*, which reveals restarts. If
-//! an engine does not report it, the gateway keeps believing in the old cache contents until they expire.
+//! an engine does not report it, the boot ID is [`UNTRACKED`], and the probes infer restarts from the counters.
 
 use std::collections::BTreeMap;
 
@@ -10,13 +10,10 @@ use covey_crdt::id::BootId;
 use http::HeaderMap;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::EngineKind;
 use super::capacity::{Offload, usable_tokens};
 use super::deferral::{AdapterDemand, Deferral};
 use super::report::{Hits, Report, Requests};
-
-/// Boot ID of an engine whose restarts cannot be detected.
-pub const UNTRACKED: &str = "untracked";
+use super::{EngineKind, UNTRACKED};
 
 /// Metrics of an engine with one or several data-parallel ranks.
 #[derive(Clone, Debug)]
@@ -36,6 +33,11 @@ pub struct Metrics {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RankMetrics {
     pub(super) capacity_tokens: Option<u64>,
+    /// The cache size of an engine that states its block size in a separate series.
+    pub(super) capacity_blocks: Option<u64>,
+    /// Whether the engine starts only if a request of the full context length fits into this cache.
+    pub(super) must_fit_context: bool,
+    pub(super) is_prefix_caching_off: bool,
     /// vLLM's `kv_cache_size_tokens`: the cache capacity if every request had the maximum length.
     pub(super) longest_requests_tokens: Option<u64>,
     pub(super) offload: Offload,
@@ -113,6 +115,7 @@ impl Metrics {
             metrics.add(&sample);
         }
 
+        metrics.convert_blocks();
         metrics.split_capacity();
         metrics.count_deferred();
         metrics
@@ -125,6 +128,28 @@ impl Metrics {
                 requests.deferred = rank.deferral.deferred(self.adapter_demand);
             }
         }
+    }
+
+    /// Converts cache sizes from blocks to tokens.
+    fn convert_blocks(&mut self) {
+        for rank in self.by_rank.values_mut() {
+            if let Some((blocks, block_tokens)) = rank.capacity_blocks.zip(self.block_tokens) {
+                rank.capacity_tokens = Some(blocks.saturating_mul(block_tokens.into()));
+            }
+        }
+    }
+
+    /// Returns whether the page has nothing that Covey recognizes.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.boot_id == UNTRACKED && self.block_tokens.is_none() && self.by_rank.is_empty()
+    }
+
+    /// Returns the smallest reported size of a cache that must hold the full context length, in tokens.
+    pub(crate) fn context_cache_tokens(&self) -> Option<u64> {
+        self.ranks(None)
+            .filter(|rank| rank.must_fit_context)
+            .filter_map(|rank| rank.capacity_tokens)
+            .min()
     }
 
     /// Computes the usable cache size of each vLLM rank. vLLM reports `num_gpu_blocks` summed over all ranks, but
@@ -309,6 +334,9 @@ impl Metrics {
             kv_usage_ppm,
             queried_tokens,
             preemptions,
+            is_prefix_caching_off: self
+                .ranks(self.capacity_rank(rank))
+                .any(|values| values.is_prefix_caching_off),
             is_asleep: any_awake == Some(false),
             // Without a per-token counter, an unchanged checksum would not prove a stall.
             progress: counts_tokens.then_some(activity),

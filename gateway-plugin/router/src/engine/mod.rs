@@ -16,25 +16,28 @@ mod ollama;
 mod report;
 mod server_info;
 mod sglang;
+mod tensorrt_llm;
 mod vllm;
 
 use std::fmt;
 
+pub use covey_mesh::input::UNTRACKED;
 use covey_prompt::{EngineDialect, Refusals};
 use serde_json::Value;
 
-pub use self::capacity::{Capacity, Offload};
+pub use self::capacity::{Capacity, Offload, is_understated};
 pub use self::engine_metrics::EngineMetrics;
 pub use self::event_source::{Endpoint, EndpointError, KvEventSource};
 pub use self::llama_cpp::LLAMA_CPP;
+pub use self::metrics::Metrics;
 use self::metrics::Sample;
-pub use self::metrics::{Metrics, UNTRACKED};
 pub use self::model_card::ModelCard;
 pub use self::model_list::ModelList;
 pub use self::ollama::OLLAMA;
 pub use self::report::{Deferred, Hits, Report, Requests};
 pub use self::server_info::{InfoRoute, Purpose, ServerInfo};
 pub use self::sglang::SGLANG;
+pub use self::tensorrt_llm::TENSORRT_LLM;
 pub use self::vllm::VLLM;
 
 type ReadSample = fn(&mut Metrics, &Sample<'_>);
@@ -47,8 +50,8 @@ pub struct EngineKind {
     pub dialect: EngineDialect,
     /// Whether the `cache_salt` field partitions the engine's prefix cache.
     pub reads_cache_salt: bool,
-    /// The `owned_by` value in `/v1/models` that identifies the engine.
-    owner: &'static str,
+    /// The `owned_by` values in `/v1/models` that identify the engine.
+    owners: &'static [&'static str],
     /// JSON pointers to the context length in a `/v1/models` entry.
     context_fields: &'static [&'static str],
     /// Returns the model aliases that the engine accepts for a `/v1/models` entry.
@@ -57,6 +60,8 @@ pub struct EngineKind {
     info_routes: &'static [InfoRoute],
     /// The engine's metric name prefix, and the function that records a sample with that prefix.
     metrics: Option<(&'static str, ReadSample)>,
+    /// The path of the Prometheus metrics.
+    pub metrics_path: &'static str,
     /// A cheaper alternative to `/metrics` that returns only the series that Covey reads.
     pub short_metrics: Option<&'static str>,
     /// A cheaper alternative to `/health` for an idle engine. Status 200 means healthy.
@@ -93,17 +98,18 @@ pub static OTHER: EngineKind = EngineKind {
 
 impl EngineKind {
     /// The kinds that Covey recognizes.
-    pub const KNOWN: [&'static Self; 4] = [&VLLM, &SGLANG, &LLAMA_CPP, &OLLAMA];
+    pub const KNOWN: [&'static Self; 5] = [&VLLM, &SGLANG, &LLAMA_CPP, &OLLAMA, &TENSORRT_LLM];
 
     const DEFAULT: Self = Self {
         name: "unknown",
         dialect: EngineDialect::Vllm,
         reads_cache_salt: true,
-        owner: "",
+        owners: &[],
         context_fields: &["/context_length", "/max_context_length", "/context_window"],
         model_aliases: |_| Vec::new(),
         info_routes: &[],
         metrics: None,
+        metrics_path: "/metrics",
         short_metrics: None,
         idle_health: None,
         offload_declaration: None,

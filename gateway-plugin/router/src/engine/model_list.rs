@@ -119,7 +119,8 @@ impl<'a> ModelListEntry<'a> {
 
     fn engine(&self) -> Option<&'static EngineKind> {
         let mut known = EngineKind::KNOWN.into_iter();
-        known.find(|kind| self.value["owned_by"] == kind.owner)
+        let owner = self.value["owned_by"].as_str()?;
+        known.find(|kind| kind.owners.contains(&owner))
     }
 
     /// Parses an entry, which is an object with an `id` or `name`, or a plain string.

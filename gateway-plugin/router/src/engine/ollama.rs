@@ -10,7 +10,7 @@ pub static OLLAMA: EngineKind = EngineKind {
     name: "Ollama",
     reads_cache_salt: false,
     // Ollama's default model namespace. If no model uses it, `/api/version` still identifies the engine.
-    owner: "library",
+    owners: &["library"],
     model_aliases: without_default_tag,
     info_routes: &[InfoRoute {
         path: "/api/version",

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::capacity::is_understated;
+
 /// The metrics of one worker at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
@@ -30,9 +32,26 @@ pub struct Report {
     pub queried_tokens: Option<u64>,
     /// How often the engine has interrupted a running request for lack of KV cache; 0 if it does not count that.
     pub preemptions: u64,
+    /// Whether the engine says that it does not cache prefixes.
+    #[serde(default)]
+    pub is_prefix_caching_off: bool,
 }
 
 impl Report {
+    /// Treats the cache size as unknown if [`context_cache_tokens`](super::Metrics::context_cache_tokens) is far below the
+    /// context length.
+    pub(crate) const fn discard_understated_size(
+        &mut self,
+        context_cache_tokens: Option<u64>,
+        context_tokens: Option<u64>,
+    ) {
+        if let (Some(cache_tokens), Some(context_tokens)) = (context_cache_tokens, context_tokens)
+            && is_understated(cache_tokens, context_tokens)
+        {
+            self.capacity_tokens = None;
+        }
+    }
+
     /// Returns whether admission control can check its KV budget against these metrics. If not, it relies on its
     /// prediction.
     #[must_use]

@@ -13,7 +13,7 @@ use super::{Advice, EngineKind};
 pub static SGLANG: EngineKind = EngineKind {
     name: "SGLang",
     dialect: EngineDialect::Sglang,
-    owner: "sglang",
+    owners: &["sglang"],
     context_fields: &["/max_model_len"],
     // Older versions have only `/get_server_info`.
     info_routes: &[route("/server_info"), route("/get_server_info")],

@@ -15,7 +15,7 @@ use super::{Advice, EngineKind};
 /// [vLLM](https://github.com/vllm-project/vllm/tree/v0.32.0).
 pub static VLLM: EngineKind = EngineKind {
     name: "vLLM",
-    owner: "vllm",
+    owners: &["vllm", "vllm-frontend-rs"],
     context_fields: &["/max_model_len"],
     info_routes: &[InfoRoute {
         path: "/kv_event_sources",
@@ -198,7 +198,14 @@ fn read_cache_config(metrics: &mut Metrics, sample: &Sample<'_>) {
         let capacity = values.capacity_tokens.get_or_insert(0);
         *capacity = capacity.saturating_add(u64::from(blocks) * u64::from(size));
     }
-    values.longest_requests_tokens = positive_label("kv_cache_size_tokens").map(u64::from);
+    let stated_tokens = sample
+        .numeric_label("kv_cache_size_tokens")
+        .filter(|tokens| *tokens > 0);
+    values.longest_requests_tokens = values.longest_requests_tokens.max(stated_tokens);
+    values.must_fit_context = true;
+    values.is_prefix_caching_off = sample
+        .label("enable_prefix_caching")
+        .is_some_and(|value| value.eq_ignore_ascii_case("false"));
 
     let offload_gib = sample.numeric_label::<f64>("kv_offloading_size");
     if offload_gib.is_some_and(|gib| gib > 0.0) {

@@ -313,6 +313,12 @@ impl Capacity {
         }
     }
 
+    /// Discards the limits that were learned from scrapes.
+    pub(crate) fn forget_limits(&mut self) {
+        self.limit.forget();
+        self.delay_limit = DelayLimit::default();
+    }
+
     /// Returns to the normal limits until external load has been seen for a while again.
     pub(crate) const fn forget_external_load(&mut self) {
         self.crowded_since_us = None;

@@ -98,6 +98,16 @@ impl ConcurrencyLimit {
         }
     }
 
+    /// Forgets the learned slots. Slow start resumes from the current limit, so that the engine gets no sudden burst.
+    pub(super) fn forget(&mut self) {
+        if !self.is_stated() {
+            *self = Self {
+                window: self.window.map(|_| self.get()),
+                ..Self::default()
+            };
+        }
+    }
+
     pub(crate) const fn is_stated(&self) -> bool {
         matches!(self.slots, Slots::Stated(_))
     }

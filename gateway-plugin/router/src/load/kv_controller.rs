@@ -67,6 +67,8 @@ const WEIGHT: f64 = 0.3;
 /// The controller's output and memory. All gateways adopt the one with the highest epoch.
 #[derive(Clone, Copy, Debug, PartialEq, PartialOrd, Serialize, Deserialize)]
 pub(crate) struct Control {
+    /// The counter of the worker's incarnation that was measured, or 0 while the mesh has none.
+    incarnation: u64,
     /// The number of intervals so far.
     epoch: u64,
     /// The factor by which admission control multiplies the stated cache size.
@@ -95,6 +97,7 @@ pub(crate) struct Control {
 impl Default for Control {
     fn default() -> Self {
         Self {
+            incarnation: 0,
             epoch: 0,
             scale: 1.0,
             reuse_time: 1.0,
@@ -122,6 +125,17 @@ pub(crate) struct KvController {
 impl KvController {
     pub(crate) const fn control(&self) -> Control {
         self.control
+    }
+
+    /// Returns to the stated cache size, and discards all measurements.
+    pub(crate) fn reset(&mut self, incarnation: u64) {
+        *self = Self::default();
+        self.set_incarnation(incarnation);
+    }
+
+    /// Sets the incarnation whose controls may be adopted, so that a slow peer cannot undo a reset.
+    pub(crate) const fn set_incarnation(&mut self, counter: u64) {
+        self.control.incarnation = counter;
     }
 
     /// Records a prompt that the worker has computed for any gateway.
@@ -167,7 +181,9 @@ impl KvController {
                 + other.wasted_time)
                 .is_finite();
 
-        if is_valid && other > self.control {
+        // A joining gateway can receive a control before the worker's record.
+        let is_current = [0, other.incarnation].contains(&self.control.incarnation);
+        if is_valid && is_current && other > self.control {
             self.control = other;
             self.suspended_us = None;
             self.meter.restart();

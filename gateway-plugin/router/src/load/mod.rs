@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 
 use self::announced::AnnouncedHashes;
 pub(crate) use self::capacity::{Capacity, Scrape, SlotClass, SlotQuery};
-use self::decoding::Decoding;
+pub(crate) use self::decoding::Decoding;
 pub(crate) use self::external_load::Averages;
 use self::external_load::ExternalLoad;
 pub(crate) use self::kv_controller::{Control, KvController};
@@ -34,12 +34,10 @@ pub(crate) use self::reservations::ReservationId;
 pub(crate) struct WorkerLoad {
     /// No other lock may be taken while this one is held.
     pub(crate) capacity: Mutex<Capacity>,
-    pub(crate) kv_controller: Mutex<KvController>,
     pub(crate) announced: Mutex<AnnouncedHashes>,
     /// The number of open WebSocket sessions. They hold no reservation.
     pub(crate) websockets: Mutex<u32>,
     pub(crate) progress: Progress,
-    pub(crate) decoding: Mutex<Decoding>,
     pub(crate) external: ExternalLoad,
 }
 
@@ -47,11 +45,6 @@ impl WorkerLoad {
     /// Returns the sum of this gateway's reservations.
     pub(crate) fn own(&self) -> Load {
         self.capacity.lock().reservations.total()
-    }
-
-    /// Returns the current output of the KV budget's controller.
-    pub(crate) fn kv_control(&self) -> Control {
-        self.kv_controller.lock().control()
     }
 
     /// Returns the load that the worker reports but no connected gateway has sent. `accounted` is the number of tokens

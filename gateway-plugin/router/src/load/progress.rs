@@ -62,8 +62,9 @@ impl Sums {
     }
 
     fn tokens_per_s(&self) -> Option<f64> {
+        let tokens = load_f64(&self.tokens);
         let seconds = load_f64(&self.seconds);
-        (seconds > 0.0).then(|| load_f64(&self.tokens) / seconds)
+        (tokens > 0.0 && seconds > 0.0).then(|| tokens / seconds)
     }
 }
 
@@ -149,6 +150,14 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
+    /// Discards the worker's measured prefill rate, so that the pool's applies again.
+    pub(crate) fn forget_rate(&self) {
+        for sums in [&self.own.long, &self.own.short] {
+            sums.tokens.store(0, Ordering::Relaxed);
+            sums.seconds.store(0, Ordering::Relaxed);
+        }
+    }
+
     /// Records that a gateway has queued the `added` load on top of the load `before`.
     pub(crate) fn added(&self, before: Load, added: Load, pool: &PrefillRate, now_us: u64) {
         let is_first_stream = before.streaming_tokens() == 0 && added.streaming_tokens() > 0;

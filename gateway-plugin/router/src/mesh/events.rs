@@ -168,7 +168,7 @@ impl MeshEventCounters {
             MeshEvent::ContentRequested => self.add(Kind::ContentRequested, 1),
             MeshEvent::RepairDeferred { .. } => self.add(Kind::RepairDeferred, 1),
             MeshEvent::DigestMismatch { .. } => self.add(Kind::DigestMismatch, 1),
-            MeshEvent::Joined => self.add(Kind::Joined, 1),
+            MeshEvent::Joined { .. } => self.add(Kind::Joined, 1),
             MeshEvent::Clean => self.add(Kind::Clean, 1),
             MeshEvent::Dirty => self.add(Kind::Dirty, 1),
             MeshEvent::BootIdFlaps { .. } => self.add(Kind::BootIdFlaps, 1),
@@ -299,7 +299,7 @@ mod tests {
             MeshEvent::DigestMismatch { peer },
             MeshEvent::TargetsDropped { replica_ids: 1 },
             MeshEvent::VectorCut { replica_ids: 2 },
-            MeshEvent::Joined,
+            MeshEvent::Joined { is_partial: false },
             MeshEvent::Clean,
             MeshEvent::Dirty,
             MeshEvent::BootIdFlaps {

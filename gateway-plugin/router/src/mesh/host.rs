@@ -177,7 +177,13 @@ impl MeshHost {
     fn worker_changed(&mut self, record: &WorkerView) {
         self.view.record_drain(Drain::from_record(record));
 
-        if let Some(worker) = self.fleet.find(&record.worker) {
+        // A record can arrive before its worker is listed. The worker needs it to recognize the next incarnation.
+        let worker = if record.incarnation.is_removed() {
+            self.fleet.find(&record.worker)
+        } else {
+            Some(self.fleet.intern(&record.worker))
+        };
+        if let Some(worker) = worker {
             // After a restart, peers keep announcing the old process's pending prompts for `AFTER_PLACEMENT_US`. The
             // factor allows for propagation delay.
             let until_us = self.clock.now_us() + 3 * AFTER_PLACEMENT_US;
@@ -292,6 +298,13 @@ impl MeshHost {
     /// Wakes the tasks that have to look at the new version of the index.
     fn notify(&mut self) {
         for worker in self.new_records.drain(..) {
+            // After `covey workers forget`, the next scrape supplies the cache size.
+            let index = self.index.load();
+            if index.worker(worker.no()).is_some_and(|record| {
+                record.incarnation.counter > 1 && record.capacity_tokens.is_none()
+            }) {
+                worker.request_report();
+            }
             worker.probing_changed.raise();
         }
 
@@ -314,7 +327,11 @@ impl MeshHost {
         if let MeshEvent::Clock { state, .. } = event {
             self.writer.if_current(|| self.view.set_clock(*state));
         }
-        if matches!(event, MeshEvent::Clean) {
+        // A partial copy may stay partial for as long as a partition lasts, and is better than no coverage.
+        if matches!(
+            event,
+            MeshEvent::Clean | MeshEvent::Joined { is_partial: true }
+        ) {
             self.is_clean_unpublished = true;
         }
     }

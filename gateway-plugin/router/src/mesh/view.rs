@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
+use covey_mesh::limits::GONE_MS;
 use covey_mesh::mesh_event::ClockState;
 use covey_mesh::status::Status;
 
@@ -16,7 +17,8 @@ pub const VIEW_AGE_MAX: Duration = Duration::from_secs(1);
 /// The quality of this gateway's view of the mesh. A new view is incomplete.
 #[derive(Debug, Default)]
 pub struct View {
-    /// Whether the replica has been in sync with its peers at least once since the node started.
+    /// Whether the replica has been in sync with its peers at least once since the node started, or has
+    /// copied all that it could before it lost them.
     clean_once: AtomicBool,
     is_clock_off: AtomicBool,
     /// The fraction of peers that are unreachable, stored as `f64` bits.
@@ -133,7 +135,9 @@ pub(crate) fn unreachable_share(status: &Status) -> f64 {
 
     let mut reachable_by_name: BTreeMap<&str, bool> = BTreeMap::new();
     for peer in &status.peers {
-        if !peer.left && peer.name != status.name {
+        // The status keeps a silent peer for as long as a seed lists it, but a dead seed must not affect routing forever.
+        let is_long_gone = peer.last_seen_ms.is_some_and(|ms| ms >= GONE_MS);
+        if !peer.left && !is_long_gone && peer.name != status.name {
             *reachable_by_name.entry(&peer.name).or_default() |= peer.is_reachable();
         }
     }

@@ -118,7 +118,7 @@ impl Engine {
     pub(super) fn kind(&self) -> &'static EngineKind {
         self.ranks()
             .next()
-            .map(|worker| worker.engine())
+            .and_then(|worker| worker.reported_engine())
             .unwrap_or_default()
     }
 
@@ -133,6 +133,10 @@ impl Engine {
 
     pub(super) fn is_down(&self) -> bool {
         self.ranks().any(|worker| worker.health().is_down())
+    }
+
+    pub(super) fn is_failing(&self) -> bool {
+        self.ranks().any(|worker| worker.health().is_failing())
     }
 
     pub(super) fn is_up(&self) -> bool {

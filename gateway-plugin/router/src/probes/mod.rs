@@ -8,6 +8,7 @@
 //! |---|---|
 //! | What is requested, and what does the reply mean? | [`Prober`], with `checker`, `describer` and `scraper` |
 //! | What if an embedding gateway watches the worker? | [`Reporter`] |
+//! | Has an engine without a start time restarted? | `restarts` |
 //! | Who probes, and when? | `probing`, `reads` |
 //! | What do gateways tell each other? | `sharing`, `results`, `owners` |
 //! | How do results affect routing? | [`Probes`] |
@@ -25,6 +26,7 @@ mod probing;
 mod reads;
 mod reply;
 mod reporter;
+mod restarts;
 mod results;
 mod scraper;
 mod sharing;

@@ -48,7 +48,7 @@ impl Probe {
                     .to_owned(),
             ),
             Self::Metrics => (
-                "/metrics".to_owned(),
+                engine.metrics_path.to_owned(),
                 format!(
                     "routing continues, but does not see its restarts, its sleep or the load of other clients; \
                      if this lasts while the worker is up: {}",

@@ -55,6 +55,9 @@ impl Prober {
         // These steps depend on the peers' results, which consulting the schedule has just refreshed.
         self.describer.defer_to_owners(&self.engine);
         self.scraper
+            .restarts
+            .watch(self.engine.is_failing(), self.engine.is_owned());
+        self.scraper
             .substitute_if_unavailable(&mut self.engine, &self.describer);
 
         let until_us = [scraper_us, checker_us, schedule_us]
@@ -74,6 +77,9 @@ impl Prober {
             for worker in engine.ranks() {
                 worker.probing.lock().liveness.record_alive(engine.now_us());
             }
+        }
+        if reply == Reply::ConnectionFailed {
+            self.scraper.restarts.record_unreachable();
         }
         if engine.is_superseded(request) {
             return;

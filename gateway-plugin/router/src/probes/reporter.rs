@@ -8,11 +8,13 @@ use std::sync::Arc;
 use std::task::Context;
 
 use covey_crdt::id::{BootId, Incarnation};
+use covey_mesh::input::counted_restarts;
 use strum::VariantArray as _;
 
 use super::probe::Probe;
 use super::probing::NEVER;
 use super::reply::ReadError;
+use super::restarts::RestartCounter;
 use super::scraper::{REGISTERS_SETTLE, substitute_report};
 use crate::clock::micros;
 use crate::engine::{Capacity, EngineMetrics, UNTRACKED};
@@ -39,6 +41,7 @@ pub struct Reporter {
     /// Since when the worker has been down against that verdict.
     unreachable_since_us: Option<u64>,
     metrics: Option<EngineMetrics>,
+    restarts: RestartCounter,
     /// The worker's incarnation at the last report, which is before the host reads the next one (P12).
     incarnation: Incarnation,
     request: Option<MetricsRequest>,
@@ -76,6 +79,7 @@ impl Reporter {
             healthy_since_us: None,
             unreachable_since_us: None,
             metrics: None,
+            restarts: RestartCounter::default(),
             incarnation: Incarnation::unknown(),
             request: None,
             wants_metrics: false,
@@ -110,19 +114,28 @@ impl Reporter {
         if self.healthy_since_us.is_some() {
             probes.record_check(&self.worker, Check::Passed);
         } else {
+            self.restarts.record_unreachable();
             probes.apply(&self.worker, self.worker.health().record_unreachable());
             probes.record_check(&self.worker, Check::Failed);
         }
     }
 
     /// Applies metrics that the host has just read.
-    pub fn record_metrics(&mut self, metrics: EngineMetrics) {
+    pub fn record_metrics(&mut self, mut metrics: EngineMetrics) {
         if self.worker.health().is_down() {
+            self.restarts.record_unreachable();
             self.record_health();
         }
 
         let current = self.router.link.incarnation(self.worker.id());
         let before = std::mem::replace(&mut self.incarnation, current.clone());
+        let known_restarts = counted_restarts(before.boot_id.as_str()).unwrap_or(0);
+        metrics.report.boot_id = self.restarts.identify(&metrics.report, known_restarts);
+        metrics.report.discard_understated_size(
+            metrics.context_cache_tokens,
+            self.worker.peek_spec().context_tokens,
+        );
+
         let mut report = metrics.report.clone();
         let previous = self.metrics.replace(metrics);
 
@@ -178,6 +191,11 @@ impl Reporter {
                 self.start(probe, now_us);
             }
         }
+
+        self.restarts.watch(
+            self.worker.health().is_failing(),
+            self.worker.is_probe_owner(),
+        );
 
         let mut next_us = self.total.as_ref().map_or(NEVER, |total| total.due_us);
         for &probe in Probe::VARIANTS {
@@ -275,17 +293,28 @@ impl Reporter {
         // Only a fresh report may replace a real boot ID.
         let current = self.router.link.incarnation(self.worker.id());
         let boot_id = self.boot_id(&current);
-        if !is_live(&current) || [boot_id, UNTRACKED].contains(&current.boot_id.as_str()) {
+        let in_mesh = current.boot_id.as_str();
+        if !is_live(&current) || in_mesh == boot_id || counted_restarts(in_mesh).is_some() {
             self.publish(current.clone(), boot_id);
         }
     }
 
-    /// Returns the reported boot ID. Without one, keeps the mesh's, because a change would look like a restart.
+    /// Returns the reported boot ID. Without one, keeps the mesh's, unless this gateway has counted more restarts.
     fn boot_id<'a>(&'a self, current: &'a Incarnation) -> &'a str {
-        match &self.metrics {
-            Some(metrics) if metrics.report.boot_id != UNTRACKED => &metrics.report.boot_id,
-            _ if is_live(current) => current.boot_id.as_str(),
-            _ => UNTRACKED,
+        let own = self
+            .metrics
+            .as_ref()
+            .map_or(UNTRACKED, |metrics| &metrics.report.boot_id);
+        let Some(restarts) = counted_restarts(own) else {
+            return own;
+        };
+
+        let in_mesh = current.boot_id.as_str();
+        let is_ahead = counted_restarts(in_mesh).is_some_and(|known| known < restarts);
+        if is_ahead || !is_live(current) {
+            own
+        } else {
+            in_mesh
         }
     }
 
@@ -316,14 +345,7 @@ impl Reporter {
             offload: metrics.offload,
         };
 
-        let offload_tokens = self
-            .worker
-            .spec()
-            .offload_tokens
-            .or(config.worker_offload_tokens);
-        reported
-            .with_settings(config.worker_capacity_tokens, offload_tokens)
-            .tokens()
+        self.worker.capacity_tokens(reported, &config)
     }
 
     fn mesh_requests(&self) -> u32 {

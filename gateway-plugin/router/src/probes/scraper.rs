@@ -3,18 +3,21 @@
 //! The *boot ID* identifies the engine process. When it changes, the mesh starts a new *incarnation* of the worker and
 //! discards what it knew about the worker's cache. A failed scrape therefore never replaces a boot ID. But the mesh only
 //! tracks workers that have one, so a new engine whose metrics no owner can read gets the placeholder [`UNTRACKED`].
+//! If the metrics have no start time, the [`RestartCounter`] supplies the boot ID.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use covey_crdt::id::{BootId, Incarnation, WorkerId};
+use covey_mesh::input::counted_restarts;
 use tracing::warn;
 
 use super::describer::Describer;
 use super::engine::{Action, Engine, EngineProcess, PoolUpdate, mutate_read};
 use super::probe::Probe;
 use super::reply::{ReadError, Reply};
+use super::restarts::RestartCounter;
 use crate::clock::micros;
 use crate::engine::{Capacity, Metrics, Offload, Report, UNTRACKED};
 use crate::workers::Worker;
@@ -22,7 +25,6 @@ use crate::workers::Worker;
 /// How long it takes until the peers' load registers include the requests that a worker has just reported.
 pub const REGISTERS_SETTLE: Duration = Duration::from_millis(50);
 
-const FULL_PAGE_PATH: &str = "/metrics";
 /// If a scrape takes longer than this, its request count is too stale to compare with the gateways' count.
 const FRESH_SCRAPE_US_MAX: u64 = 200_000;
 
@@ -32,12 +34,15 @@ pub(super) struct Scraper {
     /// When the latest scrape was started, on the router's clock.
     started_us: u64,
     baselines: Vec<Baseline>,
+    pub(super) restarts: RestartCounter,
+    /// The restart count that was known when the latest scrape was started.
+    known_restarts: u64,
     /// The last full scrape, which supplies the values that the short page omits. `None` forces a full scrape.
     full_page: Option<Metrics>,
     /// The boot ID of an engine process that turned out not to support the short page.
     lacks_short_page: Option<String>,
-    /// Whether the current scrape began with the short page. The engine's kind can become known in the middle of one.
-    has_tried_short_page: bool,
+    /// The short page with which the current scrape began. The engine's kind can change in the middle of a scrape.
+    tried_short_page: Option<&'static str>,
     /// Ranks that discarded their cache when they went to sleep.
     discarded: BTreeSet<WorkerId>,
     has_ever_succeeded: bool,
@@ -98,16 +103,27 @@ impl Scraper {
     /// Starts a scrape. Some engines offer a *short page* with just the series that Covey needs, which is used once the
     /// full page has been read from the same process.
     pub(super) fn start(&mut self, engine: &mut Engine) {
-        let path = match engine.kind().short_metrics {
-            Some(path) if self.full_page.is_some() => path,
-            _ => FULL_PAGE_PATH,
-        };
+        // Without a start time, the short page would not show that the full page is from an earlier process.
+        if self.restarts.was_unreachable() {
+            self.full_page.take_if(|page| page.boot_id == UNTRACKED);
+        }
 
-        self.has_tried_short_page = path != FULL_PAGE_PATH;
+        let kind = engine.kind();
+        self.tried_short_page = kind.short_metrics.filter(|_| self.full_page.is_some());
         self.state = State::AwaitingReply;
         self.started_us = engine.now_us();
         self.baselines = Baseline::of_all_ranks(engine);
-        engine.send(Probe::Metrics, path);
+        self.known_restarts = self
+            .baselines
+            .iter()
+            .map(|baseline| RestartCounter::known(&baseline.worker, &baseline.incarnation))
+            .max()
+            .unwrap_or(0);
+
+        engine.send(
+            Probe::Metrics,
+            self.tried_short_page.unwrap_or(kind.metrics_path),
+        );
     }
 
     pub(super) fn on_reply(
@@ -118,14 +134,14 @@ impl Scraper {
         reply: Reply,
     ) {
         let page = reply.read(Metrics::from_response);
-        let result = if path == FULL_PAGE_PATH {
+        let result = if self.tried_short_page != Some(path) {
             page.and_then(|metrics| self.accept_full_page(metrics))
         } else {
             match page.map(|short| short.fill_missing_from(self.full_page.as_ref()?)) {
                 Ok(Some(metrics)) => Ok(metrics),
                 Err(ReadError::NoResponse) => Err(ReadError::NoResponse),
                 Ok(None) | Err(_) => {
-                    engine.send(Probe::Metrics, FULL_PAGE_PATH);
+                    engine.send(Probe::Metrics, engine.kind().metrics_path);
                     return;
                 }
             }
@@ -146,13 +162,13 @@ impl Scraper {
 
     fn accept_full_page(&mut self, metrics: Metrics) -> Result<Metrics, ReadError> {
         // An empty page is valid Prometheus text, but it must not pass for a restart.
-        if metrics.report(None) == Metrics::parse("").report(None) {
+        if metrics.is_empty() {
             return Err(ReadError::Empty);
         }
 
         // If the full page still matches the previous one, a restart cannot explain why the short page failed. The
         // engine or a proxy does not support it, so stop trying.
-        if self.has_tried_short_page
+        if self.tried_short_page.is_some()
             && let Some(previous) = &self.full_page
             && metrics.clone().fill_missing_from(previous).is_some()
         {
@@ -164,10 +180,13 @@ impl Scraper {
         Ok(metrics)
     }
 
-    fn on_metrics(&mut self, engine: &mut Engine, describer: &mut Describer, metrics: Metrics) {
+    fn on_metrics(&mut self, engine: &mut Engine, describer: &mut Describer, mut metrics: Metrics) {
         engine.record_read(Probe::Metrics, None);
         self.has_ever_succeeded = true;
-        describer.metrics_have_capacity = metrics.report(None).capacity_tokens.is_some();
+
+        let whole_engine = metrics.report(None);
+        describer.metrics_have_capacity = whole_engine.capacity_tokens.is_some();
+        metrics.boot_id = self.restarts.identify(&whole_engine, self.known_restarts);
 
         let previous = engine.ranks().find_map(|worker| worker.last_report());
         if previous.is_none_or(|report| report.boot_id == metrics.boot_id) {
@@ -217,7 +236,11 @@ impl Scraper {
             let worker = &baseline.worker;
             let rank = worker.spec().rank();
 
-            let report = with_server_info(worker, metrics.report(rank));
+            let mut report = with_server_info(worker, metrics.report(rank));
+            report.discard_understated_size(
+                metrics.context_cache_tokens(),
+                worker.reported_context_tokens(),
+            );
             probes.record_report(worker, &report, &baseline.incarnation);
 
             // Report a discarded cache only once each time the engine goes to sleep.
@@ -297,7 +320,9 @@ impl Scraper {
             }
 
             // Publish only if the mesh has nothing better. Without metrics, the cache size could be underestimated.
-            if may_publish && (!has_record || (!self.has_ever_succeeded && boot_id == UNTRACKED)) {
+            let never_had_metrics = !self.has_ever_succeeded && counted_restarts(boot_id).is_some();
+            let is_size_configured = engine.router.config().worker_capacity_tokens.is_some();
+            if may_publish && (!has_record || never_had_metrics || is_size_configured) {
                 self.publish(engine, describer, baseline, &report, &Metrics::parse(""));
             }
         }
@@ -326,10 +351,7 @@ impl Scraper {
             device_tokens: report.capacity_tokens,
             offload: metrics.offload(spec.rank()).max(info_offload),
         };
-        let offload_tokens = spec.offload_tokens.or(config.worker_offload_tokens);
-        let capacity = reported
-            .with_settings(config.worker_capacity_tokens, offload_tokens)
-            .tokens();
+        let capacity = worker.capacity_tokens(reported, &config);
 
         // Do not warn about a missing cache size while the server info could still supply it.
         if !self.has_warned
@@ -340,8 +362,9 @@ impl Scraper {
             self.has_warned = warn_if_incomplete(&worker, report, capacity, lacks_rank_capacity);
         }
 
-        // Only owners have the server info. Other gateways could underestimate the size, which can never be raised.
-        let capacity_tokens = if worker.is_probe_owner() {
+        // Only owners have the server info. Other gateways could underestimate the size, which only an operator can raise.
+        // For the same reason, a size waits until it has been compared with the context length.
+        let capacity_tokens = if worker.is_probe_owner() && worker.is_described() {
             capacity
         } else {
             None
@@ -382,7 +405,7 @@ pub(super) fn substitute_report(worker: &Worker, boot_id: &str) -> Report {
     }
 }
 
-/// Warns if the metrics lack a boot ID or cache size, or give one size for all ranks (`lacks_rank_capacity`). Returns
+/// Warns if the metrics lack a cache size, or give one size for all ranks (`lacks_rank_capacity`). Returns
 /// whether a warning was logged.
 fn warn_if_incomplete(
     worker: &Worker,
@@ -390,12 +413,11 @@ fn warn_if_incomplete(
     capacity: Option<u64>,
     lacks_rank_capacity: bool,
 ) -> bool {
-    let untracked = report.boot_id == UNTRACKED;
-    if untracked || capacity.is_none() {
+    if capacity.is_none() {
         warn!(
-            worker = %worker.id(), untracked, capacity_known = capacity.is_some(),
-            "the worker's metrics are incomplete: restarts are not detected (untracked), or \
-             its cache counts as unlimited (set engines.capacity_tokens)"
+            worker = %worker.id(),
+            "the worker's metrics have no plausible cache size, so its cache counts as unlimited \
+             (set engines.capacity_tokens)"
         );
         return true;
     }

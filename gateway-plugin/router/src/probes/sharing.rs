@@ -5,6 +5,7 @@
 
 use std::sync::atomic::Ordering;
 
+use covey_mesh::input::counted_restarts;
 use strum::VariantArray as _;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -158,7 +159,12 @@ impl Sharing<'_> {
         if let Some(own) = &self.probing.own.measurement
             && own.report.boot_id != *boot_id
         {
-            return false;
+            // A higher restart count is no dispute. The other owner has seen a restart that this one could not prove.
+            let is_behind = counted_restarts(&own.report.boot_id)
+                .is_some_and(|restarts| Some(restarts) < counted_restarts(boot_id));
+            if !is_behind {
+                return false;
+            }
         }
 
         let is_new = self.probing.measurement_version != owner.measurement_version;

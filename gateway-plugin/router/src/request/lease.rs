@@ -261,7 +261,7 @@ impl Lease {
         };
 
         let seconds = self.router.clock.since(first_read_us).as_secs_f64();
-        let measured_token_s = self.worker.load.decoding.lock().token_s();
+        let measured_token_s = self.worker.learned.decoding.lock().token_s();
         let tokens_per_s = measured_token_s.map_or(UNSEEN_TOKENS_PER_S as f64, f64::recip);
         let tokens = seconds * tokens_per_s * f64::from(self.request.sequences);
 

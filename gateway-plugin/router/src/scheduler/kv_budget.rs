@@ -104,7 +104,7 @@ impl<'a> KvBudget<'a> {
         };
 
         let (pinned, working_set) = self.pinned_and_live_tokens(worker);
-        let scale = worker.load.kv_control().scale;
+        let scale = worker.learned.kv_control().scale;
         let size = stated as f64 * scale;
         let device_size = device.min(stated) as f64 * scale;
         let mut fill = working_set / stated as f64;
@@ -239,7 +239,7 @@ pub(super) fn refill_time_us(context: &Context<'_>) -> Option<f64> {
             return None;
         }
         if let Some(record) = context.index.worker(worker.no()) {
-            tokens += record.capacity_tokens? as f64 * worker.load.kv_control().scale.min(1.0);
+            tokens += record.capacity_tokens? as f64 * worker.learned.kv_control().scale.min(1.0);
             count += 1.0;
         }
     }

@@ -47,7 +47,7 @@ pub(crate) fn count_placement(
     {
         if let Some(previous) = fleet.worker(holder.worker()) {
             previous
-                .load
+                .learned
                 .kv_controller
                 .lock()
                 .on_move(lost_tokens, history.pause_us);
@@ -55,7 +55,7 @@ pub(crate) fn count_placement(
         lost_tokens = 0.0;
     }
 
-    worker.load.kv_controller.lock().on_placement(Placement {
+    worker.learned.kv_controller.lock().on_placement(Placement {
         tokens: tokens(touched.prompt_blocks),
         shared_tokens: tokens(history.shared_blocks.min(touched.held_blocks)),
         repeated_tokens: held_tokens + lost_tokens - tokens(history.shared_blocks),
@@ -94,7 +94,7 @@ pub(crate) fn measure(
             && !router.link.is_stale()
             && !router.link.view().is_partitioned(),
         heavy_limit: None,
-        kv_control: worker.load.kv_control(),
+        kv_control: worker.learned.kv_control(),
         scrape_us: if is_busy { scrape_us } else { 0 },
         busy_us: is_busy.then_some(now_us),
     };
@@ -162,7 +162,7 @@ pub(crate) fn apply(router: &Router, worker: &Worker, measurement: &Measurement)
             > 0
     });
     worker
-        .load
+        .learned
         .kv_controller
         .lock()
         .adopt(measurement.kv_control);
@@ -172,7 +172,7 @@ pub(crate) fn apply(router: &Router, worker: &Worker, measurement: &Measurement)
         .device_tokens
         .store(device_tokens.unwrap_or(u64::MAX), Ordering::Relaxed);
     worker
-        .load
+        .learned
         .decoding
         .lock()
         .record(report, measurement.heavy_limit, now_us);

@@ -310,13 +310,13 @@ impl Scheduler {
                 is_rate_rough: !pool_rate.is_precise(context.now_us),
             };
             worker
-                .load
+                .learned
                 .kv_controller
                 .lock()
                 .on_scrape(&reading, &pool.tuning);
         } else {
             worker
-                .load
+                .learned
                 .kv_controller
                 .lock()
                 .suspend(sent > 0, context.now_us);

@@ -131,7 +131,7 @@ fn hit_worth(context: &Context<'_>) -> f64 {
         .healthy_workers(context.pool.cache_role)
         .take(SAMPLED_WORKERS)
     {
-        miss_cost += worker.load.kv_control().relative_miss_cost();
+        miss_cost += worker.learned.kv_control().relative_miss_cost();
         count += 1;
     }
     (miss_cost / f64::from(count.max(1)) / ESSENTIAL_MISS_COST).min(1.0)

@@ -131,7 +131,7 @@ impl<'a> Reserve<'a> {
         let mut running = 0.0;
         let mut tokens_per_s = 0.0;
         for other in others.take(SAMPLES) {
-            let decoding = *other.load.decoding.lock();
+            let decoding = *other.learned.decoding.lock();
             count += 1.0;
             running += decoding.running;
             tokens_per_s += decoding.tokens_per_s;
@@ -148,7 +148,7 @@ impl<'a> Reserve<'a> {
 
         // By Little's law, the batch is the rate times the time per token. Some engines never reach the goal, so the
         // rate must not fall further than the pool can afford.
-        let own = *worker.load.decoding.lock();
+        let own = *worker.learned.decoding.lock();
         let kept = (1.0 - tuning.reserve_cost * ring.len() as f64 / reserved.len() as f64)
             .max(UTILIZATION);
         let batch = (goal_s * own.tokens_per_s).max(own.token_s()? * kept * tokens_per_s / count);

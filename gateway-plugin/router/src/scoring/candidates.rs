@@ -215,7 +215,7 @@ impl Workers for Candidates<'_> {
         Trust {
             events_overrule: self.check == Some(CheckState::Passed)
                 && has_exact_feed(worker, self.model.pool(), self.index),
-            correction: worker.corrections.get(self.needs.tenant),
+            correction: worker.learned.corrections.get(self.needs.tenant),
         }
     }
 

@@ -41,6 +41,7 @@ struct Hanging {
 #[derive(Default)]
 pub(super) struct ScriptedEngine {
     pub(super) start_time: u32,
+    pub(super) omits_start_time: bool,
     pub(super) running: u32,
     pub(super) waiting: u32,
     pub(super) generated_tokens: u64,
@@ -53,6 +54,9 @@ impl ScriptedEngine {
             Probe::Health => String::new(),
             Probe::Models => json!({"data": [{"id": "m", "max_model_len": 7_777}]}).to_string(),
             Probe::ServerInfo => json!({"total_slots": 4}).to_string(),
+            Probe::Metrics if self.omits_start_time => {
+                format!("vllm:generation_tokens_total {}", self.generated_tokens)
+            }
             Probe::Metrics => format!(
                 "process_start_time_seconds {}\n\
                  vllm:num_requests_running {}\n\

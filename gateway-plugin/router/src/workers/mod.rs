@@ -15,6 +15,7 @@ mod description;
 mod drain;
 mod eligibility;
 mod health;
+mod learned;
 mod models;
 mod outliers;
 mod pool;

@@ -2,7 +2,7 @@
 //!
 //! [`eligibility`](super::eligibility()) decides whether a worker can get a request.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -17,12 +17,13 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::breaker::{Breaker, Scope};
 use super::description::Description;
 use super::health::Health;
+use super::learned::Learned;
 use super::spec::{Role, WorkerSpec};
 use crate::config::Config;
 use crate::end::End;
-use crate::engine::Report;
+use crate::engine::{Capacity, Report};
 use crate::load::{PrefillRate, WorkerLoad};
-use crate::prediction::{Corrections, Detector, FeedLag, Mismatch, Observation};
+use crate::prediction::{Detector, FeedLag, Mismatch, Observation};
 use crate::probes::{Probe, ProbeFailures, Probing};
 use crate::signal::Signal;
 
@@ -61,14 +62,13 @@ pub struct Worker {
     pub(crate) rejects_key: AtomicBool,
     pub(crate) load: WorkerLoad,
     pub(crate) feed_lag: FeedLag,
-    pub(crate) corrections: Corrections,
+    pub(crate) learned: Learned,
     /// The latest incarnation counter in the mesh, or 0 if there is none yet.
     incarnation: AtomicU64,
     /// Until this time, peers may still announce pending prompts that were sent before a restart or a cache reset.
     lost_cache_until_us: AtomicU64,
     reported: Mutex<Reported>,
-    detector: Mutex<Detector>,
-    /// The time of the latest observation in `detector`.
+    /// The time of the latest observation in [`Self::detector`].
     observed_us: AtomicU64,
     pub(crate) probing: Mutex<Probing>,
     /// Raised when the probe schedule has to be recomputed.
@@ -92,9 +92,23 @@ struct Reported {
     /// Counts up for each scrape that contradicts the mesh's boot ID, and down for each other scrape.
     disputes: u32,
     disputed_until_us: u64,
+    /// The latest distinct boot IDs in this gateway's own scrapes.
+    boot_ids: VecDeque<String>,
 }
 
 impl Reported {
+    /// Remembers the boot ID of a scrape, and returns whether an earlier scrape had it too.
+    fn record_boot_id(&mut self, boot_id: &str) -> bool {
+        const BOOT_IDS_MAX: usize = 64;
+
+        let is_known = self.boot_ids.iter().any(|known| known == boot_id);
+        if !is_known {
+            self.boot_ids.push_front(boot_id.to_owned());
+            self.boot_ids.truncate(BOOT_IDS_MAX);
+        }
+        is_known
+    }
+
     /// Records whether a scrape contradicted the mesh's boot ID, and flags the worker's ID if that keeps happening.
     fn record_dispute(&mut self, is_disputed: bool, now_us: u64) {
         if is_disputed {
@@ -129,11 +143,10 @@ impl Worker {
             rejects_key: AtomicBool::new(false),
             load: WorkerLoad::default(),
             feed_lag: FeedLag::default(),
-            corrections: Corrections::new(id_hash),
+            learned: Learned::new(id_hash),
             incarnation: AtomicU64::new(0),
             lost_cache_until_us: AtomicU64::new(0),
             reported: Mutex::default(),
-            detector: Mutex::default(),
             observed_us: AtomicU64::new(0),
             probing: Mutex::default(),
             probing_changed: Arc::default(),
@@ -314,6 +327,40 @@ impl Worker {
         self.reported.lock().metrics.clone()
     }
 
+    /// Returns whether the engine reports that prefix caching is off, although its role needs a prefix cache.
+    #[must_use]
+    pub fn lacks_prefix_cache(&self) -> bool {
+        matches!(self.role(), Role::Both | Role::Prefill)
+            && self
+                .reported
+                .lock()
+                .metrics
+                .as_ref()
+                .is_some_and(|report| report.is_prefix_caching_off)
+    }
+
+    /// Returns the size of all cache tiers in tokens, after applying the settings to the `reported` sizes.
+    #[must_use]
+    pub fn capacity_tokens(&self, reported: Capacity, config: &Config) -> Option<u64> {
+        let offload_tokens = self
+            .peek_spec()
+            .offload_tokens
+            .or(config.worker_offload_tokens);
+        reported
+            .with_settings(config.worker_capacity_tokens, offload_tokens)
+            .tokens()
+    }
+
+    /// Returns the context length that the engine itself reports.
+    pub(crate) fn reported_context_tokens(&self) -> Option<u64> {
+        self.reported.lock().description.as_ref()?.context_tokens
+    }
+
+    /// Returns the kind of engine that was last reported, which the pools may not reflect yet.
+    pub(crate) fn reported_engine(&self) -> Option<&'static crate::engine::EngineKind> {
+        Some(self.reported.lock().description.as_ref()?.engine)
+    }
+
     /// Returns the failure history of each optional probe.
     #[must_use]
     pub fn probe_failures(&self) -> BTreeMap<Probe, ProbeFailures> {
@@ -328,14 +375,15 @@ impl Worker {
 
     /// Locks and returns the window of predicted and reported cache hits.
     pub fn detector(&self) -> MutexGuard<'_, Detector> {
-        self.detector.lock()
+        self.learned.detector.lock()
     }
 
     /// Returns the percentage by which this gateway lowers its cache hit estimates for the worker, across all tenants.
     #[must_use]
     pub fn lowered_percent(&self) -> u8 {
         let block_tokens = self.reported_block_tokens().unwrap_or_default();
-        self.corrections
+        self.learned
+            .corrections
             .lowered_percent(&self.detector(), block_tokens)
     }
 
@@ -346,7 +394,8 @@ impl Worker {
 
         let mut window = self.detector();
         window.observe(observation);
-        self.corrections
+        self.learned
+            .corrections
             .update(&observation, &mut window, block_tokens);
     }
 
@@ -402,13 +451,19 @@ impl Worker {
         now_us < self.reported.lock().disputed_until_us
     }
 
-    /// Records the worker's incarnation in the mesh. If it changed, [`Self::has_just_lost_cache`] holds until
-    /// `until_us`.
+    /// Records the worker's incarnation in the mesh. If it changed, everything [`Learned`] is discarded, and
+    /// [`Self::has_just_lost_cache`] holds until `until_us`.
     pub(crate) fn record_incarnation(&self, incarnation: &Incarnation, until_us: u64) {
         let before = self
             .incarnation
             .swap(incarnation.counter, Ordering::Relaxed);
-        if before > 0 && before != incarnation.counter {
+        if before == 0 {
+            self.learned
+                .kv_controller
+                .lock()
+                .set_incarnation(incarnation.counter);
+        } else if before != incarnation.counter {
+            self.learned.reset(incarnation.counter, &self.load);
             self.record_lost_cache(until_us);
         }
     }
@@ -459,8 +514,11 @@ impl Worker {
                 event_block_tokens: reported.event_block_tokens,
                 ..Reported::default()
             };
-            *self.detector.lock() = Detector::default();
-            self.corrections.forget();
+            drop(reported);
+
+            *self.detector() = Detector::default();
+            self.learned
+                .reset(self.incarnation.load(Ordering::Relaxed), &self.load);
         }
     }
 
@@ -534,8 +592,11 @@ impl Worker {
             .as_ref()
             .is_some_and(|before| before.boot_id == report.boot_id);
 
-        // If our engine has not restarted but the mesh has another boot ID, peers use this ID for a different engine.
-        let is_disputed = is_same_engine
+        // A process that has ended never answers again, but the engines behind a load balancer take turns.
+        let has_answered_before = in_mesh.is_some() && reported.record_boot_id(&report.boot_id);
+
+        // If this engine is not new but the mesh has another boot ID, the worker's ID leads to several engines.
+        let is_disputed = (is_same_engine || has_answered_before)
             && in_mesh.is_some_and(|known| {
                 known.counter > 0 && !known.is_removed() && known.boot_id.as_str() != report.boot_id
             });
@@ -543,10 +604,8 @@ impl Worker {
         drop(reported);
 
         if before.is_some() && !is_same_engine {
-            // Observations of the previous process do not apply to this one.
-            self.detector().forget();
+            // The previous process's failures do not count against this one.
             self.breaker.reset(now_us);
-            self.corrections.forget();
         }
 
         before.and_then(|before| before.block_tokens) != report.block_tokens

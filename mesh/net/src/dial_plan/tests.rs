@@ -15,7 +15,29 @@ fn at(ms: u64) -> MonoTime {
 
 fn plan(seeds: &[&str]) -> DialPlan {
     let seeds: Vec<String> = seeds.iter().map(|s| (*s).to_owned()).collect();
-    DialPlan::new(ME, &[address(1)], &seeds, 7)
+    DialPlan::new(ME, &seeds, 7)
+}
+
+fn name(text: &str) -> GatewayName {
+    GatewayName::new(text).expect("a name")
+}
+
+fn listing(addresses: &[SocketAddr]) -> Lookup {
+    Lookup {
+        own: Vec::new(),
+        others: addresses.to_vec(),
+    }
+}
+
+/// Returns a link to the gateway `peer` at `address(2)`.
+fn link(replica_id: ReplicaId, dialer: ReplicaId) -> NewLink {
+    NewLink {
+        replica_id,
+        name: name("peer"),
+        dialer,
+        remote: address(2),
+        advertised: address(2),
+    }
 }
 
 fn dialled_at(plan: &mut DialPlan, ms: u64) -> Vec<SocketAddr> {
@@ -32,7 +54,7 @@ fn dials_until(plan: &mut DialPlan, end_ms: u64) -> Vec<u64> {
     for ms in (0..end_ms).step_by(10) {
         let due = plan.due(at(ms));
         for (index, _) in due.seeds {
-            plan.on_resolved(index, &[address(2)], at(ms));
+            plan.on_resolved(index, listing(&[address(2)]), at(ms));
         }
         for (address, _) in due.dials {
             dials.push(ms);
@@ -61,29 +83,29 @@ fn seeds_are_dialled_forever_with_a_backoff_of_one_to_five_seconds() {
 fn a_linked_peer_is_not_dialled_and_a_lost_one_is_dialled_soon() {
     let mut plan = plan(&["a:2"]);
     dials_until(&mut plan, 3_000);
-    plan.on_link_up(PEER, PEER, &[address(2)], at(3_000));
+    plan.on_link_up(link(PEER, PEER), at(3_000));
     for ms in (3_000..60_000).step_by(10) {
         assert_eq!(dialled_at(&mut plan, ms), []);
     }
-    plan.on_link_down(PEER, false, at(60_000));
+    plan.on_link_down(PEER, LinkEnd::Lost, at(60_000));
     assert_eq!(dialled_at(&mut plan, 60_200), [address(2)]);
 }
 
 #[test]
 fn a_member_that_is_reported_after_its_dial_is_dialled_only_if_its_link_is_lost() {
     let mut plan = plan(&[]);
-    plan.on_link_up(PEER, PEER, &[address(2)], at(0));
+    plan.on_link_up(link(PEER, PEER), at(0));
     plan.on_member_up(PEER, address(2), at(400));
     assert_eq!(dialled_at(&mut plan, 900), []);
-    plan.on_link_down(PEER, false, at(1_000));
+    plan.on_link_down(PEER, LinkEnd::Lost, at(1_000));
     assert_eq!(dialled_at(&mut plan, 1_000), [address(2)]);
 }
 
 /// Runs a plan that loses a link at 60 s. All later dials time out. Returns the start times of the dials.
 fn silent_dials_after_a_loss(plan: &mut DialPlan, link_ms: u64, end_ms: u64) -> Vec<u64> {
     dials_until(plan, 200);
-    plan.on_link_up(PEER, PEER, &[address(2)], at(60_000 - link_ms));
-    plan.on_link_down(PEER, false, at(60_000));
+    plan.on_link_up(link(PEER, PEER), at(60_000 - link_ms));
+    plan.on_link_down(PEER, LinkEnd::Lost, at(60_000));
     let (mut began, mut ends) = (Vec::new(), None);
     for ms in (60_000..end_ms).step_by(10) {
         if ends.is_some_and(|ends| ms >= ends) {
@@ -129,8 +151,8 @@ fn an_unstable_link_or_a_refusal_is_not_followed_by_quick_redials() {
     );
     let mut plan = plan(&["a:2"]);
     dials_until(&mut plan, 200);
-    plan.on_link_up(PEER, PEER, &[address(2)], at(200));
-    plan.on_link_down(PEER, false, at(10_000));
+    plan.on_link_up(link(PEER, PEER), at(200));
+    plan.on_link_down(PEER, LinkEnd::Lost, at(10_000));
     assert_eq!(dialled_at(&mut plan, 10_200), [address(2)]);
     plan.on_dialled(address(2), None, Err(LinkFailure::Secret), at(10_200));
     assert_eq!(dialled_at(&mut plan, 10_900), []);
@@ -141,8 +163,8 @@ fn an_unstable_link_or_a_refusal_is_not_followed_by_quick_redials() {
 fn a_refused_peer_is_dialled_late() {
     let mut plan = plan(&["a:2"]);
     dials_until(&mut plan, 200);
-    plan.on_link_up(PEER, PEER, &[address(2)], at(200));
-    plan.on_link_down(PEER, true, at(10_000));
+    plan.on_link_up(link(PEER, PEER), at(200));
+    plan.on_link_down(PEER, LinkEnd::Refused, at(10_000));
     assert_eq!(dialled_at(&mut plan, 13_000), []);
     assert_eq!(dialled_at(&mut plan, 16_500), [address(2)]);
 }
@@ -151,8 +173,8 @@ fn a_refused_peer_is_dialled_late() {
 fn a_peer_that_returns_with_a_wrong_secret_is_dialled_early_but_only_once() {
     let mut plan = plan(&["a:2"]);
     dials_until(&mut plan, 200);
-    plan.on_link_up(PEER, PEER, &[address(2)], at(200));
-    plan.on_link_down(PEER, true, at(10_000));
+    plan.on_link_up(link(PEER, PEER), at(200));
+    plan.on_link_down(PEER, LinkEnd::Refused, at(10_000));
 
     plan.on_incoming_refused(address(2), at(10_500));
     plan.on_incoming_refused(address(3), at(10_500));
@@ -167,35 +189,69 @@ fn a_peer_that_returns_with_a_wrong_secret_is_dialled_early_but_only_once() {
 fn own_and_unusable_addresses_are_never_targets() {
     let mut plan = plan(&["a:1"]);
     plan.due(at(0));
-    plan.on_resolved(
-        0,
-        &[address(1), address(0), SocketAddr::from(([0, 0, 0, 0], 5))],
-        at(0),
-    );
+    let lookup = Lookup {
+        own: vec![address(1)],
+        others: vec![address(0), SocketAddr::from(([0, 0, 0, 0], 5))],
+    };
+    plan.on_resolved(0, lookup, at(0));
     plan.on_member_up(ME, address(9), at(0));
     assert_eq!(dialled_at(&mut plan, 60_000), []);
 }
 
 #[test]
-fn an_address_that_leads_to_this_gateway_is_not_dialled_for_a_while() {
+fn a_load_balanced_seed_is_dialled_again_whoever_has_answered() {
+    let mut plan = plan(&["a:9"]);
+    plan.on_resolved(0, listing(&[address(9)]), at(0));
+    assert_eq!(dialled_at(&mut plan, 100), [address(9)]);
+
+    plan.on_dialled(address(9), Some(ME), Err(LinkFailure::OwnAddress), at(100));
+    let seeds = plan.seed_view(&name("me"), Some(address(1)));
+    assert!(!seeds.expect("a lookup").lists_only_self);
+    assert_eq!(dialled_at(&mut plan, 1_500), [address(9)]);
+
+    plan.on_link_up(link(PEER, PEER), at(1_500));
+    plan.on_dialled(
+        address(9),
+        Some(PEER),
+        Err(LinkFailure::Duplicate),
+        at(1_500),
+    );
+    assert_eq!(dialled_at(&mut plan, 20_000), []);
+    assert_eq!(dialled_at(&mut plan, 40_000), [address(9)]);
+}
+
+#[test]
+fn late_gossip_does_not_revive_a_peer_that_has_said_goodbye() {
+    let mut plan = plan(&[]);
+    plan.on_member_up(ReplicaId(19), address(2), at(0));
+    plan.on_link_up(link(PEER, PEER), at(0));
+    plan.on_link_down(PEER, LinkEnd::Goodbye, at(1_000));
+    plan.on_member_up(PEER, address(2), at(2_000));
+    assert_eq!(dialled_at(&mut plan, 30_000), []);
+}
+
+#[test]
+fn while_a_lookup_fails_its_addresses_are_only_remembered() {
     let mut plan = plan(&["a:2"]);
-    plan.due(at(0));
-    plan.on_resolved(0, &[address(2)], at(0));
-    assert_eq!(dialled_at(&mut plan, 100), [address(2)]);
-    assert!(plan.on_dialled(address(2), Some(ME), Err(LinkFailure::OwnAddress), at(100)));
-    assert_eq!(dialled_at(&mut plan, 500_000), []);
-    assert_eq!(dialled_at(&mut plan, 700_000), [address(2)]);
+    plan.on_resolved(0, listing(&[address(2)]), at(0));
+    plan.on_link_up(link(PEER, PEER), at(0));
+    plan.on_link_down(PEER, LinkEnd::Lost, at(1_000));
+    assert!(plan.accepts(address(2), &name("stranger"), ReplicaId(30)));
+
+    plan.on_resolved(0, Lookup::default(), at(2_000));
+    assert!(!plan.accepts(address(2), &name("stranger"), ReplicaId(30)));
+    assert!(plan.accepts(address(2), &name("peer"), ReplicaId(30)));
 }
 
 #[test]
 fn targets_follow_the_addresses_of_a_name() {
     let mut plan = plan(&["a:2"]);
     plan.due(at(0));
-    plan.on_resolved(0, &[address(2), address(3)], at(0));
-    plan.on_resolved(0, &[address(3), address(4)], at(0));
+    plan.on_resolved(0, listing(&[address(2), address(3)]), at(0));
+    plan.on_resolved(0, listing(&[address(3), address(4)]), at(0));
     assert_eq!(dialled_at(&mut plan, 1_000), [address(3), address(4)]);
     // A failed resolution removes no target.
-    plan.on_resolved(0, &[], at(1_000));
+    plan.on_resolved(0, listing(&[]), at(1_000));
     assert_eq!(plan.targets.len(), 2);
 }
 
@@ -217,7 +273,7 @@ fn targets_and_dials_in_progress_are_bounded() {
     let mut plan = plan(&["a:2"]);
     let many: Vec<SocketAddr> = (2..5_000).map(address).collect();
     plan.due(at(0));
-    plan.on_resolved(0, &many, at(0));
+    plan.on_resolved(0, listing(&many), at(0));
     assert_eq!(plan.targets.len(), TARGETS_MAX);
     assert_eq!(dialled_at(&mut plan, 1_000).len(), DIALS_MAX);
     assert_eq!(dialled_at(&mut plan, 2_000), []);
@@ -226,14 +282,33 @@ fn targets_and_dials_in_progress_are_bounded() {
 #[test]
 fn a_dial_is_completed_only_if_it_can_replace_a_new_link() {
     let mut plan = plan(&[]);
-    plan.on_link_up(PEER, PEER, &[], at(0));
+    plan.on_link_up(link(PEER, PEER), at(0));
     assert!(!plan.keeps_link(PEER, at(500)));
     assert!(
         plan.keeps_link(PEER, at(CONCURRENT_DIAL_MS)),
         "the dial is not simultaneous"
     );
-    plan.on_link_up(PEER, ME, &[], at(0));
+    plan.on_link_up(link(PEER, ME), at(0));
     assert!(plan.keeps_link(PEER, at(0)));
-    plan.on_link_up(ReplicaId(3), ReplicaId(3), &[], at(0));
+    plan.on_link_up(link(ReplicaId(3), ReplicaId(3)), at(0));
     assert!(plan.keeps_link(ReplicaId(3), at(0)));
+}
+
+#[test]
+fn a_second_address_is_attributed_to_its_gateway_until_its_name_has_long_been_deleted() {
+    let mut plan = plan(&["a:9"]);
+    let occupants = |plan: &DialPlan| {
+        let view = plan.seed_view(&name("me"), None).expect("a lookup");
+        Vec::from_iter(view.records.into_values())
+    };
+    plan.on_resolved(0, listing(&[address(9)]), at(0));
+    plan.on_link_up(link(PEER, PEER), at(0));
+    plan.on_dialled(address(9), Some(PEER), Err(LinkFailure::Duplicate), at(0));
+
+    plan.on_resolved(0, Lookup::default(), at(0));
+    assert_eq!(occupants(&plan), [Occupant::Answered(name("peer"))]);
+    assert!(!plan.accepts(address(9), &name("stranger"), ReplicaId(30)));
+
+    plan.on_resolved(0, Lookup::default(), at(DOWN_MEMBER_TTL_MS));
+    assert_eq!(occupants(&plan), []);
 }

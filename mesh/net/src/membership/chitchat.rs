@@ -1,12 +1,11 @@
 //! Peer discovery with the chitchat gossip library.
 //!
-//! Chitchat identifies each gateway by its address, because names need not be unique, and by a *generation* that
-//! increases with every restart. A gateway gossips only one key, its replica ID, to keep messages small.
+//! Chitchat identifies each gateway by its replica ID. A gateway gossips only one key, its advertised address, to keep
+//! messages small.
 //!
 //! Regular gossip is slow, so a new connection or member triggers a few extra rounds, called *introductions*. A peer's
 //! message can make chitchat panic, in which case it is restarted with a higher generation.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,11 +20,11 @@ use covey_mesh::limits::GROUP_PEERS;
 use quinn::Connection;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
-use tracing::{info, warn};
+use tracing::warn;
 
-use super::members::{LiveEntry, LiveMembers};
+use super::members::{LiveMembers, Members};
 use super::service::{MemberChange, Membership, MembershipConfig};
-use super::tunnel::{Tunnel, forward};
+use super::tunnel::{Tunnel, forward, replica_id_at, tunnel_address};
 use crate::framing::FrameError;
 use crate::platform::{Task, random_seed};
 use crate::transport::canonical;
@@ -47,7 +46,7 @@ const INTRODUCTIONS: u32 = 4;
 /// No member is reported as down for this long after a restart, because chitchat needs two heartbeats from each.
 const SETTLE_MS: u64 = 4 * GOSSIP_INTERVAL.as_millis() as u64;
 const RESTART_DELAY: Duration = Duration::from_secs(1);
-const REPLICA_ID_KEY: &str = "life";
+const ADDRESS_KEY: &str = "address";
 
 /// Creates the membership service.
 pub(crate) fn chitchat(config: MembershipConfig) -> Arc<dyn Membership> {
@@ -69,8 +68,6 @@ enum ExitReason {
     ReceiverDropped,
     /// Chitchat failed.
     Failed(String),
-    /// Peers remember this gateway under a generation that is at least as high as the current one.
-    HigherGeneration(u64),
 }
 
 impl Membership for Service {
@@ -82,7 +79,7 @@ impl Membership for Service {
         self: Arc<Self>,
         connection: Connection,
         is_dialler: bool,
-        peer: SocketAddr,
+        peer: ReplicaId,
     ) -> Task<Result<(), FrameError>> {
         Box::pin(async move {
             forward(
@@ -90,7 +87,7 @@ impl Membership for Service {
                 &self.config.shared.counters,
                 &connection,
                 is_dialler,
-                peer,
+                tunnel_address(peer),
             )
             .await
         })
@@ -105,16 +102,9 @@ impl Service {
     /// Runs chitchat, restarting it whenever it ends, until the receiver of `changes` is dropped.
     async fn run_instances(&self, changes: &mpsc::Sender<MemberChange>) {
         let mut members = LiveMembers::default();
-        let mut last_generation = 0;
         let mut settled_at = self.now();
-        loop {
-            // Using the wall clock keeps generations increasing across process restarts.
-            let wall_ms = self.config.shared.platform.wall().0;
-            let generation = wall_ms.max(last_generation + 1);
-            last_generation = generation;
-            let replica_id = self.config.local.identity.replica_id;
+        for generation in 0.. {
             let keys = vec![
-                (REPLICA_ID_KEY.to_owned(), replica_id.to_string()),
                 #[cfg(feature = "next-wire")]
                 ("added".to_owned(), "ignored by older versions".to_owned()),
             ];
@@ -127,14 +117,6 @@ impl Service {
                         ExitReason::ReceiverDropped => return,
                         ExitReason::Failed(error) => {
                             warn!(%error, "the membership service failed; restarting it")
-                        }
-                        ExitReason::HigherGeneration(higher) => {
-                            info!(
-                                generation,
-                                higher,
-                                "an earlier replica ID has a higher generation; raising the generation"
-                            );
-                            last_generation = last_generation.max(higher);
                         }
                     }
                 }
@@ -149,16 +131,12 @@ impl Service {
 
     /// Configures chitchat without seeds, since it can only talk to peers that are already connected.
     fn chitchat_config(&self, generation: u64) -> ChitchatConfig {
-        let local = &self.config.local;
+        let address = tunnel_address(self.config.local.identity.replica_id);
         ChitchatConfig {
-            chitchat_id: ChitchatId::new(
-                local.advertised.to_string(),
-                generation,
-                local.advertised,
-            ),
+            chitchat_id: ChitchatId::new("", generation, address),
             cluster_id: self.config.cluster.clone(),
             gossip_interval: GOSSIP_INTERVAL,
-            listen_addr: local.advertised,
+            listen_addr: address,
             seed_nodes: Vec::new(),
             failure_detector_config: FailureDetectorConfig::new(
                 PHI,
@@ -189,7 +167,7 @@ impl Service {
         let mut live_watcher = handle
             .with_chitchat(|chitchat| chitchat.live_nodes_watcher())
             .await;
-        let mut known_members = BTreeSet::new();
+        let mut known_members = Members::new();
         let mut introductions_left = INTRODUCTIONS;
         let mut found_unlinked_member = false;
 
@@ -206,11 +184,11 @@ impl Service {
                 () = self.tunnel.connected.notified(), if introductions_left == 0 => introductions_left = INTRODUCTIONS,
                 () = sleep(if introductions_left > 0 { INTRODUCTION_INTERVAL } else { GOSSIP_INTERVAL }) => {}
             }
-            if let Some(generation) = handle
-                .with_chitchat(|chitchat| higher_generation(chitchat))
+            if handle
+                .with_chitchat(|chitchat| self.publish_address(chitchat))
                 .await
             {
-                return ExitReason::HigherGeneration(generation);
+                introductions_left = INTRODUCTIONS;
             }
 
             let mut member_changes = handle
@@ -232,12 +210,12 @@ impl Service {
                 self.introduce_peers(handle, &known_members, introductions_left > 0);
             }
 
-            let entries: Vec<LiveEntry> = live_watcher
+            let live: Members = live_watcher
                 .borrow_and_update()
                 .iter()
                 .filter_map(|(id, state)| self.entry(id, state))
                 .collect();
-            member_changes.extend(members.update(&entries, self.now() >= settled_at));
+            member_changes.extend(members.update(&live, self.now() >= settled_at));
             for change in member_changes {
                 if changes.send(change).await.is_err() {
                     return ExitReason::ReceiverDropped;
@@ -249,64 +227,57 @@ impl Service {
     /// Returns whether `changes` includes a newly discovered member that we have no connection to.
     fn has_unlinked_member(&self, changes: &[MemberChange]) -> bool {
         let linked = self.tunnel.peers();
-        changes.iter().any(|change| matches!(change, MemberChange::Discovered(_, address) if !linked.contains(address)))
+        changes.iter().any(|change| matches!(change, MemberChange::Discovered(id, _) if !linked.contains(&tunnel_address(*id))))
     }
 
-    /// Converts chitchat's state for one gateway. Returns `None` for this gateway itself.
-    fn entry(&self, id: &ChitchatId, state: &NodeState) -> Option<LiveEntry> {
-        let replica_id = state
-            .get(REPLICA_ID_KEY)
-            .and_then(|hex| u128::from_str_radix(hex, 16).ok())
-            .map(ReplicaId);
-        let address = canonical(id.gossip_advertise_addr);
-        (address != self.config.local.advertised).then_some(LiveEntry {
-            address,
-            generation: id.generation_id,
-            replica_id,
-        })
+    /// Puts the current advertised address into the gossip state. Returns whether it has changed.
+    fn publish_address(&self, chitchat: &mut Chitchat) -> bool {
+        let Some(address) = self.config.local.address.advertised() else {
+            return false;
+        };
+        let address = address.to_string();
+
+        let state = chitchat.self_node_state();
+        let has_changed = state.get(ADDRESS_KEY) != Some(&address);
+        if has_changed {
+            state.set(ADDRESS_KEY, address);
+        }
+        has_changed
+    }
+
+    /// Returns a gateway's replica ID and advertised address. Returns `None` for this gateway itself, and for one whose
+    /// address has not arrived yet.
+    fn entry(&self, id: &ChitchatId, state: &NodeState) -> Option<(ReplicaId, SocketAddr)> {
+        let replica_id = replica_id_at(id.gossip_advertise_addr)?;
+        let address = state.get(ADDRESS_KEY)?.parse().ok()?;
+        (replica_id != self.config.local.identity.replica_id)
+            .then_some((replica_id, canonical(address)))
     }
 
     /// Replaces `known` with all members that chitchat has heard of, and returns the new ones. These are reported
     /// immediately, because confirming that they are live takes several gossip rounds.
-    fn discover(
-        &self,
-        chitchat: &Chitchat,
-        known: &mut BTreeSet<(SocketAddr, ReplicaId)>,
-    ) -> Vec<MemberChange> {
-        let previously_known = std::mem::take(known);
-        let mut found = Vec::new();
+    fn discover(&self, chitchat: &Chitchat, known: &mut Members) -> Vec<MemberChange> {
+        let states = chitchat.node_states().iter();
+        let current = states
+            .filter_map(|(id, state)| self.entry(id, state))
+            .collect();
+        let previous = std::mem::replace(known, current);
 
-        // Visit the highest generation first, because the dial plan keeps the first replica ID it sees at an address.
-        for (id, state) in chitchat.node_states().iter().rev() {
-            let Some(entry) = self.entry(id, state) else {
-                continue;
-            };
-            let Some(replica_id) = entry.replica_id else {
-                continue;
-            };
-
-            known.insert((entry.address, replica_id));
-            if !previously_known.contains(&(entry.address, replica_id)) {
-                found.push(MemberChange::Discovered(replica_id, entry.address));
-            }
-        }
-        found
+        known
+            .iter()
+            .filter(|(replica_id, address)| previous.get(replica_id) != Some(address))
+            .map(|(replica_id, address)| MemberChange::Discovered(*replica_id, *address))
+            .collect()
     }
 
     /// Starts a gossip round with a random connected peer that chitchat does not know yet. If it knows them all, any
     /// connected peer is used, but only when there are changes to spread.
-    fn introduce_peers(
-        &self,
-        handle: &ChitchatHandle,
-        known: &BTreeSet<(SocketAddr, ReplicaId)>,
-        has_changes: bool,
-    ) {
-        let known: BTreeSet<_> = known.iter().map(|(address, _)| address).collect();
+    fn introduce_peers(&self, handle: &ChitchatHandle, known: &Members, has_changes: bool) {
         let (known_peers, unknown_peers): (Vec<_>, Vec<_>) = self
             .tunnel
             .peers()
             .into_iter()
-            .partition(|peer| known.contains(peer));
+            .partition(|peer| replica_id_at(*peer).is_some_and(|id| known.contains_key(&id)));
         let peers = if unknown_peers.is_empty() && has_changes {
             known_peers
         } else {
@@ -319,18 +290,4 @@ impl Service {
             let _ = handle.gossip(peers[random % peers.len()]);
         }
     }
-}
-
-/// Returns the highest generation that competes with this gateway's current one, if any. Such a generation is left over
-/// from an earlier run whose clock was ahead.
-fn higher_generation(chitchat: &Chitchat) -> Option<u64> {
-    let local_id = chitchat.self_chitchat_id();
-    let others = chitchat
-        .node_states()
-        .keys()
-        .filter(|id| id.node_id == local_id.node_id && *id != local_id);
-    others
-        .map(|id| id.generation_id)
-        .filter(|generation| *generation >= local_id.generation_id)
-        .max()
 }

@@ -31,13 +31,12 @@ pub(crate) enum MemberChange {
 pub(crate) trait Membership: fmt::Debug + Send + Sync {
     /// Reports changes until the receiver is dropped.
     fn run(self: Arc<Self>, changes: mpsc::Sender<MemberChange>) -> Task<()>;
-    /// Serves the membership stream of a connection until the connection ends. `peer` is the address that the peer
-    /// advertises.
+    /// Serves the membership stream of a connection until the connection ends.
     fn serve(
         self: Arc<Self>,
         connection: Connection,
         is_dialler: bool,
-        peer: SocketAddr,
+        peer: ReplicaId,
     ) -> Task<Result<(), FrameError>>;
 }
 

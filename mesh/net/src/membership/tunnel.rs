@@ -2,10 +2,10 @@
 //!
 //! Chitchat can only exchange messages over a UDP socket, so it gets one on the loopback interface. Each QUIC
 //! connection has a loopback *proxy* socket that stands in for the peer and relays datagrams to and from a stream.
-//! Peers are identified by the address that they advertise on their connection, never by a UDP source address.
+//! Peers are identified by the [`tunnel_address`] of their authenticated replica ID, never by a UDP source address.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -13,6 +13,7 @@ use chitchat::ChitchatEnvelope;
 use chitchat::transport::{
     RecvOutcome, SendOutcome, Socket, Transport, UdpSocket as ChitchatSocket,
 };
+use covey_crdt::id::ReplicaId;
 use parking_lot::Mutex;
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::net::UdpSocket;
@@ -23,9 +24,23 @@ use crate::counters::NetCounters;
 use crate::framing::{FrameError, length_prefix, read_bounded};
 
 /// A free port on the loopback interface.
-const LOOPBACK: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+const LOOPBACK: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
-/// Maps between the peers' advertised addresses and their proxy sockets.
+/// Returns the address by which chitchat knows a gateway: its replica ID, written as an IPv6 address. Unlike the
+/// advertised address, this one is unique, is known from the start, and never changes.
+pub(super) fn tunnel_address(replica_id: ReplicaId) -> SocketAddr {
+    (Ipv6Addr::from_bits(replica_id.0), 0).into()
+}
+
+/// The inverse of [`tunnel_address`].
+pub(super) const fn replica_id_at(address: SocketAddr) -> Option<ReplicaId> {
+    match address.ip() {
+        IpAddr::V6(ip) => Some(ReplicaId(ip.to_bits())),
+        IpAddr::V4(_) => None,
+    }
+}
+
+/// Maps between the peers' tunnel addresses and their proxy sockets.
 #[derive(Debug, Default)]
 struct Routes {
     proxy_of_peer: BTreeMap<SocketAddr, SocketAddr>,
@@ -53,7 +68,7 @@ impl Default for Tunnel {
 }
 
 impl Tunnel {
-    /// Returns the advertised addresses of all connected peers.
+    /// Returns the tunnel addresses of all connected peers.
     pub(super) fn peers(&self) -> Vec<SocketAddr> {
         self.routes.lock().proxy_of_peer.keys().copied().collect()
     }

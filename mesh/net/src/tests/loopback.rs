@@ -99,6 +99,8 @@ async fn linked(victim: &Mesh) -> Bad {
         replica_id: REPLICA_ID,
         dial: 1,
         advertised,
+        cluster: 0,
+        is_from_memory: false,
     }
     .encode();
     control
@@ -216,6 +218,8 @@ fn a_hello_with_another_replica_id_is_refused() {
             replica_id: ReplicaId(1),
             dial: 1,
             advertised,
+            cluster: 0,
+            is_from_memory: false,
         }
         .encode();
         let mut control = connection.open_uni().await.expect("opens");
@@ -283,6 +287,8 @@ fn the_newer_of_two_links_of_a_member_is_kept() {
             replica_id: REPLICA_ID,
             dial: 2,
             advertised: first.endpoint.local_addr().expect("an address"),
+            cluster: 0,
+            is_from_memory: false,
         }
         .encode();
         let mut control = second.open_uni().await.expect("opens");

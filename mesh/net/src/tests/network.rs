@@ -95,10 +95,20 @@ pub(super) struct Counts {
     pub(super) delivered: u64,
 }
 
+/// The network's name service.
+#[derive(Debug, Default)]
+pub(super) struct Dns {
+    /// The addresses of each `host:port`. Lookups of other names fail.
+    pub(super) records: BTreeMap<String, Vec<SocketAddr>>,
+    /// How long a lookup takes.
+    pub(super) delay: Duration,
+}
+
 /// A shared handle to the network.
 #[derive(Clone, Debug)]
 pub(super) struct Network {
     state: Arc<Mutex<State>>,
+    pub(super) dns: Arc<Mutex<Dns>>,
     changed: Arc<Notify>,
     start: Instant,
 }
@@ -121,6 +131,7 @@ impl Network {
         };
         Self {
             state: Arc::new(Mutex::new(state)),
+            dns: Arc::default(),
             changed: Arc::default(),
             start,
         }

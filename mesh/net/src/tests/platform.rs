@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -143,10 +143,16 @@ impl Platform for VirtualPlatform {
     }
 
     fn bind(&self, listen: SocketAddr) -> io::Result<Box<dyn Port>> {
-        let binding = self.network.bind(listen).ok_or(io::ErrorKind::AddrInUse)?;
+        let address = if listen.ip().is_unspecified() {
+            self.address
+        } else {
+            listen
+        };
+        let binding = self.network.bind(address).ok_or(io::ErrorKind::AddrInUse)?;
         Ok(Box::new(VirtualPort {
             network: self.network.clone(),
-            address: listen,
+            address,
+            listen,
             binding,
         }))
     }
@@ -156,11 +162,30 @@ impl Platform for VirtualPlatform {
     }
 
     fn resolve(&self, seed: String) -> Task<io::Result<Vec<SocketAddr>>> {
+        let dns = Arc::clone(&self.network.dns);
         Box::pin(async move {
-            seed.parse()
-                .map(|address| vec![address])
-                .map_err(|_| io::ErrorKind::NotFound.into())
+            if let Ok(address) = seed.parse() {
+                return Ok(vec![address]);
+            }
+
+            let delay = dns.lock().delay;
+            sleep(delay).await;
+            let addresses = dns.lock().records.get(&seed).cloned();
+            addresses.ok_or(io::ErrorKind::NotFound.into())
         })
+    }
+
+    fn source_address(&self, peer: SocketAddr) -> Option<IpAddr> {
+        let source = if peer.ip().is_loopback() {
+            peer
+        } else {
+            self.address
+        };
+        Some(source.ip())
+    }
+
+    fn is_local(&self, ip: IpAddr) -> bool {
+        ip.is_loopback() || ip == self.address.ip()
     }
 }
 
@@ -192,7 +217,7 @@ impl Membership for VirtualMembership {
         self: Arc<Self>,
         connection: Connection,
         is_dialler: bool,
-        _: SocketAddr,
+        _: ReplicaId,
     ) -> Task<Result<(), FrameError>> {
         Box::pin(async move {
             let streams = if is_dialler {

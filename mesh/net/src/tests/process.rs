@@ -51,6 +51,8 @@ pub(super) struct ProcessConfig {
     pub(super) address: SocketAddr,
     pub(super) seeds: Vec<SocketAddr>,
     pub(super) secret: [u8; 32],
+    /// Changes any other settings.
+    pub(super) adjust: fn(&mut NodeConfig, &mut NetConfig),
     pub(super) wall_offset_ms: i64,
     pub(super) report_quality: ReportQuality,
     /// How often this gateway has restarted. Each run gets different random numbers.
@@ -94,11 +96,7 @@ impl Process {
         let (setup, platform) = Self::setup(simulation, &config);
         let resources = setup.resources.as_ref().expect("the mesh is on");
         let shared = Arc::clone(&setup.shared);
-        let mesh = Mesh::new(
-            Arc::clone(&shared),
-            Some(resources.bound),
-            Some(resources.advertised),
-        );
+        let mesh = Mesh::new(Arc::clone(&shared), Some(Arc::clone(&resources.address)));
         simulation
             .directory
             .add(config.address, Arc::clone(&shared));
@@ -237,13 +235,14 @@ fn mesh_config(config: &ProcessConfig, lossy: &LossyReplicaIds) -> MeshConfig {
             lossy: Arc::clone(&lossy),
         }) as Box<dyn Host>
     };
-    let node = NodeConfig {
+    let mut node = NodeConfig {
         key_id: derive_hash_key(&config.secret).id(),
         expect_peers: !config.seeds.is_empty(),
         ..NodeConfig::new(GatewayName::new(&config.name).expect("a name"))
     };
     let seeds = config.seeds.iter().map(ToString::to_string).collect();
-    let net = NetConfig::new(config.address, seeds, Arc::from(config.secret));
+    let mut net = NetConfig::new(config.address, seeds, Arc::from(config.secret));
+    (config.adjust)(&mut node, &mut net);
     MeshConfig::new(node, Some(net), Arc::new(make_host))
 }
 

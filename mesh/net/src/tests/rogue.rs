@@ -64,6 +64,8 @@ impl Rogue {
             replica_id: REPLICA_ID,
             dial: 1,
             advertised: own,
+            cluster: 0,
+            is_from_memory: false,
         }
         .encode();
         let first = [&[Class::Control as u8], &length_prefix(&hello)[..], &hello].concat();

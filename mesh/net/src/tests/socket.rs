@@ -23,12 +23,14 @@ use crate::udp_port::Port;
 pub(super) struct VirtualPort {
     pub(super) network: Network,
     pub(super) address: SocketAddr,
+    /// The address that was asked for, which may be a wildcard.
+    pub(super) listen: SocketAddr,
     pub(super) binding: Binding,
 }
 
 impl Port for VirtualPort {
     fn address(&self) -> io::Result<SocketAddr> {
-        Ok(self.address)
+        Ok(self.listen)
     }
 
     fn open(&self) -> io::Result<Arc<dyn AsyncUdpSocket>> {

@@ -317,6 +317,7 @@ pub(super) fn gateway(index: usize, seeds: &[usize]) -> ProcessConfig {
         address: address(index),
         seeds: seeds.iter().map(|seed| address(*seed)).collect(),
         secret: SECRET,
+        adjust: |_, _| {},
         wall_offset_ms: 0,
         report_quality: ReportQuality::good(),
         restarts: 0,

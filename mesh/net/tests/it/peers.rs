@@ -100,7 +100,7 @@ fn another_hash_key_is_not_reported_as_another_secret() {
 }
 
 #[test]
-fn a_seed_that_leads_to_this_gateway_is_ignored() {
+fn a_seed_that_leads_to_this_gateway_is_dialled_again() {
     let relay = UdpSocket::bind("127.0.0.1:0").expect("a relay");
     let through = relay.local_addr().expect("an address");
     let a = gateway("a", &[through]);
@@ -115,15 +115,9 @@ fn a_seed_that_leads_to_this_gateway_is_ignored() {
     );
     std::thread::spawn(move || forward(&near_in, &far_out, inside));
     std::thread::spawn(move || forward(&far, &relay, inside));
-    wait_for("the gateway detects its own address", || {
-        dials_failed(&a.mesh.metrics(), LinkFailure::OwnAddress) == 1
+    wait_for("the gateway reaches itself twice", || {
+        dials_failed(&a.mesh.metrics(), LinkFailure::OwnAddress) >= 2
     });
-    std::thread::sleep(Duration::from_secs(2));
-    assert_eq!(
-        dials_failed(&a.mesh.metrics(), LinkFailure::OwnAddress),
-        1,
-        "it is not dialled again soon"
-    );
     assert!(a.linked().is_empty());
     wait_for("it is clean without peers", || {
         a.mesh.status().phase == Phase::Clean
@@ -148,27 +142,6 @@ fn own_addresses_among_the_seeds_are_never_dialled() {
     wait_for("it is clean without peers", || {
         a.mesh.status().phase == Phase::Clean
     });
-}
-
-#[test]
-fn wildcards_cannot_be_advertised() {
-    for (listen, advertise, is_configured) in [
-        ("0.0.0.0:0", None, false),
-        ("[::]:0", None, false),
-        ("127.0.0.1:0", Some("0.0.0.0:7946"), true),
-    ] {
-        let mut wild = net(&[]);
-        wild.listen = listen.parse().expect("an address");
-        wild.advertise = advertise.map(|text| text.parse().expect("an address"));
-        let Err(StartError::AdvertiseWildcard {
-            is_configured: reported,
-            ..
-        }) = try_gateway("a", Some(wild), |_| {})
-        else {
-            panic!("{listen} {advertise:?} must not start");
-        };
-        assert_eq!(reported, is_configured);
-    }
 }
 
 #[test]

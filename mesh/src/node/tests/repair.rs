@@ -148,7 +148,7 @@ fn a_joining_gateway_whose_only_donor_crashes_becomes_ready() {
     net.cut(0, b);
     assert_eq!(net.nodes[b].phase(), Phase::Joining);
     net.run(10_000);
-    assert_eq!(net.nodes[b].phase(), Phase::Clean);
+    assert!(net.nodes[b].repair.has_joined());
 }
 
 /// Hazard: digests are compared at equal vectors only. In a busy mesh there are none, and a lost op is never found.
@@ -278,4 +278,52 @@ fn donors_next_to_a_slow_writer(has_other_holder: bool) -> Vec<usize> {
 fn a_slow_donor_is_given_up_only_if_another_peer_has_its_ops_i10() {
     assert_eq!(donors_next_to_a_slow_writer(false), [0]);
     assert_eq!(donors_next_to_a_slow_writer(true), [0, 2]);
+}
+
+/// `b` was cut off from `a` halfway through its initial copy, and has been alone for longer than P6 waits.
+fn interrupted_bootstrap() -> Net {
+    let mut net = Net::new(&["a"]);
+    net.nodes[0].set_sizes(Sizes {
+        reply_bytes: SMALL_REPLIES,
+        ..Sizes::default()
+    });
+    net.run(4_000);
+    net.probe(0, "t");
+    net.run(50);
+    for chain in 0..64 {
+        net.place(0, [chain, 100 + chain]);
+    }
+    net.run(400);
+
+    let joiner = net.join("b");
+    net.link(0, joiner);
+    net.run_until(2_000, |net| net.blocks(1) >= 4);
+    net.cut(0, joiner);
+    net.run(20_000);
+
+    assert!(net.blocks(joiner) < net.blocks(0));
+    assert_eq!(
+        net.count(joiner, |event| matches!(
+            event,
+            MeshEvent::Joined { is_partial: true }
+        )),
+        1
+    );
+    assert_eq!(net.nodes[joiner].phase(), Phase::Dirty);
+    net
+}
+
+#[test]
+fn a_gateway_with_a_partial_copy_serves_but_is_not_in_sync_until_it_has_the_rest() {
+    let mut net = interrupted_bootstrap();
+    net.link(0, 1);
+    net.run_until(2_000, |net| net.nodes[1].phase() == Phase::Clean);
+    assert!(net.is_equal(0, 1));
+}
+
+#[test]
+fn a_partial_copy_counts_as_complete_once_its_donors_are_forgotten() {
+    let mut net = interrupted_bootstrap();
+    net.run(crate::limits::GONE_MS);
+    assert_eq!(net.nodes[1].phase(), Phase::Clean);
 }

@@ -35,7 +35,31 @@ fn a_probe_that_started_before_the_engine_changed_has_no_effect_p12() {
 }
 
 #[test]
-fn a_forced_incarnation_keeps_the_boot_id_and_the_capacity_r11() {
+fn a_lower_restart_count_is_not_a_restart() {
+    let mut net = Net::mesh(&["a"]);
+    for boot_id in ["untracked-9", "untracked-10", "untracked-9", "untracked"] {
+        net.probe(0, boot_id);
+    }
+    assert_eq!(net.incarnation(0).counter, 2);
+    assert_eq!(net.incarnation(0).boot_id, boot_id("untracked-10"));
+}
+
+#[test]
+fn forced_incarnations_do_not_count_as_a_flapping_boot_id() {
+    let mut net = Net::mesh(&["a"]);
+    net.probe(0, "boot");
+    for _ in 0..10 {
+        net.input(
+            0,
+            Input::Local(Local::RaiseIncarnation { worker: worker() }),
+        );
+    }
+    net.probe(0, "restarted");
+    assert_eq!(net.incarnation(0).counter, 12);
+}
+
+#[test]
+fn a_forced_incarnation_keeps_the_boot_id_but_not_the_capacity_r11() {
     let mut net = Net::mesh(&["a", "b"]);
     net.input(
         0,
@@ -72,7 +96,7 @@ fn a_forced_incarnation_keeps_the_boot_id_and_the_capacity_r11() {
         (record.incarnation.counter, record.incarnation.boot_id),
         (2, boot_id("boot"))
     );
-    assert_eq!((record.capacity_tokens, net.blocks(0)), (Some(4_096), 0));
+    assert_eq!((record.capacity_tokens, net.blocks(0)), (None, 0));
     assert!(net.is_equal(0, 1));
 }
 

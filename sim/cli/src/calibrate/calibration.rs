@@ -71,7 +71,7 @@ impl Calibration {
         lines.push("[engine]".to_owned());
         lines.push(match description.cache_tokens {
             Some(tokens) => assignment("cache_tokens", tokens.into()),
-            None => "# cache_tokens is unknown: the engine does not report it. Copy it from the engine's log.".to_owned(),
+            None => "# cache_tokens is unknown: the engine does not report it. Set model, gpu and kv_cache_memory (the logged GiB).".to_owned(),
         });
         lines.extend(prefill_lines(&self.prefill));
         lines.push(time_assignment("request_overhead", self.request_overhead_s));

@@ -1,25 +1,21 @@
-//! The mode of `covey-sim run` that checks the mesh protocol's invariants instead of comparing routing methods.
+//! The options of `covey-sim run` for debugging a scenario with invariant checks.
 //!
-//! A [`Plan`] specifies the fleet, load and faults of one deterministic run. The output shows the fault timeline, the
-//! outcome, a verdict for each expectation in the scenario's `[expect]` table, and the details of any violation.
+//! Tracing every event is slow. Because runs are deterministic, the run of interest is simply repeated with a tracer.
 
-use std::fmt::Write as _;
 use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::Args;
-use covey_simulator::check::run::CheckedRun;
-use covey_simulator::check::trace::{Collector, plan_hash};
+use covey_simulator::check::trace::Collector;
+use covey_simulator::compare::{CheckResults, Comparison, replay};
 use covey_simulator::scenario::Plan;
-use covey_simulator::scenario::file::{Verdict, describe_verdicts, to_toml};
-use covey_simulator::world::Outcome;
-use serde_json::{Value, json};
+use covey_simulator::scenario::file::{Scenario, to_toml};
 
-use super::scenario_args::{CHECKS_HEADING, ScenarioArgs};
+use super::scenario_args::CHECKS_HEADING;
 use super::timeline::timeline;
 use super::units::parse_micros;
 use super::{failure, print, print_json, write_file};
-use crate::report::time;
+use crate::report::describe_trace;
 
 /// Arguments for `covey-sim run` that apply only when checking invariants.
 #[derive(Args, Debug)]
@@ -31,124 +27,109 @@ pub(super) struct CheckArgs {
     #[arg(long, value_name = "FILE", help_heading = CHECKS_HEADING)]
     event_log: Option<PathBuf>,
     /// Stop at this virtual time, for example 41.2s, and ignore the expectations [default: after convergence]
-    #[arg(long = "until", value_name = "TIME", value_parser = parse_micros, help_heading = CHECKS_HEADING)]
-    until_us: Option<u64>,
+    #[arg(long = "until", value_name = "TIME", value_parser = parse_micros, conflicts_with = "report", help_heading = CHECKS_HEADING)]
+    pub(super) until_us: Option<u64>,
 }
 
 impl CheckArgs {
     pub(super) const fn is_any_set(&self) -> bool {
         self.save.is_some() || self.event_log.is_some() || self.until_us.is_some()
     }
-}
 
-/// Runs a plan and prints its result. Returns whether all invariants held and all expectations were met.
-pub(super) fn run(
-    checked: &CheckedRun,
-    selection: &ScenarioArgs,
-    args: &CheckArgs,
-    is_json: bool,
-) -> Result<bool> {
-    let plan = &checked.plan;
-    let arguments = selection.to_command_line();
-    if let Some(file) = &args.save {
+    /// Writes the plan to a file if `--save` is set. `arguments` are those that selected the scenario.
+    pub(super) fn save(&self, plan: &Plan, arguments: &str) -> Result<()> {
+        let Some(file) = &self.save else {
+            return Ok(());
+        };
         let comment = format!("Saved from `covey-sim run {arguments}`.");
-        write_file(file, &to_toml(plan, &comment))?;
+        write_file(file, &to_toml(plan, &comment))
     }
 
-    let collector = Collector::default();
-    let (world, results) = checked.run(
-        &selection.title(),
-        Some(collector.clone()),
-        args.until_us,
-        |_| {},
-    );
-    let trace = collector.take();
-
-    // Expectations apply to a complete run, so --until skips them.
-    let verdicts = if args.until_us.is_some() {
-        Vec::new()
-    } else {
-        checked.evaluate(&results)
-    };
-
-    if let Some(file) = &args.event_log {
-        let lines: String = trace.0.iter().map(|event| format!("{event}\n")).collect();
-        write_file(file, &lines)?;
-    }
-
-    // Describe any failure now, because `finish` consumes the simulation state.
-    let invariants_held = world.outcome().violations.is_empty();
-    let failure_details = if invariants_held {
-        String::new()
-    } else {
-        failure::describe(&world, &trace, &arguments)
-    };
-    let outcome = world.finish();
-
-    if is_json {
-        print_json(&to_json(plan, &outcome, &verdicts));
-    } else {
-        print(&timeline(plan, outcome.ended_us / 1_000));
-        print(&summary(plan, &outcome));
-        for sentence in describe_verdicts(&checked.expectations, &verdicts) {
-            print(&format!("{sentence}\n"));
+    /// Runs a scenario up to `--until`, and prints what the checks found. Returns whether all invariants held.
+    pub(super) fn run_until(
+        &self,
+        scenario: &Scenario,
+        arguments: &str,
+        is_json: bool,
+    ) -> Result<bool> {
+        let (checks, explanation) =
+            self.trace(scenario, first_checked_plan(scenario), arguments)?;
+        let has_passed = checks.violations.is_empty();
+        if is_json {
+            print_json(&checks);
+            return Ok(has_passed);
         }
-        print(&failure_details);
+
+        print_timeline(scenario, &checks);
+        if has_passed {
+            let ended_s = checks.ended_us as f64 / 1e6;
+            print(&format!(
+                "All invariants held until {ended_s:.6} s, when the run was stopped.\n"
+            ));
+        }
+        print(&format!("{}\n{explanation}", describe_trace(&checks)));
+        Ok(has_passed)
     }
-    Ok(invariants_held && verdicts.iter().all(|verdict| verdict.is_met))
+
+    /// Explains a comparison's first violation, and writes that run's event log if requested. Without a violation, logs
+    /// the first checked run and returns an empty string.
+    pub(super) fn explain(
+        &self,
+        scenario: &Scenario,
+        comparison: &Comparison,
+        arguments: &str,
+    ) -> Result<String> {
+        let plan = match comparison.failures().next() {
+            Some(failure) => scenario.plan_of(
+                failure.method,
+                failure.seed.wrapping_sub(scenario.plan.seed),
+            ),
+            None if self.event_log.is_some() => first_checked_plan(scenario),
+            None => return Ok(String::new()),
+        };
+        let (_, explanation) = self.trace(scenario, plan, arguments)?;
+        Ok(explanation)
+    }
+
+    /// Runs a plan with a tracer, and writes the event log if requested. Also returns an explanation of any violation.
+    fn trace(
+        &self,
+        scenario: &Scenario,
+        plan: Plan,
+        arguments: &str,
+    ) -> Result<(CheckResults, String)> {
+        let collector = Collector::default();
+        let world = replay(scenario, plan, collector.clone(), self.until_us);
+        let trace = collector.take();
+
+        if let Some(file) = &self.event_log {
+            let start_us = world.timeline_start_us();
+            let lines: String = trace
+                .0
+                .iter()
+                .map(|event| event.to_line(start_us) + "\n")
+                .collect();
+            write_file(file, &lines)?;
+        }
+
+        let mut explanation = String::new();
+        if !world.outcome().violations.is_empty() {
+            explanation = format!("\n{}", failure::describe(&world, &trace, arguments));
+        }
+        Ok((CheckResults::new(&world), explanation))
+    }
 }
 
-/// Describes how the run ended, with totals for replicated updates (ops), network frames and simulation events. The
-/// plan hash and the trace hash let users confirm that two runs were identical.
-fn summary(plan: &Plan, outcome: &Outcome) -> String {
-    let ended_s = outcome.ended_us as f64 / 1e6;
-    let mut text = if let Some(violation) = outcome.violations.first() {
-        format!(
-            "\nInvariant {} was violated at {ended_s:.3} s.\n",
-            violation.invariant
-        )
-    } else if let Some(converged_ms) = outcome.converged_ms {
-        let delay = time(converged_ms as f64 / 1e3);
-        format!(
-            "\nAll invariants held. The gateways were in sync {delay} after the faults ended.\n"
-        )
-    } else {
-        format!("\nAll invariants held until {ended_s:.6} s, when the run was stopped.\n")
-    };
-
-    let _ = writeln!(
-        text,
-        "{} ops, {} frames with {} bytes, {} events; plan {}, trace hash {:016x}",
-        outcome.ops,
-        outcome.frames,
-        outcome.bytes,
-        outcome.events,
-        plan_hash(plan),
-        outcome.trace
-    );
-    text
+/// Lists a protocol test's faults, which its report does not describe.
+pub(super) fn print_timeline(scenario: &Scenario, checks: &CheckResults) {
+    if scenario.is_protocol_test {
+        print(&(timeline(&scenario.plan, checks.ended_us / 1_000) + "\n"));
+    }
 }
 
-/// Converts the outcome and the verdicts to the `--json` format.
-fn to_json(plan: &Plan, outcome: &Outcome, verdicts: &[Verdict]) -> Value {
-    let violations: Vec<_> = outcome
-        .violations
-        .iter()
-        .map(|violation| json!({ "invariant": violation.invariant, "what": violation.message }))
-        .collect();
-
-    json!({
-        "violations": violations,
-        "expectations": verdicts,
-        "converged_ms": outcome.converged_ms,
-        "ended_us": outcome.ended_us,
-        "plan_hash": plan_hash(plan),
-        "trace_hash": format!("{:016x}", outcome.trace),
-        "events": outcome.events,
-        "core_events": outcome.core_events,
-        "ops": outcome.ops,
-        "frames": outcome.frames,
-        "bytes": outcome.bytes,
-        "coverage_counters": outcome.coverage_counters,
-    })
+fn first_checked_plan(scenario: &Scenario) -> Plan {
+    match scenario.methods.iter().find(|method| method.has_mesh()) {
+        Some(method) => scenario.plan_of(*method, 0),
+        None => scenario.plan.clone(),
+    }
 }

@@ -50,7 +50,8 @@ pub(super) fn describe(world: &World, trace: &Collected, arguments: &str) -> Str
         let _ = writeln!(text, "  and {omitted} more violations at the same time");
     }
 
-    let at_s = world.now_us() as f64 / 1e6;
+    let start_us = world.timeline_start_us();
+    let at_s = (world.now_us() as f64 - start_us as f64) / 1e6;
     let hash = plan_hash(world.plan());
     let version = env!("CARGO_PKG_VERSION");
     let _ = writeln!(text, "at {at_s:.6} s, event {}", world.outcome().events);
@@ -71,7 +72,7 @@ pub(super) fn describe(world: &World, trace: &Collected, arguments: &str) -> Str
 
     let _ = writeln!(text, "\ncauses:");
     for event in trace.causes(&gateways, EVENTS_MAX) {
-        let _ = writeln!(text, "{event}");
+        let _ = writeln!(text, "{}", event.to_line(start_us));
     }
     text
 }

@@ -1,24 +1,19 @@
-//! `covey-sim run` simulates a scenario in one of two modes:
+//! `covey-sim run` simulates each of a scenario's routing methods once per seed, and reports the results. If `--set` has
+//! several values, this is repeated for each combination of them (each *sweep point*).
 //!
-//! - A *comparison* runs each routing method once per seed, and reports their performance. If `--set` has several
-//!   values, the comparison is repeated for each combination of them (each *sweep point*).
-//! - A *checked run* runs once, and verifies the mesh protocol's invariants.
-//!
-//! In both modes, the scenario's `[expect]` table can list expectations that the results must meet. Standard output
-//! depends only on the scenario. Progress and hints go to standard error.
+//! Standard output depends only on the scenario. Progress and hints go to standard error.
 
 use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use clap::Args;
-use covey_simulator::check::run::CheckedRun;
 use covey_simulator::compare::{Comparison, compare};
-use covey_simulator::scenario::file::{EXAMPLE, Overrides, Scenario, Setting, to_file_seconds};
+use covey_simulator::scenario::file::{EXAMPLE, Overrides, Scenario, Setting};
 use covey_simulator::world::World;
 use parking_lot::Mutex;
 use serde_json::json;
 
-use super::checked::{self, CheckArgs};
+use super::checked::{CheckArgs, print_timeline};
 use super::history::{HistoryArgs, PeriodicRecorder, record_history};
 use super::play::{ListenArgs, Recording, serve};
 use super::progress::Progress;
@@ -73,41 +68,23 @@ pub async fn run(args: &RunArgs) -> Result<ExitCode> {
     };
 
     let mut recording = Recording::new(args.scenario.title());
-    let mut points = Vec::new();
-    let mut scenario_toml = String::new();
-    let mut passed = true;
-    for (settings, selected) in scenarios {
-        match selected {
-            Selected::Checked(run) => {
-                let mutant = args.scenario.mutant.as_deref();
-                passed = with_mutant(mutant, || run_checked(args, &run, &mut recording))?;
-            }
-            Selected::Comparison { scenario, toml } => {
-                for setting in &settings {
-                    print_stderr(&format!("simulating {setting}"));
-                }
-                let results = run_comparison(args, &scenario, &mut recording)?;
+    let passed = match args.scenario.mutant.as_deref() {
+        None => simulate(args, scenarios, &mut recording)?,
+        // A mutant is only active in one thread, so all runs must share that thread.
+        mutant => rayon::ThreadPoolBuilder::new()
+            .num_threads(1)
+            .build()?
+            .install(|| with_mutant(mutant, || simulate(args, scenarios, &mut recording)))?,
+    };
 
-                passed &= results.expectations.iter().all(|verdict| verdict.is_met);
-                points.push(SweepPoint {
-                    settings,
-                    scenario: *scenario,
-                    results,
-                });
-                scenario_toml = toml;
-            }
-        }
-    }
-
-    report_comparisons(args, &points, &scenario_toml)?;
     if let Some(listener) = listener {
         serve(listener, recording).await?;
     }
     Ok(exit_code(passed))
 }
 
-/// Returns the swept settings and the scenario for each sweep point. Rejects options that conflict with a sweep or with
-/// a checked run.
+/// Returns the swept settings and the scenario for each sweep point. Rejects options that conflict with a sweep or that
+/// need invariant checks.
 fn load_scenarios(args: &RunArgs) -> Result<Vec<(Vec<Setting>, Selected)>> {
     let scenarios = args.sweep.load_points(None, |overrides| {
         args.scenario.select(Overrides {
@@ -117,31 +94,72 @@ fn load_scenarios(args: &RunArgs) -> Result<Vec<(Vec<Setting>, Selected)>> {
     })?;
 
     let is_sweep = scenarios.len() > 1;
+    if is_sweep && (args.watch || args.checks.is_any_set()) {
+        bail!(
+            "--watch, --save, --event-log and --until do not support sweeps; give each --set one value"
+        );
+    }
+
     let is_checked = scenarios
         .iter()
-        .any(|(_, selected)| matches!(selected, Selected::Checked(_)));
-    if is_sweep && (is_checked || args.watch) {
-        bail!("--watch and invariant checks do not support sweeps; give each --set one value");
-    }
-    if is_checked && args.sweep.report.is_some() {
-        bail!("--report needs a file without `check = true`");
+        .all(|(_, selected)| selected.scenario.is_checked());
+    if !is_checked && (args.checks.is_any_set() || args.scenario.mutant.is_some()) {
+        bail!(
+            "--save, --event-log, --until and --mutant need --seed, --scenario, or a file with `check = true`"
+        );
     }
     Ok(scenarios)
 }
 
-/// Performs a checked run and prints its result. Returns whether all invariants held and all expectations were met.
-fn run_checked(args: &RunArgs, run: &CheckedRun, recording: &mut Recording) -> Result<bool> {
-    let interval_ms = args.history.interval_ms(&run.plan)?;
-    let viewer = args.history.viewer(&run.plan)?;
-    let passed = checked::run(run, &args.scenario, &args.checks, args.sweep.json)?;
+/// Runs all sweep points and prints the results. Returns whether all invariants held and all expectations were met.
+fn simulate(
+    args: &RunArgs,
+    scenarios: Vec<(Vec<Setting>, Selected)>,
+    recording: &mut Recording,
+) -> Result<bool> {
+    let arguments = scenario_arguments(args) + &args.sweep.to_command_line();
+    let (_, first) = &scenarios[0];
+    let scenario_toml = first.toml.clone();
 
-    // The simulation is deterministic, so a second run records exactly what the first one checked.
-    if args.watch {
-        record_history(&run.plan, interval_ms, viewer, |snapshot| {
-            recording.add(snapshot)
+    args.checks.save(&first.scenario.plan, &arguments)?;
+    if args.checks.until_us.is_some() {
+        if args.watch {
+            run_comparison(args, &first.scenario, recording)?;
+        }
+        return args
+            .checks
+            .run_until(&first.scenario, &arguments, args.sweep.json);
+    }
+
+    let mut points = Vec::new();
+    let mut explanation = String::new();
+    for (settings, Selected { scenario, .. }) in scenarios {
+        for setting in &settings {
+            print_stderr(&format!("simulating {setting}"));
+        }
+        let results = run_comparison(args, &scenario, recording)?;
+
+        if explanation.is_empty() {
+            explanation = args.checks.explain(&scenario, &results, &arguments)?;
+        }
+        points.push(SweepPoint {
+            settings,
+            scenario,
+            results,
         });
     }
-    Ok(passed)
+
+    report_comparisons(args, &points, &scenario_toml)?;
+    if !args.sweep.json {
+        print(&explanation);
+    }
+    Ok(points.iter().all(|point| point.results.has_passed()))
+}
+
+/// Returns the arguments that select and scale the scenario.
+fn scenario_arguments(args: &RunArgs) -> String {
+    let quick = if args.quick { " --quick" } else { "" };
+    args.scenario.to_command_line() + quick
 }
 
 /// Runs every method with every seed, showing progress. With `--watch`, records the first run for the dashboard.
@@ -150,14 +168,16 @@ fn run_comparison(
     scenario: &Scenario,
     recording: &mut Recording,
 ) -> Result<Comparison> {
-    if args.checks.is_any_set() || args.scenario.mutant.is_some() {
-        bail!(
-            "--save, --event-log, --until and --mutant need --seed, --scenario, or a file with `check = true`"
-        );
-    }
-
     let interval_ms = args.history.interval_ms(&scenario.plan)?;
     let viewer = args.history.viewer(&scenario.plan)?;
+
+    // A protocol test is recorded in a separate, identical run, which ends with the state at a violation.
+    if args.watch && scenario.is_protocol_test {
+        record_history(&scenario.plan, interval_ms, viewer, |snapshot| {
+            recording.add(snapshot)
+        });
+    }
+
     let recorder = PeriodicRecorder::new(&scenario.plan, interval_ms, viewer);
     // The runs execute in parallel, so the callback below needs a lock to mutate anything.
     let recording_state = Mutex::new((recorder, recording));
@@ -166,7 +186,7 @@ fn run_comparison(
     let progress = Progress::new(runs, scenario.plan.faults_ms);
     let comparison = compare(scenario, &|run_index, world| {
         progress.advance(run_index, progress_ms(scenario, world));
-        if args.watch && run_index == 0 {
+        if args.watch && !scenario.is_protocol_test && run_index == 0 {
             let (recorder, recording) = &mut *recording_state.lock();
             recorder.observe(world, |snapshot| recording.add(snapshot));
         }
@@ -203,18 +223,20 @@ fn report_comparisons(
     points: &[SweepPoint<Comparison>],
     scenario_toml: &str,
 ) -> Result<()> {
+    if let [only] = points
+        && let Some(checks) = &only.results.methods[0].mean.checks
+        && !args.sweep.json
+    {
+        print_timeline(&only.scenario, checks);
+    }
+
     let report = match points {
-        // A checked run has already printed its result.
-        [] => return Ok(()),
         [only] => comparison_report(&only.scenario, &only.results),
         _ => sweep_report(points),
     };
     args.sweep.print_results(&report, points, to_json);
 
-    let mut command = format!("covey-sim run {}", args.scenario.to_command_line());
-    if args.quick {
-        command += " --quick";
-    }
+    let command = format!("covey-sim run {}", scenario_arguments(args));
     args.sweep.write_html(&report, command, scenario_toml)?;
 
     if args.scenario.is_example() && !args.sweep.json {
@@ -240,14 +262,15 @@ fn to_json(point: &SweepPoint<Comparison>) -> serde_json::Value {
     };
     let mut faults = Vec::new();
     for fault in &scenario.faults {
+        let during_s = scenario.fault_seconds(fault);
         faults.push(json!({
             "name": fault.name,
-            "from_s": to_file_seconds(fault.during_ms.start) + delay_s,
-            "to_s": to_file_seconds(fault.during_ms.end) + delay_s,
+            "from_s": during_s.start + delay_s,
+            "to_s": during_s.end + delay_s,
         }));
     }
 
-    json!({
+    let mut document = json!({
         "gateways": scenario.plan.nodes,
         "workers": scenario.plan.workers,
         "duration_s": first_run.warmup_s + first_run.measured_s,
@@ -255,5 +278,32 @@ fn to_json(point: &SweepPoint<Comparison>) -> serde_json::Value {
         "faults": faults,
         "methods": comparison.methods,
         "expectations": comparison.expectations,
-    })
+    });
+
+    if scenario.is_protocol_test
+        && let serde_json::Value::Object(fields) = json!(first_run.checks)
+    {
+        for (key, value) in fields {
+            document[key] = value;
+        }
+    } else if scenario.is_checked() {
+        document["violations"] = violations_json(comparison).into();
+    }
+    document
+}
+
+/// Lists each violation with the run in which it occurred.
+fn violations_json(comparison: &Comparison) -> Vec<serde_json::Value> {
+    let mut violations = Vec::new();
+    for failure in comparison.failures() {
+        for violation in &failure.checks.violations {
+            violations.push(json!({
+                "invariant": violation.invariant,
+                "what": violation.message,
+                "method": failure.method,
+                "seed": failure.seed,
+            }));
+        }
+    }
+    violations
 }

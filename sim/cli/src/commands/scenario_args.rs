@@ -3,10 +3,9 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use clap::Args;
-use covey_simulator::check::run::CheckedRun;
-use covey_simulator::scenario::file::{Description, EXAMPLE, Overrides, Scenario};
+use covey_simulator::scenario::file::{Description, EXAMPLE, Overrides, Scenario, to_toml};
 use covey_simulator::scenario::{Plan, presets};
 
 /// The help heading for options that apply only to runs that check invariants.
@@ -29,16 +28,11 @@ pub(super) struct ScenarioArgs {
     pub(super) mutant: Option<String>,
 }
 
-/// The selected scenario, and how to run it.
-pub(super) enum Selected {
-    /// A performance comparison of routing methods.
-    Comparison {
-        scenario: Box<Scenario>,
-        /// The scenario file's contents, for the HTML report.
-        toml: String,
-    },
-    /// A single run that checks the mesh protocol's invariants.
-    Checked(Box<CheckedRun>),
+/// The selected scenario.
+pub(super) struct Selected {
+    pub(super) scenario: Scenario,
+    /// The scenario file's contents, for the HTML report.
+    pub(super) toml: String,
 }
 
 impl ScenarioArgs {
@@ -47,31 +41,19 @@ impl ScenarioArgs {
         let has_overrides =
             overrides.is_quick || overrides.trace.is_some() || !overrides.settings.is_empty();
 
-        if let Some(name) = &self.scenario {
-            if has_overrides {
-                bail!(
-                    "--set, --trace and --quick need a file; use --save to write this scenario to a file"
-                );
+        let parse = |text: &str, name: &str| Description::parse(text, Path::new(name), overrides);
+
+        let description = match (&self.file, &self.scenario, self.seed) {
+            (Some(file), ..) => Description::read(file, overrides)?,
+            (None, Some(name), _) => parse(presets::find(name)?.text, name)?,
+            // On its own, --seed reproduces one run of `covey-sim swarm`.
+            (None, None, Some(seed)) if !has_overrides => {
+                let title = self.title();
+                parse(&to_toml(&Plan::from_seed(seed), &title), &title)?
             }
-            let scenario = presets::find(name)?.scenario();
-            return Ok(Selected::Checked(Box::new(scenario.into())));
-        }
-
-        // On its own, --seed reproduces one run of `covey-sim swarm`.
-        if let Some(seed) = self.seed
-            && self.file.is_none()
-            && !has_overrides
-        {
-            return Ok(Selected::Checked(Box::new(Plan::from_seed(seed).into())));
-        }
-
-        let description = match &self.file {
-            Some(file) => Description::read(file, overrides)?,
             // Replay a trace on the default fleet, because the example's faults and expectations would not suit it.
-            None if overrides.trace.is_some() => {
-                Description::parse("", Path::new("the default scenario"), overrides)?
-            }
-            None => Description::parse(EXAMPLE, Path::new("the example"), overrides)?,
+            _ if overrides.trace.is_some() => parse("", "the default scenario")?,
+            _ => parse(EXAMPLE, "the example")?,
         };
 
         let mut scenario = description.scenario()?;
@@ -79,11 +61,8 @@ impl ScenarioArgs {
             scenario.plan.seed = seed;
         }
 
-        if scenario.is_checked {
-            return Ok(Selected::Checked(Box::new(scenario.into())));
-        }
-        Ok(Selected::Comparison {
-            scenario: Box::new(scenario),
+        Ok(Selected {
+            scenario,
             toml: description.text().to_owned(),
         })
     }

@@ -9,14 +9,16 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Args;
-use covey_simulator::check::run::{CheckedRun, Results};
+use covey_simulator::compare::{CheckResults, Comparison, MeshResults, compare};
 use covey_simulator::scenario::Plan;
-use covey_simulator::scenario::file::describe_verdicts;
+use covey_simulator::scenario::file::{Scenario, describe_verdicts};
 use covey_simulator::scenario::presets::{Preset, SCENARIOS, SMALL, find};
 use rustix::time::{ClockId, clock_gettime};
+use serde::Serialize;
 
 use super::progress::Progress;
 use super::{exit_code, print, print_json};
+use crate::report::time;
 
 /// Arguments for `covey-sim scenarios`.
 #[derive(Args, Debug)]
@@ -30,6 +32,18 @@ pub struct ScenariosArgs {
     /// Print the results as JSON
     #[arg(long)]
     json: bool,
+}
+
+/// One scenario's entry in the output.
+#[derive(Serialize)]
+struct Entry {
+    name: &'static str,
+    /// Virtual seconds between the start and the end of the last fault.
+    seconds: f64,
+    #[serde(flatten)]
+    checks: CheckResults,
+    /// `None` if a violation ended the run early.
+    mesh: Option<MeshResults>,
 }
 
 /// The resources needed to simulate a scenario. Unlike the other results, these depend on the machine.
@@ -47,15 +61,20 @@ pub fn scenarios(args: &ScenariosArgs) -> Result<ExitCode> {
     let mut all_results = Vec::new();
 
     for preset in select_presets(args)? {
-        let checked = CheckedRun::from(preset.scenario());
-        let (results, resources) = run_measured(preset.name, &checked);
+        let scenario = preset.scenario();
+        let (mut comparison, resources) = run_measured(&scenario)?;
+        passed &= comparison.has_passed();
 
-        let verdicts = checked.evaluate(&results);
-        passed &= results.violations.is_empty() && verdicts.iter().all(|verdict| verdict.is_met);
-
+        let run = comparison.methods.remove(0).mean;
+        let results = Entry {
+            name: preset.name,
+            seconds: scenario.plan.faults_ms as f64 / 1e3,
+            checks: run.checks.expect("a protocol test should have checks"),
+            mesh: run.mesh,
+        };
         if !args.json {
-            print(&to_text(preset, &checked.plan, &results, &resources));
-            for sentence in describe_verdicts(&checked.expectations, &verdicts) {
+            print(&to_text(preset, &scenario.plan, &results, &resources));
+            for sentence in describe_verdicts(&scenario.expectations, &comparison.expectations) {
                 print(&format!("  {sentence}\n"));
             }
         }
@@ -78,23 +97,23 @@ fn select_presets(args: &ScenariosArgs) -> Result<Vec<&'static Preset>> {
 }
 
 /// Runs a scenario with a progress bar, and measures its CPU time and memory.
-fn run_measured(name: &str, checked: &CheckedRun) -> (Results, Resources) {
+fn run_measured(scenario: &Scenario) -> Result<(Comparison, Resources)> {
     let cpu_before_s = process_cpu_s();
-    let progress = Progress::new(1, checked.plan.faults_ms);
-    let (_, results) = checked.run(name, None, None, |second| {
-        progress.advance(0, second * 1_000)
-    });
+    let progress = Progress::new(1, scenario.plan.faults_ms);
+    let comparison = compare(scenario, &|run, world| {
+        progress.advance(run, world.now_us() / 1_000)
+    })?;
     drop(progress);
 
     let resources = Resources {
         cpu_s: process_cpu_s() - cpu_before_s,
         memory_mib: peak_memory_mib(),
     };
-    (results, resources)
+    Ok((comparison, resources))
 }
 
 /// Formats one scenario's results as a two-column table, followed by any invariant violations.
-fn to_text(preset: &Preset, plan: &Plan, results: &Results, resources: &Resources) -> String {
+fn to_text(preset: &Preset, plan: &Plan, results: &Entry, resources: &Resources) -> String {
     let mut text = format!("{}: {}\n", preset.name, preset.description());
 
     let mut rows = replication_rows(results);
@@ -103,28 +122,32 @@ fn to_text(preset: &Preset, plan: &Plan, results: &Results, resources: &Resource
         let _ = writeln!(text, "  {label:<34} {value}");
     }
 
-    for violation in &results.violations {
-        let _ = writeln!(text, "  VIOLATION {violation}");
+    for violation in &results.checks.violations {
+        let _ = writeln!(
+            text,
+            "  VIOLATION {}: {}",
+            violation.invariant, violation.message
+        );
     }
     text
 }
 
 /// Returns (label, value) rows that show how completely and how quickly updates reached all gateways.
-fn replication_rows(results: &Results) -> Vec<(&'static str, String)> {
-    let recovery_time = match results.heal_ms {
-        Some(ms) => format!("{ms} ms"),
-        None => "never".to_owned(),
-    };
+fn replication_rows(results: &Entry) -> Vec<(&'static str, String)> {
+    let checks = &results.checks;
+    let repair = checks.replication.repair;
+    let mesh = results.mesh.as_ref();
+    let time_or_never = |seconds: Option<f64>| seconds.map_or_else(|| "never".to_owned(), time);
+
     let recovery = format!(
-        "{recovery_time}, {} frames, {} bytes",
-        results.heal_frames, results.heal_bytes
+        "{}, {:.0} bytes",
+        time_or_never(mesh.and_then(|mesh| mesh.converge_s)),
+        mesh.map_or(0.0, |mesh| mesh.heal_bytes)
     );
 
-    let mut repairs = format!(
-        "{}, {} missing segments",
-        results.repair.sessions, results.repair.segments
-    );
-    if let Some(bytes) = results.bytes_per_segment() {
+    let mut repairs = format!("{}, {} missing segments", repair.sessions, repair.segments);
+    if repair.segments > 0 {
+        let bytes = repair.bytes as f64 / repair.segments as f64;
         repairs += &format!(", {bytes:.1} bytes per segment");
     }
 
@@ -132,24 +155,24 @@ fn replication_rows(results: &Results) -> Vec<(&'static str, String)> {
         ("virtual duration", format!("{:.0} s", results.seconds)),
         (
             "ops written / applied at peers",
-            format!("{} / {}", results.ops, results.applied),
+            format!("{} / {}", checks.ops, checks.replication.applied),
         ),
         (
             "diverged holders, missing ops",
-            format!("{}, {}", results.diverged_holders, results.missing_ops),
+            format!("{}, {}", checks.diverged_holders, checks.missing_ops),
         ),
         ("in sync after the last fault", recovery),
         (
             "slowest gateway startup",
-            format!("{} ms", results.ready_ms),
+            format!("{} ms", checks.replication.ready_ms),
         ),
         (
-            "p99 delay above the link delay",
-            format!("{} ms", results.delay_p99_ms),
+            "p99 propagation delay",
+            time_or_never(mesh.and_then(|mesh| mesh.whole.propagation_p99_s)),
         ),
         (
             "version vector size, rejected ops",
-            format!("{}, {}", results.replica_ids, results.rejected),
+            format!("{}, {}", checks.replica_ids, checks.replication.rejected),
         ),
         ("repair sessions", repairs),
     ]
@@ -158,15 +181,19 @@ fn replication_rows(results: &Results) -> Vec<(&'static str, String)> {
 /// Returns (label, value) rows for network traffic, CPU time and memory.
 fn cost_rows(
     gateways: usize,
-    results: &Results,
+    results: &Entry,
     resources: &Resources,
 ) -> Vec<(&'static str, String)> {
+    let checks = &results.checks;
     let gateway_seconds = gateways as f64 * results.seconds.max(1.0);
-    let kb_per_s = results.bytes as f64 / gateway_seconds / 1e3;
-    let frames_per_s = results.frames as f64 / gateway_seconds;
+    let kb_per_s = results
+        .mesh
+        .as_ref()
+        .map_or(0.0, |mesh| mesh.whole.bytes_per_s / 1e3);
+    let frames_per_s = checks.frames as f64 / gateway_seconds;
     let traffic = format!("{kb_per_s:.1} kB/s, {frames_per_s:.0} frames/s");
 
-    let us_per_op = resources.cpu_s * 1e6 / results.applied.max(1) as f64;
+    let us_per_op = resources.cpu_s * 1e6 / checks.replication.applied.max(1) as f64;
     let cpu = format!("{:.1} s, {us_per_op:.1} µs per applied op", resources.cpu_s);
 
     let mut rows = vec![("traffic per gateway", traffic), ("CPU time", cpu)];

@@ -16,7 +16,8 @@ use covey_simulator::scenario::Plan;
 use covey_simulator::scenario::file::{Overrides, to_toml};
 use indicatif::{ProgressBar, ProgressStyle};
 
-use super::scenario_args::{ScenarioArgs, Selected};
+use super::scenario_args::ScenarioArgs;
+use super::sweep_args::SweepArgs;
 use super::{failure, print, with_mutant, write_file};
 
 /// Arguments for `covey-sim shrink`.
@@ -24,6 +25,15 @@ use super::{failure, print, with_mutant, write_file};
 pub struct ShrinkArgs {
     #[command(flatten)]
     scenario: ScenarioArgs,
+    /// Override a scenario key, as in `run`
+    #[arg(long, value_name = "KEY=VALUE")]
+    set: Vec<String>,
+    /// Replace the workload with recorded requests, such as the output of `covey trace`
+    #[arg(long, value_name = "FILE")]
+    trace: Option<PathBuf>,
+    /// Scale down the fleet and its load, as in `run`
+    #[arg(long)]
+    quick: bool,
     /// Save the minimized scenario to a file; the tests run all files in sim/scenarios/regressions
     #[arg(long, value_name = "FILE")]
     save: Option<PathBuf>,
@@ -42,11 +52,12 @@ pub fn shrink(args: &ShrinkArgs) -> Result<ExitCode> {
 
 /// Shrinks the selected plan, prints and optionally saves the result, and explains its violation.
 fn shrink_and_print(args: &ShrinkArgs) -> Result<ExitCode> {
-    let Selected::Checked(original) = args.scenario.select(Overrides::default())? else {
-        bail!("shrink needs --seed, --scenario, or a file with `check = true`");
-    };
     let mut rerun_arguments = args.scenario.to_command_line();
-    let Some(shrunk) = shrink_with_progress(&original.plan, args.runs) else {
+    let plans = checked_plans(args)?;
+    let first_failure = plans
+        .iter()
+        .find_map(|plan| Some((plan, shrink_with_progress(plan, args.runs)?)));
+    let Some((original, shrunk)) = first_failure else {
         bail!("the plan has no violation to shrink: see covey-sim run {rerun_arguments}");
     };
 
@@ -67,7 +78,7 @@ fn shrink_and_print(args: &ShrinkArgs) -> Result<ExitCode> {
     };
     print(&format!(
         "{toml}\n{} -> {} in {} runs{advice}\n",
-        describe_size(&original.plan),
+        describe_size(original),
         describe_size(&shrunk.plan),
         shrunk.runs
     ));
@@ -81,6 +92,34 @@ fn shrink_and_print(args: &ShrinkArgs) -> Result<ExitCode> {
     let (world, trace) = failure::run_traced(&shrunk.plan);
     print(&failure::describe(&world, &trace, &rerun_arguments));
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the plan of every run that `covey-sim run` would check with the same arguments.
+fn checked_plans(args: &ShrinkArgs) -> Result<Vec<Plan>> {
+    let sweep = SweepArgs::without_output(args.set.clone(), args.trace.clone());
+    let points = sweep.load_points(None, |overrides| {
+        args.scenario.select(Overrides {
+            is_quick: args.quick,
+            ..overrides
+        })
+    })?;
+
+    let mut plans = Vec::new();
+    for (_, selected) in points {
+        let scenario = selected.scenario;
+        if scenario.is_protocol_test {
+            plans.push(scenario.plan);
+        } else if scenario.is_checked() {
+            for &method in scenario.methods.iter().filter(|method| method.has_mesh()) {
+                plans.extend((0..scenario.seeds).map(|seed| scenario.plan_of(method, seed)));
+            }
+        }
+    }
+
+    if plans.is_empty() {
+        bail!("shrink needs --seed, --scenario, or a file with `check = true`");
+    }
+    Ok(plans)
 }
 
 /// Runs the search with a progress bar, logging each improvement. Returns `None` if the plan violates no invariant.

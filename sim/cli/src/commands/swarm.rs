@@ -26,7 +26,9 @@ use serde::Serialize;
 use super::units::parse_seeds;
 use super::{exit_code, find_mutants, print, print_json, workload_swarm};
 
-/// Coverage counters and convergence times are statistical checks, so they only apply to at least this many seeds.
+/// The maximum number of failed seeds that the summary describes.
+const FAILURES_SHOWN_MAX: usize = 10;
+/// The limits on convergence times are statistical, so they only apply to at least this many seeds.
 const SIGNIFICANT_SEEDS: u64 = 300;
 const DEFAULT_FAULT_SEEDS: Range<u64> = 0..300;
 const DEFAULT_WORKLOAD_SEEDS: Range<u64> = 0..20;
@@ -46,6 +48,9 @@ pub struct SwarmArgs {
     /// Print the result as JSON
     #[arg(long)]
     json: bool,
+    /// List how often each rare situation occurred, and fail if one never did; needs several hundred seeds or more
+    #[arg(long, conflicts_with_all = ["mutant", "workloads"])]
+    check_coverage: bool,
     /// Inject a known bug (or `all`, one at a time) and print a seed that detects it; needs a build with
     /// `--features mutants`
     #[arg(long, value_name = "NAME")]
@@ -132,12 +137,14 @@ pub fn swarm(args: &SwarmArgs) -> Result<ExitCode> {
     if args.json {
         print_json(&to_json(&report, &missing_counters, &searches));
     } else if requested_seeds > 0 {
-        print(&to_text(&report, requested_seeds, &missing_counters));
+        if args.check_coverage {
+            print(&describe_coverage(&report, &missing_counters));
+        }
+        print(&summarize(&report, requested_seeds));
     }
 
     let is_significant = report.seeds >= SIGNIFICANT_SEEDS;
-    let is_complete = report.seeds == requested_seeds;
-    let lacks_coverage = is_significant && is_complete && !missing_counters.is_empty();
+    let lacks_coverage = args.check_coverage && !missing_counters.is_empty();
     let converges_slowly = is_significant && !report.convergence.exceeded().is_empty();
     let mutants_detected = searches.iter().all(|search| search.invariant.is_some());
 
@@ -193,11 +200,10 @@ fn run_with_progress(args: &SwarmArgs, seeds: Range<u64>) -> Report {
     report
 }
 
-/// Formats the totals, convergence times and coverage counters, followed by each failure and a command to reproduce it.
-fn to_text(report: &Report, requested_seeds: u64, missing_counters: &[&str]) -> String {
-    // Some seeds run twice to check that the simulation is deterministic.
+/// Formats the totals and the convergence times, followed by any failures.
+fn summarize(report: &Report, requested_seeds: u64) -> String {
     let mut text = format!(
-        "{} seeds, {} failed; {} ran twice\n",
+        "{} seeds, {} failed; {} ran twice to check determinism\n",
         report.seeds,
         report.failures.len(),
         report.determinism_checks
@@ -210,17 +216,6 @@ fn to_text(report: &Report, requested_seeds: u64, missing_counters: &[&str]) -> 
         );
     }
 
-    // These totals show how much was tested: events handled by the protocol core, and replicated updates (ops).
-    let total_ops: u64 = report.ops.values().sum();
-    let median_ops = report.ops_per_seed_median();
-    let _ = writeln!(
-        text,
-        "{} core events, {:.0} per second of CPU time",
-        report.events,
-        report.events_per_cpu_s()
-    );
-    let _ = writeln!(text, "{total_ops} ops, median {median_ops} per seed");
-
     let _ = writeln!(text, "{}", report.convergence);
     if report.seeds >= SIGNIFICANT_SEEDS {
         for exceeded in report.convergence.exceeded() {
@@ -228,23 +223,61 @@ fn to_text(report: &Report, requested_seeds: u64, missing_counters: &[&str]) -> 
         }
     }
 
+    text + &describe_failures(report)
+}
+
+/// Describes the first failed seeds, with the commands to investigate them, and lists the others.
+fn describe_failures(report: &Report) -> String {
+    let mut text = String::new();
+    for (seed, violations) in report.failures.iter().take(FAILURES_SHOWN_MAX) {
+        let first = violations
+            .first()
+            .map(|violation| format!("{}: {}", violation.invariant, violation.message));
+        let _ = writeln!(
+            text,
+            "\nseed {seed}: VIOLATION {}",
+            first.unwrap_or_default()
+        );
+        let _ = writeln!(text, "  replay: covey-sim run --seed {seed}");
+        let _ = writeln!(
+            text,
+            "  shrink: covey-sim shrink --seed {seed} --save seed-{seed}.toml"
+        );
+        let _ = writeln!(text, "  watch:  covey-sim run --seed {seed} --watch");
+    }
+
+    let others: Vec<_> = report
+        .failures
+        .keys()
+        .skip(FAILURES_SHOWN_MAX)
+        .map(u64::to_string)
+        .collect();
+    if !others.is_empty() {
+        let _ = writeln!(text, "\nother failed seeds: {}", others.join(", "));
+    }
+    text
+}
+
+/// Shows how much was tested: events handled by the protocol core, replicated updates (ops), and rare situations.
+fn describe_coverage(report: &Report, missing_counters: &[&str]) -> String {
+    let mut text = format!(
+        "{} core events, {:.0} per second of CPU time\n",
+        report.events,
+        report.events_per_cpu_s()
+    );
+    let total_ops: u64 = report.ops.values().sum();
+    let median_ops = report.ops_per_seed_median();
+    let _ = writeln!(text, "{total_ops} ops, median {median_ops} per seed");
+
     for (counter, count) in &report.coverage_counters {
         let _ = writeln!(text, "  {counter:<24} {count}");
     }
     if !missing_counters.is_empty() {
         let _ = writeln!(
             text,
-            "missing coverage counters: {}",
+            "MISSING COVERAGE: no seed reached {}; try more seeds",
             missing_counters.join(", ")
         );
-    }
-
-    for (seed, violations) in &report.failures {
-        let first = violations
-            .first()
-            .map(|violation| format!("{}: {}", violation.invariant, violation.message));
-        let _ = writeln!(text, "VIOLATION {}", first.unwrap_or_default());
-        let _ = writeln!(text, "  repeat: covey-sim run --seed {seed}");
     }
     text
 }
@@ -269,5 +302,29 @@ fn to_json<'a>(
         convergence_ms: report.convergence.summary_ms(),
         counters_missing: missing_counters.to_vec(),
         mutants,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_failed_seed_is_named_and_the_first_ones_come_with_commands() {
+        let report = Report {
+            seeds: 12,
+            failures: (40..52).map(|seed| (seed, Vec::new())).collect(),
+            ..Report::default()
+        };
+        let text = summarize(&report, 12);
+
+        for part in [
+            "run --seed 40\n",
+            "shrink --seed 40",
+            "run --seed 40 --watch",
+            "other failed seeds: 50, 51",
+        ] {
+            assert!(text.contains(part), "{text}");
+        }
     }
 }

@@ -22,7 +22,7 @@ pub(super) struct SweepArgs {
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
     /// Replace the workload with recorded requests: a log of OpenAI-style requests or LiteLLM payloads in JSON Lines,
-    /// the output of `covey trace`, or a Mooncake trace
+    /// the output of `covey trace`, a Mooncake trace, or a CSV file of arrival times and lengths
     #[arg(long, value_name = "FILE")]
     trace: Option<PathBuf>,
     /// Also write the results as an HTML page with charts
@@ -34,6 +34,16 @@ pub(super) struct SweepArgs {
 }
 
 impl SweepArgs {
+    /// Creates the options for a command that has `--set` and `--trace`, but writes no results.
+    pub(super) const fn without_output(set: Vec<String>, trace: Option<PathBuf>) -> Self {
+        Self {
+            set,
+            trace,
+            report: None,
+            json: false,
+        }
+    }
+
     /// Validates the options, and calls `load` with the overrides for each point. Returns each point's swept settings
     /// together with what `load` returned. If `seed` is given, it overrides the scenario's seed.
     pub(super) fn load_points<T>(
@@ -110,6 +120,18 @@ impl SweepArgs {
         print_json(&document);
     }
 
+    /// Returns the `--trace` and `--set` options, each with a leading space.
+    pub(super) fn to_command_line(&self) -> String {
+        let mut options = String::new();
+        if let Some(trace) = &self.trace {
+            options += &format!(" --trace {}", trace.display());
+        }
+        for setting in &self.set {
+            options += &format!(" --set {setting}");
+        }
+        options
+    }
+
     /// Writes the HTML report if `--report` is set. The page quotes the scenario file and the command line, which is
     /// `command` followed by the `--trace` and `--set` options.
     pub(super) fn write_html(
@@ -122,13 +144,7 @@ impl SweepArgs {
             return Ok(());
         };
 
-        if let Some(trace) = &self.trace {
-            command += &format!(" --trace {}", trace.display());
-        }
-        for setting in &self.set {
-            command += &format!(" --set {setting}");
-        }
-
+        command += &self.to_command_line();
         write_file(path, &report.to_html(&command, scenario_toml))?;
         print_stderr(&format!("\nThe report is in {}.", path.display()));
         Ok(())

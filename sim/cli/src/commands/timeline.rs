@@ -69,15 +69,9 @@ fn entry(at_ms: u64, description: &str) -> String {
 /// Returns a sentence for each condition that lasts for the whole fault phase, such as network delay or clock skew.
 fn describe_conditions(plan: &Plan) -> Vec<String> {
     let network = &plan.network;
-    let mut delays = format!(
-        "The network delays frames by {}",
-        format_ms(network.delay_ms)
-    );
-    if network.jitter_ms > 0 {
-        delays += &format!(" to {}", format_ms(network.delay_ms + network.jitter_ms));
-    }
+    let mut delays = format!("The network has {network}");
     if network.break_chance > 0.0 {
-        delays += ", and connections break at random";
+        delays += "; connections break at random";
     }
     let mut conditions = vec![delays];
 
@@ -157,6 +151,7 @@ fn describe_network_fault(fault: Fault) -> Option<String> {
         Fault::Cut { cut, for_ms } => {
             format!("{} for {}", describe_partition(cut), format_ms(for_ms))
         }
+        Fault::Degrade { change, for_ms } => format!("{change} for {}", format_ms(for_ms)),
         Fault::Flap { cut, for_ms, .. } => {
             format!(
                 "{}, on and off for {}",
@@ -403,6 +398,7 @@ fn describe_partition(cut: Cut) -> String {
             list_gateways(side)
         ),
         Cut::Isolate { node } => format!("{} is cut off from all others", node_name(node)),
+        Cut::Between { .. } | Cut::Directed { .. } => format!("no frames pass {cut}"),
         Cut::OneWay { from, to } => {
             format!("no frames from {} reach {}", node_name(from), node_name(to))
         }

@@ -3,6 +3,7 @@
 use std::error::Error;
 use std::ops::Range;
 
+use covey_simulator::scenario::file::Scenario;
 use plotters::coord::Shift;
 use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
@@ -29,10 +30,19 @@ const FAULT_LABEL_ROWS: usize = 2;
 /// The minimum distance between integer ticks, as a fraction of the axis. Closer labels would overlap.
 const TICK_GAP_MIN: f64 = 0.06;
 
-/// A named series of (x, y) points.
+/// A named series of (x, y) points. A y value of NaN leaves a gap.
 pub(super) struct Line {
     pub(super) name: String,
     pub(super) points: Vec<(f64, f64)>,
+}
+
+impl Line {
+    /// Returns the parts between the gaps.
+    fn segments(&self) -> impl Iterator<Item = &[(f64, f64)]> {
+        self.points
+            .split(|(_, y)| y.is_nan())
+            .filter(|segment| !segment.is_empty())
+    }
 }
 
 /// A chart's x-axis and annotations.
@@ -48,6 +58,8 @@ pub(super) struct Axis {
     pub(super) answers: Vec<Option<f64>>,
     /// A y value to mark with a horizontal rule.
     pub(super) target: Option<f64>,
+    /// Thin gray lines, which are not in the legend.
+    pub(super) background: Vec<Line>,
 }
 
 impl Axis {
@@ -60,7 +72,18 @@ impl Axis {
             has_integer_ticks: false,
             answers: Vec::new(),
             target: None,
+            background: Vec::new(),
         }
+    }
+
+    /// Creates a time axis with a scenario's faults.
+    pub(super) fn timeline(scenario: &Scenario) -> Self {
+        let mut axis = Self::new("seconds");
+        for fault in &scenario.faults {
+            axis.faults
+                .push((fault.name.clone(), scenario.fault_seconds(fault)));
+        }
+        axis
     }
 
     /// Returns ticks at the answers, and at the round numbers that fit between them. Earlier answers take precedence.
@@ -203,7 +226,7 @@ fn draw(
         .margin(8)
         .margin_right(24)
         .x_label_area_size(38)
-        .y_label_area_size(56)
+        .y_label_area_size(70)
         .build_cartesian_2d(x_range(lines), 0.0..top)?;
 
     // Draw the axes and the horizontal grid lines, which `plotters` calls a mesh.
@@ -255,6 +278,10 @@ fn draw(
         }
     }
 
+    for segment in axis.background.iter().flat_map(Line::segments) {
+        chart.draw_series([PathElement::new(segment, TEXT_COLOR.mix(0.25))])?;
+    }
+
     // Draw in reverse order, so that the first line ends up on top.
     for (index, line) in lines.iter().enumerate().rev() {
         let style = line_color(index).filled().stroke_width(2);
@@ -263,8 +290,10 @@ fn draw(
         } else {
             0
         };
-        let series = LineSeries::new(line.points.iter().copied(), style);
-        chart.draw_series(series.point_size(marker_size))?;
+        for segment in line.segments() {
+            let series = LineSeries::new(segment.iter().copied(), style);
+            chart.draw_series(series.point_size(marker_size))?;
+        }
     }
 
     Ok(area.present()?)

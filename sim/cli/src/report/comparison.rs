@@ -7,11 +7,13 @@
 
 use covey_simulator::compare::{Comparison, MethodResults, Period, Results};
 use covey_simulator::scenario::file::{Scenario, describe_verdicts, to_file_seconds};
+use covey_simulator::world::WireBytes;
 
 use super::chart::{Axis, Chart, ChartSection, Line};
-use super::format::{count, or_dash, percent, time};
+use super::checks::{describe_checks, describe_trace};
+use super::format::{byte_rate, count, or_dash, percent, time};
 use super::table::{METRICS, Metric, Row, Table, metrics_row};
-use super::{Report, scenario, tasks};
+use super::{Report, mesh, mesh_charts, scenario, tasks};
 
 /// The conclusion mentions throughput only if it differs between methods by more than this factor.
 const NOTABLE_THROUGHPUT_RATIO: f64 = 1.25;
@@ -28,6 +30,56 @@ const WAITING: Metric = Metric {
 
 /// Builds the report for `covey-sim run` without a sweep.
 pub(crate) fn comparison_report(scenario: &Scenario, comparison: &Comparison) -> Report {
+    let mut report = if scenario.is_protocol_test {
+        let first = &comparison.methods[0];
+        Report {
+            setup: vec![scenario::describe_measurement(scenario, &[first])],
+            remarks: first.mean.checks.iter().map(describe_trace).collect(),
+            ..Report::default()
+        }
+    } else {
+        requests_report(scenario, comparison)
+    };
+
+    add_mesh(&mut report, scenario, comparison);
+    report
+        .conclusion
+        .extend(describe_checks(scenario, comparison));
+    report.conclusion.extend(describe_verdicts(
+        &scenario.expectations,
+        &comparison.expectations,
+    ));
+    report
+}
+
+/// Adds the mesh's results. The sentences and charts are about the first method that has a mesh.
+fn add_mesh(report: &mut Report, scenario: &Scenario, comparison: &Comparison) {
+    let methods = mesh::with_mesh(&comparison.methods);
+    let Some(first) = methods.first() else { return };
+
+    // A mesh that does not converge matters more than any other result.
+    let divergences = methods
+        .iter()
+        .filter_map(|method| mesh::describe_divergence(scenario, method));
+    report.conclusion.splice(..0, divergences);
+    report.conclusion.extend(mesh::describe(&first.mean));
+    report
+        .chart_sections
+        .splice(..0, mesh_charts::charts(scenario, first));
+
+    // With three methods, the other tables already fill a terminal.
+    let is_html_only = comparison.methods.len() >= 3;
+    for mut table in [mesh::periods_table(&methods), mesh::traffic_table(&methods)] {
+        table.is_html_only = is_html_only;
+        report.tables.push(table);
+    }
+    if !is_html_only {
+        report.remarks.push(WireBytes::ESTIMATE_NOTE.to_owned());
+    }
+}
+
+/// Builds the part of the report that is about requests.
+fn requests_report(scenario: &Scenario, comparison: &Comparison) -> Report {
     let methods: Vec<_> = comparison.methods.iter().collect();
     let first = methods[0];
 
@@ -37,10 +89,7 @@ pub(crate) fn comparison_report(scenario: &Scenario, comparison: &Comparison) ->
     conclusion.extend(describe_main_miss_cause(first));
     conclusion.extend(scenario::steady_state_warnings(scenario, &methods));
     conclusion.extend(describe_fault_impact(first));
-    conclusion.extend(describe_verdicts(
-        &scenario.expectations,
-        &comparison.expectations,
-    ));
+    conclusion.extend(mesh::describe_restarts(&methods));
 
     let mut remarks = Vec::new();
     remarks.extend(comparison.methods.iter().filter_map(describe_gateway_cost));
@@ -234,8 +283,7 @@ fn describe_errors(results: &Results) -> String {
     )
 }
 
-/// Reports the fault with the lowest cache hit rate, any faults that saw no traffic, and the longest time that the
-/// gateways needed to get back in sync.
+/// Reports the fault with the lowest cache hit rate, and any faults that saw no traffic.
 fn describe_fault_impact(method: &MethodResults) -> Vec<String> {
     let results = &method.mean;
     let mut sentences = Vec::new();
@@ -262,16 +310,6 @@ fn describe_fault_impact(method: &MethodResults) -> Vec<String> {
         }
     }
 
-    if method.method.has_mesh() && !results.faults.is_empty() {
-        sentences.push(match results.converge_s_max() {
-            Some(longest_s) => format!(
-                "After each fault, the gateways were back in sync within {}.",
-                time(longest_s)
-            ),
-            None => "The run ended before the gateways were back in sync; set a longer `duration`."
-                .to_owned(),
-        });
-    }
     sentences
 }
 
@@ -323,10 +361,10 @@ fn fault_row(method: &MethodResults, fault_index: usize) -> Row {
     let fault = &method.mean.faults[fault_index];
 
     let mut row = metrics_row(method, &fault.during);
-    row.push(match fault.converge_s {
-        Some(converge_s) => time(converge_s),
-        None if method.method.has_mesh() => "not yet".to_owned(),
-        None => "-".to_owned(),
+    row.push(if method.method.has_mesh() {
+        mesh::convergence(fault.converge_s)
+    } else {
+        "-".to_owned()
     });
     row
 }
@@ -347,12 +385,7 @@ pub(super) fn time_series(scenario: &Scenario, methods: &[&MethodResults]) -> Ch
         heading += " (the first method's worst seed)";
     }
 
-    let mut axis = Axis::new("seconds");
-    for fault in &scenario.faults {
-        let during_s = to_file_seconds(fault.during_ms.start)..to_file_seconds(fault.during_ms.end);
-        axis.faults.push((fault.name.clone(), during_s));
-    }
-
+    let axis = Axis::timeline(scenario);
     let mut charts = Vec::new();
     for metric in METRICS.iter().chain([&WAITING]) {
         let lines: Vec<_> = methods
@@ -386,9 +419,9 @@ fn time_series_line(method: &MethodResults, run_index: usize, metric: &Metric) -
 fn describe_gateway_cost(method: &MethodResults) -> Option<String> {
     let cost = method.mean.gateway?;
     Some(format!(
-        "With {}, one gateway sends {} kB/s to its peers and needs about {} MiB (an estimate).",
+        "With {}, one gateway sends {} on the wire and needs about {} MiB (both are estimates).",
         method.method,
-        count((cost.sent_bytes_per_s / 1e3).round()),
+        byte_rate(cost.sent_bytes_per_s),
         count((cost.memory_estimate_bytes / f64::from(1 << 20)).round()),
     ))
 }

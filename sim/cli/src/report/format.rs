@@ -51,6 +51,24 @@ pub(crate) fn time(seconds: f64) -> String {
     }
 }
 
+/// Like [`time`], but precise enough for the delays within a data center.
+pub(super) fn delay(seconds: f64) -> String {
+    if seconds > 0.0 && seconds < 0.009_95 {
+        return format!("{:.1} ms", seconds * 1e3);
+    }
+    time(seconds)
+}
+
+/// Formats a data rate in a unit that suits its magnitude.
+pub(super) fn byte_rate(bytes_per_s: f64) -> String {
+    match bytes_per_s {
+        ..999.5 => format!("{bytes_per_s:.0} B/s"),
+        ..99_950.0 => format!("{:.1} kB/s", bytes_per_s / 1e3),
+        ..999_500.0 => format!("{:.0} kB/s", bytes_per_s / 1e3),
+        _ => format!("{:.2} MB/s", bytes_per_s / 1e6),
+    }
+}
+
 /// Formats a count with thousands separators. A mean across seeds can be fractional, and small means keep one decimal
 /// place so that a rare error does not appear as 0.
 pub(super) fn count(count: f64) -> String {

@@ -3,8 +3,11 @@
 //! A [`Report`] contains no wall-clock time, so the same scenario always produces identical output.
 
 mod chart;
+mod checks;
 mod comparison;
 mod format;
+mod mesh;
+mod mesh_charts;
 mod scenario;
 mod sizing;
 mod sweep;
@@ -15,6 +18,7 @@ use minijinja::{Environment, Value};
 use serde::Serialize;
 
 use chart::ChartSection;
+pub(crate) use checks::describe_trace;
 pub(crate) use comparison::comparison_report;
 pub(crate) use format::time;
 pub(crate) use sizing::sizing_report;

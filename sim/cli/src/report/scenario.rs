@@ -80,13 +80,17 @@ pub(super) fn steady_state_warnings(
     // Only one cause is reported: the first that applies, in the order below.
     let subject = match causes.iter().min() {
         None => return warnings,
-        Some(Unsettled::Caches) => "the caches",
-        Some(Unsettled::Sessions) => "the sessions",
-        Some(Unsettled::Queue | Unsettled::Overload) => "the queues",
+        Some(Unsettled::Caches) => "caches",
+        Some(Unsettled::Sessions) => "sessions",
+        Some(Unsettled::Queue | Unsettled::Overload) => "queues",
+    };
+    let opening = if methods.len() > 1 && unsettled_methods.len() == scenario.methods.len() {
+        "The".to_owned()
+    } else {
+        format!("With {}, the", unsettled_methods.join(", "))
     };
     warnings.push(format!(
-        "With {}, {subject} had not settled when the warm-up ended. {}.",
-        unsettled_methods.join(", "),
+        "{opening} {subject} had not settled when the warm-up ended. {}.",
         warmup_advice(scenario)
     ));
     warnings

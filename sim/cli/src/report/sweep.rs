@@ -4,14 +4,16 @@
 
 use std::collections::BTreeSet;
 
-use covey_simulator::compare::Comparison;
+use covey_simulator::compare::{Comparison, Results};
 use covey_simulator::scenario::file::{Scenario, Setting, describe_verdicts};
+use covey_simulator::world::WireBytes;
 
 use super::chart::{Axis, Chart, ChartSection, Line};
-use super::format::{or_dash, percent, time};
+use super::checks::describe_checks;
+use super::format::{byte_rate, delay, or_dash, percent, time};
 use super::table::{METRICS, Metric, Table};
 use super::tasks::{self, LATENCY_METRICS, TASK_METRICS};
-use super::{Report, scenario};
+use super::{Report, mesh, scenario};
 
 /// One combination of swept values, with its results.
 pub(crate) struct SweepPoint<T> {
@@ -31,6 +33,120 @@ impl<T> SweepPoint<T> {
 
 /// Builds the report for `covey-sim run` with a sweep. `points` must not be empty.
 pub(crate) fn sweep_report(points: &[SweepPoint<Comparison>]) -> Report {
+    let mut report = if points.iter().any(|point| point.scenario.is_protocol_test) {
+        Report::default()
+    } else {
+        requests_report(points)
+    };
+    add_mesh(&mut report, points);
+
+    for point in points {
+        let SweepPoint {
+            scenario, results, ..
+        } = point;
+        let divergences = results
+            .methods
+            .iter()
+            .filter_map(|method| mesh::describe_divergence(scenario, method));
+        let sentences =
+            divergences
+                .chain(describe_checks(scenario, results))
+                .chain(describe_verdicts(
+                    &scenario.expectations,
+                    &results.expectations,
+                ));
+        for sentence in sentences {
+            report
+                .conclusion
+                .push(format!("{}: {sentence}", point.label()));
+        }
+    }
+    report
+}
+
+/// Adds a table and charts of the mesh's results, if any point has a mesh.
+fn add_mesh(report: &mut Report, points: &[SweepPoint<Comparison>]) {
+    if points
+        .iter()
+        .all(|point| mesh::with_mesh(&point.results.methods).is_empty())
+    {
+        return;
+    }
+
+    // A partition dominates the p99 of a whole run, which would hide the effect of the swept key.
+    let has_faults = !points[0].results.methods[0].mean.faults.is_empty();
+
+    let mut table = mesh::new_table();
+    for point in points {
+        let label = point.label();
+        let methods = mesh::with_mesh(&point.results.methods);
+        table.add_section(&label, &methods, mesh::whole_run_row);
+        if has_faults {
+            table.add_section(
+                &format!("{label}, before the faults"),
+                &methods,
+                mesh::before_faults_row,
+            );
+        }
+    }
+
+    let mut charts = vec![
+        mesh_chart("Propagation delay, median", points, delay, |results| {
+            results.mesh.as_ref()?.whole.propagation_p50_s
+        }),
+        mesh_chart("Propagation delay, p99", points, delay, |results| {
+            results.mesh.as_ref()?.whole.propagation_p99_s
+        }),
+        mesh_chart("Time to converge", points, time, Results::converge_s_max),
+        mesh_chart("Traffic sent per gateway", points, byte_rate, |results| {
+            Some(results.mesh.as_ref()?.whole.bytes_per_s)
+        }),
+    ];
+    if has_faults {
+        let title = "Propagation delay before the faults, p99";
+        charts.push(mesh_chart(title, points, delay, |results| {
+            results.mesh.as_ref()?.before_faults.propagation_p99_s
+        }));
+    }
+    let section = ChartSection::new("The mesh (infinite times have no point)", charts);
+
+    // The mesh comes first if the sweep is about it.
+    let key = &points[0].settings[0].key;
+    let is_about_mesh = ["network", "zone", "gateways", "fault"]
+        .iter()
+        .any(|prefix| key.starts_with(prefix));
+    if is_about_mesh {
+        report.tables.insert(0, table);
+        report.chart_sections.insert(0, section);
+    } else {
+        report.tables.push(table);
+        report.chart_sections.push(section);
+    }
+    report.remarks.push(WireBytes::ESTIMATE_NOTE.to_owned());
+}
+
+/// Plots one result across the sweep, for each method with a mesh.
+fn mesh_chart(
+    title: &str,
+    points: &[SweepPoint<Comparison>],
+    format: fn(f64) -> String,
+    value: fn(&Results) -> Option<f64>,
+) -> Chart {
+    chart(title, points, format, |comparison| {
+        mesh::with_mesh(&comparison.methods)
+            .iter()
+            .map(|results| {
+                (
+                    results.method.to_string(),
+                    value(&results.mean).unwrap_or(f64::NAN),
+                )
+            })
+            .collect()
+    })
+}
+
+/// Builds the part of the report that is about requests.
+fn requests_report(points: &[SweepPoint<Comparison>]) -> Report {
     let mut results_table = Table::with_metrics(None);
     let mut groups_table = Table::new([]);
     let mut conclusion = vec![describe_slo_outcome(points)];
@@ -50,12 +166,7 @@ pub(crate) fn sweep_report(points: &[SweepPoint<Comparison>]) -> Report {
             or_dash(whole_run.ttft_median_s, time)
         ));
 
-        let mut sentences = scenario::steady_state_warnings(&point.scenario, &methods);
-        sentences.extend(describe_verdicts(
-            &point.scenario.expectations,
-            &point.results.expectations,
-        ));
-        for sentence in sentences {
+        for sentence in scenario::steady_state_warnings(&point.scenario, &methods) {
             warnings.push(format!("{label}: {sentence}"));
         }
     }
@@ -96,7 +207,7 @@ pub(crate) fn sweep_report(points: &[SweepPoint<Comparison>]) -> Report {
             .chain(tasks::tables(&first.scenario, &comparisons))
             .collect(),
         remarks: legend(points),
-        chart_sections: vec![ChartSection::new("Sweep", charts)],
+        chart_sections: vec![ChartSection::new("Requests", charts)],
     }
 }
 

@@ -121,13 +121,30 @@ fn completions_contain_the_commands_and_their_flags() {
 }
 
 #[test]
+fn a_swarm_shows_and_checks_its_coverage_only_on_request() {
+    let output = covey_sim(&["swarm", "--seeds", "1..2"]).output().unwrap();
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert!(
+        output.status.success() && text.lines().count() <= 5,
+        "{text}"
+    );
+
+    let output = covey_sim(&["swarm", "--seeds", "1..2", "--check-coverage"])
+        .output()
+        .unwrap();
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert_eq!(output.status.code(), Some(1));
+    assert!(text.contains("MISSING COVERAGE"), "{text}");
+}
+
+#[test]
 fn the_json_of_a_batch_has_the_documented_fields() {
     let output = covey_sim(&["swarm", "--seeds", "0..4", "--json"])
         .output()
         .unwrap();
     assert!(
         output.status.success(),
-        "coverage counters are not required for four seeds"
+        "coverage counters are only required on request"
     );
     let json: Value = serde_json::from_slice(&output.stdout).unwrap();
     let keys: Vec<_> = json

@@ -51,6 +51,52 @@ fn a_checked_file_fails_if_it_misses_an_expectation() {
 }
 
 #[test]
+fn checks_only_add_their_verdict_to_reports_and_sweeps() {
+    let folder = tempfile::tempdir().unwrap();
+    let page = folder.path().join("r.html");
+    let report = format!("--report={}", page.display());
+    let text = format!("{FLEET}seeds = 1\nengine.cache_tokens = 30_000\n");
+
+    for (setting, title) in [
+        (
+            "--set=network.delay=5ms",
+            "Lag: age of the oldest missing update",
+        ),
+        ("--set=network.loss=0%,5%", "Propagation delay, p99"),
+    ] {
+        let (_, unchecked) = run(&text, &[setting]);
+        let (code, checked) = run(&format!("{text}check = true"), &[setting, &report]);
+        let (verdicts, rest): (Vec<_>, Vec<_>) = checked
+            .lines()
+            .partition(|line| line.ends_with("All invariants held."));
+
+        assert!(code == Some(0) && !verdicts.is_empty(), "{checked}");
+        assert_eq!(rest, unchecked.lines().collect::<Vec<_>>());
+        assert!(std::fs::read_to_string(&page).unwrap().contains(title));
+    }
+}
+
+#[test]
+fn links_that_are_too_slow_are_reported_on_the_timeline_of_the_file() {
+    let text = "check = true\nworkers = 2\nseeds = 1\nnetwork.delay = '20s'\nwarmup = '0s'\nduration = '10s'
+        fault = [{ partition = 'gw-0..1', at = '0s', for = '10s' }]";
+
+    let (code, report) = run(text, &[]);
+    assert_eq!(code, Some(1), "{report}");
+    for part in [
+        "did not converge",
+        "No update reached",
+        "0 s to 10 s",
+        "VIOLATION I10",
+    ] {
+        assert!(report.contains(part), "{part}\n{report}");
+    }
+
+    let (_, report) = run(text, &["--until=3s"]);
+    assert!(report.contains("held until 3.000000 s"), "{report}");
+}
+
+#[test]
 fn the_report_starts_with_a_conclusion_fits_a_screen_and_repeats_exactly() {
     let text = format!("{FLEET}expect = {{ cache_hit_rate = '>= 10%', errors = '== 0' }}");
     let (code, report) = run(&text, &[]);

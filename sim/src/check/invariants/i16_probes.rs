@@ -24,8 +24,8 @@ const PROBES_MAX: u64 = 4;
 pub(crate) struct Truth {
     /// Whether the engine process is stopped.
     pub(crate) is_down: bool,
-    /// The boot ID of the most recent engine process.
-    pub(crate) boot_id: BootId,
+    /// The boot ID of the most recent engine process. If the engine reports none, [`super::i16_restarts`] applies.
+    pub(crate) boot_id: Option<BootId>,
     /// When the engine last started or stopped, or when a fault in this gateway's connections ends. Deadlines never
     /// start before this time, which may be in the future.
     pub(crate) reachable_since_us: u64,
@@ -56,9 +56,12 @@ impl View {
     ) -> Self {
         let is_down = worker.health().is_down();
         let is_boot_id_correct = truth.is_down
-            || worker
-                .last_report()
-                .is_some_and(|report| report.boot_id == truth.boot_id.as_str());
+            || worker.last_report().is_some_and(|report| {
+                truth
+                    .boot_id
+                    .as_ref()
+                    .is_none_or(|boot_id| report.boot_id == boot_id.as_str())
+            });
 
         let mut view = Self {
             is_down,

@@ -12,6 +12,7 @@ mod i14_shares;
 pub(crate) mod i16_limits;
 pub(crate) mod i16_probes;
 pub(crate) mod i16_queues;
+pub(crate) mod i16_restarts;
 pub(crate) mod i17_estimates;
 pub(crate) mod i18_reservations;
 pub(crate) mod i19_local_faults;
@@ -56,11 +57,12 @@ pub use i20_rejections::RejectedRequest;
 pub(crate) const PROPAGATION_US: u64 = 200_000;
 
 /// A violation of an invariant.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Violation {
     /// The invariant's name, such as `I3`.
     pub invariant: &'static str,
     /// A description of what went wrong.
+    #[serde(rename = "what")]
     pub message: String,
 }
 

@@ -18,7 +18,7 @@ use rayon::prelude::*;
 use serde::Serialize;
 
 use super::Method;
-use super::measure::{InvariantError, Run, measure};
+use super::measure::{InvariantError, Run, measure, run_options};
 use super::results::{Results, WorkloadResults};
 use super::run::{MethodResults, SeedResults};
 use super::search::Search;
@@ -128,8 +128,8 @@ pub enum SizingError {
     #[error(transparent)]
     File(#[from] FileError),
     /// The scenario checks invariants instead of measuring requests.
-    #[error("a file with `check = true` measures no requests; remove that key")]
-    CheckedScenario,
+    #[error("a file with `protocol_test = true` measures no requests; remove that key")]
+    ProtocolTest,
     /// The goal refers to a group that does not exist, is empty, or receives no requests.
     #[error("--group {0}: expected the `name` of a [[group]] that has workers and a workload")]
     UnusableGroup(String),
@@ -327,8 +327,8 @@ impl<'a> Sizer<'a> {
         on_run: &'a (dyn Fn(Method, &Scenario) + Sync),
     ) -> Result<Self, SizingError> {
         let scenario = description.scenario()?;
-        if scenario.is_checked {
-            return Err(SizingError::CheckedScenario);
+        if scenario.is_protocol_test {
+            return Err(SizingError::ProtocolTest);
         }
 
         let dimensions = match goal {
@@ -520,7 +520,8 @@ impl<'a> Sizer<'a> {
             .map(|seed_index| {
                 (self.on_run)(method, &scenario);
                 let plan = scenario.plan_of(method, seed_index);
-                let warmed_up = Run::warm_up(&scenario, plan, &mut |_| (), &should_abort);
+                let options = run_options(&scenario, &plan);
+                let warmed_up = Run::warm_up(&scenario, plan, options, &mut |_| (), &should_abort);
                 warmed_up.map(|run| run.finish(&mut |_| ())).transpose()
             });
         runs.extend(new_runs.collect::<Result<Vec<_>, _>>()?);

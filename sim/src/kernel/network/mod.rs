@@ -1,12 +1,14 @@
 //! The virtual network between gateways, which are identified by index.
 //!
 //! Links are reliable and ordered per traffic class, like QUIC streams: frames are never lost, duplicated, corrupted or
-//! reordered while a link is up. When a link breaks, all frames in transit are lost.
+//! reordered while a link is up. When a link breaks, all frames in transit are lost. Packet loss and limited
+//! bandwidth only delay frames, as the module `paths` describes.
 //!
 //! A network partition (a [`Cut`]) stalls delivery. If the partition heals before the connection's idle timeout, the
 //! frames arrive late. Otherwise, the link breaks. The network only computes delivery times; the caller schedules the
 //! deliveries and timeouts.
 
+mod paths;
 mod queues;
 mod stream;
 
@@ -15,15 +17,11 @@ use std::collections::BTreeMap;
 use covey_mesh::class::Class;
 
 use crate::kernel::Random;
-use crate::scenario::{Cut, NetworkPlan};
+use crate::scenario::{Cut, NetworkPlan, PathOverride};
+use paths::Paths;
 use queues::{QueueSize, SendQueues};
 pub use stream::Frame;
 use stream::FrameStream;
-
-/// The maximum one-way delay after fault injection ends.
-const RECOVERED_DELAY_MS: u64 = 50;
-/// The jitter that every link has, in addition to the configured jitter.
-const BASE_JITTER_US: u64 = 100;
 
 /// One direction and traffic class of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,7 +70,10 @@ pub struct Network {
     plan: NetworkPlan,
     /// Active partitions by ID.
     cuts: BTreeMap<u64, Cut>,
-    cuts_started: u64,
+    /// Active changes to the paths by ID.
+    degradations: BTreeMap<u64, PathOverride>,
+    faults_started: u64,
+    paths: Paths,
     /// Whether a partition blocks traffic, for each sender and receiver.
     stopped: Vec<bool>,
     /// One link for each unordered pair of gateways.
@@ -82,40 +83,88 @@ pub struct Network {
     /// Send queues by sender and receiver. Only modelled for the gateways in `has_small_queues`.
     queues: BTreeMap<(usize, usize), SendQueues>,
     has_small_queues: Vec<bool>,
-    delays: Random,
     breaks: Random,
 }
 
 impl Network {
     /// Creates a network of `nodes` gateways with all links down.
     #[must_use]
-    pub fn new(seed: u64, nodes: usize, plan: NetworkPlan) -> Self {
+    pub fn new(seed: u64, nodes: usize, plan: NetworkPlan, idle_timeout_ms: u64) -> Self {
         let mut has_small_queues = vec![false; nodes];
         for node in plan.queues.iter().flat_map(|queues| &queues.nodes) {
             has_small_queues[*node] = true;
         }
 
-        Self {
+        let mut network = Self {
             nodes,
             cuts: BTreeMap::new(),
-            cuts_started: 0,
+            degradations: BTreeMap::new(),
+            faults_started: 0,
+            paths: Paths::new(seed, nodes, idle_timeout_ms),
             stopped: vec![false; nodes * nodes],
             links: vec![Link::default(); nodes * nodes],
             streams: vec![FrameStream::default(); nodes * nodes * Class::ALL.len()],
             queues: BTreeMap::new(),
             has_small_queues,
-            delays: Random::new(seed, "delays"),
             breaks: Random::new(seed, "breaks"),
             plan,
+        };
+        network.apply_paths();
+        network
+    }
+
+    /// Changes some paths, and returns an ID for [`Self::end_degradation`]. Call [`Self::take_unsent`] after either.
+    pub fn degrade(&mut self, change: PathOverride) -> u64 {
+        self.faults_started += 1;
+        self.degradations.insert(self.faults_started, change);
+        self.apply_paths();
+        self.faults_started
+    }
+
+    /// Undoes a change to the paths.
+    pub fn end_degradation(&mut self, number: u64) {
+        self.degradations.remove(&number);
+        self.apply_paths();
+    }
+
+    /// Returns the active changes to the paths, oldest first.
+    pub fn degradations(&self) -> impl Iterator<Item = &PathOverride> {
+        self.degradations.values()
+    }
+
+    fn apply_paths(&mut self) {
+        self.paths.configure(&self.plan, self.degradations.values());
+        self.apply_cuts();
+    }
+
+    /// Removes the frames that still wait for bandwidth or a retransmission, oldest first. The caller must send them again,
+    /// so that they take the time that the paths need now.
+    pub fn take_unsent(&mut self, now_us: u64) -> Vec<(Route, Frame)> {
+        let mut unsent = Vec::new();
+        for index in 0..self.nodes * self.nodes {
+            for class in Class::ALL {
+                let route = Route {
+                    from: index / self.nodes,
+                    to: index % self.nodes,
+                    class,
+                };
+                let stream = self.stream(route);
+                let frames = self.streams[stream].take_unsent(now_us);
+                unsent.extend(frames.into_iter().map(|frame| (route, frame)));
+            }
         }
+
+        // The sort is stable, so each stream keeps its order.
+        unsent.sort_by_key(|(_, frame)| frame.sent_us);
+        unsent
     }
 
     /// Starts a partition and returns its ID for [`Self::end_cut`].
     pub fn cut(&mut self, cut: Cut) -> u64 {
-        self.cuts_started += 1;
-        self.cuts.insert(self.cuts_started, cut);
+        self.faults_started += 1;
+        self.cuts.insert(self.faults_started, cut);
         self.apply_cuts();
-        self.cuts_started
+        self.faults_started
     }
 
     /// Ends a partition. Returns `false` if it had already ended.
@@ -140,22 +189,19 @@ impl Network {
     fn apply_cuts(&mut self) {
         for from in 0..self.nodes {
             for to in 0..self.nodes {
-                self.stopped[from * self.nodes + to] =
-                    self.cuts.values().any(|cut| cut.stops(from, to));
+                self.stopped[from * self.nodes + to] = self.paths.is_dead(from, to)
+                    || self.cuts.values().any(|cut| cut.stops(from, to));
             }
         }
     }
 
-    /// Ends all network faults, and caps the one-way delay at 50 ms.
+    /// Ends all network faults. The configured paths remain. Call [`Self::take_unsent`] afterwards.
     pub fn recover(&mut self) {
-        self.heal();
+        self.cuts.clear();
+        self.degradations.clear();
+        self.apply_paths();
 
-        let delay_ms = self.plan.delay_ms.min(RECOVERED_DELAY_MS);
-        self.plan = NetworkPlan {
-            delay_ms,
-            ..NetworkPlan::default()
-        };
-
+        self.plan.break_chance = 0.0;
         self.queues.clear();
         self.has_small_queues.fill(false);
     }
@@ -298,7 +344,12 @@ impl Network {
             is_blocked = queued.is_blocked;
         }
 
-        frame.due_us = departure_us + self.delay_us();
+        let Some(transit) = self.paths.transmit(route, departure_us, frame.wire_bytes) else {
+            return Sent::Lost;
+        };
+        frame.departure_us = transit.departure_us;
+        frame.due_us = transit.arrival_us;
+
         let stream = self.stream(route);
         Sent::Queued {
             deliver_us: self.streams[stream].push(frame),
@@ -317,15 +368,6 @@ impl Network {
             bytes: queues.bytes,
             bytes_per_s: queues.bytes_per_s,
         })
-    }
-
-    /// Draws a frame's one-way delay, including jitter.
-    fn delay_us(&mut self) -> u64 {
-        self.plan.delay_ms * 1_000
-            + self.plan.delay_rest_us.map_or(0, u64::from)
-            + self
-                .delays
-                .below(self.plan.jitter_ms * 1_000 + BASE_JITTER_US)
     }
 
     /// Returns the frame that is delivered next on a route.
@@ -380,16 +422,46 @@ impl Network {
         }
     }
 
-    /// Returns the one-way delay without jitter in milliseconds.
+    /// Returns the probability that a packet from one gateway to another is lost and has to be retransmitted.
     #[must_use]
-    pub const fn delay_ms(&self) -> u64 {
-        self.plan.delay_ms
+    pub fn loss(&self, from: usize, to: usize) -> f64 {
+        // Nothing acknowledges packets across a partition, so the sender only probes.
+        if self.is_reachable(from, to) {
+            self.paths.loss(from, to)
+        } else {
+            0.0
+        }
     }
 
-    /// Returns the maximum round-trip time after fault injection ends.
+    /// Returns whether the round trip between two gateways is longer than a dialler waits.
     #[must_use]
-    pub fn recovered_round_trip_ms(&self) -> u64 {
-        2 * self.plan.delay_ms.min(RECOVERED_DELAY_MS) + 1
+    pub fn is_too_slow_to_connect(&self, one: usize, other: usize) -> bool {
+        self.paths.is_too_slow_to_connect(one, other)
+    }
+
+    /// Returns the frames that have not left their senders by `now_us`.
+    pub fn unsent(&self, now_us: u64) -> impl Iterator<Item = (Class, &Frame)> {
+        let streams = Class::ALL.into_iter().cycle().zip(&self.streams);
+        let frames =
+            streams.flat_map(|(class, stream)| stream.frames().map(move |frame| (class, frame)));
+        frames.filter(move |(_, frame)| frame.departure_us > now_us)
+    }
+
+    /// Draws the duration of a handshake of `flights` one-way trips in microseconds, or `None` if it times out.
+    pub fn handshake_us(&mut self, dialler: usize, peer: usize, flights: u64) -> Option<u64> {
+        self.paths.handshake_us(dialler, peer, flights)
+    }
+
+    /// Returns the longest round-trip time between any two gateways. On a lossy path, this includes one retransmission.
+    #[must_use]
+    pub fn longest_round_trip_ms(&self) -> u64 {
+        self.paths.longest_round_trip_us().div_ceil(1_000)
+    }
+
+    /// Returns the lowest bandwidth between any two gateways in bytes per second, or `None` if there is no limit.
+    #[must_use]
+    pub fn lowest_bandwidth(&self) -> Option<u64> {
+        self.paths.lowest_bandwidth()
     }
 }
 

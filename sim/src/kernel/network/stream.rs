@@ -16,6 +16,10 @@ pub struct Frame {
     pub sent_us: u64,
     /// The sequence number of the simulation event that sent the frame.
     pub cause: u64,
+    /// The bandwidth that the frame uses, including packet headers and acknowledgements.
+    pub wire_bytes: u64,
+    /// The virtual time of the frame's last transmission. Set by the network.
+    pub departure_us: u64,
     /// The virtual arrival time. Set by the network.
     pub due_us: u64,
 }
@@ -32,6 +36,7 @@ pub(super) struct FrameStream {
 impl FrameStream {
     pub(super) fn clear(&mut self) {
         self.frames.clear();
+        self.last_us = 0;
         self.is_suspended = false;
     }
 
@@ -52,6 +57,22 @@ impl FrameStream {
         let deliver_us = self.frames.is_empty().then_some(frame.due_us);
         self.frames.push_back(frame);
         deliver_us
+    }
+
+    pub(super) fn frames(&self) -> impl Iterator<Item = &Frame> {
+        self.frames.iter()
+    }
+
+    /// Removes the frames from the first one that has not left its sender by `now_us`.
+    pub(super) fn take_unsent(&mut self, now_us: u64) -> VecDeque<Frame> {
+        let sent = self
+            .frames
+            .iter()
+            .take_while(|frame| frame.departure_us <= now_us)
+            .count();
+        let unsent = self.frames.split_off(sent);
+        self.last_us = self.last_us().unwrap_or(0);
+        unsent
     }
 
     /// Removes the first frame, and returns it with the time of the next delivery.

@@ -1,9 +1,9 @@
-//! Adds random network faults to a plan: delays, broken links, small send queues and partitions.
+//! Adds random network faults to a plan: delays, packet loss, zones, broken links, small send queues and partitions.
 //!
 //! Each fault class is enabled independently, and draws from a separate random stream. A *node* is a gateway.
 
 use crate::kernel::Random;
-use crate::scenario::{Cut, Fault, Plan, SendQueuePlan};
+use crate::scenario::{Cut, Fault, PathOverride, Plan, SendQueuePlan, Span};
 
 impl Plan {
     /// Draws the network's delay, jitter and link failure rate.
@@ -17,6 +17,70 @@ impl Plan {
         }
         if random.chance(0.5) {
             self.network.break_chance = random.log_uniform_probability(0.000_02, 0.005);
+        }
+    }
+
+    /// Draws a permanent packet loss of up to 5 %, and a period in which some paths are far worse.
+    pub(super) fn draw_loss(&mut self) {
+        if let Some(mut random) = self.enable_with_chance("loss", 0.2) {
+            self.network.loss_ppm = random.log_uniform_int(2_000, 50_000);
+        }
+
+        if let Some(mut random) = self.enable_with_chance("degradation", 0.2) {
+            let change = PathOverride {
+                links: self.draw_cut(&mut random),
+                delay_us: random
+                    .chance(0.5)
+                    .then(|| random.log_uniform_int(10_000, 500_000)),
+                jitter_us: None,
+                loss_ppm: Some(random.log_uniform_int(20_000, 600_000)),
+                bytes_per_s: random
+                    .chance(0.3)
+                    .then(|| random.log_uniform_int(5_000, 500_000)),
+            };
+            let at_ms = self.draw_time_ms(&mut random);
+            let for_ms = random.log_uniform_int(500, self.faults_ms);
+            self.schedule(at_ms, Fault::Degrade { change, for_ms });
+        }
+    }
+
+    /// Divides the gateways into two or three zones with longer paths between them, and may isolate one zone.
+    pub(super) fn draw_zones(&mut self) {
+        let Some(mut random) = self.enable_with_chance("zones", 0.2) else {
+            return;
+        };
+        let count = self.nodes.min(2 + random.index(2));
+        let start = |zone: usize| zone * self.nodes / count;
+        let zones: Vec<_> = (0..count)
+            .map(|zone| Span::new(start(zone), start(zone + 1) - 1))
+            .collect();
+
+        for (index, &other) in zones.iter().enumerate() {
+            for &one in &zones[..index] {
+                self.network.overrides.push(PathOverride {
+                    delay_us: Some(random.log_uniform_int(5_000, 150_000)),
+                    loss_ppm: random
+                        .chance(0.5)
+                        .then(|| random.log_uniform_int(1_000, 50_000)),
+                    ..PathOverride::new(Cut::Between { one, other })
+                });
+            }
+        }
+
+        if random.chance(0.5) {
+            let side = zones[random.index(count)]
+                .nodes()
+                .map(|node| 1 << node)
+                .sum();
+            let at_ms = self.draw_time_ms(&mut random);
+            let for_ms = random.log_uniform_int(500, self.faults_ms);
+            self.schedule(
+                at_ms,
+                Fault::Cut {
+                    cut: Cut::Split { side },
+                    for_ms,
+                },
+            );
         }
     }
 

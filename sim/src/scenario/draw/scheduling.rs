@@ -77,6 +77,7 @@ impl Plan {
         let healed_at_ms = plan.faults_ms - HEALED_MS;
         plan.draw_path_faults(healed_at_ms);
         plan.draw_gateway_interruptions(healed_at_ms);
+        plan.draw_missing_start_times();
 
         plan.events.sort_by_key(|event| event.at_ms);
         plan

@@ -143,6 +143,58 @@ impl Plan {
         self.draw_health_check_faults();
     }
 
+    /// Sometimes removes the start time from all engines' metrics.
+    pub(super) fn draw_missing_start_times(&mut self) {
+        let omits_start_time = self.random_stream("start times").chance(0.4);
+        let Some(serving) = &mut self.serving else {
+            return;
+        };
+
+        serving.engine.omits_start_time = omits_start_time;
+        for group in &mut serving.groups {
+            group.engine.omits_start_time = omits_start_time;
+        }
+    }
+
+    /// Drains and restarts an engine that has no start time. An operator may also forget its cache at any moment.
+    pub(super) fn draw_maintenance(&mut self) {
+        if !self
+            .serving
+            .as_ref()
+            .is_some_and(|serving| serving.engine.omits_start_time)
+        {
+            return;
+        }
+        let mut random = self.random_stream("maintenance");
+        let node = random.index(self.nodes);
+        let worker = random.index(self.workers);
+
+        // By this time, the owners have usually scraped counters that can fall.
+        let at_ms = random.between(4_500, self.faults_ms - 1_000);
+        let for_ms = random.between(500, 3_000);
+        self.schedule(
+            at_ms - 500,
+            Fault::Label {
+                node,
+                worker,
+                is_set: true,
+            },
+        );
+        self.schedule(
+            at_ms,
+            Fault::WorkersDown {
+                worker,
+                count: 1,
+                for_ms,
+            },
+        );
+
+        if random.chance(0.5) {
+            let at_ms = self.draw_time_ms(&mut random);
+            self.schedule(at_ms, Fault::Raise { node, worker });
+        }
+    }
+
     /// Draws outages that each kill a range of consecutive workers.
     fn draw_engine_outages(&mut self) {
         let Some(mut random) = self.enable_with_chance("outages", 0.5) else {

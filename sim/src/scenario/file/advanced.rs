@@ -38,6 +38,17 @@ pub(super) fn apply(mut plan: Plan, advanced: &Map<String, Value>) -> Result<Pla
     Ok(plan)
 }
 
+/// Rejects the plan fields that only a protocol test uses. Other scenarios derive them from their workloads.
+pub(super) fn reject_protocol_test_fields(advanced: &Map<String, Value>) -> Result<(), KeyError> {
+    for field in ["faults_ms", "ops_per_min", "sessions", "depth_max"] {
+        if advanced.contains_key(field) {
+            let problem = "this key requires `protocol_test = true`";
+            return Err(KeyError::new(field, problem).under("advanced"));
+        }
+    }
+    Ok(())
+}
+
 fn top_level_key(plan_field: &str) -> Option<&'static str> {
     let (_, key) = TOP_LEVEL.iter().find(|(field, _)| *field == plan_field)?;
     Some(key)
@@ -66,7 +77,7 @@ pub fn to_toml(plan: &Plan, comment: &str) -> String {
     for (field, key) in TOP_LEVEL {
         let _ = writeln!(text, "{key} = {}", fields[field]);
     }
-    text += "check = true\n\n[advanced]\n";
+    text += "protocol_test = true\n\n[advanced]\n";
 
     // TOML requires subtables to follow all of their parent's plain keys.
     let mut subtables = String::new();

@@ -8,16 +8,19 @@ use std::path::Path;
 use covey_mesh::limits::GATEWAYS_MAX;
 
 use super::error::{FileError, KeyError, in_range};
-use super::expect::Metric;
+use super::expect::RunMode;
 use super::keys::Keys;
+use super::network::Zone;
 use super::origin::Origin;
 use super::quantity::Time;
 use super::schedule::Schedule;
 use super::targets::FleetSize;
 use super::workloads::{Context, parse_workloads};
-use super::{EngineProfile, Overrides, START_MS, Scenario, advanced, decode, groups};
-use crate::scenario::{NetworkPlan, Plan, SavePlan, Serving, WorkerGroup};
+use super::{EngineProfile, Overrides, START_MS, Scenario, advanced, decode, groups, network};
+use crate::compare::Method;
+use crate::scenario::{Plan, SavePlan, Serving, WorkerGroup};
 use crate::workload::{Arrivals, Source, Traffic};
+use crate::world::Checks;
 
 /// The fleet size that `--quick` scales down to.
 const QUICK_WORKERS: usize = 24;
@@ -56,8 +59,13 @@ impl Description {
         let locate = |error| origin.locate(error);
 
         decode::check_values(&document).map_err(locate)?;
-        let keys: Keys = decode::deserialize(document).map_err(locate)?;
+        let states_gateways = document.get("gateways").is_some();
+        let mut keys: Keys = decode::deserialize(document).map_err(locate)?;
+        if !states_gateways {
+            keys.gateways = network::gateways_in_zones(&keys).unwrap_or(keys.gateways);
+        }
         check_methods(&keys).map_err(locate)?;
+        check_protocol_test(&keys, overrides).map_err(locate)?;
         if overrides.trace.is_some() && origin.is_overridden("workload.sessions") {
             let problem = "--trace replays requests at their recorded times; set `workload.speed` or `workload.clients`";
             return Err(locate(KeyError::new("workload.sessions", problem)));
@@ -144,7 +152,8 @@ impl Description {
         }
     }
 
-    /// Builds the scenario with different group sizes, and optionally with the load multiplied by `load_factor`.
+    /// Builds the scenario with different group sizes, and optionally with the load multiplied by `load_factor`. A
+    /// capacity search has many runs, so the scenario has no invariant checks.
     pub(crate) fn resized(
         &self,
         group_sizes: &[usize],
@@ -165,8 +174,11 @@ impl Description {
             }
         }
 
-        self.build(group_sizes, workloads)
-            .map_err(|error| self.origin.locate(error))
+        let mut scenario = self
+            .build(group_sizes, workloads)
+            .map_err(|error| self.origin.locate(error))?;
+        scenario.checks = Checks::Off;
+        Ok(scenario)
     }
 
     fn total_workers(&self) -> usize {
@@ -178,6 +190,7 @@ impl Description {
         let keys = &self.keys;
         let fleet = FleetSize {
             gateways: in_range("gateways", keys.gateways, 1, GATEWAYS_MAX)?,
+            zones: &network::zones(keys, &self.groups)?,
             groups: &self.groups,
             group_sizes,
             scales_faults: self.is_quick,
@@ -198,10 +211,9 @@ impl Description {
             capacity_tokens: self.groups[0].cache_tokens,
             faults_ms: schedule.measured_ms.end,
             events: schedule.timeline.events,
-            ..gateway_plan(keys)?
+            ..gateway_plan(keys, fleet.zones)?
         };
-        let has_clients = !keys.check || keys.workload.is_some() || workloads[0].trace().is_some();
-        if has_clients {
+        if !keys.protocol_test {
             plan.serving = Some(self.serving(group_sizes, workloads, schedule.runs_to_end));
         } else {
             // The gateways generate operations themselves. At this rate, a few hundred occur during each fault, and
@@ -212,10 +224,10 @@ impl Description {
         }
 
         let seeds = self.seed_count()?;
-        let scenario = Scenario {
+        let mut scenario = Scenario {
             plan: advanced::apply(plan, &keys.advanced)?,
-            is_checked: keys.check,
-            checks: keys.expect.checks(keys.check)?,
+            is_protocol_test: keys.protocol_test,
+            checks: keys.expect.checks(keys.compare[0], run_mode(keys))?,
             methods: keys.compare.clone(),
             seeds,
             has_automatic_warmup: schedule.has_automatic_warmup,
@@ -226,7 +238,21 @@ impl Description {
             engines: self.engines.clone(),
             notes,
         };
-        check_expectations(&scenario)?;
+        if keys.protocol_test {
+            let plan = &scenario.plan;
+            let method = plan
+                .serving
+                .as_ref()
+                .map_or(Method::Covey, |serving| serving.method);
+            scenario.methods = vec![method];
+            scenario.seeds = 1;
+
+            // By default, the measurement leaves out the gateways' startup.
+            let warmup_ms = keys
+                .warmup
+                .map_or(START_MS.min(plan.faults_ms / 2), Time::ms);
+            scenario.measured_ms = warmup_ms.min(plan.faults_ms)..plan.faults_ms;
+        }
         Ok(scenario)
     }
 
@@ -310,11 +336,7 @@ fn quick_workers(workloads: &[Traffic], configured: usize) -> usize {
 }
 
 /// Returns a plan with the file's seed, gateways and network, and defaults for everything else.
-fn gateway_plan(keys: &Keys) -> Result<Plan, KeyError> {
-    let delay = keys.network.delay;
-    if delay.ms() > 60_000 {
-        return Err(KeyError::new("network.delay", "must be at most \"60s\""));
-    }
+fn gateway_plan(keys: &Keys, zones: &[Zone]) -> Result<Plan, KeyError> {
     if let Some(interval) = keys.save_interval
         && !(100..=86_400_000).contains(&interval.ms())
     {
@@ -324,15 +346,10 @@ fn gateway_plan(keys: &Keys) -> Result<Plan, KeyError> {
         ));
     }
 
-    let remainder_us = (delay.us % 1_000) as u16;
     Ok(Plan {
         seed: keys.seed,
         nodes: keys.gateways,
-        network: NetworkPlan {
-            delay_ms: delay.us / 1_000,
-            delay_rest_us: (remainder_us > 0).then_some(remainder_us),
-            ..NetworkPlan::default()
-        },
+        network: network::plan(&keys.network, zones).map_err(|error| error.under("network"))?,
         saves: keys.save_interval.map(|interval| SavePlan {
             interval_ms: interval.ms(),
             // Real gateways write their state file in sections, with this pause in between.
@@ -345,14 +362,13 @@ fn gateway_plan(keys: &Keys) -> Result<Plan, KeyError> {
 
 /// Validates the list of routing methods in `compare`.
 fn check_methods(keys: &Keys) -> Result<(), KeyError> {
-    let Some(first) = keys.compare.first() else {
+    if keys.compare.is_empty() {
         let problem = "list at least one method, such as \"covey\"";
         return Err(KeyError::new("compare", problem));
-    };
+    }
 
-    // Gateways without a mesh never converge, which the invariant checks would report as a violation.
-    if keys.check && !first.has_mesh() {
-        let problem = format!("`check = true` runs the first method, and `{first}` has no mesh");
+    if keys.check && !keys.compare.iter().any(|method| method.has_mesh()) {
+        let problem = "`check = true` needs a method with a mesh, such as \"covey\"";
         return Err(KeyError::new("compare", problem));
     }
 
@@ -365,17 +381,25 @@ fn check_methods(keys: &Keys) -> Result<(), KeyError> {
     Ok(())
 }
 
-/// Rejects a convergence expectation for a method that has no mesh.
-fn check_expectations(scenario: &Scenario) -> Result<(), KeyError> {
-    let first = scenario.methods[0];
-    let expects_convergence = scenario
-        .expectations
-        .iter()
-        .any(|expectation| expectation.metric == Metric::Converge);
+/// Rejects clients in a protocol test, and generated operations in any other scenario.
+fn check_protocol_test(keys: &Keys, overrides: Overrides<'_>) -> Result<(), KeyError> {
+    if !keys.protocol_test {
+        return advanced::reject_protocol_test_fields(&keys.advanced);
+    }
 
-    if expects_convergence && !first.has_mesh() {
-        let problem = format!("expectations apply to the first method, and `{first}` has no mesh");
-        return Err(KeyError::new("expect.converge", problem));
+    if keys.workload.is_some() || overrides.trace.is_some() || keys.seeds > Some(1) {
+        let problem = "a protocol test is one run without clients; use `check = true` with a workload, a trace or `seeds`";
+        return Err(KeyError::new("protocol_test", problem));
     }
     Ok(())
+}
+
+const fn run_mode(keys: &Keys) -> RunMode {
+    if keys.protocol_test {
+        RunMode::ProtocolTest
+    } else if keys.check {
+        RunMode::Checked
+    } else {
+        RunMode::Unchecked
+    }
 }

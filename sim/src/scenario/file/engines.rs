@@ -9,6 +9,7 @@
 
 use std::path::Path;
 
+use bytesize::ByteSize;
 use covey_roofline::{
     Constants, Deployment, DeploymentError, GPUS, Gpu, KvCache, Model, Speeds, catalog,
 };
@@ -19,6 +20,7 @@ use super::engine_presets::{MeasuredErrors, Preset};
 use super::engine_profile::{EngineProfile, Gpus};
 use super::error::{KeyError, in_range, suggest};
 use super::keys::EngineKeys;
+use super::quantity::text_of;
 
 /// The keys that select a deployment, as opposed to those that are derived from it.
 const DEPLOYMENT_KEYS: [&str; 7] = [
@@ -30,6 +32,8 @@ const DEPLOYMENT_KEYS: [&str; 7] = [
     "kv_cache",
     "gpu_memory_utilization",
 ];
+/// Two ways to state the cache size. A table can use only one, and a group's choice replaces the top-level one.
+const CACHE_SIZE_KEYS: [&str; 2] = ["kv_cache_memory", "cache_tokens"];
 /// vLLM's default for `--gpu-memory-utilization`.
 const MEMORY_UTILIZATION_DEFAULT: f64 = 0.9;
 /// A larger file is probably the model's weights rather than its configuration.
@@ -47,6 +51,11 @@ pub(super) fn resolve(
 ) -> Result<(EngineKeys, EngineProfile), KeyError> {
     let explicit = explicit_table(top_level, group)?;
     if !names_deployment(&explicit) {
+        if explicit.contains_key("kv_cache_memory") {
+            let problem =
+                "the size of a token depends on the model; also set `model` and `gpu`, or `preset`";
+            return Err(KeyError::new("kv_cache_memory", problem));
+        }
         return Ok((engine_keys(explicit)?, EngineProfile::default()));
     }
     let engine = DerivedEngine::new(&engine_keys(explicit.clone())?, folder)?;
@@ -71,7 +80,10 @@ pub(super) fn resolve(
     {
         keys.slots = keys.slots.min(requests.max(1) as usize);
     }
-    Ok((keys, engine.profile(overrides_speeds)))
+
+    let mut profile = engine.profile(overrides_speeds);
+    profile.notes.push(engine.cache_note(&keys));
+    Ok((keys, profile))
 }
 
 /// Validates a table's key names, value types and preset, without requiring a complete deployment.
@@ -97,16 +109,29 @@ fn engine_keys(mut table: EngineTable) -> Result<EngineKeys, KeyError> {
 /// Merges the keys that the file states, either directly or through a preset's deployment.
 fn explicit_table(top_level: &EngineTable, group: &EngineTable) -> Result<EngineTable, KeyError> {
     let mut table = with_preset_expanded(top_level)?;
-    if group.contains_key("model") && !top_level.contains_key("weights") {
-        // A preset's weight format belongs to the preset's model.
-        table.remove("weights");
+
+    // A preset's precisions belong to the preset's model.
+    for key in ["weights", "kv_cache"] {
+        if group.contains_key("model") && !top_level.contains_key(key) {
+            table.remove(key);
+        }
     }
+
+    if names_deployment(group) || CACHE_SIZE_KEYS.iter().any(|key| group.contains_key(*key)) {
+        table.retain(|key, _| !CACHE_SIZE_KEYS.contains(&key.as_str()));
+    }
+
     table.extend(with_preset_expanded(group)?);
     Ok(table)
 }
 
 /// Adds a preset's deployment keys to a table, unless the table sets them itself.
 fn with_preset_expanded(table: &EngineTable) -> Result<EngineTable, KeyError> {
+    if CACHE_SIZE_KEYS.iter().all(|key| table.contains_key(*key)) {
+        let problem = "`kv_cache_memory` already sets the cache size; remove one of the two keys";
+        return Err(KeyError::new("cache_tokens", problem));
+    }
+
     let keys = engine_keys(table.clone())?;
     let Some(name) = keys.preset else {
         return Ok(table.clone());
@@ -136,7 +161,12 @@ struct DerivedEngine {
 impl DerivedEngine {
     fn new(keys: &EngineKeys, folder: &Path) -> Result<Self, KeyError> {
         let deployment = read_deployment(keys, folder)?;
-        let cache = KvCache::derive(&deployment).map_err(|error| match error {
+        let cache = match &keys.kv_cache_memory {
+            Some(size) => KvCache::with_memory(&deployment, parse_cache_bytes(size)?),
+            None => KvCache::derive(&deployment),
+        };
+        let cache = cache.map_err(|error| match error {
+            DeploymentError::InvalidCacheMemory { .. } => KeyError::new("kv_cache_memory", error),
             DeploymentError::UnevenSplit { .. } => KeyError::new("tensor_parallel", error),
             DeploymentError::OutOfMemory { .. } => KeyError::new("model", error),
         })?;
@@ -202,6 +232,37 @@ impl DerivedEngine {
         }
     }
 
+    /// States the simulated cache size, both in tokens and in the unit that users can compare with their engine's log.
+    fn cache_note(&self, keys: &EngineKeys) -> String {
+        let deployment = &self.deployment;
+        let tokens = keys.cache_tokens;
+        let gib = deployment.cache_gib(tokens);
+        let groups = self.cache.groups.len();
+
+        let mut sentences = vec![format!(
+            "The KV cache of {deployment} has {gib:.2} GiB per GPU, and holds {tokens} tokens."
+        )];
+        if groups > 1 {
+            sentences.push(format!(
+                "Its {groups} attention groups share these tokens, so the token count in the engine's log is not \
+                 comparable."
+            ));
+        }
+        if keys.kv_cache_memory.is_none() {
+            let advice = if tokens == self.cache.tokens {
+                "If your engine logs another size in GiB, set `engine.kv_cache_memory`.".to_owned()
+            } else {
+                format!(
+                    "`engine.cache_tokens` overrides the estimate of {:.2} GiB; to match a real engine, set \
+                     `engine.kv_cache_memory` to the logged GiB instead.",
+                    deployment.cache_gib(self.cache.tokens)
+                )
+            };
+            sentences.push(advice);
+        }
+        sentences.join(" ")
+    }
+
     /// Says where the speeds come from, and how well they agree with real GPUs.
     fn accuracy_note(&self) -> String {
         let MeasuredErrors {
@@ -224,6 +285,15 @@ impl DerivedEngine {
             deployment.weights, deployment.kv_cache
         )
     }
+}
+
+fn parse_cache_bytes(size: &Value) -> Result<f64, KeyError> {
+    let Ok(ByteSize(bytes)) = text_of(size).parse() else {
+        let problem =
+            format!("{size} is not a size; use a number with a unit, such as \"19.5GiB\"");
+        return Err(KeyError::new("kv_cache_memory", problem));
+    };
+    Ok(bytes as f64)
 }
 
 /// Validates the deployment keys, and applies their defaults.
@@ -252,12 +322,14 @@ fn read_deployment(keys: &EngineKeys, folder: &Path) -> Result<Deployment, KeyEr
         KeyError::new("weights", problem)
     })?;
 
+    let kv_cache = keys.kv_cache.unwrap_or(model.kv_cache);
+
     Ok(Deployment {
         model,
         gpu,
         tensor_parallel: in_range("tensor_parallel", keys.tensor_parallel.unwrap_or(1), 1, 64)?,
         weights,
-        kv_cache: keys.kv_cache.unwrap_or_default(),
+        kv_cache,
         memory_utilization: keys
             .gpu_memory_utilization
             .map_or(MEMORY_UTILIZATION_DEFAULT, |fraction| fraction.0),

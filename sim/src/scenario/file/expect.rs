@@ -1,7 +1,4 @@
 //! Parses and evaluates the `[expect]` table, which holds assertions such as `cache_hit_rate = ">= 75%"`.
-//!
-//! A scenario either compares routing methods and measures requests, or sets `check = true` and measures the mesh
-//! protocol. Except for convergence time, each metric is available in only one of these modes.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -10,7 +7,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::error::{KeyError, suggest};
-use super::quantity::{duration, number, rate_per_s, text_of};
+use super::quantity::{Bandwidth, duration, number, rate_per_s, text_of};
+use crate::compare::Method;
 use crate::workload::Traffic;
 use crate::world::Checks;
 
@@ -62,7 +60,7 @@ pub(super) struct ExpectKeys {
     turns: Option<Value>,
     /// Requests that failed or never finished: `"== 0"` or `"<= 0.1%"`.
     errors: Option<Value>,
-    /// Longest time to converge after a fault: `"<= 5s"`.
+    /// Longest time to converge, after any fault or at the end of the run: `"<= 5s"`.
     converge: Option<Value>,
     /// Requests that meet the SLO: `">= 99%"` or `">= 500/s"`. `--quick` scales a rate down with the fleet.
     goodput: Option<Value>,
@@ -72,11 +70,14 @@ pub(super) struct ExpectKeys {
     tpot: Option<Value>,
     /// The busiest worker's request count divided by the mean: `"<= 1.2"`.
     balance: Option<Value>,
-    /// Longest time for a starting gateway to become ready: `"<= 3s"`. Requires `check = true`.
+    /// Longest time for a starting gateway to become ready: `"<= 3s"`.
     ready: Option<Value>,
-    /// 99th percentile replication latency between gateways, excluding `network.delay`: `"<= 15ms"`. Requires `check =
-    /// true`.
+    /// Median [propagation delay](simulator.md#the-mesh) between gateways, including the network: `"<= 15ms"`.
+    propagation_p50: Option<Value>,
+    /// 99th percentile propagation delay.
     propagation_p99: Option<Value>,
+    /// What the average gateway sends to its peers on the wire: `"<= 100kB/s"` or `"<= 1Mbit/s"`.
+    mesh_traffic: Option<Value>,
     /// Number of operations that were rejected or never replicated, plus the worker caches on which gateways still
     /// disagree at the end: `"== 0"`. Requires `check = true`.
     losses: Option<Value>,
@@ -89,29 +90,45 @@ pub(super) struct ExpectKeys {
     by_workload: BTreeMap<String, Self>,
 }
 
+/// What the keys `check` and `protocol_test` ask for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RunMode {
+    Unchecked,
+    Checked,
+    ProtocolTest,
+}
+
 impl ExpectKeys {
-    /// Rejects expectations that the scenario's mode cannot measure, and returns how thoroughly to check invariants.
-    pub(super) fn checks(&self, is_checked: bool) -> Result<Checks, KeyError> {
-        let problem = if is_checked {
-            "a run with `check = true` does not measure requests; remove one of the two keys"
-        } else {
-            "this key requires `check = true`"
-        };
+    /// Rejects expectations that the scenario cannot measure, and returns how thoroughly to check invariants.
+    pub(super) fn checks(&self, first: Method, mode: RunMode) -> Result<Checks, KeyError> {
+        let reject = |key, problem: &str| Err(KeyError::new(key, problem).under("expect"));
+        let no_requests = "a protocol test does not measure requests; use `check = true` instead";
 
         for (key, metric, _) in self.conditions() {
-            let needs_checked_run = matches!(metric, Metric::Protocol(_));
-            if metric != Metric::Converge && needs_checked_run != is_checked {
-                return Err(KeyError::new(key, problem).under("expect"));
+            let measures_mesh = matches!(metric, Metric::Mesh(_));
+            if measures_mesh && !first.has_mesh() {
+                let problem =
+                    format!("expectations apply to the first method, and `{first}` has no mesh");
+                return reject(key, &problem);
+            }
+            if !measures_mesh && mode == RunMode::ProtocolTest {
+                return reject(key, no_requests);
             }
         }
-        if is_checked && !self.by_workload.is_empty() {
-            return Err(KeyError::new("expect.by_workload", problem));
-        }
-        if self.invariants.is_some() && !is_checked {
-            return Err(KeyError::new("expect.invariants", problem));
+        if mode == RunMode::ProtocolTest && !self.by_workload.is_empty() {
+            return reject("by_workload", no_requests);
         }
 
-        Ok(self.invariants.unwrap_or_default())
+        if mode != RunMode::Unchecked {
+            return Ok(self.invariants.unwrap_or_default());
+        }
+        if self.losses.is_some() {
+            return reject("losses", "this key requires `check = true`");
+        }
+        if self.invariants.is_some() {
+            return reject("invariants", "this key requires `check = true`");
+        }
+        Ok(Checks::Off)
     }
 
     /// Parses all conditions. `load_scale` is the fraction of the configured load that actually runs.
@@ -149,7 +166,7 @@ impl ExpectKeys {
     ) -> Result<Vec<Expectation>, KeyError> {
         let measures_mesh = self
             .conditions()
-            .any(|(_, metric, _)| matches!(metric, Metric::Converge | Metric::Protocol(_)));
+            .any(|(_, metric, _)| matches!(metric, Metric::Mesh(_)));
         if measures_mesh || self.invariants.is_some() || !self.by_workload.is_empty() {
             return Err(KeyError::here(
                 "only requests and tasks are measured per workload; move the other keys to [expect]",
@@ -174,7 +191,7 @@ impl ExpectKeys {
 
     /// Returns the key, metric and unparsed condition for each expectation that the file sets.
     fn conditions(&self) -> impl Iterator<Item = (&'static str, Metric, &Value)> {
-        use ProtocolMetric::{Losses, PropagationP99, Ready};
+        use MeshMetric::{Converge, Losses, PropagationP50, PropagationP99, Ready, Traffic};
 
         let keys = [
             ("cache_hit_rate", Metric::CacheHitRate, &self.cache_hit_rate),
@@ -222,18 +239,24 @@ impl ExpectKeys {
             ),
             ("turns", Metric::Turns, &self.turns),
             ("errors", Metric::Errors, &self.errors),
-            ("converge", Metric::Converge, &self.converge),
+            ("converge", Metric::Mesh(Converge), &self.converge),
             ("goodput", Metric::Goodput, &self.goodput),
             ("throughput", Metric::Throughput, &self.throughput),
             ("tpot", Metric::Tpot, &self.tpot),
             ("balance", Metric::Balance, &self.balance),
-            ("ready", Metric::Protocol(Ready), &self.ready),
+            ("ready", Metric::Mesh(Ready), &self.ready),
+            (
+                "propagation_p50",
+                Metric::Mesh(PropagationP50),
+                &self.propagation_p50,
+            ),
             (
                 "propagation_p99",
-                Metric::Protocol(PropagationP99),
+                Metric::Mesh(PropagationP99),
                 &self.propagation_p99,
             ),
-            ("losses", Metric::Protocol(Losses), &self.losses),
+            ("mesh_traffic", Metric::Mesh(Traffic), &self.mesh_traffic),
+            ("losses", Metric::Mesh(Losses), &self.losses),
         ];
 
         keys.into_iter()
@@ -278,8 +301,6 @@ pub enum Metric {
     Turns,
     /// Requests that failed or never finished, as a count or a fraction.
     Errors,
-    /// Longest time to converge after a fault.
-    Converge,
     /// Requests that met the SLO, as a fraction or a rate.
     Goodput,
     /// Requests that completed, as a rate.
@@ -288,17 +309,23 @@ pub enum Metric {
     Tpot,
     /// The busiest worker's request count divided by the mean.
     Balance,
-    /// A metric that is only measured with `check = true`.
-    Protocol(ProtocolMetric),
+    /// A metric of the mesh rather than of requests.
+    Mesh(MeshMetric),
 }
 
 /// A measurement of the mesh protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ProtocolMetric {
+pub enum MeshMetric {
     /// Longest time for a starting gateway to become ready.
     Ready,
-    /// 99th percentile replication latency, excluding the link delay.
+    /// Longest time to converge after a fault.
+    Converge,
+    /// Median propagation delay.
+    PropagationP50,
+    /// 99th percentile propagation delay.
     PropagationP99,
+    /// Bytes per second that the average gateway sends.
+    Traffic,
     /// Operations that were rejected or never replicated, plus worker caches on which gateways disagree at the end.
     Losses,
 }
@@ -319,10 +346,12 @@ impl Metric {
             | Self::TaskTimeMedian
             | Self::TaskTimeP90
             | Self::Tpot
-            | Self::Converge
-            | Self::Protocol(ProtocolMetric::Ready | ProtocolMetric::PropagationP99) => {
-                (&[Unit::Seconds], "\"<= 2s\"")
-            }
+            | Self::Mesh(
+                MeshMetric::Converge
+                | MeshMetric::Ready
+                | MeshMetric::PropagationP50
+                | MeshMetric::PropagationP99,
+            ) => (&[Unit::Seconds], "\"<= 2s\""),
             Self::TasksFinished => (&[Unit::Number, Unit::Fraction], "\">= 100\" or \">= 95%\""),
             Self::Turns => (&[Unit::PerMinute], "\">= 400/min\""),
             Self::Errors | Self::TasksAbandoned | Self::TasksTurnedAway => {
@@ -333,8 +362,11 @@ impl Metric {
                 "\">= 99%\" or \">= 500/s\"",
             ),
             Self::Throughput => (&[Unit::PerSecond], "\">= 500/s\""),
+            Self::Mesh(MeshMetric::Traffic) => {
+                (&[Unit::BytesPerSecond], "\"<= 100kB/s\" or \"<= 1Mbit/s\"")
+            }
             Self::Balance => (&[Unit::Number], "\"<= 1.2\""),
-            Self::Protocol(ProtocolMetric::Losses) => (&[Unit::Number], "\"== 0\""),
+            Self::Mesh(MeshMetric::Losses) => (&[Unit::Number], "\"== 0\""),
         }
     }
 }
@@ -350,6 +382,8 @@ pub enum Unit {
     PerSecond,
     /// A number per minute.
     PerMinute,
+    /// A data rate in bytes per second.
+    BytesPerSecond,
     /// A count or a ratio.
     Number,
 }
@@ -361,6 +395,9 @@ impl Unit {
             Self::Seconds => duration(text).ok().map(|time| time.as_secs_f64()),
             Self::PerSecond => rate_per_s(text).ok(),
             Self::PerMinute => Some(rate_per_s(text).ok()? * 60.0),
+            Self::BytesPerSecond => {
+                Some(Bandwidth::try_from(Value::from(text)).ok()?.bytes_per_s as f64)
+            }
             Self::Number => number(text),
         }
     }
@@ -495,7 +532,17 @@ pub fn describe_verdicts(expectations: &[Expectation], verdicts: &[Verdict]) -> 
             let actual = format_result(result, expectation.unit);
             sentences.push(format!("MISSED: {expected}, but the result was {actual}."));
         } else {
-            sentences.push(format!("MISSED: {expected}, but it was not measured."));
+            let reason = if expectation.metric == Metric::Mesh(MeshMetric::Converge) {
+                "the mesh did not converge"
+            } else if matches!(
+                expectation.metric,
+                Metric::Mesh(MeshMetric::PropagationP50 | MeshMetric::PropagationP99)
+            ) {
+                "too few updates arrived"
+            } else {
+                "it was not measured"
+            };
+            sentences.push(format!("MISSED: {expected}, but {reason}."));
         }
     }
 
@@ -520,6 +567,7 @@ fn format_result(result: f64, unit: Unit) -> String {
         Unit::Seconds => format!("{result:.3} s"),
         Unit::PerSecond => format!("{result:.1}/s"),
         Unit::PerMinute => format!("{result:.1}/min"),
+        Unit::BytesPerSecond => format!("{:.2} kB/s", result / 1e3),
         Unit::Number => ((result * 1e3).round() / 1e3).to_string(),
     }
 }

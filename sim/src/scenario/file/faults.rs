@@ -11,10 +11,11 @@ use serde_json::Value;
 use super::START_MS;
 use super::error::{KeyError, in_range};
 use super::keys::FaultKeys;
+use super::network::PathKeys;
 use super::outages::{Outage, Outages};
 use super::quantity::{Time, text_of};
 use super::targets::{FleetSize, Role, Targets};
-use crate::scenario::{Cut, Event, Fault};
+use crate::scenario::{Cut, Event, Fault, Span};
 use crate::world::Process;
 
 /// The default recovery time after a fault, before the next fault starts or the run ends.
@@ -32,7 +33,7 @@ const SHUTDOWN_MS: u64 = 30_000;
 const STARTUP_MS: u64 = 30_000;
 /// The default offset for a `clock` fault.
 const CLOCK_ERROR_MS: i64 = 60_000;
-/// One side of a partition is a 64-bit mask. This gateway and all later ones share its last bit.
+/// One side of a [`Cut::Split`] is a 64-bit mask. This gateway and all later ones share its last bit.
 const LAST_MASK_BIT: usize = 63;
 
 /// A scheduled fault, as reports show it.
@@ -49,6 +50,8 @@ pub struct FaultWindow {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Partition,
+    Cut,
+    Degrade,
     Restart,
     Kill,
     Pause,
@@ -120,6 +123,9 @@ struct ScheduledFault {
     name: String,
     kind: Kind,
     targets: Targets,
+    /// The paths that a network fault affects.
+    links: Vec<Cut>,
+    path: PathKeys,
     during_ms: Range<u64>,
     clock_offset_ms: i64,
     /// How much a surge adds to the load, or a slowdown to the step time.
@@ -140,6 +146,20 @@ impl ScheduledFault {
         check_options(keys, key)?;
         let targets = parse_targets(kind, value, fleet).map_err(|error| error.under(key))?;
 
+        let peers = keys.to.as_ref().map(|to| parse_targets(kind, to, fleet));
+        let peers = peers.transpose().map_err(|error| error.under("to"))?;
+        let links = affected_links(kind, &targets, peers.as_ref(), fleet)
+            .map_err(|error| error.under(key))?;
+        let path = PathKeys {
+            delay: keys.delay,
+            jitter: keys.jitter,
+            loss: keys.loss,
+            bandwidth: keys.bandwidth,
+        };
+        if kind == Kind::Degrade {
+            path.check()?;
+        }
+
         let factor = if kind == Kind::Surge {
             let problem = "the factor must be a number without quotes, such as 2.5";
             let factor = value.as_f64().ok_or_else(|| KeyError::new(key, problem))?;
@@ -148,21 +168,22 @@ impl ScheduledFault {
             in_range("factor", keys.factor.unwrap_or(2.0), 1.0, 1_000.0)?
         };
 
-        // Reports show a group by its name, and all other targets by their numbers.
-        let target_text = text_of(value);
-        let name = if kind == Kind::Surge {
+        let mut name = if kind == Kind::Surge {
             format!("surge × {factor}")
-        } else if fleet.groups.iter().any(|group| group.name == target_text) {
-            format!("{key} {target_text}")
         } else {
-            format!("{key} {targets}")
+            format!("{key} {}", label(value, &targets, fleet))
         };
+        if let Some((to, peers)) = keys.to.as_ref().zip(peers) {
+            name = format!("{name} to {}", label(to, &peers, fleet));
+        }
 
         let start_ms = keys.at.map_or(default_start_ms, |at| START_MS + at.ms());
         let mut fault = Self {
             name,
             kind,
             targets,
+            links,
+            path,
             during_ms: start_ms..start_ms,
             clock_offset_ms: keys.by.map_or(CLOCK_ERROR_MS, |offset| offset.ms),
             increase_percent: (factor * 100.0).round() as i64 - 100,
@@ -209,7 +230,13 @@ impl ScheduledFault {
             Kind::Restart if self.targets.role == Role::Gateway => {
                 self.restart_steps() * RESTART_STEP_MS
             }
-            Kind::Partition | Kind::Restart | Kind::Kill | Kind::Pause | Kind::Clock => FAULT_MS,
+            Kind::Partition
+            | Kind::Cut
+            | Kind::Degrade
+            | Kind::Restart
+            | Kind::Kill
+            | Kind::Pause
+            | Kind::Clock => FAULT_MS,
             Kind::Add | Kind::Drain | Kind::Slow | Kind::Surge => self.grace_ms + CHANGE_MS,
             Kind::Update => {
                 let last_target = self.targets.numbers.len() - 1;
@@ -252,6 +279,8 @@ impl ScheduledFault {
                     ready_ms - self.startup_ms..ready_ms
                 }
                 Kind::Partition
+                | Kind::Cut
+                | Kind::Degrade
                 | Kind::Pause
                 | Kind::Clock
                 | Kind::Add
@@ -281,10 +310,16 @@ impl ScheduledFault {
         let mut events = Vec::new();
         let mut schedule = |at_ms: u64, fault: Fault| events.push(Event { at_ms, fault });
         match self.kind {
-            Kind::Partition => {
-                let side = targets.fold(0, |mask, node| mask | 1 << node.min(LAST_MASK_BIT));
-                let cut = Cut::Split { side };
-                schedule(start, Fault::Cut { cut, for_ms });
+            Kind::Partition | Kind::Cut => {
+                for &cut in &self.links {
+                    schedule(start, Fault::Cut { cut, for_ms });
+                }
+            }
+            Kind::Degrade => {
+                for &links in &self.links {
+                    let change = self.path.apply_to(links);
+                    schedule(start, Fault::Degrade { change, for_ms });
+                }
             }
             Kind::Pause => {
                 for node in targets {
@@ -348,6 +383,8 @@ fn numbered_workers(tables: &[FaultKeys], fleet: FleetSize<'_>) -> Vec<usize> {
 fn find_kind(keys: &FaultKeys) -> Result<(Kind, &'static str, &Value), KeyError> {
     let kinds = [
         (Kind::Partition, "partition", &keys.partition),
+        (Kind::Cut, "cut", &keys.cut),
+        (Kind::Degrade, "degrade", &keys.degrade),
         (Kind::Restart, "restart", &keys.restart),
         (Kind::Kill, "kill", &keys.kill),
         (Kind::Pause, "pause", &keys.pause),
@@ -377,7 +414,12 @@ fn find_kind(keys: &FaultKeys) -> Result<(Kind, &'static str, &Value), KeyError>
 
 /// Rejects options that do not apply to the fault's kind, and a zero duration.
 fn check_options(keys: &FaultKeys, kind: &str) -> Result<(), KeyError> {
-    let options: [(_, _, &[&str]); 5] = [
+    let options: [(_, _, &[&str]); 10] = [
+        ("to", keys.to.is_some(), &["partition", "cut", "degrade"]),
+        ("delay", keys.delay.is_some(), &["degrade"]),
+        ("jitter", keys.jitter.is_some(), &["degrade"]),
+        ("loss", keys.loss.is_some(), &["degrade"]),
+        ("bandwidth", keys.bandwidth.is_some(), &["degrade"]),
         ("by", keys.by.is_some(), &["clock"]),
         ("factor", keys.factor.is_some(), &["slow"]),
         ("grace", keys.grace.is_some(), &["drain", "update"]),
@@ -412,24 +454,73 @@ fn parse_targets(kind: Kind, value: &Value, fleet: FleetSize<'_>) -> Result<Targ
     }
 
     let targets = Targets::parse(value, fleet).map_err(KeyError::here)?;
-    let targets_on_last_bit = targets.numbers.range(LAST_MASK_BIT..).count();
-    let splits_last_bit =
-        targets_on_last_bit > 0 && LAST_MASK_BIT + targets_on_last_bit < fleet.gateways;
-
     let problem = match (kind, targets.role) {
-        (Kind::Partition | Kind::Pause | Kind::Clock, Role::Worker) => {
+        (Kind::Partition | Kind::Cut | Kind::Degrade | Kind::Pause | Kind::Clock, Role::Worker) => {
             "this fault is for gateways; for workers, use `kill`, `restart` or `slow`"
         }
         (Kind::Add | Kind::Drain | Kind::Slow | Kind::Update, Role::Gateway) => {
             "this fault is for workers; for gateways, use `kill`, `restart` or `pause`"
         }
-        (Kind::Partition, _) if targets.numbers.len() == fleet.gateways => {
-            "a partition separates these gateways from the others, so list only some of them"
-        }
-        (Kind::Partition, _) if splits_last_bit => {
-            "put gw-63 and all later gateways on the same side"
-        }
         _ => return Ok(targets),
     };
     Err(KeyError::here(problem))
+}
+
+/// Returns how reports show targets: a zone or group by its name, and all others by their numbers.
+fn label(value: &Value, targets: &Targets, fleet: FleetSize<'_>) -> String {
+    let text = text_of(value);
+    if fleet.names().any(|name| name == text) {
+        text
+    } else {
+        targets.to_string()
+    }
+}
+
+/// Returns the paths that a network fault affects, or none for other faults. `peers` is the value of `to`.
+fn affected_links(
+    kind: Kind,
+    targets: &Targets,
+    peers: Option<&Targets>,
+    fleet: FleetSize<'_>,
+) -> Result<Vec<Cut>, KeyError> {
+    if !matches!(kind, Kind::Partition | Kind::Cut | Kind::Degrade) {
+        return Ok(Vec::new());
+    }
+
+    let far_side = match peers {
+        Some(peers) => peers.spans(),
+        None if kind == Kind::Degrade => vec![Span::new(0, fleet.gateways - 1)],
+        None => targets.other_gateways(fleet).spans(),
+    };
+    if far_side.is_empty() {
+        return Err(KeyError::here(
+            "a partition separates these gateways from the others, so list only some of them",
+        ));
+    }
+    if targets.numbers.len() == 1 && peers == Some(targets) {
+        return Err(KeyError::here(
+            "a gateway has no link to itself; name another one in `to`",
+        ));
+    }
+
+    // Timelines show a split as one fault, however its gateways are numbered.
+    if kind == Kind::Partition && peers.is_none() && targets.numbers.last() < Some(&LAST_MASK_BIT) {
+        let side = targets.numbers.iter().map(|node| 1 << node).sum();
+        return Ok(vec![Cut::Split { side }]);
+    }
+
+    let mut links = Vec::new();
+    for one in targets.spans() {
+        for &other in &far_side {
+            links.push(if kind == Kind::Cut {
+                Cut::Directed {
+                    from: one,
+                    to: other,
+                }
+            } else {
+                Cut::Between { one, other }
+            });
+        }
+    }
+    Ok(links)
 }

@@ -209,6 +209,7 @@ fn uniform_fleet(
         decode_step_us: engine_time_us("decode_step", keys.decode_step)?,
         decode_read_tokens_per_s: keys.decode_read_tokens_per_s,
         costs: step_costs(keys)?,
+        omits_start_time: false,
         description: None,
         running_max: in_range("slots", keys.slots, 1, 1 << 20)?,
         waiting_max: in_range("queue", keys.queue, 1, 1 << 30)?,

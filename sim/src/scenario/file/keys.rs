@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use super::expect::ExpectKeys;
-use super::quantity::{Fraction, Offset, Rate, Time};
+use super::quantity::{Bandwidth, Fraction, Offset, Rate, Time};
 use crate::compare::Method;
 use crate::scenario::{EnginePlan, WorkerRole};
 use crate::workload::OnFailure;
@@ -23,7 +23,8 @@ use covey_engine::Group;
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields, default, expecting = "a table")]
 pub(super) struct Keys {
-    /// Number of gateways, up to 320. They are named `gw-0`, `gw-1`, and so on. Default: `4`.
+    /// Number of gateways, up to 320. They are named `gw-0`, `gw-1`, and so on. If all [zones](#zones) state their
+    /// sizes, this defaults to their total. Default: `4`.
     pub(super) gateways: usize,
     /// Number of workers, up to 4,096. With [groups](#groups), this defaults to their total size. Workers are named
     /// `w0`, `w1`, and so on; the dashboard shows `w0` as `worker-0`. Default: `12`.
@@ -59,16 +60,21 @@ pub(super) struct Keys {
     pub(super) limits: LimitKeys,
     /// The [network](#network) between gateways. Default: see below.
     pub(super) network: NetworkKeys,
+    /// The [zones](#zones) that the gateways are in.
+    pub(super) zone: Vec<ZoneKeys>,
     /// The [SLO](#slo). Default: see below.
     pub(super) slo: SloKeys,
     /// A list of [faults](#faults).
     pub(super) fault: Vec<FaultKeys>,
     /// The [expected results](#expectations).
     pub(super) expect: ExpectKeys,
-    /// Runs the first method once and checks the protocol's invariants. The method must use the mesh. Without a
-    /// `workload`, the gateways generate 1,200 cache updates per minute. The printed timeline starts when the gateways
-    /// do, so its times are 10 s later than the fault times in the file. Default: `false`.
+    /// Also [checks the protocol's invariants](simulator.md#check-the-invariants) in every run whose method uses the mesh.
+    /// The results stay the same. Default: `false`.
     pub(super) check: bool,
+    /// Runs a [protocol test](protocol.md#protocol-checks): one checked run without clients, which measures only the
+    /// mesh. The gateways generate 1,200 cache updates per minute, and all times count from when they start. Default:
+    /// `false`.
+    pub(super) protocol_test: bool,
     /// Sets any field of the simulator's [`Plan`](../../sim/src/scenario/mod.rs) directly. `events` accepts any
     /// [`Fault`](../../sim/src/scenario/fault.rs). Times in this table count from when the gateways start, 10 s before
     /// the first request.
@@ -93,10 +99,12 @@ impl Default for Keys {
             tuning: None,
             limits: LimitKeys::default(),
             network: NetworkKeys::default(),
+            zone: Vec::new(),
             slo: SloKeys::default(),
             fault: Vec::new(),
             expect: ExpectKeys::default(),
             check: false,
+            protocol_test: false,
             advanced: Map::new(),
         }
     }
@@ -344,11 +352,16 @@ pub(super) struct EngineKeys {
     pub(super) tensor_parallel: Option<u32>,
     /// The precision of the weights: bf16, fp8, int8, fp4 or int4. Default: the model's own precision.
     pub(super) weights: Option<WeightPrecision>,
-    /// The precision of the KV cache: bf16 or fp8. Default: bf16.
+    /// The precision of the KV cache: bf16, fp8 or fp4. Default: what the model's `config.json` declares, or bf16.
     pub(super) kv_cache: Option<KvPrecision>,
     /// Percentage of each GPU's memory that the engine uses, as in vLLM. Default: 90%.
     pub(super) gpu_memory_utilization: Option<Fraction>,
-    /// GPU KV cache size per worker. The total across all workers is limited to 8 billion tokens. Default: `400_000`.
+    /// The KV cache memory per GPU that [the engine logs at startup](calibrate.md#cache-size), such as `"19.5GiB"`.
+    /// Requires `model` or `preset`. Default: estimated from the free memory.
+    pub(super) kv_cache_memory: Option<Value>,
+    /// GPU KV cache size per worker. A token counts once for each attention group that holds it, so this can differ
+    /// from the number in the engine's log.
+    /// The total across all workers is limited to 8 billion tokens. Default: `400_000`.
     pub(super) cache_tokens: u64,
     /// Prefill rate at the start of a prompt. Default: `20_000`.
     pub(super) prefill_tokens_per_s: u32,
@@ -398,7 +411,8 @@ pub(super) struct EngineKeys {
     /// The rate at which each worker loads from the external KV store. Loading delays the whole step. Default: four
     /// times the prefill rate.
     pub(super) external_store_tokens_per_s: Option<u64>,
-    /// The GPU KV cache size that the engine reports to gateways. Default: the actual size.
+    /// The GPU KV cache size that the engine reports to gateways. They treat less than half of the actual size as
+    /// unknown, because the engine accepts requests that fill its cache. Default: the actual size.
     pub(super) reported_cache_tokens: Option<u64>,
     /// Whether responses leave out `cached_tokens`, like vLLM without `--enable-prompt-tokens-details`. Default:
     /// `true`.
@@ -416,6 +430,7 @@ impl Default for EngineKeys {
             weights: None,
             kv_cache: None,
             gpu_memory_utilization: None,
+            kv_cache_memory: None,
             cache_tokens: 400_000,
             prefill_tokens_per_s: plan.prefill_tokens_per_s,
             attention_tokens: plan.attention_tokens,
@@ -460,14 +475,54 @@ pub(super) struct LimitKeys {
 pub(super) struct NetworkKeys {
     /// One-way delay between gateways. Default: `"1ms"`.
     pub(super) delay: Time,
+    /// Each frame takes a random extra time of up to this many whole milliseconds. Default: `"0ms"`.
+    pub(super) jitter: Time,
+    /// The share of packets that are lost, in each direction. Default: `"0%"`.
+    pub(super) loss: Fraction,
+    /// How much each gateway can send to all its peers together, such as `"10Mbit/s"` or `"500kB/s"`. Default: unlimited.
+    pub(super) bandwidth: Option<Bandwidth>,
+    /// Other values between [zones](#zones).
+    pub(super) link: Vec<LinkKeys>,
 }
 
 impl Default for NetworkKeys {
     fn default() -> Self {
         Self {
             delay: Time::from_ms(1),
+            jitter: Time::from_ms(0),
+            loss: Fraction(0.0),
+            bandwidth: None,
+            link: Vec::new(),
         }
     }
+}
+
+/// An availability zone or a region.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table: [[zone]]")]
+pub(super) struct ZoneKeys {
+    /// The name by which links and faults refer to the zone. Default: required.
+    pub(super) name: String,
+    /// Number of gateways in the zone. Default: an equal share of the remaining gateways.
+    pub(super) gateways: Option<u16>,
+}
+
+/// The network between zones.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table: [[network.link]]")]
+pub(super) struct LinkKeys {
+    /// Two zones, such as `["eu", "us"]`. To describe the network within a zone, name it twice. Default: every pair of
+    /// different zones.
+    pub(super) between: Option<Vec<String>>,
+    /// One-way delay. Default: as in the network.
+    pub(super) delay: Option<Time>,
+    /// The maximum random extra delay. Default: as in the network.
+    pub(super) jitter: Option<Time>,
+    /// The share of packets that are lost, in each direction. Default: as in the network.
+    pub(super) loss: Option<Fraction>,
+    /// How much each gateway can send to the other zone. This traffic does not count against `network.bandwidth`. Default:
+    /// as in the network.
+    pub(super) bandwidth: Option<Bandwidth>,
 }
 
 /// The service level objective (SLO). The keys and their defaults are the same as in the gateway's settings.
@@ -501,8 +556,13 @@ impl From<SloKeys> for covey_router::Slo {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table: [[fault]]")]
 pub(super) struct FaultKeys {
-    /// Cuts these gateways off from the other gateways.
+    /// Cuts these gateways or zones off from the other gateways, in both directions.
     pub(super) partition: Option<Value>,
+    /// Drops all packets that these gateways or zones send to the others. The opposite direction keeps working.
+    pub(super) cut: Option<Value>,
+    /// Gives all links of these gateways or zones a worse `delay`, `jitter`, `loss` or `bandwidth`, in both directions.
+    /// A link that is already worse keeps its value.
+    pub(super) degrade: Option<Value>,
     /// Restarts these gateways or workers one at a time. Gateways shut down gracefully. Workers lose their requests and
     /// caches.
     pub(super) restart: Option<Value>,
@@ -524,6 +584,16 @@ pub(super) struct FaultKeys {
     pub(super) update: Option<Value>,
     /// Multiplies the load in all workloads by this number.
     pub(super) surge: Option<Value>,
+    /// Limits a `partition`, `cut` or `degrade` to the links to these gateways or zones. Default: all other gateways.
+    pub(super) to: Option<Value>,
+    /// The one-way delay during a `degrade` fault. Default: unchanged.
+    pub(super) delay: Option<Time>,
+    /// The maximum random extra delay during a `degrade` fault. Default: unchanged.
+    pub(super) jitter: Option<Time>,
+    /// The packet loss during a `degrade` fault. Default: unchanged.
+    pub(super) loss: Option<Fraction>,
+    /// How much each gateway can send over the affected links during a `degrade` fault. Default: unchanged.
+    pub(super) bandwidth: Option<Bandwidth>,
     /// The offset for a `clock` fault, such as `"-2h"`. Default: 1 minute ahead.
     pub(super) by: Option<Offset>,
     /// The step time multiplier for a `slow` fault. Default: 2.

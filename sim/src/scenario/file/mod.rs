@@ -2,6 +2,7 @@
 //!
 //! There are two timelines. Times in a file count from the end of the automatic warm-up, or from the first request if
 //! there is none. Times in a [`Scenario`] and its [`Plan`] count from when the gateways start, [`START_MS`] earlier.
+//! A protocol test has no first request, so its file uses the plan's timeline.
 //!
 //! `gateway-plugin/docs/scenario-keys.md` documents every key, and a test keeps that page in sync with this module.
 
@@ -17,6 +18,7 @@ mod expect;
 mod faults;
 mod groups;
 mod keys;
+mod network;
 mod origin;
 mod outages;
 pub mod quantity;
@@ -39,7 +41,7 @@ pub use advanced::to_toml;
 pub use description::Description;
 pub use engine_profile::{EngineProfile, Gpus, StepTimeRange};
 pub use error::FileError;
-pub use expect::{Expectation, Metric, ProtocolMetric, Unit, Verdict, describe_verdicts};
+pub use expect::{Expectation, MeshMetric, Metric, Unit, Verdict, describe_verdicts};
 pub use faults::{FAULT_RECOVERY_MS, FaultWindow};
 pub use groups::WORKERS_MAX;
 pub use schedule::to_file_seconds;
@@ -68,8 +70,8 @@ pub struct Overrides<'a> {
 pub struct Scenario {
     /// The plan for the first method and the first seed.
     pub plan: Plan,
-    /// Whether the plan runs once with invariant checks, instead of comparing methods.
-    pub is_checked: bool,
+    /// Whether the plan runs once as in the fault swarm, and only its mesh is measured.
+    pub is_protocol_test: bool,
     /// How thoroughly to check the invariants.
     pub checks: Checks,
     /// The methods to compare, at least one.
@@ -99,6 +101,20 @@ impl Scenario {
     /// Fails if a trace cannot be read, or a key is invalid.
     pub fn parse(text: &str, path: &Path, overrides: Overrides<'_>) -> Result<Self, FileError> {
         Description::parse(text, path, overrides)?.scenario()
+    }
+
+    /// Returns whether the runs check the protocol's invariants.
+    #[must_use]
+    pub fn is_checked(&self) -> bool {
+        self.checks > Checks::Off
+    }
+
+    /// Returns when a fault is active, in seconds on the scenario file's timeline.
+    #[must_use]
+    pub fn fault_seconds(&self, fault: &FaultWindow) -> Range<f64> {
+        let start_ms = if self.is_protocol_test { 0 } else { START_MS };
+        let to_seconds = |plan_ms: u64| (plan_ms - start_ms) as f64 / 1e3;
+        to_seconds(fault.during_ms.start)..to_seconds(fault.during_ms.end)
     }
 
     /// Returns the groups that have workers, each with its engine's profile.

@@ -26,6 +26,9 @@ pub enum QuantityError {
     /// The value is not a percentage between 0 and 100.
     #[error("{0} is not a percentage; expected \"0%\" to \"100%\"")]
     InvalidPercentage(String),
+    /// The text is not a positive bandwidth.
+    #[error("{0:?} is not a bandwidth, such as \"10Mbit/s\" or \"500kB/s\"")]
+    InvalidBandwidth(String),
 }
 
 /// A duration, such as `"500ms"`, `"1.5s"` or `"1h30m"`.
@@ -86,6 +89,32 @@ impl TryFrom<Value> for Rate {
 
     fn try_from(value: Value) -> Result<Self, QuantityError> {
         rate_per_s(&text_of(&value)).map(|per_s| Self { per_s })
+    }
+}
+
+/// A data rate in bits or bytes per second, such as `"10Mbit/s"`, `"10Mbps"` or `"500kB/s"`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "Value")]
+pub(super) struct Bandwidth {
+    pub(super) bytes_per_s: u64,
+}
+
+impl TryFrom<Value> for Bandwidth {
+    type Error = QuantityError;
+
+    fn try_from(value: Value) -> Result<Self, QuantityError> {
+        let text = text_of(&value);
+        let units = [("bit/s", 8), ("bps", 8), ("b/s", 8), ("B/s", 1)];
+        let bytes_per_s = units.into_iter().find_map(|(unit, units_per_byte)| {
+            let amount: bytesize::ByteSize =
+                format!("{}B", text.strip_suffix(unit)?).parse().ok()?;
+            Some(amount.as_u64() / units_per_byte)
+        });
+
+        match bytes_per_s {
+            Some(bytes_per_s) if (1..=1 << 40).contains(&bytes_per_s) => Ok(Self { bytes_per_s }),
+            _ => Err(QuantityError::InvalidBandwidth(text)),
+        }
     }
 }
 

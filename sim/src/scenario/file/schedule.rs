@@ -17,8 +17,6 @@ use super::targets::FleetSize;
 use super::workloads::SESSIONS_MAX;
 use crate::workload::{Arrivals, SessionStream, Traffic};
 
-/// The default warm-up for a run that checks invariants.
-const CHECKED_WARMUP_MS: u64 = 15_000;
 /// The default time between the warm-up and the first fault, which provides fault-free results to compare with.
 const LEAD_IN_MS: u64 = 10_000;
 /// Replaces [`LEAD_IN_MS`] for an open loop with an automatic warm-up.
@@ -58,13 +56,8 @@ impl Schedule {
         is_quick: bool,
     ) -> Result<Self, KeyError> {
         let is_any_finite = workloads.iter().any(Traffic::is_finite);
-        let has_automatic_warmup = keys.warmup.is_none() && !is_any_finite && !keys.check;
-        let default_warmup_ms = if has_automatic_warmup || is_any_finite {
-            0
-        } else {
-            CHECKED_WARMUP_MS
-        };
-        let start_ms = START_MS + keys.warmup.map_or(default_warmup_ms, Time::ms);
+        let has_automatic_warmup = keys.warmup.is_none() && !is_any_finite && !keys.protocol_test;
+        let start_ms = START_MS + keys.warmup.map_or(0, Time::ms);
 
         let is_closed_loop = matches!(workloads[0].arrivals, Arrivals::Clients { .. });
         let lead_in_ms = if has_automatic_warmup && !is_closed_loop {
@@ -77,14 +70,14 @@ impl Schedule {
             .all(|workload| finishes_by_itself(workload, is_quick));
         let mut schedule = Self {
             has_automatic_warmup,
-            runs_to_end: keys.duration.is_none() && !keys.check && all_finish,
+            runs_to_end: keys.duration.is_none() && all_finish,
             measured_ms: start_ms..start_ms,
             timeline: Timeline::new(&keys.fault, fleet, start_ms + lead_in_ms)?,
         };
 
         let mut end_ms = match keys.duration {
             Some(duration) => START_MS + duration.ms(),
-            None => schedule.default_end_ms(workloads, keys.check, is_quick),
+            None => schedule.default_end_ms(workloads, is_quick),
         };
         // A rolling update takes longer on a larger fleet, so resizing can push the faults past the configured end.
         if fleet.is_resized() && schedule.timeline.end_ms() > Some(end_ms) {
@@ -104,7 +97,26 @@ impl Schedule {
 
         schedule.check_duration(keys, workloads)?;
         schedule.check_faults(workloads)?;
+        if keys.protocol_test {
+            schedule.count_from_gateway_start();
+        }
         Ok(schedule)
+    }
+
+    /// Moves all times forward, so that the file's times count from when the gateways start.
+    fn count_from_gateway_start(&mut self) {
+        for event in &mut self.timeline.events {
+            event.at_ms -= START_MS;
+        }
+
+        let faults_ms = self
+            .timeline
+            .windows
+            .iter_mut()
+            .map(|fault| &mut fault.during_ms);
+        for window_ms in faults_ms.chain([&mut self.measured_ms]) {
+            *window_ms = window_ms.start - START_MS..window_ms.end - START_MS;
+        }
     }
 
     /// Returns when the recovery time after the last fault ends, or `None` if there are no faults.
@@ -118,7 +130,7 @@ impl Schedule {
     }
 
     /// Returns when requests stop arriving if the file does not set `duration`.
-    fn default_end_ms(&self, workloads: &[Traffic], is_checked: bool, is_quick: bool) -> u64 {
+    fn default_end_ms(&self, workloads: &[Traffic], is_quick: bool) -> u64 {
         let start_ms = self.measured_ms.start;
         let recovered_ms = self.recovered_ms();
 
@@ -128,7 +140,7 @@ impl Schedule {
         } else if self.has_automatic_warmup {
             let enough_requests_ms = start_ms + steady_duration_ms(workloads);
             enough_requests_ms.max(recovered_ms.unwrap_or(0))
-        } else if workloads.iter().all(Traffic::is_finite) && !is_checked {
+        } else if workloads.iter().all(Traffic::is_finite) {
             // The window grows at run time until the last session ends, so it only has to be non-empty.
             recovered_ms.unwrap_or(start_ms + 1)
         } else {

@@ -1,4 +1,4 @@
-//! Parses the gateways or workers that a fault targets: `"gw-2"`, `"gw-0..3"`, `"w40..79"`, `"gw-*"`, a group name, or
+//! Parses the gateways or workers that a fault targets: `"gw-2"`, `"gw-0..3"`, `"w40..79"`, `"gw-*"`, a zone, a group, or
 //! a list of these. Ranges include both ends.
 //!
 //! Workers are numbered consecutively across groups. When `--quick` or a capacity search resizes the groups, the worker
@@ -11,8 +11,9 @@ use std::ops::Range;
 use serde_json::Value;
 
 use super::error::suggest;
+use super::network::Zone;
 use super::quantity::text_of;
-use crate::scenario::WorkerGroup;
+use crate::scenario::{Span, WorkerGroup};
 use crate::world::Process;
 
 /// The kind of process that a fault affects.
@@ -35,6 +36,7 @@ impl Role {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FleetSize<'a> {
     pub(super) gateways: usize,
+    pub(super) zones: &'a [Zone],
     /// The groups with their configured sizes.
     pub(super) groups: &'a [WorkerGroup],
     /// Each group's size in this run.
@@ -46,6 +48,13 @@ pub(super) struct FleetSize<'a> {
 }
 
 impl FleetSize<'_> {
+    /// Returns the names of all zones and groups.
+    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+        let zones = self.zones.iter().map(|zone| zone.name.as_str());
+        let groups = self.groups.iter().map(|group| group.name.as_str());
+        zones.chain(groups).filter(|name| !name.is_empty())
+    }
+
     /// Returns whether any group's size differs from the file.
     pub(super) fn is_resized(self) -> bool {
         let configured_sizes = self.groups.iter().map(|group| &group.workers);
@@ -71,7 +80,7 @@ pub(super) enum TargetError {
         "unknown name `{0}`; write gateways as \"gw-2\", \"gw-0..3\" or \"gw-*\", and workers as \"w7\", \"w0..9\" or \"w*\""
     )]
     UnknownName(String),
-    #[error("`{name}` is not a gateway, worker or group; {suggestion}")]
+    #[error("`{name}` is not a gateway, worker, zone or group; {suggestion}")]
     UnknownGroup { name: String, suggestion: String },
     #[error("unknown name `{name}`; did you mean `{corrected}`?")]
     WrongPrefix { name: String, corrected: String },
@@ -125,8 +134,12 @@ impl Targets {
             .collect()
     }
 
-    /// Resolves one group name, wildcard or range to the gateways or workers in this run.
+    /// Resolves one zone, group, wildcard or range to the gateways or workers in this run.
     fn resolve(name: &str, fleet: FleetSize<'_>) -> Result<Self, TargetError> {
+        if let Some(zone) = fleet.zones.iter().find(|zone| zone.name == name) {
+            return Ok(Self::new(Role::Gateway, zone.gateways.nodes()));
+        }
+
         let group = fleet
             .groups
             .iter()
@@ -141,6 +154,22 @@ impl Targets {
             return Err(TargetError::EmptyGroup(name.to_owned()));
         }
         Ok(Self::new(Role::Worker, workers))
+    }
+
+    /// Returns the gateways that are not among these.
+    pub(super) fn other_gateways(&self, fleet: FleetSize<'_>) -> Self {
+        Self::new(
+            Role::Gateway,
+            (0..fleet.gateways).filter(|node| !self.numbers.contains(node)),
+        )
+    }
+
+    /// Returns the runs of consecutive numbers.
+    pub(super) fn spans(&self) -> Vec<Span> {
+        let numbers: Vec<usize> = self.numbers.iter().copied().collect();
+        let runs = numbers.chunk_by(|number, next| number + 1 == *next);
+        runs.map(|run| Span::new(run[0], run[run.len() - 1]))
+            .collect()
     }
 
     pub(super) fn processes(&self) -> Vec<Process> {
@@ -300,20 +329,15 @@ fn split_names(value: &Value) -> Vec<String> {
     names
 }
 
-/// Builds the error for an unrecognized name. If the file defines groups, the error suggests one of them.
+/// Builds the error for an unrecognized name. If the file defines zones or groups, the error suggests one of them.
 fn unknown_name(name: &str, fleet: FleetSize<'_>) -> TargetError {
-    let groups: Vec<_> = fleet
-        .groups
-        .iter()
-        .map(|group| group.name.as_str())
-        .collect();
-    let has_only_implicit_group = groups == [""];
-    if has_only_implicit_group {
+    let known: Vec<_> = fleet.names().collect();
+    if known.is_empty() {
         return TargetError::UnknownName(name.to_owned());
     }
 
     TargetError::UnknownGroup {
         name: name.to_owned(),
-        suggestion: suggest(name, &groups),
+        suggestion: suggest(name, &known),
     }
 }

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use super::decode::keys_of;
 use super::expect::ExpectKeys;
 use super::keys::{
-    EngineKeys, FaultKeys, GroupKeys, ImageKeys, Keys, LimitKeys, LoadKeys, NetworkKeys,
-    SideCallKeys, SloKeys, SubAgentKeys, WorkloadKeys,
+    EngineKeys, FaultKeys, GroupKeys, ImageKeys, Keys, LimitKeys, LinkKeys, LoadKeys, NetworkKeys,
+    SideCallKeys, SloKeys, SubAgentKeys, WorkloadKeys, ZoneKeys,
 };
 use super::*;
 use crate::scenario::{Cut, Fault, presets};
@@ -459,7 +459,9 @@ duration = 60s => line 1: `duration = 60s` is not valid TOML
 duration = "10s" ; warmup = "15s" => line 1: duration: 10 s leaves no time after the warm-up of 15 s
 duration = "100days" => line 1: duration: the run would last 100 days
 duration = 12:00:00 => line 1: duration: "12:00:00" is not a time
-check = true ; compare = ["sticky"] => line 2: compare: `check = true` runs the first method
+check = true ; compare = ["sticky"] => line 2: compare: `check = true` needs a method with a mesh
+protocol_test = true ; workload.clients = 2 => line 1: protocol_test: a protocol test is one run without clients
+check = true ; advanced.ops_per_min = 5 => line 2: advanced.ops_per_min: this key requires `protocol_test = true`
 workers = -1 => line 1: workers: -1 is out of range
 workload.sessions = "5/0s" => line 1: workload.sessions: "5/0s" is not a rate
 workload.speed = nan => line 1: workload.speed: must be a finite number
@@ -483,8 +485,8 @@ duration = "30s" ; [[fault]] ; kill = "w1" => line 2: fault[0]: the fault is act
 [expect] ; cache_hit_rate = ">= 0.75" => line 2: expect.cache_hit_rate: ">= 0.75" needs a number with its unit
 [expect] ; ttft = "2s" => line 2: expect.ttft: "2s" needs one of >=
 compare = ["sticky"] ; expect.converge = "< 1s" => line 2: expect.converge: expectations apply to the first method
-expect.ready = "< 1s" => line 1: expect.ready: this key requires `check = true`
-check = true ; expect.cache_hit_rate = "> 1%" => line 2: expect.cache_hit_rate: a run with `check = true` does not measure requests
+expect.losses = "< 1" => line 1: expect.losses: this key requires `check = true`
+protocol_test = true ; expect.cache_hit_rate = "> 1%" => line 2: expect.cache_hit_rate: a protocol test does not measure requests
 check = true ; expect.invariants = "off" => line 2: expect.invariants: unknown value `off`
 [[workload]] ; [[workload]] ; turn = 3 => line 3: workload[1].turn: unknown key; did you mean `turns`?
 [workload] ; turns = [2, 5] => line 2: workload.turns: "[2,5]" is not a number; expected a single value, a range
@@ -499,7 +501,7 @@ workers = 5 ; [[group]] ; workers = 4 => line 1: workers: the fleet has 5 worker
 [[group]] ; role = "prefill" => line 2: group[0].role: prefill workers need decode workers
 [[group]] ; engine.slots = 0 => line 2: group[0].engine.slots: 0 is out of range
 engine.preset = "llama-8b-h100" => line 1: engine.preset: unknown preset `llama-8b-h100`; did you mean `llama-3.1-8b-h100`?
-group = [{ name = "zone-a" }] ; [[fault]] ; kill = "zone_a" => line 3: fault[0].kill: `zone_a` is not a gateway, worker or group; did you mean `zone-a`?
+group = [{ name = "zone-a" }] ; [[fault]] ; kill = "zone_a" => line 3: fault[0].kill: `zone_a` is not a gateway, worker, zone or group; did you mean `zone-a`?
 [[fault]] ; drain = "gw-1" => line 2: fault[0].drain: this fault is for workers
 [[fault]] ; kill = "w1" ; grace = "5s" => line 3: fault[0].grace: only `drain` or `update` accepts this key
 [[fault]] ; kill = "w1" ; [[fault]] ; add = "w1" => line 3: fault[1]: this fault conflicts with `kill w1`
@@ -533,7 +535,8 @@ fn each_plan_is_the_same_after_it_was_written_and_read() {
     for plan in plans.chain(presets.map(|preset| preset.scenario().plan)) {
         let text = to_toml(&plan, "two\nlines");
         let scenario = parse(&text).unwrap_or_else(|error| panic!("{error}\n{text}"));
-        assert!(scenario.is_checked);
+        assert!(scenario.is_checked());
+        assert_eq!(scenario.plan_of(scenario.methods[0], 0), plan);
         assert_eq!(scenario.plan, plan, "{text}");
     }
 }
@@ -565,6 +568,8 @@ fn the_documentation_has_each_key_with_its_default() {
         ("group", keys_of::<GroupKeys>()),
         ("limits", keys_of::<LimitKeys>()),
         ("network", keys_of::<NetworkKeys>()),
+        ("network.link", keys_of::<LinkKeys>()),
+        ("zone", keys_of::<ZoneKeys>()),
         ("slo", keys_of::<SloKeys>()),
         ("fault", keys_of::<FaultKeys>()),
         ("expect", keys_of::<ExpectKeys>()),

@@ -10,16 +10,17 @@ mod prefix_tree;
 mod prompt;
 mod replay;
 mod skipped;
+pub(super) mod table;
 #[cfg(test)]
 mod tests;
 mod timestamp;
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use serde_json::Value;
 
-use self::entry::Entry;
+use self::entry::{Entry, LoggedContent, TEMPLATE_TOKENS};
 use self::prefix_tree::PrefixTree;
 use self::skipped::{SkipReason, SkippedLines};
 use super::ReadOptions;
@@ -45,10 +46,27 @@ pub(super) fn read(
     let mut tree = PrefixTree::default();
     let mut skipped = SkippedLines::default();
     let mut entries = read_entries(file, options, &mut tree, &mut skipped)?;
-    remove_stray_times(&mut entries, &mut skipped);
+    select_entries(&mut entries, skipped, file, options, warnings)?;
+    sort_by_time(&mut entries, &tree, warnings);
+    mark_ambiguous(&mut entries);
+    Ok(replay::to_requests(&entries, tree, warnings))
+}
+
+/// Keeps the entries to replay, and reports all other lines. Fails if no entry remains.
+fn select_entries(
+    entries: &mut Vec<Entry>,
+    mut skipped: SkippedLines,
+    file: &Lines<'_>,
+    options: ReadOptions<'_>,
+    warnings: &mut Vec<String>,
+) -> Result<(), TraceError> {
+    remove_stray_times(entries, &mut skipped);
 
     if entries.is_empty() {
         let reasons = skipped.warnings().join("; ");
+        if reasons.is_empty() {
+            return Err(file.file_error(TraceProblem::NoRequests));
+        }
         return Err(file.file_error(TraceProblem::NoUsableLines { reasons }));
     }
     if let Some(summary) = skipped.bad_line_summary() {
@@ -56,10 +74,27 @@ pub(super) fn read(
     }
     warnings.extend(skipped.warnings());
 
-    select_model(&mut entries, options.model, warnings)
-        .map_err(|problem| file.file_error(problem))?;
-    sort_by_time(&mut entries, &tree, warnings);
-    Ok(replay::to_requests(&entries, tree, warnings))
+    select_model(entries, options.model, warnings).map_err(|problem| file.file_error(problem))
+}
+
+/// Marks prompts that have the same text but different token counts, which shows that the text is not the whole prompt.
+fn mark_ambiguous(entries: &mut [Entry]) {
+    let mut by_text = HashMap::<_, Vec<&mut Entry>>::new();
+    for entry in entries {
+        if entry.continuation.is_none() && entry.prompt_tokens.is_some() {
+            let text = (entry.model.clone(), entry.tips[0]);
+            by_text.entry(text).or_default().push(entry);
+        }
+    }
+
+    let ambiguous = by_text.into_values().filter(|group| {
+        let counts = group.iter().filter_map(|entry| entry.prompt_tokens);
+        let fewest = counts.clone().min().unwrap_or(0);
+        counts.max().unwrap_or(0) > fewest + TEMPLATE_TOKENS
+    });
+    for entry in ambiguous.flatten() {
+        entry.content = LoggedContent::Ambiguous;
+    }
 }
 
 /// Parses all lines, one at a time. Fails only if the file itself cannot be read.
@@ -179,7 +214,7 @@ fn sort_by_time(entries: &mut [Entry], tree: &PrefixTree, warnings: &mut Vec<Str
     if entries[0].at_us < YEAR_US {
         let span_s = (entries[entries.len() - 1].at_us - entries[0].at_us) / SECOND_US;
         warnings.push(format!(
-            "the timestamps are relative and span {span_s} s; they are read as seconds unless the field is named `timestamp_ms`"
+            "the timestamps are relative and span {span_s} s; they are read as seconds unless the field's name states a unit, as in `timestamp_ms`"
         ));
     }
 

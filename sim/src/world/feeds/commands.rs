@@ -76,18 +76,18 @@ impl World {
     }
 
     /// Queues a change to a feed or worker record for the gateway's subscriber. Feed updates are also recorded in the
-    /// reference model, and their replication lag is reported to the tracer.
+    /// reference model, and their propagation delay is measured.
     pub(in crate::world) fn feed_change(&mut self, node: usize, change: &Change) {
         let Some(feeds) = &mut self.feeds else { return };
 
         if let Change::Feed { worker, feed } = change {
             if let Some(feed) = feed {
-                if let Some(tracer) = &mut self.options.tracer
-                    && let Some(published_us) = feeds.published_us(worker, feed.key.position)
+                if let (Some(propagation), Some(mesh)) =
+                    (&mut self.propagation, &self.slots[node].node)
                 {
-                    let lag_ms = (self.now_us - published_us) / 1_000;
-                    tracer.feed_op(lag_ms);
+                    propagation.observe_feed(node, mesh, worker, &feed.key, self.now_us);
                 }
+                self.outcome.replication.applied += 1;
                 self.oracle.record_feed(worker, &feed.key.incarnation);
             }
 

@@ -80,7 +80,6 @@ impl World {
         let id = self.worker_ids.get(worker);
         let Some(feeds) = &mut self.feeds else { return };
         let process = feeds.processes[&id].len() as u64;
-        feeds.batches_us.entry(id).or_default().push(self.now_us);
 
         let subscribers = feeds.subscribers.get(&worker).into_iter().flatten();
         let subscribers: Vec<usize> = subscribers
@@ -112,7 +111,6 @@ impl World {
 
         let id = self.worker_ids.get(worker);
         let Some(feeds) = &mut self.feeds else { return };
-        feeds.batches_us.remove(&id);
         let processes = feeds.processes.entry(id).or_default();
 
         if let Some(service) = &self.service {

@@ -83,8 +83,6 @@ pub(super) struct Feeds {
     plan: FeedPlan,
     /// The cache history of each worker's engine processes, oldest first. Includes replaced workers.
     processes: BTreeMap<WorkerId, Vec<Cache>>,
-    /// When each worker's current process published each of its batches.
-    batches_us: BTreeMap<WorkerId, Vec<u64>>,
     /// Subscribers by worker and gateway.
     subscribers: BTreeMap<usize, BTreeMap<usize, SimSubscriber>>,
     tasks: VecDeque<(usize, Task)>,
@@ -101,7 +99,6 @@ impl Feeds {
         Self {
             plan,
             processes: BTreeMap::new(),
-            batches_us: BTreeMap::new(),
             subscribers: BTreeMap::new(),
             tasks: VecDeque::new(),
             repaired: BTreeSet::new(),
@@ -129,12 +126,6 @@ impl Feeds {
     /// Returns the cache history of a worker's current process.
     fn cache(&self, worker: &WorkerId) -> Option<&Cache> {
         self.processes.get(worker)?.last()
-    }
-
-    /// Returns when a worker published the batch that advanced its feed to `position`.
-    fn published_us(&self, worker: &WorkerId, position: u64) -> Option<u64> {
-        let seq = usize::try_from(position.checked_sub(1)?).ok()?;
-        self.batches_us.get(worker)?.get(seq).copied()
     }
 
     /// Draws the arrival time of a subscriber's next message, preserving message order.

@@ -3,7 +3,7 @@
 //! The formats are vLLM's. The slots and the boot ID are given as llama.cpp gives them, because vLLM does not state its
 //! slots and has only numeric boot IDs.
 
-use covey_router::engine::Report;
+use covey_router::engine::{Report, UNTRACKED};
 use covey_router::probes::Reply;
 use serde_json::json;
 
@@ -66,7 +66,9 @@ pub(super) fn metrics(report: &Report) -> Reply {
     ];
 
     let mut reply = Reply::new(200, lines.join("\n"));
-    if let Reply::Response { headers, .. } = &mut reply {
+    if let Reply::Response { headers, .. } = &mut reply
+        && report.boot_id != UNTRACKED
+    {
         let boot_id = report
             .boot_id
             .parse()

@@ -51,7 +51,7 @@ pub(super) struct Server {
     pub(super) disruptions: BTreeMap<usize, Disruption>,
     slowdown_percent: i64,
     /// The final statistics of earlier engine processes.
-    past_stats: Vec<Stats>,
+    pub(super) past_stats: Vec<Stats>,
     /// `None` while no process runs.
     pub(super) engine: Option<Engine>,
     /// When the next step event is scheduled.

@@ -257,6 +257,7 @@ impl World {
 
     /// Dispatches a request path event, then polls any waiting requests that it woke.
     pub(super) fn serve(&mut self, signal: Signal) {
+        let is_tick = matches!(signal, Signal::Tick);
         match signal {
             Signal::Send { session } => self.send_next_request(session),
             Signal::Timeout { request_id } => self.time_out(request_id),
@@ -273,5 +274,10 @@ impl World {
         }
 
         self.continue_woken();
+
+        // These checks first poll the woken requests. Any earlier in the tick, that would change a benchmark's results.
+        if is_tick && self.is_benchmark {
+            self.check_scheduling();
+        }
     }
 }

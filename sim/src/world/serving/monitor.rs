@@ -70,10 +70,11 @@ struct LimitedTenant {
 
 impl Monitor {
     pub(super) fn new(plan: &Plan) -> Self {
-        let network = &plan.network;
-        let has_fast_links = (network.delay_ms + network.jitter_ms) * 4_000 <= PROPAGATION_US
-            && network.break_chance == 0.0
-            && network.queues.is_none();
+        let is_degraded = plan
+            .events
+            .iter()
+            .any(|event| matches!(event.fault, Fault::Degrade { .. }));
+        let has_fast_links = plan.network.delivers_within(PROPAGATION_US / 4) && !is_degraded;
         let confuses_membership = plan.events.iter().any(|event| {
             matches!(
                 event.fault,

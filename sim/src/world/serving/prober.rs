@@ -9,8 +9,10 @@ use std::task::{Context, Wake, Waker};
 
 use covey_crdt::id::WorkerId;
 use covey_router::Router;
-use covey_router::probes::{Action, ProbeRequest, Prober, Reply};
+use covey_router::probes::{Action, Probe, ProbeRequest, Prober, Reply};
 use covey_router::workers::Worker;
+
+use crate::check::invariants::i16_restarts::Witness;
 
 /// A gateway's probe tasks, by worker.
 #[derive(Default)]
@@ -37,6 +39,7 @@ impl ProbeTasks {
 pub(super) struct ProbeTask {
     pub(super) worker: Arc<Worker>,
     pub(super) in_flight: Vec<SentProbe>,
+    pub(super) witness: Witness,
     prober: Prober,
     is_woken: Arc<WakeFlag>,
     /// When to poll even without being woken, on the router's clock.
@@ -48,6 +51,7 @@ impl ProbeTask {
         Self {
             worker: Arc::clone(worker),
             in_flight: Vec::new(),
+            witness: Witness::default(),
             prober: Prober::new(
                 Arc::clone(router),
                 worker.spec().url.clone(),
@@ -67,6 +71,10 @@ impl ProbeTask {
 
         let waker = Waker::from(Arc::clone(&self.is_woken));
         let action = self.prober.poll(&mut Context::from_waker(&waker));
+        if !self.worker.is_probe_owner() {
+            self.witness.previous = None;
+        }
+
         self.deadline_us = match action {
             Action::Wait { until_us } => until_us.unwrap_or(u64::MAX),
             Action::Send(_) | Action::Publish(_) => 0,
@@ -75,6 +83,12 @@ impl ProbeTask {
     }
 
     pub(super) fn on_reply(&mut self, request: ProbeRequest, reply: Reply) {
+        // After a failed scrape, the prober may publish a boot ID without having read anything.
+        if request.probe == Probe::Metrics && !matches!(reply, Reply::Response { status: 200, .. })
+        {
+            self.witness.at_start = None;
+        }
+
         self.prober.on_reply(request, reply);
         self.deadline_us = 0;
     }

@@ -6,8 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use covey_router::engine::{Hits, Report, Requests};
-use covey_router::probes::{Action, Probe, ProbeRequest, Reply};
+use covey_mesh::input::{UNTRACKED, counted_restarts};
+use covey_router::engine::{Hits, Report, Requests, is_understated};
+use covey_router::probes::{Action, EngineProcess, Probe, ProbeRequest, Reply};
 use covey_router::workers::{Check, Worker};
 use covey_router::{REGISTERS_SETTLE, Router, micros};
 
@@ -18,6 +19,7 @@ use super::engines::Disruption;
 use super::gateway::{DrainingRouter, Probing};
 use super::prober::{ProbeTask, SentProbe};
 use crate::check::invariants::i16_probes::{Truth, View};
+use crate::check::invariants::i16_restarts::{self, Scrape, Witness};
 use crate::scenario::PathFault;
 
 /// The interval between checks of the gateways' views of worker health.
@@ -51,6 +53,11 @@ impl World {
         while let Some(action) = task.poll(router_now_us) {
             match action {
                 Action::Send(request) => {
+                    if request.probe == Probe::Metrics {
+                        let worker = self.worker_ids.number(task.worker.id());
+                        task.witness.at_start = worker.map(|worker| self.restart_truth(worker));
+                    }
+
                     self.increment_counter(if request.probe == Probe::Metrics {
                         "metrics-read"
                     } else {
@@ -65,14 +72,63 @@ impl World {
                     self.advance_probe(node, task, sent);
                 }
                 // The boot ID takes the same path as in plans without routers, which can delay it or reach another engine.
-                Action::Publish(_) => {
-                    if let Some(worker) = self.worker_ids.number(task.worker.id()) {
-                        self.probe_one(node, worker);
+                Action::Publish(process) => match self.worker_ids.number(task.worker.id()) {
+                    Some(worker) if self.omits_start_time(worker) => {
+                        self.check_restart_count(worker, &mut task.witness, &process);
+                        self.send_probe_result(node, worker, Some(process));
                     }
-                }
+                    Some(worker) => self.probe_one(node, worker),
+                    None => {}
+                },
                 Action::Wait { .. } => {}
             }
         }
+    }
+
+    fn restart_truth(&self, worker: usize) -> i16_restarts::Truth {
+        let server = &self.serving().servers[worker];
+        let stats = server.engine.as_ref().map(covey_engine::Engine::stats);
+        i16_restarts::Truth {
+            restarts: self.engines[worker].boot_ids.len() as u64 - 1,
+            prompt_tokens: stats
+                .as_ref()
+                .or(server.past_stats.last())
+                .map_or(0, |stats| stats.prompt_tokens),
+        }
+    }
+
+    /// Compares the restart count that a gateway publishes with the engine's real restarts (I16).
+    fn check_restart_count(
+        &mut self,
+        worker: usize,
+        witness: &mut Witness,
+        process: &EngineProcess,
+    ) {
+        let seen = std::mem::take(witness);
+        let scrape = Scrape {
+            counted: counted_restarts(process.boot_id.as_str())
+                .expect("an engine without a start time should have a restart count"),
+            at_start: seen.at_start.unwrap_or_default(),
+            at_end: self.restart_truth(worker),
+        };
+
+        let highest = &mut self.engines[worker].highest_count;
+        self.outcome
+            .violations
+            .extend(scrape.check_justified(*highest));
+        if scrape.counted > highest.counted {
+            *highest = scrape;
+            self.increment_counter("restart-counted");
+        }
+
+        if let Some(previous) = seen.previous
+            && seen.has_found_engine_stopped
+        {
+            self.outcome
+                .violations
+                .extend(scrape.check_detected(previous));
+        }
+        witness.previous = Some(scrape);
     }
 
     /// Moves a probe along its round trip. Passes the result to its task, or leaves the probe in flight.
@@ -90,6 +146,8 @@ impl World {
 
         if sent.response.is_none() && sent.arrives_us <= self.now_us {
             let Some(worker) = self.connect(node, &task.worker) else {
+                task.witness.has_found_engine_stopped |=
+                    worker.is_some_and(|worker| self.engines[worker].is_down);
                 return task.on_reply(sent.request, Reply::ConnectionFailed);
             };
             sent.response = Some(self.answer_probe(node, worker, sent.request));
@@ -205,12 +263,28 @@ impl World {
             .unwrap_or(self.engines[worker].capacity_tokens)
     }
 
+    /// Returns the reported cache size, unless gateways reject it as far below the context length. By default, the context
+    /// length is the real cache size, as it is in `covey-sim worker`.
+    pub(in crate::world) fn believed_capacity_tokens(&self, worker: usize) -> Option<u64> {
+        let reported_tokens = self.reported_capacity_tokens(worker);
+        let context_tokens = self
+            .service
+            .as_ref()
+            .and_then(|service| service.group(worker).context_tokens())
+            .unwrap_or(self.engines[worker].capacity_tokens);
+        (!is_understated(reported_tokens, context_tokens)).then_some(reported_tokens)
+    }
+
     /// Returns a worker's current metrics, or `None` if its engine is not running.
     fn metrics_of(&self, worker: usize) -> Option<Report> {
         let boot_id = self
             .worker_ids
             .boot_id(worker, self.engines[worker].boot_id());
-        let capacity_tokens = self.reported_capacity_tokens(worker);
+        let boot_id = if self.omits_start_time(worker) {
+            UNTRACKED
+        } else {
+            boot_id.as_str()
+        };
         let service = self.serving();
         let stats = service.servers[worker].engine.as_ref()?.stats();
 
@@ -220,11 +294,12 @@ impl World {
             deferred: Default::default(),
         };
         Some(Report {
-            boot_id: boot_id.as_str().to_owned(),
-            capacity_tokens: Some(capacity_tokens),
+            boot_id: boot_id.to_owned(),
+            capacity_tokens: self.believed_capacity_tokens(worker),
             block_tokens: Some(service.clients.block_tokens),
             requests: Some(requests),
             is_asleep: false,
+            is_prefix_caching_off: false,
             generated_tokens: stats.generated_tokens,
             prompt_tokens: stats.prompt_tokens,
             kv_usage_ppm: Some((stats.kv_usage() * 1e6).ceil() as u32),
@@ -313,7 +388,8 @@ impl World {
                     .expect("the plan should serve requests");
                 let truth = Truth {
                     is_down: engine.is_down,
-                    boot_id: self.worker_ids.boot_id(worker, engine.boot_id()),
+                    boot_id: (!service.group(worker).engine.omits_start_time)
+                        .then(|| self.worker_ids.boot_id(worker, engine.boot_id())),
                     reachable_since_us: service.servers[worker].undisturbed_since_us(node),
                     round_trip_us: 2 * service.worker_delay_us,
                 };

@@ -44,7 +44,7 @@ impl World {
             .plan
             .serving
             .as_ref()
-            .is_some_and(|serving| serving.has_local_clocks);
+            .is_some_and(|serving| serving.has_local_clocks || self.plan.has_clock_faults());
         let wall_clock = has_local_clocks.then(|| Arc::new(Mutex::new(self.slots[node].clock)));
         let clock = match wall_clock.clone() {
             Some(wall_clock) => {
@@ -57,7 +57,8 @@ impl World {
         };
 
         let is_checked = self.options.checks > Checks::Off;
-        let probing = if is_checked || service.has_imperfect_paths {
+        let infers_restarts = (0..self.plan.workers).any(|worker| self.omits_start_time(worker));
+        let probing = if !self.is_benchmark || infers_restarts || service.has_imperfect_paths {
             Probing::Http(ProbeTasks::default())
         } else {
             Probing::Instant(InstantProber::default())
@@ -152,7 +153,9 @@ impl World {
         for node in 0..self.slots.len() {
             self.tick_router(node);
         }
-        self.check_scheduling();
+        if !self.is_benchmark {
+            self.check_scheduling();
+        }
         self.poll_connections();
 
         // Retry the replies that were held for suspended gateways or lost in the network.
@@ -166,8 +169,7 @@ impl World {
 
         if self.has_arrivals() {
             self.start_sessions(TICK_US);
-        } else if self.options.checks == Checks::Off {
-            // Without checks there is no recovery phase, so the run ends when the requests have drained.
+        } else if self.ends_with_requests {
             self.is_done =
                 self.service().is_idle() || now_us > self.plan.faults_ms * 1_000 + DRAIN_US_MAX;
         }
@@ -245,4 +247,26 @@ fn spec(id: &WorkerId, group: &WorkerGroup) -> WorkerSpec {
         WorkerRole::Decode => Role::Decode,
     };
     spec
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use crate::scenario::file::{Overrides, START_MS, Scenario};
+    use crate::world::{RunOptions, World};
+
+    #[test]
+    fn a_clock_fault_in_a_scenario_file_reaches_the_router() {
+        let text = "warmup = '0s'\nfault = [{ clock = 'gw-1', by = '2m', at = '0s' }]";
+        let scenario = Scenario::parse(text, Path::new("test"), Overrides::default())
+            .expect("a valid scenario");
+        let mut world = World::new(scenario.plan, RunOptions::default());
+        while world.now_us() < (START_MS + 500) * 1_000 {
+            assert!(world.step());
+        }
+
+        let unix_ms = |node| world.router(node).expect("a router").clock().unix_ms();
+        assert_eq!(unix_ms(1) - unix_ms(0), 120_000);
+    }
 }

@@ -25,7 +25,7 @@ pub use gateway::Gateway;
 pub use mesh::Mesh;
 pub use ports::{free_address, free_ports};
 pub use settings::Settings;
-pub use switch::Switch;
+pub use switch::{Impairment, Switch};
 pub use wait::Wait;
 
 /// Returns a builder for a plain HTTP client. CA certificates are not loaded, because that is slow and can fail.

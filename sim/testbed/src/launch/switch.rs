@@ -1,21 +1,26 @@
-//! A user-space UDP switch that relays all mesh traffic between gateways, so that their links can be cut.
+//! A user-space UDP switch that relays all mesh traffic between gateways. It counts their bytes, and can cut their
+//! links or add delay and packet loss.
 //!
 //! Each gateway is assigned a switch port, which it advertises as its address. A datagram that arrives at a gateway's
 //! port is forwarded to that gateway from the sender's port. Gateways therefore see only switch ports, and replies also
 //! pass through the switch. Datagrams from unknown senders are dropped.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use covey_simulator::kernel::Random;
 use parking_lot::Mutex;
 use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 
 const DATAGRAM_BYTES_MAX: usize = 65_535;
+/// The IPv4 and UDP headers of a datagram.
+const HEADER_BYTES: u64 = 20 + 8;
 /// The backoff after a receive error, which prevents a busy loop if the error persists.
 const ERROR_BACKOFF: Duration = Duration::from_millis(1);
 
@@ -26,6 +31,22 @@ pub struct Switch {
     _forwarding: JoinSet<()>,
 }
 
+/// The delay and packet loss on every link. The default has neither.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Impairment {
+    /// The one-way delay. Timers add about a millisecond to any delay above zero.
+    pub delay: Duration,
+    /// The probability that a datagram is dropped.
+    pub loss: f64,
+}
+
+/// A datagram that is waiting for its delay to pass.
+struct Delayed {
+    due: Instant,
+    from: usize,
+    bytes: Vec<u8>,
+}
+
 #[derive(Debug)]
 struct Ports {
     /// Each gateway's real address.
@@ -34,6 +55,8 @@ struct Ports {
     sockets: Vec<UdpSocket>,
     /// The links that are cut, as the indexes of sender and receiver.
     cuts: Mutex<BTreeSet<[usize; 2]>>,
+    impairment: Mutex<Impairment>,
+    sent_bytes: AtomicU64,
 }
 
 impl Switch {
@@ -51,6 +74,8 @@ impl Switch {
             gateways,
             sockets,
             cuts: Mutex::default(),
+            impairment: Mutex::default(),
+            sent_bytes: AtomicU64::new(0),
         });
         let forwarding = (0..ports.gateways.len())
             .map(|to| Arc::clone(&ports).forward(to))
@@ -78,18 +103,47 @@ impl Switch {
             .extend([[first, second], [second, first]]);
     }
 
-    /// Forwards all datagrams again.
+    /// Sets the delay and the packet loss on all links.
+    pub fn impair(&self, impairment: Impairment) {
+        *self.ports.impairment.lock() = impairment;
+    }
+
+    /// Returns the bytes that all gateways have sent, including IP and UDP headers and dropped datagrams.
+    #[must_use]
+    pub fn sent_bytes(&self) -> u64 {
+        self.ports.sent_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Restores the links that were cut. Their delay and packet loss remain.
     pub fn heal(&self) {
         self.ports.cuts.lock().clear();
     }
 }
 
 impl Ports {
-    /// Forwards datagrams addressed to the gateway with index `to`, unless its link to the sender is cut.
+    /// Forwards datagrams addressed to the gateway with index `to`, unless they are lost or their link is cut.
     async fn forward(self: Arc<Self>, to: usize) {
         let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
+        let mut losses = Random::new(to as u64, "losses");
+        let mut queue = VecDeque::<Delayed>::new();
+
         loop {
-            let Ok((bytes, sender)) = self.sockets[to].recv_from(&mut buffer).await else {
+            while let Some(datagram) = queue.pop_front_if(|datagram| datagram.due <= Instant::now())
+            {
+                // Treat a send error as ordinary packet loss.
+                let _ = self.sockets[datagram.from]
+                    .send_to(&datagram.bytes, self.gateways[to])
+                    .await;
+            }
+
+            let next_due = queue
+                .front()
+                .map_or_else(Instant::now, |datagram| datagram.due);
+            let received = tokio::select! {
+                received = self.sockets[to].recv_from(&mut buffer) => received,
+                () = sleep_until(next_due), if !queue.is_empty() => continue,
+            };
+            let Ok((length, sender)) = received else {
                 sleep(ERROR_BACKOFF).await;
                 continue;
             };
@@ -97,12 +151,16 @@ impl Ports {
                 continue;
             };
 
+            let impairment = *self.impairment.lock();
             let is_cut = self.cuts.lock().contains(&[from, to]);
-            if !is_cut {
-                // Treat a send error as ordinary packet loss.
-                let _ = self.sockets[from]
-                    .send_to(&buffer[..bytes], self.gateways[to])
-                    .await;
+            self.sent_bytes
+                .fetch_add(HEADER_BYTES + length as u64, Ordering::Relaxed);
+            if !is_cut && !losses.chance(impairment.loss) {
+                queue.push_back(Delayed {
+                    due: Instant::now() + impairment.delay,
+                    from,
+                    bytes: buffer[..length].to_vec(),
+                });
             }
         }
     }
@@ -119,6 +177,32 @@ mod tests {
         let received = timeout(Duration::from_secs(60), socket.recv_from(&mut buffer)).await;
         let (bytes, from) = received.expect("in time").expect("received");
         (buffer[..bytes].to_vec(), from)
+    }
+
+    #[tokio::test]
+    async fn an_impaired_link_drops_or_delays_datagrams_and_counts_them_all() {
+        let sender = UdpSocket::bind("127.0.0.1:0").await.expect("a free port");
+        let receiver = UdpSocket::bind("127.0.0.1:0").await.expect("a free port");
+        let addresses = [&sender, &receiver]
+            .into_iter()
+            .flat_map(UdpSocket::local_addr);
+        let (switch, ports) = Switch::start(addresses.collect())
+            .await
+            .expect("free ports");
+        let delay = Duration::from_millis(40);
+
+        switch.impair(Impairment { delay, loss: 1.0 });
+        sender.send_to(b"lost", ports[1]).await.expect("sent");
+        crate::until("the datagram is counted", async || switch.sent_bytes() > 0)
+            .await
+            .expect("in time");
+
+        switch.impair(Impairment { delay, loss: 0.0 });
+        let sent = Instant::now();
+        sender.send_to(b"late", ports[1]).await.expect("sent");
+        assert_eq!(received(&receiver).await.0, b"late");
+        assert!(sent.elapsed() >= delay);
+        assert_eq!(switch.sent_bytes(), 2 * (HEADER_BYTES + 4));
     }
 
     #[tokio::test]

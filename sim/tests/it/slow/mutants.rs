@@ -161,6 +161,9 @@ fn longest_feed_outage_ms(fault: Fault) -> u64 {
         events: vec![Event { at_ms, fault }],
         ..Plan::default()
     };
+    // A raised incarnation discards the known blocks, so its feed is meant to be incomplete.
+    let may_be_incomplete = matches!(fault, Fault::Raise { .. });
+
     let mut world = World::new(plan, RunOptions::default());
     let (mut advanced, mut longest_us) = (BTreeMap::new(), 0);
     while world.step() && !world.is_recovering() {
@@ -171,7 +174,7 @@ fn longest_feed_outage_ms(fault: Fault) -> u64 {
         let (_, node, _) = world.running().next().unwrap();
         for (worker, feed) in node.replica().feeds() {
             let (position, at_us) = advanced.entry(worker.clone()).or_insert((0, now_us));
-            if feed.is_complete && feed.key.position > *position {
+            if (feed.is_complete || may_be_incomplete) && feed.key.position > *position {
                 (*position, *at_us) = (feed.key.position, now_us);
             }
         }
@@ -203,9 +206,9 @@ fn a_gateway_that_returns_interrupts_feeds_unless_their_publishers_overtake_it()
     assert_outage_only_with("overtaken-feed-continues", isolation);
 }
 
-/// R11: a raised incarnation removes the feed, although the engine still has its blocks.
+/// R11: a raised incarnation removes the feed, although the engine's events continue.
 #[test]
-fn a_raised_incarnation_interrupts_a_feed_unless_its_subscriber_repeats_the_blocks() {
+fn a_raised_incarnation_interrupts_a_feed_unless_its_subscriber_starts_a_generation() {
     assert_outage_only_with("raised-continues", Fault::Raise { node: 0, worker: 0 });
 }
 

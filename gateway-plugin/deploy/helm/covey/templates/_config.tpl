@@ -89,6 +89,8 @@
     "accepted_secret_files" (list "/run/covey/mesh.next.secret" "/run/covey/mesh.previous.secret")
     "hash_key_file" "/run/covey/hash.key")) -}}
 {{- $_ := set $config "admission_control" (include "covey.admissionControl" . | fromJson) -}}
+{{- /* Releases that share a secret must not form one mesh if a pod of one gets an address that the other remembers. */ -}}
+{{- $_ := set $config.mesh "cluster" ($config.mesh.cluster | default (printf "%s/%s" .Release.Namespace .Release.Name)) -}}
 {{- $keys := list -}}
 {{- range .Values.apiKeys -}}
 {{- $keys = append $keys (set (omit . "secret") "file" (printf "/run/covey/keys/%s" .name)) -}}

@@ -30,6 +30,8 @@ pub(crate) struct Options<'a> {
     pub(crate) adapters: &'a [&'a str],
     /// Whether the engine omits `cached_tokens` and publishes no KV events, as it does by default. Only for vLLM.
     pub(crate) has_default_reporting: bool,
+    /// Further flags for the engine.
+    pub(crate) flags: &'a [&'a str],
 }
 
 /// The offloading of blocks to host memory: see `host_tier.py`.
@@ -49,6 +51,7 @@ impl<'a> Options<'a> {
             host_tier: None,
             adapters: &[],
             has_default_reporting: false,
+            flags: &[],
         }
     }
 }
@@ -96,7 +99,8 @@ impl Installation {
         command
             .args(["--served-model-name", options.model.name])
             .args(["--host", "127.0.0.1", "--port", &ports.http.to_string()])
-            .args(["--dtype", &options.model.dtype()]);
+            .args(["--dtype", &options.model.dtype()])
+            .args(options.flags);
         if !options.has_default_reporting {
             command.args(["--kv-events-config", &events.to_string()]);
         }

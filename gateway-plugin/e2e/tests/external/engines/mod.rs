@@ -16,6 +16,7 @@ mod features;
 mod fleet;
 mod hybrid;
 mod installation;
+mod launch_modes;
 mod model;
 mod pools;
 mod prefill;
@@ -66,6 +67,8 @@ enum Part {
     Quota,
     /// Requests whose size [`estimates`] are far too high.
     Estimates,
+    /// [`launch_modes`]: several API servers, and no prefix caching.
+    Modes,
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -125,6 +128,9 @@ async fn gateways_and_real_engines_agree() {
     if parts.contains(&Part::Estimates) {
         estimates::check(&mut report, &installation).await;
     }
+    if parts.contains(&Part::Modes) {
+        launch_modes::check(&mut report, &installation).await;
+    }
     assert!(report.finish(), "a target is missed: see the table");
 }
 
@@ -134,7 +140,7 @@ fn selected_parts(kind: Kind, args: &str) -> Vec<Part> {
     if kind == Kind::Vllm {
         all.extend([Part::Prefill, Part::Fleet, Part::Rolling, Part::Admission]);
         all.extend([Part::Window, Part::Recurrent, Part::Host, Part::Calibrate]);
-        all.extend([Part::Adapters, Part::Quota, Part::Estimates]);
+        all.extend([Part::Adapters, Part::Quota, Part::Estimates, Part::Modes]);
     }
     let names: Vec<String> = all.iter().map(Part::to_string).collect();
     let find = |name: &str| match names.iter().position(|known| known == name) {

@@ -305,7 +305,7 @@ macro_rules! pages {
 
 pages!(
     readme aiperf embedding engines envoy gateways models operations protocol restart runbook simulator size_a_fleet
-    gateway_resources start_llama_cpp start_vllm teams update_engines upgrade
+    simulate_the_network gateway_resources start_llama_cpp start_vllm teams update_engines upgrade
 );
 
 #[test]

@@ -76,6 +76,8 @@ pub(super) struct World {
     now: MonoTime,
     /// How many batches the engine retains for replays.
     keeps: usize,
+    /// Whether an operator has discarded the blocks of the current engine process.
+    is_forgotten: bool,
     processes: Vec<Process>,
     incarnation: Incarnation,
     sides: Vec<Side>,
@@ -115,6 +117,7 @@ impl World {
         let mut world = Self {
             now: MonoTime::from_ms(1),
             keeps,
+            is_forgotten: false,
             processes: vec![process],
             incarnation,
             sides: vec![side(1), side(2)],
@@ -220,6 +223,7 @@ impl World {
     }
 
     fn set_boot_id(&mut self, boot_id: BootId) -> Result<(), String> {
+        self.is_forgotten = boot_id == self.incarnation.boot_id;
         self.incarnation = self.incarnation.next(boot_id);
         (0..2).try_for_each(|to| self.send_input(to, Input::Incarnation(self.incarnation.clone())))
     }
@@ -442,7 +446,7 @@ impl World {
         for to in 0..2 {
             let phase = self.phase(to);
             let is_correct = phase == FeedHealth::Exact
-                || (self.keeps < 100 && phase == FeedHealth::Bootstrapping);
+                || ((self.keeps < 100 || self.is_forgotten) && phase == FeedHealth::Bootstrapping);
             if !is_correct || self.position(to) != Some(last) {
                 return Err(format!(
                     "{to} ends {phase:?} at {:?} of {last}: {:?}",

@@ -235,6 +235,13 @@ pub enum WorkersCommand {
         #[arg(long)]
         wait: bool,
     },
+    /// Discard what all gateways know about a worker's cache, and apply its current cache size. Use this after raising
+    /// `engines.capacity_tokens`, or after a cache reset that the gateways missed. A drained worker stays drained.
+    Forget {
+        /// IDs of the workers whose caches to forget.
+        #[arg(value_name = "ID", required = true)]
+        workers: Vec<String>,
+    },
     /// Remove a worker immediately and forget what it has cached. If the worker is listed in a gateway's configuration,
     /// remove it there instead.
     Remove {

@@ -97,7 +97,7 @@ fn the_verdicts_come_first_and_then_incidents_results_gateways_and_workers() {
         "effect: Every request fails.\nto do: Start the engines.\n",
         "\nm 4.0 100.0 % 60.0 % - - 80.0 %\n",
         "cache hit rate for m by pooled cache size (last 20 min): 0.5x: 70.0 %, 1x: 90.0 %\n",
-        "\ngw-1 in sync equal 0.42 ms 90 ms ago\n",
+        "\ngw-1 in sync equal 0.42 ms 90 ms ago -\n",
         "\nw0 up ",
         "\nfeeds: 3 exact, 0 gap, 0 bootstrapping, 0 stale\n",
     ];
@@ -123,7 +123,7 @@ fn a_large_fleet_fits_on_a_screen_and_its_unusual_members_come_first() {
     let text = text(&report);
     let parts = [
         "Currently, gw-51 is not connected.",
-        "\ngw-0 in sync this one - -\ngw-51 unreachable - ",
+        "\ngw-0 in sync this one - - -\ngw-51 unreachable - ",
         "\ngw-60 syncing behind ",
         "and 53 more gateways, 52 of them equal",
         "MODELS\nw1999 down ",

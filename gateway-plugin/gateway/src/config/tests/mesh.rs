@@ -89,15 +89,19 @@ fn an_address_that_other_gateways_cannot_reach_is_rejected() {
             secret.path()
         ))
     };
-    for extra in [
-        "advertise = '0.0.0.0:7080'",
-        "listen = '0.0.0.0:7080'",
-        "listen = '[::]:7080'",
-    ] {
+    for extra in ["advertise = '0.0.0.0:7080'", "advertise = '::'"] {
         contains(
             &with(extra).expect_err("rejected"),
             &["mesh.advertise (--mesh-advertise)", "reach this host"],
         );
+    }
+    for extra in [
+        "listen = '0.0.0.0:7080'",
+        "listen = '[::]:7080'",
+        "advertise = 'host'",
+        "advertise = 'host:1'",
+    ] {
+        assert!(with(extra).is_ok(), "{extra}");
     }
     for seed in ["host", "host:0", "http://h:1", "::1", "[h]:1", "h:99999"] {
         contains(

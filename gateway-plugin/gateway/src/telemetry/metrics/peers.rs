@@ -37,8 +37,8 @@ pub(super) fn write(
     };
     let states = [
         ("linked", count(|peer| peer.linked)),
-        ("unlinked", count(|peer| !peer.linked && !peer.left)),
-        ("left", count(|peer| peer.left)),
+        ("unlinked", count(|peer| !peer.linked && peer.is_expected())),
+        ("left", count(|peer| !peer.is_expected())),
     ];
     page.gauges(
         "covey_mesh_peers",
@@ -51,7 +51,11 @@ pub(super) fn write(
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
     let peers = Peers {
-        present: status.peers.iter().filter(|peer| !peer.left).collect(),
+        present: status
+            .peers
+            .iter()
+            .filter(|peer| peer.is_expected())
+            .collect(),
         links,
         is_recent: status_age.as_millis() <= u128::from(SILENT_MS_MAX),
         status_time: now.saturating_sub(status_age).as_secs_f64(),

@@ -148,8 +148,8 @@ pub(super) fn sensitivity_warnings(sizing: &Sizing, goal: Goal<'_>) -> Vec<Strin
             None => unreachable.to_owned(),
         };
         warnings.push(format!(
-            "With {method} and a {CACHE_REDUCTION_PERCENT}% smaller KV cache, {effect}. Set `engine.cache_tokens` to \
-             the cache size that your engine reports at startup."
+            "With {method} and a {CACHE_REDUCTION_PERCENT}% smaller KV cache, {effect}. Name your model, and set \
+             `engine.kv_cache_memory` to the GiB that your engine logs at startup."
         ));
     }
     warnings

@@ -64,7 +64,11 @@ fn warnings(points: &[SweepPoint<Vec<Sizing>>], goal: Goal<'_>) -> Vec<String> {
             String::new()
         };
         for sizing in &point.results {
-            for warning in answer::sensitivity_warnings(sizing, goal) {
+            let divergence = super::mesh::describe_divergence(&sizing.scenario, &sizing.results);
+            for warning in divergence
+                .into_iter()
+                .chain(answer::sensitivity_warnings(sizing, goal))
+            {
                 warnings.push(format!("{prefix}{warning}"));
             }
         }

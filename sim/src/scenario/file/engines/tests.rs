@@ -109,6 +109,23 @@ fn an_unusable_deployment_gets_an_error_with_advice() {
         ),
         ("model = 'Qwen3-8B'", "engine.gpu: required"),
         ("gpu = 'H100'", "engine.model: required"),
+        ("kv_cache_memory = '20GiB'", "also set `model`"),
+        (
+            "kv_cache_memory = '20GiB', cache_tokens = 5_000",
+            "already sets the cache size",
+        ),
+        (
+            "preset = 'qwen3-32b-2xh100', kv_cache_memory = 19.5",
+            "with a unit",
+        ),
+        (
+            "preset = 'qwen3-32b-2xh100', kv_cache_memory = '100GiB'",
+            "for one GPU",
+        ),
+        (
+            "preset = 'qwen3-32b-2xh100', kv_cache_memory = 'all'",
+            "is not a size",
+        ),
         (
             "model = 'Qwen3-8B', preset = 'gpt-oss-120b-h200'",
             "remove one of the two keys",
@@ -131,7 +148,7 @@ fn a_downloaded_checkpoint_takes_precedence_over_the_built_in_model() {
 
     let config = r#"{"model_type": "qwen3", "hidden_size": 4096, "intermediate_size": 12288, "num_hidden_layers": 36,
                      "num_attention_heads": 32, "vocab_size": 151936, "time_step_limit": [0.0, Infinity]}"#;
-    let quantization = r#"{"quantization": {"quant_algo": "NVFP4"}}"#;
+    let quantization = r#"{"quantization": {"quant_algo": "NVFP4", "kv_cache_quant_algo": "FP8"}}"#;
     std::fs::write(checkpoint.join("config.json"), config)
         .expect("the temporary directory should be writable");
     std::fs::write(checkpoint.join("hf_quant_config.json"), quantization)
@@ -140,7 +157,17 @@ fn a_downloaded_checkpoint_takes_precedence_over_the_built_in_model() {
     let text = "engine = { model = 'models/Qwen3-8B', gpu = 'B200' }";
     let scenario = Scenario::parse(text, &folder.path().join("f.toml"), Overrides::default())
         .expect("the scenario should be valid");
-    assert!(scenario.notes.join(" ").contains("FP4 weights"));
+    assert!(
+        scenario
+            .notes
+            .join(" ")
+            .contains("FP4 weights, FP8 KV cache")
+    );
+
+    let text = "engine = { model = 'models/Qwen3-8B', gpu = 'B200', kv_cache = 'bf16' }";
+    let scenario = Scenario::parse(text, &folder.path().join("f.toml"), Overrides::default())
+        .expect("the scenario should be valid");
+    assert!(scenario.notes.join(" ").contains("BF16 KV cache"));
 }
 
 #[test]
@@ -161,4 +188,44 @@ fn a_derived_cache_that_is_too_large_to_simulate_gets_advice() {
             .contains("set this key to at most 40000000"),
         "{error}"
     );
+}
+
+#[test]
+fn the_logged_memory_gives_the_cache_size_of_a_hybrid_model() {
+    // For this memory, vLLM logs 36,560 tokens, which is the share of one of seven attention groups.
+    let gemma = "model = 'Gemma-3-27B', gpu = 'H100'";
+    let from_memory = notes(&format!("{gemma}, kv_cache_memory = '19.53 GiB'"));
+    assert!(
+        from_memory.contains("19.53 GiB per GPU, and holds 255983 tokens"),
+        "{from_memory}"
+    );
+
+    let from_tokens = notes(&format!("{gemma}, cache_tokens = 36_560"));
+    for part in ["2.79 GiB", "7 attention groups", "logged GiB instead"] {
+        assert!(from_tokens.contains(part), "{from_tokens}");
+    }
+}
+
+#[test]
+fn a_group_inherits_the_cache_size_unless_it_has_its_own_size_or_deployment() {
+    let estimate = parse("engine.preset = 'llama-3.1-8b-h100'").plan.groups()[0].cache_tokens;
+
+    // A token takes 128 KiB on each of the two GPUs.
+    for size in ["kv_cache_memory = '10GiB'", "cache_tokens = 81_920"] {
+        let scenario = parse(&format!(
+            "workers = 4
+             engine = {{ preset = 'qwen3-32b-2xh100', {size} }}
+             group = [{{}}, {{ engine.kv_cache_memory = '1GiB' }}, {{ engine.cache_tokens = 5_000 }},
+                      {{ engine.preset = 'llama-3.1-8b-h100' }}]"
+        ));
+        let sizes: Vec<_> = scenario
+            .plan
+            .groups()
+            .iter()
+            .map(|group| group.cache_tokens)
+            .collect();
+
+        assert_eq!(sizes, [81_920, 8_192, 5_000, estimate]);
+        assert!(scenario.engines[0].notes[0].contains("fitted to"));
+    }
 }

@@ -36,8 +36,11 @@ const GENERATION_CALLS: [&str; 7] = [
 ];
 /// The maximum number of sequences per line, counting batched prompts and `n`.
 const SEQUENCES_MAX: u64 = 4_096;
+/// The tokens that a chat template may add to a prompt's text. They are too few to fill a block.
+pub(super) const TEMPLATE_TOKENS: u64 = 32;
 
 /// A successful text generation request.
+#[derive(Default)]
 pub(super) struct Entry {
     pub(super) line_number: usize,
     pub(super) at_us: u64,
@@ -54,8 +57,18 @@ pub(super) struct Entry {
     pub(super) prompt_tokens: Option<u64>,
     pub(super) output: LoggedOutput,
     pub(super) has_media: bool,
-    /// Whether the logger redacted or cut off part of the prompt.
-    pub(super) is_incomplete: bool,
+    pub(super) content: LoggedContent,
+}
+
+/// How much of a prompt the log contains.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum LoggedContent {
+    #[default]
+    Complete,
+    /// The logger marked content as removed, or the text is too short for the token count.
+    Partial,
+    /// Different prompts were logged with this text, so the text does not even identify a conversation.
+    Ambiguous,
 }
 
 /// The new input of a request that refers to its history by `previous_response_id`.
@@ -65,7 +78,7 @@ pub(super) struct Continuation {
 }
 
 /// What a line reveals about the output length of each sequence, in tokens.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub(super) enum LoggedOutput {
     /// The engine reported the length, or `ignore_eos` enforced it.
     Exact(u64),
@@ -73,6 +86,7 @@ pub(super) enum LoggedOutput {
     Text(f64),
     /// Only the request's limit is known.
     AtMost(u64),
+    #[default]
     Unknown,
 }
 
@@ -120,6 +134,16 @@ impl Entry {
             .map(|prompt| tree.insert(header_tip, &prompt.pieces))
             .collect();
 
+        // A continuation's token count includes a history that its line does not repeat.
+        let tokens_max = header.tokens_max + prompts[0].tokens_max + TEMPLATE_TOKENS as f64;
+        let is_too_short = continuation.is_none()
+            && prompt_tokens.is_some_and(|tokens| tokens as f64 > tokens_max);
+        let content = if is_too_short || header.is_incomplete || prompts[0].is_incomplete {
+            LoggedContent::Partial
+        } else {
+            LoggedContent::Complete
+        };
+
         let metadata = line.field("metadata");
         let tenant = text(&metadata["user_api_key_team_id"])
             .or_else(|| text(&metadata["user_api_key_hash"]));
@@ -136,7 +160,7 @@ impl Entry {
             prompt_tokens,
             output,
             has_media: prompts[0].has_media,
-            is_incomplete: header.is_incomplete || prompts[0].is_incomplete,
+            content,
         })
     }
 }

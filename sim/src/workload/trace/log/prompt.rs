@@ -42,6 +42,9 @@ const RENDERED_FIELDS: [&str; 16] = [
 /// Words that mark a content part's type as media, as in `image_url` or `input_audio`.
 const MEDIA_WORDS: [&str; 5] = ["image", "audio", "video", "file", "document"];
 
+/// Shorter inline data is a placeholder, or a file header that many images have in common.
+const MEDIA_BYTES_MIN: usize = 1_000;
+
 /// Texts that stand in for a whole message.
 const REDACTED_MARKERS: [&str; 4] = [
     "redacted-by-litellm",
@@ -80,6 +83,8 @@ pub(super) enum PieceKind {
 pub(super) struct Prompt {
     pub(super) pieces: Vec<Piece>,
     pub(super) has_media: bool,
+    /// The most tokens that the logged content can plausibly explain. Media can explain any number.
+    pub(super) tokens_max: f64,
     /// Whether the logger redacted or cut off some content.
     pub(super) is_incomplete: bool,
     /// Distinguishes this prompt's missing content from every other prompt's.
@@ -144,6 +149,7 @@ impl Prompt {
             None => self.add_content(prompt),
         }
 
+        self.tokens_max += plausible_tokens_max(&self.text);
         for bytes in std::mem::take(&mut self.text).chunks(PIECE_BYTES) {
             self.pieces
                 .push(text_piece(bytes, PieceKind::Plain(bytes.into())));
@@ -209,6 +215,7 @@ impl Prompt {
 
             // The remaining start and end still identify the text, so only its length needs to be restored.
             if let Some(characters) = removed_characters(text) {
+                self.tokens_max += f64::from(characters);
                 self.split_text();
                 self.pieces.push(Piece {
                     hash: 0,
@@ -222,6 +229,11 @@ impl Prompt {
     fn add_media(&mut self, part: &Value) {
         self.split_text();
         self.has_media = true;
+        self.tokens_max = f64::INFINITY;
+
+        if !identifies_media(part) {
+            self.add_missing();
+        }
 
         let mut part = part.clone();
         part["cache_control"] = Value::Null;
@@ -235,6 +247,8 @@ impl Prompt {
 
     /// Converts the pending text to pieces.
     fn split_text(&mut self) {
+        self.tokens_max += plausible_tokens_max(&self.text);
+
         let kind = self.text_kind();
         for bytes in self.text.chunks(PIECE_BYTES) {
             self.pieces.push(text_piece(bytes, kind.clone()));
@@ -282,6 +296,38 @@ fn text_piece(bytes: &[u8], kind: PieceKind) -> Piece {
 fn is_media(part: &Value) -> bool {
     let kind = part["type"].as_str().unwrap_or_default();
     MEDIA_WORDS.contains(&kind.trim_start_matches("input_").trim_end_matches("_url"))
+}
+
+/// Returns whether a media part still has its data, URL or ID, rather than a placeholder that other media share.
+fn identifies_media(part: &Value) -> bool {
+    let mut fields = part.as_object().into_iter().flatten();
+    fields.any(|(name, value)| {
+        let Some(text) = value.as_str() else {
+            return identifies_media(value);
+        };
+        if text.len() >= MEDIA_BYTES_MIN {
+            return true;
+        }
+
+        let is_reference = text.contains("://") || matches!(name.as_str(), "file_id" | "uuid");
+        let is_text_document = name == "data" && part["type"] == "text";
+        let text = text.to_lowercase();
+        let is_masked = ["redacted", "truncated", "***", "..."]
+            .iter()
+            .any(|mask| text.contains(mask));
+        (is_reference || is_text_document) && !is_masked
+    })
+}
+
+/// Returns a generous limit for the tokens in a text. Tokenizers merge lowercase letters and spaces into tokens of
+/// about four bytes, whereas digits, symbols and rare scripts can take one token per byte.
+fn plausible_tokens_max(text: &[u8]) -> f64 {
+    let word_bytes = text
+        .iter()
+        .filter(|byte| matches!(byte, b'a'..=b'z' | b' '))
+        .count();
+    let other_bytes = text.len() - word_bytes;
+    word_bytes as f64 / 2.0 + other_bytes as f64
 }
 
 /// Returns how many characters LiteLLM removed from the middle of a text.

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
-use super::entry::{Entry, LoggedOutput};
+use super::entry::{Entry, LoggedContent, LoggedOutput};
 use super::median;
 use super::prefix_tree::{BLOCK_TOKENS, NodeId, PrefixTree};
 use super::prompt::{MEDIA_TOKENS, Piece, PieceKind, missing_piece};
@@ -80,13 +80,16 @@ struct Turn {
 impl Replay {
     /// Adds one sequence of an entry, and links it to its conversation.
     fn add(&mut self, entry: &Entry, tip: NodeId) {
-        let tip = self.restore_history(entry, tip);
-        let path = self.tree.path(tip);
+        let logged_tip = self.restore_history(entry, tip);
+        let mut path = self.tree.path(logged_tip);
         let previous_tip = self
             .tree
             .proper_prefixes(&path)
             .into_iter()
             .rfind(|prefix| self.open_turns.contains_key(prefix));
+
+        path.extend(self.add_unexplained_tokens(entry, logged_tip));
+        let tip = path[path.len() - 1];
         let prompt_tokens = self.tree.place(&path, entry.prompt_tokens, self.density);
 
         let index = self.turns.len();
@@ -100,7 +103,12 @@ impl Replay {
             session = previous.request.session;
         }
 
-        self.open_turns.entry(tip).or_default().push_back(index);
+        if entry.content != LoggedContent::Ambiguous {
+            self.open_turns
+                .entry(logged_tip)
+                .or_default()
+                .push_back(index);
+        }
         if let Some(id) = entry.response_id {
             self.turn_by_response_id.insert(id, index);
         }
@@ -150,8 +158,23 @@ impl Replay {
         self.tree.insert(history, &continuation.pieces)
     }
 
+    /// Appends a unique piece to an incomplete prompt, for the tokens that its content does not explain. Otherwise, the
+    /// logged content would be stretched to the reported length, and become a long shared prefix.
+    fn add_unexplained_tokens(&mut self, entry: &Entry, tip: NodeId) -> Option<NodeId> {
+        if entry.content == LoggedContent::Complete {
+            return None;
+        }
+
+        let explained_tokens = self.density * self.tree.node(tip).estimated_end;
+        let piece = Piece {
+            estimated_tokens: (entry.prompt_tokens? as f64 - explained_tokens).max(1.0),
+            ..missing_piece(entry.line_number)
+        };
+        Some(self.tree.insert(tip, &[piece]))
+    }
+
     fn count_prompt_assumptions(&mut self, entry: &Entry) {
-        if entry.is_incomplete {
+        if entry.content != LoggedContent::Complete {
             self.assume(Assumption::MissingContent);
         }
         if entry.tips.len() > 1 {
@@ -257,7 +280,7 @@ impl Assumption {
     fn describe(self, density: f64) -> String {
         let bytes_per_token = covey_engine::TOKEN_BYTES as f64 / density;
         match self {
-            Self::MissingContent => "redacted or truncated prompt text is treated as unique, so cache hits are underestimated; log complete messages".to_owned(),
+            Self::MissingContent => "prompt tokens that the log does not explain, such as redacted or truncated text and images, are treated as unique, so cache hits are underestimated; log complete messages".to_owned(),
             Self::MissingHistory => "`previous_response_id` refers to a response that is not in the log, so that history is not cached".to_owned(),
             Self::SeparateSequences => "batched prompts and `n` choices are replayed as separate requests".to_owned(),
             Self::PromptFromText => format!("without `usage`, prompt lengths are estimated at {bytes_per_token:.1} bytes per token"),
@@ -275,7 +298,9 @@ fn token_density(entries: &[Entry], tree: &PrefixTree) -> f64 {
     let mut reported = 0.0;
     let mut estimated = 0.0;
     for entry in entries {
-        let is_all_text = !entry.has_media && !entry.is_incomplete && entry.continuation.is_none();
+        let is_all_text = !entry.has_media
+            && entry.content == LoggedContent::Complete
+            && entry.continuation.is_none();
         if is_all_text && let Some(tokens) = entry.prompt_tokens {
             reported += tokens as f64;
             estimated += tree.node(entry.tips[0]).estimated_end;

@@ -17,6 +17,12 @@ pub(super) enum SkipReason {
     InvalidUtf8,
     #[error("incomplete JSON")]
     Incomplete,
+    #[error("the file is cut off")]
+    CutOff,
+    #[error("the number of fields differs from the header")]
+    WrongFieldCount,
+    #[error("a length is not a whole number of tokens")]
+    InvalidLength,
     #[error("longer than {LINE_MIB_MAX} MiB")]
     TooLong,
     #[error("no valid `messages`, `prompt` or `input`")]

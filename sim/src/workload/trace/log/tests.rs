@@ -20,7 +20,7 @@ fn to_bytes(lines: &[Value]) -> Vec<u8> {
         .collect()
 }
 
-fn read_bytes(bytes: &[u8]) -> (Vec<ClientRequest>, String) {
+pub(super) fn read_bytes(bytes: &[u8]) -> (Vec<ClientRequest>, String) {
     let trace = Trace::read(written(bytes).path()).expect("a trace");
     (trace.requests.list.clone(), trace.warnings().join("\n"))
 }
@@ -55,7 +55,7 @@ fn with_usage(line: Value, prompt: u32, output: u32) -> Value {
     )
 }
 
-fn column<T>(requests: &[ClientRequest], field: fn(&ClientRequest) -> T) -> Vec<T> {
+pub(super) fn column<T>(requests: &[ClientRequest], field: fn(&ClientRequest) -> T) -> Vec<T> {
     requests.iter().map(field).collect()
 }
 
@@ -66,7 +66,7 @@ fn assert_shared(earlier: &ClientRequest, later: &ClientRequest, tokens: usize) 
 }
 
 #[track_caller]
-fn assert_mentions(text: &str, parts: &[&str]) {
+pub(super) fn assert_mentions(text: &str, parts: &[&str]) {
     for part in parts {
         assert!(text.contains(part), "no {part:?} in: {text}");
     }
@@ -333,7 +333,7 @@ fn litellm_payloads_are_understood() {
             "failed requests are skipped: 1 (line 4)",
             "no text are skipped: 1 (line 5)",
             "cache are skipped: 1 (line 12)",
-            "complete messages (2 of 10",
+            "complete messages (3 of 10",
         ],
     );
 }
@@ -364,4 +364,87 @@ fn common_spellings_of_time_zones_are_accepted() {
         column(&requests, |request| request.at_us / 1_000),
         [0, 1_000, 2_000, 3_500]
     );
+}
+
+#[test]
+fn placeholders_and_silently_truncated_text_are_not_stretched_into_a_shared_prefix() {
+    let system = json!({"role": "system", "content": "s".repeat(2_000)});
+    for (field, prompt, shared) in [
+        ("messages", json!("{}"), 0),
+        ("messages", json!({}), 0),
+        ("messages", json!([{"role": "user", "content": ""}]), 0),
+        (
+            "messages",
+            json!([system, {"role": "user", "content": "<hidden>"}]),
+            500,
+        ),
+        ("input", json!("***"), 0),
+        ("prompt", json!("s".repeat(2_000)), 500),
+        ("prompt", json!([1, 2, 3]), 0),
+    ] {
+        // The last two counts are each plausible for 2,000 bytes, but contradict each other.
+        for counts in [[5_000, 5_000], [9_000, 3_000], [950, 800]] {
+            let line = with(json!({"timestamp": START_S}), field, prompt.clone());
+            let (requests, warnings) =
+                read(&counts.map(|tokens| with_usage(line.clone(), tokens, 9)));
+
+            assert_eq!(column(&requests, |request| request.prompt_tokens), counts);
+            assert_shared(&requests[0], &requests[1], shared);
+            assert!(!requests[1].is_followup);
+            assert_mentions(&warnings, &["complete messages (2 of 2"]);
+        }
+    }
+}
+
+#[test]
+fn an_incomplete_conversation_keeps_its_session_and_does_not_distort_other_prompts() {
+    let (requests, _) = read(&[
+        with_usage(chat(0, "sa"), 9_000, 500),
+        with_usage(chat(1, "saAb"), 10_000, 500),
+        chat(2, "sc"),
+    ]);
+
+    assert_eq!(requests[0].session, requests[1].session);
+    assert_shared(&requests[0], &requests[1], 1_000);
+    assert_eq!(requests[2].prompt_tokens, 1_000);
+}
+
+#[test]
+fn densely_tokenized_text_is_not_mistaken_for_truncated_text() {
+    for text in ["3.14,".repeat(400), "缓存".repeat(500)] {
+        let line = with_usage(json!({"timestamp": START_S, "prompt": text}), 2_000, 9);
+        let (requests, warnings) = read(&[line.clone(), line]);
+
+        assert_shared(&requests[0], &requests[1], 2_000);
+        assert_eq!(warnings, "");
+    }
+}
+
+#[test]
+fn media_is_shared_only_if_the_log_identifies_it() {
+    let image = |url: &str| json!({"type": "image_url", "image_url": {"url": url}});
+    for (parts, shared) in [
+        (image("https://example.com/cat.png"), 4_000),
+        (json!({"type": "input_file", "file_id": "file-1"}), 4_000),
+        (
+            json!([image("https://example.com/cat.png"), "[REDACTED]"]),
+            1_500,
+        ),
+        (
+            image("data:image/png;base64,[base64_data truncated: 2.9KB]"),
+            500,
+        ),
+        (image("data:image/png;base64,iVBORw0KGgo"), 500),
+        (image("https://[REDACTED]"), 500),
+        (
+            json!({"type": "image", "source": {"type": "base64", "data": "<omitted>"}}),
+            500,
+        ),
+        (json!({"type": "input_audio"}), 500),
+    ] {
+        let mut line = with_usage(chat(0, "sa"), 4_000, 9);
+        line["messages"][1]["content"] = parts;
+        let (requests, _) = read(&[line.clone(), line]);
+        assert_shared(&requests[0], &requests[1], shared);
+    }
 }

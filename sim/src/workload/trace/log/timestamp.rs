@@ -25,15 +25,13 @@ pub(super) fn find_us(objects: &[&Value]) -> Result<u64, SkipReason> {
     let mut reason = SkipReason::NoTimestamp;
     for object in objects {
         for field in FIELDS {
+            let unit_us = field.ends_with("_ms").then_some(1e3);
             let at_us = match &object[field] {
                 Value::Null => continue,
-                Value::String(text) => match text.parse() {
-                    Ok(number) => number_us(number, field),
-                    Err(_) => date_us(text),
-                },
-                Value::Number(number) => {
-                    number.as_f64().and_then(|number| number_us(number, field))
-                }
+                Value::String(text) => parse_us(text, unit_us),
+                Value::Number(number) => number
+                    .as_f64()
+                    .and_then(|number| number_us(number, unit_us)),
                 Value::Bool(_) | Value::Array(_) | Value::Object(_) => None,
             };
             match at_us {
@@ -45,16 +43,25 @@ pub(super) fn find_us(objects: &[&Value]) -> Result<u64, SkipReason> {
     Err(reason)
 }
 
+/// Parses a date or a number. `named_unit_us` is the unit that the field's name states, if any.
+pub(super) fn parse_us(text: &str, named_unit_us: Option<f64>) -> Option<u64> {
+    match text.parse() {
+        Ok(number) => number_us(number, named_unit_us),
+        Err(_) => date_us(text),
+    }
+}
+
 /// Converts Unix time in seconds, milliseconds, microseconds or nanoseconds. For any date after 1973, the magnitude
-/// identifies the unit.
-fn number_us(number: f64, field: &str) -> Option<u64> {
-    let unit_us = match number {
-        0.0..1e11 if !field.ends_with("_ms") => 1e6,
-        0.0..1e14 => 1e3,
+/// identifies the unit. Relative times are smaller, so their unit must be named unless it is seconds.
+fn number_us(number: f64, named_unit_us: Option<f64>) -> Option<u64> {
+    let unit_us_max: f64 = match number {
+        0.0..1e11 => 1e6,
+        1e11..1e14 => 1e3,
         1e14..1e17 => 1.0,
         1e17..1e20 => 1e-3,
         _ => return None,
     };
+    let unit_us = unit_us_max.min(named_unit_us.unwrap_or(unit_us_max));
     Some((number * unit_us).round() as u64)
 }
 

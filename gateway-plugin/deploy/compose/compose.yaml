@@ -1,0 +1,24 @@
+# A mesh of three gateways with identical settings. Run these commands next to this file, with your workers' URLs:
+#
+#   covey init config --seed covey --worker http://10.0.0.10:8000,http://10.0.0.11:8000
+#   COVEY_USER=$(id -u) docker compose up --detach
+#
+# Other services in this project can then use http://covey:8080/v1. `docker compose ps` shows the ports on the host, and
+# `docker compose exec covey covey status` shows the mesh. To resize the mesh, add `--scale covey=5` to `up`.
+services:
+  covey:
+    image: localhost/covey
+    command: [gateway, --config=/etc/covey/covey.toml, --listen=0.0.0.0:8080, --admin-listen=0.0.0.0:9080]
+    # Only the owner of the secret files may read them.
+    user: "${COVEY_USER:-65532}"
+    volumes:
+      - ./config:/etc/covey:ro
+    # Each container gets free ports on the host's loopback interface. The mesh port stays inside the project's network.
+    ports:
+      - "127.0.0.1::8080"
+      - "127.0.0.1::9080"
+    deploy:
+      replicas: 3
+    restart: unless-stopped
+    # A gateway exits as soon as its requests have finished, and waits for them for up to an hour.
+    stop_grace_period: 62m

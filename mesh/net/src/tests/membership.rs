@@ -1,0 +1,274 @@
+//! Forming a mesh from identical settings, and knowing which gateways to expect.
+
+use std::time::Duration;
+
+use covey_mesh::node::NodeConfig;
+use covey_mesh::status::PeerStatus;
+use tokio::time::sleep;
+
+use super::network::Paths;
+use super::platform::Directory;
+use super::process::{ProcessConfig, SECRET};
+use super::run;
+use super::world::{World, address, gateway};
+use crate::{AddressProblem, NetConfig};
+
+const SEED: &str = "covey:7946";
+const SOON: Duration = Duration::from_secs(20);
+
+fn shared_settings(node: &mut NodeConfig, net: &mut NetConfig) {
+    node.expect_peers = true;
+    net.listen = ([0, 0, 0, 0], 7_946).into();
+    net.seeds = vec![SEED.to_owned()];
+}
+
+fn pod(index: usize) -> ProcessConfig {
+    ProcessConfig {
+        adjust: shared_settings,
+        ..gateway(index, &[])
+    }
+}
+
+/// Makes a name resolve to the gateways with these numbers. Without any, its lookups fail.
+fn publish(world: &World, name: &str, gateways: &[usize]) {
+    let addresses = gateways.iter().copied().map(address).collect();
+    let mut dns = world.simulation.network.dns.lock();
+    dns.records.insert(name.to_owned(), addresses);
+}
+
+/// Starts a gateway that the simulated membership service neither reports nor informs.
+fn start_without_gossip(world: &mut World, config: ProcessConfig) -> usize {
+    world.simulation.directory = Directory::default();
+    world.start(config)
+}
+
+async fn pods(count: usize) -> World {
+    let mut world = World::new(1, Paths::healthy());
+    publish(&world, SEED, &Vec::from_iter(0..count));
+    for index in 0..count {
+        start_without_gossip(&mut world, pod(index));
+    }
+
+    world.until("a mesh", SOON, World::agrees).await;
+    world.pass(Duration::from_secs(6)).await;
+    world
+}
+
+/// Returns the peers that a gateway expects, but cannot reach.
+fn missing(world: &World, index: usize) -> Vec<String> {
+    let status = world.process(index).status();
+    let is_missing = |peer: &&PeerStatus| peer.is_expected() && !peer.linked;
+    status
+        .peers
+        .iter()
+        .filter(is_missing)
+        .map(|peer| peer.name.clone())
+        .collect()
+}
+
+#[test]
+fn a_lone_gateway_misses_peers_only_if_the_seeds_list_any() {
+    run(async {
+        let mut world = pods(1).await;
+        assert!(!world.process(0).status().has_met_no_peer);
+        assert_eq!(world.process(0).mesh.metrics().dials, 0);
+
+        publish(&world, SEED, &[0, 1]);
+        world.pass(SOON).await;
+        assert!(world.process(0).status().has_met_no_peer);
+        assert_eq!(
+            world.process(0).mesh.addresses().unanswered_seeds,
+            [address(1)]
+        );
+    });
+}
+
+#[test]
+fn gateways_on_a_wildcard_join_although_lookups_are_slow() {
+    run(async {
+        let mut world = World::new(1, Paths::healthy());
+        world.simulation.network.dns.lock().delay = Duration::from_secs(10);
+        publish(&world, SEED, &[0]);
+        for index in 0..2 {
+            start_without_gossip(&mut world, pod(index));
+        }
+
+        world.until("a mesh", SOON, World::agrees).await;
+        for process in world.running() {
+            assert_eq!(process.mesh.advertised_address(), Some(process.address()));
+        }
+    });
+}
+
+#[test]
+fn a_remote_peer_is_never_given_a_loopback_address() {
+    run(async {
+        let mut world = World::new(1, Paths::healthy());
+        let mut first = pod(0);
+        first.adjust = |node, net| {
+            shared_settings(node, net);
+            net.seeds = vec!["127.0.1.1:7946".to_owned()];
+            net.advertise = "127.0.1.1".parse().ok();
+        };
+        start_without_gossip(&mut world, first);
+        start_without_gossip(&mut world, gateway(1, &[0]));
+
+        world.until("a mesh", SOON, World::agrees).await;
+        assert_eq!(
+            world.process(1).mesh.addresses().peers[0].address,
+            address(0)
+        );
+    });
+}
+
+#[test]
+fn an_advertised_name_that_leads_elsewhere_is_reported() {
+    for (listed, problem) in [
+        (1, None),
+        (0, Some(AddressProblem::Duplicated)),
+        (9, Some(AddressProblem::Unreachable)),
+    ] {
+        run(async {
+            let mut world = pods(1).await;
+            publish(&world, "second:7946", &[listed]);
+            let mut second = gateway(1, &[0]);
+            second.adjust = |_, net| net.advertise = "second".parse().ok();
+            start_without_gossip(&mut world, second);
+            world.pass(SOON).await;
+
+            let peer = &world.process(0).mesh.addresses().peers[0];
+            assert_eq!((peer.address, peer.problem), (address(listed), problem));
+            assert!(world.agrees());
+        });
+    }
+}
+
+#[test]
+fn a_crashed_gateway_is_expected_until_a_successful_lookup_omits_it() {
+    run(async {
+        let mut world = pods(2).await;
+        world.crash(1);
+        publish(&world, SEED, &[]);
+        world.pass(SOON).await;
+        assert_eq!(missing(&world, 0), ["g1"]);
+
+        publish(&world, SEED, &[0]);
+        world.pass(SOON).await;
+        assert!(world.process(0).status().peers[0].dropped_from_dns);
+
+        // DNS may have dropped the far side of a partition, so the gateway is still dialled.
+        start_without_gossip(&mut world, gateway(1, &[]));
+        world.until("the return", SOON, World::agrees).await;
+    });
+}
+
+#[test]
+fn replacements_do_not_miss_gateways_that_they_never_met() {
+    // The second replacement gets a new address, or that of the first gateway.
+    for last_address in [3, 0] {
+        run(async {
+            let mut world = pods(2).await;
+            world.crash(0);
+            publish(&world, SEED, &[1, 2]);
+            start_without_gossip(&mut world, pod(2));
+            world.pass(Duration::from_secs(2)).await;
+
+            world.crash(1);
+            publish(&world, SEED, &[2, last_address]);
+            start_without_gossip(
+                &mut world,
+                ProcessConfig {
+                    address: address(last_address),
+                    ..pod(3)
+                },
+            );
+            world.pass(SOON).await;
+
+            for index in [2, 3] {
+                assert_eq!(world.process(index).status().peers.len(), 3);
+                assert_eq!(missing(&world, index), [""; 0]);
+            }
+        });
+    }
+}
+
+#[test]
+fn the_address_of_a_gateway_that_said_goodbye_is_not_dialled() {
+    run(async {
+        let mut world = pods(2).await;
+        let dials = world.process(0).mesh.metrics().dials;
+        world.leave(1).await;
+        publish(&world, SEED, &[0]);
+
+        world.pass(3 * SOON).await;
+        assert_eq!(world.process(0).mesh.metrics().dials, dials);
+    });
+}
+
+#[test]
+fn another_mesh_that_reuses_an_address_is_neither_joined_nor_reported() {
+    let other_name = ProcessConfig {
+        name: "staging".to_owned(),
+        ..gateway(1, &[])
+    };
+    let other_secret = ProcessConfig {
+        secret: SECRET.map(|byte| !byte),
+        ..gateway(1, &[])
+    };
+    let other_cluster = ProcessConfig {
+        adjust: |node, _| node.cluster = "staging".to_owned(),
+        ..gateway(1, &[])
+    };
+
+    for stranger in [other_name, other_secret, other_cluster] {
+        run(async {
+            let mut world = pods(2).await;
+            world.crash(1);
+            publish(&world, SEED, &[0]);
+            world.pass(SOON).await;
+
+            let stranger = start_without_gossip(&mut world, stranger);
+            sleep(SOON).await;
+            assert!(
+                !world
+                    .process(stranger)
+                    .mesh
+                    .metrics()
+                    .handshakes_refused
+                    .iter()
+                    .all(|(_, count)| *count == 0)
+            );
+            for process in world.running() {
+                assert_eq!(process.linked(), []);
+                assert_eq!(process.mesh.refusals(), []);
+            }
+        });
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn halves_that_are_apart_for_an_hour_miss_each_other_and_then_converge() {
+        run(async {
+            let mut world = pods(4).await;
+            for (near, far) in [(0, 2), (0, 3), (1, 2), (1, 3)] {
+                world.simulation.network.cut(address(near), address(far));
+                world.simulation.network.cut(address(far), address(near));
+            }
+
+            for _ in 0..6 {
+                sleep(Duration::from_secs(599)).await;
+                world.pass(Duration::from_secs(1)).await;
+                assert_eq!(missing(&world, 0), ["g2", "g3"]);
+                assert_eq!(missing(&world, 3), ["g0", "g1"]);
+                assert!(world.place(0, 10) && world.place(3, 10));
+            }
+
+            world.simulation.network.restore_all();
+            world.until("one mesh", SOON, World::agrees).await;
+            assert!(world.process(1).status().blocks >= 20);
+        });
+    }
+}

@@ -1,0 +1,205 @@
+//! Observes the mesh from the start of the measurement window until it has converged after the window's end.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use super::convergence::Convergence;
+use super::mesh_results::{MeshPeriod, MeshResults, MeshSample};
+use crate::world::{WireBytes, World};
+
+const FIRST_SAMPLE_INTERVAL_US: u64 = 250_000;
+/// When a time series has this many intervals, neighbouring ones are merged. Must be even.
+const INTERVALS_MAX: usize = 400;
+
+/// The mesh's measurements so far.
+pub(super) struct MeshObserver {
+    start_us: u64,
+    faults: Vec<(Range<u64>, Convergence)>,
+    /// The end of the measurement window and the convergence after it, once the window has ended.
+    end: Option<(u64, Convergence)>,
+    /// The starts and ends of periods that have not been reached yet.
+    upcoming_us: BTreeSet<u64>,
+    /// The starts and ends of periods that have been reached, by their scheduled time.
+    boundaries: BTreeMap<u64, Boundary>,
+    /// The bytes that had been sent when the mesh converged at the end.
+    converged_bytes: Option<f64>,
+    samples: Vec<MeshSample>,
+    sample_interval_us: u64,
+    next_sample_us: u64,
+}
+
+/// The first observation after a period started or ended.
+#[derive(Clone, Copy)]
+struct Boundary {
+    at_us: u64,
+    sent: WireBytes,
+}
+
+impl MeshObserver {
+    pub(super) fn new(start_us: u64, faults_us: &[Range<u64>]) -> Self {
+        let fault_times_us = faults_us.iter().flat_map(|fault| [fault.start, fault.end]);
+        Self {
+            start_us,
+            faults: faults_us
+                .iter()
+                .map(|fault| (fault.clone(), Convergence::new(fault.end)))
+                .collect(),
+            end: None,
+            upcoming_us: fault_times_us.chain([start_us]).collect(),
+            boundaries: BTreeMap::new(),
+            converged_bytes: None,
+            samples: Vec::new(),
+            sample_interval_us: FIRST_SAMPLE_INTERVAL_US,
+            next_sample_us: start_us,
+        }
+    }
+
+    /// Updates the measurements. The window ends at `end_us`, which may grow until it is reached.
+    pub(super) fn observe(&mut self, world: &mut World, end_us: u64) {
+        let now_us = world.now_us();
+        if self.is_finished() {
+            return;
+        }
+        if self.end.is_none() && now_us >= end_us {
+            self.end = Some((end_us, Convergence::new(end_us)));
+            self.upcoming_us.insert(end_us);
+        }
+
+        for scheduled_us in self.upcoming_us.extract_if(..=now_us, |_| true) {
+            world.propagation().start_interval(now_us);
+            if self
+                .faults
+                .iter()
+                .any(|(fault, _)| fault.start == scheduled_us)
+            {
+                world.propagation().start_faults(now_us);
+            }
+            self.boundaries.insert(scheduled_us, Boundary::now(world));
+        }
+        for (_, convergence) in &mut self.faults {
+            convergence.observe(world);
+        }
+        if let Some((_, convergence)) = &mut self.end {
+            convergence.observe(world);
+        }
+
+        let has_converged = self.end.is_some()
+            && self
+                .convergences()
+                .all(|convergence| convergence.time_s.is_ok());
+        if has_converged {
+            self.converged_bytes = Some(world.wire_bytes().total());
+        }
+        if now_us >= self.next_sample_us || has_converged {
+            self.sample(world);
+        }
+    }
+
+    /// Returns whether the window has ended and the mesh has converged.
+    pub(super) const fn is_finished(&self) -> bool {
+        self.converged_bytes.is_some()
+    }
+
+    fn convergences(&self) -> impl Iterator<Item = &Convergence> {
+        let at_end = self.end.iter().map(|(_, convergence)| convergence);
+        self.faults
+            .iter()
+            .map(|(_, convergence)| convergence)
+            .chain(at_end)
+    }
+
+    /// Returns the seconds that the mesh took to converge after a fault, or `None` if it did not.
+    pub(super) fn converge_s(&self, fault: usize) -> Option<f64> {
+        let (_, convergence) = &self.faults[fault];
+        convergence.time_s.ok()
+    }
+
+    fn sample(&mut self, world: &mut World) {
+        if self.samples.is_empty() {
+            // Discard the peaks of the warm-up.
+            world.sample_lags_s();
+        }
+        self.samples.push(MeshSample {
+            at_s: (world.now_us() - world.timeline_start_us()) as f64 / 1e6,
+            lags_s: world.sample_lags_s(),
+            sent: world.wire_bytes(),
+        });
+
+        if self.samples.len() > INTERVALS_MAX {
+            self.halve_samples();
+        }
+        self.next_sample_us += self.sample_interval_us;
+    }
+
+    /// Doubles the interval between samples, and keeps the peaks of the lag.
+    fn halve_samples(&mut self) {
+        self.sample_interval_us *= 2;
+
+        let mut remaining = self.samples.split_off(1).into_iter();
+        while let (Some(earlier), Some(mut later)) = (remaining.next(), remaining.next()) {
+            for (lag_s, earlier_lag_s) in later.lags_s.iter_mut().zip(earlier.lags_s) {
+                if earlier_lag_s > *lag_s {
+                    *lag_s = earlier_lag_s;
+                }
+            }
+            self.samples.push(later);
+        }
+    }
+
+    /// Returns the results, or `None` if the plan has no mesh or the run stopped before the window's end.
+    pub(super) fn results(&self, world: &mut World) -> Option<MeshResults> {
+        let (end_us, at_end) = self.end.as_ref().filter(|_| world.plan().has_mesh())?;
+        let first_fault_us = self
+            .faults
+            .iter()
+            .map(|(fault, _)| fault.start)
+            .fold(*end_us, u64::min);
+
+        // A protocol test ends once I10 holds, which can be between two observations.
+        let checked_s = world.outcome().converged_ms.map(|ms| ms as f64 / 1e3);
+        let obstacle = self
+            .convergences()
+            .find_map(|convergence| convergence.time_s.err())
+            .filter(|_| checked_s.is_none());
+        let final_bytes = self
+            .converged_bytes
+            .unwrap_or_else(|| world.wire_bytes().total());
+
+        Some(MeshResults {
+            whole: self.period(world, &(self.start_us..*end_us)),
+            before_faults: self.period(world, &(self.start_us..first_fault_us)),
+            faults: self
+                .faults
+                .iter()
+                .map(|(fault, _)| self.period(world, fault))
+                .collect(),
+            has_converged: obstacle.is_none(),
+            divergence: obstacle.map(|obstacle| obstacle.to_string()),
+            converge_s: at_end.time_s.ok().or(checked_s),
+            heal_bytes: final_bytes - self.boundaries[end_us].sent.total(),
+            ready_s: world.outcome().replication.ready_ms as f64 / 1e3,
+            over_time: self.samples.clone(),
+        })
+    }
+
+    fn period(&self, world: &mut World, window_us: &Range<u64>) -> MeshPeriod {
+        let start = self.boundaries[&window_us.start];
+        let end = self.boundaries[&window_us.end];
+
+        let seconds = (end.at_us - start.at_us).max(1) as f64 / 1e6;
+        let gateway_seconds = seconds * world.plan().nodes as f64;
+        MeshPeriod::new(
+            &world.propagation().delays(&(start.at_us..end.at_us)),
+            end.sent.per_second_since(&start.sent, gateway_seconds),
+        )
+    }
+}
+
+impl Boundary {
+    fn now(world: &World) -> Self {
+        Self {
+            at_us: world.now_us(),
+            sent: world.wire_bytes(),
+        }
+    }
+}

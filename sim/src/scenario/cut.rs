@@ -1,0 +1,149 @@
+//! [`Cut`] selects paths between gateways (*nodes*), which are identified by their zero-based numbers.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// Gateways with consecutive numbers, such as those of a zone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Span {
+    /// The first gateway.
+    pub first: u16,
+    /// The last gateway.
+    pub last: u16,
+}
+
+impl Span {
+    /// Creates the span from the gateway `first` to the gateway `last`.
+    #[must_use]
+    pub const fn new(first: usize, last: usize) -> Self {
+        Self {
+            first: first as u16,
+            last: last as u16,
+        }
+    }
+
+    /// Returns the gateways' numbers.
+    #[must_use]
+    pub const fn nodes(self) -> std::ops::RangeInclusive<usize> {
+        self.first as usize..=self.last as usize
+    }
+
+    const fn contains(self, node: usize) -> bool {
+        self.first as usize <= node && node <= self.last as usize
+    }
+}
+
+impl fmt::Display for Span {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "gw-{}", self.first)?;
+        if self.last > self.first {
+            write!(f, "..{}", self.last)?;
+        }
+        Ok(())
+    }
+}
+
+/// A network partition, described by the gateway links that it blocks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+pub enum Cut {
+    /// Between two groups of gateways.
+    Split {
+        /// One group, as a bitmask.
+        side: u64,
+    },
+    /// Between one gateway and all others.
+    Isolate {
+        /// The gateway.
+        node: usize,
+    },
+    /// From one gateway to another, but not in the other direction.
+    OneWay {
+        /// The sender.
+        from: usize,
+        /// The receiver.
+        to: usize,
+    },
+    /// Between two gateways, in both directions.
+    Pair {
+        /// One gateway.
+        one: usize,
+        /// The other gateway.
+        other: usize,
+    },
+    /// From all others to one gateway.
+    Inbound {
+        /// The gateway.
+        node: usize,
+    },
+    /// From one gateway to all others.
+    Outbound {
+        /// The gateway.
+        node: usize,
+    },
+    /// Between two spans of gateways, which may overlap.
+    Between {
+        /// One span.
+        one: Span,
+        /// The other span.
+        other: Span,
+    },
+    /// From one span of gateways to another, but not in the other direction.
+    Directed {
+        /// The senders.
+        from: Span,
+        /// The receivers.
+        to: Span,
+    },
+}
+
+impl Cut {
+    /// Returns whether the partition blocks frames from `sender` to `receiver`.
+    #[must_use]
+    pub const fn stops(self, sender: usize, receiver: usize) -> bool {
+        match self {
+            Self::Split { side } => has_node(side, sender) != has_node(side, receiver),
+            Self::Isolate { node } => sender == node || receiver == node,
+            Self::OneWay { from, to } => from == sender && to == receiver,
+            Self::Pair { one, other } => {
+                (one == sender && other == receiver) || (one == receiver && other == sender)
+            }
+            Self::Inbound { node } => receiver == node,
+            Self::Outbound { node } => sender == node,
+            Self::Between { one, other } => {
+                (one.contains(sender) && other.contains(receiver))
+                    || (one.contains(receiver) && other.contains(sender))
+            }
+            Self::Directed { from, to } => from.contains(sender) && to.contains(receiver),
+        }
+    }
+}
+
+impl fmt::Display for Cut {
+    /// Names the paths, as in `from gw-0 to gw-1`.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::Split { side } => {
+                let nodes = (0..64).filter(|node| has_node(side, *node));
+                let names: Vec<_> = nodes.map(|node| format!("gw-{node}")).collect();
+                write!(f, "between {} and the others", names.join(", "))
+            }
+            Self::Isolate { node } => write!(f, "from and to gw-{node}"),
+            Self::OneWay { from, to } => write!(f, "from gw-{from} to gw-{to}"),
+            Self::Pair { one, other } => write!(f, "between gw-{one} and gw-{other}"),
+            Self::Inbound { node } => write!(f, "to gw-{node}"),
+            Self::Outbound { node } => write!(f, "from gw-{node}"),
+            Self::Between { one, other } if one == other => write!(f, "among {one}"),
+            Self::Between { one, other } => write!(f, "between {one} and {other}"),
+            Self::Directed { from, to } => write!(f, "from {from} to {to}"),
+        }
+    }
+}
+
+/// Returns whether a gateway is in a bitmask. Bit 63 represents gateway 63 and all higher-numbered gateways.
+pub(crate) const fn has_node(nodes: u64, node: usize) -> bool {
+    let bit = if node < 64 { node } else { 63 };
+    nodes >> bit & 1 == 1
+}

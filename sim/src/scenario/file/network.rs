@@ -1,0 +1,217 @@
+//! Turns a scenario file's `[network]` and `[[zone]]` tables into the plan's network.
+//!
+//! Gateways are numbered consecutively across zones, as workers are across groups.
+
+use super::error::{KeyError, in_range, suggest};
+use super::keys::{Keys, LinkKeys, NetworkKeys};
+use super::quantity::{Bandwidth, Fraction, Time};
+use crate::scenario::{Cut, MILLION, NetworkPlan, PathOverride, Span, WorkerGroup};
+
+const DELAY_MS_MAX: u64 = 60_000;
+
+/// A named set of gateways.
+#[derive(Clone, Debug)]
+pub(super) struct Zone {
+    pub(super) name: String,
+    pub(super) gateways: Span,
+}
+
+/// The path properties that a table sets.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(super) struct PathKeys {
+    pub(super) delay: Option<Time>,
+    pub(super) jitter: Option<Time>,
+    pub(super) loss: Option<Fraction>,
+    pub(super) bandwidth: Option<Bandwidth>,
+}
+
+impl PathKeys {
+    pub(super) fn check(self) -> Result<Self, KeyError> {
+        if self == Self::default() {
+            return Err(KeyError::here(
+                "set at least one of `delay`, `jitter`, `loss` and `bandwidth`",
+            ));
+        }
+        for (key, time) in [("delay", self.delay), ("jitter", self.jitter)] {
+            if time.is_some_and(|time| time.ms() > DELAY_MS_MAX) {
+                return Err(KeyError::new(key, "must be at most \"60s\""));
+            }
+        }
+        Ok(self)
+    }
+
+    pub(super) fn apply_to(self, links: Cut) -> PathOverride {
+        PathOverride {
+            links,
+            delay_us: self.delay.map(|delay| delay.us),
+            jitter_us: self.jitter.map(|jitter| jitter.us),
+            loss_ppm: self.loss.map(to_ppm),
+            bytes_per_s: self.bandwidth.map(|bandwidth| bandwidth.bytes_per_s),
+        }
+    }
+}
+
+fn to_ppm(fraction: Fraction) -> u64 {
+    (fraction.0 * MILLION as f64).round() as u64
+}
+
+/// Returns the number of gateways in all zones, if there are zones and each states its size.
+pub(super) fn gateways_in_zones(keys: &Keys) -> Option<usize> {
+    let total: Option<usize> = keys
+        .zone
+        .iter()
+        .map(|zone| zone.gateways.map(usize::from))
+        .sum();
+    total.filter(|total| *total > 0)
+}
+
+/// Places the gateways in their zones. Zones without a size share the remaining gateways equally.
+pub(super) fn zones(keys: &Keys, groups: &[WorkerGroup]) -> Result<Vec<Zone>, KeyError> {
+    let placed: usize = keys
+        .zone
+        .iter()
+        .filter_map(|zone| zone.gateways)
+        .map(usize::from)
+        .sum();
+    let mut unsized_zones = keys
+        .zone
+        .iter()
+        .filter(|zone| zone.gateways.is_none())
+        .count();
+    let needed = placed + unsized_zones;
+    let has_surplus = placed > 0 && unsized_zones == 0 && keys.gateways > placed;
+    if keys.gateways < needed || has_surplus {
+        let problem = format!(
+            "there are {} gateways, but the zones have {needed}; change `gateways`, or the sizes of the zones",
+            keys.gateways
+        );
+        return Err(KeyError::new("gateways", problem));
+    }
+
+    let mut unplaced = keys.gateways - placed;
+    let mut zones: Vec<Zone> = Vec::new();
+    let mut first = 0;
+    for (index, zone) in keys.zone.iter().enumerate() {
+        let in_table = |error: KeyError| error.under(&format!("zone[{index}]"));
+        check_name(&zone.name, &zones, groups).map_err(in_table)?;
+
+        let size = if let Some(size) = zone.gateways {
+            in_range("gateways", size.into(), 1, keys.gateways).map_err(in_table)?
+        } else {
+            let share = unplaced.div_ceil(unsized_zones);
+            unplaced -= share;
+            unsized_zones -= 1;
+            share
+        };
+        zones.push(Zone {
+            name: zone.name.clone(),
+            gateways: Span::new(first, first + size - 1),
+        });
+        first += size;
+    }
+    Ok(zones)
+}
+
+/// Checks that faults can refer to a zone by this name.
+fn check_name(name: &str, zones: &[Zone], groups: &[WorkerGroup]) -> Result<(), KeyError> {
+    let is_word = !name.is_empty()
+        && name
+            .chars()
+            .all(|c| c.is_alphanumeric() || "-_".contains(c));
+    let number = name.strip_prefix("gw-").or(name.strip_prefix('w'));
+    if !is_word || number.is_some_and(|number| number.parse::<usize>().is_ok()) {
+        return Err(KeyError::new(
+            "name",
+            "use letters, digits and dashes, as in \"eu-west\", and no gateway's or worker's name",
+        ));
+    }
+
+    if zones.iter().any(|zone| zone.name == name) || groups.iter().any(|group| group.name == name) {
+        return Err(KeyError::new(
+            "name",
+            format!("another zone or group is named `{name}`; choose another name"),
+        ));
+    }
+    Ok(())
+}
+
+/// Builds the network from the `[network]` table. Errors name keys within that table.
+pub(super) fn plan(keys: &NetworkKeys, zones: &[Zone]) -> Result<NetworkPlan, KeyError> {
+    let times = PathKeys {
+        delay: Some(keys.delay),
+        jitter: Some(keys.jitter),
+        ..PathKeys::default()
+    };
+    times.check()?;
+
+    // A table for one pair of zones wins over a table for all pairs, wherever it stands.
+    let mut links: Vec<_> = keys.link.iter().enumerate().collect();
+    links.sort_by_key(|(_, link)| link.between.is_some());
+    let mut overrides = Vec::new();
+    for (index, link) in links {
+        overrides.extend(
+            link_overrides(link, zones).map_err(|error| error.under(&format!("link[{index}]")))?,
+        );
+    }
+
+    let remainder_us = (keys.delay.us % 1_000) as u16;
+    Ok(NetworkPlan {
+        delay_ms: keys.delay.us / 1_000,
+        delay_rest_us: (remainder_us > 0).then_some(remainder_us),
+        jitter_ms: keys.jitter.ms(),
+        loss_ppm: to_ppm(keys.loss),
+        bytes_per_s: keys.bandwidth.map(|bandwidth| bandwidth.bytes_per_s),
+        overrides,
+        ..NetworkPlan::default()
+    })
+}
+
+/// Returns one override for each pair of zones that a `[[network.link]]` table describes.
+fn link_overrides(link: &LinkKeys, zones: &[Zone]) -> Result<Vec<PathOverride>, KeyError> {
+    if zones.is_empty() {
+        return Err(KeyError::here(
+            "there are no zones; add a [[zone]] table with a `name` for each",
+        ));
+    }
+    let path = PathKeys {
+        delay: link.delay,
+        jitter: link.jitter,
+        loss: link.loss,
+        bandwidth: link.bandwidth,
+    }
+    .check()?;
+    let connect = |one: &Zone, other: &Zone| {
+        path.apply_to(Cut::Between {
+            one: one.gateways,
+            other: other.gateways,
+        })
+    };
+
+    match link.between.as_deref() {
+        Some([one, other]) => Ok(vec![connect(
+            find_zone(one, zones)?,
+            find_zone(other, zones)?,
+        )]),
+        Some(_) => Err(KeyError::new(
+            "between",
+            "list exactly two zones, or remove this key to describe all pairs",
+        )),
+        None => {
+            let mut overrides = Vec::new();
+            for (index, other) in zones.iter().enumerate() {
+                overrides.extend(zones[..index].iter().map(|one| connect(one, other)));
+            }
+            Ok(overrides)
+        }
+    }
+}
+
+fn find_zone<'a>(name: &str, zones: &'a [Zone]) -> Result<&'a Zone, KeyError> {
+    zones.iter().find(|zone| zone.name == name).ok_or_else(|| {
+        let names: Vec<_> = zones.iter().map(|zone| zone.name.as_str()).collect();
+        KeyError::new(
+            "between",
+            format!("`{name}` is not a zone; {}", suggest(name, &names)),
+        )
+    })
+}
