@@ -12,14 +12,26 @@ workload = { clients = 72, prefixes = 1, shared_tokens = 2_500, prompt_tokens = 
 "#;
 const BOTH: &str = "compare = ['covey', 'no-admission']";
 
+/// Returns the requests per second as a mean over seeds. With full caches, single runs differ by more than 10 %.
+fn mean_throughput(parts: &[&str]) -> f64 {
+    const SEEDS: u32 = 5;
+
+    let mut sum = 0.0;
+    for seed in 1..=SEEDS {
+        let [run] = results(&[&format!("seed = {seed}"), &parts.join("\n")]);
+        sum += run.whole.throughput_per_s.unwrap();
+    }
+    sum / f64::from(SEEDS)
+}
+
 #[test]
 fn a_fleet_that_starts_in_a_collapse_reaches_its_peak() {
-    let throughput = |parts: &[&str]| results::<1>(parts)[0].whole.throughput_per_s.unwrap();
     let without = "gateways = 1\ncompare = ['no-admission']";
-    let peak = throughput(&[without, &AGENTS.replace("72", "22")]);
-    assert!(throughput(&[without, AGENTS]) < 0.5 * peak);
+    let peak = mean_throughput(&[without, &AGENTS.replace("72", "22")]);
+    assert!(mean_throughput(&[without, AGENTS]) < 0.5 * peak);
+
     for keys in ["gateways = 1", "gateways = 4"] {
-        let with = throughput(&[keys, "compare = ['covey']", AGENTS]);
+        let with = mean_throughput(&[keys, "compare = ['covey']", AGENTS]);
         assert!(with >= 0.9 * peak, "{keys}: {with} of {peak}");
     }
 }
