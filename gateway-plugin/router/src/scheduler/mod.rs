@@ -75,8 +75,11 @@ const REVIEWS_MAX: usize = 1_024;
 const REVIEW_STEPS_MAX: usize = 32_768;
 /// A longer gap between the ticks of a busy scheduler means that the process was paused, in microseconds.
 const TICK_GAP_US_MAX: u64 = 1_000_000;
-/// How long no headroom is handed out after a pause, in microseconds. I11 allows 2 s.
+/// How long no headroom is handed out after a pause, in microseconds.
 const CATCH_UP_US: u64 = 1_000_000;
+/// Replaces [`CATCH_UP_US`] if peers are silent after the pause. Their QUIC connections have backed off or timed out,
+/// and take over a second to recover. I11 allows 2 s.
+const RECONNECT_US: u64 = 1_800_000;
 
 /// How a submission ends.
 pub(crate) enum Verdict {
@@ -121,6 +124,8 @@ pub(crate) struct Scheduler {
     previous_headroom: Table<WorkerNo, i64>,
     last_tick_us: u64,
     was_stale: bool,
+    /// When this gateway last began to catch up on missed updates.
+    resumed_us: u64,
 }
 
 // The events.
@@ -138,6 +143,7 @@ impl Scheduler {
             previous_headroom: Table::default(),
             last_tick_us: 0,
             was_stale: false,
+            resumed_us: 0,
         }
     }
 
@@ -486,7 +492,10 @@ impl Scheduler {
         // A gateway that keeps being paused must still hand out headroom now and then.
         let has_caught_up = self.last_tick_us >= self.admission.catching_up_until_us;
         if (was_paused || went_stale) && has_caught_up && self.queue.own().needing_headroom() > 0 {
+            self.resumed_us = context.now_us;
             self.admission.catching_up_until_us = context.now_us + CATCH_UP_US;
+        } else if !has_caught_up && context.router.link.view().is_partitioned() {
+            self.admission.catching_up_until_us = self.resumed_us + RECONNECT_US;
         }
     }
 

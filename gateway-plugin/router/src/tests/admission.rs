@@ -96,6 +96,23 @@ fn a_new_conversation_waits_until_live_ones_end_although_its_prefix_is_cached() 
 }
 
 #[test]
+fn a_resumed_gateway_waits_for_its_silent_peers_but_not_for_two_seconds() {
+    let mut agents = Agents::new(12, Some(17_500));
+    let mut new = agents.send(99);
+    assert!(poll(&mut new).is_none());
+
+    agents.rig.wait_ms(2_000);
+    agents.rig.router.link().view().set_unreachable_share(1.0);
+    let mut waited_ms = 0;
+    while waited_ms < 5_000 && poll(&mut new).is_none() {
+        agents.rig.router.tick();
+        agents.rig.wait_ms(20);
+        waited_ms += 20;
+    }
+    assert!((1_500..2_000).contains(&waited_ms), "{waited_ms}");
+}
+
+#[test]
 fn cheap_requests_pass_a_queue_until_their_budget_is_used_up() {
     let agents = Agents::new(12, Some(17_500));
     let mut long = agents.send(99);
