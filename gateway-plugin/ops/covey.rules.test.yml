@@ -309,6 +309,30 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 0m, exp_samples: []}
       - {expr: *firing, eval_time: 1m, exp_samples: [{labels: '{alertname="CoveyWorkerFailing", severity="warning"}', value: 1}]}
+  - name: pool_shrunk
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="pool_shrunk", severity="warning"}', values: '1x5'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="pool_shrunk", severity="warning"}', values: '1x5'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyPoolShrunk", severity="warning"}', value: 1}]}
+  - name: cache_hits_lost
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="cache_hits_lost", severity="warning"}', values: '1x10'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="cache_hits_lost", severity="warning"}', values: '1x10'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 9m, exp_samples: []}
+      - {expr: *firing, eval_time: 10m, exp_samples: [{labels: '{alertname="CoveyCacheHitsLost", severity="warning"}', value: 1}]}
+  - name: reload_failed
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="reload_failed", severity="warning"}', values: '1x2'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="reload_failed", severity="warning"}', values: '1x2'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 1m, exp_samples: []}
+      - {expr: *firing, eval_time: 2m, exp_samples: [{labels: '{alertname="CoveyReloadFailed", severity="warning"}', value: 1}]}
   - name: crash_loop
     interval: 1m
     input_series:

@@ -159,6 +159,17 @@ groups:
           runbook: "gateway-plugin/docs/runbook.md#worker_failing"
           where: *where
           since: *since
+      - alert: CoveyPoolShrunk
+        expr: covey:incidents:max{kind="pool_shrunk"}
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: a busy pool has lost at least half of its workers to another model"
+          description: "The remaining workers carry all of the traffic, while the other model has hardly any."
+          action: "Check the engines' --served-model-name. `covey workers list` shows each worker's models."
+          runbook: "gateway-plugin/docs/runbook.md#pool_shrunk"
+          where: *where
+          since: *since
       - alert: CoveyCrashLoop
         expr: covey:incidents:max{kind="crash_loop"}
         for: 2m
@@ -201,6 +212,28 @@ groups:
           description: "At least 30 % of a model's or a tenant's prompt tokens are being recomputed."
           action: "`covey status` shows the cause. If conversations are evicted, add workers or cache memory. If prompts have an unstable prefix, move the timestamp or ID to their end."
           runbook: "gateway-plugin/docs/runbook.md#cache_misses"
+          where: *where
+          since: *since
+      - alert: CoveyCacheHitsLost
+        expr: covey:incidents:max{kind="cache_hits_lost"}
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: engines have far fewer cache hits than predicted"
+          description: "Repeated prompts are recomputed, so the time to first token rises."
+          action: "Check that prefix caching is on, and that the stated cache size is real."
+          runbook: "gateway-plugin/docs/runbook.md#cache_hits_lost"
+          where: *where
+          since: *since
+      - alert: CoveyReloadFailed
+        expr: covey:incidents:max{kind="reload_failed"}
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: a gateway could not reload its settings"
+          description: "The previous settings stay in effect, so revoked API keys still work."
+          action: "Correct the error in the gateway's log, and reload again."
+          runbook: "gateway-plugin/docs/runbook.md#reload_failed"
           where: *where
           since: *since
       - alert: CoveyDiverged
@@ -423,7 +456,7 @@ groups:
       - alert: CoveyPredictionsWrong
         expr: >-
           covey:incidents:max{kind="predictions_wrong"}
-          unless on (job) (covey:mesh_incidents:max or covey:incidents:max{kind=~"self_check_failed|worker_disputed|overload"})
+          unless on (job) (covey:mesh_incidents:max or covey:incidents:max{kind=~"self_check_failed|worker_disputed|overload|cache_hits_lost"})
         for: 15m
         labels: {severity: warning}
         annotations:

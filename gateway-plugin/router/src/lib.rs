@@ -494,6 +494,15 @@ impl Router {
         eligibility(worker, self.link.index_snapshot().record(worker), &needs)
     }
 
+    /// Returns whether an operator has drained or removed a worker. A pod that is merely not ready does not count.
+    #[must_use]
+    pub fn is_in_maintenance(&self, worker: &Worker) -> bool {
+        let index = self.link.index_snapshot();
+        index.record(worker).is_some_and(|record| {
+            record.incarnation.is_removed() || workers::Drain::from_record(record).is_some()
+        })
+    }
+
     /// Returns the number of listed workers whose first health check and probe have not been applied yet.
     #[must_use]
     pub fn unchecked_workers(&self) -> usize {
@@ -522,6 +531,15 @@ impl Router {
         let scheduler = self.schedulers.find(pool)?;
         scheduler.handle(self, |scheduler, context| {
             scheduler.working_set_ratio(context)
+        })
+    }
+
+    /// Like [`Self::working_set_ratio`], but with each cache size multiplied by its [`Worker::kv_budget_ratio`].
+    #[must_use]
+    pub fn kv_budget_utilization(&self, pool: &Pool) -> Option<f64> {
+        let scheduler = self.schedulers.find(pool)?;
+        scheduler.handle(self, |scheduler, context| {
+            scheduler.kv_budget_utilization(context)
         })
     }
 

@@ -16,7 +16,7 @@ use super::GatewayView;
 use super::changes::ChangeKind;
 use super::convergence::{mesh_out_of_sync_reason, out_of_sync_reason};
 use super::findings::links::Links;
-use super::findings::surges::Surges;
+use super::findings::surges::{ChangedLimits, Surges};
 use super::findings::symptoms::PoolSymptoms;
 use super::findings::{Finding, replicas, reported, settings};
 use super::incident::Incident;
@@ -100,12 +100,15 @@ impl Assessor {
             None => mesh_out_of_sync_reason(evidence.gateways),
         };
 
-        let limits_have_changed =
-            self.traffic
-                .changes
-                .preceded(ChangeKind::KeysChanged, "", self.now_ms);
+        let has_new_keys = self
+            .traffic
+            .changes
+            .preceded(ChangeKind::KeysChanged, "", self.now_ms);
         self.surges
-            .update(&self.traffic.results, limits_have_changed);
+            .update(&self.traffic.results, |pool| ChangedLimits {
+                has_new_keys,
+                has_shorter_context: self.traffic.has_shorter_context(pool),
+            });
 
         let mut findings = reported::findings(evidence.reporters);
         self.remember_outages(&findings);
@@ -350,17 +353,21 @@ impl Assessor {
             return (Serving::Waiting, reason);
         }
 
-        let tenant_incident = self
-            .active_incidents()
-            .find(|incident| incident.kind == IncidentKind::TenantFailing);
-        let tenant_note = match tenant_incident {
+        let warning = self.active_incidents().find(|incident| {
+            matches!(
+                incident.kind,
+                IncidentKind::TenantFailing
+                    | IncidentKind::PoolShrunk
+                    | IncidentKind::CacheHitsLost
+            )
+        });
+        let caveat = match warning {
             Some(incident) => format!("; but {}", incident.text.summary),
             None => self.traffic.unserved_tenant_note().unwrap_or_default(),
         };
         let subject_and_verb = plural(total, "worker is accepting", "workers are accepting");
-        let reason = format!(
-            "{eligible} of {total} {subject_and_verb} requests{starting_note}{tenant_note}"
-        );
+        let reason =
+            format!("{eligible} of {total} {subject_and_verb} requests{starting_note}{caveat}");
         (Serving::Served, reason)
     }
 
@@ -386,7 +393,8 @@ impl Assessor {
     /// Returns whether every request in the last `window_ms` failed, or `None` if there were no requests.
     fn all_failed_within(&self, window_ms: u64) -> Option<bool> {
         let recent = self.traffic.results.sum(None, window_ms);
-        (recent.completed() + recent.failed() > 0).then_some(recent.completed() == 0)
+        (recent.completed() + recent.failed() + recent.overflowed > 0)
+            .then_some(recent.completed() == 0)
     }
 }
 

@@ -43,6 +43,8 @@ pub struct WorkerDetails {
     pub boot_id: Option<String>,
     /// Whether the worker gets no new requests because it is not ready or an operator drained it.
     pub drained: bool,
+    /// Whether an operator has drained or removed the worker, so that it may be stopped.
+    pub is_in_maintenance: bool,
     /// Whether the worker has requests but is making no progress.
     pub is_stalled: bool,
     /// Whether other gateways use this worker's name for a different worker.
@@ -86,7 +88,7 @@ impl WorkerDetails {
     pub fn problems(&self) -> impl Iterator<Item = Text> {
         let stalled = self.is_stalled.then_some(IncidentKind::WorkerStalled);
         let disputed = self.is_disputed.then_some(IncidentKind::WorkerDisputed);
-        // This raises no incident, because some models cannot cache prefixes, and the alert would never clear.
+        // This is an incident only if the pool used to have cache hits, because some models cannot cache prefixes.
         let uncached = self.lacks_prefix_cache.then(|| {
             Text::new(
                 "The engine caches no prefixes",
@@ -105,6 +107,10 @@ impl WorkerDetails {
     /// endpoints.
     #[must_use]
     pub fn needs_attention(&self) -> bool {
+        if self.is_in_maintenance {
+            return false;
+        }
+
         self.view.up == Some(false)
             || self.problems().next().is_some()
             || self.unknown_rule.is_some()
@@ -168,6 +174,7 @@ impl WorkerDetails {
             advice,
             boot_id: worker.last_report().map(|report| report.boot_id),
             drained: router.eligibility(worker) == Err(Ineligible::Drained),
+            is_in_maintenance: router.is_in_maintenance(worker),
             is_stalled: worker.health().is_stalled(),
             is_disputed: worker.is_disputed(router.clock().now_us()),
             lacks_prefix_cache: worker.lacks_prefix_cache(),
@@ -386,6 +393,17 @@ mod tests {
 
         report.queried_tokens = Some(0);
         assert_eq!(admission_advice(&SGLANG, &report), None);
+    }
+
+    #[test]
+    fn a_stopped_worker_needs_attention_unless_an_operator_has_drained_it() {
+        let mut worker = WorkerDetails::default();
+        worker.view.up = Some(false);
+        worker.drained = true;
+        assert!(worker.needs_attention(), "a pod that is not ready");
+
+        worker.is_in_maintenance = true;
+        assert!(!worker.needs_attention());
     }
 
     #[test]

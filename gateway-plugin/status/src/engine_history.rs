@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, VecDeque};
 use crate::changes::{ChangeKind, ChangeLog, NOTICE_MS};
 use crate::engine_reading::{CacheCounters, EngineReading};
 use crate::results::{MINUTE_MS, STEP_MS};
-use crate::worker::WorkerView;
+use crate::worker::{WorkerState, WorkerView};
 
 /// How long restarts are counted.
 const RESTARTS_MS: u64 = 3_600_000;
 /// How long a worker that is no longer listed is remembered. Discovery may drop a crashed worker until it is back.
 const UNLISTED_MS: u64 = 900_000;
-/// This many restarts within [`CRASH_LOOP_MS`] are a crash loop.
+/// This many unplanned restarts within [`CRASH_LOOP_MS`] are a crash loop.
 const CRASH_LOOP_RESTARTS: usize = 3;
 const CRASH_LOOP_MS: u64 = 1_200_000;
 
@@ -36,6 +36,12 @@ struct Engine {
     /// Whether the worker is up. `None` until it has been up once.
     is_up: Option<bool>,
     restarts_ms: VecDeque<u64>,
+    /// The restarts that no operator has announced by draining the worker.
+    crashes_ms: VecDeque<u64>,
+    /// Whether the worker had failed or was not ready when it was last seen outside maintenance.
+    was_failing: bool,
+    /// When the worker was last seen in planned maintenance.
+    maintained_ms: Option<u64>,
     /// The increase of the cache counters in each step of the last minute.
     cache_steps: VecDeque<(u64, CacheCounters)>,
 }
@@ -115,25 +121,22 @@ impl EngineHistory {
         reported_ms.or_else(|| Some(self.now_ms - engine.restarts_ms.back()?))
     }
 
-    /// Returns how much a worker's cache counters have grown in the last minute.
-    pub(crate) fn cache_counters(&self, id: &str) -> CacheCounters {
+    /// Returns how much a worker's cache counters have grown in the last `period_ms`, which is at most a minute.
+    pub(crate) fn cache_counters(&self, id: &str, period_ms: u64) -> CacheCounters {
         let steps = self
             .engines
             .get(id)
             .into_iter()
-            .flat_map(|engine| &engine.cache_steps);
+            .flat_map(|engine| &engine.cache_steps)
+            .filter(|(at_ms, _)| self.now_ms - at_ms < period_ms);
         steps.fold(CacheCounters::default(), |sum, (_, step)| sum.plus(*step))
     }
 
     /// Returns the workers that keep restarting. A crash loop ends when three restarts in a row have failed to occur.
     pub(crate) fn crash_loops(&self) -> impl Iterator<Item = CrashLoop<'_>> {
         self.engines.iter().filter_map(|(id, engine)| {
-            let last_ms = engine.restarts_ms.back()?;
-            let span_ms = last_ms
-                - engine
-                    .restarts_ms
-                    .iter()
-                    .nth_back(CRASH_LOOP_RESTARTS - 1)?;
+            let last_ms = engine.crashes_ms.back()?;
+            let span_ms = last_ms - engine.crashes_ms.iter().nth_back(CRASH_LOOP_RESTARTS - 1)?;
             let interval_ms = span_ms / (CRASH_LOOP_RESTARTS as u64 - 1);
 
             let is_looping = span_ms <= CRASH_LOOP_MS
@@ -157,6 +160,9 @@ impl Engine {
         self.cache_steps
             .retain(|(at_ms, _)| now_ms - at_ms < MINUTE_MS);
 
+        self.crashes_ms.retain(|at_ms| now_ms - at_ms < RESTARTS_MS);
+        self.observe_maintenance(worker, now_ms);
+
         let is_back_up = self.is_up == Some(false) && worker.up == Some(true);
         if worker.up == Some(true) || self.is_up.is_some() {
             self.is_up = worker.up.or(self.is_up);
@@ -175,6 +181,9 @@ impl Engine {
         };
         if has_restarted {
             self.restarts_ms.push_back(now_ms);
+            if self.maintained_ms.take().is_none() {
+                self.crashes_ms.push_back(now_ms);
+            }
         } else if let Some(increase) = reading
             .cache
             .and_then(|cache| cache.since(self.reading.cache?))
@@ -184,6 +193,20 @@ impl Engine {
 
         self.reading.clone_from(reading);
         has_restarted
+    }
+
+    /// Tracks whether a restart would be planned. Kubernetes also runs a `preStop` hook after a failed liveness probe, so
+    /// a drain counts only if the worker was healthy before it.
+    fn observe_maintenance(&mut self, worker: &WorkerView, now_ms: u64) {
+        // A restart ends the drain, which may be noticed before the restart itself.
+        self.maintained_ms
+            .take_if(|at_ms| now_ms - *at_ms > NOTICE_MS);
+
+        if !worker.is_in_maintenance {
+            self.was_failing = worker.has_problem() || worker.state == Some(WorkerState::Drained);
+        } else if !self.was_failing {
+            self.maintained_ms = Some(now_ms);
+        }
     }
 
     fn add_cache_step(&mut self, increase: CacheCounters, step_ms: u64) {

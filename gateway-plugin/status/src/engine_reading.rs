@@ -14,6 +14,9 @@ pub struct EngineReading {
     /// Identifies the engine's process. `None` if the engine does not reveal its restarts.
     pub(crate) boot_id: Option<String>,
     pub(crate) cache: Option<CacheCounters>,
+    pub(crate) is_prefix_caching_off: bool,
+    pub(crate) block_tokens: Option<u32>,
+    pub(crate) context_tokens: Option<u64>,
 }
 
 /// The prompt tokens that an engine looked up in its prefix cache, and those that it found.
@@ -34,6 +37,9 @@ impl From<Report> for EngineReading {
                 queried_tokens,
                 hit_tokens,
             }),
+            is_prefix_caching_off: report.is_prefix_caching_off,
+            block_tokens: report.block_tokens,
+            context_tokens: None,
             // A restart count misses an engine that keeps crashing before its first request.
             boot_id: counted_restarts(&report.boot_id)
                 .is_none()

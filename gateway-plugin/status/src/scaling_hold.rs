@@ -53,7 +53,8 @@ impl ScalingHold {
         }
 
         // The setting limits each hold, but a lasting minor failure must not use up the hold for a later outage.
-        let is_mostly_served = minute.completed() > minute.failed() + minute.rate_limited;
+        let is_mostly_served =
+            minute.completed() > minute.failed() + minute.rate_limited + minute.overflowed;
         let was_failing = std::mem::replace(&mut self.was_failing, is_failing);
         let is_holding = self.is_holding(now_ms);
         if is_failing && (!was_failing || (is_mostly_served && !is_holding)) {

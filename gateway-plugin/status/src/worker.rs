@@ -44,6 +44,17 @@ pub struct WorkerView {
     pub requests: u64,
     /// The prompt tokens awaiting prefill, from all live gateways.
     pub queued_tokens: u64,
+    /// The requests on the worker that no connected gateway has sent.
+    pub external_requests: u32,
+    /// The most requests that all gateways together may send the worker, or `None` if there is no limit.
+    pub concurrency_limit: Option<u32>,
+    /// The percentage of the KV cache that running requests occupy, according to the engine.
+    pub kv_usage_percent: Option<u32>,
+    /// The cache size that admission control assumes, as a percentage of the stated size.
+    pub kv_budget_percent: Option<u32>,
+    /// Whether an operator has drained or removed the worker.
+    #[serde(skip)]
+    pub is_in_maintenance: bool,
     /// The input from which restarts and the engine's own cache hit rate are derived.
     #[serde(skip)]
     pub engine: EngineReading,
@@ -94,7 +105,15 @@ impl WorkerView {
             capacity_source: capacity_source.map(str::to_owned),
             requests: router.link().in_flight(worker).into(),
             queued_tokens: load.queued_tokens,
-            engine: report.map(EngineReading::from).unwrap_or_default(),
+            external_requests: router.external_load(worker).requests,
+            concurrency_limit: Some(worker.concurrency_limit()).filter(|limit| *limit < u32::MAX),
+            kv_usage_percent: worker.kv_usage_ratio().map(percent),
+            kv_budget_percent: worker.kv_budget_ratio().map(percent),
+            is_in_maintenance: router.is_in_maintenance(worker),
+            engine: EngineReading {
+                context_tokens: description.context_tokens,
+                ..report.map(EngineReading::from).unwrap_or_default()
+            },
         }
     }
 
@@ -166,4 +185,8 @@ impl WorkerState {
             _ => Self::Up,
         }
     }
+}
+
+fn percent(ratio: f64) -> u32 {
+    (100.0 * ratio).round() as u32
 }

@@ -200,6 +200,7 @@ fn merged_view(id: &WorkerId, local: Option<&WorkerView>, mesh: &MeshView) -> Wo
     let mut worker = local.cloned().unwrap_or_default();
     worker.id = id.to_string();
     worker.engine = Default::default();
+    worker.is_in_maintenance = false;
 
     let load = mesh.loads.get(id).copied().unwrap_or_default();
     worker.requests = load.requests.into();

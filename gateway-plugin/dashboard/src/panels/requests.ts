@@ -19,7 +19,7 @@ const COLUMNS: Column<RequestView>[] = [
     value: ({ unix_ms }) => unix_ms,
     text: ({ unix_ms }) => moment(unix_ms, false, false),
   },
-  { name: 'ending', label: 'Result', text: ({ ending }) => ending ?? 'in flight', isAlarm: hasFailed },
+  { name: 'ending', label: 'Result', text: describeResult, isAlarm: hasFailed },
   { name: 'status', label: 'Status', text: ({ status }) => String(status ?? '–'), isAlarm: hasFailed },
   { name: 'error', label: 'Error', text: ({ error }) => error ?? '–' },
   { name: 'gateway', label: 'Gateway', text: ({ gateway }) => gateway },
@@ -30,7 +30,7 @@ const COLUMNS: Column<RequestView>[] = [
   { name: 'prompt', label: 'Prompt', note: 'tokens', ...numeric(({ prompt_tokens }) => prompt_tokens, count) },
   { name: 'cached', label: 'Hit rate', note: 'cache', ...numeric(cacheHitRate, wholePercent) },
   { name: 'waited', label: 'Queue', note: 'in gateway', ...numeric(({ queue_ms }) => queue_ms, duration) },
-  { name: 'first', label: 'TTFT', note: 'after queue', ...numeric(({ ttft_ms }) => ttft_ms, duration) },
+  { name: 'first', label: 'TTFT', note: 'with queue', ...numeric(({ ttft_ms }) => ttft_ms, duration) },
 ];
 
 export class Requests extends Panel {
@@ -69,7 +69,7 @@ export class Requests extends Panel {
     super(
       'requests',
       'Requests',
-      'Routing decisions from all gateways. Select a request to see why it was sent to its worker.',
+      'Queued and routed requests from all gateways. Select a request to see why it was sent to its worker.',
     );
 
     const close = el('button', { type: 'button' }, 'Close');
@@ -118,7 +118,7 @@ export class Requests extends Panel {
     this.details.hidden = false;
     this.details.focus();
 
-    const text = row?.worker === null ? describeRejection(row) : await fetchExplanation(id);
+    const text = row?.worker === null ? describeUnrouted(row) : await fetchExplanation(id);
     if (this.selectedId === id) setText(this.text, text);
   }
 
@@ -140,7 +140,12 @@ export function hasFailed({ ending, status }: Pick<RequestView, 'ending' | 'stat
   return FAILED_ENDINGS.includes(ending ?? '') || (status ?? 0) >= 300;
 }
 
-function describeRejection({ status, error }: RequestView): string {
+function describeResult({ ending, worker }: RequestView): string {
+  return ending ?? (worker === null ? 'queued' : 'in flight');
+}
+
+function describeUnrouted({ ending, status, error, queue_ms }: RequestView): string {
+  if (ending === null) return `This request had been queued for ${duration(queue_ms)}, and had no worker yet.`;
   return `This request never reached a worker, so there is no routing decision.\nStatus: ${status ?? '–'}\nError: ${error ?? '–'}`;
 }
 

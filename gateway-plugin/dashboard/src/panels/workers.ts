@@ -1,7 +1,7 @@
 // The workers page: a sortable table, a search across the whole fleet, and the selected worker's details.
 import { el, setText } from '../dom';
 import { describeFeed } from '../feeds';
-import { count, duration } from '../format';
+import { count, duration, wholePercent } from '../format';
 import { TERMS } from '../glossary';
 import { Panel, type Scene } from '../panel';
 import { resultColumns } from '../results';
@@ -32,6 +32,35 @@ const COLUMNS: Column<ListedWorker>[] = [
   },
   ...resultColumns(),
   { name: 'flight', label: 'In flight', note: 'requests, now', ...numeric(({ requests }) => requests, count) },
+  {
+    name: 'limit',
+    label: 'Limit',
+    note: 'requests',
+    hint: 'The concurrency limit: the most requests that all gateways together may send this worker.',
+    ...numeric(({ concurrency_limit }) => concurrency_limit ?? null, count),
+  },
+  {
+    name: 'external',
+    label: 'External',
+    note: 'requests',
+    hint: 'Requests from outside the mesh: from clients that bypass Covey, or from unreachable gateways.',
+    ...numeric(({ external_requests }) => external_requests ?? null, count),
+  },
+  {
+    name: 'usage',
+    label: 'KV usage',
+    note: 'of cache',
+    hint: 'The part of the KV cache that running requests occupy, according to the engine.',
+    ...numeric(({ kv_usage_percent }) => toRatio(kv_usage_percent), wholePercent),
+  },
+  {
+    name: 'budget',
+    label: 'KV budget',
+    note: 'of cache',
+    hint: 'The cache size that admission control assumes. It falls below 100 % if conversations evict each other.',
+    lowestFirst: true,
+    ...numeric(({ kv_budget_percent }) => toRatio(kv_budget_percent), wholePercent),
+  },
   { name: 'uptime', label: 'Uptime', lowestFirst: true, ...numeric(({ uptime_ms }) => uptime_ms ?? null, duration) },
   {
     name: 'restarts',
@@ -150,6 +179,10 @@ export class Workers extends Panel {
     this.selectedId = null;
     this.repaint();
   }
+}
+
+function toRatio(percent: number | null | undefined): number | null {
+  return typeof percent === 'number' ? percent / 100 : null;
 }
 
 function describeState(worker: ListedWorker): string {

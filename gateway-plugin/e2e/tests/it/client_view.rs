@@ -132,3 +132,74 @@ async fn clients_that_time_out_are_failures() {
         () = load(request) => unreachable!(),
     }
 }
+
+/// Waits until the Requests page lists exactly `count` requests that match.
+async fn until_listed(
+    gateway: &TestGateway,
+    order: &str,
+    count: usize,
+    matches: fn(&&Value) -> bool,
+) {
+    let listed = async || {
+        let page = gateway.page(&format!("/api/requests?order={order}")).await;
+        let page: Value = serde_json::from_str(&page).unwrap();
+        page["requests"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(matches)
+            .count()
+    };
+    until_read("the listed requests", listed, |listed| *listed == count).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_context_overflow_is_recognized_in_a_response_and_in_a_stream() {
+    const ERROR: &str = r#"{"error":{"message":"The input is longer than the model's context length.","code":400}}"#;
+    let worker =
+        FakeWorker::start(|_| vec![reply("400 Bad Request", "application/json", ERROR)]).await;
+    let gateway = gateway(&[&worker], &[]).await;
+    gateway.ready().await;
+
+    gateway
+        .chat(&chat_body("a", false))
+        .await
+        .text()
+        .await
+        .unwrap();
+    worker.set_script(|_| vec![sse_head(), raw(&format!("data: {ERROR}\n\n{DONE}"))]);
+    gateway
+        .chat(&chat_body("b", true))
+        .await
+        .text()
+        .await
+        .unwrap();
+
+    until_listed(&gateway, "failed", 2, |row| {
+        row["error"] == "context_length_exceeded"
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn queued_requests_are_listed_until_their_clients_leave() {
+    let worker = FakeWorker::start(|_| vec![Step::Await]).await;
+    let gateway = gateway(&[&worker], &["w0.slots = 1"]).await;
+    gateway.ready().await;
+    until_metric(&gateway, "covey_worker_concurrency_limit", &[], 3.0).await;
+
+    let mut clients = tokio::task::JoinSet::new();
+    for _ in 0..5 {
+        clients.spawn(
+            gateway
+                .post(CHAT)
+                .body(chat_body("x", false).to_string())
+                .send(),
+        );
+    }
+    let is_queued = |row: &&Value| row["worker"].is_null() && row["ending"].is_null();
+    until_listed(&gateway, "slow", 2, is_queued).await;
+
+    drop(clients);
+    until_listed(&gateway, "recent", 0, is_queued).await;
+}

@@ -208,3 +208,22 @@ async fn only_errors_of_the_fleet_count_as_failed_requests() {
     let snapshot = until_snapshot(&gateway, "one of three requests has failed", is_third).await;
     assert_eq!(snapshot.models.len(), 1);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failed_reload_is_an_incident_until_a_reload_succeeds() {
+    const METRIC: &str = "covey_gateway_last_reload_successful";
+    let worker = worker().await;
+    let gateway = gateway(&[&worker], &[]).await;
+
+    crate::reload::reload(&gateway, &[(0, &worker)], "keys = ['sk-misplaced']").await;
+    let summary = only_incident(&gateway, "reload_failed").await.summary;
+    assert!(
+        summary.contains("line ") && !summary.contains("sk-misplaced"),
+        "{summary}"
+    );
+    until_metric(&gateway, METRIC, &[], 0.0).await;
+
+    crate::reload::reload(&gateway, &[(0, &worker)], "").await;
+    until_metric(&gateway, METRIC, &[], 1.0).await;
+    until_no_incident(&gateway).await;
+}

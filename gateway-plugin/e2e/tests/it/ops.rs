@@ -125,7 +125,9 @@ fn served(metrics: &str) -> BTreeSet<&str> {
 }
 
 /// Metrics that can be without a sample in this test.
-const WITHOUT_SAMPLE: [&str; 4] = [
+const WITHOUT_SAMPLE: [&str; 6] = [
+    "covey_worker_kv_usage_ratio",
+    "covey_mesh_last_recovery_seconds",
     "covey_feed_lag_seconds",
     "covey_incident_start_timestamp_seconds",
     "covey_pool_cache_curve_hit_ratio",

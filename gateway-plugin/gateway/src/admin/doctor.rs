@@ -29,6 +29,9 @@ pub struct DoctorReport {
     pub t_ms: u64,
     /// Configuration problems that do not affect the exit status of `covey doctor`.
     pub warnings: Vec<String>,
+    /// Observations that may have a harmless explanation. They do not affect the exit status either.
+    #[serde(default)]
+    pub hints: Vec<String>,
     /// Models that appear in the configuration, but that no worker serves.
     pub models_without_workers: BTreeSet<String>,
     /// All pools.
@@ -54,6 +57,11 @@ impl DoctorReport {
         Self {
             incidents: assessment.incidents,
             t_ms: assessment.t_ms,
+            hints: assessment
+                .models
+                .into_iter()
+                .filter_map(|model| model.surplus_hits_hint)
+                .collect(),
             warnings: warnings
                 .chain(gateway.lifecycle.refused_workers())
                 .chain(cache_size_warning(router))

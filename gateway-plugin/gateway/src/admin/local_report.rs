@@ -38,6 +38,14 @@ impl LocalReporter {
         problems_found.extend(self.restart_problem(&net, gateway.router().clock().now_us()));
         problems_found.extend(gateway.reloader.rotation.lock().problem());
         problems_found.extend(saved_state_problem(&gateway.mesh().saved_state()));
+        if let Some(error) = &*gateway.telemetry.reload_error.lock() {
+            problems_found.push(problem(
+                IncidentKind::ReloadFailed,
+                "",
+                &[],
+                error.location(),
+            ));
+        }
 
         let failed = gateway.services.failed_lookups.current();
         for (service, error) in &failed {

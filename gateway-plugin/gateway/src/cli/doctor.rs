@@ -65,6 +65,9 @@ fn render(report: &DoctorReport) -> String {
     for warning in &report.warnings {
         let _ = writeln!(text, "warning: {warning}");
     }
+    for hint in &report.hints {
+        let _ = writeln!(text, "hint: {hint}");
+    }
 
     for model in &report.models_without_workers {
         let _ = writeln!(text, "model {model}: configured, but no worker serves it");
@@ -160,6 +163,7 @@ fn write_self_check(text: &mut String, check: &SelfCheckView) {
 fn write_worker(text: &mut String, worker: &WorkerDetails) {
     let diagnosis = &worker.diagnosis;
     let state = match worker.view.up {
+        Some(false) if worker.is_in_maintenance => "stopped for maintenance",
         Some(false) => "cannot be reached",
         Some(true) | None if worker.lacks_prefix_cache => "prefix caching is off",
         Some(true) | None if diagnosis.requests == 0 => "no requests yet",

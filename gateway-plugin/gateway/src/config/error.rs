@@ -71,6 +71,11 @@ impl ConfigError {
         }
     }
 
+    /// Returns where the error is. Unlike the full message, this never quotes a value, which could be a misplaced secret.
+    pub(crate) fn location(&self) -> &str {
+        &self.location
+    }
+
     pub(super) fn in_file(self, path: &Path) -> Self {
         Self {
             location: format!("{}, {}", path.display(), self.location),

@@ -77,7 +77,7 @@ impl TrackedRequest {
 
         let lease = match &mut self.admitted.0 {
             Some(lease) => lease,
-            empty => empty.insert(ready!(self.dispatch.poll_lease(cx))?),
+            empty => empty.insert(ready!(self.record.poll_lease(&mut self.dispatch, cx))?),
         };
         Poll::Ready(Ok(lease.worker().id().clone()))
     }

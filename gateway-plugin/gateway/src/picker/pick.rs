@@ -4,6 +4,7 @@
 //! worker until it ends. With disaggregated serving, the request also gets leases on a prefill worker and an encode
 //! worker. llm-d's sidecar, which runs next to the decode worker, calls those first.
 
+use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -98,7 +99,9 @@ pub(super) async fn pick(
     }
 
     let span = context.record.spans.route();
-    let lease = dispatch.lease().instrument(span.clone()).await;
+    let lease = poll_fn(|cx| record.poll_lease(&mut dispatch, cx))
+        .instrument(span.clone())
+        .await;
     let mut lease = lease.map_err(|rejection| context.reject(&rejection, &dispatch))?;
     spans::record_decision(&span, lease.decision());
     let prefill = dispatch.prefill(&mut lease).ok().flatten();

@@ -10,7 +10,9 @@ use serde_json::{Value, json};
 use crate::http::request_id::RequestId;
 
 /// Phrases that vLLM, SGLang and llama.cpp use when they reject a prompt as too long.
-const TOO_LONG: [&str; 4] = [
+const TOO_LONG: [&str; 6] = [
+    "context_length_exceeded",
+    "maximum allowed length",
     "context length",
     "context size",
     "maximum model length",
@@ -117,12 +119,17 @@ const fn anthropic_type(status: StatusCode) -> &'static str {
     }
 }
 
+/// Returns whether an engine's error message says that the request exceeds the context length.
+pub(super) fn is_context_overflow(message: &str) -> bool {
+    TOO_LONG.iter().any(|phrase| message.contains(phrase))
+}
+
 /// Returns the Responses API error code. Codex retries all of them except `context_length_exceeded` and
 /// `invalid_prompt`.
 fn responses_code(status: StatusCode, message: &str) -> &'static str {
     match status.as_u16() {
         429 => "rate_limit_exceeded",
-        400 if TOO_LONG.iter().any(|phrase| message.contains(phrase)) => "context_length_exceeded",
+        400 if is_context_overflow(message) => "context_length_exceeded",
         400..500 => "invalid_prompt",
         _ => "server_error",
     }

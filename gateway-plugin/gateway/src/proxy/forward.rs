@@ -539,7 +539,7 @@ async fn authorized_lease(
         request::check_access_again(context, dispatch.request()).map_err(NotSent::Revoked)?;
 
         let lease = poll_fn(|cx| {
-            let poll = dispatch.poll_lease(cx);
+            let poll = context.record.poll_lease(dispatch, cx);
             let is_queued = dispatch.is_queued() && !dispatch.is_cold_start();
             context
                 .in_flight

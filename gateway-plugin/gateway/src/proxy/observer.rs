@@ -8,6 +8,7 @@
 
 use std::fmt::Display;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
@@ -20,12 +21,16 @@ use tokio::sync::watch;
 use tracing::{Span, warn};
 
 use super::context::RequestContext;
+use super::events::is_context_overflow;
 use super::silence::SilenceTimeout;
 use crate::http::budget::Allocation;
 use crate::http::fault::Fault;
 use crate::telemetry::attempt::{Attempt, AttemptResult, Tokens};
 use crate::telemetry::log_limit::LogLimit;
 use crate::telemetry::spans;
+
+/// How much of an error is searched for its cause. Later parts may quote the prompt.
+const ERROR_BYTES_MAX: usize = 1_024;
 
 /// What happens to the lease if the attempt fails before any output.
 enum FailedLease {
@@ -282,6 +287,13 @@ impl Observer {
     /// Observes a body chunk. Ends the attempt if the chunk is the last one, or contains an error or the final event.
     pub(crate) fn on_data(&mut self, data: &[u8], is_last: bool) {
         self.update(|lease| lease.read(data, is_last), is_last);
+
+        if self.lease.is_none() && self.attempt.is_bad_request() {
+            let message = String::from_utf8_lossy(&data[..data.len().min(ERROR_BYTES_MAX)]);
+            self.attempt
+                .has_overflowed
+                .fetch_or(is_context_overflow(&message), Ordering::Relaxed);
+        }
     }
 
     /// Reports progress to the lease, and records any new token, error or end.

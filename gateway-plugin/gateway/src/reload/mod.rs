@@ -43,6 +43,7 @@ impl Reloader {
     pub(crate) fn reload(&self) -> Result<Vec<&'static str>, ConfigError> {
         let source = self.source.lock();
         let result = source().and_then(|new| self.apply(new));
+        *self.telemetry.reload_error.lock() = result.as_ref().err().cloned();
 
         // Apply the secrets even if another setting is invalid, because revoking a secret must not wait.
         if let Some(read) = self.read_secrets() {

@@ -3,10 +3,11 @@
 //! A request has several attempts if it is retried or uses prefill/decode disaggregation. Each [`Attempt`] is shared
 //! between the request's record and the decision log.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use covey::{End, Lease};
+use covey::{End, Failure, Lease};
 use covey_prompt::Usage;
 use covey_router::Decision;
 
@@ -26,6 +27,8 @@ pub(crate) struct Attempt {
     /// Stays empty for prefill and encode workers in endpoint picker mode, where the gateway never sees their
     /// responses.
     pub(crate) result: OnceLock<AttemptResult>,
+    /// Whether the worker's error is about the context length. The message arrives after the status has set `result`.
+    pub(crate) has_overflowed: AtomicBool,
 }
 
 impl Attempt {
@@ -43,6 +46,7 @@ impl Attempt {
             started: Instant::now(),
             first_token: OnceLock::new(),
             result: OnceLock::new(),
+            has_overflowed: AtomicBool::new(false),
         }
     }
 
@@ -55,6 +59,17 @@ impl Attempt {
             .copied()
             .or(self.result.get().map(|result| result.ended));
         self.decision.waited + (until.unwrap_or_else(Instant::now) - self.started)
+    }
+
+    /// Returns whether the worker has answered with status 400, or with an error event that stands for it.
+    pub(crate) fn is_bad_request(&self) -> bool {
+        self.result
+            .get()
+            .is_some_and(|result| result.end == End::Failed(Failure::Status(400)))
+    }
+
+    pub(super) fn is_context_overflow(&self) -> bool {
+        self.has_overflowed.load(Ordering::Relaxed)
     }
 
     /// Returns how the attempt has ended, unless it is still running or the gateway reports a fault for it.

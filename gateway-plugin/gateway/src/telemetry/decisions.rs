@@ -8,7 +8,7 @@ pub(crate) mod text;
 mod view;
 
 use std::cmp::Reverse;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -40,6 +40,8 @@ pub struct Decisions {
     count: AtomicU64,
     /// The latest failed requests, which successes must not overwrite. Those that are only noise have the second queue.
     failures: [Mutex<VecDeque<RequestRow>>; 2],
+    /// The requests that are waiting for a worker, oldest first. The limits on queued requests bound their number.
+    queued: Mutex<BTreeMap<u64, RequestRow>>,
 }
 
 impl Decisions {
@@ -49,6 +51,7 @@ impl Decisions {
             slots: (0..capacity).map(|_| ArcSwapOption::empty()).collect(),
             count: AtomicU64::new(0),
             failures: Default::default(),
+            queued: Mutex::default(),
         }
     }
 
@@ -72,6 +75,29 @@ impl Decisions {
         let mut failures = self.failures[usize::from(is_noise)].lock();
         failures.push_front(row);
         failures.truncate(FAILURES_MAX.min(self.capacity()));
+    }
+
+    /// Lists a queued request until [`Self::remove_queued`] is called with the returned key.
+    pub(super) fn store_queued(&self, row: RequestRow) -> u64 {
+        let mut queued = self.queued.lock();
+        let key = queued.last_key_value().map_or(0, |(last, _)| last + 1);
+        queued.insert(key, row);
+        key
+    }
+
+    pub(super) fn remove_queued(&self, key: u64) {
+        self.queued.lock().remove(&key);
+    }
+
+    /// Returns the first `count` queued requests in this order.
+    fn queued_rows(&self, order: Order, count: usize) -> Vec<RequestRow> {
+        let queued = self.queued.lock();
+        let oldest_first = queued.values().map(RequestRow::with_current_wait);
+        match order {
+            Order::Recent => oldest_first.rev().take(count).collect(),
+            Order::Slow => oldest_first.take(count).collect(),
+            Order::Failed => Vec::new(),
+        }
     }
 
     /// Returns a request's decisions, oldest first. There is one per worker tried.
@@ -116,6 +142,9 @@ impl Decisions {
                 .take(count)
                 .map(|attempt| RequestRow::from_attempt(attempt)),
         );
+
+        // A long queue must leave room for the requests that have started.
+        rows.extend(self.queued_rows(order, self.capacity().min(count / 2)));
 
         order.select(&mut rows, count);
         for row in &mut rows {

@@ -8,10 +8,11 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use axum::http::{HeaderMap, Response};
-use covey::{Api, Lease, Request, Work};
+use covey::{Api, Dispatch, Lease, Rejection, Request, Work};
 use covey_router::workers::ModelCard;
 use covey_router::{Decision, Router};
 use covey_status::own::{Caller, Familiarity, FinishedRequest, LocalResults, RequestOutcome};
@@ -28,7 +29,7 @@ use super::repeats::RepeatDetector;
 use super::spans::Spans;
 use super::summary::{RequestDetails, Summary, Target};
 use crate::clock::unix_ms;
-use crate::config::Config;
+use crate::config::{Config, ConfigError};
 use crate::http::fault::Fault;
 use crate::http::keys::Identity;
 use crate::http::request_id::{RequestId, RequestIds};
@@ -48,6 +49,8 @@ pub(crate) struct Telemetry {
     repeats: RepeatDetector,
     pub(crate) decisions: Decisions,
     pub(crate) recorders: Arc<Recorders>,
+    /// Why the latest reload failed, if it did.
+    pub(crate) reload_error: Mutex<Option<ConfigError>>,
     has_access_log: bool,
     request_ids: RequestIds,
 }
@@ -66,6 +69,7 @@ impl Telemetry {
             repeats: RepeatDetector::default(),
             decisions: Decisions::new(config.decisions),
             recorders: Arc::default(),
+            reload_error: Mutex::default(),
             has_access_log: config.log.access,
             request_ids: RequestIds::new(xxh3_64(seed.as_bytes())),
         }
@@ -180,6 +184,28 @@ impl RequestRecord {
         details.tokenize_us = request.prompt.tokenize_us;
     }
 
+    /// Polls for a worker, and lists the request as queued for as long as it has to wait.
+    pub(crate) fn poll_lease(
+        &self,
+        dispatch: &mut Dispatch,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Lease, Rejection>> {
+        let poll = dispatch.poll_lease(cx);
+        let decisions = &self.telemetry.decisions;
+        let mut details = self.details.lock();
+
+        if poll.is_pending() && details.queue_key.is_none() {
+            let tenant = self.identity.name.as_deref();
+            let row = RequestRow::queued(&self.id, tenant, details.model.clone());
+            details.queue_key = Some(decisions.store_queued(row));
+        } else if poll.is_ready()
+            && let Some(key) = details.queue_key.take()
+        {
+            decisions.remove_queued(key);
+        }
+        poll
+    }
+
     /// Records that the request is being sent to a worker. The caller stores the result in the returned attempt.
     pub(crate) fn start_attempt(&self, decision: &Arc<Decision>) -> Arc<Attempt> {
         let attempt = Arc::new(Attempt::new(
@@ -279,7 +305,9 @@ impl RequestRecord {
             let row = RequestRow::from_failure(&self.id, ended.tenant, summary, error);
             let is_noise = match ended.outcome {
                 RequestOutcome::Invalid(_) => familiarity == Familiarity::Stranger,
-                RequestOutcome::RateLimited | RequestOutcome::Disconnected => true,
+                RequestOutcome::RateLimited
+                | RequestOutcome::Disconnected
+                | RequestOutcome::ContextOverflow => true,
                 RequestOutcome::Completed
                 | RequestOutcome::Broken(_)
                 | RequestOutcome::Shed(_)
@@ -323,6 +351,9 @@ impl Drop for RequestRecord {
     fn drop(&mut self) {
         let details = std::mem::take(self.details.get_mut());
         let summary = Summary::new(&details, self.arrived);
+        if let Some(key) = details.queue_key {
+            self.telemetry.decisions.remove_queued(key);
+        }
 
         let Telemetry {
             counters, models, ..

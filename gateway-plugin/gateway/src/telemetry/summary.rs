@@ -33,6 +33,8 @@ pub(super) struct RequestDetails {
     pub(super) is_stream: bool,
     pub(super) tokenize_us: Option<u64>,
     pub(super) attempts: Vec<Arc<Attempt>>,
+    /// The request's key in the list of queued requests, while it waits for a worker.
+    pub(super) queue_key: Option<u64>,
     /// Why the gateway itself ended the request, if it did.
     pub(super) rejection: Option<Fault>,
     /// The status that the client was sent, and when.
@@ -151,10 +153,21 @@ impl<'a> Summary<'a> {
         result.map_or(responded, |result| result.ended.max(responded)) - self.arrived
     }
 
+    /// Returns whether the request was rejected for its length. If several workers rejected it, only the message that the
+    /// client received has been read.
+    fn is_context_overflow(&self) -> bool {
+        let is_rejected =
+            self.status == 400 || self.generating.is_some_and(Attempt::is_bad_request);
+        let mut attempts = self.details.attempts.iter();
+        self.fault == Some(Fault::ContextLengthExceeded)
+            || (is_rejected && attempts.any(|attempt| attempt.is_context_overflow()))
+    }
+
     /// Returns the result as the client experienced it, for the model and tenant statistics.
     pub(super) fn for_client(&self) -> FinishedRequest<'_> {
         let end = self.generating.and_then(Attempt::end_without_fault);
         let outcome = match self.status {
+            _ if self.is_context_overflow() => RequestOutcome::ContextOverflow,
             ..300 if end == Some(End::Empty) => RequestOutcome::Empty,
             ..300 if end == Some(End::Truncated) => TRUNCATED,
             ..300 => RequestOutcome::Completed,
@@ -189,6 +202,9 @@ impl<'a> Summary<'a> {
     pub(super) fn for_worker(&self, attempt: &'a Attempt) -> Option<FinishedRequest<'a>> {
         let result = attempt.result.get()?;
         let outcome = match (result.fault, result.end) {
+            _ if attempt.is_bad_request() && self.is_context_overflow() => {
+                RequestOutcome::ContextOverflow
+            }
             (Some(fault), _) => RequestOutcome::Broken(fault.name()),
             (None, End::Completed) => RequestOutcome::Completed,
             (None, End::Aborted) => RequestOutcome::Disconnected,

@@ -63,6 +63,8 @@ pub(super) enum NotStarted {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Hold {
     pub(super) wait: Wait,
+    /// The limit that was reached, for display only. A request can need headroom while only the slots are scarce.
+    pub(super) limit: Wait,
     /// The headroom that the request needs, in tokens.
     pub(super) tokens: u32,
     pub(super) target: Target,
@@ -449,6 +451,7 @@ impl Admission<'_> {
         if self.is_preempted(rules, &ranking.chosen) {
             return Err(Hold {
                 is_preempted: true,
+                limit: Wait::Headroom,
                 ..hold_for(Wait::Headroom, rules, &ranking.chosen)
             });
         }
@@ -533,6 +536,7 @@ impl Hold {
     fn new(wait: Wait, model: &Model) -> Self {
         Self {
             wait,
+            limit: wait,
             tokens: 0,
             target: Target {
                 scope: model.scope,
@@ -566,6 +570,10 @@ fn hold_for(lacking: Wait, rules: &Rules<'_>, best: &Scored) -> Hold {
 
     // A new conversation needs headroom when its turn comes, even if there is some now.
     let footprint = rules.footprint(best);
+    if lacking == Wait::Headroom && rules.lacks_only_slots(worker, footprint) {
+        hold.limit = Wait::Slot;
+    }
+
     hold.is_warm = footprint.is_warm && lacking == Wait::Slot;
     let is_cheap = lacking == Wait::Slot
         && matches!(

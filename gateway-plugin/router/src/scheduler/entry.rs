@@ -177,7 +177,7 @@ impl Entry {
         Attempt {
             waited: self.submission.waited
                 + Duration::from_micros(now_us.saturating_sub(self.joined_us)),
-            waited_for: Some(self.hold.wait),
+            waited_for: Some(self.hold.limit),
             ..self.submission.attempt()
         }
     }

@@ -210,15 +210,24 @@ impl<'a> KvBudget<'a> {
         before_first_token as f64 + decoding as f64 * older_share
     }
 
-    /// Returns the working set as a fraction of the pool's caches.
+    /// Returns the working set as a fraction of the pool's caches, as the controllers have scaled them.
     pub(super) fn utilization(&self) -> Option<f64> {
+        self.working_set_over(|cache| cache.size)
+    }
+
+    /// Returns the working set as a fraction of the stated cache sizes.
+    pub(super) fn working_set_ratio(&self) -> Option<f64> {
+        self.working_set_over(|cache| cache.size / cache.scale)
+    }
+
+    fn working_set_over(&self, cache_size: fn(&Cache) -> f64) -> Option<f64> {
         let workers = self.context.healthy_workers(self.context.pool.cache_role);
 
         let mut live = 0.0;
         let mut size = 0.0;
         for cache in workers.filter_map(|worker| self.cache(worker)) {
             live += cache.working_set;
-            size += cache.size;
+            size += cache_size(&cache);
         }
         (size > 0.0).then(|| live / size)
     }

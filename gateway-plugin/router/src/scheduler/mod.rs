@@ -417,6 +417,12 @@ impl Scheduler {
     /// Returns the working set as a fraction of the caches, or `None` if they are not protected.
     pub(crate) fn working_set_ratio(&self, context: &Context<'_>) -> Option<f64> {
         let budget = KvBudget::new(context, &self.admission.horizon);
+        budget.filter(KvBudget::is_mesh_wide)?.working_set_ratio()
+    }
+
+    /// Like [`Self::working_set_ratio`], but relative to the cache sizes as the controllers have scaled them.
+    pub(crate) fn kv_budget_utilization(&self, context: &Context<'_>) -> Option<f64> {
+        let budget = KvBudget::new(context, &self.admission.horizon);
         budget.filter(KvBudget::is_mesh_wide)?.utilization()
     }
 

@@ -132,6 +132,22 @@ impl Rules<'_> {
         }
     }
 
+    /// Returns whether a request would fit into the cache, and is held only because the queue before it lacks slots.
+    /// This explains a wait, and has no influence on it.
+    pub(super) fn lacks_only_slots(&self, worker: &Worker, footprint: Footprint) -> bool {
+        let Some(cache) = self.kv_budget.and_then(|budget| budget.cache(worker)) else {
+            return true;
+        };
+        if footprint.own as f64 > cache.headroom {
+            return false;
+        }
+
+        let load = worker
+            .local_load()
+            .plus(self.context.index.peer_load(worker.no()));
+        load.requests >= worker.concurrency_limit() || cache.working_set < cache.headroom
+    }
+
     fn fits_cache(&self, worker: &Worker, footprint: Footprint, cache: &Cache) -> bool {
         let was_given_headroom = self.position
             == Position::Offered {

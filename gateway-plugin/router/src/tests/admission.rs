@@ -214,3 +214,52 @@ fn streams_that_share_a_long_prefix_use_all_workers() {
         );
     }
 }
+
+#[test]
+fn the_working_set_ratio_ignores_the_kv_budget() {
+    let agents = Agents::new(12, Some(17_500));
+    let router = &agents.rig.router;
+    let fleet = router.fleet_snapshot();
+    let pool = fleet.models().pools().next().expect("a pool");
+    let before = router
+        .working_set_ratio(pool)
+        .expect("conversations return");
+
+    for worker in fleet.workers() {
+        let mut control = worker.learned.kv_control();
+        control.scale = 2.0;
+        worker.learned.kv_controller.lock().adopt(control);
+    }
+
+    assert_eq!(router.working_set_ratio(pool), Some(before));
+    assert_eq!(router.kv_budget_utilization(pool), Some(before / 2.0));
+}
+
+#[test]
+fn requests_that_queue_at_a_nearly_empty_cache_have_waited_for_a_slot() {
+    let mut agents = Agents::new(12, Some(60_000));
+    let router = Arc::clone(&agents.rig.router);
+    for worker in router.fleet_snapshot().workers() {
+        worker.load.capacity.lock().limit.set_stated(Some(1));
+    }
+
+    let mut requests: Vec<_> = (100..106)
+        .map(|conversation| agents.send(conversation))
+        .collect();
+    let mut running = Vec::new();
+    requests.retain_mut(|request| {
+        let lease = poll(request);
+        let is_queued = lease.is_none();
+        running.extend(lease);
+        is_queued
+    });
+    assert_eq!(requests.len(), 3);
+
+    drop(running);
+    agents.rig.wait_ms(100);
+    router.tick();
+    for request in &mut requests {
+        let lease = poll(request).expect("a free slot").expect("a worker");
+        assert_eq!(lease.decision().waited_for, Some(Wait::Slot));
+    }
+}

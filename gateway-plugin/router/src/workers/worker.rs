@@ -315,6 +315,21 @@ impl Worker {
         self.load.capacity.lock().concurrency_limit()
     }
 
+    /// Returns the factor by which admission control multiplies the stated cache size, or `None` if that size is unknown.
+    #[must_use]
+    pub fn kv_budget_ratio(&self) -> Option<f64> {
+        let has_size = self.device_tokens.load(Ordering::Relaxed) < u64::MAX;
+        has_size.then(|| self.learned.kv_control().scale)
+    }
+
+    /// Returns the fraction of the KV cache that running requests occupy, or `None` if the engine is down or does not
+    /// report it.
+    #[must_use]
+    pub fn kv_usage_ratio(&self) -> Option<f64> {
+        let ppm = self.reported.lock().metrics.as_ref()?.kv_usage_ppm?;
+        (!self.health.is_down()).then(|| f64::from(ppm) / 1e6)
+    }
+
     /// Returns the number of this gateway's attempts that hold a reservation at the worker.
     #[must_use]
     pub fn reservations(&self) -> usize {

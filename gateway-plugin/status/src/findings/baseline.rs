@@ -186,6 +186,12 @@ impl Baseline {
 }
 
 impl Tally {
+    /// Returns the failures of one class as a fraction of those failures and the successes.
+    pub(super) fn share(&self, class: FailureClass) -> f64 {
+        let failures = self.failures[class as usize];
+        failures / (failures + self.completed).max(1.0)
+    }
+
     fn add(&mut self, counts: &Counts) {
         self.completed += counts.completed() as f64;
         for &class in FailureClass::VARIANTS {

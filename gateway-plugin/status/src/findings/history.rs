@@ -11,9 +11,11 @@ use crate::engine_history::{CrashLoop, EngineHistory};
 use crate::incident::Text;
 use crate::incident_kind::IncidentKind;
 use crate::models::ModelView;
+use crate::own::clients::SERVED_RETENTION_MS;
 use crate::results::counts::ratio;
 use crate::results::{MINUTE_MS, Results};
 use crate::text::{duration, list, model_phrase, plural};
+use crate::worker::WorkerView;
 
 /// How many times slower than expected a pool must be. An incident lasts down to [`LASTING_SLOWDOWN_MIN`].
 const SLOWDOWN_MIN: f64 = 3.0;
@@ -209,6 +211,34 @@ impl Speed {
             return None;
         }
         Some(((1.0 - self.utilization) / (1.0 - utilization)).max(1.0))
+    }
+}
+
+/// Remembers the longest context length that a pool has offered in the last day.
+#[derive(Debug, Default)]
+pub(crate) struct ContextHistory {
+    longest_tokens: u64,
+    offered_ms: u64,
+    /// Whether the pool now rejects prompts that it used to accept.
+    pub(crate) is_shorter: bool,
+}
+
+impl ContextHistory {
+    /// Records the context lengths of the pool's eligible workers.
+    pub(crate) fn update(&mut self, workers: &[&WorkerView], now_ms: u64) {
+        let lengths = workers
+            .iter()
+            .filter_map(|worker| worker.engine.context_tokens);
+        let Some(tokens) = lengths.max() else {
+            return;
+        };
+
+        self.is_shorter =
+            tokens < self.longest_tokens && now_ms - self.offered_ms < SERVED_RETENTION_MS;
+        if !self.is_shorter {
+            self.longest_tokens = tokens;
+            self.offered_ms = now_ms;
+        }
     }
 }
 

@@ -12,9 +12,9 @@ use crate::headroom::WASTED_FRACTION_MIN;
 use crate::incident::Text;
 use crate::incident_kind::IncidentKind;
 use crate::models::ModelView;
-use crate::results::Results;
 use crate::results::counts::{Counts, fraction};
 use crate::results::view::UnstablePrefix;
+use crate::results::{MINUTE_MS, Results};
 use crate::speeds::SlowWorker;
 use crate::text::{duration, list, model_phrase, plural};
 
@@ -65,9 +65,23 @@ pub(crate) fn findings(
     if let Some((tenant, load_fraction)) = dominant {
         findings.push(noisy_tenant(name, tenant, load_fraction, is_contained));
     }
-    findings.extend(thrashing(name, &recent));
+    if !engines_refute_evictions(results, pool) {
+        findings.extend(thrashing(name, &recent));
+    }
     findings.extend(unstable_prefixes(results, name));
     findings
+}
+
+/// Returns whether the engines have found most of the tokens that were presumed evicted, as with an external KV store.
+/// Without `cached_tokens` in the responses, evictions are only predicted.
+fn engines_refute_evictions(results: &Results, pool: &ModelView) -> bool {
+    if !pool.results.cache_hits_from_engines {
+        return false;
+    }
+
+    let minute = results.sum(Some(&pool.name), MINUTE_MS);
+    let hit_tokens = minute.predicted_tokens + minute.thrashed_tokens / 2;
+    pool.results.cache_hit_ratio > fraction(hit_tokens, minute.looked_up_tokens)
 }
 
 /// Returns whether at least one request per worker is queued.

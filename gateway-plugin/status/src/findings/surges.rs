@@ -10,8 +10,9 @@ use smol_str::SmolStr;
 
 use super::baseline::{Baseline, Surge};
 use crate::own::clients::SERVED_RETENTION_MS;
+use crate::results::counts::fraction;
 use crate::results::errors::FailureClass::{
-    self, Broken, Cancelled, RateLimited, Refused, Unfamiliar,
+    self, Broken, Cancelled, ContextOverflow, RateLimited, Refused, Unfamiliar,
 };
 use crate::results::{Results, STEP_MS, SUBJECTS_MAX, Window};
 
@@ -23,8 +24,22 @@ const SUSPECTED_DROP_MIN: f64 = 1.5;
 const LASTING_DROP_MIN: f64 = 1.0;
 /// A new rate limit stays a problem while it admits less than this fraction of the usual successes.
 const THROTTLED_FRACTION: f64 = 0.1;
+/// Agents overflow the context once per conversation, shorten the prompt and carry on. That explains this share of the
+/// requests, even if the traffic happens to fall at the same time.
+const ROUTINE_OVERFLOW_SHARE: f64 = 0.2;
+/// From this share of the requests, cancellations or context overflows cannot be a habit of clients that are served.
+const NEARLY_ALL_SHARE: f64 = 0.9;
+/// Fewer cancellations than this can have the same duration by chance.
+const TIMEOUTS_MIN: u64 = 12;
 /// The classes that are compared with the baseline. Overload has rules of its own.
-const COMPARED: [FailureClass; 5] = [Broken, Refused, Unfamiliar, Cancelled, RateLimited];
+const COMPARED: [FailureClass; 6] = [
+    Broken,
+    Refused,
+    Unfamiliar,
+    ContextOverflow,
+    Cancelled,
+    RateLimited,
+];
 
 /// A pool's name, and the name of one of its tenants or `None` for the whole pool.
 pub type Scope = (SmolStr, Option<SmolStr>);
@@ -44,11 +59,22 @@ pub(super) struct Watched {
     active_ms: u64,
 }
 
+/// The recent changes that make otherwise intended rejections suspicious.
+#[derive(Clone, Copy)]
+pub(crate) struct ChangedLimits {
+    pub(crate) has_new_keys: bool,
+    pub(crate) has_shorter_context: bool,
+}
+
 impl Surges {
     /// Tests the newest results against the baselines, and lets the baselines learn from those that look normal.
     ///
-    /// Rate limiting is normally intended. It is tested only if `limits_have_changed` recently.
-    pub(crate) fn update(&mut self, results: &Results, limits_have_changed: bool) {
+    /// `changed_limits` is called with the name of a pool.
+    pub(crate) fn update(
+        &mut self,
+        results: &Results,
+        changed_limits: impl Fn(&str) -> ChangedLimits,
+    ) {
         let now_ms = results.now_ms;
         watch_served(&mut self.pools, &results.pools, now_ms);
         watch_served(&mut self.tenants, &results.tenants, now_ms);
@@ -69,7 +95,7 @@ impl Surges {
                     .fold(baseline.success_drop(window, results), f64::max)
             };
 
-            if watched.test(window, now_ms, limits_have_changed, largest_drop) {
+            if watched.test(window, now_ms, changed_limits(pool), largest_drop) {
                 watched.baseline.learn(window, 1, now_ms);
             }
         }
@@ -77,7 +103,7 @@ impl Surges {
         for (key, watched) in &mut self.tenants {
             let window = results.tenants.get(key).unwrap_or(&idle);
             let drop = |baseline: &Baseline| baseline.success_drop(window, results);
-            let is_normal = watched.test(window, now_ms, limits_have_changed, drop);
+            let is_normal = watched.test(window, now_ms, changed_limits(&key.0), drop);
 
             let pool = self.pools.get(&key.0);
             let may_be_locked_out = pool.is_some_and(|pool| pool.surging.contains(&Unfamiliar));
@@ -144,7 +170,7 @@ impl Watched {
         &mut self,
         window: &Window,
         now_ms: u64,
-        limits_have_changed: bool,
+        changed: ChangedLimits,
         success_drop: impl Fn(&Baseline) -> f64,
     ) -> bool {
         let recent = self.baseline.unlearned(window, now_ms);
@@ -166,10 +192,25 @@ impl Watched {
                 DROP_MIN
             };
             let displaces_successes = || success_drop(&self.baseline) >= drop_min;
+            let failures = window.minute.failures(&[class]);
+            let minute_share =
+                fraction(failures, window.minute.judged_requests(&[class])).unwrap_or(0.0);
+
             let is_harmful = match class {
                 Unfamiliar => window.minute.completed() == 0 || displaces_successes(),
-                Cancelled => displaces_successes(),
-                RateLimited if limits_have_changed => displaces_successes(),
+                // People cancel at any time, whereas a timeout ends every request after the same duration.
+                Cancelled => {
+                    let durations = &window.minute.cut_off;
+                    let is_timeout =
+                        durations.count() >= TIMEOUTS_MIN && durations.is_concentrated();
+                    (is_timeout || minute_share >= NEARLY_ALL_SHARE) && displaces_successes()
+                }
+                ContextOverflow => {
+                    changed.has_shorter_context
+                        || minute_share >= NEARLY_ALL_SHARE
+                        || (minute_share > ROUTINE_OVERFLOW_SHARE && displaces_successes())
+                }
+                RateLimited if changed.has_new_keys => displaces_successes(),
                 // A limit that has been left in place is intended, unless it lets almost nothing through.
                 RateLimited => {
                     was_surging
@@ -180,8 +221,16 @@ impl Watched {
             };
 
             // A small drop takes a whole minute to prove, during which the failures must not be learned.
+            let may_prove_harmful = match class {
+                Unfamiliar => true,
+                ContextOverflow => recent.share(class) > ROUTINE_OVERFLOW_SHARE,
+                Cancelled => recent.share(class) >= NEARLY_ALL_SHARE,
+                Broken | Refused | RateLimited | FailureClass::Shed | FailureClass::Abandoned => {
+                    false
+                }
+            };
             is_normal &= !is_harmful
-                && (class != Unfamiliar || success_drop(&self.baseline) < SUSPECTED_DROP_MIN);
+                && (!may_prove_harmful || success_drop(&self.baseline) < SUSPECTED_DROP_MIN);
             if is_harmful && is_surging {
                 self.surging.push(class);
             }

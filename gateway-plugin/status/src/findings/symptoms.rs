@@ -11,7 +11,7 @@ use crate::incident_kind::IncidentKind;
 use crate::models::ModelView;
 use crate::results::counts::{Counts, fraction};
 use crate::results::errors::FailureClass::{
-    self, Abandoned, Broken, Cancelled, RateLimited, Shed, Unfamiliar,
+    self, Abandoned, Broken, Cancelled, ContextOverflow, RateLimited, Shed, Unfamiliar,
 };
 use crate::results::{MINUTE_MS, RATE_MS, Results, Window};
 use crate::text::{list, model_phrase, plural};
@@ -156,8 +156,8 @@ impl PoolSymptoms<'_> {
         for (tenant, window) in self.results.tenants_in(self.pool) {
             if let Some(watched) = self.surges.tenant(self.pool, tenant)
                 && let Some(failing) = self.measure(window, watched.surging.clone())
-// The pool's window has finer buckets, so it shows a recovery sooner.
-&& self.measure_ongoing(pool_window, watched.surging.clone()).is_some()
+                // The pool's window has finer buckets, so it shows a recovery sooner.
+                && self.measure_ongoing(pool_window, watched.surging.clone()).is_some()
             {
                 // Lowering one tenant's rate limit may well be intended, so that is only pointed out.
                 if failing.classes != [RateLimited] {
@@ -224,9 +224,10 @@ impl PoolSymptoms<'_> {
         }
 
         // Under light traffic, a few successes in a row may be luck rather than a recovery.
-        let requests_since_failure = judged_requests(&window.sum_last(now_ms, quiet_ms), &classes);
-        let earlier_requests =
-            judged_requests(&counts, &classes).saturating_sub(requests_since_failure);
+        let requests_since_failure = window.sum_last(now_ms, quiet_ms).judged_requests(&classes);
+        let earlier_requests = counts
+            .judged_requests(&classes)
+            .saturating_sub(requests_since_failure);
         let earlier_rate = fraction(counts.failures(&classes), earlier_requests)?;
         let avoided_failures = requests_since_failure as f64 * earlier_rate;
         // Clients with equal timeouts give up in waves. Between two waves, they are still waiting in the queue.
@@ -256,9 +257,10 @@ impl PoolSymptoms<'_> {
             .iter()
             .max_by_key(|class| counts.failures(&[**class]));
 
-        // The tables count cancelled and rate-limited requests apart from failed ones.
+        // The tables count these requests apart from failed ones.
         let fate = match main_class {
             Some(Cancelled) => "being cancelled",
+            Some(ContextOverflow) => "exceeding the context length",
             Some(RateLimited) => "being rate-limited",
             _ => "failing",
         };
@@ -295,20 +297,8 @@ impl PoolSymptoms<'_> {
     }
 }
 
-/// Returns the number of requests that either succeeded or failed in one of these ways. Other requests are left out, so
-/// that a scanner cannot dilute a failure rate.
-fn judged_requests(counts: &Counts, classes: &[FailureClass]) -> u64 {
-    // Some clients always disconnect as soon as they have seen enough.
-    let cancelled = if classes.contains(&Cancelled) {
-        0
-    } else {
-        counts.cancelled
-    };
-    counts.completed() + cancelled + counts.failures(classes)
-}
-
 fn failure_rate(counts: &Counts, classes: &[FailureClass]) -> Option<f64> {
-    fraction(counts.failures(classes), judged_requests(counts, classes))
+    fraction(counts.failures(classes), counts.judged_requests(classes))
 }
 
 /// Returns whether the pool has tenants besides `tenant`, and nearly all of their requests meet the SLO.
@@ -343,7 +333,11 @@ fn describe_timeouts(headline: &str, recent: &Counts) -> Text {
 
 /// Suggests what to check for an error. The gateway crate defines the error codes.
 fn advice(error: &str, ejected: &[String]) -> String {
-    const BY_ERROR: [(&str, &str); 8] = [
+    const BY_ERROR: [(&str, &str); 9] = [
+        (
+            "context_length_exceeded",
+            "Check whether the engines' context length has been lowered: `covey workers list` shows it. Otherwise, check the clients' prompt lengths and `max_tokens`.",
+        ),
         (
             "TLS",
             "Check the gateways' certificate, and whether clients and gateways agree on using TLS.",

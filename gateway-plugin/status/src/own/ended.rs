@@ -5,7 +5,7 @@ use std::time::Duration;
 use covey_router::{Decision, MissesByCause, Slo, Wait, micros};
 
 use super::clients::Familiarity;
-use crate::results::counts::Counts;
+use crate::results::counts::{Counts, fraction};
 use crate::results::errors::FailureClass;
 
 /// Caps a request's token counts, so that a worker that reports absurd numbers cannot saturate the totals.
@@ -13,6 +13,9 @@ const TOKENS_MAX: u64 = 1 << 30;
 /// A client that disconnects after this long without a token has given up rather than cancelled. The value is a 2 s
 /// client timeout, minus an allowance for the network.
 const ABANDONED_AFTER: Duration = Duration::from_millis(1_900);
+/// A client that disconnects within this time after the first token has seen enough, as when an editor drops a
+/// suggestion.
+const DISMISSED_WITHIN: Duration = Duration::from_millis(1_500);
 /// A cache is thrashing if it evicts a conversation during a pause shorter than this.
 const BRIEF_PAUSE: Duration = Duration::from_secs(60);
 /// Smaller evictions do not count as thrashing, because rounding to blocks could explain them.
@@ -34,6 +37,8 @@ pub enum RequestOutcome<'a> {
     RateLimited,
     /// The request was answered with this 3xx or 4xx error.
     Invalid(&'a str),
+    /// The gateway or a worker rejected the request because it exceeds the context length.
+    ContextOverflow,
     /// The response was successful, but had no output.
     Empty,
 }
@@ -47,6 +52,7 @@ impl<'a> RequestOutcome<'a> {
             Self::Broken(error) | Self::Shed(error) | Self::Invalid(error) => Some(error),
             Self::Disconnected => Some("the client disconnected"),
             Self::RateLimited => Some("429 key_limit"),
+            Self::ContextOverflow => Some("400 context_length_exceeded"),
             Self::Empty => Some("empty response"),
         }
     }
@@ -96,11 +102,14 @@ impl FinishedRequest<'_> {
         }
 
         // An invalid request says nothing about latency or load, and its client decides how long the upload takes.
-        if matches!(self.outcome, RequestOutcome::Invalid(_)) {
+        if counts.client_errors > 0 {
             return counts;
         }
         self.count_latency(&mut counts);
         self.count_prompt(&mut counts);
+        if counts.slow + counts.abandoned > 0 {
+            counts.unavoidable_misses = u64::from(self.is_too_slow_without_load(&counts));
+        }
 
         // In shadow mode, Covey only predicts the cache hits that its choice of worker would have achieved.
         if let Some(decision) = self.decision
@@ -128,7 +137,15 @@ impl FinishedRequest<'_> {
             RequestOutcome::Disconnected if self.is_abandoned() => {
                 (&mut counts.abandoned, Some(FailureClass::Abandoned))
             }
-            RequestOutcome::Disconnected => (&mut counts.cancelled, Some(FailureClass::Cancelled)),
+            RequestOutcome::Disconnected if self.is_dismissed() => (&mut counts.cancelled, None),
+            RequestOutcome::Disconnected => {
+                counts.cut_off.record(micros(self.duration));
+                (&mut counts.cancelled, Some(FailureClass::Cancelled))
+            }
+            RequestOutcome::ContextOverflow => (
+                &mut counts.client_errors,
+                doubtful.and(Some(FailureClass::ContextOverflow)),
+            ),
             RequestOutcome::RateLimited => {
                 (&mut counts.rate_limited, Some(FailureClass::RateLimited))
             }
@@ -138,6 +155,7 @@ impl FinishedRequest<'_> {
 
         *counter = 1;
         counts.refused = u64::from(class == Some(FailureClass::Refused));
+        counts.overflowed = u64::from(class == Some(FailureClass::ContextOverflow));
         counts.unfamiliar = u64::from(class == Some(FailureClass::Unfamiliar));
         class
     }
@@ -147,6 +165,12 @@ impl FinishedRequest<'_> {
         self.outcome == RequestOutcome::Disconnected
             && self.first_token.is_none()
             && self.duration >= ABANDONED_AFTER
+    }
+
+    /// Returns whether the request ended soon after its first token.
+    fn is_dismissed(&self) -> bool {
+        self.first_token
+            .is_some_and(|ttft| self.duration.saturating_sub(ttft) < DISMISSED_WITHIN)
     }
 
     /// Records the TTFT, and splits the duration into queueing, prefill and decode.
@@ -205,6 +229,36 @@ impl FinishedRequest<'_> {
         }
     }
 
+    /// Estimates whether the request would have been late even without other requests ahead of it, and with unlimited
+    /// caches. `counts` must have the request's tokens.
+    fn is_too_slow_without_load(&self, counts: &Counts) -> bool {
+        let Some(decision) = self.decision else {
+            return false;
+        };
+
+        // The worker has spent the time on the prompts ahead of this one, on recomputed tokens, and on new ones.
+        let uncached_tokens = decision
+            .prompt_tokens
+            .saturating_sub(decision.chosen.predicted_tokens)
+            .max(1);
+        let tokens_ahead = decision.chosen.queued_tokens as f64 + decision.chosen.terms.busy as f64;
+        let own_share = uncached_tokens as f64 / (uncached_tokens as f64 + tokens_ahead);
+        let recomputed_tokens = counts.evicted_tokens + counts.elsewhere_tokens;
+        let new_share = 1.0 - fraction(recomputed_tokens, counts.computed_tokens).unwrap_or(0.0);
+
+        // Without streaming, the prefill has taken at least the time that the SLO does not allow for decoding.
+        let decode_limit_ms = counts.output_tokens as f64 * self.slo.tpot_ms;
+        let ttft_ms = self
+            .first_token
+            .map_or(millis(self.duration) - decode_limit_ms, millis);
+
+        let idle_ttft_ms = (ttft_ms - millis(self.queue_time)) * own_share * new_share;
+        idle_ttft_ms
+            > self
+                .slo
+                .ttft_limit_ms(self.prompt_tokens.unwrap_or(decision.prompt_tokens))
+    }
+
     /// Splits the prompt into cached and computed tokens, using the router's prediction if the worker reported nothing.
     fn count_prompt(&self, counts: &mut Counts) {
         let Some(prompt_tokens) = self.prompt_tokens else {
@@ -250,6 +304,8 @@ impl FinishedRequest<'_> {
             cached_tokens,
         );
         counts.looked_up_tokens = prompt_tokens;
+        counts.predicted_tokens =
+            prompt_tokens * decision.prediction.claimed_tokens / decision.prompt_tokens.max(1);
         counts.new_tokens = causes.new;
         counts.evicted_tokens = causes.evicted;
         counts.elsewhere_tokens = causes.elsewhere;

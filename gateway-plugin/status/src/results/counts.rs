@@ -56,7 +56,9 @@ pub struct QueueView {
 }
 
 impl QueueView {
-    pub(crate) const fn total(self) -> u32 {
+    /// Returns the number of requests queued in gateways and engines together.
+    #[must_use]
+    pub const fn total(self) -> u32 {
         self.queued_at_gateways
             .saturating_add(self.queued_at_engines)
     }
@@ -88,6 +90,8 @@ macro_rules! counts {
             pub(crate) errors: Errors,
             /// The time to first token of streaming requests. An abandoned request contributes the time that it waited.
             pub(crate) ttft: Histogram,
+            /// The durations of the requests that are [`FailureClass::Cancelled`].
+            pub(crate) cut_off: Histogram,
             $($(#[$doc])* pub(crate) $name: u64,)*
         }
 
@@ -96,6 +100,7 @@ macro_rules! counts {
             pub(crate) fn add(&mut self, later: &Self) {
                 $(self.$name = self.$name.saturating_add(later.$name).min(COUNT_MAX);)*
                 self.ttft.merge(&later.ttft);
+                self.cut_off.merge(&later.cut_off);
                 self.errors.merge(&later.errors);
             }
         }
@@ -127,6 +132,10 @@ counts! {
     refused,
     /// Those of `empty` and `client_errors` that are [`FailureClass::Unfamiliar`].
     unfamiliar,
+    /// Those of `slow` and `abandoned` that would have missed the TTFT limit even on an idle worker.
+    unavoidable_misses,
+    /// Those of `client_errors` that are [`FailureClass::ContextOverflow`].
+    overflowed,
     /// Requests that generated output without streaming it, so that their first token was not observed.
     unstreamed,
     /// Requests that started a conversation, or recomputed most of one.
@@ -150,6 +159,8 @@ counts! {
 
     /// Prompt tokens of the requests that the router looked up, and whose misses therefore have a known cause.
     looked_up_tokens,
+    /// The cache hits that the router predicted for the `looked_up_tokens`, before any correction.
+    predicted_tokens,
     /// Tokens that missed because no earlier request contained them.
     new_tokens,
     /// Tokens that missed because they had been evicted.
@@ -205,10 +216,22 @@ impl Counts {
             FailureClass::Abandoned => self.abandoned,
             FailureClass::Refused => self.refused,
             FailureClass::Unfamiliar => self.unfamiliar,
-            FailureClass::Cancelled => self.cancelled,
+            FailureClass::ContextOverflow => self.overflowed,
+            FailureClass::Cancelled => self.cut_off.count(),
             FailureClass::RateLimited => self.rate_limited,
         };
         classes.iter().map(count).sum()
+    }
+
+    /// Returns the number of requests that either succeeded or failed in one of these ways. Other requests are left out,
+    /// so that a scanner cannot dilute a failure rate.
+    pub(crate) fn judged_requests(&self, classes: &[FailureClass]) -> u64 {
+        // Some clients always disconnect as soon as they have seen enough.
+        let mut satisfied = self.cancelled;
+        if classes.contains(&FailureClass::Cancelled) {
+            satisfied = satisfied.saturating_sub(self.cut_off.count());
+        }
+        self.completed() + satisfied + self.failures(classes)
     }
 
     /// Returns whether first tokens were observed for at least half of the responses.
@@ -236,7 +259,8 @@ impl Counts {
         self.shed + self.abandoned
     }
 
-    /// Returns the number of failed requests. Cancellations, rate limits and the errors of strangers are excluded.
+    /// Returns the number of failed requests. Cancellations, rate limits, context overflows and the errors of strangers
+    /// are excluded.
     pub(crate) const fn failed(&self) -> u64 {
         self.broken + self.unserved() + self.refused + self.unfamiliar
     }
@@ -268,6 +292,16 @@ impl Histogram {
         self.increment(bucket, 1);
     }
 
+    pub(crate) fn count(&self) -> u64 {
+        self.0.iter().map(|(_, count)| u64::from(*count)).sum()
+    }
+
+    /// Returns whether the middle half of the values lies within two adjacent buckets.
+    pub(crate) fn is_concentrated(&self) -> bool {
+        let quartiles = self.quantile_ms(0.25).zip(self.quantile_ms(0.75));
+        quartiles.is_some_and(|(lower, upper)| (upper / lower).log2() * BUCKETS_PER_DOUBLING < 1.5)
+    }
+
     fn merge(&mut self, other: &Self) {
         for &(bucket, count) in &other.0 {
             self.increment(bucket, count);
@@ -286,9 +320,7 @@ impl Histogram {
 
     /// Returns the midpoint of the bucket that contains a quantile (0 to 1), or `None` if the histogram is empty.
     pub(crate) fn quantile_ms(&self, quantile: f64) -> Option<f64> {
-        let total: f64 = self.0.iter().map(|(_, count)| f64::from(*count)).sum();
-
-        let mut remaining = quantile * total;
+        let mut remaining = quantile * self.count() as f64;
         for &(bucket, count) in &self.0 {
             remaining -= f64::from(count);
             if remaining <= 0.0 {

@@ -22,7 +22,9 @@ pub(crate) enum FailureClass {
     Refused,
     /// A 4xx status or an empty answer for a recently served source that now uses another key, path or model.
     Unfamiliar,
-    /// The client disconnected early, or in the middle of the response.
+    /// The request exceeded the context length, and its client was served before.
+    ContextOverflow,
+    /// The client disconnected just after sending its request, or long after the first token.
     Cancelled,
     /// The tenant exceeded a rate limit or quota.
     RateLimited,

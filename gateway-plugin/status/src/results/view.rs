@@ -108,10 +108,11 @@ pub struct UnstablePrefix {
 impl ResultsView {
     /// Computes the statistics from counters that cover a period of `seconds`.
     pub(crate) fn new(counts: &Counts, seconds: f64) -> Self {
-        use FailureClass::{Broken, Refused, Shed, Unfamiliar};
+        use FailureClass::{Broken, ContextOverflow, Refused, Shed, Unfamiliar};
         let top_error = counts
             .errors
-            .most_common(&[Broken, Shed, Refused, Unfamiliar]);
+            .most_common(&[Broken, Shed, Refused, Unfamiliar])
+            .or_else(|| counts.errors.most_common(&[ContextOverflow]));
 
         Self {
             outcomes_per_s: outcome_rates(counts, seconds),

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::view::{millis, response};
 use crate::clock::unix_ms;
+use crate::http::fault::Fault;
 use crate::http::request_id::RequestId;
 use crate::telemetry::attempt::Attempt;
 use crate::telemetry::summary::Summary;
@@ -23,7 +24,7 @@ pub(crate) enum Order {
     Failed,
 }
 
-/// An attempt at a worker, or a request that never reached one.
+/// An attempt at a worker, or a request that has not reached one.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct RequestRow {
@@ -33,29 +34,55 @@ pub(crate) struct RequestRow {
     model: Option<String>,
     tenant: Option<String>,
     pub(super) worker: Option<String>,
-    /// How the attempt ended, or `None` while it is in flight.
+    /// How the attempt ended, or `None` while the request is queued or in flight.
     ending: Option<String>,
     status: Option<u16>,
     error: Option<String>,
     prompt_tokens: Option<u64>,
     cached_tokens: Option<u64>,
     queue_ms: u64,
-    /// The time to first token, excluding `queue_ms`.
+    /// The time to first token, including `queue_ms`.
     ttft_ms: Option<u64>,
     /// How long the client waited for its first output, including `queue_ms`.
     pub(crate) silence_ms: u64,
     reason: Option<String>,
-    /// Whether the failure is a cancellation, a rate limit or a stranger's invalid request.
+    /// Whether the failure is a cancellation, a rate limit, a context overflow or a stranger's invalid request.
     pub(crate) is_noise: bool,
 }
 
 impl RequestRow {
+    /// Describes a request that has just begun to wait for a worker.
+    pub(in crate::telemetry) fn queued(
+        id: &RequestId,
+        tenant: Option<&str>,
+        model: Option<String>,
+    ) -> Self {
+        Self {
+            id: id.to_string(),
+            unix_ms: unix_ms(),
+            model,
+            tenant: tenant.map(str::to_owned),
+            ..Self::default()
+        }
+    }
+
+    /// Returns a copy of a queued request's row, with the time that it has waited so far.
+    pub(super) fn with_current_wait(&self) -> Self {
+        let queue_ms = unix_ms().saturating_sub(self.unix_ms);
+        Self {
+            queue_ms,
+            silence_ms: queue_ms,
+            ..self.clone()
+        }
+    }
+
     /// Summarizes an attempt. The worker's prompt token count is preferred over the gateway's estimate.
     pub(super) fn from_attempt(attempt: &Attempt) -> Self {
         let decision = &attempt.decision;
         let response = response(attempt);
         let result = attempt.result.get();
         let error = result.and_then(|result| match (result.fault, result.end) {
+            _ if attempt.is_context_overflow() => Some(Fault::ContextLengthExceeded.name()),
             (Some(fault), _) => Some(fault.name()),
             (None, End::Completed) => None,
             (None, End::Empty) => Some("empty response"),
@@ -78,7 +105,7 @@ impl RequestRow {
                 .or(Some(decision.prompt_tokens)),
             cached_tokens: response.reported_cached_tokens,
             queue_ms: millis(decision.waited),
-            ttft_ms: response.ttft_ms,
+            ttft_ms: response.ttft_ms.map(|ms| ms + millis(decision.waited)),
             silence_ms: millis(attempt.silence()),
             reason: Some(decision.reason.name().to_owned()),
             ..Self::default()

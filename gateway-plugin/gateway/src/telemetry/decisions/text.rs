@@ -106,9 +106,12 @@ fn optional_rows(decision: &DecisionView) -> Vec<(&'static str, String)> {
     if decision.queue_ms > 0 {
         let ms = number(decision.queue_ms);
         let cause = match decision.waited_for.as_deref() {
-            Some("headroom") => "live conversations filled the caches or the engines",
+            Some("headroom") => {
+                "of the KV budget: active conversations left no headroom in the caches"
+            }
             Some("worker") => "no worker could serve the request yet",
-            Some(_) | None => "all engines had waiting requests",
+            Some("slot") => "of the concurrency limit: no suitable worker had a free slot",
+            Some(_) | None => "no worker could take the request at once",
         };
         rows.push(("waited", format!("{ms} ms, because {cause}")));
     }

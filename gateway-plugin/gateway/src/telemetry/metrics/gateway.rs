@@ -127,8 +127,37 @@ pub(super) fn workers(page: &mut Page<'_>, covey: &Covey) -> Result<(), Error> {
         &|worker| Some(worker.local_load().queued_tokens as f64),
     )?;
 
+    controllers(page, &workers)?;
     problems(page, router, &workers)?;
     coverage(page, covey, &workers)
+}
+
+/// Writes the limits that admission control has set for each worker, and the KV cache usage that it reacts to.
+fn controllers(page: &mut Page<'_>, workers: &[(&str, &Arc<Worker>)]) -> Result<(), Error> {
+    worker_gauge(
+        page,
+        workers,
+        "covey_worker_concurrency_limit",
+        "The most requests that all gateways together may send the worker; absent if there is no limit",
+        &|worker| {
+            let limit = worker.concurrency_limit();
+            (limit < u32::MAX).then_some(limit.into())
+        },
+    )?;
+    worker_gauge(
+        page,
+        workers,
+        "covey_worker_kv_budget_ratio",
+        "The cache size that admission control assumes, as a multiple of the stated size",
+        &Worker::kv_budget_ratio,
+    )?;
+    worker_gauge(
+        page,
+        workers,
+        "covey_worker_kv_usage_ratio",
+        "Fraction of the KV cache that running requests occupy, according to the engine",
+        &Worker::kv_usage_ratio,
+    )
 }
 
 /// Writes a gauge with one series per worker, skipping workers whose value is unknown.

@@ -55,6 +55,11 @@ pub(crate) fn text(scrape: Scrape) -> String {
 fn write_serving(page: &mut Page<'_>, scrape: &Scrape) -> fmt::Result {
     let router = scrape.covey.router();
     gateway::write(page, &scrape.lifecycle, &scrape.budgets, router)?;
+    page.gauge(
+        "covey_gateway_last_reload_successful",
+        "0 if the latest reload of the settings failed, and otherwise 1",
+        page::flag(scrape.telemetry.reload_error.lock().is_none()),
+    )?;
     gateway::workers(page, &scrape.covey)?;
 
     Counters::write(page, [([], &*scrape.telemetry.counters)].into_iter())?;

@@ -287,8 +287,8 @@ fn thousands_of_keys_and_workers_give_bounded_reports_that_lose_no_request() {
 #[test]
 fn absurd_batches_of_a_peer_give_a_valid_snapshot() {
     let huge = format!(
-        r#"[[["Broken", "a\nb", 18446744073709551615]], [[255, 4294967295], [0, 0]]{}]"#,
-        format!(", {}", u64::MAX).repeat(34)
+        r#"[[["Broken", "a\nb", 18446744073709551615]], [[255, 4294967295], [0, 0]], [[255, 4294967295]]{}]"#,
+        format!(", {}", u64::MAX).repeat(36)
     );
     let huge: Counts = serde_json::from_str(&huge).expect("all counters");
     let snapshot = after(queue(u32::MAX, u32::MAX), |rig| {

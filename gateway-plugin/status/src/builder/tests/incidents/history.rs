@@ -188,3 +188,39 @@ fn a_pool_that_is_limited_by_its_caches_is_never_told_that_memory_is_useless() {
     assert!(advice("cache", 1.0).contains("fill up first"));
     assert!(advice("compute", 4.0).contains("would not help"));
 }
+
+#[test]
+fn restarts_are_planned_only_if_an_operator_has_drained_a_healthy_worker() {
+    use WorkerState::{Down, Drained, Up};
+
+    // Each cycle lists the worker's states before a restart, and whether an operator has drained it.
+    for (cycle, is_crash_loop) in [
+        ([(Up, false), (Drained, true)], false),
+        // The end of the drain is noticed before the restart.
+        ([(Drained, true), (Up, false)], false),
+        // A crashed pod is not ready.
+        ([(Up, false), (Drained, false)], true),
+        // A failed liveness probe runs the `preStop` hook.
+        ([(Down, false), (Drained, true)], true),
+    ] {
+        let mut rig = idle_rig();
+        for _ in 0..4 {
+            for (state, is_in_maintenance) in cycle {
+                let view = rig.workers.get_mut(&worker("w2")).expect("a worker");
+                view.state = Some(state);
+                view.is_in_maintenance = is_in_maintenance;
+                rig.run(5);
+            }
+            restart(&mut rig, "w2");
+            rig.run(1);
+        }
+
+        let snapshot = rig.run(3);
+        assert_eq!(
+            state(snapshot).1 == ["crash_loop"],
+            is_crash_loop,
+            "{cycle:?}"
+        );
+        assert_eq!(snapshot.workers[0].restarts, 4);
+    }
+}

@@ -16,6 +16,8 @@ struct Sent {
     tenant: Option<&'static str>,
     has_pool: bool,
     outcome: RequestOutcome<'static>,
+    /// The first token arrives after 100 ms.
+    duration_ms: u64,
     /// A random number below 100.
     percentile: u64,
 }
@@ -31,6 +33,19 @@ impl Sent {
     fn use_wrong_key(&mut self) {
         self.caller.key = Some(self.percentile);
         self.lock_out();
+    }
+
+    fn cancel_below(&mut self, percent: u64, after_ms: u64) {
+        if self.percentile < percent {
+            self.outcome = RequestOutcome::Disconnected;
+            self.duration_ms = after_ms;
+        }
+    }
+
+    fn overflow_below(&mut self, percent: u64) {
+        if self.percentile < percent {
+            self.outcome = RequestOutcome::ContextOverflow;
+        }
     }
 
     fn fail_below(&mut self, percent: u64) {
@@ -87,12 +102,15 @@ impl Clients {
                 tenant: Some(tenant),
                 has_pool: true,
                 outcome: RequestOutcome::Completed,
+                duration_ms: 1_300,
                 percentile: self.below(100),
             };
             fault(&mut sent);
 
             let ended = FinishedRequest {
                 outcome: sent.outcome,
+                duration: Duration::from_millis(sent.duration_ms),
+                first_token: (sent.duration_ms >= 100).then_some(Duration::from_millis(100)),
                 ..stream(sent.tenant, 100, 12)
             };
             let now_ms = self.rig.second() * 1_000;
@@ -306,4 +324,72 @@ fn a_lasting_minor_failure_does_not_use_up_the_hold() {
 
     let headroom = &clients.after(120, Sent::lock_out).models[0].headroom;
     assert!(headroom.as_ref().is_some_and(|headroom| headroom.is_held));
+}
+
+/// Asserts that the symptoms rule is in the `expected` state in all of these snapshots.
+#[track_caller]
+fn assert_failing(snapshots: &[MeshSnapshot], expected: bool, case: &str) {
+    for snapshot in snapshots {
+        let is_failing = state(snapshot)
+            .1
+            .iter()
+            .any(|kind| kind.ends_with("_failing"));
+        assert_eq!(is_failing, expected, "{case}, second {}", snapshot.seq);
+    }
+}
+
+#[test]
+fn new_habits_of_clients_are_no_alarm() {
+    let habits: [fn(&mut Sent); 5] = [
+        |sent| sent.cancel_below(70, 110),
+        |sent| sent.cancel_below(100, 600),
+        |sent| sent.cancel_below(60, 20 + sent.percentile),
+        |sent| sent.cancel_below(60, 1_000 + 100 * sent.percentile),
+        |sent| sent.overflow_below(9),
+    ];
+    for seed in SEEDS {
+        for (index, habit) in habits.into_iter().enumerate() {
+            let case = format!("habit {index}, seed {seed}");
+            let mut clients = Clients::served(seed);
+            assert_failing(clients.run(150, habit), false, &case);
+        }
+    }
+}
+
+#[test]
+fn timeouts_and_overflows_that_displace_successes_are_named_within_a_minute() {
+    let faults: [fn(&mut Sent); 5] = [
+        |sent| sent.cancel_below(60, 2_000 + sent.percentile),
+        |sent| sent.cancel_below(60, 50),
+        |sent| sent.cancel_below(100, 2_000 + 100 * sent.percentile),
+        |sent| sent.overflow_below(50),
+        |sent| sent.overflow_below(100),
+    ];
+    for seed in SEEDS {
+        for (index, fault) in faults.into_iter().enumerate() {
+            let case = format!("fault {index}, seed {seed}");
+            let mut clients = Clients::served(seed);
+            assert_failing(&clients.run(150, fault)[59..], true, &case);
+        }
+    }
+}
+
+#[test]
+fn a_few_overflows_are_an_alarm_after_the_context_length_was_lowered() {
+    let mut clients = Clients::served(0);
+    for context_tokens in [32_768, 8_192] {
+        for worker in clients.rig.workers.values_mut() {
+            worker.engine.context_tokens = Some(context_tokens);
+        }
+        clients.run(5, |_| {});
+    }
+
+    let snapshots = clients.run(900, |sent| sent.overflow_below(12));
+    assert_failing(&snapshots[60..], true, "a shorter context");
+    assert!(
+        snapshots[60]
+            .serving
+            .reason
+            .contains("context_length_exceeded")
+    );
 }
