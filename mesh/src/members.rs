@@ -18,6 +18,7 @@ use crate::input::MonoTime;
 use crate::limits::{
     EXCHANGE_MS, EXCHANGE_PEERS, GROUP_PEERS, HEARTBEAT_MS, MESH_FULL_MS, RETRY_MS, STUCK_MS,
 };
+use crate::observe::status::LinkQuality;
 use crate::phase::Phase;
 
 /// Minimum number of round trips to wait before retrying a request.
@@ -36,6 +37,7 @@ pub(crate) struct Peer {
     pub(crate) is_reported_up: Option<bool>,
     pub(crate) last_exchange: Option<LastExchange>,
     pub(crate) rtt_us: Option<u64>,
+    pub(crate) quality: Option<LinkQuality>,
     /// When the peer became eligible to own KV event feeds, or `None` if it is not eligible.
     pub(crate) eligible_since: Option<MonoTime>,
     /// The peer should not be used as a donor before this time.

@@ -55,7 +55,7 @@ use crate::observe::mesh_event::{ClockState, MeshEvent, RepairReason};
 use crate::observe::pages;
 use crate::observe::report::Components;
 use crate::observe::seeds::SeedView;
-use crate::observe::status::Status;
+use crate::observe::status::{LinkQuality, Status};
 use crate::observe::summary::{MeshView, Summary};
 use crate::output::{NewReplicaId, Output};
 use crate::pace::{Advertised, Pace};
@@ -151,6 +151,13 @@ impl Node {
     /// Tells the node what the seeds resolve to, which determines the gateways that its status expects.
     pub fn set_seeds(&mut self, seeds: SeedView) {
         self.observer.directory.set_seeds(seeds);
+    }
+
+    /// Records the transport's measurements of a link, for the status and the summaries. Unlinked peers are ignored.
+    pub fn set_link_quality(&mut self, peer: ReplicaId, quality: LinkQuality) {
+        if let Some(peer) = self.members.peers.get_mut(&peer) {
+            peer.quality = Some(quality);
+        }
     }
 
     /// Handles an input and runs any timers that are due. The outputs are available from [`Self::poll_output`].

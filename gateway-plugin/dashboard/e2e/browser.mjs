@@ -69,12 +69,6 @@ export async function visit(page, name) {
   await page.evaluate(() => new Promise(requestAnimationFrame));
 }
 
-/** Opens the protocol details. */
-export async function details(page) {
-  await visit(page, 'convergence');
-  await page.locator('#details > summary').click();
-}
-
 export const word = (page) => page.getAttribute('#verdict', 'data-word');
 
 /** Waits until the first screen satisfies `wanted`, and returns its content. */

@@ -1,14 +1,14 @@
-// Tests the dashboard with three real gateways: all panels show data, and a partition and a crash become visible.
+// Tests the dashboard with three real gateways: all panels show data, and network faults and a crash become visible.
 //
 // `SHOTS=DIR` also saves screenshots.
 import assert from 'node:assert/strict';
 import { mkdirSync } from 'node:fs';
 import { after, before, test } from 'node:test';
 
-import { details, launch, open, visit, word } from './browser.mjs';
+import { launch, open, visit, word } from './browser.mjs';
 import { Fleet, pause } from './fleet.mjs';
 
-const PANELS = ['matrix', 'ribbon', 'propagation', 'cuts', 'traffic', 'gateways', 'routing', 'events'];
+const PANELS = ['propagation', 'traffic', 'recovery', 'links', 'gateways', 'events'];
 const SEEN_MS = 2000;
 /**
  * The same deadline as for any incident. Verdicts have hysteresis: the other gateways must confirm the loss, and it
@@ -31,33 +31,18 @@ after(async () => {
   await fleet?.stop();
 });
 
-/** Returns the verdict, the last state of a gateway in the ribbon, and its row of the matrix. */
+/** Returns the verdict, a gateway's state in the table, and the summary of the links. */
 const shown = (page, name) =>
   page.evaluate((gateway) => {
-    const rows = (panel) =>
-      [...document.querySelectorAll(`#${panel} tbody tr`)].map((row) =>
-        [...row.children].map((cell) => cell.textContent),
-      );
+    const row = [...document.querySelectorAll('#gateways tbody tr')].find(({ textContent }) =>
+      textContent.startsWith(gateway),
+    );
     return {
       word: document.querySelector('#verdict').dataset.word,
-      ribbon: rows('ribbon').find(([of]) => of === gateway)?.[3],
-      matrix: rows('matrix')
-        .filter(([of]) => of !== gateway)
-        .map((row) => row.slice(1))
-        .flat()
-        .concat(rows('matrix').find(([of]) => of === gateway) ?? [])
-        .join(' | '),
+      state: row?.querySelector('.state').textContent,
+      links: document.querySelector('.headline').textContent,
     };
   }, name);
-
-async function tables(page) {
-  await details(page);
-  await page.locator('#ribbon').scrollIntoViewIfNeeded();
-  for (const panel of ['matrix', 'ribbon']) {
-    const table = page.locator(`#${panel} details`);
-    if (!(await table.evaluate((of) => of.open))) await table.locator('summary').click();
-  }
-}
 
 /** Waits until the page shows an expected state. Returns the waiting time. */
 async function until(page, name, within_ms, wanted) {
@@ -81,7 +66,7 @@ test('every panel has data, and the mesh is converged', async () => {
     await page.waitForFunction(() => document.querySelector('#verdict').dataset.word === 'converged', undefined, {
       timeout: 20_000,
     });
-    await details(page);
+    await visit(page, 'convergence');
     for (const panel of PANELS) {
       await page.waitForSelector(`#${panel}`, { timeout: 40_000 });
       await page.locator(`#${panel}`).scrollIntoViewIfNeeded();
@@ -89,9 +74,8 @@ test('every panel has data, and the mesh is converged', async () => {
         .waitForSelector(`#${panel}[data-state="ok"]`, { timeout: 40_000 })
         .catch(async () => assert.fail(`${panel} has no data: ${await page.locator(`#${panel}`).innerText()}`));
     }
-    await page.waitForFunction(() => /hit \d/.test(document.querySelector('#routing').textContent), undefined, {
-      timeout: 30_000,
-    });
+    for (const chart of ['propagation', 'traffic'])
+      await page.locator(`#${chart} dd`, { hasText: /[1-9]/ }).first().waitFor();
     await visit(page, 'workers');
     await page.locator('#workers tbody button').first().click();
     await page.locator('[data-value="blocks"] dd', { hasText: /^[1-9]/ }).waitFor();
@@ -112,13 +96,10 @@ test('a partition is visible within two seconds, changes the verdict on both sid
   const views = await Promise.all([open(browser, fleet.gateways[0].admin), open(browser, lonely.admin)]);
   const [{ page }, { page: inside }] = views;
   try {
-    await Promise.all([tables(page), tables(inside)]);
-    const whole = ({ word: of, ribbon, matrix }) =>
-      of === 'converged' &&
-      ribbon === 'group A' &&
-      !/no data|not connected|one-way|unreachable|unknown| old/.test(matrix);
+    await Promise.all([visit(page, 'convergence'), visit(inside, 'convergence')]);
+    const whole = ({ word: of, state, links }) =>
+      of === 'converged' && state === 'In sync' && !/down|not reported/.test(links);
     await until(page, lonely.name, 20_000, whole);
-    const before = (await shown(page, lonely.name)).matrix;
     fleet.switch.isolate(2);
     const cut = performance.now();
     const took = {};
@@ -133,13 +114,8 @@ test('a partition is visible within two seconds, changes the verdict on both sid
         lonely.name,
         ({ word: of }) => of === 'partitioned' || of === 'unknown' || of === 'diverged' || of === 'degraded',
       ),
-      watch('ribbon', page, lonely.name, ({ ribbon }) => ribbon !== 'group A'),
-      watch(
-        'matrix',
-        page,
-        lonely.name,
-        ({ matrix }) => /no data|not connected|one-way|unreachable/.test(matrix) && matrix !== before,
-      ),
+      watch('table', page, lonely.name, ({ state }) => state !== 'In sync'),
+      watch('links', page, lonely.name, ({ links }) => /down/.test(links)),
       watch(
         'verdict from inside',
         inside,
@@ -152,10 +128,17 @@ test('a partition is visible within two seconds, changes the verdict on both sid
       assert.ok(ms <= (what.startsWith('verdict') ? VERDICT_MS : SEEN_MS), `${what} took ${ms} ms`);
     await pause(4000);
     await shot(page, 'partitioned');
+    const action = await page.locator('.incident .action').first().innerText();
+    await visit(page, 'overview');
+    assert.equal(await page.locator('[data-kind="gateway_silent"] .action').innerText(), action);
+    assert.equal(await page.locator('#rate .scope').innerText(), '2 of 3 gateways');
+    await visit(page, 'convergence');
+
     fleet.switch.heal();
     const healed = await until(page, lonely.name, HEALED_MS, whole);
     await until(inside, lonely.name, HEALED_MS, whole);
     console.log(`    healed: converged again in ${Math.round(healed)} ms`);
+    await page.locator('#recovery dd', { hasText: /\d/ }).first().waitFor();
     await shot(page, 'healed');
     assert.deepEqual(
       views.flatMap(({ wrong }) => wrong),
@@ -163,6 +146,19 @@ test('a partition is visible within two seconds, changes the verdict on both sid
     );
   } finally {
     await Promise.all(views.map(({ close }) => close()));
+  }
+});
+
+test('loss and delay between two other gateways are visible', async () => {
+  const { page, close } = await open(browser, `${fleet.gateways[0].admin}#/convergence`);
+  try {
+    fleet.switch.degrade(1, 2, { loss: 0.1, delay_ms: 40 });
+    const row = page.locator('#links tr', { hasText: 'gw-2 – gw-3' });
+    await row.locator('[data-mark="slow"] + [data-mark="lossy"]').waitFor({ timeout: 60_000 });
+    await shot(page, 'lossy');
+  } finally {
+    fleet.switch.heal();
+    await close();
   }
 });
 

@@ -4,7 +4,7 @@ import { after, before, test } from 'node:test';
 
 import { recorded } from '../tools/fake-snapshots.mjs';
 import { serve } from '../tools/fake.mjs';
-import { PAGES, details, launch, open, visit } from './browser.mjs';
+import { PAGES, launch, open, visit } from './browser.mjs';
 
 const SCREEN = { width: 1280, height: 800 };
 const PHONE = { width: 390, height: 844 };
@@ -106,8 +106,10 @@ test('an outage comes first, and four incidents fit', async () => {
       /^No worker is left[\s\S]*since 0\ss \(30\ss\)\s*Runbook\s+Where\s+w0[\s\S]*Effect\s+Every[\s\S]*What to do\s+Start[\s\S]*Preceded by: gw-1 reloaded/,
     );
     assert.deepEqual(await texts(page, '.incident code'), ['block_bytes', 'block_bytes']);
+
+    const [, partition, , settings] = await texts(page, '.incident');
     await visit(page, 'convergence');
-    assert.match((await texts(page, '#summary h2'))[0], /gw-4 is cut off/);
+    assert.deepEqual(await texts(page, '.incident'), [partition, settings], 'the same text for the mesh incidents');
   });
 });
 
@@ -140,7 +142,7 @@ test('nothing overlaps or scrolls sideways at 390 px, in light and dark, with 5 
       async (page) => {
         await page.waitForSelector('#verdict[data-word="partitioned"]');
         assert.equal(await onScreen(page, '.card, .incident:first-child'), 3);
-        await details(page);
+        await visit(page, 'convergence');
         // Panels are drawn only while they are in the viewport.
         await page.setViewportSize({ ...PHONE, height: 8000 });
         await page.waitForSelector('#traffic[data-state="ok"]');
@@ -155,6 +157,22 @@ test('nothing overlaps or scrolls sideways at 390 px, in light and dark, with 5 
       },
     );
   }
+});
+
+test('on a phone, tables show every value without scrolling sideways', async () => {
+  await on({ playback: false }, { ...PHONE, hash: '' }, async (page) => {
+    for (const name of ['workers', 'tenants', 'requests']) {
+      await visit(page, name);
+      await page.waitForSelector('.data td');
+      const edges = await page
+        .locator('.data td')
+        .evaluateAll((cells) => cells.map((cell) => cell.getBoundingClientRect().right));
+      assert.ok(
+        edges.every((right) => right > 0 && right <= PHONE.width),
+        name,
+      );
+    }
+  });
 });
 
 test('terms are explained by keyboard and by touch', async () => {
@@ -183,7 +201,7 @@ test('without a connection, no answer is good', async () => {
     assert.deepEqual(await texts(page, '.card .word'), ['Unknown', 'Unknown']);
     assert.equal(await page.locator('#incidents').isVisible(), false);
     await visit(page, 'convergence');
-    assert.equal(await page.getAttribute('.diagnosis', 'data-word'), 'unknown');
+    assert.equal(await page.getAttribute('#links', 'data-state'), 'disconnected');
   } finally {
     await close();
   }

@@ -5,9 +5,9 @@ import { after, before, test } from 'node:test';
 
 import { recorded } from '../tools/fake-snapshots.mjs';
 import { serve } from '../tools/fake.mjs';
-import { details, launch, open, word } from './browser.mjs';
+import { launch, open, visit, word } from './browser.mjs';
 
-const PANELS = ['matrix', 'ribbon', 'propagation', 'cuts', 'traffic', 'gateways', 'routing', 'events'];
+const PANELS = ['propagation', 'traffic', 'recovery', 'links', 'gateways', 'events'];
 let browser;
 before(async () => {
   browser = await launch();
@@ -56,19 +56,12 @@ test('every panel has data, at 2, 8 and 64 gateways, without scrolling sideways'
     [64, 390],
   ]) {
     await on({ gateways, workers: 10 }, { width }, async (page) => {
-      await details(page);
+      await visit(page, 'convergence');
       for (const panel of PANELS) {
         await page.locator(`#${panel}`).scrollIntoViewIfNeeded();
         await page.waitForSelector(`#${panel}[data-state="ok"]`, { timeout: 5000 });
       }
-      for (const canvas of [
-        '#matrix .stage canvas',
-        '#ribbon canvas[role=img]',
-        '#propagation canvas',
-        '#cuts canvas',
-        '#traffic canvas',
-        '#routing canvas',
-      ]) {
+      for (const canvas of ['#propagation canvas', '#traffic canvas']) {
         assert.ok((await painted(page, canvas)) >= 2, `${canvas} is drawn at ${gateways} gateways and ${width} px`);
       }
       const [wide, room] = await page.evaluate(() => [
@@ -177,7 +170,6 @@ test('the page can be used with the keyboard', async () => {
     assert.equal((await cursor(page))[0], paused);
     await page.keyboard.press('End');
     await page.getByRole('link', { name: 'convergence' }).press('Enter');
-    await page.locator('#details > summary').press('Enter');
     const reached = new Set();
     for (let step = 0; step < 120; step += 1) {
       await page.keyboard.press('Tab');
@@ -190,7 +182,7 @@ test('the page can be used with the keyboard', async () => {
         }),
       );
     }
-    for (const place of ['top', 'tabs', 'verdict', 'timebar', 'matrix', 'ribbon', 'gateways', 'events'])
+    for (const place of ['top', 'tabs', 'verdict', 'timebar', 'links', 'gateways', 'events'])
       assert.ok(reached.has(place), `${place} is reached by Tab: ${[...reached]}`);
     assert.deepEqual(
       [...reached].filter((place) => place.includes('WITHOUT')),
@@ -213,32 +205,44 @@ test('one of 2,000 workers is found and opened with keys, on a phone', async () 
   });
 });
 
-test('the matrix can be read with keys and as a table', async () => {
-  await on({ playback: true }, { hash: '#/convergence?t=33' }, async (page) => {
-    await details(page);
-    const canvas = page.locator('#matrix .stage canvas');
-    await page.locator('.live, .timebar select').first().focus();
-    await canvas.focus();
-    await page.keyboard.press('ArrowRight');
-    await page.keyboard.press('ArrowRight');
-    await page.keyboard.press('ArrowRight');
-    assert.match(
-      await text(page, '#matrix-detail'),
-      /^gw-1 → gw-4: missing \d+ updates for .* at the last exchange, not connected.*round trip/,
-    );
-    assert.equal(await page.locator('input[type=range]').evaluate((slider) => slider.value), '65', 'the cursor stays');
-    await page.locator('#matrix summary').click();
-    assert.match(await text(page, '#matrix table'), /gw-1[\s\S]*group A[\s\S]*was missing \d+, not connected/);
-    await page.locator('#ribbon summary').click();
-    assert.match(await text(page, '#ribbon table'), /gw-4[\s\S]*group B/);
+test('the first screen tells a healthy mesh, a lossy link, a slow network and a partition apart', async () => {
+  const cases = [
+    { grade: 'healthy', headline: /^All \d+ links are healthy$/ },
+    {
+      grade: 'lossy',
+      headline: /^1 of \d+ links is losing packets$/,
+      path: (from, to) => (from === 1 && to === 2 ? { loss_permille: 50 } : null),
+    },
+    { grade: 'slow', headline: /^All \d+ links are slow$/, path: () => ({ rtt_us: 80_000 }) },
+    { grade: 'down', headline: /^\d+ of \d+ links are down$/, past: 25 },
+  ];
+  for (const gateways of [3, 32]) {
+    for (const { grade, headline, path, past = 3 } of cases) {
+      await on({ gateways, path, past, every_ms: 2500 }, { hash: '#/convergence' }, async (page) => {
+        await page.locator('.headline', { hasText: headline }).waitFor();
+        await page.waitForSelector(`.drawing g[data-grade="${grade}"]`);
+        const { y, height } = await page.locator('.mesh').boundingBox();
+        assert.ok(y + height <= page.viewportSize().height, `${grade} with ${gateways} gateways`);
+      });
+    }
+  }
+});
+
+test('every link of the matrix can be read as text', async () => {
+  await on({ playback: true, gateways: 8 }, { hash: '#/convergence?t=33' }, async (page) => {
+    await page.selectOption('#links select', 'gw-3');
+    assert.equal(await page.locator('#links tbody tr').count(), 7);
+    assert.match(await text(page, '#links tbody'), /^gw-3 – gw-8\s+Down\s+gw-1 – gw-3\s+0\.\d\sms\s+0\s%/);
+
+    await page.locator('.numbers').first().hover();
+    assert.match(await page.getAttribute('.drawing', 'title'), /^gw-2 ↔ gw-1\nRound trip/);
   });
 });
 
-test('a click on the ribbon or an event moves the cursor', async () => {
+test('a click on a chart or an event moves the cursor', async () => {
   await on({ playback: true }, {}, async (page) => {
-    await details(page);
-    await page.locator('#ribbon').scrollIntoViewIfNeeded();
-    const box = await page.locator('#ribbon canvas[role=img]').boundingBox();
+    await visit(page, 'convergence');
+    const box = await page.locator('#propagation canvas').boundingBox();
     await page.mouse.click(box.x + box.width * 0.5, box.y + 10);
     await page.waitForFunction(() => Number(document.querySelector('input[type=range]').value) > 60);
     await page.locator('#events').scrollIntoViewIfNeeded();
@@ -256,13 +260,13 @@ test('the convergence page names the one of 64 gateways that is cut off, and its
     { hash: '#/convergence?t=30' },
     async (page) => {
       const rows = page.locator('#gateways tbody tr');
-      assert.match(await text(page, '#summary h2'), /^Network partition: gw-64 is cut off/);
+      assert.match(await text(page, '.incident .where'), /^gw-64 on one side/);
       assert.match(await rows.first().innerText(), /^gw-64\s+Unreachable/);
       await page.getByRole('button', { name: 'Show the other 52 (52 in sync)' }).click();
       assert.equal(await rows.count(), 64);
 
       await page.locator('.history').first().click();
-      await page.locator('#summary h2', { hasText: 'All 64 gateways are in sync' }).waitFor();
+      await page.locator('.headline', { hasText: 'All 2016 links are healthy' }).waitFor();
     },
   );
 });
@@ -333,29 +337,24 @@ test('colours follow the system, and can be chosen', async () => {
   }
 });
 
-test('a mismatch is shown in red and in words', async () => {
-  const snapshots = recorded({ seconds: 20 });
-  snapshots.slice(20).forEach((snapshot) => {
-    snapshot.gateways[0].repair.mismatches = 1;
-  });
-  await on({ playback: true, snapshots }, { hash: '#t=15' }, async (page) => {
-    await details(page);
-    await page.locator('#cuts').scrollIntoViewIfNeeded();
-    await page.waitForSelector('#cuts .alarm');
-    await page.locator('#traffic').scrollIntoViewIfNeeded();
-    await page.waitForSelector('#traffic .fact[data-alarm="true"]');
-    assert.match(await text(page, '#cuts .alarm'), /1 mismatch in this window. This is a bug/);
-    assert.equal(await page.locator('#traffic .fact[data-alarm="true"]').count(), 1);
+test('a live page folds the playback controls away until they are needed', async () => {
+  await on({}, {}, async (page) => {
+    const bar = page.locator('.timebar');
+    const toggle = page.getByRole('button', { name: 'History', exact: true });
+    assert.equal(await bar.isVisible(), false);
+    await page.keyboard.press('Home');
+    await bar.waitFor();
+
+    await toggle.click();
+    await page.waitForSelector('#verdict:not([data-past])');
+    assert.equal(await bar.isVisible(), false);
+    await toggle.click();
+    await bar.waitFor();
   });
 });
 
 test('a panel without data is hidden until it has some', async () => {
   const snapshots = recorded({ seconds: 20 });
-  snapshots.forEach((snapshot) =>
-    snapshot.gateways.forEach((gateway) => {
-      gateway.routing = null;
-    }),
-  );
   snapshots.slice(0, -1).forEach((snapshot) => {
     snapshot.models = [];
   });
@@ -363,8 +362,6 @@ test('a panel without data is hidden until it has some', async () => {
     assert.equal(await page.locator('#models').isVisible(), false);
     await page.keyboard.press('End');
     await page.waitForSelector('#models[data-state="ok"]');
-    await details(page);
-    await page.waitForSelector('#routing[data-state="empty"][hidden]', { state: 'attached' });
   });
 });
 

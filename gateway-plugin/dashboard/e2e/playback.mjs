@@ -2,7 +2,7 @@
 import assert from 'node:assert/strict';
 import { after, before, test } from 'node:test';
 
-import { details, launch, open, visit } from './browser.mjs';
+import { launch, open, visit } from './browser.mjs';
 import { Process, binary, freePorts } from './fleet.mjs';
 
 const SEED = '42';
@@ -69,15 +69,14 @@ test('each panel has data or a reason', async () => {
       Math.min(3600, snapshots.length) - 1,
     );
     assert.doesNotMatch(await page.locator('#verdict').innerText(), /Unknown|\b0 gateways/);
-    await details(page);
+    await visit(page, 'convergence');
     await page.keyboard.press('End');
-    for (const panel of ['matrix', 'ribbon', 'propagation', 'traffic', 'events']) {
+    for (const panel of ['links', 'recovery', 'propagation', 'traffic', 'events']) {
       await page.locator(`#${panel}`).scrollIntoViewIfNeeded();
       await page
         .waitForSelector(`#${panel}[data-state="ok"]`, { timeout: 5000 })
         .catch(async () => assert.fail(`${panel} has no data: ${await page.locator(`#${panel}`).innerText()}`));
     }
-    await page.waitForSelector('#routing:not([data-state="waiting"])', { state: 'attached' });
     await visit(page, 'workers');
     await page.waitForSelector('#workers tbody tr');
   });

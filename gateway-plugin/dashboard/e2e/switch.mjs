@@ -1,11 +1,12 @@
 // A user-space UDP switch for mesh traffic. Each gateway advertises a port on the switch, which forwards datagrams to
-// the gateway's real port. Tests can cut a link in one or both directions.
+// the gateway's real port. Tests can cut a link, or give it delay and packet loss.
 import { createSocket } from 'node:dgram';
 
 export class Switch {
   #homes;
   #sockets = [];
   #cut = new Set();
+  #degraded = new Map();
   faces = [];
 
   /** Starts a switch for gateways with these mesh ports. */
@@ -26,7 +27,17 @@ export class Switch {
 
   #carry(bytes, from, to) {
     if (from < 0 || this.#cut.has(`${from} ${to}`)) return;
-    this.#sockets[from].send(bytes, this.#homes[to], '127.0.0.1', () => {});
+    const { loss = 0, delay_ms = 0 } = this.#degraded.get(`${from} ${to}`) ?? {};
+    if (Math.random() < loss) return;
+
+    const send = () => this.#sockets[from]?.send(bytes, this.#homes[to], '127.0.0.1', () => {});
+    if (delay_ms > 0) setTimeout(send, delay_ms);
+    else send();
+  }
+
+  /** Gives both directions of a link a `loss` from 0 to 1 and a `delay_ms`. */
+  degrade(one, other, path) {
+    this.#degraded.set(`${one} ${other}`, path).set(`${other} ${one}`, path);
   }
 
   /** Cuts all links between these gateways and the others. */
@@ -43,9 +54,10 @@ export class Switch {
 
   heal() {
     this.#cut.clear();
+    this.#degraded.clear();
   }
 
   close() {
-    this.#sockets.forEach((socket) => socket.close());
+    this.#sockets.splice(0).forEach((socket) => socket.close());
   }
 }

@@ -120,7 +120,7 @@ class App {
 
     const brand = el('h1', {}, 'Covey', el('span', { class: 'sr' }, ': mesh status'));
     const header = el('header', { class: 'top' }, brand, this.pages.nav, this.title, this.nowChip, this.status);
-    header.append(this.reloadButton, this.createThemePicker());
+    header.append(this.timeBar.toggle, this.reloadButton, this.createThemePicker());
     this.reloadButton.addEventListener('click', () => location.reload());
 
     this.root.append(skipLink, header, this.banner, this.pages.root, this.createFooter());

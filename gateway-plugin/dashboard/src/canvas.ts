@@ -1,5 +1,5 @@
-// Canvas helpers: high-DPI sizing, fill patterns and text truncation.
-import { groupColour, theme } from './theme';
+// Canvas helpers: high-DPI sizing and fill patterns.
+import { theme } from './theme';
 
 export interface Surface {
   canvas: HTMLCanvasElement;
@@ -80,62 +80,4 @@ export function hatch(): CanvasPattern | string {
       [5, 7, 7, 5],
     ]);
   });
-}
-
-/** Textures for an 8 × 8 tile: rising diagonals, dots, falling diagonals, horizontal lines and vertical lines. */
-const TEXTURES: ((context: CanvasRenderingContext2D) => void)[] = [
-  (context) =>
-    strokeLines(context, [
-      [-1, 9, 9, -1],
-      [-1, 1, 1, -1],
-      [7, 9, 9, 7],
-    ]),
-  (context) => {
-    context.fillRect(1, 1, 2, 2);
-    context.fillRect(5, 5, 2, 2);
-  },
-  (context) =>
-    strokeLines(context, [
-      [-1, -1, 9, 9],
-      [-1, 7, 1, 9],
-      [7, -1, 9, 1],
-    ]),
-  (context) =>
-    strokeLines(context, [
-      [0, 2, 8, 2],
-      [0, 6, 8, 6],
-    ]),
-  (context) =>
-    strokeLines(context, [
-      [2, 0, 2, 8],
-      [6, 0, 6, 8],
-    ]),
-];
-
-/** Returns the fill for a group of in-sync gateways. All groups but the first are textured, for colour-blind users. */
-export function groupFill(group: number): CanvasPattern | string {
-  const colour = groupColour(group);
-  if (group === 0) return colour;
-
-  return cachedPattern(`group ${group}`, 8, (context) => {
-    context.fillStyle = colour;
-    context.fillRect(0, 0, 8, 8);
-    context.strokeStyle = context.fillStyle = theme().dark ? 'rgb(0 0 0 / .38)' : 'rgb(255 255 255 / .55)';
-    context.lineWidth = 1.4;
-    TEXTURES[(group - 1) % TEXTURES.length]?.(context);
-  });
-}
-
-/** Truncates text with an ellipsis so that it fits a width. The length is found by binary search. */
-export function ellipsize(context: CanvasRenderingContext2D, text: string, width: number): string {
-  if (context.measureText(text).width <= width) return text;
-
-  let low = 0;
-  let high = text.length;
-  while (low < high) {
-    const middle = (low + high + 1) >> 1;
-    if (context.measureText(`${text.slice(0, middle)}…`).width <= width) low = middle;
-    else high = middle - 1;
-  }
-  return low === 0 ? '' : `${text.slice(0, low)}…`;
 }

@@ -16,12 +16,6 @@ export function pluralize(amount: number, singular: string, plural = `${singular
   return amount === 1 ? singular : plural;
 }
 
-/** Describes a replica's phase to users, who need not know the protocol terms "clean" and "dirty". */
-export function syncState(phase: string): string {
-  if (phase === 'clean') return 'in sync';
-  return phase === 'dirty' ? 'syncing' : phase;
-}
-
 /** Formats a count, such as "950", "12 k" or "34 M". */
 export function count(value: number | null): string {
   if (value === null) return '–';
@@ -41,18 +35,15 @@ export function modelName(name: string): string {
   return name === '*' ? 'Any model' : name;
 }
 
-/** Formats a count compactly enough for a matrix cell. */
-export function tiny(value: number): string {
-  if (value < 1000) return value.toFixed(0);
-  if (value < 1e6) return `${(value / 1e3).toFixed(value < 1e4 ? 1 : 0)}k`;
-  return `${(value / 1e6).toFixed(value < 1e7 ? 1 : 0)}M`;
-}
-
 export function bytes(value: number | null): string {
   if (value === null) return '–';
   if (value < 1000) return `${value.toFixed(0)}${THIN}B`;
   if (value < 1e6) return `${digits(value / 1e3)}${THIN}kB`;
   return value < 1e9 ? `${digits(value / 1e6)}${THIN}MB` : `${digits(value / 1e9)}${THIN}GB`;
+}
+
+export function byteRate(per_s: number | null): string {
+  return per_s === null ? '–' : `${bytes(per_s)}/s`;
 }
 
 /** Formats a duration, such as "3 ms", "1.2 s", "4 min 3 s" or "2 h 5 min". */
@@ -70,6 +61,11 @@ export function duration(ms: number | null): string {
   return hours < 48 ? `${hours}${THIN}h ${minutes % 60}${THIN}min` : `${days}${THIN}d ${hours % 24}${THIN}h`;
 }
 
+/** Formats a duration briefly enough for a chart's axis. */
+export function durationTick(ms: number): string {
+  return ms < 1000 ? duration(ms) : `${count(ms / 1000)} s`;
+}
+
 /** Formats a ratio as a percentage with one decimal, except for 0 % and 100 %. */
 export function percent(ratio: number | null): string {
   return ratio === null ? '–' : `${(ratio * 100).toFixed(ratio > 0.0005 && ratio < 0.9995 ? 1 : 0)}${THIN}%`;
@@ -77,19 +73,6 @@ export function percent(ratio: number | null): string {
 
 export function wholePercent(ratio: number | null): string {
   return ratio === null ? '–' : `${Math.round(ratio * 100)}${THIN}%`;
-}
-
-/** Formats a clock offset with an explicit sign, such as "+3 ms". */
-export function signed(ms: number): string {
-  const magnitude = Math.abs(ms);
-  const inSeconds = magnitude >= 10_000;
-  const value = digits(inSeconds ? magnitude / 1000 : Math.round(magnitude * 10) / 10);
-
-  let sign = '±';
-  if (ms > 0) sign = '+';
-  else if (ms < 0) sign = MINUS;
-
-  return `${sign}${value}${THIN}${inSeconds ? 's' : 'ms'}`;
 }
 
 const pad = (value: number, width = 2): string => String(value).padStart(width, '0');

@@ -27,19 +27,19 @@ export const TERMS = {
     'In shadow mode, Covey does not route by cache contents. It predicts the cache hit rate for the worker that it would have selected, and for the one that was selected.',
   'cache curve':
     'An estimate of how the cache hit rate would change with more or less cache memory, treating the pool as one shared cache. The bars show only the hit rate, not how many requests fit into the cache at once.',
-  accuracy: 'The cached tokens that workers reported, divided by the cached tokens that gateways predicted.',
   'in flight': 'Requests that have started but not finished, across all live gateways.',
-  imbalance: "The busiest worker's load divided by the mean load. 1× means perfectly balanced.",
-  outcome:
-    "The result of a request's cache lookup. Hit: the selected worker has part of the prompt. Miss: only another worker does. None: no worker does. Sticky: the session ID selected the worker. The remaining outcomes are reasons for routing by load alone.",
 
   // Convergence.
   mesh: 'The gateways and the links between them. Each gateway keeps a replica of what the workers have cached. The mesh has converged when all replicas are in sync, apart from updates in flight.',
   replica: "One gateway's copy of the shared state, which records which worker has cached which prompts.",
-  update:
-    'A single change to the shared state, such as "this worker now has this prompt". The protocol calls it an op.',
-  lag: 'Replication lag: how many updates one gateway is behind another, and for how long.',
-  'state group': 'Gateways whose replicas are in sync share a letter and a colour. A is the largest group.',
+  propagation:
+    "The time from one gateway recording where a prompt is cached until another has applied that update. A conversation misses the cache only if its next turn reaches another gateway sooner. The measurement includes any difference between the gateways' clocks.",
+  'mesh traffic':
+    'The mean amount of data that a gateway sends to all its peers, without packet headers and retransmissions. Repair is the copying of state to a new or outdated gateway.',
+  recovery:
+    'How long the gateways needed to get back in sync once all links and clocks worked again. The whole disruption also includes the fault, such as a partition or a crash.',
+  links:
+    'Every pair of gateways has one QUIC connection, which measures its round-trip time and packet loss. The worse direction is shown. A gateway that is short of CPU also makes its links slow. Slow and lossy links delay updates, but never requests, and raise an incident only if a gateway falls behind.',
 
   // Workers.
   coverage: 'The blocks that a worker has cached, according to a replica.',
@@ -53,18 +53,6 @@ export const TERMS = {
   standby: 'The gateway that takes over the KV events if the publisher fails.',
   capacity: "The worker's KV cache size, in tokens.",
   queued: 'Prompt tokens awaiting prefill on the worker, from all live gateways.',
-
-  // Protocol.
-  push: 'Traffic that carries new updates and worker load.',
-  control: 'Traffic that gateways use to compare replicas and report their status.',
-  repair: 'Anti-entropy: a new or outdated replica copies the state that it lacks from a peer.',
-  useful: 'The fraction of updates received in the last 10 s that were new rather than duplicates.',
-  waiting:
-    'Updates that were received but cannot be applied yet, because earlier updates are missing or their timestamps are in the future.',
-  postponed: 'Repairs that had to wait because the peer was busy repairing another replica.',
-  segment: 'A piece of a replica that is copied during a repair. A segment is new if it changed the receiving replica.',
-  refetched: 'Requests to resend updates that were lost in transit.',
-  mismatch: 'Two replicas differ although they applied the same updates. Anything above 0 indicates a bug in Covey.',
 } as const;
 
 export type Term = keyof typeof TERMS;

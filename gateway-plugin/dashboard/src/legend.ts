@@ -1,37 +1,5 @@
-// Legend entries and labels that several panels share.
-import { font } from './canvas';
+// Legend entries that several panels share.
 import { el, svg } from './dom';
-import { groupColour, theme } from './theme';
-
-/**
- * Draws a short label centred at (x, y), on a solid plate that keeps it legible over any pattern. The plate is outlined
- * in the colour of a group of in-sync gateways, unless `group` is `null`.
- */
-export function drawGroupLabel(
-  context: CanvasRenderingContext2D,
-  text: string,
-  x: number,
-  y: number,
-  fontSize: number,
-  group: number | null,
-): void {
-  context.font = font(fontSize, 700);
-  context.textAlign = 'center';
-  const width = Math.max(fontSize + 2, context.measureText(text).width + 6);
-
-  context.fillStyle = theme().panel;
-  context.beginPath();
-  context.roundRect(x - width / 2, y - fontSize * 0.66, width, fontSize * 1.32, 3);
-  context.fill();
-  if (group !== null) {
-    context.strokeStyle = groupColour(group);
-    context.lineWidth = 1;
-    context.stroke();
-  }
-
-  context.fillStyle = theme().ink;
-  context.fillText(text, x, y + 0.5);
-}
 
 /** Creates a legend entry: a small swatch followed by its label. */
 export function legendKey(kind: string, label: string): HTMLElement {
@@ -44,20 +12,6 @@ function swatchShapes(kind: string): SVGElement[] {
   switch (kind) {
     case 'hatched':
       return [box('edge'), path('stroke', 'M1 7l6-6M2 12L12 2M7 13l6-6')];
-    case 'oneway':
-      return [box('bad-edge'), path('bad-fill', 'M10 7L5 4v6z')];
-    case 'unlinked':
-      return [box('edge'), path('stroke', 'M4 4l6 6M10 4l-6 6')];
-    case 'unreachable':
-      return [box('edge'), svg('circle', { class: 'stroke', cx: 7, cy: 7, r: 3 })];
-    case 'diamond':
-      return [path('bad-fill', 'M7 1l6 6-6 6-6-6z')];
-    case 'tick':
-      return [path('tick', 'M4 1v12M10 1v12')];
-    case 'lag':
-      return [path('lag', 'M1 13V9h3V5h3v5h3V7h3v6z')];
-    case 'dirty':
-      return [path('tick', 'M1 11h3M6 11h3M11 11h2')];
     case 'bar':
       return [path('accent-fill', 'M1 13V5h3v8zM5.5 13V5h3v8zM10 13V5h3v8z')];
     case 'bar-differs':

@@ -19,8 +19,6 @@ export interface LineSpec {
 export interface PlotSpec {
   lines: LineSpec[];
   height: number;
-  /** Whether to label the time axis. In a stack of charts, only the bottom one does. */
-  hasTimeAxis: boolean;
   /** Formats a y-axis label. */
   formatTick(value: number): string;
   /** A fixed maximum for the y axis. */
@@ -45,7 +43,7 @@ export class LinePlot {
   /** Draws one series of values per line. `times` are in milliseconds, and `null` values leave gaps. */
   draw(scene: Scene, width: number, times: number[], values: Values[]): void {
     this.scene = scene;
-    const height = this.spec.height + (this.spec.hasTimeAxis ? AXIS_PX : 0);
+    const height = this.spec.height + AXIS_PX;
 
     // uPlot fixes its options at construction, so a style change needs a new instance.
     const styleKey = `${theme().dark} ${theme().ink} ${window.devicePixelRatio} ${gutter(width)}`;
@@ -94,7 +92,7 @@ export class LinePlot {
     const timeAxis: uPlot.Axis = {
       ...axisStyle,
       show: true,
-      size: spec.hasTimeAxis ? AXIS_PX : 0,
+      size: AXIS_PX,
       gap: 5,
       splits: timeTicks,
       values: (plot, times) => times.map((t_ms) => this.timeLabel(plot, t_ms)),
@@ -112,7 +110,7 @@ export class LinePlot {
       height,
       pxAlign: 1,
       hooks: { draw: [(plot) => this.drawOverlay(plot)] },
-      padding: [spec.overlay ? 14 : 6, RIGHT_MARGIN_PX, spec.hasTimeAxis ? 0 : 4, 0],
+      padding: [spec.overlay ? 14 : 6, RIGHT_MARGIN_PX, 0, 0],
       legend: { show: false },
       cursor: { show: false },
       scales: { x: { time: false, auto: false }, y: { auto: false, range: (_, min, max) => [min, max] } },
@@ -124,7 +122,6 @@ export class LinePlot {
 
   /** Returns the label for a time tick, or an empty string if it would stick out of the chart. */
   private timeLabel(plot: uPlot, t_ms: number): string {
-    if (!this.spec.hasTimeAxis) return '';
     const left = gutter(plot.width);
     if (!labelFits(plot.valToPos(t_ms, 'x') + left, left, plot.width - RIGHT_MARGIN_PX)) return '';
     return moment(t_ms, this.scene?.simulated ?? false, false);

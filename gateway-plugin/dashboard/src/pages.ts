@@ -1,22 +1,17 @@
 // The five pages and their tabs. To save CPU, only the current page's panels are drawn, and only near the viewport.
 import type { Connection } from './connection';
 import { Gateways } from './convergence/gateways';
-import { Summary } from './convergence/summary';
+import { Links } from './convergence/links';
+import { MESH_CHARTS, Recovery } from './convergence/measurements';
 import { attr, el, setText } from './dom';
 import { CHARTS, Chart } from './overview/chart';
 import { Incidents } from './overview/incidents';
 import { Models } from './overview/models';
 import { Verdicts, crashMessage } from './overview/verdicts';
 import type { Panel, Scene } from './panel';
-import { Cuts } from './panels/cuts';
 import { Events } from './panels/events';
-import { Matrix } from './panels/matrix';
-import { Propagation } from './panels/propagation';
 import { Requests } from './panels/requests';
-import { Ribbon } from './panels/ribbon';
-import { Routing } from './panels/routing';
 import { Tenants } from './panels/tenants';
-import { Traffic } from './panels/traffic';
 import { Workers } from './panels/workers';
 import { PAGES, type PageName } from './route';
 import type { Seek } from './timepanel';
@@ -24,7 +19,6 @@ import type { Seek } from './timepanel';
 export class Pages {
   private readonly verdicts = new Verdicts();
   private readonly incidents = new Incidents();
-  private readonly summary = new Summary();
   private readonly panels: Panel[] = [];
   private readonly content: Record<PageName, HTMLElement[]>;
   private readonly incidentBadge = el('span', { class: 'count', title: 'Incidents', hidden: true });
@@ -62,7 +56,8 @@ export class Pages {
     this.root.dataset['page'] = name;
     this.page.replaceChildren(...this.content[name]);
     this.tabs.forEach((tab, index) => attr(tab, 'aria-current', PAGES[index] === name ? 'page' : null));
-    this.reveal();
+    this.isRevealed = true;
+    this.scheduleDraw();
   }
 
   waiting(why: string): void {
@@ -73,7 +68,7 @@ export class Pages {
   /** Marks everything as unreliable after the page has crashed. */
   showCrash(why: string, connection: Connection): void {
     this.verdicts.waiting(crashMessage(why));
-    this.summary.root.hidden = this.incidents.root.hidden = this.incidentBadge.hidden = true;
+    this.incidents.root.hidden = this.incidentBadge.hidden = true;
     for (const panel of this.panels) panel.showState(connection, 0);
   }
 
@@ -89,11 +84,11 @@ export class Pages {
       incidents.some(({ severity }) => severity === 'critical') ? 'critical' : 'warning',
     );
     setText(this.incidentBadge, String(incidents.length));
-    if (this.incidents.root.isConnected) this.incidents.draw(scene);
-    if (this.summary.root.isConnected) this.summary.draw(scene);
+    if (this.incidents.root.isConnected)
+      this.incidents.draw(scene, this.root.dataset['page'] === 'convergence' ? 'mesh' : 'all');
 
     for (const panel of this.panels) {
-      if (!panel.root.isConnected || panel.root.closest('details:not([open])')) continue;
+      if (!panel.root.isConnected) continue;
       if (isNew) panel.needsRedraw = true;
 
       // A panel that hid itself for lack of data never scrolls into view, so it must keep checking for data.
@@ -102,11 +97,6 @@ export class Pages {
       panel.showState(scene.connection, scene.quiet_ms);
     }
     this.isRevealed = false;
-  }
-
-  private reveal(): void {
-    this.isRevealed = true;
-    this.scheduleDraw();
   }
 
   /** Starts tracking whether a panel is near the viewport, and returns its element. */
@@ -123,28 +113,10 @@ export class Pages {
     return panel.root;
   }
 
-  /** Creates the summary and the gateway table, followed by the protocol details, which start out collapsed. */
   private buildConvergencePage(seek: Seek): HTMLElement[] {
-    const column = (...panels: Panel[]): HTMLElement =>
-      el('div', { class: 'column' }, ...panels.map((panel) => this.register(panel)));
-
-    const details = el(
-      'details',
-      { id: 'details' },
-      el(
-        'summary',
-        {},
-        'Protocol details',
-        el('span', {}, 'for debugging Covey: lag between pairs, propagation delay, evictions and repair traffic'),
-      ),
-      el(
-        'div',
-        { class: 'panels' },
-        column(new Matrix(), new Routing(seek)),
-        column(new Ribbon(seek), new Propagation(seek), new Cuts(seek), new Traffic(seek)),
-      ),
-    );
-    details.addEventListener('toggle', () => this.reveal());
-    return [this.summary.root, this.register(new Gateways(seek)), details];
+    const panels = [...MESH_CHARTS.map((spec) => new Chart(spec, seek)), new Recovery()];
+    const measurements = el('div', { class: 'charts' }, ...panels.map((panel) => this.register(panel)));
+    const mesh = el('div', { class: 'mesh' }, measurements, this.register(new Links()));
+    return [this.incidents.root, mesh, this.register(new Gateways(seek))];
   }
 }

@@ -2,12 +2,14 @@
 // To update: COVEY_WRITE_GOLDEN=1 cargo test -p covey-status --lib reference::
 
 export const SCHEMA = "covey-mesh-snapshot";
-export const VERSION = 5;
+export const VERSION = 6;
 
 export type Change = {
   t_ms: number,
   text: string,
 };
+
+export type Condition = "differs" | "isolated" | "unreachable" | "wrong_clock" | "syncing" | "lagging" | "link_down" | "in_sync" | "dropped" | "left" | "unknown";
 
 export type CoverageView = [number, number, string, number | null, number | null, number];
 
@@ -65,6 +67,7 @@ export type GatewayView = {
   me: boolean,
   left: boolean,
   dropped_from_dns: boolean,
+  health: HealthView,
   age_ms: number | null,
   phase: Phase | null,
   digest: string | null,
@@ -76,6 +79,8 @@ export type GatewayView = {
   traffic: TrafficView | null,
   repair: RepairView | null,
   propagation: Array<number> | null,
+  propagation_p99_ms: number | null,
+  sent_bytes_per_s: number | null,
   routing: RoutingView | null,
   links: Array<LinkView | null>,
 };
@@ -90,9 +95,18 @@ export type Headroom = {
   is_slo_unreachable: boolean,
 };
 
+export type HealthView = {
+  condition: Condition,
+  lag_ops: number | null,
+  lag_ms: number | null,
+  connected_peers: number | null,
+  silent_ms: number | null,
+};
+
 export type Incident = {
   kind: string,
   severity: Severity,
+  is_about_mesh: boolean,
   what: string,
   where: string,
   since_ms: number,
@@ -101,7 +115,7 @@ export type Incident = {
   changes: Array<Change>,
 };
 
-export type LinkView = [boolean, number | null, number | null, number | null, number | null, number | null];
+export type LinkView = [boolean, number | null, number | null, number | null, number | null, number | null, number | null, boolean | null];
 
 export type ListedWorker = {
   results: ResultsView | null,
@@ -124,6 +138,10 @@ export type ListedWorker = {
   capacity_source: string | null,
   requests: number,
   queued_tokens: number,
+  external_requests: number,
+  concurrency_limit: number | null,
+  kv_usage_percent: number | null,
+  kv_budget_percent: number | null,
 };
 
 export type MeshSnapshot = {
@@ -134,6 +152,7 @@ export type MeshSnapshot = {
   source: Source,
   serving: ServingView,
   verdict: VerdictView,
+  network: NetworkView,
   incidents: Array<Incident>,
   results: ResultsView,
   models: Array<ModelView>,
@@ -168,6 +187,17 @@ export type ModelView = {
   cache_advice: string | null,
 };
 
+export type NetworkView = {
+  reporting_gateways: number,
+  expected_gateways: number,
+  propagation_p50_ms: number | null,
+  propagation_p99_ms: number | null,
+  sent_bytes_per_s: number | null,
+  repair_bytes_per_s: number | null,
+  disrupted_ms: number | null,
+  last_recovery: RecoveryView | null,
+};
+
 export type Phase = "joining" | "clean" | "dirty";
 
 export type PhasesView = {
@@ -181,6 +211,12 @@ export type QueueView = {
   for_kv_cache: number,
   overdue: number,
   engines: number,
+};
+
+export type RecoveryView = {
+  duration_ms: number,
+  disrupted_ms: number,
+  age_ms: number,
 };
 
 export type RepairView = {

@@ -28,7 +28,16 @@ export interface MeshSnapshot extends GeneratedSnapshot {
 export type Level = 'info' | 'warn' | 'bad';
 
 /** The field positions in a `LinkView` tuple. */
-export const LINK = { linked: 0, last_seen_ms: 1, lag_ops: 2, lag_ms: 3, rtt_us: 4, offset_ms: 5 } as const;
+export const LINK = {
+  linked: 0,
+  last_seen_ms: 1,
+  lag_ops: 2,
+  lag_ms: 3,
+  rtt_us: 4,
+  offset_ms: 5,
+  loss_permille: 6,
+  works: 7,
+} as const;
 /** The field positions in a `CoverageView` tuple. */
 export const COVERAGE = { incarnation: 0, blocks: 1, digest: 2, watermark_ms: 3, newest_ms: 4, age_ms: 5 } as const;
 
@@ -51,6 +60,8 @@ const LINK_ROW = tuple(
   nullable(nonNegative),
   nullable(nonNegative),
   nullable(anyNumber),
+  nullable(nonNegative),
+  nullable(boolean),
 );
 const COVERAGE_ROW = tuple(nonNegative, nonNegative, text, nullable(nonNegative), nullable(nonNegative), nonNegative);
 
@@ -60,6 +71,11 @@ const GATEWAY = fields({
   me: boolean,
   left: boolean,
   dropped_from_dns: optional(boolean),
+  health: fields({
+    condition: text,
+    ...sameType(['lag_ops', 'lag_ms', 'connected_peers', 'silent_ms'], nullable(nonNegative)),
+  }),
+  ...sameType(['propagation_p99_ms', 'sent_bytes_per_s'], nullable(nonNegative)),
   age_ms: nullable(nonNegative),
   phase: nullable(text),
   digest: nullable(text),
@@ -142,11 +158,14 @@ const WORKER = fields({
   results: nullable(RESULTS),
   uptime_ms: optional(nullable(nonNegative)),
   restarts: optional(nonNegative),
+  external_requests: optional(nonNegative),
+  ...sameType(['concurrency_limit', 'kv_usage_percent', 'kv_budget_percent'], optional(nullable(nonNegative))),
   slowness: nullable(nonNegative),
 });
 
 const INCIDENT = fields({
   ...sameType(['kind', 'severity', 'what', 'where', 'effect', 'action'], text),
+  is_about_mesh: optional(boolean),
   changes: optional(list(fields({ t_ms: safeInteger, text }))),
   since_ms: safeInteger,
 });
@@ -194,6 +213,12 @@ const SNAPSHOT = fields({
     eta_ms: nullable(nonNegative),
     seen: nonNegative,
     missing: nonNegative,
+  }),
+  network: fields({
+    ...sameType(['reporting_gateways', 'expected_gateways'], nonNegative),
+    ...sameType(['propagation_p50_ms', 'propagation_p99_ms', 'disrupted_ms'], nullable(nonNegative)),
+    ...sameType(['sent_bytes_per_s', 'repair_bytes_per_s'], nullable(nonNegative)),
+    last_recovery: nullable(fields(sameType(['duration_ms', 'disrupted_ms', 'age_ms'], nonNegative))),
   }),
   serving: fields({ word: text, why: text, since_ms: safeInteger }),
   incidents: list(INCIDENT),
@@ -267,7 +292,7 @@ export interface RequestView {
   model: string | null;
   tenant: string | null;
   worker: string | null;
-  /** How the request ended, or `null` while it is in flight. */
+  /** How the request ended, or `null` while it is queued or in flight. */
   ending: string | null;
   /** The HTTP status, or `null` while the request is in flight or if its worker never responded. */
   status?: number | null;
@@ -275,7 +300,7 @@ export interface RequestView {
   prompt_tokens: number | null;
   cached_tokens: number | null;
   queue_ms: number;
-  /** The time to first token, not counting `queue_ms`. */
+  /** The time to first token, including `queue_ms`. */
   ttft_ms: number | null;
   reason: string | null;
 }

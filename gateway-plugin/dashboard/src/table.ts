@@ -117,7 +117,9 @@ export class Table<Row> {
       if (row) this.spec.onSelect?.(row);
     });
 
-    const cells = this.spec.columns.slice(1).map((column) => el('td', { class: cssClasses(column) }));
+    const cells = this.spec.columns
+      .slice(1)
+      .map((column) => el('td', { class: cssClasses(column), 'data-label': fullLabel(column) }));
     const elements = { root: el('tr', {}, el('th', { scope: 'row' }, name), ...cells), cells: [name, ...cells] };
     this.elements.set(id, elements);
     return elements;
@@ -157,4 +159,9 @@ export function sorted<Row>(rows: Row[], sort: Sort<Row> | null): Row[] {
 
 function cssClasses<Row>({ name, value }: Column<Row>): string {
   return value ? `c-${name} number` : `c-${name}`;
+}
+
+/** Returns the label that a cell carries on a phone, where it has no column header above it. */
+function fullLabel<Row>({ label, note }: Column<Row>): string {
+  return note ? `${label}, ${note}` : label;
 }

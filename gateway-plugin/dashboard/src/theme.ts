@@ -1,7 +1,4 @@
 // Makes the style sheet's colours available to canvases, and stores the user's choice of light or dark mode.
-//
-// Groups of in-sync gateways use the colour-blind-safe Okabe–Ito palette. Quantities use either a single-hue ramp (for
-// replication lag) or the cividis palette (for heat maps).
 
 export type ThemeChoice = 'auto' | 'light' | 'dark';
 
@@ -24,40 +21,6 @@ export interface Theme {
 type Rgb = [number, number, number];
 
 const STORAGE_KEY = 'covey-theme';
-const LAG_RAMP: Record<'light' | 'dark', Rgb[]> = {
-  light: [
-    [237, 243, 250],
-    [190, 214, 238],
-    [112, 164, 214],
-    [37, 99, 168],
-    [9, 43, 92],
-  ],
-  dark: [
-    [27, 37, 50],
-    [30, 66, 112],
-    [44, 110, 178],
-    [106, 169, 232],
-    [205, 230, 255],
-  ],
-};
-const CIVIDIS: Rgb[] = [
-  [0, 34, 78],
-  [53, 69, 108],
-  [102, 105, 112],
-  [148, 142, 119],
-  [200, 184, 102],
-  [254, 232, 56],
-];
-/** The Okabe–Ito palette without black, as pairs for light and dark mode. */
-const GROUP_COLOURS: [string, string][] = [
-  ['#0072b2', '#56a6dc'],
-  ['#e69f00', '#e69f00'],
-  ['#009e73', '#1fb58b'],
-  ['#cc79a7', '#d98fb8'],
-  ['#d55e00', '#ee7a2b'],
-  ['#56b4e9', '#7cc8f2'],
-  ['#f0e442', '#f0e442'],
-];
 
 let cached: Theme | null = null;
 
@@ -133,39 +96,6 @@ function parseRgb(colour: string): Rgb {
 
 function luminance([r, g, b]: Rgb): number {
   return (0.2126 * r + 0.7152 * g + 0.0722 * b) / 255;
-}
-
-/** Interpolates linearly between evenly spaced colour stops. `fraction` ranges from 0 to 1. */
-function ramp(stops: Rgb[], fraction: number): Rgb {
-  const position = Math.max(0, Math.min(1, fraction)) * (stops.length - 1);
-  const index = Math.min(stops.length - 2, Math.floor(position));
-  const from = stops[index] ?? [0, 0, 0];
-  const to = stops[index + 1] ?? [0, 0, 0];
-  return from.map((start, channel) => Math.round(start + ((to[channel] ?? 0) - start) * (position - index))) as Rgb;
-}
-
-const css = ([r, g, b]: Rgb): string => `rgb(${r} ${g} ${b})`;
-
-/** Returns the fill for a lag of `ops` updates on a logarithmic scale, and a text colour that is legible on it. */
-export function lagColour(ops: number, opsMax: number): { fill: string; text: string } {
-  const { dark } = theme();
-  const rgb = ramp(LAG_RAMP[dark ? 'dark' : 'light'], Math.log1p(ops) / Math.log1p(Math.max(10, opsMax)));
-  return { fill: css(rgb), text: luminance(rgb) > 0.5 ? '#0b1522' : '#ffffff' };
-}
-
-/** Returns the heat map colour for an intensity from 0 to 1. */
-export function heatColour(fraction: number): string {
-  return css(ramp(CIVIDIS, theme().dark ? fraction : 1 - fraction));
-}
-
-export function groupColour(group: number): string {
-  const pair = GROUP_COLOURS[group % GROUP_COLOURS.length] ?? ['#888', '#888'];
-  return pair[theme().dark ? 1 : 0];
-}
-
-/** Returns a group's label: A to Z, then A1 to Z1, and so on. */
-export function groupLetter(group: number): string {
-  return String.fromCharCode(65 + (group % 26)) + (group >= 26 ? String(Math.floor(group / 26)) : '');
 }
 
 const KNOWN_VERDICTS = new Set([

@@ -1,4 +1,6 @@
 // The time bar, with the playback buttons, the time slider, and the speed and time range selectors.
+//
+// On a live page, the bar is folded away until the user opens it or goes back in time.
 import { SPEEDS } from './cursor';
 import { attr, el, setText, svg } from './dom';
 import { duration, moment } from './format';
@@ -37,6 +39,8 @@ const SPANS: [string, number | null][] = [
 
 export class TimeBar {
   readonly root: HTMLElement;
+  /** The button in the page header that opens and closes the bar. */
+  readonly toggle = el('button', { type: 'button', 'aria-expanded': 'false', hidden: true }, 'History');
   private readonly playIcon = svg('path', { d: ICONS['play'] });
   private readonly play: HTMLButtonElement;
   private readonly live: HTMLButtonElement;
@@ -70,6 +74,11 @@ export class TimeBar {
       'live',
     );
 
+    this.toggle.addEventListener('click', () => {
+      const isOpen = !this.root.hidden;
+      this.setOpen(!isOpen);
+      if (isOpen) commands.live();
+    });
     this.live.addEventListener('click', () => commands.live());
     this.slider.addEventListener('input', () => commands.seekIndex(Number(this.slider.value)));
     this.speed.addEventListener('change', () => commands.setSpeed(Number(this.speed.value)));
@@ -90,7 +99,7 @@ export class TimeBar {
     );
     this.root = el(
       'nav',
-      { class: 'timebar', 'aria-label': 'Time' },
+      { class: 'timebar', 'aria-label': 'Time', hidden: true },
       buttons,
       this.time,
       this.slider,
@@ -98,6 +107,11 @@ export class TimeBar {
       this.speed,
       this.span,
     );
+  }
+
+  private setOpen(isOpen: boolean): void {
+    this.root.hidden = !isOpen;
+    attr(this.toggle, 'aria-expanded', String(isOpen));
   }
 
   showSpan(ms: number | null): void {
@@ -116,6 +130,9 @@ export class TimeBar {
   /** Updates the controls to match the cursor and the connection. */
   draw({ cursor, store, simulated, snapshot, entry, connection }: Scene): void {
     const isPlayback = connection.kind === 'playback';
+    this.toggle.hidden = isPlayback;
+    if (isPlayback || !cursor.live) this.setOpen(true);
+
     const isAdvancing = cursor.playing || (cursor.live && !isPlayback);
     attr(this.playIcon, 'd', ICONS[isAdvancing ? 'pause' : 'play'] ?? '');
 

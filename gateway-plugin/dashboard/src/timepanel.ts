@@ -1,9 +1,6 @@
 // The base class for panels with a time axis. They share one scale and cursor line, and dragging moves the cursor.
-import { font } from './canvas';
 import { el } from './dom';
-import { moment, ticks } from './format';
 import { Panel, type Scene } from './panel';
-import { theme } from './theme';
 
 /** The height of the time axis labels. */
 export const AXIS_PX = 20;
@@ -88,33 +85,4 @@ export abstract class TimePanel extends Panel {
 /** Returns whether a time label centred at `x` stays within the chart. */
 export function labelFits(x: number, left: number, right: number): boolean {
   return x >= left + 24 && x <= right - 18;
-}
-
-/** Draws vertical grid lines at round times, optionally with labels below them. */
-export function drawTimeGrid(
-  context: CanvasRenderingContext2D,
-  scene: Scene,
-  scale: TimeScale,
-  top: number,
-  bottom: number,
-  withLabels: boolean,
-): void {
-  const colours = theme();
-  context.save();
-  context.strokeStyle = colours.line;
-  context.fillStyle = colours.muted;
-  context.font = font(11);
-  context.textAlign = 'center';
-  context.lineWidth = 1;
-
-  for (const t_ms of ticks(scale.from_ms, scale.to_ms, scale.right - scale.left, TICK_PX, 0)) {
-    const x = Math.round(scale.x(t_ms)) + 0.5;
-    context.beginPath();
-    context.moveTo(x, top);
-    context.lineTo(x, bottom);
-    context.stroke();
-    if (withLabels && labelFits(x, scale.left, scale.right))
-      context.fillText(moment(t_ms, scene.simulated, false), x, bottom + AXIS_PX / 2 + 1);
-  }
-  context.restore();
 }

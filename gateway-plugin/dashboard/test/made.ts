@@ -18,6 +18,9 @@ export function gateway(name: string, overrides: Partial<GatewayView> = {}): Gat
     me: false,
     left: false,
     dropped_from_dns: false,
+    health: { condition: 'in_sync', lag_ops: null, lag_ms: null, connected_peers: null, silent_ms: null },
+    propagation_p99_ms: null,
+    sent_bytes_per_s: null,
     age_ms: 0,
     phase: 'clean',
     digest: null,
@@ -57,6 +60,10 @@ export function worker(
     capacity_source: null,
     requests: 0,
     queued_tokens: 0,
+    external_requests: 0,
+    concurrency_limit: null,
+    kv_usage_percent: null,
+    kv_budget_percent: null,
     differs: false,
     results: null,
     slowness: null,
@@ -84,7 +91,7 @@ export function coverage({
 }
 
 export function cell(linked: boolean, lag: number | null = 0): LinkView {
-  return [linked, 100, lag, lag === null ? null : 0, 400, 0];
+  return [linked, 100, lag, lag === null ? null : 0, 400, 0, 0, linked];
 }
 
 export function results(overrides: Partial<ResultsView> = {}): ResultsView {
@@ -138,7 +145,7 @@ export function snapshot(
 ): MeshSnapshot {
   return {
     schema: 'covey-mesh-snapshot',
-    version: 5,
+    version: 6,
     seq,
     t_ms,
     source: { kind: more.kind ?? 'live', viewer: 'a', cluster: 'c', package_version: '0', seed: null },
@@ -158,6 +165,16 @@ export function snapshot(
       eta_ms: null,
       seen: gateways.length,
       missing: 0,
+    },
+    network: {
+      reporting_gateways: gateways.length,
+      expected_gateways: gateways.length,
+      propagation_p50_ms: null,
+      propagation_p99_ms: null,
+      sent_bytes_per_s: null,
+      repair_bytes_per_s: null,
+      disrupted_ms: null,
+      last_recovery: null,
     },
     feeds: { exact: 0, gap: 0, bootstrapping: 0, stale: 0, unread: 0 },
     gateways,

@@ -1,32 +1,13 @@
 import { describe, expect, it } from 'vitest';
 
-import { quantile } from '../src/buckets';
-import { bytes, count, duration, moment, percent, signed, ticks, tiny, TICKS_MAX } from '../src/format';
+import { bytes, count, duration, moment, percent, ticks, TICKS_MAX } from '../src/format';
 import { describeFeed } from '../src/feeds';
 import { parseSnapshot, parseInfo, parseRecording, type FeedView, type MeshSnapshot } from '../src/snapshot';
-import { isCurrent, isUnreachable, linkState, displayOrder } from '../src/order';
+import { displayOrder } from '../src/order';
 import { matchesFilter } from '../src/panels/events';
-import { laneRuns } from '../src/panels/ribbon';
-import { Store } from '../src/store';
 import { cell, coverage, event, snapshot, gateway, worker } from './made';
 // @ts-expect-error a plain module without types
 import { recorded } from '../tools/fake-snapshots.mjs';
-
-describe('quantiles', () => {
-  const bounds = [1, 10, 100];
-  it('lie within their bucket', () => {
-    expect(quantile(bounds, [0, 10, 0, 0], 0.5)).toEqual({ ms: 5.5, isLowerBound: false, position: 1.5 });
-    expect(quantile(bounds, [4, 0, 0, 0], 0.5)?.ms).toBe(0.5);
-    expect(quantile(bounds, [98, 0, 2, 0], 0.99)?.ms).toBe(55);
-  });
-  it('above the last bound have a lower bound', () => {
-    expect(quantile(bounds, [0, 0, 0, 5], 0.5)).toMatchObject({ ms: 100, isLowerBound: true });
-  });
-  it('without values are null', () => {
-    expect(quantile(bounds, [0, 0, 0, 0], 0.5)).toBeNull();
-    expect(quantile(bounds, [], 0.5)).toBeNull();
-  });
-});
 
 describe('the order', () => {
   it('has groups by size, then unknown gateways, then those that left', () => {
@@ -103,62 +84,6 @@ describe('feeds', () => {
   });
 });
 
-describe('links', () => {
-  const two = (there: boolean, back: boolean, age_ms = 0): ReturnType<typeof snapshot> =>
-    snapshot(1, 0, [gateway('a', { links: [null, cell(there)] }), gateway('b', { age_ms, links: [cell(back), null] })]);
-  it('are two-way, one-way, or none', () => {
-    expect(linkState(two(true, true), 0, 1)).toBe('both');
-    expect(linkState(two(true, false), 0, 1)).toBe('out');
-    expect(linkState(two(true, false), 1, 0)).toBe('in');
-    expect(linkState(two(false, false), 0, 1)).toBe('none');
-  });
-  it('are unreachable without recent exchanges', () => {
-    expect([
-      isUnreachable([true, 1300, 0, 0, 1, 1]),
-      isUnreachable([true, 900, 0, 0, 1, 1]),
-      isUnreachable([false, 1300, 0, 0, 1, 1]),
-      isUnreachable(null),
-    ]).toEqual([true, false, false, false]);
-  });
-  it('without recent reports or exchanges are not current', () => {
-    expect([
-      isCurrent(gateway('a'), cell(true)),
-      isCurrent(gateway('a'), cell(false)),
-      isCurrent(gateway('a', { age_ms: 9000 }), cell(true)),
-      isCurrent(gateway('a', { age_ms: null }), cell(true)),
-      isCurrent(gateway('a'), [true, 5000, 0, 0, 1, 1]),
-    ]).toEqual([true, false, false, false, false]);
-  });
-  it('are unknown without recent reports of both sides', () => {
-    expect(linkState(two(true, false, 60_000), 0, 1)).toBe('unknown');
-    expect(
-      linkState(
-        snapshot(1, 0, [gateway('a', { links: [null, cell(true)] }), gateway('b', { links: [null, null] })]),
-        0,
-        1,
-      ),
-    ).toBe('unknown');
-  });
-});
-
-describe('the ribbon', () => {
-  it('joins equal periods and is interrupted by gaps', () => {
-    const store = new Store();
-    [
-      [1000, 0],
-      [2000, 0],
-      [3000, 1],
-      [20_000, 1],
-    ].forEach(([t = 0, group = 0], at) => store.push(snapshot(at + 1, t, [gateway('a', { group })])));
-    expect(laneRuns(store.entries, 'a').map(({ from_ms, to_ms, lane }) => [from_ms, to_ms, lane?.group])).toEqual([
-      [1000, 3000, 0],
-      [3000, 4000, 1],
-      [20_000, 22_000, 1],
-    ]);
-    expect(laneRuns(store.entries, 'b').every(({ lane }) => lane === null)).toBe(true);
-  });
-});
-
 describe('events', () => {
   it('are found by all words, and by level', () => {
     const of = event('no recent exchange', { gateway: 'gw-4', kind: 'link', level: 'warn' });
@@ -173,7 +98,7 @@ describe('snapshots', () => {
   it('are refused with a reason', () => {
     expect(parseSnapshot('{')).toBe('not JSON');
     expect(parseSnapshot('{"schema":"x"}')).toContain('schema x');
-    expect(parseSnapshot(line.replace('"version":5', '"version":9'))).toContain('version 9');
+    expect(parseSnapshot(line.replace('"version":6', '"version":9'))).toContain('version 9');
     expect(parseSnapshot(line.replace('"faults":[],', ''))).toContain('missing');
   });
   it('of a recording have one line each, and only the last one may be incomplete', () => {
@@ -272,7 +197,6 @@ describe('text', () => {
   const plain = (text: string): string => text.replace(/\u202f/g, ' ');
   it('has units that fit', () => {
     expect([0, 950, 12_345, 3_400_000].map((value) => plain(count(value)))).toEqual(['0', '950', '12.3 k', '3.4 M']);
-    expect([7, 999, 1500, 99_000, 2_500_000].map(tiny)).toEqual(['7', '999', '1.5k', '99k', '2.5M']);
     expect([0, 999, 1500, 2_000_000].map((value) => plain(bytes(value)))).toEqual(['0 B', '999 B', '1.5 kB', '2 MB']);
     expect([3, 250, 1250, 42_900, 243_000, 7_500_000].map((value) => plain(duration(value)))).toEqual([
       '3 ms',
@@ -283,8 +207,6 @@ describe('text', () => {
       '2 h 5 min',
     ]);
     expect([percent(null), plain(percent(0.5)), plain(percent(1))]).toEqual(['–', '50.0 %', '100 %']);
-    expect([signed(3), signed(-1.25), signed(0)].map(plain)).toEqual(['+3 ms', '−1.3 ms', '±0 ms']);
-    expect(plain(signed(-12_500))).toBe('−12.5 s');
     expect(plain(moment(12_500, true))).toBe('12.50 s');
   });
   it('has ticks at round times', () => {

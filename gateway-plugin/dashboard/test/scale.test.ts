@@ -1,65 +1,11 @@
-// A large fleet: the grouped matrix, the search for workers, and 20 minutes in the store.
+// A large fleet: the search for workers and 20 minutes in the store.
 import { describe, expect, test } from 'vitest';
 
-import { LINES_MAX, groupLines, lineName, worstPair } from '../src/lines';
-import { displayOrder } from '../src/order';
 import { alignToSnapshot, searchSnapshot } from '../src/search';
-import type { MeshSnapshot } from '../src/snapshot';
 import { BYTES_MAX, KEYFRAME_MS, Store } from '../src/store';
-import { cell, coverage, gateway, model, results, snapshot, worker } from './made';
+import { coverage, gateway, model, results, snapshot, worker } from './made';
 
 const ALL = Array.from({ length: 64 }, (_, at) => at);
-
-function mesh(isLinked: (from: number, to: number) => boolean, group: (at: number) => number = () => 0): MeshSnapshot {
-  return snapshot(
-    1,
-    0,
-    ALL.map((at) =>
-      gateway(`gw-${at}`, {
-        group: group(at),
-        links: ALL.map((to) => (to === at ? null : cell(isLinked(at, to), at === 9 && to === 7 ? 5 : 0))),
-      }),
-    ),
-  );
-}
-
-const linesOf = (of: MeshSnapshot): number[][] => groupLines(of, displayOrder(of.gateways));
-const names = (of: MeshSnapshot): string[] => linesOf(of).map((line) => lineName(of, line));
-
-describe('the matrix of 64 gateways', () => {
-  test('has one line for healthy gateways, and one for each side of a partition', () => {
-    expect(names(mesh(() => true))).toEqual(['gw-0 +63']);
-    expect(
-      names(
-        mesh(
-          (from, to) => from < 40 === to < 40,
-          (at) => Number(at >= 40),
-        ),
-      ),
-    ).toEqual(['gw-0 +39', 'gw-40 +23']);
-  });
-
-  test('shows both gateways of a cut pair, and the worst link of a cell', () => {
-    const cut = mesh((from, to) => from * to !== 7 * 61);
-    expect(names(cut)).toEqual(['gw-0 +61', 'gw-7', 'gw-61']);
-    const [rest = [], seven = []] = linesOf(cut);
-    expect([worstPair(cut, rest, seven), worstPair(cut, rest, rest)]).toEqual([
-      [9, 7],
-      [0, 0],
-    ]);
-  });
-
-  test('is bounded and hides no broken link if all gateways differ', () => {
-    const separated = mesh(
-      () => false,
-      (at) => at,
-    );
-    const lines = linesOf(separated);
-    expect([lines.length, lines.flat().length]).toEqual([LINES_MAX, 64]);
-    const last = lines[LINES_MAX - 1] ?? [];
-    expect(new Set(worstPair(separated, last, last)).size).toBe(2);
-  });
-});
 
 describe('the search', () => {
   const of = {

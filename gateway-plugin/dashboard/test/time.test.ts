@@ -1,8 +1,7 @@
 import { describe, expect, it } from 'vitest';
 
 import { Cursor, TimeWindow } from '../src/cursor';
-import { faultPeriods } from '../src/faults';
-import { timePoints, trailingRatio } from '../src/series';
+import { timePoints } from '../src/series';
 import { Store } from '../src/store';
 import { event, snapshot, gateway, worker, coverage } from './made';
 
@@ -72,19 +71,8 @@ describe('the store', () => {
       'added',
     ]);
   });
-  it('continues rates and faults after a step of the clock', () => {
-    const traffic = (bytes: number) => ({
-      push: { frames: 0, bytes },
-      control: { frames: 0, bytes: 0 },
-      repair: { frames: 0, bytes: 0 },
-    });
-    const store = new Store();
-    const fault = (since_ms: number) => ({ faults: [{ kind: 'cut', gateways: ['a'], text: 'cut', since_ms }] });
-    store.push(snapshot(1, 60_000, [gateway('a', { traffic: traffic(1000) })]));
-    store.push(snapshot(2, 20_000, [gateway('a', { traffic: traffic(1000) })]));
-    store.push(snapshot(3, 21_000, [gateway('a', { traffic: traffic(3000) })], [], fault(20_500)));
-    expect(store.last()?.derived.traffic?.push.bytes).toBeCloseTo(2000, -1);
-    expect(faultPeriods(store.entries).map(({ from_ms, to_ms }) => [from_ms, to_ms])).toEqual([[60_501, 61_001]]);
+  it('continues the time axis after a step of the clock', () => {
+    const store = held([60_000, 20_000, 21_000]);
     expect(timePoints(store, 0, 99_000).map(({ t_ms }) => t_ms)).toEqual([60_000, 60_001, 61_001]);
   });
   it('can be replaced', () => {
@@ -106,16 +94,16 @@ describe('the store', () => {
     expect([500, 1000, 2999, 3000, 9000].map((t) => store.indexAt(t))).toEqual([0, 0, 1, 2, 2]);
     expect(new Store().indexAt(5)).toBe(-1);
   });
-  it('removes old tables of large meshes, but not the lanes', () => {
-    const store = new Store(100, 3000);
+  it('removes old tables of large meshes, but not the conditions', () => {
+    const store = new Store(100, 4500);
     const gateways = () => [
-      gateway('a', { links: [null, [true, 1, 5, 1, 1, 1]] }),
+      gateway('a', { links: [null, [true, 1, 5, 1, 1, 1, 0, true]] }),
       gateway('b', { links: [null, null] }),
     ];
     for (let seq = 1; seq <= 5; seq += 1)
       store.push(snapshot(seq, seq * 1000, gateways(), [worker('w', [coverage(), coverage()])]));
     expect(store.entries.map(({ tables }) => !tables)).toEqual([true, true, false, false, false]);
-    expect(store.entries[0]?.derived.lanes.get('a')?.lag).toBe(5);
+    expect(store.entries[0]?.derived.health.get('a')?.condition).toBe('in_sync');
     expect(store.entries.map((entry) => store.unpack(entry).workers.length)).toEqual([0, 0, 1, 1, 1]);
   });
 });
@@ -210,39 +198,5 @@ describe('lines', () => {
   it('are interrupted by gaps', () => {
     const list = timePoints(held([1000, 2000, 9000]), 0, 10_000);
     expect(list.map(({ entry }) => entry !== null)).toEqual([true, true, false, true]);
-  });
-  it('of shares refer to a recent period', () => {
-    const list = timePoints(held([1000, 2000, 3000]), 0, 4000);
-    const part = [1, 0, 3];
-    let [a, b] = [0, 0];
-    const ratio = trailingRatio(
-      list,
-      2000,
-      () => part[a++ % 3] ?? 0,
-      () => [2, 0, 4][b++ % 3] ?? 0,
-    );
-    expect(ratio[0]).toBe(0.5);
-    expect(ratio[1]).toBe(0.5);
-    expect(ratio[2]).toBeCloseTo(0.75);
-  });
-});
-
-describe('faults', () => {
-  it('have one lane each while they overlap', () => {
-    const fault = (kind: string, since_ms: number) => ({ kind, gateways: ['a'], text: kind, since_ms });
-    const on: Record<number, ReturnType<typeof fault>[]> = {
-      1000: [fault('cut', 800)],
-      2000: [fault('cut', 800), fault('loss', 2000)],
-      3000: [fault('loss', 2000)],
-      5000: [fault('cut', 5000)],
-    };
-    const found = faultPeriods(
-      held([0, 1000, 2000, 3000, 4000, 5000], (time) => ({ faults: on[time] ?? [], kind: 'simulated' })).entries,
-    );
-    expect(found.map(({ kind, from_ms, to_ms, lane }) => [kind, from_ms, to_ms, lane])).toEqual([
-      ['cut', 800, 3000, 0],
-      ['loss', 2000, 4000, 1],
-      ['cut', 5000, 5000, 0],
-    ]);
   });
 });

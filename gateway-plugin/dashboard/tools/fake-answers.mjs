@@ -137,6 +137,7 @@ function incidents(mesh) {
   const lonely = mesh.pieces[mesh.lonely].name;
   const partition = {
     kind: 'partition',
+    is_about_mesh: true,
     severity: 'critical',
     what: `The mesh is partitioned: 1 of ${mesh.n} gateways cannot be reached`,
     where: `${lonely} on one side; gw-1 and others on the other`,
@@ -175,6 +176,7 @@ function incidents(mesh) {
     },
     {
       kind: 'settings_differ',
+      is_about_mesh: true,
       severity: 'warning',
       what: 'The setting `block_bytes` differs between gateways: gw-2 has 128; the others have 256',
       where: 'gw-2',

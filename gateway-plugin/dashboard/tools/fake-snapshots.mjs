@@ -1,6 +1,7 @@
 // Generates snapshots without a gateway, for development and tests. Capacity cuts begin at 12 s, the mesh is
 // partitioned from 20 to 40 s, a gateway restarts at 55 s, and a replica diverges at 70 s. With `outage`, all workers
-// of one model are down, and additional incidents stay open.
+// of one model are down, and additional incidents stay open. `path(from, to)` can return the `rtt_us` and
+// `loss_permille` of a link.
 import { answers, results } from './fake-answers.mjs';
 
 /** Seeded random numbers. */
@@ -30,10 +31,12 @@ export class FakeMesh {
     tenants = 3,
     shadow = false,
     outage = false,
+    path = () => null,
   } = {}) {
     this.story = { models, tenants, shadow, outage };
     this.next = random(seed);
     this.seed = seed;
+    this.path = path;
     this.simulated = simulated;
     this.start_ms = start_ms;
     this.t = 0;
@@ -242,7 +245,7 @@ export class FakeMesh {
       faults.push({ kind: 'crash', gateways: ['gw-2'], text: 'crash: gw-2', since_ms: 55_000 });
     return {
       schema: 'covey-mesh-snapshot',
-      version: 5,
+      version: 6,
       seq: this.seq,
       t_ms,
       source: {
@@ -254,6 +257,7 @@ export class FakeMesh {
       },
       ...answers(this),
       verdict,
+      network: this.network(viewer),
       gateways,
       workers: this.workers.slice(0, 64).map((worker, at) => this.worker(worker, at)),
       workers_hidden: Math.max(0, this.workers.length - 64),
@@ -261,6 +265,35 @@ export class FakeMesh {
       faults,
       propagation_bounds_ms: BOUNDS,
     };
+  }
+
+  network(viewer) {
+    const isCut = this.isCut(this.lonely);
+    return {
+      reporting_gateways: this.n - Number(isCut && viewer !== null),
+      expected_gateways: this.n,
+      propagation_p50_ms: 2,
+      propagation_p99_ms: 5 + (this.seq % 3),
+      sent_bytes_per_s: 2100 * (this.n - 1),
+      repair_bytes_per_s: 0,
+      disrupted_ms: isCut ? this.t - 20_000 : null,
+      last_recovery: this.t < 42_000 ? null : { duration_ms: 2000, disrupted_ms: 22_000, age_ms: this.t - 42_000 },
+    };
+  }
+
+  health({ phase }, at) {
+    if (this.isCut(at))
+      return {
+        condition: 'unreachable',
+        lag_ops: null,
+        lag_ms: null,
+        connected_peers: null,
+        silent_ms: this.t - 20_000,
+      };
+
+    const condition = phase === 'clean' ? 'in_sync' : 'syncing';
+    const connected_peers = this.n - 1 - Number(this.isCut(this.lonely));
+    return { condition, lag_ops: 0, lag_ms: 0, connected_peers, silent_ms: null };
   }
 
   view(piece, at, viewer) {
@@ -271,6 +304,9 @@ export class FakeMesh {
       replica_id: piece.replica_id,
       me: piece.name === viewer,
       left: false,
+      health: this.health(piece, at),
+      propagation_p99_ms: old ? null : 6,
+      sent_bytes_per_s: old ? null : 2100 * (this.n - 1),
       age_ms: piece.name === viewer ? 0 : old ? this.t - 20_000 : Math.round(200 + 300 * this.next()),
       phase: piece.phase,
       digest: piece.phase === 'clean' ? `${lone ? 'b' : 'a'}${String(this.t).padStart(31, '0')}` : null,
@@ -302,8 +338,10 @@ export class FakeMesh {
                 this.isCut(column) === lone ? Math.round(240 * this.next()) : this.t - 20_000,
                 this.lag(at, column),
                 this.lag(at, column) === 0 ? 0 : 15,
-                Math.round(300 + 500 * this.next()),
+                this.path(at, column)?.rtt_us ?? Math.round(300 + 500 * this.next()),
                 Math.round((column - at) * 0.8),
+                this.path(at, column)?.loss_permille ?? 0,
+                this.isCut(column) === lone,
               ],
       ),
     };

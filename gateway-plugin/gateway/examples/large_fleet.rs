@@ -325,6 +325,7 @@ fn peer_seen(index: u64, other: u64, second: u64) -> PeerSummary {
         lag_ops: Some(random % 7),
         lag_ms: Some(random % 23),
         rtt_us: Some(random % 1_999),
+        loss_permille: Some(0),
         offset_ms: Some(0),
     }
 }

@@ -14,7 +14,9 @@ use covey_mesh::summary::{DELAY_BOUNDS_MS, MeshView};
 
 use super::assessor::{Assessor, Evidence, Viewer};
 use super::findings::links::Links;
+use super::gateway_health::HealthView;
 use super::groups::{self, Comparison};
+use super::network::{NetworkMeter, NetworkView};
 use super::reports::Reporter;
 use super::worker::WorkerView;
 use super::{
@@ -55,6 +57,7 @@ pub struct SnapshotBuilder {
     /// The previous snapshot, without worker coverage.
     previous: Option<MeshSnapshot>,
     assessor: Assessor,
+    network: NetworkMeter,
     worker_changes: events::WorkerChanges,
     /// When the replicas were last known to be in sync.
     converged_ms: Option<u64>,
@@ -129,7 +132,19 @@ impl SnapshotBuilder {
         let lag = worst_lag(&gateways, &has_fresh_state, status);
         let verdict = self.verdict_view(input.t_ms, lag, &links);
 
-        let mut snapshot = self.assemble(input, verdict, gateways, workers);
+        let healths: Vec<HealthView> = gateways
+            .iter()
+            .enumerate()
+            .map(|(index, row)| HealthView::new(row, index, &links, verdict.state))
+            .collect();
+        for (row, health) in gateways.iter_mut().zip(healths) {
+            row.health = health;
+        }
+        let network = self
+            .network
+            .update(self.assessor.now_ms, &mut gateways, &has_fresh_report);
+
+        let mut snapshot = self.assemble(input, verdict, network, gateways, workers);
         if let Some(previous) = &self.previous {
             snapshot.events.extend(events::between(previous, &snapshot));
         }
@@ -159,6 +174,7 @@ impl SnapshotBuilder {
         &mut self,
         input: SnapshotInput<'_>,
         verdict: VerdictView,
+        network: NetworkView,
         gateways: Vec<GatewayView>,
         workers: workers::Rows,
     ) -> MeshSnapshot {
@@ -180,6 +196,7 @@ impl SnapshotBuilder {
                 since_ms: input.t_ms.saturating_sub(serving_unchanged_ms),
             },
             verdict,
+            network,
             incidents: self.assessor.incidents(input.t_ms),
             results: traffic.total.clone(),
             models: traffic.models.clone(),

@@ -216,6 +216,8 @@ fn link_view(peer: &PeerSummary) -> LinkView {
         lag_ms: peer.lag_ms,
         rtt_us: peer.rtt_us,
         offset_ms: peer.offset_ms,
+        loss_permille: peer.loss_permille,
+        works: None,
     }
 }
 

@@ -17,6 +17,9 @@ pub struct Incident {
     pub kind: String,
     /// How urgent the problem is.
     pub severity: Severity,
+    /// Whether the problem keeps gateways from sharing their coverage.
+    #[serde(default)]
+    pub is_about_mesh: bool,
     /// A one-sentence summary.
     #[serde(rename = "what")]
     pub summary: String,

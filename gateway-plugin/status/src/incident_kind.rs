@@ -78,7 +78,10 @@ incident_kinds! {
         "Compare the engine's flags, version and log with those of a healthy worker. `covey workers drain` stops further attempts.",
     ));
 
-    /// Workers keep restarting.
+    /// At least half of a busy pool's workers now serve another model, which has hardly any traffic.
+    PoolShrunk = warning(LASTING_MS);
+
+    /// Workers keep restarting without having been drained.
     CrashLoop = warning(CONFIRMED_MS);
 
     /// Some workers are several times slower than the rest of their pool.
@@ -90,6 +93,16 @@ incident_kinds! {
 
     /// Many tokens are recomputed, because conversations are evicted or prompts have an unstable prefix.
     CacheMisses = warning(LASTING_MS);
+
+    /// The engines count far fewer cache hits than predicted, or have turned prefix caching off.
+    CacheHitsLost = warning(LASTING_MS);
+
+    /// A gateway's latest reload failed. Detail: the location of the error.
+    ReloadFailed = warning(CONFIRMED_MS).reported(|reports| Text::new(
+        format!("The settings could not be reloaded, because of an error in {}", reports.detail),
+        "The previous settings stay in effect, so revoked API keys still work. The gateway may not start after a restart.",
+        "Correct the error and reload again. The gateway's log and `covey gateway --check FILE` show the details.",
+    ));
 
     /// Two replicas differ although they applied the same updates.
     // There is no delay: one observation is proof, and the repair that follows hides the problem for a while.
@@ -261,9 +274,24 @@ impl IncidentKind {
                 | Self::Slowdown
                 | Self::TenantFailing
                 | Self::WorkerFailing
+                | Self::PoolShrunk
+                | Self::CacheHitsLost
                 | Self::CrashLoop
                 | Self::WorkerSlow
         )
+    }
+
+    /// Returns whether this incident keeps gateways from sharing their coverage.
+    pub(crate) const fn is_about_mesh(self) -> bool {
+        self.verdict().is_some()
+            || matches!(
+                self,
+                Self::MeshThreadStalled
+                    | Self::PlacementsLost
+                    | Self::Lagging
+                    | Self::NameShared
+                    | Self::WrongAddress
+            )
     }
 
     /// Returns whether the symptoms come and go with the traffic.
@@ -275,6 +303,8 @@ impl IncidentKind {
                 | Self::WorkerSlow
                 | Self::NoisyTenant
                 | Self::CacheMisses
+                | Self::CacheHitsLost
+                | Self::PoolShrunk
         )
     }
 

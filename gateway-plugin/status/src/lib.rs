@@ -9,6 +9,7 @@
 //! | What is shown? | `snapshot`, `worker`, `models`, `details` |
 //! | How is a snapshot built? | `builder`, from `gateways`, `groups`, `workers`, `feeds`, `traffic`, `events` |
 //! | What do clients experience, and how many workers do they need? | `results`, `speeds`, `headroom`, `scaling_hold` |
+//! | How well do the gateways and their links work? | `gateway_health`, `network` |
 //! | What has restarted or changed? | `engine_history`, `changes` |
 //! | Which incidents exist, and how do I add one? | `incident_kind` |
 //! | When is a problem an incident? | `findings`, then `tracker` |
@@ -26,6 +27,7 @@ mod engine_reading;
 mod events;
 mod feeds;
 mod findings;
+mod gateway_health;
 mod gateways;
 mod groups;
 mod headroom;
@@ -33,6 +35,7 @@ mod hysteresis;
 mod incident;
 mod incident_kind;
 mod models;
+mod network;
 pub mod own;
 #[cfg(test)]
 mod reference;
@@ -61,10 +64,12 @@ pub use engine_reading::EngineReading;
 pub use findings::baseline::Baseline;
 pub use findings::settings::{SECRETS_SETTING, VERSION_SETTING};
 pub use findings::surges::Scope;
-pub use headroom::{Headroom, Usage};
+pub use gateway_health::{Condition, HealthView};
+pub use headroom::{Headroom, SCALING_MARGIN, Usage};
 pub use incident::{Change, Incident, Severity, Text};
 pub use incident_kind::IncidentKind;
 pub use models::{CurveView, ModelView, TenantView};
+pub use network::{NetworkView, RecoveryView};
 pub use results::counts::QueueView;
 pub use results::view::{MissCauses, OUTCOMES, PhasesView, ResultsView, UnstablePrefix};
 pub use secret_problem::SecretProblem;

@@ -17,8 +17,10 @@ use covey_mesh::feed::FeedHealth;
 use covey_mesh::status::{LAST_SEEN_MS_MAX, Phase};
 use serde::{Deserialize, Serialize};
 
+use crate::gateway_health::HealthView;
 use crate::incident::Incident;
 use crate::models::{ModelView, TenantView};
+use crate::network::NetworkView;
 use crate::results::view::ResultsView;
 use crate::verdict::{ServingView, Verdict};
 use crate::worker::WorkerView;
@@ -26,7 +28,7 @@ use crate::worker::WorkerView;
 /// The schema name that every snapshot carries.
 pub const SCHEMA: &str = "covey-mesh-snapshot";
 /// The schema version. Increase it when a field is renamed, removed or changes meaning, but not when one is added.
-pub const VERSION: u32 = 5;
+pub const VERSION: u32 = 6;
 /// Maximum number of workers listed in a snapshot.
 pub const WORKERS_MAX: usize = 64;
 /// Maximum age of a usable report. Gateways send one every second.
@@ -50,6 +52,8 @@ pub struct MeshSnapshot {
     pub serving: ServingView,
     /// Whether the replicas have converged.
     pub verdict: VerdictView,
+    /// The propagation delay, traffic and last recovery of the mesh.
+    pub network: NetworkView,
     /// All ongoing problems, worst first.
     pub incidents: Vec<Incident>,
     /// Recent request results across all models and gateways.
@@ -136,6 +140,8 @@ pub struct GatewayView {
     /// Whether the gateway is unreachable, and the seed name that used to list it now resolves without it.
     #[serde(default)]
     pub dropped_from_dns: bool,
+    /// The gateway's condition.
+    pub health: HealthView,
     /// The age of the report that the following fields come from. `None` if there is no report.
     pub age_ms: Option<u64>,
     /// Whether the replica is `joining`, in sync (`clean`) or syncing (`dirty`).
@@ -160,6 +166,10 @@ pub struct GatewayView {
     pub repair: Option<RepairView>,
     /// A histogram of propagation delays: how old peers' ops were when this replica applied them.
     pub propagation: Option<Vec<u64>>,
+    /// The 99th percentile of those delays in the last 10 s.
+    pub propagation_p99_ms: Option<f64>,
+    /// The mesh traffic sent in the last 10 s, without packet headers and retransmissions.
+    pub sent_bytes_per_s: Option<u64>,
     /// The routing counters since the process started. `None` if the gateway does not route requests.
     pub routing: Option<RoutingView>,
     /// The link to each gateway, indexed like [`MeshSnapshot::gateways`]. `None` for the gateway itself and for unknown
@@ -169,7 +179,7 @@ pub struct GatewayView {
 }
 
 /// One gateway's view of its link to a peer. Serialized compactly as `[linked, last_seen_ms, lag_ops, lag_ms, rtt_us,
-/// offset_ms]`.
+/// offset_ms, loss_permille, works]`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "LinkRow", into = "LinkRow")]
 pub struct LinkView {
@@ -181,10 +191,14 @@ pub struct LinkView {
     pub lag_ops: Option<u64>,
     /// How long this gateway has been missing ops that the peer has.
     pub lag_ms: Option<u64>,
-    /// The latest round-trip time.
+    /// The smoothed round-trip time.
     pub rtt_us: Option<u64>,
     /// The peer's clock offset, accurate to half a round trip.
     pub offset_ms: Option<i64>,
+    /// How many of 1,000 packets recently sent to the peer were lost.
+    pub loss_permille: Option<u16>,
+    /// Whether the link [is up](Self::is_up), or `None` if the gateway's report is too old to tell.
+    pub works: Option<bool>,
 }
 
 impl LinkView {
@@ -203,10 +217,14 @@ pub(crate) type LinkRow = (
     Option<u64>,
     Option<u64>,
     Option<i64>,
+    Option<u16>,
+    Option<bool>,
 );
 
 impl From<LinkRow> for LinkView {
-    fn from((linked, last_seen_ms, lag_ops, lag_ms, rtt_us, offset_ms): LinkRow) -> Self {
+    fn from(
+        (linked, last_seen_ms, lag_ops, lag_ms, rtt_us, offset_ms, loss_permille, works): LinkRow,
+    ) -> Self {
         Self {
             linked,
             last_seen_ms,
@@ -214,6 +232,8 @@ impl From<LinkRow> for LinkView {
             lag_ms,
             rtt_us,
             offset_ms,
+            loss_permille,
+            works,
         }
     }
 }
@@ -227,6 +247,8 @@ impl From<LinkView> for LinkRow {
             link.lag_ms,
             link.rtt_us,
             link.offset_ms,
+            link.loss_permille,
+            link.works,
         )
     }
 }

@@ -595,6 +595,9 @@ impl<'a> Driver<'a> {
             return;
         };
         self.setup.state.links.store(Arc::new(links.tick(now)));
+        for (peer, quality) in links.measure(now) {
+            self.node.set_link_quality(peer, quality);
+        }
 
         let local = &network.context.local;
         let advertised = local.address.advertised();

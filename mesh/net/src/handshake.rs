@@ -17,6 +17,7 @@ use crate::context::{Event, NetContext};
 use crate::framing::{FrameError, Hello, length_prefix, read_kind};
 use crate::identity::Identity;
 use crate::link::{Link, LinkId, Queues};
+use crate::loss_meter::LossMeter;
 use crate::metrics::LinkFailure;
 use crate::refusals::RefusalCause;
 use crate::streams::{EstablishedConnection, close_for_violation, priority, serve};
@@ -89,6 +90,7 @@ pub(crate) async fn establish(
         connection: connection.clone(),
         queues: Arc::clone(&queues),
         since: context.now(),
+        loss: LossMeter::default(),
         task: context.spawn(serve(
             Arc::clone(context),
             id,

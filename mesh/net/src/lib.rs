@@ -23,6 +23,7 @@ mod identity;
 mod link;
 mod links;
 mod log_limiter;
+mod loss_meter;
 mod membership;
 mod mesh;
 mod metrics;

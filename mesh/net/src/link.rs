@@ -10,11 +10,13 @@ use std::time::Duration;
 use covey_crdt::id::ReplicaId;
 use covey_mesh::class::Class;
 use covey_mesh::input::MonoTime;
+use covey_mesh::status::LinkQuality;
 use quinn::Connection;
 use tokio::task::AbortHandle;
 
 use crate::dial_plan::CONCURRENT_DIAL_MS;
 use crate::identity::Identity;
+use crate::loss_meter::{LossMeter, PacketCounts};
 use crate::metrics::LinkSnapshot;
 use crate::queue::SendQueue;
 use crate::transport::{CloseCode, HANDSHAKE_TIMEOUT, canonical};
@@ -69,6 +71,7 @@ pub(crate) struct Link {
     pub(crate) connection: Connection,
     pub(crate) queues: Arc<Queues>,
     pub(crate) since: MonoTime,
+    pub(crate) loss: LossMeter,
     /// The task that serves the streams.
     pub(crate) task: AbortHandle,
 }
@@ -131,6 +134,20 @@ impl Link {
 
     pub(crate) fn remote(&self) -> SocketAddr {
         canonical(self.connection.remote_address())
+    }
+
+    /// Samples the connection's counters, and returns its round-trip time and recent packet loss.
+    pub(crate) fn measure(&mut self, now: MonoTime) -> LinkQuality {
+        let path = self.connection.stats().path;
+        let counts = PacketCounts {
+            at: now,
+            sent: path.sent_packets,
+            lost: path.lost_packets,
+        };
+        LinkQuality {
+            rtt_us: path.rtt.as_micros() as u64,
+            loss_permille: self.loss.update(counts),
+        }
     }
 
     /// Returns the link's statistics for metrics and status reports.

@@ -12,6 +12,7 @@ use covey_crdt::id::ReplicaId;
 use covey_mesh::class::Class;
 use covey_mesh::input::{Input, Link as LinkInput, Member, MonoTime};
 use covey_mesh::limits::PEERS_MAX;
+use covey_mesh::status::LinkQuality;
 use tokio::sync::oneshot;
 use tracing::{info, warn};
 
@@ -314,6 +315,16 @@ impl Links {
             self.context.counters().quic_rtt_us.record(snapshot.rtt_us);
         }
         snapshots
+    }
+
+    /// Measures the link to each peer.
+    pub(crate) fn measure(
+        &mut self,
+        now: MonoTime,
+    ) -> impl Iterator<Item = (ReplicaId, LinkQuality)> {
+        self.links
+            .iter_mut()
+            .map(move |(peer, link)| (*peer, link.measure(now)))
     }
 
     /// Rejects further frames. Queued frames are still sent.

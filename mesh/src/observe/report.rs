@@ -171,6 +171,7 @@ impl Components<'_> {
         status.dropped_from_dns = false;
         status.member = peer.is_reported_up;
         status.rtt_us = peer.rtt_us;
+        status.quality = peer.quality;
 
         let Some(exchange) = peer.last_exchange else {
             return;

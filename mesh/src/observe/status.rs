@@ -102,6 +102,18 @@ pub struct PeerStatus {
     pub rtt_us: Option<u64>,
     /// How far the peer's clock is ahead of this node's, in milliseconds.
     pub offset_ms: Option<i64>,
+    /// The transport's measurements of the link, if it has reported any.
+    #[serde(default)]
+    pub quality: Option<LinkQuality>,
+}
+
+/// What the transport measures on a link. The protocol does not depend on these values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LinkQuality {
+    /// The smoothed round-trip time of a packet in microseconds. Unlike that of an exchange, it excludes retransmissions.
+    pub rtt_us: u64,
+    /// How many of 1,000 packets recently sent to the peer were lost, or `None` if too few were sent.
+    pub loss_permille: Option<u16>,
 }
 
 /// A linked peer is considered unreachable after this many milliseconds without an exchange. Exchanges are sent at

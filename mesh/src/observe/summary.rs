@@ -283,13 +283,16 @@ pub struct PeerSummary {
     pub lag_ops: Option<u64>,
     /// How long the reporting gateway has been behind the peer, in milliseconds.
     pub lag_ms: Option<u64>,
-    /// The latest round-trip time in microseconds.
+    /// The round-trip time in microseconds: the transport's measurement, or else that of the latest exchange.
     pub rtt_us: Option<u64>,
     /// How far the peer's clock is ahead of the reporting gateway's, in milliseconds.
     pub offset_ms: Option<i64>,
     /// How a seed last listed the peer.
     #[serde(default)]
     pub seed_record: Option<SeedRecord>,
+    /// How many of 1,000 packets recently sent to the peer were lost.
+    #[serde(default)]
+    pub loss_permille: Option<u16>,
 }
 
 impl PeerSummary {
@@ -301,7 +304,9 @@ impl PeerSummary {
             self.rtt_us,
             self.offset_ms.map(i64::unsigned_abs),
         ];
-        are_in_range(numbers.into_iter().flatten()) && is_name(&self.name)
+        are_in_range(numbers.into_iter().flatten())
+            && is_name(&self.name)
+            && self.loss_permille.is_none_or(|loss| loss <= 1_000)
     }
 }
 
@@ -314,9 +319,10 @@ impl From<PeerStatus> for PeerSummary {
             last_seen_ms: peer.last_seen_ms,
             lag_ops: peer.lag_ops,
             lag_ms: peer.lag_ms,
-            rtt_us: peer.rtt_us,
+            rtt_us: peer.quality.map(|quality| quality.rtt_us).or(peer.rtt_us),
             offset_ms: peer.offset_ms,
             seed_record: peer.seed_record,
+            loss_permille: peer.quality.and_then(|quality| quality.loss_permille),
         }
     }
 }

@@ -187,6 +187,7 @@ fn summary() -> Summary {
         lag_ops: Some(0),
         lag_ms: None,
         rtt_us: Some(800),
+        loss_permille: Some(50),
         offset_ms: Some(-3),
     };
     let worker = WorkerSummary {

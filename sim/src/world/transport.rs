@@ -133,6 +133,13 @@ impl World {
             }
         }
 
+        // Every working link carries control frames regularly, so they stand in for the driver's periodic measurement.
+        if route.class == Class::Control
+            && let Some(node) = &mut self.slots[to].node
+        {
+            node.set_link_quality(frame.sender, self.network.quality(to, from));
+        }
+
         self.handle(
             to,
             Input::Received {

@@ -1,15 +1,15 @@
 // The gateway table: one row per gateway, worst first, with its condition, the evidence for it, and its history.
 import { attr, el, setText } from '../dom';
-import { duration, moment, pluralize } from '../format';
+import { byteRate, count, duration, moment, pluralize } from '../format';
 import { TERMS } from '../glossary';
 import { compareNames } from '../order';
 import { icon } from '../overview/card';
 import { Panel, type Scene } from '../panel';
+import type { Condition } from '../snapshot';
 import type { Entry } from '../store';
 import type { Seek } from '../timepanel';
-import { describeOffset, describeUpdates } from './diagnosis';
-import { isMember, CONDITIONS, LAG_MS_MAX, type Condition, type GatewayHealth } from './health';
-import { describeStart } from './summary';
+import { conditionStyle, isMember, CONDITIONS, type GatewayHealth } from './health';
+import { describeDelay } from './measurements';
 
 /** How many rows are shown until the user asks for all. */
 const ROWS_MAX = 12;
@@ -31,6 +31,12 @@ const COLUMNS: Column[] = [
     text: (gateway, _, peers) => describeConnection(gateway, peers),
     explains: ['isolated', 'unreachable', 'link_down'],
   },
+  {
+    label: 'Propagation p99',
+    text: (gateway, { entry }) => describeDelay(gateway.propagation_p99_ms, entry),
+    explains: [],
+  },
+  { label: 'Sends', text: (gateway) => byteRate(gateway.sent_bytes_per_s), explains: [] },
   { label: 'Clock', text: describeClock, explains: ['wrong_clock'] },
 ];
 
@@ -127,7 +133,7 @@ class GatewayRow {
 
   /** `isSplit` says that some gateways are unreachable, so that nobody is known to be in sync with the whole mesh. */
   draw(gateway: GatewayHealth, scene: Scene, peers: number, isSplit: boolean): void {
-    const style = CONDITIONS[gateway.condition];
+    const style = conditionStyle(gateway.condition);
     const label = isSplit && gateway.condition === 'in_sync' ? 'In sync on this side' : style.label;
     attr(this.root, 'data-word', style.word);
     setText(this.name, gateway.name);
@@ -142,7 +148,7 @@ class GatewayRow {
 
   drawHistory(history: Period[], scene: Scene): void {
     const bars = history.map(({ condition, from_ms, to_ms }) => {
-      const { label, word } = CONDITIONS[condition];
+      const { label, word } = conditionStyle(condition);
       const title = `${label} for ${duration(to_ms - from_ms)}`;
       const bar = el('span', { role: 'img', title, 'data-word': word, 'data-label': label });
       bar.style.left = `${windowPercent(from_ms, scene)}%`;
@@ -195,21 +201,29 @@ function describeCounts(gateways: GatewayHealth[]): string {
   return `${gateways.length} (${counts.join(', ')})`;
 }
 
-function describeLag({ lag, condition }: GatewayHealth): string {
-  if (!lag) return condition === 'in_sync' || !isMember(condition) ? '–' : 'unknown';
-  if (lag.ms < LAG_MS_MAX) return condition === 'syncing' ? 'unknown' : 'less than 1 s';
-  return lag.updates === 0 ? duration(lag.ms) : `${duration(lag.ms)}, ${describeUpdates(lag.updates)}`;
+/** Says when a condition began, as in "13:05:41 (15 s ago)". */
+function describeStart({ for_ms, isLowerBound }: GatewayHealth, scene: Scene): string {
+  const start = moment(Math.max(0, scene.snapshot.t_ms - for_ms), scene.simulated, false);
+  return isLowerBound ? `${start} or earlier` : `${start} (${duration(for_ms)} ago)`;
 }
 
-function describeConnection({ silent_ms, connectedPeers }: GatewayHealth, peers: number): string {
+function describeLag({ lag_ms, lag_ops, condition }: GatewayHealth): string {
+  if (lag_ms === null) return condition === 'in_sync' || !isMember(condition) ? '–' : 'unknown';
+  if (lag_ms < 1000) return condition === 'syncing' ? 'unknown' : 'less than 1 s';
+  return lag_ops ? `${duration(lag_ms)}, ${count(lag_ops)} ${pluralize(lag_ops, 'update')}` : duration(lag_ms);
+}
+
+function describeConnection({ silent_ms, connected_peers }: GatewayHealth, peers: number): string {
   if (silent_ms !== null) return `silent for ${duration(silent_ms)}`;
-  if (connectedPeers === null) return '–';
-  return peers === 0 ? 'no peers' : `${connectedPeers} of ${peers} ${pluralize(peers, 'peer')}`;
+  if (connected_peers === null) return '–';
+  return peers === 0 ? 'no peers' : `${connected_peers} of ${peers} ${pluralize(peers, 'peer')}`;
 }
 
 function describeClock({ condition, clock_ahead_ms }: GatewayHealth): string {
-  if (clock_ahead_ms === null) return '–';
+  const isOutdated = condition === 'unreachable' || condition === 'unknown' || !isMember(condition);
+  if (clock_ahead_ms === null || isOutdated) return '–';
+
   // Small offsets are within the measurement error, and would only distract.
   const isNegligible = condition !== 'wrong_clock' && Math.abs(clock_ahead_ms) < OFFSET_SHOWN_MS;
-  return isNegligible ? 'OK' : describeOffset(clock_ahead_ms);
+  return isNegligible ? 'OK' : `${duration(Math.abs(clock_ahead_ms))} ${clock_ahead_ms > 0 ? 'fast' : 'slow'}`;
 }

@@ -1,7 +1,7 @@
-// The overview's charts, aggregated over all models. Each shows its values at the cursor, and marks events.
+// A chart that shows its values at the cursor and marks events, and the overview's charts, which cover all models.
 import { font } from '../canvas';
 import { attr, el, fact, setFact, setText, type Fact } from '../dom';
-import { count, duration, percent, rate, wholePercent } from '../format';
+import { count, duration, durationTick, percent, rate, wholePercent } from '../format';
 import { TERMS } from '../glossary';
 import { legendKey } from '../legend';
 import { LinePlot, type LineSpec, type PlotSpec } from '../lineplot';
@@ -16,7 +16,7 @@ import { TimePanel, timeScale, type Seek } from '../timepanel';
 const HEIGHT = 104;
 /** Events closer together than this share one mark. */
 const MARK_PX = 10;
-const DASH = [4, 3];
+export const DASH = [4, 3];
 
 interface Line extends LineSpec {
   value(entry: Entry): number | null;
@@ -24,15 +24,15 @@ interface Line extends LineSpec {
   isOptional?: boolean;
 }
 
-interface ChartSpec extends Pick<PlotSpec, 'formatTick' | 'max' | 'softMax'> {
+export interface ChartSpec extends Pick<PlotSpec, 'formatTick' | 'max' | 'softMax'> {
   id: string;
   title: string;
   hint: string;
   window: string;
-  format(value: number | null): string;
+  format(value: number | null, entry: Entry): string;
   lines: Line[];
   /** Returns a remark about the values at the cursor, or an empty string. */
-  note?(results: ResultsView): string;
+  note?(snapshot: Entry['snapshot']): string;
 }
 
 /** Returns the line for one request outcome. The rate is unknown in recordings that have no outcomes. */
@@ -71,7 +71,7 @@ export const CHARTS: ChartSpec[] = [
       outcomeLine('rate_limited', { label: 'rate limited', colour: 1 }),
       outcomeLine('cancelled', { label: 'cancelled', colour: 0, dash: DASH }),
     ],
-    note: describeFailures,
+    note: ({ results }) => describeFailures(results),
   },
   {
     id: 'output',
@@ -92,7 +92,7 @@ export const CHARTS: ChartSpec[] = [
     window: 'last minute',
     format: duration,
     softMax: 10,
-    formatTick: (ms) => (ms < 1000 ? duration(ms) : `${count(ms / 1000)} s`),
+    formatTick: durationTick,
     lines: [
       { label: 'p50', colour: 0, fill: true, value: ({ snapshot }) => snapshot.results.ttft_p50_ms },
       { label: 'p99', colour: 3, dash: DASH, value: ({ snapshot }) => snapshot.results.ttft_p99_ms },
@@ -119,7 +119,7 @@ export const CHARTS: ChartSpec[] = [
     lines: [
       { label: 'of prompt tokens', colour: 0, fill: true, value: ({ snapshot }) => snapshot.results.cache_hit_ratio },
     ],
-    note: (results) => (results.cache_hits_from_engines ? 'from engine counters' : ''),
+    note: ({ results }) => (results.cache_hits_from_engines ? 'from engine counters' : ''),
   },
   {
     id: 'queue',
@@ -141,11 +141,23 @@ interface Mark {
   events: EventView[];
 }
 
+/** A stretch of the time axis in which some gateways did not report. */
+interface PartialPeriod {
+  left: number;
+  right: number;
+  scope: string;
+}
+
 export class Chart extends TimePanel {
   private readonly lines: LinePlot;
   private readonly facts: [Line, Fact][];
   private readonly note = el('p', { class: 'note' });
+  private readonly scope = el('span', {
+    class: 'scope',
+    title: 'The other gateways are not reporting to this one. They may still be serving requests.',
+  });
   private marks: Mark[] = [];
+  private partialPeriods: PartialPeriod[] = [];
 
   constructor(
     private readonly spec: ChartSpec,
@@ -155,15 +167,17 @@ export class Chart extends TimePanel {
     this.lines = new LinePlot({
       ...spec,
       height: HEIGHT,
-      hasTimeAxis: true,
-      overlay: (context) => drawMarks(context, this.marks),
+      overlay: (context) => {
+        drawPartialPeriods(context, this.partialPeriods);
+        drawMarks(context, this.marks);
+      },
     });
     this.facts = spec.lines.map((line) => [
       line,
       fact(legendKey(`series-${line.colour + 1}${line.dash ? '-dashed' : ''}`, line.label)),
     ]);
 
-    this.legend.append(spec.window);
+    this.legend.append(this.scope, el('span', {}, spec.window));
     this.plot.prepend(this.lines.root);
     const readouts = el('dl', { class: 'facts' }, ...this.facts.map(([, { root }]) => root));
     this.body.prepend(el('div', { class: 'readouts' }, readouts, this.note));
@@ -183,6 +197,7 @@ export class Chart extends TimePanel {
 
     const points = timePoints(store, window.from_ms, window.to_ms);
     this.marks = eventMarks(scene, width);
+    this.partialPeriods = partialPeriods(scene, width);
 
     const series = [];
     for (const [line, readout] of this.facts) {
@@ -190,13 +205,56 @@ export class Chart extends TimePanel {
       const isHidden = line.isOptional === true && !values.some(Boolean);
       series.push(isHidden ? values.fill(null) : values);
       readout.root.hidden = isHidden;
-      setFact(readout, this.spec.format(line.value(entry)));
+      setFact(readout, this.spec.format(line.value(entry), entry));
     }
 
     const times = points.map(({ t_ms }) => t_ms);
     this.lines.draw(scene, width, times, series);
-    setText(this.note, this.spec.note?.(entry.snapshot.results) ?? '');
+    setText(this.note, this.spec.note?.(entry.snapshot) ?? '');
+    setText(this.scope, describeScope(entry));
     return null;
+  }
+}
+
+/** Says how many gateways a snapshot's totals cover, or returns an empty string if they cover all. */
+function describeScope({ snapshot }: Entry): string {
+  const { reporting_gateways: reporting, expected_gateways: expected } = snapshot.network;
+  return reporting < expected ? `${reporting} of ${expected} gateways` : '';
+}
+
+function partialPeriods(scene: Scene, width: number): PartialPeriod[] {
+  const { from_ms, to_ms, x } = timeScale(scene, width);
+  const periods: PartialPeriod[] = [];
+  for (const entry of scene.store.entriesBetween(from_ms, to_ms)) {
+    const position = x(Math.max(from_ms, entry.t_ms));
+    const scope = describeScope(entry);
+    const last = periods.at(-1);
+    if (last) last.right = position;
+    if (last?.scope !== scope) periods.push({ left: position, right: position, scope });
+  }
+  return periods.filter(({ scope }) => scope !== '');
+}
+
+/** Shades the periods with missing reports, so that a dip is not mistaken for lost traffic, even afterwards. */
+function drawPartialPeriods(context: CanvasRenderingContext2D, periods: PartialPeriod[]): void {
+  context.font = font(11);
+  context.textAlign = 'center';
+  context.textBaseline = 'bottom';
+  context.fillStyle = theme().muted;
+  context.strokeStyle = theme().panel;
+  context.lineWidth = 3;
+  context.lineJoin = 'round';
+  context.setLineDash([]);
+
+  for (const { left, right, scope } of periods) {
+    context.globalAlpha = 0.12;
+    context.fillRect(left, MARK_PX, right - left, HEIGHT - MARK_PX);
+    context.globalAlpha = 1;
+    if (context.measureText(scope).width > right - left) continue;
+
+    // The outline keeps the label legible where a line crosses it.
+    context.strokeText(scope, (left + right) / 2, HEIGHT - 5);
+    context.fillText(scope, (left + right) / 2, HEIGHT - 5);
   }
 }
 

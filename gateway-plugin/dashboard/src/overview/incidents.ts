@@ -17,11 +17,13 @@ export class Incidents {
   );
   private rows = new Map<string, IncidentRow>();
 
-  /** Updates the list to show the incidents in the snapshot at the cursor. */
-  draw({ snapshot, simulated, connection, cursor }: Scene): void {
-    const { incidents } = snapshot;
-    // While disconnected, "No incidents" would be false reassurance.
-    this.root.hidden = connection.kind === 'broken' && cursor.live && incidents.length === 0;
+  /** Shows the incidents in the snapshot at the cursor: either all, or only those about the mesh. */
+  draw({ snapshot, simulated, connection, cursor }: Scene, scope: 'all' | 'mesh'): void {
+    const incidents = snapshot.incidents.filter(({ is_about_mesh }) => scope === 'all' || is_about_mesh);
+    // "No incidents" would be false reassurance while disconnected, or if some are filtered out.
+    const isComplete = scope === 'all' && !(connection.kind === 'broken' && cursor.live);
+    this.root.hidden = incidents.length === 0 && !isComplete;
+    this.title.classList.toggle('sr', scope === 'mesh');
     attr(this.root, 'data-count', String(incidents.length));
     setText(this.title, heading(incidents.length));
 
@@ -45,18 +47,8 @@ function heading(count: number): string {
   return count === 1 ? '1 incident' : `${count} incidents, worst first`;
 }
 
-export function runbookLink(): HTMLElement {
-  return el('a', { class: 'runbook', target: '_blank', rel: 'noreferrer', hidden: true }, 'Runbook');
-}
-
-/** Points a link at the runbook entry for a kind of incident, or hides the link if there is no incident. */
-export function setRunbook(link: HTMLElement, kind: string | undefined): void {
-  link.hidden = kind === undefined;
-  attr(link, 'href', kind === undefined ? null : `${runbookUrl}#${kind}`);
-}
-
 /** Lists the restarts and reloads that preceded an incident. Returns an empty string if there were none. */
-export function describeChanges(changes: Change[] | undefined, simulated: boolean): string {
+function describeChanges(changes: Change[] | undefined, simulated: boolean): string {
   if (!changes?.length) return '';
   const texts = changes.map(({ t_ms, text }) => `${text} (${moment(t_ms, simulated, false)})`);
   return `Preceded by: ${texts.join('; ')}`;
@@ -70,10 +62,14 @@ class IncidentRow {
   private readonly effect = el('dd', { class: 'effect' });
   private readonly action = el('dd', { class: 'action' });
   private readonly changes = el('p', { class: 'changes' });
-  private readonly runbook = runbookLink();
 
   constructor({ kind, severity }: Incident) {
     const word = severity === 'critical' ? 'critical' : 'warning';
+    const runbook = el(
+      'a',
+      { class: 'runbook', href: `${runbookUrl}#${kind}`, target: '_blank', rel: 'noreferrer' },
+      'Runbook',
+    );
     const labelled = (name: string, value: HTMLElement): HTMLElement => el('div', {}, el('dt', {}, name), value);
 
     this.root = el(
@@ -84,7 +80,7 @@ class IncidentRow {
         {},
         icon(word),
         this.what,
-        el('p', {}, el('span', { class: 'severity' }, severity), ' since ', this.since, this.runbook),
+        el('p', {}, el('span', { class: 'severity' }, severity), ' since ', this.since, runbook),
       ),
       el('dl', {}, labelled('Where', this.where), labelled('Effect', this.effect), labelled('What to do', this.action)),
       this.changes,
@@ -101,6 +97,5 @@ class IncidentRow {
     setRich(this.effect, incident.effect);
     setRich(this.action, incident.action);
     setText(this.changes, describeChanges(incident.changes, simulated));
-    setRunbook(this.runbook, incident.kind);
   }
 }

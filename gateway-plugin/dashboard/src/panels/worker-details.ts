@@ -150,9 +150,7 @@ function formatValues(worker: ListedWorker, scene: Scene): Record<keyof typeof L
 
 /** Says how long before the cursor a replica last evicted any of the worker's blocks, if the history shows that. */
 function lastEviction({ id }: ListedWorker, { store, entry }: Scene): string | null {
-  const eviction = store.entries.findLast(
-    ({ t_ms, derived }) => t_ms <= entry.t_ms && derived.cuts.workers.includes(id),
-  );
+  const eviction = store.entries.findLast(({ t_ms, derived }) => t_ms <= entry.t_ms && derived.cutWorkers.includes(id));
   return eviction ? `${duration(entry.t_ms - eviction.t_ms)} ago` : null;
 }
 

@@ -138,7 +138,7 @@ fn a_snapshot_survives_json_and_unknown_values_stay_unknown() {
         snapshot
     );
     assert!(
-        json.contains(r#""routing":null"#) && json.contains("[true,100,0,0,700,null]"),
+        json.contains(r#""routing":null"#) && json.contains("[true,100,0,0,700,null,null,true]"),
         "{json}"
     );
 }

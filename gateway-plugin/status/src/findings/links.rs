@@ -40,6 +40,14 @@ impl<'a> Links<'a> {
         links
     }
 
+    pub(crate) const fn reachable(&self) -> &BTreeSet<usize> {
+        &self.reachable
+    }
+
+    pub(crate) const fn has_fresh_report(&self, gateway: usize) -> bool {
+        self.has_fresh_report[gateway]
+    }
+
     pub(crate) fn reachable_count(&self) -> usize {
         self.reachable.len()
     }
@@ -57,7 +65,7 @@ impl<'a> Links<'a> {
     }
 
     /// Returns what `from` reports about its link to `to`, unless the report is stale or `to` has left.
-    fn link(&self, from: usize, to: usize) -> Option<&LinkView> {
+    pub(crate) fn link(&self, from: usize, to: usize) -> Option<&LinkView> {
         if !self.has_fresh_report[from] || from == to || self.rows[to].left {
             return None;
         }
@@ -116,7 +124,7 @@ impl<'a> Links<'a> {
     }
 
     /// Returns how long ago any reachable gateway last heard from `gateway`, or `None` if none ever has.
-    fn silent_ms(&self, gateway: usize) -> Option<u64> {
+    pub(crate) fn silent_ms(&self, gateway: usize) -> Option<u64> {
         self.reachable
             .iter()
             .filter_map(|&listener| {

@@ -7,12 +7,16 @@
 //! - [`reported`] merges the problems that each gateway detected locally.
 //! - [`symptoms`] detects traffic that has begun to fail, with the help of [`surges`] and [`baseline`].
 //! - [`history`] compares pools and workers with their own past.
+//! - [`pool_sizes`] detects workers that have left a busy pool for an idle one.
+//! - [`cache_hits`] compares the engines' cache hits with the predicted ones.
 //! - [`latency`] explains why requests are slow.
 
 pub(super) mod baseline;
+pub(super) mod cache_hits;
 pub(super) mod history;
 pub(super) mod latency;
 pub(super) mod links;
+pub(super) mod pool_sizes;
 pub(super) mod replicas;
 pub(super) mod reported;
 pub(super) mod settings;
@@ -101,6 +105,7 @@ impl Finding {
             (Refused, NoSeed) | (MeshFull, NoSeed | Partition | GatewaySilent | PairCut) => true,
             // One gateway may notice mispredicted cache hits before its self-check fails like those of its peers.
             (SelfCheckFailed, PredictionsWrong) => self.subject == other.subject,
+            (IncidentKind::CacheHitsLost, PredictionsWrong) => is_same_pool,
             // A prompt can be evicted while its request waits in the engine.
             (Overload | CacheMisses, PredictionsWrong) => is_same_pool,
             // These problems can last for days while the connected gateways replicate and receive KV events as usual.
@@ -117,6 +122,7 @@ impl Finding {
         Incident {
             kind: self.kind.name().to_owned(),
             severity: self.kind.severity(),
+            is_about_mesh: self.kind.is_about_mesh(),
             summary: self.text.summary.clone(),
             location: self.location.clone(),
             since_ms,

@@ -12,6 +12,7 @@ mod contract;
 mod failing_disk;
 mod hazards;
 mod idle;
+mod link_quality;
 mod loopback;
 mod membership;
 mod network;

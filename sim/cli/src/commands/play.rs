@@ -165,7 +165,9 @@ fn load_recording(path: &Path) -> Result<Recording> {
             Ok(snapshot) => snapshot,
             // Tolerate a truncated last line, which an interrupted recorder leaves behind.
             Err(_) if number == line_count && recording.snapshot_count > 0 => break,
-            Err(error) => bail!("recording {name}, line {number}: not a snapshot: {error}"),
+            Err(error) => bail!(
+                "recording {name}, line {number}: not a snapshot of version {VERSION}: {error}"
+            ),
         };
         if snapshot.schema != SCHEMA || snapshot.version > VERSION {
             bail!(

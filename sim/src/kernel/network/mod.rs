@@ -15,6 +15,7 @@ mod stream;
 use std::collections::BTreeMap;
 
 use covey_mesh::class::Class;
+use covey_mesh::status::LinkQuality;
 
 use crate::kernel::Random;
 use crate::scenario::{Cut, NetworkPlan, PathOverride};
@@ -430,6 +431,15 @@ impl Network {
             self.paths.loss(from, to)
         } else {
             0.0
+        }
+    }
+
+    /// Returns the round-trip time and packet loss that QUIC would measure on average, apart from queueing delay.
+    #[must_use]
+    pub fn quality(&self, from: usize, to: usize) -> LinkQuality {
+        LinkQuality {
+            rtt_us: self.paths.mean_round_trip_us(from, to),
+            loss_permille: Some((self.paths.loss(from, to) * 1e3).round() as u16),
         }
     }
 

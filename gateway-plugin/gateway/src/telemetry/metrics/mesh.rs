@@ -142,6 +142,13 @@ pub(super) fn write(
         )?;
     }
 
+    let recovery = snapshot.and_then(|snapshot| snapshot.network.last_recovery);
+    page.labeled_gauges(
+        "covey_mesh_last_recovery_seconds",
+        "How long the replicas needed to get back in sync after the last fault had ended",
+        recovery.map(|recovery| (Vec::new(), recovery.duration_ms as f64 / 1e3)),
+    )?;
+
     // Gateways with equal replicas share a group. Groups are numbered from 0.
     let highest_group = snapshot.and_then(|snapshot| {
         snapshot

@@ -169,6 +169,12 @@ impl Peers<'_> {
         )?;
         self.gauge(
             page,
+            "covey_mesh_peer_packet_loss_ratio",
+            "Fraction of the packets sent to the peer that were lost, over the last 10 to 60 seconds",
+            |peer| Some(f64::from(peer.quality?.loss_permille?) / 1e3),
+        )?;
+        self.gauge(
+            page,
             "covey_mesh_peer_congestion_window_bytes",
             "QUIC congestion window for the peer",
             |peer| Some(self.link(peer)?.congestion_window_bytes as f64),

@@ -1,7 +1,9 @@
 //! Incidents, verdicts and results of a constructed mesh of five gateways, second by second.
 
 mod clients;
+mod conditions;
 mod history;
+mod pools;
 mod symptoms;
 
 use std::time::Duration;
@@ -35,6 +37,8 @@ struct Rig {
     /// Each gateway's total and failed requests per second.
     traffic: (u64, u64),
     left: Option<usize>,
+    /// The names and sizes of the pools, if they differ from four workers for the model `m`.
+    pool_sizes: Option<Vec<(&'static str, usize)>>,
     workers: BTreeMap<WorkerId, WorkerView>,
 }
 
@@ -142,16 +146,20 @@ impl Rig {
 
     /// Builds one snapshot per second, and returns the last one.
     fn run(&mut self, seconds: u64) -> &MeshSnapshot {
-        let pools = [ModelView {
-            name: "m".to_owned(),
-            workers: 4,
-            eligible_workers: 4,
-            usage: crate::Usage {
-                hold: Some(HOLD),
-                ..Default::default()
-            },
-            ..ModelView::default()
-        }];
+        let sizes = self.pool_sizes.as_deref().unwrap_or(&[("m", 4)]);
+        let pools: Vec<_> = sizes
+            .iter()
+            .map(|&(name, workers)| ModelView {
+                name: name.to_owned(),
+                workers,
+                eligible_workers: workers,
+                usage: crate::Usage {
+                    hold: Some(HOLD),
+                    ..Default::default()
+                },
+                ..ModelView::default()
+            })
+            .collect();
         for _ in 0..seconds {
             self.count_requests();
             let view = MeshView {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use covey_mesh::limits::Sizes;
 
 use super::*;
-use covey_simulator::scenario::{Cut, Event, Fault, LinkPlan, NetworkPlan};
+use covey_simulator::scenario::{Cut, Event, Fault, LinkPlan, NetworkPlan, PathOverride};
 
 /// Returns a plan with three gateways, one of which is cut off for six seconds.
 fn cut_off() -> Plan {
@@ -153,4 +153,29 @@ fn a_suspended_gateway_has_an_old_report_and_a_stopped_one_has_none() {
         crashed.verdict
     );
     assert!(crashed.faults.iter().any(|fault| fault.kind == "down"));
+}
+
+#[test]
+fn a_bad_link_is_visible_from_a_third_gateway_and_in_the_global_view() {
+    let mut plan = cut_off();
+    plan.events.clear();
+    plan.network.overrides.push(PathOverride {
+        links: Cut::Pair { one: 1, other: 2 },
+        delay_us: Some(40_000),
+        jitter_us: Some(0),
+        loss_ppm: Some(50_000),
+        bytes_per_s: None,
+    });
+
+    for viewer in [None, Some(0)] {
+        let snapshot = record(&plan, viewer).swap_remove(40);
+        let [good, bad] = [0, 2].map(|peer| snapshot.gateways[1].links[peer].expect("a link"));
+        assert_eq!((bad.rtt_us, bad.loss_permille), (Some(80_000), Some(50)));
+        assert_eq!(good.loss_permille, Some(0));
+        assert!(
+            snapshot.network.propagation_p99_ms > Some(30.0),
+            "{:?}",
+            snapshot.network
+        );
+    }
 }

@@ -1,0 +1,155 @@
+// Combines what both ends report about each link, and grades the links for display.
+//
+// The grades are a colour scale, not a diagnosis. Only the gateway decides whether something is an incident.
+import { duration, percent, pluralize } from '../format';
+import { compareNames } from '../order';
+import { LINK, type GatewayView, type LinkView } from '../snapshot';
+
+/** Round trips within one region are much shorter than this. */
+const SLOW_RTT_MS = 30;
+/** An idle link is measured over about 150 packets, so one or two stray losses stay below this ratio. */
+const LOSSY_RATIO = 0.02;
+const LABEL_CHARS_MAX = 12;
+
+/** The grades, worst first. `word` selects the colour and the icon. */
+export const GRADES = {
+  down: { label: 'Down', word: 'partitioned' },
+  lossy: { label: `Lossy, ≥ ${LOSSY_RATIO * 100} %`, word: 'failing' },
+  slow: { label: `Slow, ≥ ${SLOW_RTT_MS} ms`, word: 'slow' },
+  unknown: { label: 'No report', word: 'unknown' },
+  healthy: { label: 'Healthy', word: 'converged' },
+} as const;
+
+export type Grade = keyof typeof GRADES;
+export const WORST_FIRST = Object.keys(GRADES) as Grade[];
+
+export interface Member {
+  gateway: GatewayView;
+  /** The position in `snapshot.gateways`. */
+  index: number;
+  /** The position in the drawing. */
+  position: number;
+  label: string;
+}
+
+/** The link between two gateways. A link that does not work has no measurements. */
+export interface Link {
+  one: Member;
+  other: Member;
+  grade: Grade;
+  rtt_ms: number | null;
+  /** The packet loss from `one` to `other`, and back. */
+  losses: (number | null)[];
+  /** The loss in the worse direction. */
+  loss: number | null;
+}
+
+export interface Topology {
+  /** The unreachable gateways come last, so that a partition forms blocks in the matrix. */
+  members: Member[];
+  /** Worst first. */
+  links: Link[];
+}
+
+export function topology(gateways: GatewayView[]): Topology {
+  const present = gateways.filter(({ left }) => !left);
+  present.sort(
+    (one, other) => Number(isUnreachable(one)) - Number(isUnreachable(other)) || compareNames(one.name, other.name),
+  );
+  const members = present.map((gateway, position) => ({
+    gateway,
+    index: gateways.indexOf(gateway),
+    position,
+    label: shortName(gateway.name),
+  }));
+
+  const links = members.flatMap((one) => members.slice(one.position + 1).map((other) => linkBetween(one, other)));
+  return { members, links: links.sort(compareLinks) };
+}
+
+export function isUnreachable({ health }: GatewayView): boolean {
+  return health.condition === 'unreachable';
+}
+
+export const isSlow = ({ rtt_ms }: Link): boolean => (rtt_ms ?? 0) >= SLOW_RTT_MS;
+export const isLossy = ({ loss }: Link): boolean => (loss ?? 0) >= LOSSY_RATIO;
+export const works = ({ grade }: Link): boolean => grade !== 'down' && grade !== 'unknown';
+
+export function linkBetween(one: Member, other: Member): Link {
+  const ends = [one.gateway.links[other.index], other.gateway.links[one.index]];
+  const link: Link = { one, other, grade: 'unknown', rtt_ms: null, losses: [], loss: null };
+  if (ends.some((end) => end?.[LINK.works] === false)) return { ...link, grade: 'down' };
+  if (!ends.some((end) => end?.[LINK.works])) return link;
+
+  link.rtt_ms = highest(ends.map((end) => thousandths(end, LINK.rtt_us)));
+  link.losses = ends.map((end) => thousandths(end, LINK.loss_permille));
+  link.loss = highest(link.losses);
+
+  if (isLossy(link)) link.grade = 'lossy';
+  else link.grade = isSlow(link) ? 'slow' : 'healthy';
+  return link;
+}
+
+/** Counts the links that are not healthy, as in "1 of 3 links is losing packets, and all are slow". */
+export function describeLinks(links: Link[]): string {
+  const counts: [number, string][] = [
+    [links.filter(({ grade }) => grade === 'down').length, 'down'],
+    [links.filter(isLossy).length, 'losing packets'],
+    [links.filter(isSlow).length, 'slow'],
+    [links.filter(({ grade }) => grade === 'unknown').length, 'not reported'],
+  ];
+  const found = counts.filter(([count]) => count > 0);
+  if (found.length === 0) found.push([links.length, 'healthy']);
+  if (links.length === 1) return `The link is ${found.map(([, state]) => state).join(' and ')}`;
+
+  const clauses = found.map(([count, state], index) => {
+    const isAll = count === links.length;
+    const predicate = `${pluralize(count, 'is', 'are')} ${state}`;
+    if (index === 0) return `${isAll ? 'All' : `${count} of`} ${links.length} links ${predicate}`;
+    return `${index === found.length - 1 ? 'and ' : ''}${isAll ? 'all' : count} ${predicate}`;
+  });
+  return clauses.join(', ');
+}
+
+/** Describes a link in full, for its tooltip. */
+export function describeLink(link: Link): string {
+  const names = [link.one.gateway.name, link.other.gateway.name];
+  if (!works(link)) return `${names.join(' ↔ ')}: ${GRADES[link.grade].label.toLowerCase()}`;
+
+  const losses = link.losses.map((loss, end) => `Loss from ${names[end]}: ${percent(loss)}`);
+  return [names.join(' ↔ '), `Round trip: ${roundTrip(link.rtt_ms)}`, ...losses].join('\n');
+}
+
+export function roundTrip(ms: number | null): string {
+  return duration(ms === null ? null : Math.round(ms * 10) / 10);
+}
+
+export function highest(values: (number | null)[]): number | null {
+  const known = values.filter((value) => value !== null);
+  return known.length > 0 ? Math.max(...known) : null;
+}
+
+/** Returns a measurement divided by 1,000, or `null` if it is unknown or outdated. */
+function thousandths(
+  end: LinkView | null | undefined,
+  field: (typeof LINK)['rtt_us' | 'loss_permille'],
+): number | null {
+  const value = end?.[LINK.works] ? end[field] : null;
+  return value === null ? null : value / 1000;
+}
+
+function compareLinks(one: Link, other: Link): number {
+  if (one.grade !== other.grade) return WORST_FIRST.indexOf(one.grade) - WORST_FIRST.indexOf(other.grade);
+
+  // Whole milliseconds keep the order of similar links from changing with every snapshot.
+  const byRtt = Math.floor(other.rtt_ms ?? 0) - Math.floor(one.rtt_ms ?? 0);
+  const byLoss = (other.loss ?? 0) - (one.loss ?? 0);
+  return one.grade === 'slow' ? byRtt : byLoss || byRtt;
+}
+
+/** Drops a host's domain, and then keeps the end of a long name, which is where the names of pods differ. */
+function shortName(name: string): string {
+  if (name.length <= LABEL_CHARS_MAX) return name;
+  const host = name.replace(/\.[a-z].*/i, '');
+  return host.length <= LABEL_CHARS_MAX ? host : `…${host.slice(1 - LABEL_CHARS_MAX)}`;
+}
