@@ -1,16 +1,27 @@
 //! Estimates the autoscaling signals for a pool: its compute and KV cache utilization, and how many workers it needs.
 //!
-//! The model is that a decode step has a fixed cost. Prefilling prompts and reading contexts take a fraction *u* of an
-//! engine's time (its *utilization*), which stretches the time per output token (TPOT) by 1 / (1 − *u*). The SLO's TPOT
+//! ```text
+//! needed workers = workers for the traffic that is served × offered traffic / served traffic
+//! ```
+//!
+//! An autoscaler acts on the highest recent value, so the formula is continuous: its inputs are moving averages, and its
+//! terms fade in gradually instead of switching at a threshold.
+//!
+//! The engine model is that a decode step has a fixed cost. Prefilling prompts and reading contexts take a fraction *u* of
+//! an engine's time (its *utilization*), which stretches the time per output token (TPOT) by 1 / (1 − *u*). The SLO's TPOT
 //! limit therefore caps *u*. Any error in *u* cancels out as the measured TPOT approaches that limit, so an autoscaler
 //! converges even if the hardware differs from the constants assumed here.
 
-use std::collections::VecDeque;
+mod samples;
+
+use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
 use covey_router::Slo;
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::samples::Sample;
+use self::samples::{HISTORY_MS, Samples};
 use crate::results::MINUTE_MS;
 use crate::results::counts::{Counts, fraction};
 use crate::results::view::rounded;
@@ -28,28 +39,29 @@ const TPOT_SPREAD: f64 = 1.2;
 const STEP_CONTEXT_TOKENS: f64 = 250_000.0;
 /// How many prompt tokens a GPU prefills in the fixed time of one step.
 const STEP_PROMPT_TOKENS: f64 = 300.0;
-/// Fewer SLO misses per minute than this are treated as noise.
-const SLO_MISSES_MIN: u64 = 10;
+/// A batch of this size is assumed to at most double the fixed time of a step.
+const STEP_BATCH: f64 = 128.0;
+/// The error budget is at least this many SLO misses per minute, because fewer are noise.
+const SLO_MISSES_MIN: f64 = 10.0;
 /// Needlessly recomputing at least this fraction of the prompt tokens counts as a problem.
 pub(crate) const WASTED_FRACTION_MIN: f64 = 0.3;
-/// How long at least one request per worker must be queued before the pool counts as saturated.
-const BACKLOG_MS: u64 = 10_000;
-/// A queue is steady if it changes by less than this fraction of its length in a minute.
-const STEADY_QUEUE_TOLERANCE: f64 = 0.05;
-/// The lowest ratio of offered to served traffic for a saturated pool, so that such a pool always asks to grow.
-const DEMAND_MIN: f64 = 1.01;
-/// The highest ratio of offered to served traffic. Without a cap, client retries could inflate it indefinitely.
-const DEMAND_MAX: f64 = 4.0;
-/// A queue shows a lack of workers only if this fraction of them is busy, or this fraction of the caches is in use.
-const SATURATED_FRACTION_MIN: f64 = 0.5;
-/// Batches up to this size add little to a decode step, so spreading them over more workers cannot speed them up.
-const SMALL_BATCH_MAX: f64 = 16.0;
+/// The averaging period for the current numbers of queued and running requests.
+const RECENT_MS: u64 = 10_000;
+/// The capacity that is added for a queue, as a fraction of the offered traffic. Without a cap, the signal would rise
+/// for as long as new workers are starting.
+const BACKLOG_SHARE_MAX: f64 = 0.5;
+/// The bounds for the ratio of offered to served traffic. Client retries could otherwise inflate it indefinitely.
+const DEMANDS: RangeInclusive<f64> = 0.5..=4.0;
 /// The batch size that an engine is assumed to handle until it has shown more.
 const PROVEN_BATCH_MIN: f64 = 8.0;
-/// Requests that run longer than this hold their slots for too long to undo a wrong scale-in quickly.
-const LONG_REQUEST_S: f64 = 30.0;
-/// The fraction of the current workers that keeps a pool's size, once the recording rule has added its 20 % margin.
-pub(crate) const STEADY_FRACTION: f64 = 0.83;
+/// The durations over which requests come to hold their slots for too long to undo a wrong scale-in quickly.
+const LONG_REQUEST_S: Range<f64> = 20.0..40.0;
+/// The ratios of running requests to those that the finished ones explain, over which their cost becomes unknown.
+const UNFINISHED_RATIO: Range<f64> = 1.5..2.5;
+/// Over this range, the SLO becomes unreachable. It is the fraction of a limit that an idle pool would already use.
+const UNREACHABLE: Range<f64> = 0.8..1.0;
+/// The factor by which the recording rule `covey:desired_workers:max` multiplies the needed workers.
+pub const SCALING_MARGIN: f64 = 1.2;
 
 /// A pool's utilization over the last minute, and the size that it should be scaled to.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -69,7 +81,7 @@ pub struct Headroom {
     /// Whether `needed_workers` is held at its value from before an outage.
     #[serde(default)]
     pub is_held: bool,
-    /// Whether the engines would miss the SLO's TPOT limit even without load, so that more workers cannot help.
+    /// Whether the engines would miss the SLO even without load, so that more workers cannot help.
     #[serde(default)]
     pub is_slo_unreachable: bool,
 }
@@ -94,218 +106,209 @@ pub struct Usage {
     pub(crate) hold: Option<Duration>,
 }
 
-/// A pool's state at one moment.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Sample {
-    pub(crate) at_ms: u64,
-    /// The number of workers that can take requests.
-    pub(crate) workers: f64,
-    /// The number of requests queued in gateways and engines.
-    pub(crate) waiting: f64,
-    /// The number of requests that engines are running.
-    pub(crate) running: f64,
-    /// The number of workers that have any requests.
-    pub(crate) busy_workers: f64,
+/// A pool's traffic in the last minute.
+#[derive(Clone, Copy)]
+pub(crate) struct Minute<'a> {
+    /// The requests that have finished.
+    pub(crate) counts: &'a Counts,
+    /// The time that `counts` covers, which is shorter than a minute at first.
+    pub(crate) seconds: f64,
     pub(crate) usage: Usage,
+    pub(crate) slo: &'a Slo,
+}
+
+impl Minute<'_> {
+    /// Returns the mean number of running requests that the finished ones account for, by Little's law.
+    fn finished_running(self) -> f64 {
+        (self.counts.prefill_us + self.counts.decode_us) as f64 / 1e6 / self.seconds
+    }
+
+    /// Returns the fraction of the SLO's error budget that a number of misses uses.
+    fn error_budget_share(self, misses: u64) -> f64 {
+        let budget = (1.0 - self.slo.target) * self.counts.slo_requests() as f64;
+        misses as f64 / budget.max(SLO_MISSES_MIN)
+    }
+}
+
+/// The compute that the served traffic takes, in workers.
+struct Compute {
+    /// The number of workers whose time or request slots it would use completely.
+    load: f64,
+    needed_workers: f64,
+    /// From 0 if the engines can clearly meet the TPOT limit, to 1 if they would miss it without load.
+    tpot_unreachable: f64,
 }
 
 /// Estimates the [`Headroom`] of one pool.
 #[derive(Debug, Default)]
 pub(crate) struct Estimator {
-    /// The samples from the last minute, oldest first.
-    samples: VecDeque<Sample>,
+    samples: Samples,
     /// The largest mean batch size that the pool's workers have sustained with long requests.
     proven_batch: f64,
 }
 
 impl Estimator {
-    pub(crate) fn record(&mut self, sample: Sample) {
-        self.samples
-            .retain(|old| sample.at_ms - old.at_ms <= MINUTE_MS);
-        self.samples.push_back(sample);
+    /// Records a sample, and returns the new estimate. Returns `None` if the pool has no workers.
+    pub(crate) fn update(&mut self, sample: Sample, minute: Minute<'_>) -> Option<Headroom> {
+        self.samples.push(sample);
+        if sample.workers == 0.0 {
+            return None;
+        }
+
+        let workers = self.samples.mean(MINUTE_MS, |sample| sample.workers);
+        let compute = self.compute(minute, workers);
+        let for_compute = compute
+            .needed_workers
+            .max(self.needed_for_long_requests(minute));
+
+        let full_caches = self.samples.mean(MINUTE_MS, |sample| sample.full_caches);
+        let for_cache = needed_for_cache(minute.counts, full_caches, workers);
+
+        let unavoidable_share = minute.error_budget_share(minute.counts.unavoidable_misses);
+        let unreachable = ramp(unavoidable_share, UNREACHABLE).max(compute.tpot_unreachable);
+        let for_slo = (1.0 - unreachable) * self.needed_for_slo(minute);
+
+        // A saturated pool is fully used, whatever the models say.
+        let saturation = self.saturation();
+        let modelled = for_compute.max(for_cache).max(for_slo);
+        let for_served = interpolate(modelled, workers / COMPUTE_MAX, saturation);
+        let needed_workers = rounded(for_served * self.demand(minute.counts, saturation));
+
+        let bottleneck = if for_cache > for_compute {
+            "cache"
+        } else {
+            "compute"
+        };
+        let are_caches_known = minute.usage.cache_utilization.is_some();
+        Some(Headroom {
+            compute_utilization: rounded(compute.load / workers),
+            cache_utilization: are_caches_known.then(|| rounded(full_caches / workers)),
+            needed_workers,
+            limit: bottleneck.to_owned(),
+            cheapest_worker: None,
+            is_held: false,
+            is_slo_unreachable: unreachable >= 1.0 && needed_workers <= sample.workers,
+        })
     }
 
     /// Returns the mean number of requests that were running in the last seconds.
     pub(crate) fn running_now(&self) -> f64 {
-        let latest_ms = self.samples.back().map_or(0, |sample| sample.at_ms);
-        self.mean(|sample| (latest_ms - sample.at_ms <= BACKLOG_MS).then_some(sample.running))
-            .unwrap_or(0.0)
+        self.samples.mean(RECENT_MS, |sample| sample.running)
     }
 
-    /// Estimates the headroom from `counts`, which covers the last `seconds`. Returns `None` if the pool has no
-    /// workers.
-    pub(crate) fn headroom(
-        &mut self,
-        counts: &Counts,
-        seconds: f64,
-        slo: &Slo,
-    ) -> Option<Headroom> {
-        let latest = *self.samples.back().filter(|sample| sample.workers > 0.0)?;
-        let workers = self.mean(|sample| Some(sample.workers))?;
+    fn mean_running(&self) -> f64 {
+        self.samples.mean(MINUTE_MS, |sample| sample.running)
+    }
 
-        // Little's law gives the mean number of running requests, but only from those that have finished. It misses long
-        // requests at first, and then counts their whole duration in one minute. The samples bound both errors.
-        let finished_running = (counts.prefill_us + counts.decode_us) as f64 / 1e6 / seconds;
-        let peak_running = self
-            .samples
-            .iter()
-            .map(|sample| sample.running)
-            .fold(0.0, f64::max);
-        let sampled_running = self.mean(|sample| Some(sample.running))?;
-        let is_mostly_unfinished = self.running_now() > 2.0 * finished_running.max(1.0);
-        let running = if is_mostly_unfinished {
-            self.running_now()
-        } else {
-            finished_running
-                .min(peak_running + 1.0)
-                .max(sampled_running)
-        };
-        let active_workers = finished_running.min(workers);
+    fn compute(&self, minute: Minute<'_>, workers: f64) -> Compute {
+        let running = self.mean_running();
+        let active_workers = minute.finished_running().min(workers);
+        let utilization =
+            compute_utilization(minute.counts, minute.seconds * active_workers, minute.usage);
 
-        // Express the load as a number of fully used workers, once by time and once by request slots.
-        let utilization = compute_utilization(counts, seconds * active_workers, latest.usage);
         let load_by_time = utilization * active_workers;
-        let load_by_slots = match latest.usage.slots {
+        let load_by_slots = match minute.usage.slots {
             Some(slots) => workers.min(running / f64::from(slots.max(1))),
             None => 0.0,
         };
 
         // Solve TPOT = step / (1 − u) for the utilization at which the slower requests just meet the SLO.
-        let step_ms = (1.0 - utilization) * counts.tpot_ms().unwrap_or(0.0);
-        let is_slo_unreachable = step_ms > slo.tpot_ms && running <= SMALL_BATCH_MAX * workers;
-        let target_utilization = if is_slo_unreachable {
-            COMPUTE_MAX
-        } else {
-            (1.0 - TPOT_SPREAD * step_ms / slo.tpot_ms).clamp(COMPUTE_MIN, COMPUTE_MAX)
-        };
+        let tpot_ms = minute.counts.tpot_ms().unwrap_or(0.0);
+        let step_share = (1.0 - utilization) * tpot_ms / minute.slo.tpot_ms;
+        let utilization_at_slo = (1.0 - TPOT_SPREAD * step_share).clamp(COMPUTE_MIN, COMPUTE_MAX);
 
-        // If the cost of the running requests or the engines' slots are unknown, rely only on what workers have done.
-        let has_long_requests = running * seconds > LONG_REQUEST_S * counts.offered() as f64;
-        let needed_for_running =
-            if is_mostly_unfinished || (has_long_requests && latest.usage.slots.is_none()) {
-                let busy_workers = self
-                    .samples
-                    .iter()
-                    .map(|sample| sample.busy_workers)
-                    .fold(1.0, f64::max);
-                self.proven_batch = self.proven_batch.max(running / busy_workers);
-                running / self.proven_batch.max(PROVEN_BATCH_MIN)
-            } else {
-                0.0
-            };
-        let needed_for_compute = (load_by_time / target_utilization)
-            .max(load_by_slots / COMPUTE_MAX)
-            .max(needed_for_running);
+        let idle_step_share = step_share / (1.0 + running / workers / STEP_BATCH);
+        let tpot_unreachable = ramp(idle_step_share, UNREACHABLE);
+        let target_utilization = interpolate(utilization_at_slo, COMPUTE_MAX, tpot_unreachable);
 
-        let full_caches =
-            self.mean(|sample| Some(sample.usage.cache_utilization? * sample.workers));
-        let needed_for_cache = needed_for_cache(counts, full_caches.unwrap_or(0.0), workers);
+        Compute {
+            load: load_by_time.max(load_by_slots),
+            needed_workers: (load_by_time / target_utilization).max(load_by_slots / COMPUTE_MAX),
+            tpot_unreachable,
+        }
+    }
 
-        let needed_min =
-            self.needed_under_overload(counts, slo, workers, running, is_slo_unreachable);
-        let bottleneck = if needed_for_cache > needed_for_compute {
-            "cache"
-        } else {
-            "compute"
-        };
-        Some(Headroom {
-            compute_utilization: rounded(load_by_time.max(load_by_slots) / workers),
-            cache_utilization: full_caches.map(|caches| rounded(caches / workers)),
-            needed_workers: rounded(needed_for_compute.max(needed_for_cache).max(needed_min)),
-            limit: bottleneck.to_owned(),
-            cheapest_worker: None,
-            is_held: false,
-            is_slo_unreachable,
+    /// Returns the workers for running requests whose cost is unknown, because they have not finished or because the
+    /// engines' slots are unknown. This relies only on the batch size that the workers have already handled.
+    fn needed_for_long_requests(&mut self, minute: Minute<'_>) -> f64 {
+        let running = self.running_now();
+        let mut doubt = ramp(
+            running / minute.finished_running().max(1.0),
+            UNFINISHED_RATIO,
+        );
+        if minute.usage.slots.is_none() {
+            let duration_s = running * minute.seconds / minute.counts.offered().max(1) as f64;
+            doubt = doubt.max(ramp(duration_s, LONG_REQUEST_S));
+        }
+
+        let busy_workers = self.samples.last(MINUTE_MS, |sample| sample.busy_workers);
+        let batch = doubt * running / busy_workers.fold(1.0, f64::max);
+        self.proven_batch = self.proven_batch.max(batch);
+
+        doubt * running / self.proven_batch.max(PROVEN_BATCH_MIN)
+    }
+
+    /// Returns the workers that the SLO misses call for: all of them once the load uses up the error budget.
+    fn needed_for_slo(&self, minute: Minute<'_>) -> f64 {
+        let counts = minute.counts;
+        let avoidable = (counts.slow + counts.unserved()).saturating_sub(counts.unavoidable_misses);
+
+        // A miss is reported long after its request began to wait, so it says nothing about workers that were just added.
+        let workers = self.samples.last(HISTORY_MS, |sample| sample.workers);
+        let running = self.mean_running().max(minute.finished_running());
+        let used_workers = workers
+            .filter(|workers| *workers > 0.0)
+            .fold(running, f64::min);
+
+        used_workers * minute.error_budget_share(avoidable).min(1.0)
+    }
+
+    /// Returns the fraction of the workers that are full, from 0 to 1. Each queued request shows that one busy worker is.
+    /// If requests wait for particular workers while the others are idle, new workers would be idle too.
+    fn saturation(&self) -> f64 {
+        self.samples.mean(RECENT_MS, |sample| {
+            let used_workers = sample.busy_workers.max(sample.full_caches);
+            (used_workers.min(sample.waiting) / sample.workers.max(1.0)).min(1.0)
         })
     }
 
-    /// Returns a lower bound on the workers needed if the pool is saturated or missing its SLO, and 0 otherwise.
-    /// `running` is the mean number of running requests.
-    fn needed_under_overload(
-        &self,
-        counts: &Counts,
-        slo: &Slo,
-        workers: f64,
-        running: f64,
-        is_slo_unreachable: bool,
-    ) -> f64 {
-        // A pool with a persistent queue is full, whatever the bottleneck is.
-        let demand = self.demand(counts, running);
-        if demand > 1.0 {
-            return workers * demand;
-        }
+    /// Estimates the ratio of offered to served traffic. It is 1 without a queue, and less while a queue drains.
+    fn demand(&self, counts: &Counts, saturation: f64) -> f64 {
+        let waiting = self.samples.mean(RECENT_MS, |sample| sample.waiting);
+        let waiting_per_running = waiting / self.mean_running().max(1.0);
 
-        // Requests that time out report no token usage. That must not trick an autoscaler into removing busy workers.
-        let misses = counts.slow + counts.unserved();
-        let error_budget = (1.0 - slo.target) * counts.slo_requests() as f64;
-        if misses >= SLO_MISSES_MIN && misses as f64 > error_budget {
-            let fraction = if is_slo_unreachable {
-                STEADY_FRACTION
-            } else {
-                1.0
-            };
-            return fraction * workers.min(running);
-        }
-        0.0
+        // With open-loop arrivals, the excess either grows the queue or is dropped. Each such request stands for a whole
+        // conversation, because its later turns are not sent yet. A moving average lags by half of its period.
+        let earlier_waiting = self.samples.mean(HISTORY_MS, |sample| sample.waiting);
+        let lag_minutes = (HISTORY_MS - RECENT_MS) as f64 / 2.0 / MINUTE_MS as f64;
+        let unserved = (waiting - earlier_waiting) / lag_minutes + counts.unserved() as f64;
+        let conversations = self.samples.mean(HISTORY_MS, |sample| sample.conversations);
+        let excess = (unserved / conversations.max(1.0)).min(waiting_per_running);
+
+        // The queue itself needs capacity too. With a fixed number of clients, it is the only sign of unmet demand.
+        let backlog = waiting_per_running.min(BACKLOG_SHARE_MAX);
+
+        let demand = (1.0 + saturation * excess) * (1.0 + saturation * backlog);
+        demand.clamp(*DEMANDS.start(), *DEMANDS.end())
     }
+}
 
-    /// Estimates the ratio of offered to served traffic, which is 1 unless the pool is saturated. There must be at
-    /// least one sample.
-    fn demand(&self, counts: &Counts, running: f64) -> f64 {
-        let oldest = self.samples[0];
-        let latest = self.samples[self.samples.len() - 1];
+/// Returns 0 below `range`, 1 above it, and rises linearly in between.
+fn ramp(value: f64, range: Range<f64>) -> f64 {
+    ((value - range.start) / (range.end - range.start)).clamp(0.0, 1.0)
+}
 
-        let is_saturated = self
-            .samples
-            .iter()
-            .filter(|sample| latest.at_ms - sample.at_ms <= BACKLOG_MS)
-            .all(|sample| sample.waiting >= sample.workers.max(1.0));
-
-        // If requests wait for particular workers while the others are idle, new workers would be idle too.
-        let busy_fraction = latest.busy_workers / latest.workers;
-        let used_fraction = busy_fraction.max(latest.usage.cache_utilization.unwrap_or(0.0));
-        if !is_saturated || used_fraction < SATURATED_FRACTION_MIN {
-            return 1.0;
-        }
-
-        // With open-loop arrivals, the excess either grows the queue or is dropped. Each such request stands for a
-        // whole conversation, because its later turns are never sent.
-        let unserved = latest.waiting - oldest.waiting + counts.unserved() as f64;
-        let open_loop_excess = unserved / counts.conversations.max(1) as f64;
-
-        // With a fixed number of clients (closed loop), the queue is steady. Each waiting client would add as much load
-        // as a running one.
-        let closed_loop_excess = latest.waiting / running.max(1.0);
-
-        let is_queue_steady = unserved.abs() < STEADY_QUEUE_TOLERANCE * latest.waiting;
-        let excess = if is_queue_steady {
-            closed_loop_excess
-        } else {
-            open_loop_excess.min(closed_loop_excess)
-        };
-        (1.0 + excess).clamp(DEMAND_MIN, DEMAND_MAX)
-    }
-
-    /// Averages a value over the samples that have it.
-    fn mean(&self, read: impl Fn(&Sample) -> Option<f64>) -> Option<f64> {
-        let mut sum = 0.0;
-        let mut count = 0.0;
-        for value in self.samples.iter().filter_map(read) {
-            sum += value;
-            count += 1.0;
-        }
-        (count > 0.0).then(|| sum / count)
-    }
+fn interpolate(from: f64, to: f64, weight: f64) -> f64 {
+    from + weight * (to - from)
 }
 
 /// Returns how many workers' caches the traffic needs, given that it currently fills `full_caches` of them.
 fn needed_for_cache(counts: &Counts, full_caches: f64, workers: f64) -> f64 {
     // If the caches are thrashing, the evicted conversations need space as well.
-    let needed_to_stop_thrashing = match fraction(counts.thrashed_tokens, counts.looked_up_tokens) {
-        Some(thrashed) if thrashed >= WASTED_FRACTION_MIN => workers * (1.0 + thrashed),
-        _ => 0.0,
-    };
-    (full_caches / CACHE_MAX).max(needed_to_stop_thrashing)
+    let thrashed = fraction(counts.thrashed_tokens, counts.looked_up_tokens).unwrap_or(0.0);
+    let severity = ramp(thrashed, WASTED_FRACTION_MIN / 2.0..WASTED_FRACTION_MIN);
+
+    (full_caches / CACHE_MAX).max(severity * workers * (1.0 + thrashed))
 }
 
 /// Estimates *u*, the fraction of active time spent on prefill and on reading contexts. `active_s` is the time during
@@ -360,43 +363,77 @@ mod tests {
         }
     }
 
-    /// Returns the workers that a pool of 8 needs.
-    fn needed(minute: &Counts, waiting: fn(u64) -> u64) -> f64 {
-        let mut estimator = Estimator::default();
-        for second in 0..100 {
-            let sample = Sample {
-                at_ms: second * 1_000,
-                workers: 8.0,
-                waiting: waiting(second) as f64,
-                running: minute.duration_us() as f64 / 60e6,
-                busy_workers: 8.0,
-                usage: Usage::default(),
-            };
-            estimator.record(sample);
-        }
+    /// Returns the workers that a pool of 8 needs after five minutes. `waiting` gives the queue length in each second.
+    fn needed(counts: &Counts, waiting: impl Fn(u64) -> u64) -> f64 {
         let slo = Slo {
             tpot_ms: 48.0,
             ..Slo::default()
         };
-        estimator
-            .headroom(minute, 60.0, &slo)
-            .expect("it has workers")
-            .needed_workers
+        let minute = Minute {
+            counts,
+            seconds: 60.0,
+            usage: Usage::default(),
+            slo: &slo,
+        };
+
+        let mut estimator = Estimator::default();
+        let mut headroom = None;
+        for second in 0..=300 {
+            let sample = Sample {
+                at_ms: second * 1_000,
+                workers: 8.0,
+                waiting: waiting(second) as f64,
+                running: minute.finished_running(),
+                busy_workers: 8.0,
+                full_caches: 0.0,
+                conversations: counts.conversations as f64,
+            };
+            headroom = estimator.update(sample, minute);
+        }
+        headroom.expect("the pool has workers").needed_workers
     }
 
     #[test]
     fn the_needed_workers_follow_the_time_per_token_and_the_queue() {
         assert_eq!([16, 40].map(|ms| needed(&streams(ms), |_| 0)), [5.333, 8.0]);
-        assert_eq!(
-            needed(&streams(40), |second| 25 * second),
-            20.0,
-            "1,500 more conversations wait"
-        );
-        assert_eq!(
-            needed(&streams(40), |_| 400),
-            16.0,
-            "as many clients wait as run"
-        );
+
+        let with_steady_queue = needed(&streams(40), |_| 400);
+        assert_eq!(with_steady_queue, 14.118);
+
+        // In each minute, 1,000 conversations start and 600 more have to wait.
+        let with_growing_queue = needed(&streams(40), |second| 10 * second);
+        assert_eq!(rounded(with_growing_queue / with_steady_queue), 1.6);
+    }
+
+    #[test]
+    fn no_single_sample_moves_the_estimate_far() {
+        let steady = needed(&streams(40), |_| 400);
+
+        for outlier in [0, 370, 430, 800] {
+            let disturbed = needed(
+                &streams(40),
+                |second| if second == 300 { outlier } else { 400 },
+            );
+            assert!(
+                (disturbed / steady - 1.0).abs() < 0.1,
+                "{outlier}: {disturbed}"
+            );
+        }
+    }
+
+    #[test]
+    fn only_the_misses_that_workers_could_prevent_call_for_workers() {
+        let with_misses = |unavoidable_misses| {
+            let minute = Counts {
+                good: 4_000,
+                slow: 2_000,
+                unavoidable_misses,
+                ..streams(16)
+            };
+            needed(&minute, |_| 0)
+        };
+
+        assert_eq!([0, 1_000].map(with_misses), [8.0, 5.333]);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use covey_router::workers::{ModelCard, Worker};
 use covey_router::{Router, Slo};
 use serde::{Deserialize, Serialize};
 
-use crate::headroom::{Headroom, STEADY_FRACTION, Usage};
+use crate::headroom::{Headroom, SCALING_MARGIN, Usage};
 use crate::results::counts::QueueView;
 use crate::results::view::ResultsView;
 use crate::text::plural;
@@ -42,6 +42,9 @@ pub struct ModelView {
     pub curve: Option<CurveView>,
     /// One sentence on whether more cache memory would help, which takes both `headroom` and `curve` into account.
     pub cache_advice: Option<String>,
+    /// A hint for `covey doctor`, if the engines have far more cache hits than predicted.
+    #[serde(skip)]
+    pub surplus_hits_hint: Option<String>,
 }
 
 /// A cache curve: the hit rate that a pool's recent traffic would get from one shared LRU cache, at several sizes.
@@ -85,7 +88,7 @@ impl ModelView {
             let usage = Usage {
                 // If the working set of live conversations is not measured, use the tokens that running requests pin.
                 cache_utilization: router
-                    .working_set_ratio(pool)
+                    .kv_budget_utilization(pool)
                     .or_else(|| router.pinned_ratio(pool)),
                 prefill_tokens_per_s: pool.prefill_tokens_per_s(),
                 slots: eligible.iter().filter_map(|worker| worker.slots()).max(),
@@ -116,6 +119,7 @@ impl ModelView {
                 },
                 headroom: None,
                 cache_advice,
+                surplus_hits_hint: None,
                 usage,
                 routing_mode: base_model
                     .map_or_else(String::new, |model| model.routing_mode().to_string()),
@@ -137,7 +141,7 @@ impl ModelView {
             .as_ref()
             .filter(|headroom| headroom.limit == "cache");
         let is_full = |headroom: &Headroom| {
-            headroom.needed_workers > STEADY_FRACTION * self.eligible_workers as f64
+            SCALING_MARGIN * headroom.needed_workers > self.eligible_workers as f64
         };
         if self.queue.waiting_for_kv_cache > 0 || cache_bound.is_some_and(is_full) {
             return Some(

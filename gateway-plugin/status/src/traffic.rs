@@ -12,10 +12,12 @@ use covey_crdt::id::WorkerId;
 use crate::changes::{ChangeKind, ChangeLog};
 use crate::engine_history::EngineHistory;
 use crate::engine_reading::CacheCounters;
-use crate::findings::history::{self, SpeedHistory};
+use crate::findings::cache_hits::{CacheHistory, PoolHits};
+use crate::findings::history::{self, ContextHistory, SpeedHistory};
+use crate::findings::pool_sizes::PoolSizes;
 use crate::findings::symptoms::ABANDONED_MIN;
 use crate::findings::{Finding, latency};
-use crate::headroom::{Estimator, Headroom, Sample};
+use crate::headroom::{Estimator, Headroom, Minute, Sample};
 use crate::models::{ModelView, TenantView};
 use crate::reports::Reporter;
 use crate::results::counts::Counts;
@@ -58,6 +60,7 @@ pub(crate) struct Traffic {
     pub(crate) total: ResultsView,
     pub(crate) changes: ChangeLog,
     engines: EngineHistory,
+    sizes: PoolSizes,
     pools: BTreeMap<String, PoolHistory>,
 }
 
@@ -67,6 +70,8 @@ struct PoolHistory {
     estimator: Estimator,
     hold: ScalingHold,
     speeds: SpeedHistory,
+    context: ContextHistory,
+    cache: CacheHistory,
 }
 
 impl Traffic {
@@ -109,6 +114,8 @@ impl Traffic {
 
         self.total = self.pool_results(None, workers.values());
         self.models = models.into_values().collect();
+        self.findings
+            .extend(self.sizes.update(&self.models, &self.results));
         self.workers = WorkerResults(Arc::new(worker_stats));
     }
 
@@ -146,6 +153,16 @@ impl Traffic {
             pool.cache_advice = pool.advise_on_cache().map(str::to_owned);
         }
 
+        history.context.update(workers, results.now_ms);
+
+        let hits = PoolHits {
+            workers,
+            results,
+            engines: &self.engines,
+        };
+        self.findings.extend(history.cache.update(pool, &hits));
+        pool.surplus_hits_hint = hits.surplus_hint(&pool.name);
+
         // When scaling in, a slow worker should be the first to go.
         let slow = slow_workers(results, workers);
         if let (Some(headroom), Some(worker)) = (&mut pool.headroom, slow.first()) {
@@ -166,6 +183,13 @@ impl Traffic {
         slow
     }
 
+    /// Returns whether a pool's context length has been lowered in the last day.
+    pub(crate) fn has_shorter_context(&self, pool: &str) -> bool {
+        self.pools
+            .get(pool)
+            .is_some_and(|history| history.context.is_shorter)
+    }
+
     /// Returns the statistics of the local workers, and of all other workers that had requests.
     fn worker_stats(
         &self,
@@ -184,7 +208,11 @@ impl Traffic {
 
         for (id, window) in &self.results.workers {
             let mut view = self.results.view(window);
-            fill_in_hit_rate(&mut view, &window.minute, self.engines.cache_counters(id));
+            fill_in_hit_rate(
+                &mut view,
+                &window.minute,
+                self.engines.cache_counters(id, MINUTE_MS),
+            );
             all.entry(id.to_string()).or_default().results = Some(view);
         }
         all
@@ -199,7 +227,7 @@ impl Traffic {
         // A decode worker counts the blocks that it receives as cache hits.
         let counters = workers
             .filter(|worker| worker.role != "decode")
-            .map(|worker| self.engines.cache_counters(&worker.id))
+            .map(|worker| self.engines.cache_counters(&worker.id, MINUTE_MS))
             .fold(CacheCounters::default(), CacheCounters::plus);
 
         let mut view = self.results.pool_view(pool);
@@ -317,18 +345,25 @@ fn estimate_headroom(
     let generating = workers.iter().filter(|worker| worker.role != "prefill");
     let in_engines: u64 = generating.map(|worker| worker.requests).sum();
 
-    estimator.record(Sample {
+    let counts = results.sum(Some(&pool.name), MINUTE_MS);
+    let usage = std::mem::take(&mut pool.usage);
+    let sample = Sample {
         running: in_engines.saturating_sub(pool.queue.queued_at_engines.into()) as f64,
         busy_workers: workers.iter().filter(|worker| worker.requests > 0).count() as f64,
         at_ms: results.now_ms,
         workers: pool.eligible_workers as f64,
         waiting: pool.queue.total().into(),
-        usage: std::mem::take(&mut pool.usage),
-    });
+        full_caches: usage.cache_utilization.unwrap_or(0.0) * pool.eligible_workers as f64,
+        conversations: counts.conversations as f64,
+    };
+    let minute = Minute {
+        counts: &counts,
+        seconds: results.observed_seconds(MINUTE_MS),
+        usage,
+        slo: &pool.slo,
+    };
 
-    let minute = results.sum(Some(&pool.name), MINUTE_MS);
-    let mut headroom =
-        estimator.headroom(&minute, results.observed_seconds(MINUTE_MS), &pool.slo)?;
+    let mut headroom = estimator.update(sample, minute)?;
     headroom.cheapest_worker = cheapest_to_remove(results, workers);
     Some(headroom)
 }

@@ -15,7 +15,6 @@ use std::slice;
 
 use covey_mesh::node::Node;
 
-use super::CheckResults;
 use super::history::{History, is_open_loop};
 use super::mesh_observer::MeshObserver;
 use super::results::{
@@ -23,6 +22,7 @@ use super::results::{
     cache_hit_rate,
 };
 use super::simulation::{Simulation, TICK_US, next_tick_us};
+use super::{CheckResults, ScalingResults};
 use crate::check::trace::Collector;
 use crate::scenario::Plan;
 use crate::scenario::file::{FAULT_RECOVERY_MS, FaultWindow, Scenario, to_file_seconds};
@@ -292,8 +292,19 @@ impl<'a> Run<'a> {
             warmup_s: to_file_seconds(self.measured_us.start / 1_000),
             measured_s: (self.measured_us.end - self.measured_us.start) as f64 / 1e6,
             over_time: self.time_series(whole.requests as usize),
+            autoscaling: self.scaling_results(),
             ..Results::default()
         }
+    }
+
+    fn scaling_results(&self) -> Option<ScalingResults> {
+        let samples = self.world().scaling_samples()?;
+        let to_seconds = |at_us: u64| (at_us - self.world().timeline_start_us()) / 1_000_000;
+        let measured_s = to_seconds(self.measured_us.start)..to_seconds(self.measured_us.end);
+
+        let gpus = self.scenario.engines[0].gpus.as_ref();
+        let gpus_per_worker = gpus.map_or(1, |gpus| gpus.per_worker);
+        Some(ScalingResults::new(samples, &measured_s, gpus_per_worker))
     }
 
     /// Aggregates one workload's results, including its worst goodput ratio in any period.

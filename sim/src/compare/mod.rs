@@ -14,6 +14,7 @@ mod prefix_lru;
 mod results;
 mod rules;
 mod run;
+mod scaling_results;
 mod search;
 mod simulation;
 mod sizing;
@@ -31,6 +32,7 @@ pub use results::{
     FaultResults, GatewayCost, GroupResults, Period, Results, Unsettled, WorkloadResults,
 };
 pub use run::{Comparison, Failure, MethodResults, RunError, SeedResults, compare};
+pub use scaling_results::ScalingResults;
 pub use sizing::{
     CACHE_REDUCTION_PERCENT, Capacity, ErrorRange, Goal, Outcome, Sensitivity, Sizing, SizingError,
     SloVerdict, Trial, add_sensitivity, size,

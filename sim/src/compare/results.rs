@@ -8,7 +8,7 @@ use covey_router::Slo;
 use serde::Serialize;
 
 use super::statistics::{mean, percentile, ratio};
-use super::{CheckResults, EngineMetrics, MeshResults};
+use super::{CheckResults, EngineMetrics, MeshResults, ScalingResults};
 use crate::scenario::file::{Expectation, MeshMetric, Metric, Scenario, Unit};
 use crate::workload::RequestRole;
 use crate::world::{Served, TaskEnd, TaskOutcome};
@@ -41,6 +41,9 @@ pub struct Results {
     pub gateway: Option<GatewayCost>,
     /// The mesh's speed and traffic, or `None` without a mesh.
     pub mesh: Option<MeshResults>,
+    /// The fleet's size and cost, or `None` without an autoscaler.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub autoscaling: Option<ScalingResults>,
     /// What the invariant checks found, or `None` without checks. A mean has those of the run with the most losses.
     #[serde(skip)]
     pub checks: Option<CheckResults>,
@@ -55,6 +58,10 @@ impl Results {
             .is_some()
             .then(|| mean_period(runs, |run| run.after_faults.unwrap_or_default()));
         let meshes: Vec<_> = runs.iter().filter_map(|run| run.mesh.as_ref()).collect();
+        let scalings: Vec<_> = runs
+            .iter()
+            .filter_map(|run| run.autoscaling.as_ref())
+            .collect();
         let checks = runs.iter().filter_map(|run| run.checks.as_ref());
 
         Self {
@@ -76,6 +83,7 @@ impl Results {
             over_time: Vec::new(),
             gateway: mean_gateway_cost(runs),
             mesh: MeshResults::mean(&meshes),
+            autoscaling: ScalingResults::mean(&scalings),
             checks: checks.max_by_key(|checks| checks.losses()).cloned(),
         }
     }

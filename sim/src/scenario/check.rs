@@ -136,6 +136,13 @@ impl Plan {
             }
         }
 
+        if let Some(autoscaler) = serving.autoscaler {
+            check_range(
+                "serving.autoscaler.initial_workers",
+                autoscaler.initial_workers as u64,
+                1..=self.workers as u64,
+            )?;
+        }
         if let Some(limit) = serving.gateway_waiting_max {
             check_range("serving.gateway_waiting_max", limit as u64, POSITIVE_U32)?;
         }

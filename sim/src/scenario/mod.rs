@@ -6,6 +6,7 @@
 //! A plan either simulates clients and engines ([`Serving`]), or tests only replication. In the latter case, the
 //! gateways generate synthetic *placements*: records that a worker accepted a prompt.
 
+mod autoscaler;
 mod check;
 mod cut;
 mod draw;
@@ -21,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use crate::workload::Traffic;
 use covey_engine::Group;
 
+pub use autoscaler::{AutoscalerPlan, ScalingMetric};
 pub use check::InvalidPlan;
 pub(crate) use cut::has_node;
 pub use cut::{Cut, Span};

@@ -6,7 +6,7 @@ use covey_router::workers::{Description, ModelCard};
 use covey_router::{Slo, Tuning};
 use serde::{Deserialize, Serialize};
 
-use super::CachePlan;
+use super::{AutoscalerPlan, CachePlan};
 use crate::compare::Method;
 use crate::workload::{ClientPlan, MODEL, Source};
 
@@ -52,6 +52,9 @@ pub struct Serving {
     /// with clock faults implies this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_local_clocks: bool,
+    /// Starts and stops workers according to the load.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub autoscaler: Option<AutoscalerPlan>,
 }
 
 /// Identical workers with consecutive numbers.

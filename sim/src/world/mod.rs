@@ -77,7 +77,9 @@ use workers::Engine;
 
 pub use bound::CONVERGE_MS;
 pub(crate) use delays::Delays;
-pub use outcome::{Checks, Outcome, Process, RunOptions, Served, TaskEnd, TaskOutcome, TrueOrigin};
+pub use outcome::{
+    Checks, Outcome, Process, RunOptions, ScalingSample, Served, TaskEnd, TaskOutcome, TrueOrigin,
+};
 pub(crate) use outcome::{GroupGauges, WorkloadGauges};
 pub use replication_counters::{RepairCounters, ReplicationCounters};
 pub use snapshot::WorldSnapshot;
@@ -336,7 +338,7 @@ impl World {
             .events
             .iter()
             .any(|event| event.fault == Fault::Add { worker });
-        if is_added_later {
+        if is_added_later || self.is_scaled_in(worker) {
             self.withhold_worker(worker);
         }
 

@@ -88,6 +88,21 @@ impl GroupGauges {
     }
 }
 
+/// An autoscaler's input and its fleet at one instant.
+#[derive(Clone, Copy, Debug, PartialEq, serde::Serialize)]
+pub struct ScalingSample {
+    /// Seconds on the scenario file's timeline.
+    pub at_s: u64,
+    /// The metric's total for the pool, or `None` while nothing exports it.
+    pub metric: Option<f64>,
+    /// `covey_fleet_model_needed_workers`, if the autoscaler reads the gateways' metrics.
+    pub needed_workers: Option<f64>,
+    /// All workers, including those that are starting or draining.
+    pub workers: usize,
+    /// The workers that are neither starting nor draining.
+    pub ready_workers: usize,
+}
+
 /// The record of one request, including any client retries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Served {

@@ -30,6 +30,7 @@ impl World {
         let healthy: Vec<usize> = (0..self.slots.len())
             .filter(|slot| self.is_healthy(*slot))
             .collect();
+        self.end_autoscaling();
         for worker in 0..self.engines.len() {
             self.revive_worker(worker);
         }

@@ -359,6 +359,10 @@ impl World {
 
     /// Restarts a worker's engine with a new boot ID.
     pub(super) fn restart_worker(&mut self, worker: usize) {
+        if self.is_scaled_in(worker) {
+            return;
+        }
+
         let boot_ids = &mut self.engines[worker].boot_ids;
         let new = boot_ids.iter().max().map_or(0, |highest| highest + 1);
         boot_ids.push(new);
@@ -399,6 +403,13 @@ impl World {
         engine.is_down = true;
         engine.is_removed = true;
         self.stop_servers(worker..worker + 1);
+    }
+
+    /// Stops a worker, and removes it from service discovery for good.
+    pub(super) fn retire_worker(&mut self, worker: usize) {
+        self.engines[worker].is_disturbed = true;
+        self.withhold_worker(worker);
+        self.report_removal(worker);
     }
 
     /// Starts an engine again if it was killed.

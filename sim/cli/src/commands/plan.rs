@@ -89,7 +89,7 @@ impl PlanArgs {
 pub fn plan(args: &PlanArgs) -> Result<ExitCode> {
     let goal = args.goal()?;
     let inputs = args.sweep.load_points(args.seed, |overrides| {
-        let description = Description::read(&args.file, overrides)?;
+        let description = Description::read(&args.file, overrides)?.without_autoscaler();
         Ok((description.scenario()?, description))
     })?;
 

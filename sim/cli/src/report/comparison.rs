@@ -13,7 +13,7 @@ use super::chart::{Axis, Chart, ChartSection, Line};
 use super::checks::{describe_checks, describe_trace};
 use super::format::{byte_rate, count, or_dash, percent, time};
 use super::table::{METRICS, Metric, Row, Table, metrics_row};
-use super::{Report, mesh, mesh_charts, scenario, tasks};
+use super::{Report, autoscaling, mesh, mesh_charts, scenario, tasks};
 
 /// The conclusion mentions throughput only if it differs between methods by more than this factor.
 const NOTABLE_THROUGHPUT_RATIO: f64 = 1.25;
@@ -87,6 +87,7 @@ fn requests_report(scenario: &Scenario, comparison: &Comparison) -> Report {
     conclusion.extend(describe_slo_misses(scenario, first));
     conclusion.extend(describe_key_metrics(first, &methods[1..]));
     conclusion.extend(describe_main_miss_cause(first));
+    conclusion.extend(autoscaling::describe(first));
     conclusion.extend(scenario::steady_state_warnings(scenario, &methods));
     conclusion.extend(describe_fault_impact(first));
     conclusion.extend(mesh::describe_restarts(&methods));
@@ -97,8 +98,12 @@ fn requests_report(scenario: &Scenario, comparison: &Comparison) -> Report {
     remarks.extend(scenario::legend(scenario));
 
     let mut tables = tables(scenario, &methods);
-    let whole_run = ("whole run".to_owned(), comparison.methods.as_slice());
-    tables.extend(tasks::tables(scenario, &[whole_run]));
+    let whole_run = [("whole run".to_owned(), comparison.methods.as_slice())];
+    tables.extend(autoscaling::table(&whole_run));
+    tables.extend(tasks::tables(scenario, &whole_run));
+
+    let mut chart_sections = Vec::from_iter(autoscaling::charts(scenario, &whole_run));
+    chart_sections.push(time_series(scenario, &methods));
 
     Report {
         warnings: None,
@@ -110,7 +115,7 @@ fn requests_report(scenario: &Scenario, comparison: &Comparison) -> Report {
         ],
         tables,
         remarks,
-        chart_sections: vec![time_series(scenario, &methods)],
+        chart_sections,
     }
 }
 

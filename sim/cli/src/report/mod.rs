@@ -2,6 +2,7 @@
 //!
 //! A [`Report`] contains no wall-clock time, so the same scenario always produces identical output.
 
+mod autoscaling;
 mod chart;
 mod checks;
 mod comparison;

@@ -12,7 +12,16 @@ use super::format::{pluralize, rate};
 /// Describes the number of gateways and workers, and their traffic.
 pub(super) fn describe_fleet(scenario: &Scenario) -> String {
     let gateways = pluralize(scenario.plan.nodes, "gateway");
-    let workers = pluralize(scenario.plan.workers, "worker");
+    let mut workers = pluralize(scenario.plan.workers, "worker");
+    if let Some(serving) = &scenario.plan.serving
+        && let Some(autoscaler) = serving.autoscaler
+    {
+        workers = format!(
+            "{} to {workers} (initially {})",
+            autoscaler.workers_min, autoscaler.initial_workers
+        );
+    }
+
     format!("{gateways}, {workers}, {}", describe_traffic(scenario))
 }
 

@@ -13,7 +13,7 @@ use super::checks::describe_checks;
 use super::format::{byte_rate, delay, or_dash, percent, time};
 use super::table::{METRICS, Metric, Table};
 use super::tasks::{self, LATENCY_METRICS, TASK_METRICS};
-use super::{Report, mesh, scenario};
+use super::{Report, autoscaling, mesh, scenario};
 
 /// One combination of swept values, with its results.
 pub(crate) struct SweepPoint<T> {
@@ -204,10 +204,14 @@ fn requests_report(points: &[SweepPoint<Comparison>]) -> Report {
         tables: [results_table, groups_table]
             .into_iter()
             .filter(Table::has_several_value_columns)
+            .chain(autoscaling::table(&comparisons))
             .chain(tasks::tables(&first.scenario, &comparisons))
             .collect(),
         remarks: legend(points),
-        chart_sections: vec![ChartSection::new("Requests", charts)],
+        chart_sections: autoscaling::charts(&first.scenario, &comparisons)
+            .into_iter()
+            .chain([ChartSection::new("Requests", charts)])
+            .collect(),
     }
 }
 

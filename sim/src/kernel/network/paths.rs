@@ -151,7 +151,7 @@ impl Paths {
         self.mean_round_trip_us(one, other) >= self.idle_timeout_us
     }
 
-    fn mean_round_trip_us(&self, one: usize, other: usize) -> u64 {
+    pub(super) fn mean_round_trip_us(&self, one: usize, other: usize) -> u64 {
         let mean_delay_us = |path: &Path| path.delay_us + path.jitter_us / 2;
         mean_delay_us(self.path(one, other)) + mean_delay_us(self.path(other, one))
     }

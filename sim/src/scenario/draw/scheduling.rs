@@ -69,6 +69,7 @@ impl Plan {
             slo: None,
             worker_delay_ms: plan.draw_worker_delay_ms(),
             has_local_clocks: true,
+            autoscaler: None,
         });
 
         if random.chance(0.4) {

@@ -64,6 +64,7 @@ impl Plan {
             slo: None,
             worker_delay_ms: 0,
             has_local_clocks: true,
+            autoscaler: None,
             tuning,
             gateway_waiting_max: Some(random.log_uniform_int(1, 24) as usize),
             queue_timeout_ms: None,

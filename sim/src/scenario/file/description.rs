@@ -16,7 +16,9 @@ use super::quantity::Time;
 use super::schedule::Schedule;
 use super::targets::FleetSize;
 use super::workloads::{Context, parse_workloads};
-use super::{EngineProfile, Overrides, START_MS, Scenario, advanced, decode, groups, network};
+use super::{
+    EngineProfile, Overrides, START_MS, Scenario, advanced, autoscaler, decode, groups, network,
+};
 use crate::compare::Method;
 use crate::scenario::{Plan, SavePlan, Serving, WorkerGroup};
 use crate::workload::{Arrivals, Source, Traffic};
@@ -60,11 +62,17 @@ impl Description {
 
         decode::check_values(&document).map_err(locate)?;
         let states_gateways = document.get("gateways").is_some();
+        let states_methods = document.get("compare").is_some();
         let mut keys: Keys = decode::deserialize(document).map_err(locate)?;
         if !states_gateways {
             keys.gateways = network::gateways_in_zones(&keys).unwrap_or(keys.gateways);
         }
+        if !states_methods && keys.autoscaler.is_some() {
+            keys.compare = vec![Method::Covey];
+        }
+
         check_methods(&keys).map_err(locate)?;
+        autoscaler::check(&keys).map_err(locate)?;
         check_protocol_test(&keys, overrides).map_err(locate)?;
         if overrides.trace.is_some() && origin.is_overridden("workload.sessions") {
             let problem = "--trace replays requests at their recorded times; set `workload.speed` or `workload.clients`";
@@ -93,6 +101,13 @@ impl Description {
             workloads,
             is_quick: overrides.is_quick,
         })
+    }
+
+    /// Removes the autoscaler, because a capacity search sets the fleet size itself.
+    #[must_use]
+    pub const fn without_autoscaler(mut self) -> Self {
+        self.keys.autoscaler = None;
+        self
     }
 
     /// Returns the file's original text.
@@ -223,6 +238,11 @@ impl Description {
             plan.ops_per_min = 1_200;
         }
 
+        if let Some(keys) = &keys.autoscaler {
+            autoscaler::add_to(&mut plan, keys, quick_scale)
+                .map_err(|error| error.under("autoscaler"))?;
+        }
+
         let seeds = self.seed_count()?;
         let mut scenario = Scenario {
             plan: advanced::apply(plan, &keys.advanced)?,
@@ -318,6 +338,7 @@ impl Description {
             slo: Some(self.keys.slo.into()),
             worker_delay_ms: 0,
             has_local_clocks: false,
+            autoscaler: None,
         }
     }
 }

@@ -14,7 +14,7 @@ use serde_json::{Map, Value};
 use super::expect::ExpectKeys;
 use super::quantity::{Bandwidth, Fraction, Offset, Rate, Time};
 use crate::compare::Method;
-use crate::scenario::{EnginePlan, WorkerRole};
+use crate::scenario::{EnginePlan, ScalingMetric, WorkerRole};
 use crate::workload::OnFailure;
 use crate::workload::generate::Kind;
 use covey_engine::Group;
@@ -58,6 +58,8 @@ pub(super) struct Keys {
     pub(super) tuning: Option<Tuning>,
     /// The gateways' [limits](#limits). Default: see below.
     pub(super) limits: LimitKeys,
+    /// An [autoscaler](#autoscaler) for the workers.
+    pub(super) autoscaler: Option<AutoscalerKeys>,
     /// The [network](#network) between gateways. Default: see below.
     pub(super) network: NetworkKeys,
     /// The [zones](#zones) that the gateways are in.
@@ -98,6 +100,7 @@ impl Default for Keys {
             assumed_cache_tokens: None,
             tuning: None,
             limits: LimitKeys::default(),
+            autoscaler: None,
             network: NetworkKeys::default(),
             zone: Vec::new(),
             slo: SloKeys::default(),
@@ -467,6 +470,44 @@ pub(super) struct LimitKeys {
     /// How long a request may queue for a free worker or KV cache headroom before it gets status 429. Default: 10
     /// minutes.
     pub(super) queue_timeout: Option<Time>,
+}
+
+/// An autoscaler. The defaults are those of the autoscaling guide.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields, default, expecting = "a table: [autoscaler]")]
+pub(super) struct AutoscalerKeys {
+    /// The metric to scale on, from the table below. Default: `"desired-workers"`.
+    pub(super) metric: ScalingMetric,
+    /// The metric's target value per worker, like KEDA's `threshold`. Default: see below.
+    pub(super) threshold: Option<f64>,
+    /// The smallest fleet. Scaling to zero is not simulated. Default: `1`.
+    pub(super) min_workers: usize,
+    /// The largest fleet. Default: four times `workers`.
+    pub(super) max_workers: Option<usize>,
+    /// How long a new worker takes until it serves requests. Default: `"3m"`.
+    pub(super) startup: Time,
+    /// The fleet shrinks only to the highest size that the metric called for in this time, like the HPA's
+    /// `stabilizationWindowSeconds`. Default: `"10m"`.
+    pub(super) scale_down_window: Time,
+    /// At most one worker is removed in this time. `"0s"` sets no limit. Default: `"2m"`.
+    pub(super) scale_down_period: Time,
+    /// How long existing conversations can continue on a worker that is being removed. Default: `"2m"`.
+    pub(super) grace: Time,
+}
+
+impl Default for AutoscalerKeys {
+    fn default() -> Self {
+        Self {
+            metric: ScalingMetric::default(),
+            threshold: None,
+            min_workers: 1,
+            max_workers: None,
+            startup: Time::from_ms(180_000),
+            scale_down_window: Time::from_ms(600_000),
+            scale_down_period: Time::from_ms(120_000),
+            grace: Time::from_ms(120_000),
+        }
+    }
 }
 
 /// The network between gateways.

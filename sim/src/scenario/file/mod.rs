@@ -7,6 +7,7 @@
 //! `gateway-plugin/docs/scenario-keys.md` documents every key, and a test keeps that page in sync with this module.
 
 mod advanced;
+mod autoscaler;
 mod decode;
 mod description;
 mod distribution;

@@ -31,6 +31,8 @@ const STEADY_MINUTES_MIN: f64 = 1.0;
 const STEADY_MINUTES_MAX: f64 = 60.0;
 /// The shortest default measurement time for a repeating trace.
 const REPEATED_MS_MIN: u64 = 120_000;
+/// The shortest default measurement time with an autoscaler.
+const AUTOSCALED_MS_MIN: u64 = 1_800_000;
 /// The request latency to assume when estimating a closed loop's request rate.
 const ASSUMED_LATENCY_S: f64 = 3.0;
 /// How much of a trace `--quick` replays by default.
@@ -77,6 +79,9 @@ impl Schedule {
 
         let mut end_ms = match keys.duration {
             Some(duration) => START_MS + duration.ms(),
+            None if keys.autoscaler.is_some() && !is_any_finite => schedule
+                .default_end_ms(workloads, is_quick)
+                .max(start_ms + AUTOSCALED_MS_MIN),
             None => schedule.default_end_ms(workloads, is_quick),
         };
         // A rolling update takes longer on a larger fleet, so resizing can push the faults past the configured end.

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use super::decode::keys_of;
 use super::expect::ExpectKeys;
 use super::keys::{
-    EngineKeys, FaultKeys, GroupKeys, ImageKeys, Keys, LimitKeys, LinkKeys, LoadKeys, NetworkKeys,
-    SideCallKeys, SloKeys, SubAgentKeys, WorkloadKeys, ZoneKeys,
+    AutoscalerKeys, EngineKeys, FaultKeys, GroupKeys, ImageKeys, Keys, LimitKeys, LinkKeys,
+    LoadKeys, NetworkKeys, SideCallKeys, SloKeys, SubAgentKeys, WorkloadKeys, ZoneKeys,
 };
 use super::*;
 use crate::scenario::{Cut, Fault, presets};
@@ -566,6 +566,7 @@ fn the_documentation_has_each_key_with_its_default() {
         ("tuning", keys_of::<covey_router::Tuning>()),
         ("engine", keys_of::<EngineKeys>()),
         ("group", keys_of::<GroupKeys>()),
+        ("autoscaler", keys_of::<AutoscalerKeys>()),
         ("limits", keys_of::<LimitKeys>()),
         ("network", keys_of::<NetworkKeys>()),
         ("network.link", keys_of::<LinkKeys>()),

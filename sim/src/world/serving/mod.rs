@@ -11,9 +11,11 @@
 //! | How does a router learn about the mesh and the workers? | `routers`, `gateway`; `probes`, `prober`, `endpoints` |
 //! | What can go wrong between a gateway and a worker? | `connections` |
 //! | What do the engines do? | `engines` |
+//! | How many workers run? | `autoscaling` |
 //! | What is recorded for the invariant checks? | `audit`, `monitor`, `rejections` |
 
 mod audit;
+mod autoscaling;
 mod clients;
 mod connections;
 mod endpoints;
@@ -38,6 +40,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use audit::Audit;
+use autoscaling::Autoscaler;
 use clients::Clients;
 use covey_engine::ExternalStore;
 use covey_router::Config;
@@ -65,6 +68,7 @@ pub(super) struct Service {
     groups: Vec<WorkerGroup>,
     clients: Clients,
     servers: Vec<Server>,
+    autoscaler: Option<Autoscaler>,
     /// The current or most recent memory shortage.
     memory_shortage: Option<MemoryShortage>,
     /// Each worker group's external KV store.
@@ -140,6 +144,9 @@ impl Service {
             config,
             clients,
             servers: servers.collect(),
+            autoscaler: serving
+                .autoscaler
+                .map(|autoscaler| Autoscaler::new(autoscaler, plan.workers)),
             memory_shortage: None,
             external_stores: engines::external_stores(&groups, block_tokens),
             groups,

@@ -150,6 +150,7 @@ impl World {
         let now_us = self.now_us;
         self.signal_at(now_us + TICK_US, Signal::Tick);
 
+        self.autoscale();
         for node in 0..self.slots.len() {
             self.tick_router(node);
         }

@@ -50,6 +50,7 @@ pub(super) fn plan(seed: u64) -> Plan {
         // With a delay, the gateways run their real probe logic, and ping silent workers. That is slow to simulate.
         worker_delay_ms: u64::from(random.chance(0.2)),
         has_local_clocks: false,
+        autoscaler: None,
     };
 
     Plan {

@@ -1,5 +1,6 @@
 //! The long tests, which only `make check` runs.
 
+mod autoscaling;
 mod differential;
 #[cfg(feature = "model-check")]
 mod model;
