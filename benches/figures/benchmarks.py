@@ -16,6 +16,7 @@ GATEWAYS = [1, 2, 4, 8]
 STRICT_HASHING = ["tuning.uncached_weight=10000", "tuning.fallback_factor=10000"]
 
 LOSS_PERCENTAGES = [0, 1, 5, 10]
+KV_USAGE_TARGETS = [0.5, 0.6, 0.8]
 
 THROUGHPUT_SCENARIO = "benchmarks/throughput.toml"
 THROUGHPUT = "throughput_per_s"
@@ -210,6 +211,21 @@ def workers_needed(simulator):
     return Figure(table(["Goodput", *(f"{size} workers" for size in sizes)], rows))
 
 
+def autoscaling(simulator):
+    run = partial(simulator.run, "questions/autoscaling.toml", "covey")
+    policies = {"Covey's estimate": run()}
+    for target in KV_USAGE_TARGETS:
+        settings = ["autoscaler.metric=kv-cache-usage", f"autoscaler.threshold={target}"]
+        policies[f"KV cache usage, target {percent(target)}"] = run(*settings)
+
+    rows = []
+    for name, policy in policies.items():
+        fleet = policy.results["mean"]["autoscaling"]
+        goodput = f"{100 * policy['goodput_ratio']:.1f} %"
+        rows.append([name, f"{fleet['gpu_hours']:.1f}", round(fleet["peak_workers"]), goodput])
+    return Figure(table(["Scaling on", "GPU-hours", "Peak workers", "Goodput"], rows))
+
+
 def fairness(simulator):
     session_ids = ["workload.flood.session_ids=true", "workload.light.session_ids=true"]
     floods = {
@@ -253,6 +269,7 @@ FIGURES = {
     "overload": overload,
     "overload-workloads": overload_workloads,
     "workers-needed": workers_needed,
+    "autoscaling": autoscaling,
     "fairness": fairness,
     "losses": losses,
 }

@@ -50,8 +50,13 @@ const RECENT_MS: u64 = 10_000;
 /// The capacity that is added for a queue, as a fraction of the offered traffic. Without a cap, the signal would rise
 /// for as long as new workers are starting.
 const BACKLOG_SHARE_MAX: f64 = 0.5;
-/// The bounds for the ratio of offered to served traffic. Client retries could otherwise inflate it indefinitely.
-const DEMANDS: RangeInclusive<f64> = 0.5..=4.0;
+/// The bounds for the ratio of offered to served traffic. At the lower one, a saturated pool keeps its size while its
+/// queue drains. Without the upper one, client retries could inflate the ratio indefinitely.
+const DEMANDS: RangeInclusive<f64> = 0.7..=4.0;
+/// The fractions of workers with a queue over which a pool becomes saturated. Short waits for a prefill are normal.
+const SATURATED: Range<f64> = 0.25..1.0;
+/// SLO misses raise the estimate to at most this multiple of the models'. Beyond that, load is not their cause.
+const SLO_FACTOR_MAX: f64 = 2.0;
 /// The batch size that an engine is assumed to handle until it has shown more.
 const PROVEN_BATCH_MIN: f64 = 8.0;
 /// The durations over which requests come to hold their slots for too long to undo a wrong scale-in quickly.
@@ -163,15 +168,15 @@ impl Estimator {
 
         let full_caches = self.samples.mean(MINUTE_MS, |sample| sample.full_caches);
         let for_cache = needed_for_cache(minute.counts, full_caches, workers);
+        let modelled = for_compute.max(for_cache);
 
         let unavoidable_share = minute.error_budget_share(minute.counts.unavoidable_misses);
         let unreachable = ramp(unavoidable_share, UNREACHABLE).max(compute.tpot_unreachable);
-        let for_slo = (1.0 - unreachable) * self.needed_for_slo(minute);
+        let for_slo = (1.0 - unreachable) * self.needed_for_slo(minute, modelled);
 
         // A saturated pool is fully used, whatever the models say.
         let saturation = self.saturation();
-        let modelled = for_compute.max(for_cache).max(for_slo);
-        let for_served = interpolate(modelled, workers / COMPUTE_MAX, saturation);
+        let for_served = interpolate(modelled.max(for_slo), workers / COMPUTE_MAX, saturation);
         let needed_workers = rounded(for_served * self.demand(minute.counts, saturation));
 
         let bottleneck = if for_cache > for_compute {
@@ -249,7 +254,7 @@ impl Estimator {
     }
 
     /// Returns the workers that the SLO misses call for: all of them once the load uses up the error budget.
-    fn needed_for_slo(&self, minute: Minute<'_>) -> f64 {
+    fn needed_for_slo(&self, minute: Minute<'_>, modelled: f64) -> f64 {
         let counts = minute.counts;
         let avoidable = (counts.slow + counts.unserved()).saturating_sub(counts.unavoidable_misses);
 
@@ -260,16 +265,22 @@ impl Estimator {
             .filter(|workers| *workers > 0.0)
             .fold(running, f64::min);
 
-        used_workers * minute.error_budget_share(avoidable).min(1.0)
+        // Requests that time out report no token usage, so the models miss their share of the load.
+        let unserved_share = fraction(counts.unserved(), counts.slo_requests()).unwrap_or(0.0);
+        let needed_max = SLO_FACTOR_MAX * modelled + unserved_share * used_workers;
+
+        let needed = used_workers * minute.error_budget_share(avoidable).min(1.0);
+        needed.min(needed_max)
     }
 
-    /// Returns the fraction of the workers that are full, from 0 to 1. Each queued request shows that one busy worker is.
+    /// Returns how saturated the pool is, from 0 to 1. Each queued request shows that one busy worker is full.
     /// If requests wait for particular workers while the others are idle, new workers would be idle too.
     fn saturation(&self) -> f64 {
-        self.samples.mean(RECENT_MS, |sample| {
+        let full_share = self.samples.mean(RECENT_MS, |sample| {
             let used_workers = sample.busy_workers.max(sample.full_caches);
             (used_workers.min(sample.waiting) / sample.workers.max(1.0)).min(1.0)
-        })
+        });
+        ramp(full_share, SATURATED)
     }
 
     /// Estimates the ratio of offered to served traffic. It is 1 without a queue, and less while a queue drains.
@@ -434,6 +445,22 @@ mod tests {
         };
 
         assert_eq!([0, 1_000].map(with_misses), [8.0, 5.333]);
+    }
+
+    #[test]
+    fn misses_in_an_almost_idle_pool_do_not_make_it_grow() {
+        let minute = Counts {
+            good: 4_000,
+            slow: 2_000,
+            ..streams(2)
+        };
+        assert!(SCALING_MARGIN * needed(&minute, |_| 0) < 8.0);
+    }
+
+    #[test]
+    fn a_saturated_pool_keeps_its_size_while_a_backlog_drains() {
+        let needed = needed(&streams(40), |second| 100_000 - 17 * second);
+        assert_eq!((SCALING_MARGIN * needed).ceil(), 8.0);
     }
 
     #[test]

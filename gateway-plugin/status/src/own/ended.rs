@@ -107,7 +107,7 @@ impl FinishedRequest<'_> {
         }
         self.count_latency(&mut counts);
         self.count_prompt(&mut counts);
-        if counts.slow + counts.abandoned > 0 {
+        if counts.slow > 0 {
             counts.unavoidable_misses = u64::from(self.is_too_slow_without_load(&counts));
         }
 

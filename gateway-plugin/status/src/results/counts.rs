@@ -132,7 +132,7 @@ counts! {
     refused,
     /// Those of `empty` and `client_errors` that are [`FailureClass::Unfamiliar`].
     unfamiliar,
-    /// Those of `slow` and `abandoned` that would have missed the TTFT limit even on an idle worker.
+    /// Those of `slow` that would have missed the TTFT limit even on an idle worker.
     unavoidable_misses,
     /// Those of `client_errors` that are [`FailureClass::ContextOverflow`].
     overflowed,

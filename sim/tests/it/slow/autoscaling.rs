@@ -24,11 +24,7 @@ fn run(keys: &[&str], clients: u32) -> (Results, ScalingResults) {
     let clients = format!("clients = {clients}");
     let scenario = scenario(&["gateways = 2", &keys.join("\n"), AGENTS, &clients]);
     let comparison = compare(&scenario, &|_, _| {}).unwrap();
-    assert!(
-        comparison.failures.is_empty(),
-        "{:?}",
-        comparison.failures
-    );
+    assert_eq!(comparison.failures().count(), 0);
 
     let results = comparison.methods[0].runs[0].results.clone();
     let scaling = results.autoscaling.clone().unwrap();
