@@ -554,7 +554,17 @@ fn the_documentation_has_each_key_with_its_default() {
     for (key, rest) in rows {
         documented.insert(key.to_owned());
         if let Some((default, _)) = rest.strip_prefix('`').and_then(|it| it.split_once('`')) {
-            assert_eq!(parse(&format!("{key} = {default}")), parse(""), "{key}");
+            // Any of its keys turns the autoscaler on.
+            let without_key = if key.starts_with("autoscaler.") {
+                "[autoscaler]"
+            } else {
+                ""
+            };
+            assert_eq!(
+                parse(&format!("{key} = {default}")),
+                parse(without_key),
+                "{key}"
+            );
         }
     }
     let tables = [
