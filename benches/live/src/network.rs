@@ -78,7 +78,7 @@ impl NetworkArgs {
 enum Case {
     /// A light load on a fast network
     Calm,
-    /// The same load with 5 % packet loss and a one-way delay of 40 ms
+    /// A light load on a network with 5 % packet loss and a one-way delay of 40 ms
     Lossy,
     /// Four times as many clients as the engines have slots
     Overloaded,

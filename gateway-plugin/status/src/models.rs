@@ -100,9 +100,11 @@ impl ModelView {
                 .resolve(pool.workers())
                 .filter(|worker| worker.lacks_prefix_cache())
                 .count();
-            let curve = pool
-                .curve(router.clock().now_us())
-                .filter(|_| uncached == 0);
+            let curve = if uncached == 0 {
+                pool.curve(router.clock().now_us())
+            } else {
+                None
+            };
             let cache_advice = (uncached > 0).then(|| {
                 let workers = plural(uncached, "worker", "workers");
                 format!("Prefix caching is off on {uncached} {workers}. {ENABLE_PREFIX_CACHING}")

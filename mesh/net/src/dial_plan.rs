@@ -367,7 +367,11 @@ impl DialPlan {
         });
         member.address = address;
 
-        let owner = member.name.clone().filter(|_| member.link.is_some());
+        let owner = if member.link.is_some() {
+            member.name.clone()
+        } else {
+            None
+        };
         if let Some(target) = self.target(address, now)
             && owner.is_some()
         {

@@ -145,9 +145,11 @@ impl<'a> Config<'a> {
         }
 
         let name = scheme.as_str().unwrap_or_default().to_lowercase();
-        let float_bits = scheme["num_bits"]
-            .as_u64()
-            .filter(|_| scheme["type"] == "float");
+        let float_bits = if scheme["type"] == "float" {
+            scheme["num_bits"].as_u64()
+        } else {
+            None
+        };
         let is_unsupported = is_modelopt && scheme["dynamic"] == true;
         match (name.as_str(), float_bits) {
             ("fp8", _) | (_, Some(8)) if !is_unsupported => KvPrecision::Fp8,

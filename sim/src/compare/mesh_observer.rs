@@ -148,7 +148,11 @@ impl MeshObserver {
 
     /// Returns the results, or `None` if the plan has no mesh or the run stopped before the window's end.
     pub(super) fn results(&self, world: &mut World) -> Option<MeshResults> {
-        let (end_us, at_end) = self.end.as_ref().filter(|_| world.plan().has_mesh())?;
+        if !world.plan().has_mesh() {
+            return None;
+        }
+
+        let (end_us, at_end) = self.end.as_ref()?;
         let first_fault_us = self
             .faults
             .iter()
@@ -157,10 +161,12 @@ impl MeshObserver {
 
         // A protocol test ends once I10 holds, which can be between two observations.
         let checked_s = world.outcome().converged_ms.map(|ms| ms as f64 / 1e3);
-        let obstacle = self
-            .convergences()
-            .find_map(|convergence| convergence.time_s.err())
-            .filter(|_| checked_s.is_none());
+        let obstacle = if checked_s.is_none() {
+            self.convergences()
+                .find_map(|convergence| convergence.time_s.err())
+        } else {
+            None
+        };
         let final_bytes = self
             .converged_bytes
             .unwrap_or_else(|| world.wire_bytes().total());

@@ -13,11 +13,13 @@ use crate::scenario::Plan;
 impl World {
     /// Returns whether `at_us` is past the time limit set by the plan or the observer.
     pub(super) fn ends_before(&self, at_us: u64) -> bool {
-        let until_us = self
-            .options
-            .until_us
-            .filter(|_| !self.is_warming_up)
-            .map(|until_us| until_us + self.timeline_start_us());
+        let until_us = if self.is_warming_up {
+            None
+        } else {
+            self.options
+                .until_us
+                .map(|until_us| until_us + self.timeline_start_us())
+        };
         let ends = [self.plan.end_us, until_us];
         ends.into_iter().flatten().any(|end_us| at_us > end_us)
     }

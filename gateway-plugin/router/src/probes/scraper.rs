@@ -109,7 +109,11 @@ impl Scraper {
         }
 
         let kind = engine.kind();
-        self.tried_short_page = kind.short_metrics.filter(|_| self.full_page.is_some());
+        self.tried_short_page = if self.full_page.is_some() {
+            kind.short_metrics
+        } else {
+            None
+        };
         self.state = State::AwaitingReply;
         self.started_us = engine.now_us();
         self.baselines = Baseline::of_all_ranks(engine);

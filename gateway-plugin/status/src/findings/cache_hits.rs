@@ -173,9 +173,10 @@ impl Comparison {
 
     /// Returns the engines' hit rate, or `None` if there were too few requests to judge it.
     fn measured_ratio(&self) -> Option<f64> {
-        self.measured
-            .hit_ratio()
-            .filter(|_| self.requests >= REQUESTS_MIN)
+        if self.requests < REQUESTS_MIN {
+            return None;
+        }
+        self.measured.hit_ratio()
     }
 
     fn has_shortfall(&self) -> Option<bool> {

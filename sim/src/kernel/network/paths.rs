@@ -267,9 +267,12 @@ impl Paths {
         let mut missing_packets = bytes.div_ceil(PACKET_BYTES) as usize;
         let mut delay_us = 0;
         while delay_us < self.idle_timeout_us {
-            missing_packets = (0..missing_packets)
-                .filter(|_| self.losses.chance(loss))
-                .count();
+            let sent_packets = missing_packets;
+            for _ in 0..sent_packets {
+                if !self.losses.chance(loss) {
+                    missing_packets -= 1;
+                }
+            }
             if missing_packets == 0 {
                 return Some(delay_us);
             }
