@@ -42,12 +42,24 @@ fn workers_that_leave_a_busy_pool_for_an_idle_one_are_named() {
 }
 
 #[test]
+fn a_shrunken_pool_is_named_for_as_long_as_the_fault_lasts() {
+    let mut phases: Vec<&[Pool]> = vec![&[("m", 4, 1)]];
+    phases.resize(65, &[("m", 1, 1), ("typo", 3, 0)]);
+
+    assert!(has_shrunk(&phases));
+}
+
+#[test]
 fn scaling_in_a_canary_and_a_migration_are_no_alarm() {
     for after in [
         &[("m", 1, 8), ("spare", 4, 0)][..],
         &[("m", 3, 8), ("spare", 5, 0)],
         &[("m", 1, 4), ("spare", 7, 6)],
         &[("m", 1, 1), ("spare", 7, 0)],
+        &[("m", 1, 8), ("spare", 7, 0)],
+        &[("m", 2, 5), ("spare", 4, 0), ("new", 2, 0)],
+        &[("m", 3, 8), ("spare", 4, 0), ("new", 1, 0)],
+        &[("m", 1, 8), ("spare", 4, 0), ("new", 3, 6)],
     ] {
         assert!(
             !has_shrunk(&[&[("m", 4, 8), ("spare", 4, 0)], after]),
