@@ -4,7 +4,7 @@ import { Gateways } from './convergence/gateways';
 import { Links } from './convergence/links';
 import { MESH_CHARTS, Recovery } from './convergence/measurements';
 import { attr, el, setText } from './dom';
-import { CHARTS, Chart } from './overview/chart';
+import { CHARTS, Chart, markLegend } from './overview/chart';
 import { Incidents } from './overview/incidents';
 import { Models } from './overview/models';
 import { Verdicts, crashMessage } from './overview/verdicts';
@@ -40,7 +40,12 @@ export class Pages {
     this.root.append(this.verdicts.root, timeBar, this.page);
 
     const events = this.register(new Events(seek));
-    const charts = el('div', { class: 'charts' }, ...CHARTS.map((spec) => this.register(new Chart(spec, seek))));
+    const charts = el(
+      'div',
+      { class: 'charts' },
+      ...CHARTS.map((spec) => this.register(new Chart(spec, seek))),
+      markLegend(),
+    );
 
     this.content = {
       overview: [this.incidents.root, charts, this.register(new Models()), events],
@@ -115,7 +120,7 @@ export class Pages {
 
   private buildConvergencePage(seek: Seek): HTMLElement[] {
     const panels = [...MESH_CHARTS.map((spec) => new Chart(spec, seek)), new Recovery()];
-    const measurements = el('div', { class: 'charts' }, ...panels.map((panel) => this.register(panel)));
+    const measurements = el('div', { class: 'charts' }, ...panels.map((panel) => this.register(panel)), markLegend());
     const mesh = el('div', { class: 'mesh' }, measurements, this.register(new Links()));
     return [this.incidents.root, mesh, this.register(new Gateways(seek))];
   }

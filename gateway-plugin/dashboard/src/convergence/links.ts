@@ -33,6 +33,7 @@ export class Links extends Panel {
   private readonly drawing = el('div', { class: 'drawing', role: 'img' });
   private readonly medianRtt = fact('Median round trip');
   private readonly highestLoss = fact('Highest packet loss');
+  private readonly downLinks = fact('Links down');
   private readonly filter = el('select', { 'aria-label': 'Links to list' });
   private readonly rows = el('tbody');
   private readonly note = el('p', { class: 'quiet' });
@@ -49,7 +50,7 @@ export class Links extends Panel {
     const sidebar = el(
       'div',
       { class: 'sidebar' },
-      factList({ class: 'facts' }, [this.medianRtt, this.highestLoss]),
+      factList({ class: 'facts' }, [this.medianRtt, this.highestLoss, this.downLinks]),
       this.filter,
       el('div', { class: 'scroll', role: 'region', 'aria-label': 'Links, worst first', tabindex: 0 }, table),
       this.note,
@@ -97,6 +98,13 @@ export class Links extends Panel {
 
     setFact(this.highestLoss, percent(highest(links.map(({ loss }) => loss))));
     attr(this.highestLoss.value, 'data-mark', links.some(isLossy) ? 'lossy' : null);
+
+    // Loss is measured only on working links, so it would look reassuring during a partition.
+    const down = links.filter(({ grade }) => grade === 'down').length;
+    this.highestLoss.root.hidden = down > 0;
+    this.downLinks.root.hidden = down === 0;
+    setFact(this.downLinks, `${down} of ${links.length}`);
+    attr(this.downLinks.value, 'data-mark', 'down');
   }
 
   /** Replaces the options only when the gateways change, because that closes an open menu. */

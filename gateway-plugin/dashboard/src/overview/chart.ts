@@ -28,6 +28,7 @@ export interface ChartSpec extends Pick<PlotSpec, 'formatTick' | 'max' | 'softMa
   id: string;
   title: string;
   hint: string;
+  /** The sliding window that each point summarizes. */
   window: string;
   format(value: number | null, entry: Entry): string;
   lines: Line[];
@@ -56,7 +57,7 @@ export const CHARTS: ChartSpec[] = [
     id: 'rate',
     title: 'Requests by outcome',
     hint: TERMS.requests,
-    window: 'last 10 s',
+    window: '10 s window',
     format: rate,
     formatTick: rate,
     softMax: 1,
@@ -77,7 +78,7 @@ export const CHARTS: ChartSpec[] = [
     id: 'output',
     title: 'Output tokens',
     hint: TERMS['output tokens'],
-    window: 'last minute',
+    window: '1 min window',
     format: rate,
     formatTick: rate,
     softMax: 10,
@@ -89,7 +90,7 @@ export const CHARTS: ChartSpec[] = [
     id: 'ttft',
     title: 'Time to first token',
     hint: TERMS.ttft,
-    window: 'last minute',
+    window: '1 min window',
     format: duration,
     softMax: 10,
     formatTick: durationTick,
@@ -102,7 +103,7 @@ export const CHARTS: ChartSpec[] = [
     id: 'tpot',
     title: 'Time per output token',
     hint: TERMS.tpot,
-    window: 'last minute',
+    window: '1 min window',
     format: duration,
     formatTick: duration,
     softMax: 10,
@@ -112,7 +113,7 @@ export const CHARTS: ChartSpec[] = [
     id: 'cached',
     title: 'Cache hit rate',
     hint: TERMS['cache hit rate'],
-    window: 'last minute',
+    window: '1 min window',
     format: percent,
     formatTick: wholePercent,
     max: 1,
@@ -214,6 +215,20 @@ export class Chart extends TimePanel {
     setText(this.scope, describeScope(entry));
     return null;
   }
+}
+
+/** Creates the legend for the event marks on a group of charts. */
+export function markLegend(): HTMLElement {
+  const key = (level: keyof typeof SYMBOLS, label: string): HTMLElement =>
+    el('span', { 'data-level': level }, el('span', { class: 'level' }, SYMBOLS[level]), ` ${label}`);
+  return el(
+    'p',
+    { class: 'mark-legend', title: 'Point at a mark on a chart to see its events.' },
+    'Events on the charts:',
+    key('info', 'change'),
+    key('warn', 'warning'),
+    key('bad', 'problem'),
+  );
 }
 
 /** Says how many gateways a snapshot's totals cover, or returns an empty string if they cover all. */
