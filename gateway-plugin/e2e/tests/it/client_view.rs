@@ -182,7 +182,7 @@ async fn a_context_overflow_is_recognized_in_a_response_and_in_a_stream() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn queued_requests_are_listed_until_their_clients_leave() {
+async fn queued_requests_are_listed_and_explained_until_their_clients_leave() {
     let worker = FakeWorker::start(|_| vec![Step::Await]).await;
     let gateway = gateway(&[&worker], &["w0.slots = 1"]).await;
     gateway.ready().await;
@@ -199,6 +199,15 @@ async fn queued_requests_are_listed_until_their_clients_leave() {
     }
     let is_queued = |row: &&Value| row["worker"].is_null() && row["ending"].is_null();
     until_listed(&gateway, "slow", 2, is_queued).await;
+
+    let list = gateway.json("/api/requests").await;
+    let row = list["requests"].as_array().unwrap().iter().find(is_queued);
+    let id = row.unwrap()["id"].as_str().unwrap();
+    let explanation = gateway.page(&format!("/api/requests/{id}")).await;
+    assert!(
+        explanation.contains(&format!("{id}, queued at")),
+        "{explanation}"
+    );
 
     drop(clients);
     until_listed(&gateway, "recent", 0, is_queued).await;

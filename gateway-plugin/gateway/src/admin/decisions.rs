@@ -28,7 +28,11 @@ pub(crate) const NO_DECISION: &str = "no decision";
 
 fn report(gateway: &Gateway, decisions: Vec<DecisionView>) -> DecisionsReport {
     let gateway = gateway.router().config().mesh.name.to_string();
-    DecisionsReport { gateway, decisions }
+    DecisionsReport {
+        gateway,
+        decisions,
+        queued: Vec::new(),
+    }
 }
 
 /// Query of `/decisions`.
@@ -64,7 +68,7 @@ pub(crate) async fn serve_last(
     Json(report(&gateway, gateway.decisions().last(worker, count))).into_response()
 }
 
-/// Serves the decisions for one request as JSON, or 404 if there are none.
+/// Serves the decisions for one request as JSON, or 404 if the request is unknown.
 pub(crate) async fn serve_one(
     State(gateway): State<Arc<Gateway>>,
     Path(id): Path<String>,
@@ -83,14 +87,21 @@ pub(crate) async fn serve_text(
         .into_response()
 }
 
-/// Collects a request's latest decisions from all gateways, oldest first. The error explains why none were found.
+/// Collects a request's latest decisions from all gateways, oldest first, and looks for it in their queues. The error
+/// explains why nothing was found.
 async fn find(gateway: &Arc<Gateway>, id: String) -> Result<DecisionsReport, (StatusCode, String)> {
-    let (mut found, unresponsive_peers) =
-        query_all_gateways::<DecisionView>(gateway, PeerQuery::Request(id.clone())).await;
+    let ((queued, _), (mut found, unresponsive_peers)) = tokio::join!(
+        query_all_gateways(gateway, PeerQuery::Queued(id.clone())),
+        query_all_gateways::<DecisionView>(gateway, PeerQuery::Request(id.clone()))
+    );
+
     found.sort_by_key(|decision| decision.unix_ms);
     found.drain(..found.len().saturating_sub(PER_REQUEST_MAX));
-    if !found.is_empty() {
-        return Ok(report(gateway, found));
+    if !found.is_empty() || !queued.is_empty() {
+        return Ok(DecisionsReport {
+            queued,
+            ..report(gateway, found)
+        });
     }
 
     let mut reason = match gateway.decisions().capacity() {

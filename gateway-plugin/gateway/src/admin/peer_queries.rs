@@ -23,6 +23,8 @@ const FIRST_PAUSE: Duration = Duration::from_millis(125);
 pub(super) enum PeerQuery {
     /// Asks for the decisions with this request ID.
     Request(String),
+    /// Asks for the queued request with this ID.
+    Queued(String),
     /// Asks for the first requests in this order.
     List(Order),
     /// Asks for a [`Handover`].
@@ -76,6 +78,9 @@ async fn run_query(gateway: &Arc<Gateway>, query: &[u8]) -> Vec<u8> {
         match query? {
             PeerQuery::List(order) => {
                 serde_json::to_vec(&decisions.rows(&name, order, REQUESTS_MAX))
+            }
+            PeerQuery::Queued(id) => {
+                serde_json::to_vec(decisions.find_queued(&name, &id).as_slice())
             }
             PeerQuery::Handover => Handover::encode(&gateway),
             PeerQuery::Request(id) => {

@@ -18,8 +18,8 @@ use parking_lot::Mutex;
 
 pub(crate) use self::row::{Order, RequestRow};
 pub use self::view::{
-    CandidateView, DecisionView, DecisionsReport, IndexVersion, ResponseView, ShadowView,
-    SourcesView,
+    CandidateView, DecisionView, DecisionsReport, IndexVersion, QueuedView, ResponseView,
+    ShadowView, SourcesView,
 };
 use super::attempt::Attempt;
 
@@ -98,6 +98,23 @@ impl Decisions {
             Order::Slow => oldest_first.take(count).collect(),
             Order::Failed => Vec::new(),
         }
+    }
+
+    /// Describes the oldest queued request with this ID. `gateway` is this gateway's name.
+    pub(crate) fn find_queued(&self, gateway: &str, id: &str) -> Option<QueuedView> {
+        let queued = self.queued.lock();
+        let (key, row) = queued.iter().find(|(_, row)| row.id == id)?;
+        let older_requests = queued
+            .range(..key)
+            .filter(|(_, older)| older.model == row.model)
+            .count();
+
+        Some(QueuedView {
+            request_id: id.to_owned(),
+            gateway: gateway.to_owned(),
+            queue_ms: row.with_current_wait().queue_ms,
+            older_requests,
+        })
     }
 
     /// Returns a request's decisions, oldest first. There is one per worker tried.

@@ -29,9 +29,9 @@ pub(crate) enum Order {
 #[serde(default)]
 pub(crate) struct RequestRow {
     pub(crate) gateway: String,
-    id: String,
+    pub(super) id: String,
     pub(crate) unix_ms: u64,
-    model: Option<String>,
+    pub(super) model: Option<String>,
     tenant: Option<String>,
     pub(super) worker: Option<String>,
     /// How the attempt ended, or `None` while the request is queued or in flight.
@@ -40,7 +40,7 @@ pub(crate) struct RequestRow {
     error: Option<String>,
     prompt_tokens: Option<u64>,
     cached_tokens: Option<u64>,
-    queue_ms: u64,
+    pub(super) queue_ms: u64,
     /// The time to first token, including `queue_ms`.
     ttft_ms: Option<u64>,
     /// How long the client waited for its first output, including `queue_ms`.

@@ -9,11 +9,13 @@ use std::fmt::Write as _;
 
 use covey_router::index::with_commas as number;
 
-use super::view::{CandidateView, DecisionView, DecisionsReport, ResponseView, SourcesView};
+use super::view::{
+    CandidateView, DecisionView, DecisionsReport, QueuedView, ResponseView, SourcesView,
+};
 
-/// Formats all decisions in a report, separated by blank lines.
+/// Formats all decisions and queued requests in a report, separated by blank lines.
 pub(crate) fn text(report: &DecisionsReport) -> String {
-    let decisions: Vec<String> = report
+    let mut sections: Vec<String> = report
         .decisions
         .iter()
         .map(|decision| {
@@ -23,7 +25,21 @@ pub(crate) fn text(report: &DecisionsReport) -> String {
             )
         })
         .collect();
-    decisions.join("\n")
+    sections.extend(report.queued.iter().map(queued_text));
+    sections.join("\n")
+}
+
+/// Formats a request that has no worker yet.
+fn queued_text(queued: &QueuedView) -> String {
+    format!(
+        "request    {}, queued at {} for {} so far\n\
+         queue      older requests for the same model at this gateway: {}\n\
+         worker     none yet; `covey status` shows the pool's load. Ask again later to see which limit applied\n",
+        queued.request_id,
+        queued.gateway,
+        age(queued.queue_ms),
+        queued.older_requests
+    )
 }
 
 /// Formats one decision as labeled rows, followed by the candidate table.

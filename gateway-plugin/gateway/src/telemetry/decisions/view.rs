@@ -165,6 +165,22 @@ pub struct DecisionsReport {
     pub gateway: String,
     /// Decisions, oldest first. A request has one for each worker that was tried.
     pub decisions: Vec<DecisionView>,
+    /// The requests with this ID that are still waiting for a worker.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub queued: Vec<QueuedView>,
+}
+
+/// A request that is waiting in a gateway's queue.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueuedView {
+    /// The request's `x-request-id`.
+    pub request_id: String,
+    /// The gateway that holds the request.
+    pub gateway: String,
+    /// How long the request has waited so far.
+    pub queue_ms: u64,
+    /// How many requests for the same model have waited longer at this gateway. Fair queueing may reorder them.
+    pub older_requests: usize,
 }
 
 fn candidate_view(candidate: &Candidate) -> CandidateView {

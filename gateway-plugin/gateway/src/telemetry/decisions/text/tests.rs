@@ -67,6 +67,7 @@ fn shown(decision: DecisionView) -> String {
     text(&DecisionsReport {
         gateway: "gw-a".to_owned(),
         decisions: vec![decision],
+        queued: Vec::new(),
     })
 }
 
@@ -149,6 +150,7 @@ fn escape_sequences_in_a_decision_do_not_reach_the_terminal() {
     let report = DecisionsReport {
         gateway: hostile(),
         decisions: vec![decision],
+        queued: Vec::new(),
     };
     let text = text(&crate::admin::printable::printable_report(&report));
     assert!(
