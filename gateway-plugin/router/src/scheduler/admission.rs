@@ -528,7 +528,7 @@ impl Admission<'_> {
         self.queue.standstill_us(context.now_us) >= interval_us
             && self
                 .queue
-                .is_led_by_lighter_tenant(tenant, |id| context.usage(id), context.now())
+                .is_led_by_lighter_tenant(tenant, |id| context.usage(id))
     }
 }
 

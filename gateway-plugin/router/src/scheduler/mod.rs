@@ -155,6 +155,10 @@ impl Scheduler {
         let request = &submission.request;
         self.is_multi_tenant = request.tenant.has_competitors();
         self.detect_missed_updates(context);
+        if self.is_multi_tenant {
+            self.queue
+                .limit_credit(request.tenant, |id| context.usage(id), context.now());
+        }
 
         let admission = Admission {
             context,

@@ -14,6 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use covey_prompt::Tenant;
 use serde::{Deserialize, Serialize};
 
+use super::lifts::{Lifts, virtual_time};
+
 /// The number of tenants from which a queue position is extrapolated.
 const SAMPLED_TENANTS: usize = 64;
 /// The number of priorities per tenant that are counted for a queue position.
@@ -92,6 +94,8 @@ pub(crate) struct FairQueue {
     by_group: BTreeMap<Group, BTreeSet<Ticket>>,
     /// The number of duplicate insertions. A gateway can appear under two replica IDs, or be cloned.
     duplicates: BTreeMap<Ticket, usize>,
+    /// The API keys' lifts. They last until the queue is empty.
+    lifts: Lifts,
     len: usize,
     needing_headroom: usize,
 }
@@ -103,6 +107,8 @@ struct KeyQueue {
     virtual_time: i64,
     /// The virtual time and the ID of each tenant.
     tenants: BTreeSet<(i64, u64)>,
+    /// The named tenants' lifts.
+    lifts: Lifts,
     len: usize,
 }
 
@@ -186,6 +192,7 @@ impl FairQueue {
             priority_min: ticket.priority_min,
             virtual_time: ticket.since,
             tenants: BTreeSet::new(),
+            lifts: Lifts::default(),
             len: 0,
         });
         key.tenants.insert((queue.virtual_time, ticket.tenant));
@@ -254,6 +261,9 @@ impl FairQueue {
 
         self.len -= 1;
         self.needing_headroom -= usize::from(ticket.tokens > 0);
+        if self.len == 0 {
+            self.lifts = Lifts::default();
+        }
     }
 
     /// Returns the virtual time of a key or a tenant, if it has queued requests.
@@ -264,11 +274,38 @@ impl FairQueue {
         }
     }
 
-    /// Advances the virtual time of a queued key or tenant. Virtual times never fall, so all gateways arrive at the same
-    /// ones.
-    pub(super) fn advance(&mut self, id: u64, virtual_time: i64) {
+    /// Lifts an arriving tenant and its key towards their lightest waiting competitors.
+    pub(super) fn lift_arrival(&mut self, tenant: Tenant, usage_of: impl Fn(u64) -> f64, now: i64) {
+        let first_keys = self.classes.values().filter_map(|class| class.keys.first());
+        if let Some(&(lightest, _)) = first_keys.min() {
+            self.lifts
+                .on_arrival(tenant.id, usage_of(tenant.id), lightest, now);
+        }
+
+        if let Some(named) = tenant.named_id
+            && let Some(key) = self.by_key.get_mut(&tenant.id)
+            && let Some(&(lightest, _)) = key.tenants.first()
+        {
+            key.lifts.on_arrival(named, usage_of(named), lightest, now);
+        }
+    }
+
+    /// Returns the virtual time for the `usage` of `id`, which is either the API key `key` or one of its named tenants.
+    pub(super) fn lifted_time(&self, key: u64, id: u64, usage: f64, now: i64) -> i64 {
+        let lifts = if id == key {
+            Some(&self.lifts)
+        } else {
+            self.by_key.get(&key).map(|queue| &queue.lifts)
+        };
+
+        let lifted = lifts.map_or(usage, |lifts| lifts.lifted(id, usage, now));
+        virtual_time(lifted, now)
+    }
+
+    /// Sets the virtual time of a key or a tenant, if it has queued requests.
+    pub(super) fn set_virtual_time(&mut self, id: u64, virtual_time: i64) {
         let reorder = |order: &mut BTreeSet<(i64, u64)>, current: &mut i64| {
-            if virtual_time > *current {
+            if virtual_time != *current {
                 order.remove(&(*current, id));
                 order.insert((virtual_time, id));
                 *current = virtual_time;

@@ -25,7 +25,8 @@ pub(super) struct Head {
     pub(super) tickets: Vec<Ticket>,
     /// The workers that the writer can use for these tickets. Peers leave it no capacity on any others (I19).
     pub(super) workers: WorkerSet,
-    /// The tenants' virtual times. All gateways order by these, because their usage accounts can differ briefly.
+    /// The virtual times that the writer has computed for these tickets' keys and tenants. All gateways order by the
+    /// highest, because their usage accounts can differ briefly.
     pub(super) virtual_times: Vec<(u64, i64)>,
     /// The fingerprints of requests whose clients recently gave up. Each has its [`Ticket::since`], or `None` once a
     /// retry has inherited that place.
@@ -41,6 +42,7 @@ impl Head {
     pub(super) fn decode(bytes: &[u8], now: i64) -> Self {
         let mut head: Self = rmp_serde::from_slice(bytes).unwrap_or_default();
         head.tickets.truncate(HEAD_LEN);
+        head.virtual_times.truncate(2 * HEAD_LEN);
         head.abandoned.truncate(HEAD_LEN);
 
         let skew = now.saturating_sub(head.written);

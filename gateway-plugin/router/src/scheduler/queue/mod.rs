@@ -8,6 +8,7 @@
 mod drain_rate;
 mod fair_queue;
 mod head;
+mod lifts;
 mod round;
 #[cfg(test)]
 mod tests;
@@ -28,7 +29,6 @@ use super::horizon::{Estimates, ReuseHorizon};
 use crate::clock::Now;
 use crate::mesh::encode;
 use crate::random::mix;
-use crate::tenants::WORK_DECAY_S;
 
 /// How long a peer may leave its capacity unused, and how long it is then skipped, in microseconds.
 const UNUSED_US_MAX: u64 = 1_500_000;
@@ -63,15 +63,17 @@ pub(super) struct NewTicket {
 /// The queue of one pool.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
-    /// This gateway's tickets.
+    /// This gateway's tickets, with the virtual times that it has computed itself.
     own: FairQueue,
     own_by_id: Table<u64, Ticket>,
     /// The number of tickets and the ID of each key in `own`.
     keys_by_len: BTreeSet<(usize, u64)>,
-    /// This gateway's tickets together with those that its peers publish.
+    /// This gateway's tickets together with those that its peers publish. A tenant has the highest of its virtual times.
     all: FairQueue,
     peers: BTreeMap<ReplicaId, Peer>,
     peer_by_ticket: Table<u64, ReplicaId>,
+    /// The highest virtual time that any peer currently publishes for each key and tenant.
+    peer_virtual_times: Table<u64, i64>,
 
     /// The places that clients' retries can inherit, by fingerprint.
     abandoned: Table<u64, AbandonedPlace>,
@@ -183,9 +185,15 @@ impl Queue {
         self.replace(ticket, now.us);
         self.on_key_resized(ticket.key, len_before);
 
-        self.advance(ticket.tenant, virtual_time(new.usage, arrival));
-        self.advance(ticket.key, virtual_time(new.key_usage, arrival));
+        self.advance(ticket.key, ticket.tenant, new.usage, arrival);
+        self.advance(ticket.key, ticket.key, new.key_usage, arrival);
         ticket
+    }
+
+    /// Bounds the credit of a tenant whose request has just arrived, whether or not that request will have to wait.
+    pub(super) fn limit_credit(&mut self, tenant: Tenant, usage_of: impl Fn(u64) -> f64, now: Now) {
+        self.all
+            .lift_arrival(tenant, usage_of, self.clock.peek(now));
     }
 
     /// Stores a ticket instead of the one with the same ID, to change what it waits for without losing its place.
@@ -212,6 +220,8 @@ impl Queue {
         self.own.remove(&ticket);
         self.all.remove(&ticket);
         self.on_key_resized(ticket.key, len_before);
+        self.merge_virtual_time(ticket.key);
+        self.merge_virtual_time(ticket.tenant);
 
         if self.own.len() == 0 {
             self.drain_rate.on_empty();
@@ -264,7 +274,8 @@ impl Queue {
         } else {
             priority.max(tenant.priority_min)
         };
-        let virtual_time = virtual_time(usage_of(own), self.clock.peek(now));
+        let time = self.clock.peek(now);
+        let virtual_time = self.all.lifted_time(tenant.id, own, usage_of(own), time);
         (priority, Some(virtual_time)) < (first.priority, self.all.virtual_time(rival))
     }
 
@@ -273,18 +284,16 @@ impl Queue {
         &self,
         tenant: Tenant,
         usage_of: impl Fn(u64) -> f64,
-        now: Now,
     ) -> bool {
         let Some(first) = self.all.in_order().next() else {
             return false;
         };
 
         let (own, rival) = first.rivalry_with(tenant);
-        let threshold = virtual_time(usage_of(own) / UNFAIR_RATIO, self.clock.peek(now));
         first.tokens > 0
             && own != rival
             && first.priority_min <= tenant.priority_min
-            && self.all.virtual_time(rival) < Some(threshold)
+            && UNFAIR_RATIO * usage_of(rival) < usage_of(own)
     }
 
     /// Returns how long the first request that needs headroom has been first, in microseconds.
@@ -326,21 +335,32 @@ impl Queue {
                 .own
                 .in_order()
                 .take(HEAD_LEN)
-                .flat_map(|ticket| [ticket.key, ticket.tenant])
-                .find(|id| !updated.contains(id));
-            let Some(tenant) = outdated else {
+                .flat_map(|ticket| [(ticket.key, ticket.key), (ticket.key, ticket.tenant)])
+                .find(|(_, id)| !updated.contains(id));
+            let Some((key, id)) = outdated else {
                 return;
             };
 
-            updated.insert(tenant);
-            self.advance(tenant, virtual_time(usage_of(tenant), time));
+            updated.insert(id);
+            self.advance(key, id, usage_of(id), time);
         }
     }
 
-    fn advance(&mut self, tenant: u64, virtual_time: i64) {
-        self.all.advance(tenant, virtual_time);
-        if let Some(agreed) = self.all.virtual_time(tenant) {
-            self.own.advance(tenant, agreed);
+    /// Updates the virtual time of the API key `key`, or of one of its named tenants, from its `usage`. It does not fall
+    /// while that tenant has tickets here, because rounding errors would then keep changing the register.
+    fn advance(&mut self, key: u64, id: u64, usage: f64, now: i64) {
+        let current = self.all.lifted_time(key, id, usage, now);
+        if Some(current) > self.own.virtual_time(id) {
+            self.own.set_virtual_time(id, current);
+        }
+        self.merge_virtual_time(id);
+    }
+
+    /// Gives a key or a tenant the highest virtual time that any gateway has computed, so that all agree on the order.
+    fn merge_virtual_time(&mut self, id: u64) {
+        let at_peers = self.peer_virtual_times.get(&id).copied();
+        if let Some(highest) = self.own.virtual_time(id).max(at_peers) {
+            self.all.set_virtual_time(id, highest);
         }
     }
 
@@ -388,12 +408,14 @@ impl Queue {
 
         self.abandoned.retain(|_, place| now.us < place.expires_us);
         let mut peers = std::mem::take(&mut self.peers);
+        let mut has_any_changed = false;
 
         for (replica_id, mut gone) in
             peers.extract_if(.., |replica_id, _| !registers.contains_key(replica_id))
         {
             gone.head = Head::default();
             self.merge_tickets(replica_id, &mut gone, now.us);
+            has_any_changed = true;
         }
 
         for (replica_id, register) in registers {
@@ -405,9 +427,30 @@ impl Queue {
             }
             if has_changed || peer.skipped_until_us > 0 {
                 self.merge_tickets(*replica_id, peer, now.us);
+                has_any_changed = true;
             }
         }
+
         self.peers = peers;
+        if has_any_changed {
+            self.read_virtual_times();
+        }
+    }
+
+    /// Replaces the peers' virtual times with those in their current heads.
+    fn read_virtual_times(&mut self) {
+        let previous = std::mem::take(&mut self.peer_virtual_times);
+        let heads = self.peers.values().map(|peer| &peer.head);
+        for &(id, time) in heads.flat_map(|head| &head.virtual_times) {
+            let highest = self.peer_virtual_times.entry(id).or_insert(time);
+            *highest = time.max(*highest);
+        }
+
+        let current = self.peer_virtual_times.keys();
+        let ids: BTreeSet<u64> = current.chain(previous.keys()).copied().collect();
+        for id in ids {
+            self.merge_virtual_time(id);
+        }
     }
 
     fn read_head(&mut self, peer: &mut Peer, register: &Arc<[u8]>, now: Now) {
@@ -456,10 +499,6 @@ impl Queue {
                 .extend(tickets.iter().map(|ticket| (ticket.id, replica_id)));
             peer.merged = tickets.to_vec();
         }
-
-        for &(tenant, virtual_time) in &peer.head.virtual_times {
-            self.advance(tenant, virtual_time);
-        }
     }
 
     /// Updates this gateway's register with its first `tickets` and the `workers` that it can use for them.
@@ -480,13 +519,14 @@ impl Queue {
             };
         }
 
+        // A peer's times must not be passed on. With clock skew, each hop would add its network delay to them.
         let tenants: BTreeSet<u64> = tickets
             .iter()
             .flat_map(|ticket| [ticket.key, ticket.tenant])
             .collect();
         self.head.virtual_times = tenants
             .into_iter()
-            .filter_map(|tenant| Some((tenant, self.all.virtual_time(tenant)?)))
+            .filter_map(|tenant| Some((tenant, self.own.virtual_time(tenant)?)))
             .collect();
         self.head.tickets = tickets;
         self.head.workers = workers;
@@ -547,16 +587,4 @@ impl QueueClock {
     fn peek(mut self, now: Now) -> i64 {
         self.read(now)
     }
-}
-
-/// Returns a tenant's virtual time: the time at which its recent usage will have decayed to one token. Unlike the
-/// usage, it stays constant while the tenant is not served.
-fn virtual_time(usage: f64, now: i64) -> i64 {
-    if usage <= 1.0 {
-        return i64::MIN;
-    }
-
-    // Round to milliseconds, so that floating-point noise does not change the register.
-    let decay_us = (usage.ln() * WORK_DECAY_S * 1e6) as i64;
-    now.saturating_add(decay_us) / 1_000 * 1_000
 }

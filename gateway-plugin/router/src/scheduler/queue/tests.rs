@@ -120,6 +120,14 @@ struct Mesh {
     served: Vec<Ticket>,
 }
 
+/// Returns the usage of a key or a tenant after these tickets were served.
+fn usage(served: &[Ticket], id: u64) -> f64 {
+    let own = served
+        .iter()
+        .filter(|ticket| [ticket.key, ticket.tenant].contains(&id));
+    (100 * own.count() as u64 * (100 + id % 10)) as f64
+}
+
 impl Mesh {
     fn new() -> Self {
         let gateways = [0, 1, 2].map(|seed| Gateway {
@@ -137,8 +145,12 @@ impl Mesh {
     fn join(&mut self, gateway: usize, new: NewTicket) {
         self.ms += 1;
         let gateway = &mut self.gateways[gateway];
-        self.arrived
-            .push(gateway.queue.push(new, gateway.now(self.ms)));
+        let now = gateway.now(self.ms);
+
+        gateway
+            .queue
+            .limit_credit(new.tenant, |id| usage(&self.served, id), now);
+        self.arrived.push(gateway.queue.push(new, now));
     }
 
     /// Lets all gateways see the same free capacity at the same time. Returns the requests that start.
@@ -147,16 +159,9 @@ impl Mesh {
 
         let mut registers = BTreeMap::new();
         for (id, gateway) in (0..).zip(&mut self.gateways) {
-            let usage = |tenant| {
-                let served = self
-                    .served
-                    .iter()
-                    .filter(|ticket| [ticket.key, ticket.tenant].contains(&tenant));
-                (100 * served.count() as u64 * (100 + tenant % 10)) as f64
-            };
             gateway
                 .queue
-                .update_virtual_times(usage, gateway.now(self.ms));
+                .update_virtual_times(|id| usage(&self.served, id), gateway.now(self.ms));
             gateway.publish(gateway.now(self.ms));
             registers.extend(
                 gateway
@@ -240,6 +245,56 @@ fn a_tenant_at_one_gateway_gets_as_many_turns_as_a_tenant_at_all() {
             .count(),
         20
     );
+}
+
+#[test]
+fn tenants_that_join_late_do_not_stall_the_first() {
+    for [first, second, third] in [
+        [A, B, tenant(4, -9)],
+        [A.named("x"), A.named("y"), A.named("z")],
+    ] {
+        let mut mesh = Mesh::new();
+        (0..200).for_each(|index| mesh.join(index % 3, request(first, 0, 0)));
+        (0..100).for_each(|_| _ = mesh.offer(1, &[0]));
+
+        (0..100).for_each(|_| mesh.join(1, request(second, 0, 0)));
+        (0..100).for_each(|_| mesh.join(1, request(third, 0, 0)));
+        let order = mesh.drain();
+
+        // Each newcomer has a credit of about ten requests. After that, all three take turns.
+        assert!(order[..10].iter().all(|index| *index >= 200), "{order:?}");
+        let turns = order[30..90].iter().filter(|index| **index < 200).count();
+        assert!((17..=23).contains(&turns), "{order:?}");
+    }
+}
+
+#[test]
+fn skewed_clocks_do_not_inflate_a_waiting_tenants_virtual_time() {
+    let mut mesh = Mesh::new();
+    mesh.gateways[1].clock_ahead_ms = 120_000;
+    (0..3).for_each(|gateway| mesh.join(gateway, request(A, 0, 0)));
+
+    // Each register takes 20 ms to arrive.
+    let mut registers = BTreeMap::new();
+    for _ in 0..100 {
+        mesh.ms += 20;
+        let sent = registers.clone();
+
+        for (id, gateway) in (0..).zip(&mut mesh.gateways) {
+            let mut peers = sent.clone();
+            peers.remove(&ReplicaId(id));
+
+            let now = gateway.now(mesh.ms);
+            gateway
+                .queue
+                .read_peers(&peers, &mut ReuseHorizon::default(), now);
+            gateway.publish(now);
+            registers.insert(ReplicaId(id), gateway.register.clone().unwrap());
+        }
+    }
+
+    let virtual_time = mesh.gateways[0].queue.all.virtual_time(A.id);
+    assert!(virtual_time < Some(50_000), "{virtual_time:?}");
 }
 
 #[test]

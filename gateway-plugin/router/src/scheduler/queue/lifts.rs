@@ -1,0 +1,70 @@
+//! [`Lifts`] bounds the credit that a tenant can save up while it is idle.
+//!
+//! The fair queue serves the tenant with the least recent usage. A newcomer has none, so it would stall all other tenants
+//! until it had caught up with them. As in the *counter lift* of [Virtual Token Counter](https://arxiv.org/abs/2401.00588),
+//! an arriving tenant is therefore raised to almost the usage of the lightest waiting one (I14).
+//!
+//! Amounts are stored as [virtual times](virtual_time), so they decay without being updated.
+
+use covey_crdt::table::Table;
+
+use crate::tenants::WORK_DECAY_S;
+
+/// A newcomer's credit, as a fraction of the lightest waiting tenant's usage. It is worth about 3 s of that tenant's service.
+const CREDIT_SHARE: f64 = 0.1;
+/// The resolution of virtual times. Rounding keeps floating-point noise from changing the register.
+const RESOLUTION_US: i64 = 1_000;
+/// The most lifts that are kept.
+const LIFTS_MAX: usize = 4_096;
+
+/// The usage that is added to some competitors: either API keys, or the named tenants of one key.
+#[derive(Debug, Default)]
+pub(super) struct Lifts {
+    /// The highest virtual time that the lightest waiting competitor has had. One newcomer must not lower it for the next.
+    floor: i64,
+    by_id: Table<u64, i64>,
+}
+
+impl Lifts {
+    /// Lifts an arriving competitor with this `usage`, given the virtual time of the `lightest` waiting one.
+    pub(super) fn on_arrival(&mut self, id: u64, usage: f64, lightest: i64, now: i64) {
+        self.floor = self.floor.max(lightest);
+
+        let missing = (1.0 - CREDIT_SHARE) * usage_at(self.floor, now) - usage;
+        if missing <= self.lift(id, now).max(1.0) {
+            return;
+        }
+
+        // A forgotten tenant is lifted again when its next request arrives.
+        if self.by_id.len() >= LIFTS_MAX {
+            self.by_id.clear();
+        }
+        self.by_id.insert(id, virtual_time(missing, now));
+    }
+
+    /// Returns a competitor's `usage` with its lift, in weighted tokens. The lift fades in as the credit is spent, so
+    /// tenants that use very little keep their order among themselves.
+    pub(super) fn lifted(&self, id: u64, usage: f64, now: i64) -> f64 {
+        (usage + self.lift(id, now)).min(usage / CREDIT_SHARE)
+    }
+
+    fn lift(&self, id: u64, now: i64) -> f64 {
+        self.by_id.get(&id).map_or(0.0, |time| usage_at(*time, now))
+    }
+}
+
+/// Returns a tenant's virtual time: the time at which its recent usage will have decayed to one token. Unlike the
+/// usage, it stays constant while the tenant is not served.
+pub(super) fn virtual_time(usage: f64, now: i64) -> i64 {
+    if usage <= 1.0 {
+        return i64::MIN;
+    }
+
+    let decay_us = (usage.ln() * WORK_DECAY_S * 1e6) as i64;
+    now.saturating_add(decay_us) / RESOLUTION_US * RESOLUTION_US
+}
+
+/// The inverse of [`virtual_time`].
+fn usage_at(virtual_time: i64, now: i64) -> f64 {
+    (virtual_time.saturating_sub(now) as f64 / 1e6 / WORK_DECAY_S).exp()
+}
