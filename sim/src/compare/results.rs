@@ -7,7 +7,7 @@
 use covey_router::Slo;
 use serde::Serialize;
 
-use super::statistics::{mean, percentile, ratio};
+use super::statistics::{coefficient_of_variation, mean, percentile, ratio};
 use super::{CheckResults, EngineMetrics, MeshResults, ScalingResults};
 use crate::scenario::file::{Expectation, MeshMetric, Metric, Scenario, Unit};
 use crate::workload::RequestRole;
@@ -266,6 +266,8 @@ pub struct Period {
     pub cache_hit_rate: Option<f64>,
     /// The cache hit rate, excluding each session's first request.
     pub followup_cache_hit_rate: Option<f64>,
+    /// The fraction of follow-ups that reached the worker of their session's previous turn.
+    pub followup_same_worker_ratio: Option<f64>,
     /// Mean TTFT. A request that never received a token contributes its wait until the end of the run.
     pub ttft_mean_s: Option<f64>,
     /// Median TTFT.
@@ -322,6 +324,8 @@ pub struct Period {
     pub balance_requests: Option<f64>,
     /// The busiest worker's computed prompt tokens divided by the mean across workers.
     pub balance_computed_tokens: Option<f64>,
+    /// The coefficient of variation of the workers' request counts: their standard deviation divided by their mean.
+    pub load_variation: Option<f64>,
 }
 
 impl Period {
@@ -352,6 +356,11 @@ impl Period {
             .map(|request| u64::from(request.output_tokens))
             .sum();
 
+        let requests_by_worker = worker_loads(requests(), workers, |_| 1);
+        let computed_by_worker = worker_loads(prefilled(), workers, |request| {
+            request.prompt_tokens.saturating_sub(request.cached_tokens)
+        });
+
         Self {
             requests: request_count,
             errors: requests().filter(|request| request.has_failed()).count() as f64,
@@ -362,6 +371,7 @@ impl Period {
             followup_cache_hit_rate: cache_hit_rate(
                 prefilled().filter(|request| request.is_followup),
             ),
+            followup_same_worker_ratio: same_worker_ratio(prefilled()),
             ttft_mean_s: ratio(ttfts_s.iter().sum(), ttfts_s.len() as f64),
             ttft_median_s: percentile(&ttfts_s, 50),
             ttft_p99_s: percentile(&ttfts_s, 99),
@@ -392,10 +402,9 @@ impl Period {
             waiting: sample.waiting,
             goodput_per_s: ratio(within_slo, sample.seconds),
             goodput_ratio: ratio(within_slo, request_count),
-            balance_requests: peak_to_mean_load(requests(), workers, |_| 1),
-            balance_computed_tokens: peak_to_mean_load(prefilled(), workers, |request| {
-                request.prompt_tokens.saturating_sub(request.cached_tokens)
-            }),
+            balance_requests: peak_to_mean(&requests_by_worker),
+            balance_computed_tokens: peak_to_mean(&computed_by_worker),
+            load_variation: coefficient_of_variation(&requests_by_worker),
         }
     }
 
@@ -449,6 +458,7 @@ impl Period {
             unfinished: count(|run| run.unfinished),
             cache_hit_rate: mean(|run| run.cache_hit_rate),
             followup_cache_hit_rate: mean(|run| run.followup_cache_hit_rate),
+            followup_same_worker_ratio: mean(|run| run.followup_same_worker_ratio),
             ttft_mean_s: mean(|run| run.ttft_mean_s),
             ttft_median_s: mean(|run| run.ttft_median_s),
             ttft_p99_s: mean(|run| run.ttft_p99_s),
@@ -477,6 +487,7 @@ impl Period {
             goodput_ratio: mean(|run| run.goodput_ratio),
             balance_requests: mean(|run| run.balance_requests),
             balance_computed_tokens: mean(|run| run.balance_computed_tokens),
+            load_variation: mean(|run| run.load_variation),
         }
     }
 }
@@ -529,21 +540,29 @@ pub(super) fn cache_hit_rate<'a>(requests: impl Iterator<Item = &'a Served>) -> 
     ratio(cached_tokens, prompt_tokens)
 }
 
-/// Returns the busiest worker's load divided by the mean load, where `request_load` weighs each request.
-fn peak_to_mean_load<'a>(
+fn same_worker_ratio<'a>(requests: impl Iterator<Item = &'a Served>) -> Option<f64> {
+    let followups = requests.filter(|request| request.previous_worker.is_some());
+    mean(followups.map(|request| f64::from(request.worker == request.previous_worker)))
+}
+
+/// Returns each worker's load, where `request_load` weighs each request.
+fn worker_loads<'a>(
     requests: impl Iterator<Item = &'a Served>,
     workers: usize,
     request_load: impl Fn(&Served) -> u32,
-) -> Option<f64> {
+) -> Vec<f64> {
     let mut loads = vec![0.0; workers];
     for request in requests {
         if let Some(load) = request.worker.and_then(|worker| loads.get_mut(worker)) {
             *load += f64::from(request_load(request));
         }
     }
+    loads
+}
 
+fn peak_to_mean(loads: &[f64]) -> Option<f64> {
     let peak = loads.iter().copied().fold(0.0, f64::max);
-    ratio(peak * workers as f64, loads.iter().sum())
+    ratio(peak * loads.len() as f64, loads.iter().sum())
 }
 
 fn sorted_seconds(times_us: impl Iterator<Item = u64>) -> Vec<f64> {
@@ -663,5 +682,16 @@ mod tests {
             (period.balance_requests, period.followup_cache_hit_rate),
             (Some(4.0), None)
         );
+        // The five workers got 4, 1, 0, 0 and 0 requests.
+        assert_eq!(period.load_variation, Some(2.4_f64.sqrt()));
+    }
+
+    #[test]
+    fn only_followups_count_towards_reaching_the_same_worker() {
+        let requests = [None, Some(0), Some(0), Some(0), Some(1)].map(|previous_worker| Served {
+            previous_worker,
+            ..request(Some(1), Some(2), 0)
+        });
+        assert_eq!(same_worker_ratio(requests.iter()), Some(0.75));
     }
 }

@@ -17,6 +17,13 @@ pub fn deviation(values: &[f64]) -> Option<f64> {
     ratio(squares, values.len() as f64 - 1.0).map(f64::sqrt)
 }
 
+/// Returns the standard deviation of a whole population, divided by its mean.
+pub(super) fn coefficient_of_variation(values: &[f64]) -> Option<f64> {
+    let center = mean(values.iter().copied())?;
+    let variance = mean(values.iter().map(|value| (value - center).powi(2)))?;
+    ratio(variance.sqrt(), center)
+}
+
 /// Returns a percentile using the nearest-rank method.
 pub(super) fn percentile(sorted: &[f64], percent: usize) -> Option<f64> {
     let rank = (sorted.len() * percent).div_ceil(100);

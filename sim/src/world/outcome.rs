@@ -127,6 +127,8 @@ pub struct Served {
     pub gateway: usize,
     /// The worker that handled the last attempt.
     pub worker: Option<usize>,
+    /// The worker that served the session's previous turn, if there was one.
+    pub previous_worker: Option<usize>,
     /// The prompt length.
     pub prompt_tokens: u32,
     /// Prompt tokens that the engine found in its cache.

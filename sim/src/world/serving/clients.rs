@@ -42,6 +42,8 @@ struct Session {
     turns: VecDeque<ClientRequest>,
     /// The current request's index in [`Clients::served`], once it has been sent.
     served: Option<usize>,
+    /// The worker that served the latest turn.
+    last_worker: Option<usize>,
     owner: Owner,
     /// The number of child sessions that the next turn is waiting for.
     running_children: usize,
@@ -137,6 +139,7 @@ impl Clients {
                     is_stream: started.is_stream,
                     turns: turns.into(),
                     served: None,
+                    last_worker: None,
                     owner: Owner::Group(group),
                     running_children: 0,
                     task: TaskState::NotStarted,
@@ -217,6 +220,7 @@ impl Clients {
                 shared_tokens: request.shared_tokens.unwrap_or(request.prompt_tokens),
                 output_tokens: request.output_tokens,
                 is_followup: request.is_followup,
+                previous_worker: session.last_worker,
                 is_first_turn,
                 role: request.role,
                 ..Served::default()
@@ -256,7 +260,11 @@ impl Clients {
         }
 
         let is_closed_loop = matches!(traffic.arrivals, Arrivals::Clients { .. });
+        let served = *served;
         let session = self.session_mut(sent.session);
+        if !served.has_failed() {
+            session.last_worker = served.worker;
+        }
         session.turns.pop_front();
         session.served = None;
         self.update_task(sent, now_us);
@@ -346,6 +354,7 @@ impl Clients {
         for turns in children {
             let child = Session {
                 turns: turns.into(),
+                last_worker: None,
                 owner: Owner::Parent(session_id),
                 running_children: 0,
                 ..self.sessions[&session_id]
