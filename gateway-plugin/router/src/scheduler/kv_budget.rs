@@ -20,8 +20,6 @@ use crate::workers::{Role, Worker};
 const EXTERNAL_SHARE_MAX: f64 = 0.2;
 /// The smallest share of the caches that one side of a partition uses.
 const PARTITION_SHARE_MIN: f64 = 0.25;
-/// The number of workers from which a pool's mean cache size is estimated.
-const SIZE_SAMPLES: usize = 16;
 
 /// The KV budget of a pool at one moment.
 #[derive(Clone, Copy)]
@@ -243,7 +241,7 @@ pub(super) fn refill_time_us(context: &Context<'_>) -> Option<f64> {
 
     let mut tokens = 0.0;
     let mut count = 0.0;
-    for worker in holders.take(SIZE_SAMPLES) {
+    for worker in holders {
         if worker.role() == Role::Decode {
             return None;
         }
