@@ -214,10 +214,7 @@ pub struct Load {
     /// The portion of `queued_tokens` from non-streaming requests. These respond only after decoding, so the gateway
     /// cannot see when their prefill ends.
     pub non_streaming_tokens: u64,
-    /// Total prompt tokens of the requests in flight. The engine reads them on every decode step.
-    pub context_tokens: u64,
-    /// KV cache tokens occupied by the requests in flight: `context_tokens` minus prefixes that many conversations
-    /// share.
+    /// KV cache tokens occupied by the requests in flight: their prompts, without prefixes that many conversations share.
     pub pinned_tokens: u64,
 }
 
@@ -239,7 +236,6 @@ impl Load {
             non_streaming_tokens: self
                 .non_streaming_tokens
                 .saturating_add(other.non_streaming_tokens),
-            context_tokens: self.context_tokens.saturating_add(other.context_tokens),
             pinned_tokens: self.pinned_tokens.saturating_add(other.pinned_tokens),
         }
     }

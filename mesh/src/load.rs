@@ -43,7 +43,6 @@ impl LoadRegister {
             rank: worker.rank(),
             requests: self.load.requests,
             queued_tokens: self.load.queued_tokens,
-            context_tokens: self.load.context_tokens,
             pinned_tokens: self.load.pinned_tokens,
             non_streaming_tokens: self.load.non_streaming_tokens,
             is_listed: self.listing.is_listed,
@@ -60,7 +59,6 @@ impl LoadRegister {
             load: Load {
                 requests: row.requests,
                 queued_tokens: row.queued_tokens,
-                context_tokens: row.context_tokens,
                 pinned_tokens: row.pinned_tokens,
                 non_streaming_tokens: row.non_streaming_tokens,
             },

@@ -226,8 +226,6 @@ pub(crate) struct LoadRow {
     /// Whether the sender knows the worker's KV event endpoint.
     pub can_read_events: bool,
     #[serde(default)]
-    pub context_tokens: u64,
-    #[serde(default)]
     pub pinned_tokens: u64,
     #[serde(default)]
     pub non_streaming_tokens: u64,

@@ -16,8 +16,6 @@ pub struct Tuning {
     pub evicted_weight: f64,
     /// The weight of the delay that a prefill causes for each running stream.
     pub stream_weight: f64,
-    /// The weight of the delay that decoding requests cause each other, because every step reads all their contexts.
-    pub context_weight: f64,
     /// The fixed cost of a running request, in tokens. It is small next to a prompt, but spreads out fully cached
     /// requests.
     pub request_tokens: f64,
@@ -101,7 +99,6 @@ impl Tuning {
         uncached_weight: 2.0,
         evicted_weight: 4.0,
         stream_weight: 0.25,
-        context_weight: 1.0,
         request_tokens: 128.0,
         moved_weight: 6.0,
         busy_weight: 1.0,
@@ -116,7 +113,7 @@ impl Tuning {
         estimates_decoding: true,
         counts_external_load: true,
         admitted_share: 0.8,
-        peak_share: 0.15,
+        peak_share: 0.3,
         device_share: 0.75,
         pinned_share: 0.95,
         cache_price: 1.0,

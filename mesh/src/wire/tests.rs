@@ -66,7 +66,6 @@ fn messages() -> Vec<(&'static str, Message)> {
         rank: 0,
         requests: 3,
         queued_tokens: 4_000,
-        context_tokens: 9_000,
         pinned_tokens: 5_000,
         non_streaming_tokens: 1_000,
         is_listed: true,

@@ -214,11 +214,8 @@ impl ConcurrencyLimit {
         self.slots = match self.slots {
             Slots::Unknown => Slots::Assumed(doubled),
             _ if gauges.has_queue() => self.slots,
-            Slots::Assumed(slots)
-                if running > slots || (running == slots && gauges.waiting == 0) =>
-            {
-                Slots::Assumed(doubled)
-            }
+            // A batch of exactly this size may be a full one, so it proves nothing.
+            Slots::Assumed(slots) if running > slots => Slots::Assumed(doubled),
             Slots::Learned(slots) if running > slots => Slots::Learned(doubled),
             Slots::Assumed(_) | Slots::Learned(_) | Slots::Stated(_) => self.slots,
         };
@@ -334,6 +331,16 @@ mod tests {
         assert_eq!(engine.scrape(40, 0, 40), 192);
         assert_eq!(engine.scrape(128, 0, 128), 192);
         assert!(engine.scrape(129, 0, 129) > 192);
+    }
+
+    #[test]
+    fn a_batch_that_may_be_full_does_not_raise_the_assumed_slots() {
+        let mut engine = Engine::default();
+        let assumed = [0, 8, 9].map(|running| {
+            engine.scrape(running, 0, running);
+            engine.limit.estimated_slots()
+        });
+        assert_eq!(assumed, [Some(8), Some(8), Some(18)]);
     }
 
     #[test]

@@ -7,13 +7,15 @@
 //! accounts for prompts that are batched together. The estimated progress never exceeds the queue, which limits the
 //! effect of a wrong rate. Times are on the router's clock.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use covey_mesh::input::Load;
 use parking_lot::Mutex;
 
 /// The assumed prefill rate before the first measurement. It is lower than that of all common engines.
 const PRIOR_TOKENS_PER_S: f64 = 4_000.0;
+/// The prefill rate of a fast engine.
+const FAST_TOKENS_PER_S: f64 = 100_000.0;
 /// A measurement loses half its weight once this many more tokens have been prefilled.
 const MEMORY_TOKENS: f64 = 200_000.0;
 /// The shortest prefill that shows the rate. The duration of shorter ones is dominated by latency.
@@ -81,6 +83,8 @@ pub(crate) struct PrefillRate {
     short: Sums,
     /// Until this time, only the first tokens of streams count as measurements.
     has_streams_until_us: AtomicU64,
+    /// Whether the latest long prefill was measured by a stream's first token.
+    is_from_stream: AtomicBool,
 }
 
 impl PrefillRate {
@@ -92,6 +96,17 @@ impl PrefillRate {
     /// Returns the measured rate, or a conservative default.
     pub(crate) fn tokens_per_us(&self) -> f64 {
         self.tokens_per_s().unwrap_or(PRIOR_TOKENS_PER_S) / 1e6
+    }
+
+    /// Returns the rate at which a wait for a slot is weighed against a cache miss.
+    ///
+    /// Without streams, a measurement includes the decode time, and can be far too low. Requests would then queue for a
+    /// cache hit that saves little, while other workers idle (I20). So the engine is assumed to be fast.
+    pub(crate) fn waiting_tokens_per_us(&self) -> f64 {
+        if self.is_from_stream.load(Ordering::Relaxed) {
+            return self.tokens_per_us();
+        }
+        self.tokens_per_us().max(FAST_TOKENS_PER_S / 1e6)
     }
 
     /// Returns the measured rate, or `None` until a long prompt has been prefilled.
@@ -239,6 +254,7 @@ impl Progress {
         if tokens >= TOKENS_MIN {
             pool.has_streams_until_us
                 .store(now_us + STREAMS_US, Ordering::Relaxed);
+            pool.is_from_stream.store(true, Ordering::Relaxed);
         }
         self.measure(tokens, pool, now_us);
     }
@@ -246,9 +262,14 @@ impl Progress {
     /// Records that `tokens` left the queue because their request ended. The request was aborted or has also spent time
     /// decoding, so this is a rough measurement, which is used only in pools without recent streams.
     pub(crate) fn ended(&self, tokens: u64, pool: &PrefillRate, now_us: u64) {
-        if !pool.is_precise(now_us) {
-            self.measure(tokens, pool, now_us);
+        if pool.is_precise(now_us) {
+            return;
         }
+
+        if tokens >= TOKENS_MIN {
+            pool.is_from_stream.store(false, Ordering::Relaxed);
+        }
+        self.measure(tokens, pool, now_us);
     }
 
     /// Updates the rates with `tokens` that were prefilled since the queue last moved.

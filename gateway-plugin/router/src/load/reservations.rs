@@ -138,7 +138,6 @@ impl Reservations {
         self.total.requests -= entry.counted.requests;
         self.total.queued_tokens -= entry.counted.queued_tokens;
         self.total.non_streaming_tokens -= entry.counted.non_streaming_tokens;
-        self.total.context_tokens -= entry.counted.context_tokens;
         self.total.pinned_tokens -= entry.counted.pinned_tokens;
 
         if let Some(adapter) = &entry.adapter {
@@ -196,16 +195,6 @@ impl Reservations {
         self.bound_sequences(evidence);
         if let Some(used_tokens) = evidence.used_tokens {
             self.bound_tokens(used_tokens, evidence);
-        }
-
-        for entry in self.entries.values_mut() {
-            let Entry {
-                estimate, counted, ..
-            } = entry;
-            let prompt_tokens = estimate.context_tokens / u64::from(estimate.requests);
-            let overestimate = estimate.pinned_tokens - counted.pinned_tokens;
-            counted.context_tokens =
-                prompt_tokens.saturating_sub(overestimate) * u64::from(counted.requests);
         }
         self.total = self.sum();
     }

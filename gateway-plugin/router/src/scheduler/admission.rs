@@ -496,8 +496,8 @@ impl Admission<'_> {
             u64::MAX
         } else if saved_tokens as f64 > pool.tuning.useful_share * query.sources.tokens() as f64 {
             // Scores are in prefill tokens.
-            (free.score.saturating_sub(full.score) as f64 / pool.state.prefill_rate.tokens_per_us())
-                as u64
+            let gain_tokens = free.score.saturating_sub(full.score) as f64;
+            (gain_tokens / pool.state.prefill_rate.waiting_tokens_per_us()) as u64
         } else {
             return 0;
         };

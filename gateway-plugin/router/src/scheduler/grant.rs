@@ -180,7 +180,6 @@ impl Grant {
             } else {
                 0
             },
-            context_tokens: prompt_tokens.saturating_mul(sequences.into()),
             pinned_tokens: prompt_tokens.saturating_sub(shared_tokens),
         }
     }

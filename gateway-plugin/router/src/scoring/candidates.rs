@@ -252,7 +252,7 @@ impl Workers for Candidates<'_> {
         let pool = &self.model.pool().state;
         let waiting_us = load.capacity.lock().excess(requests) * pool.service_us() as f64;
         // With the worker's own speed, an equal wait would cost more at a worker that seems faster.
-        pool.prefill_rate.tokens_in(waiting_us as u64)
+        (waiting_us * pool.prefill_rate.waiting_tokens_per_us()) as u64
     }
 
     fn evicted(&self, worker: WorkerNo, after_tokens: u64, tokens: u64) -> f64 {
@@ -282,8 +282,8 @@ impl Workers for Candidates<'_> {
         self.model.pool().state.decoding_share()
     }
 
-    fn context_cost(&self) -> f64 {
-        self.model.pool().state.context_cost()
+    fn last_used_us(&self, worker: WorkerNo) -> u64 {
+        self.worker(worker).load.progress.moved_us()
     }
 
     fn tuning(&self) -> &Tuning {

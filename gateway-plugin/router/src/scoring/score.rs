@@ -95,14 +95,14 @@ pub(crate) trait Workers {
     fn waiting_tokens(&self, worker: WorkerNo, requests: u32) -> u64;
 
     /// Returns the cached tokens that `tokens` new ones would evict, each weighted by its probability of reuse. The
-    /// `after_tokens` that are already queued enter the cache first.
+    /// `after_tokens` that were sent earlier, but have no placement yet, enter the cache first.
     fn evicted(&self, worker: WorkerNo, after_tokens: u64, tokens: u64) -> f64;
 
     /// Returns the fraction of requests in flight that are decoding, from 0 to 1.
     fn decoding_share(&self) -> f64;
 
-    /// Returns the time that one token of context adds over all decode steps of a response, in prefilled tokens.
-    fn context_cost(&self) -> f64;
+    /// Returns when the worker last began or finished a prefill for any gateway, in microseconds, or 0 if it never has.
+    fn last_used_us(&self, worker: WorkerNo) -> u64;
 
     /// Returns the weights of the score.
     fn tuning(&self) -> &Tuning;
@@ -227,8 +227,6 @@ struct Scorer<'a, F> {
     fallback: Option<AssumedHit>,
     /// See [`Workers::decoding_share`].
     decoding_share: f64,
-    /// [`Workers::context_cost`] times its weight.
-    context_cost: f64,
     tuning: &'a Tuning,
     /// See [`amortized_share`].
     amortized_share: f64,
@@ -250,7 +248,6 @@ impl<'a, F: Workers> Scorer<'a, F> {
             fleet,
             fallback: None,
             decoding_share,
-            context_cost: tuning.context_weight * fleet.context_cost(),
             tuning,
             amortized_share: amortized_share(query, tuning),
             deepest_tokens: query.sources.placed.deepest_tokens(),
@@ -323,8 +320,7 @@ impl<'a, F: Workers> Scorer<'a, F> {
 
         let offset = rng.below(workers);
         for taken in 0..samples_max {
-            // A short prompt takes extra samples rather than wait behind a long one.
-            if taken >= samples && self.is_wait_acceptable(compared, taken) {
+            if taken >= samples && !self.needs_extra_sample(compared, taken) {
                 return;
             }
 
@@ -337,14 +333,20 @@ impl<'a, F: Workers> Scorer<'a, F> {
         }
     }
 
-    /// Returns whether the wait at the best worker so far is too short to justify another sample.
-    fn is_wait_acceptable(&self, compared: &[Scored], samples_taken: usize) -> bool {
+    /// Returns whether the workers compared so far leave a reason to look further.
+    fn needs_extra_sample(&self, compared: &[Scored], samples_taken: usize) -> bool {
         let Some(best) = compared.iter().min_by_key(|scored| scored.score) else {
-            return false;
+            return true;
         };
 
+        // A short prompt should not wait behind a long one.
         let wait_tokens = best.terms.queued.saturating_add(best.terms.busy);
-        wait_tokens < samples_taken as u64 * self.tuning.tokens_per_sample
+        if wait_tokens >= samples_taken as u64 * self.tuning.tokens_per_sample {
+            return true;
+        }
+
+        // In a small pool, a tie should go to the least recently used of all workers.
+        self.fleet.all().len() <= self.tuning.short_samples_max && is_tied(compared, best)
     }
 
     /// Adds the workers with the longest useful prefix according to `source`, until [`HOLDERS`] of them are compared.
@@ -377,22 +379,21 @@ impl<'a, F: Workers> Scorer<'a, F> {
         session_worker: Option<WorkerNo>,
     ) -> Option<Ranking> {
         // The session's worker wins ties, followed by the holders. But if a shared prefix is free to copy, its holders
-        // lose ties, so that they do not attract every request.
+        // lose ties, so that they do not attract every request. Remaining ties go to the least recently used worker,
+        // because an engine that caches one conversation per slot would otherwise lose a live one.
         let is_copy_free = self.amortized_share == 1.0;
         let (position, best) = compared
             .iter()
             .enumerate()
             .min_by_key(|(position, scored)| {
                 let is_session_worker = Some(scored.worker) == session_worker;
-                let loses_ties = is_copy_free && *position < holders;
-                (scored.score, !is_session_worker, loses_ties)
+                let is_holder = *position < holders;
+                let loses_ties = is_holder == is_copy_free;
+                let last_used_us = self.fleet.last_used_us(scored.worker);
+                (scored.score, !is_session_worker, loses_ties, last_used_us)
             })?;
 
-        let best_scores = compared
-            .iter()
-            .filter(|scored| scored.score == best.score)
-            .count();
-        let reason = if best_scores > 1 && Some(best.worker) == session_worker {
+        let reason = if Some(best.worker) == session_worker && is_tied(&compared, best) {
             Reason::Session
         } else if position < holders {
             Reason::CacheHit
@@ -503,7 +504,11 @@ impl<'a, F: Workers> Scorer<'a, F> {
         let prompt_tokens = self.query.sources.tokens();
         let cached = self.query.sources.at(worker, self.fleet.trust(worker));
         let uncached = self.charged_tokens(worker, &cached);
-        let load = self.load(worker);
+        let sent = self
+            .fleet
+            .own_load(worker)
+            .plus(self.fleet.others_load(worker));
+        let load = self.remaining_load(worker, sent);
         let queued = load.queued_tokens;
 
         // An idle worker gets no bonus for speed. It would win every request, and the others could not be measured.
@@ -520,7 +525,10 @@ impl<'a, F: Workers> Scorer<'a, F> {
 
         // Tokens in host memory take time to load, but they are not a new copy and evict nothing from that tier.
         let added = uncached.min(prompt_tokens.saturating_sub(cached.known_tokens));
-        let evicted = self.fleet.evicted(worker, queued, added);
+
+        // Prompts take up cache space as they are computed, but appear in the coverage only when their responses start.
+        let unplaced = queued.max(sent.queued_tokens);
+        let evicted = self.fleet.evicted(worker, unplaced, added);
 
         // Recomputing tokens that another worker has cached wastes capacity, so they weigh extra in the delay.
         let moved = self.deepest_tokens.saturating_sub(prompt_tokens - added);
@@ -570,21 +578,11 @@ impl<'a, F: Workers> Scorer<'a, F> {
         // those streams late. The LMetric policy likewise multiplies prefill tokens by the number of requests.
         let streams = self.tuning.stream_weight * requests * self.decoding_share;
 
-        // A decode step reads all contexts, so this request waits for the others' contexts, and each of them for ours.
-        let context_tokens =
-            load.context_tokens as f64 + requests * self.query.sources.tokens() as f64;
-
-        streams * prefill_cost
-            + self.context_cost * context_tokens
-            + requests * self.tuning.request_tokens
+        streams * prefill_cost + requests * self.tuning.request_tokens
     }
 
-    /// Returns a worker's total load, minus the queued tokens that it has probably prefilled by now.
-    fn load(&self, worker: WorkerNo) -> Load {
-        let mut load = self
-            .fleet
-            .own_load(worker)
-            .plus(self.fleet.others_load(worker));
+    /// Returns a worker's total load, given the gateways' `load`. It excludes the tokens that are probably prefilled by now.
+    fn remaining_load(&self, worker: WorkerNo, mut load: Load) -> Load {
         let external = self.fleet.external_load(worker, load.queued_tokens);
 
         if load.queued_tokens > 0 && self.tuning.estimates_progress {
@@ -660,6 +658,13 @@ fn highest_weight(key: u64, ring: &[(u64, WorkerNo)]) -> Option<(u64, WorkerNo)>
     ring.iter()
         .map(|(hash, worker)| (mix(key ^ hash), *worker))
         .max_by_key(|(weight, _)| *weight)
+}
+
+/// Returns whether another compared worker has the same score as `best`.
+fn is_tied(compared: &[Scored], best: &Scored) -> bool {
+    compared
+        .iter()
+        .any(|other| other.worker != best.worker && other.score == best.score)
 }
 
 fn is_compared(compared: &[Scored], worker: WorkerNo) -> bool {

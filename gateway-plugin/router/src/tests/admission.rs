@@ -33,6 +33,11 @@ impl Agents {
     fn with_own_tokens(own_tokens: u32, count: u32, capacity_tokens: Option<u64>) -> Self {
         let mut rig = Rig::new(Config {
             queue_timeout: Duration::from_secs(20),
+            // Without headroom for bursts, a single newcomer is enough to form a queue.
+            tuning: Tuning {
+                peak_share: 0.0,
+                ..Tuning::DEFAULT
+            },
             ..config(&["a"])
         });
         let (boot_id, before) = (
@@ -93,6 +98,23 @@ fn a_new_conversation_waits_until_live_ones_end_although_its_prefix_is_cached() 
     (0..3).for_each(|_| agents.converse(6));
     let lease = poll(&mut new).expect("room").expect("a worker");
     assert_eq!(lease.decision().waited_for, Some(Wait::Headroom));
+}
+
+#[test]
+fn a_queue_forms_only_when_the_cache_clearly_overflows() {
+    for (own_tokens, starts) in [(1_000, true), (4_000, false)] {
+        let mut agents = Agents::new(12, Some(17_500));
+        let config = Config {
+            tuning: Tuning::DEFAULT,
+            ..Config::clone(&agents.rig.router.config())
+        };
+        agents.rig.router.configure(config).expect("valid settings");
+        agents.converse(12);
+
+        let request = Request::hashed(turn(4_000, 99, own_tokens));
+        let mut new = agents.rig.router.dispatch(request);
+        assert_eq!(poll(&mut new).is_some(), starts, "{own_tokens} tokens");
+    }
 }
 
 #[test]
@@ -212,6 +234,54 @@ fn streams_that_share_a_long_prefix_use_all_workers() {
             requests.iter().all(|it| (10..=14).contains(it)),
             "{requests:?}"
         );
+    }
+}
+
+/// Hazard: without streaming, the decode time looks like a slow prefill, so the document seems worth a long wait.
+#[test]
+fn non_streaming_questions_do_not_queue_for_a_document_while_other_workers_are_idle() {
+    for document_tokens in [2_000, 16_000] {
+        let names = ["a", "b", "c", "d"];
+        let mut rig = Rig::with_workers(Policy::CacheAware, &names);
+        for worker in rig.router.fleet_snapshot().workers() {
+            worker.load.capacity.lock().limit.set_stated(Some(8));
+        }
+
+        let router = Arc::clone(&rig.router);
+        let ask = |question: u32| {
+            let prompt = format!("{}{question:080}", "word".repeat(document_tokens));
+            let body = serde_json::json!({ "prompt": prompt }).to_string();
+            let request = router.read(Some(Api::Completions), body.as_bytes());
+            let lease = poll(&mut router.dispatch(request)).expect("it does not wait");
+            lease.expect("a worker")
+        };
+
+        let mut first = ask(0);
+        rig.wait_ms(6_000);
+        first.first_token();
+        first.finish(End::Completed);
+        rig.wait_ms(1_000);
+
+        let _running: Vec<_> = (1..=24).map(ask).collect();
+        let requests = names.map(|name| worker(&router, name).local_load().requests);
+        assert!(requests.iter().all(|count| *count <= 8), "{requests:?}");
+    }
+}
+
+/// Hazard: an engine with one slot, such as Ollama, caches only its latest conversation.
+#[test]
+fn chats_that_take_turns_start_on_different_idle_workers() {
+    let names = ["a", "b", "c", "d", "e", "f"];
+    for count in 2..=names.len() {
+        let mut rig = Rig::with_workers(Policy::CacheAware, &names[..count]);
+
+        let workers: Vec<_> = (0..4 * count as u32)
+            .map(|chat| rig.serve(&prompt(chat)).no())
+            .collect();
+        for recent in workers.windows(count) {
+            let distinct: std::collections::BTreeSet<_> = recent.iter().collect();
+            assert_eq!(distinct.len(), count, "{workers:?}");
+        }
     }
 }
 

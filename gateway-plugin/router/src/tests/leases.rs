@@ -16,7 +16,6 @@ fn prompts_are_queued_until_the_first_token() {
         Load {
             requests: 1,
             queued_tokens: 400,
-            context_tokens: 400,
             pinned_tokens: 400,
             ..Load::default()
         }
@@ -27,7 +26,6 @@ fn prompts_are_queued_until_the_first_token() {
         load(),
         Load {
             requests: 1,
-            context_tokens: 400,
             pinned_tokens: 400,
             ..Load::default()
         },
@@ -89,8 +87,8 @@ proptest! {
                 let mine = || open.iter().filter(|lease| *lease.worker().id() == id(name));
                 let requests = mine().count() as u32;
                 let queued_tokens = mine().filter(|lease| !lease.has_first_token()).count() as u64 * 400;
-                let (context_tokens, pinned_tokens) = (u64::from(requests) * 400, u64::from(requests) * 400);
-                let load = Load { requests, queued_tokens, context_tokens, pinned_tokens, ..Load::default() };
+                let pinned_tokens = u64::from(requests) * 400;
+                let load = Load { requests, queued_tokens, pinned_tokens, ..Load::default() };
                 prop_assert_eq!(worker(&router, name).local_load(), load);
             }
         }

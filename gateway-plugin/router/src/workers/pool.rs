@@ -31,11 +31,6 @@ const SERVICE_FIRST_US: u64 = 2_000_000;
 /// Weight of the newest request in the service time's EWMA.
 const SERVICE_WEIGHT: f64 = 0.05;
 
-/// Tokens of context that a GPU reads in about one step of decoding.
-const STEP_CONTEXT_TOKENS: f64 = 400_000.0;
-/// [`PoolState::context_cost`] before a request has ended. Corresponds to a few hundred output tokens.
-const CONTEXT_COST_FIRST: f64 = 0.1;
-
 /// The workers that serve one base model.
 #[derive(Debug)]
 pub struct Pool {
@@ -257,17 +252,6 @@ impl PoolState {
         (1.0 - mean(&self.first_token_us) / mean(&self.stream_us).max(1.0)).max(0.0)
     }
 
-    /// Returns the time for reading one token of context in all steps of a mean response, in computed prompt tokens.
-    pub(crate) fn context_cost(&self) -> f64 {
-        match self.service_us.load(Ordering::Relaxed) {
-            0 => CONTEXT_COST_FIRST,
-            us => {
-                us as f64 * self.decoding_share() * self.prefill_rate.tokens_per_us()
-                    / STEP_CONTEXT_TOKENS
-            }
-        }
-    }
-
     /// Records the times from the selection of a stream's worker to its first token and to its end.
     pub(crate) fn record_stream(&self, first_token_us: u64, end_us: u64) {
         for (mean, us) in [
@@ -285,7 +269,10 @@ impl PoolState {
     pub(crate) fn record_service(&self, us: u64, excess: f64) {
         // The request also waited for the others.
         let new = us as f64 / (1.0 + excess);
-        let old = self.service_us() as f64;
+        let old = match self.service_us.load(Ordering::Relaxed) {
+            0 => new,
+            old_us => old_us as f64,
+        };
         self.service_us.store(
             (old + (new - old) * SERVICE_WEIGHT) as u64,
             Ordering::Relaxed,

@@ -35,6 +35,8 @@ struct Numbers {
     slowness: Vec<f64>,
     /// Cost of each new token by the tokens that it evicts.
     eviction: Vec<f64>,
+    /// The free space in each cache, according to the coverage.
+    free_tokens: u64,
     decoding_share: f64,
     ring: Vec<(u64, WorkerNo)>,
     /// Number of requests that each worker runs at the same time.
@@ -57,6 +59,7 @@ impl Numbers {
             external_load: Vec::new(),
             slowness: vec![1.0; count as usize],
             eviction: Vec::new(),
+            free_tokens: 0,
             decoding_share: 0.0,
             ring,
             slots: u32::MAX,
@@ -103,8 +106,8 @@ impl Workers for Numbers {
         load.queued_tokens.saturating_sub(computed.unwrap_or(0))
     }
 
-    fn context_cost(&self) -> f64 {
-        0.1 * self.decoding_share
+    fn last_used_us(&self, _: WorkerNo) -> u64 {
+        0
     }
 
     fn tuning(&self) -> &Tuning {
@@ -115,10 +118,11 @@ impl Workers for Numbers {
         u64::from(requests.saturating_sub(self.slots)) * 5_000
     }
 
-    fn evicted(&self, worker: WorkerNo, _: u64, tokens: u64) -> f64 {
+    fn evicted(&self, worker: WorkerNo, after_tokens: u64, tokens: u64) -> f64 {
+        let evicting = tokens.saturating_sub(self.free_tokens.saturating_sub(after_tokens));
         self.eviction
             .get(worker.0 as usize)
-            .map_or(0.0, |cost| cost * tokens as f64)
+            .map_or(0.0, |cost| cost * evicting as f64)
     }
 
     fn slowness(&self, worker: WorkerNo) -> f64 {

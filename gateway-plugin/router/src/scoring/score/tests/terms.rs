@@ -19,6 +19,18 @@ fn a_new_conversation_waits_for_a_worker_whose_blocks_are_old() {
 }
 
 #[test]
+fn a_prompt_that_is_computed_but_not_yet_placed_takes_up_the_free_space() {
+    let mut fleet = Numbers {
+        eviction: vec![0.9, 0.9],
+        free_tokens: 10_000,
+        computed: vec![10_000, 0],
+        ..Numbers::idle(2)
+    };
+    fleet.others = vec![queued(10_000), queued(1_000)];
+    assert_eq!(chosen(&fleet, &query(None), 1).worker, WorkerNo(1));
+}
+
+#[test]
 fn a_prefill_avoids_the_worker_with_more_streams() {
     let mut fleet = Numbers::idle(2);
     fleet.others[0].requests = 6;
@@ -31,7 +43,7 @@ fn a_prefill_avoids_the_worker_with_more_streams() {
     fleet.decoding_share = 1.0;
     let scored = chosen(&fleet, &query(None), 1);
     assert_eq!(scored.worker, WorkerNo(1));
-    assert_eq!(scored.terms.delay, (2_000 + 6_400) / 4 + 640 + 128);
+    assert_eq!(scored.terms.delay, (2_000 + 6_400) / 4 + 128);
 }
 
 #[test]
