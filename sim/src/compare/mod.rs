@@ -39,5 +39,6 @@ pub use sizing::{
 };
 pub use statistics::deviation;
 pub use workload_swarm::{
-    RandomComparison, RandomComparisonError, Standings, compare_random_scenario, random_scenario,
+    RandomComparison, RandomComparisonError, Standings, TailLatency, compare_random_scenario,
+    random_scenario,
 };

@@ -18,7 +18,7 @@ use super::{exit_code, print, print_json};
 
 /// I13 is about a mean, so it is only enforced for at least this many seeds.
 const SIGNIFICANT_SEEDS: usize = 20;
-/// How many seeds with the lowest relative throughput the summary lists.
+/// How many seeds the summary lists as the worst for throughput, and for tail latency.
 const WORST_SEEDS: usize = 3;
 
 /// Runs the seeds in parallel, and saves each loss in `folder`. The exit code is 1 if Covey loses or I13 is violated.
@@ -125,13 +125,21 @@ fn describe(comparison: &RandomComparison) -> String {
         );
     }
 
+    if let Some(tail) = comparison.tail_latency() {
+        let _ = write!(
+            line,
+            ", p99 TTFT {:.2} s vs {:.2} s with {}",
+            tail.covey_s, tail.baseline_s, tail.baseline
+        );
+    }
+
     if comparison.reruns.is_some() {
         let _ = write!(line, " (mean of {} reruns)", RandomComparison::RERUNS);
     }
     line
 }
 
-/// Formats the totals, the effect of KV events, and the seeds with the lowest relative throughput.
+/// Formats the totals, the effect of KV events, and the worst seeds for throughput and for tail latency.
 fn summarize(comparisons: &[RandomComparison], losses: usize) -> String {
     let mut text = format!("{} seeds, {losses} lost.\n", comparisons.len());
     if let Some((ratio, _)) = RandomComparison::events_ratio(comparisons) {
@@ -141,15 +149,34 @@ fn summarize(comparisons: &[RandomComparison], losses: usize) -> String {
         );
     }
 
+    text += &list_worst("Lowest relative throughput", comparisons, |comparison| {
+        comparison.standings().throughput_ratio()
+    });
+    text += &list_worst(
+        "Highest relative p99 TTFT below capacity",
+        comparisons,
+        |comparison| Some(-comparison.tail_latency()?.share_of_limit()),
+    );
+    text
+}
+
+/// Lists the seeds with the lowest `score` under a heading. Seeds without a score are left out.
+fn list_worst(
+    heading: &str,
+    comparisons: &[RandomComparison],
+    score: impl Fn(&RandomComparison) -> Option<f64>,
+) -> String {
     let mut ranked: Vec<_> = comparisons
         .iter()
-        .filter_map(|comparison| Some((comparison.standings().throughput_ratio()?, comparison)))
+        .filter_map(|comparison| Some((score(comparison)?, comparison)))
         .collect();
     ranked.sort_by(|(left, _), (right, _)| left.total_cmp(right));
 
-    if !ranked.is_empty() {
-        text += "Lowest relative throughput:\n";
+    if ranked.is_empty() {
+        return String::new();
     }
+
+    let mut text = format!("{heading}:\n");
     for (_, comparison) in ranked.iter().take(WORST_SEEDS) {
         let _ = writeln!(text, "  {}", describe(comparison));
     }

@@ -24,7 +24,7 @@ pub(super) struct RandomFleet {
     /// The `[engine]` table and any `[[group]]` tables.
     pub(super) toml: String,
     pub(super) features: Vec<&'static str>,
-    /// An estimate of the concurrent sessions that fit into all GPU caches together.
+    /// An estimate of the concurrent sessions that fit into all GPU caches together, or into all slots.
     pub(super) fitting_sessions: f64,
 }
 
@@ -62,6 +62,33 @@ impl RandomFleet {
         }
         fleet.draw_variant(random, cache_tokens);
         fleet
+    }
+
+    /// Draws a fleet whose slots fill before its caches. A step takes the same time whatever the batch, so only the
+    /// number of requests on a worker matters.
+    pub(super) fn draw_slot_bound(random: &mut Random, traffic: &RandomTraffic) -> Self {
+        let workers = random.between(3, 4);
+        let slots = random.log_uniform_int(12, 32);
+        let sessions = slots as f64 * traffic.turn_s() / traffic.response_s();
+        let cache_tokens = 2 * sessions as u64 * traffic.longest_context();
+
+        let mut toml =
+            "\n[engine]\nattention_tokens = 0\ndecode_read_tokens_per_s = 0\n".to_owned();
+        let _ = writeln!(
+            toml,
+            "prefill_tokens_per_s = {}",
+            random.log_uniform_int(8_000, 16_000)
+        );
+        let _ = writeln!(toml, "decode_step = \"{}ms\"", random.between(20, 30));
+        let _ = writeln!(toml, "slots = {slots}\ncache_tokens = {cache_tokens}");
+
+        Self {
+            gateways: random.between(1, 2),
+            workers,
+            toml,
+            features: vec!["slots fill first"],
+            fitting_sessions: workers as f64 * sessions,
+        }
     }
 
     fn draw_speeds(&mut self, random: &mut Random) {

@@ -20,7 +20,7 @@ use super::{Method, Period, RunError, measure};
 use crate::scenario::file::{FileError, Overrides, Scenario};
 use template::ScenarioTemplate;
 
-pub use standings::Standings;
+pub use standings::{Standings, TailLatency};
 
 /// The fraction of the cache hit rate that must remain with KV events, averaged over all seeds (I13).
 const EVENTS_RATIO_MIN: f64 = 0.99;
@@ -30,7 +30,7 @@ const EVENTS_RATIO_MIN: f64 = 0.99;
 pub struct RandomComparison {
     /// The seed that generated the scenario.
     pub seed: u64,
-    /// The load, relative to the load at which the conversations just fit into the caches.
+    /// The load, relative to the load at which the conversations just fit into the caches or the slots.
     pub load: f64,
     /// What distinguishes the scenario, such as "open loop" or "side calls".
     pub features: Vec<&'static str>,
@@ -79,6 +79,12 @@ impl RandomComparison {
     #[must_use]
     pub fn loss(&self) -> Option<String> {
         self.standings().loss(self.load)
+    }
+
+    /// Compares Covey's p99 TTFT with the best baseline's, or returns `None` if the fleet is overloaded.
+    #[must_use]
+    pub fn tail_latency(&self) -> Option<TailLatency> {
+        self.standings().tail_latency(self.load)
     }
 
     /// Returns the ratio between the mean cache hit rates with and without KV events, and whether it is high enough to
@@ -227,7 +233,7 @@ mod tests {
             overloaded += usize::from(template.load > 1.0);
         }
 
-        assert_eq!(features.len(), 19, "{features:?}");
+        assert_eq!(features.len(), 20, "{features:?}");
         assert!(gateway_counts.into_iter().eq(1..=8));
         assert!((300..450).contains(&overloaded), "{overloaded}");
     }

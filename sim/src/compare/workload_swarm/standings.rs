@@ -19,6 +19,9 @@ const NEAR_CAPACITY: RangeInclusive<f64> = 0.8..=1.2;
 const GOODPUT_MARGIN_NEAR_CAPACITY: f64 = 0.1;
 /// Below capacity, Covey's median TPOT may exceed a baseline's by this factor.
 const TPOT_FACTOR_MAX: f64 = 1.2;
+/// Below capacity, Covey's p99 TTFT may exceed a baseline's by this factor, plus this margin in seconds.
+const TAIL_FACTOR_MAX: f64 = 1.25;
+const TAIL_MARGIN_S: f64 = 0.1;
 
 /// The results of Covey and the baselines with the same traffic. Finished tasks exclude short questions.
 #[derive(Clone, Debug, Serialize)]
@@ -38,6 +41,14 @@ impl Standings {
         ratio(self.covey.turns_per_min?, reference.turns_per_min?)
     }
 
+    /// Compares Covey's p99 TTFT with the best baseline's. Returns `None` unless the relative `load` is below capacity.
+    pub(super) fn tail_latency(&self, load: f64) -> Option<TailLatency> {
+        self.baselines
+            .iter()
+            .filter_map(|(method, baseline)| self.tail_latency_against(*method, baseline, load))
+            .min_by(|left, right| left.baseline_s.total_cmp(&right.baseline_s))
+    }
+
     /// Describes how Covey lost at a relative `load`, or returns `None` if it did not.
     pub(super) fn loss(&self, load: f64) -> Option<String> {
         // Without this rule, a scenario in which every method fails completely would pass.
@@ -46,7 +57,7 @@ impl Standings {
         }
 
         self.baselines.iter().find_map(|(method, baseline)| {
-            let gap = self.gap(baseline, load)?;
+            let gap = self.gap(*method, baseline, load)?;
             Some(format!("{gap} with {method}"))
         })
     }
@@ -55,7 +66,7 @@ impl Standings {
     pub(super) fn contenders(&self, load: f64) -> Vec<Method> {
         let mut contenders = Vec::new();
         for (index, (method, baseline)) in self.baselines.iter().enumerate() {
-            if index == 0 || self.gap(baseline, load).is_some() {
+            if index == 0 || self.gap(*method, baseline, load).is_some() {
                 contenders.push(*method);
             }
         }
@@ -63,11 +74,12 @@ impl Standings {
     }
 
     /// Describes the first metric in which a baseline is clearly better than Covey.
-    fn gap(&self, baseline: &Period, load: f64) -> Option<String> {
+    fn gap(&self, method: Method, baseline: &Period, load: f64) -> Option<String> {
         self.throughput_gap(baseline)
             .or_else(|| self.task_gap(baseline))
             .or_else(|| self.goodput_gap(baseline, load))
             .or_else(|| self.tpot_gap(baseline, load))
+            .or_else(|| self.tail_gap(method, baseline, load))
     }
 
     fn throughput_gap(&self, baseline: &Period) -> Option<String> {
@@ -103,6 +115,53 @@ impl Standings {
         let other_ms = baseline.tpot_median_s? * 1e3;
         (load < 1.0 && covey_ms > TPOT_FACTOR_MAX * other_ms)
             .then(|| format!("{covey_ms:.1} ms per output token, but {other_ms:.1} ms"))
+    }
+
+    fn tail_gap(&self, method: Method, baseline: &Period, load: f64) -> Option<String> {
+        let tail = self.tail_latency_against(method, baseline, load)?;
+        (tail.share_of_limit() > 1.0).then(|| {
+            format!(
+                "p99 TTFT {:.2} s, but {:.2} s",
+                tail.covey_s, tail.baseline_s
+            )
+        })
+    }
+
+    /// Only applies below capacity. Under overload, admission control delays some requests on purpose.
+    fn tail_latency_against(
+        &self,
+        method: Method,
+        baseline: &Period,
+        load: f64,
+    ) -> Option<TailLatency> {
+        if load >= 1.0 {
+            return None;
+        }
+
+        Some(TailLatency {
+            covey_s: self.covey.ttft_p99_s?,
+            baseline: method,
+            baseline_s: baseline.ttft_p99_s?,
+        })
+    }
+}
+
+/// The p99 TTFT of Covey and of one baseline.
+#[derive(Clone, Copy, Debug)]
+pub struct TailLatency {
+    /// Covey's p99 TTFT in seconds.
+    pub covey_s: f64,
+    /// The baseline's method.
+    pub baseline: Method,
+    /// The baseline's p99 TTFT in seconds.
+    pub baseline_s: f64,
+}
+
+impl TailLatency {
+    /// Returns Covey's p99 TTFT divided by the highest one that is not a loss.
+    #[must_use]
+    pub fn share_of_limit(self) -> f64 {
+        self.covey_s / (TAIL_FACTOR_MAX * self.baseline_s + TAIL_MARGIN_S)
     }
 }
 
@@ -150,6 +209,28 @@ mod tests {
             let expected = expected.map(|gap| format!("{gap} with hash"));
             assert_eq!(Standings { covey, baselines }.loss(load), expected);
         }
+    }
+
+    #[test]
+    fn a_long_tail_is_a_loss_only_below_capacity() {
+        let with_tail = |ttft_p99_s| Period {
+            ttft_p99_s: Some(ttft_p99_s),
+            ..period(100.0, 100.0, 0.5, 0.01)
+        };
+        let standings = |covey_s| Standings {
+            covey: with_tail(covey_s),
+            baselines: vec![
+                (Method::NoAdmission, with_tail(3.0)),
+                (Method::Hash, with_tail(2.0)),
+            ],
+        };
+
+        assert_eq!(standings(2.55).loss(0.9), None);
+        assert_eq!(standings(2.65).loss(1.1), None);
+        assert_eq!(
+            standings(2.65).loss(0.9).as_deref(),
+            Some("p99 TTFT 2.65 s, but 2.00 s with hash")
+        );
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! [`ScenarioTemplate`]: combines a random fleet and its traffic with a load, and renders them as a scenario file.
 //!
-//! A load of 1 is the traffic whose conversations just fit into the caches. A short *pilot run* measures the throughput
-//! at that load, from which the arrival rate and the run's length follow.
+//! A load of 1 is the traffic whose conversations just fit into the caches, or into the slots if those fill first. A short
+//! *pilot run* measures the throughput at that load, from which the arrival rate and the run's length follow.
 
 use std::fmt::Write as _;
 
@@ -22,7 +22,7 @@ const MEASURED_S_MIN: f64 = 90.0;
 
 /// A random scenario whose arrival rate and duration have yet to be chosen.
 pub(super) struct ScenarioTemplate {
-    /// The load, relative to the load at which the conversations just fit into the caches.
+    /// The load, relative to the load at which the conversations just fit into the caches or the slots.
     pub(super) load: f64,
     seed: u64,
     traffic: RandomTraffic,
@@ -36,8 +36,13 @@ pub(super) struct ScenarioTemplate {
 }
 
 impl ScenarioTemplate {
-    /// Draws a scenario. Three in four overload the caches.
+    /// Draws a scenario. Two in three overload the caches.
     pub(super) fn from_seed(seed: u64) -> Self {
+        let random = &mut Random::new(seed, "slot-bound workload");
+        if random.chance(0.12) {
+            return Self::draw_slot_bound(seed, random);
+        }
+
         let random = &mut Random::new(seed, "workload swarm");
         let traffic = RandomTraffic::draw(random);
         let fleet = RandomFleet::draw(random, &traffic);
@@ -67,6 +72,23 @@ impl ScenarioTemplate {
             has_session_ids: random.chance(0.5),
             timeout_s: has_timeout.then_some(timeout_s),
             question_tokens: random.chance(0.2).then(|| random.log_uniform_int(50, 500)),
+        }
+    }
+
+    /// Draws long responses at an arrival rate that almost fills the slots. An uneven load then shows in the p99 TTFT.
+    fn draw_slot_bound(seed: u64, random: &mut Random) -> Self {
+        let traffic = RandomTraffic::draw_long_chats(random);
+        let fleet = RandomFleet::draw_slot_bound(random, &traffic);
+
+        Self {
+            load: random.log_uniform(0.75, 0.98),
+            seed,
+            traffic,
+            fleet,
+            is_open_loop: true,
+            has_session_ids: random.chance(0.5),
+            timeout_s: None,
+            question_tokens: None,
         }
     }
 

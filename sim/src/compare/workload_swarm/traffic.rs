@@ -7,7 +7,7 @@ use crate::kernel::Random;
 /// A typical time per output token on a busy engine, in seconds.
 const TYPICAL_TPOT_S: f64 = 0.025;
 
-/// The shape of the sessions. Lengths are means in tokens, and individual messages vary by ±50 %.
+/// The shape of the sessions. Lengths are means in tokens, and individual messages usually vary by ±50 %.
 #[derive(Default)]
 pub(super) struct RandomTraffic {
     /// Keys for a `[[workload]]` table, without the arrivals.
@@ -17,6 +17,8 @@ pub(super) struct RandomTraffic {
     pub(super) turns: u64,
     /// Whether some clients see no output until the response is complete.
     pub(super) has_non_streaming_clients: bool,
+    /// Whether the lengths of messages vary by ±90 %.
+    has_wide_lengths: bool,
     prefixes: u64,
     shared: u64,
     prompt: u64,
@@ -50,6 +52,27 @@ impl RandomTraffic {
         } else {
             traffic.toml += "pause = \"0s\"\n";
         }
+        traffic.draw_clients(random);
+        traffic.write_sizes();
+        traffic
+    }
+
+    /// Draws chats whose responses take most of the time, and whose prompts differ widely in length.
+    pub(super) fn draw_long_chats(random: &mut Random) -> Self {
+        let mut traffic = Self {
+            features: vec!["long outputs"],
+            turns: 2,
+            prefixes: 1,
+            shared: random.log_uniform_int(100, 2_000),
+            prompt: random.log_uniform_int(1_000, 3_000),
+            followup: random.log_uniform_int(50, 400),
+            output: random.log_uniform_int(500, 1_000),
+            rollouts: 1,
+            has_wide_lengths: true,
+            ..Self::default()
+        };
+
+        traffic.draw_pauses(random);
         traffic.draw_clients(random);
         traffic.write_sizes();
         traffic
@@ -222,14 +245,23 @@ impl RandomTraffic {
             ("prompt_tokens", self.prompt),
             ("followup_tokens", self.followup),
             ("output_tokens", self.output),
-            ("turns", self.turns),
         ] {
-            let _ = writeln!(
-                self.toml,
-                "{key} = \"{}..{}\"",
-                mean - mean / 2,
-                mean + mean / 2
-            );
+            let spread = if self.has_wide_lengths {
+                mean * 9 / 10
+            } else {
+                mean / 2
+            };
+            self.write_range(key, mean, spread);
         }
+        self.write_range("turns", self.turns, self.turns / 2);
+    }
+
+    fn write_range(&mut self, key: &str, mean: u64, spread: u64) {
+        let _ = writeln!(
+            self.toml,
+            "{key} = \"{}..{}\"",
+            mean - spread,
+            mean + spread
+        );
     }
 }
