@@ -5,6 +5,9 @@
 //! up to minutes. *Scheduling plans* are therefore long and have few mesh faults. Their engines are slow, so a few
 //! requests per second overload them and the run stays cheap. The other plans with clients draw the same features, and
 //! combine them with every mesh fault.
+//!
+//! Fair shares can only be judged after tenants have competed for a while in a healthy fleet. A quarter of the
+//! scheduling plans therefore have several backlogged tenants, and only clock faults.
 
 use std::num::{NonZeroU32, NonZeroU64, NonZeroUsize};
 
@@ -72,6 +75,10 @@ impl Plan {
             autoscaler: None,
         });
 
+        if seed % 24 == 11 {
+            return plan.with_competing_tenants();
+        }
+
         if random.chance(0.4) {
             plan.draw_clocks();
         }
@@ -82,6 +89,46 @@ impl Plan {
 
         plan.events.sort_by_key(|event| event.at_ms);
         plan
+    }
+
+    /// Replaces the traffic by tenants with different weights that stay backlogged, and often adds clock faults.
+    fn with_competing_tenants(mut self) -> Self {
+        let mut random = self.random_stream("competing tenants");
+        self.faults_ms = random.between(70_000, 90_000);
+        let serving = self
+            .serving
+            .as_mut()
+            .expect("a scheduling plan should serve requests");
+        let slots = self.workers * serving.engine.running_max;
+
+        let mut workloads = Vec::new();
+        for tenant in 1..=random.between(2, 3) {
+            let clients = slots * random.between(2, 4) as usize;
+            let mut flood = sudden_flood(clients, random.below(20_000));
+            flood.client = ClientPlan {
+                key: Some(tenant),
+                weight: random.chance(0.4).then(|| random.between(2, 6) as f64),
+                gateways: random.chance(0.4).then_some(1),
+                bytes_per_token: random.chance(0.7).then_some(4.0),
+                streaming: [0.0, 0.5, 1.0, 1.0][random.index(4)],
+                ..ClientPlan::default()
+            };
+            workloads.push(flood);
+        }
+
+        serving.workload = Source::Traffic(workloads);
+        serving.gateway_waiting_max = None;
+        for group in &mut serving.groups {
+            if let Some(description) = &mut group.engine.description {
+                description.context_tokens = None;
+            }
+        }
+
+        if random.chance(0.7) {
+            self.draw_clocks();
+        }
+        self.events.sort_by_key(|event| event.at_ms);
+        self
     }
 
     /// Adds the scheduler's features and faults to half of the plans that were drawn for their mesh faults.
@@ -158,29 +205,11 @@ impl Plan {
             workloads.push(light);
         }
 
-        // Floods are closed loops, which keep a standing queue of bounded length. They start suddenly.
         let floods = [0, 1, 1, 1, 2, 3][random.index(6)];
         let flooded_gateways = random.chance(0.5).then_some(1);
         for _ in 0..floods {
             let clients = (slots * random.between(3, 8) / floods) as usize;
-            let start_ms = random.below(8_000);
-            let mut flood = Traffic::new(
-                Sessions::Short,
-                Arrivals::Clients {
-                    clients,
-                    total: None,
-                },
-            );
-            flood.load = vec![
-                LoadPoint {
-                    at_ms: start_ms,
-                    factor: 0.0,
-                },
-                LoadPoint {
-                    at_ms: start_ms + 1,
-                    factor: 1.0,
-                },
-            ];
+            let mut flood = sudden_flood(clients, random.below(8_000));
             flood.client = draw_client(&mut random, capacity_per_s);
             flood.client.gateways = flooded_gateways;
             workloads.push(flood);
@@ -343,6 +372,28 @@ impl Plan {
             self.schedule(at_ms + random.below(for_ms) + 1, Fault::Restart { node });
         }
     }
+}
+
+/// Returns a closed loop that starts at `start_ms`. It keeps a standing queue of bounded length.
+fn sudden_flood(clients: usize, start_ms: u64) -> Traffic {
+    let mut flood = Traffic::new(
+        Sessions::Short,
+        Arrivals::Clients {
+            clients,
+            total: None,
+        },
+    );
+    flood.load = vec![
+        LoadPoint {
+            at_ms: start_ms,
+            factor: 0.0,
+        },
+        LoadPoint {
+            at_ms: start_ms + 1,
+            factor: 1.0,
+        },
+    ];
+    flood
 }
 
 /// Draws the start and the duration of a fault that covers much of the time before `until_ms`, in milliseconds.
