@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::ReplicationCounters;
+use crate::check::activity::CheckActivity;
 use crate::check::invariants::Violation;
 use crate::check::trace::Tracer;
 use crate::workload::RequestRole;
@@ -211,6 +212,8 @@ pub struct Outcome {
     pub bound_ms: u64,
     /// How often each situation of interest occurred.
     pub coverage_counters: BTreeMap<&'static str, u64>,
+    /// For how long the queueing checks were active.
+    pub activity: CheckActivity,
     /// Virtual microseconds at the end of the run.
     pub ended_us: u64,
 }

@@ -11,6 +11,7 @@ mod fleets;
 mod mesh_results;
 mod networks;
 mod overload;
+mod queue_checks;
 mod regressions;
 mod restarts;
 mod routing;

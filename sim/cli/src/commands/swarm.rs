@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use clap::Args;
+use covey_simulator::check::activity::CheckActivity;
 use covey_simulator::check::mutant_search::{HEADER, MutantSearch, search_all};
 use covey_simulator::check::swarm::{
     Batch, DETERMINISM_CHECK_INTERVAL, Report, run_traced, swarm_by,
@@ -89,6 +90,7 @@ struct SwarmJson<'a> {
     events_per_second_per_core: u64,
     ops_per_seed_median: u64,
     convergence_ms: BTreeMap<String, u64>,
+    check_activity: CheckActivity,
     counters_missing: Vec<&'a str>,
     mutants: &'a [MutantSearch],
 }
@@ -200,7 +202,7 @@ fn run_with_progress(args: &SwarmArgs, seeds: Range<u64>) -> Report {
     report
 }
 
-/// Formats the totals and the convergence times, followed by any failures.
+/// Formats the totals, the activity of the queue checks and the convergence times, followed by any failures.
 fn summarize(report: &Report, requested_seeds: u64) -> String {
     let mut text = format!(
         "{} seeds, {} failed; {} ran twice to check determinism\n",
@@ -216,6 +218,7 @@ fn summarize(report: &Report, requested_seeds: u64) -> String {
         );
     }
 
+    let _ = writeln!(text, "{}", report.activity);
     let _ = writeln!(text, "{}", report.convergence);
     if report.seeds >= SIGNIFICANT_SEEDS {
         for exceeded in report.convergence.exceeded() {
@@ -300,6 +303,7 @@ fn to_json<'a>(
         events_per_second_per_core: report.events_per_cpu_s() as u64,
         ops_per_seed_median: report.ops_per_seed_median(),
         convergence_ms: report.convergence.summary_ms(),
+        check_activity: report.activity,
         counters_missing: missing_counters.to_vec(),
         mutants,
     }

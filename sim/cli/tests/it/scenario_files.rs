@@ -66,9 +66,9 @@ fn checks_only_add_their_verdict_to_reports_and_sweeps() {
     ] {
         let (_, unchecked) = run(&text, &[setting]);
         let (code, checked) = run(&format!("{text}check = true"), &[setting, &report]);
-        let (verdicts, rest): (Vec<_>, Vec<_>) = checked
-            .lines()
-            .partition(|line| line.ends_with("All invariants held."));
+        let (verdicts, rest): (Vec<_>, Vec<_>) = checked.lines().partition(|line| {
+            line.ends_with("All invariants held.") || line.contains("Queue checks:")
+        });
 
         assert!(code == Some(0) && !verdicts.is_empty(), "{checked}");
         assert_eq!(rest, unchecked.lines().collect::<Vec<_>>());

@@ -1,5 +1,6 @@
 //! I16 for queues: the queues of connected gateways act as one. A request does not keep waiting while a worker that
-//! could serve it has a free slot, or while less urgent requests start on such a worker.
+//! could serve it has a free slot and [room in its cache](super::i16_cache_room), or while less urgent requests start on
+//! such a worker.
 //!
 //! An unused slot is also the symptom of a wrong estimate (I17) and of a local fault that spreads (I19), so a violation
 //! is attributed by the worker's [`Circumstance`].
@@ -8,9 +9,11 @@ use super::Violation;
 
 /// How long a request may be passed over: 5 s for the worker that has its prefix, 2 s until a peer's stuck queue entry
 /// is skipped, and 1 s of tolerance.
-const PASSED_OVER_US_MAX: u64 = 8_000_000;
+pub(crate) const PASSED_OVER_US_MAX: u64 = 8_000_000;
 /// How many less urgent requests may overtake a request after that time. The order between gateways is approximate.
 const OVERTAKEN_MAX: u32 = 8;
+/// The period over which an engine's utilization is measured. It spans several of the longest steps.
+const UTILIZATION_PERIOD_US: u64 = 2_000_000;
 
 /// What is special about a worker with a free slot.
 #[derive(Clone, Copy, Debug)]
@@ -20,6 +23,30 @@ pub(crate) enum Circumstance {
     MisleadingRequest,
     /// Another gateway has trouble reaching the worker.
     FaultAtPeer,
+}
+
+/// Whether an engine has compute to spare, as measured over the last complete period.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Utilization {
+    period_start_us: u64,
+    work_before_us: u64,
+    pub(crate) is_high: bool,
+}
+
+impl Utilization {
+    /// Records the engine's total time spent on work that grows with its load.
+    pub(crate) const fn record(&mut self, work_us: u64, now_us: u64) {
+        let period_us = now_us - self.period_start_us;
+        if period_us < UTILIZATION_PERIOD_US {
+            return;
+        }
+
+        *self = Self {
+            period_start_us: now_us,
+            work_before_us: work_us,
+            is_high: 2 * work_us.saturating_sub(self.work_before_us) > period_us,
+        };
+    }
 }
 
 /// How one queued request has been treated.
@@ -55,7 +82,7 @@ impl QueueWait {
             Circumstance::FaultAtPeer => ("I19", " that only another gateway cannot use"),
         };
         let message = format!(
-            "{name} kept a request queued for {} ms while w{worker} had a free slot{detail}",
+            "{name} kept a request queued for {} ms while w{worker} had room and a free slot{detail}",
             self.needless_us / 1_000
         );
         Some(Violation::new(invariant, message))

@@ -9,6 +9,8 @@ mod i11_requests;
 mod i12_status;
 mod i12_summaries;
 mod i14_shares;
+pub(crate) mod i16_cache_room;
+pub(crate) mod i16_fair_shares;
 pub(crate) mod i16_limits;
 pub(crate) mod i16_probes;
 pub(crate) mod i16_queues;

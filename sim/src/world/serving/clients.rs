@@ -104,6 +104,15 @@ impl Clients {
         &self.streams[sent.workload].traffic().client
     }
 
+    /// Describes a request's tenant for a message. A tenant's ID is often a hash, so its workload's name is preferred.
+    pub(super) fn tenant_label(&self, sent: &Sent) -> String {
+        let workload = &self.streams[sent.workload].traffic().name;
+        if workload.is_empty() {
+            return format!("tenant {}", sent.request.tenant);
+        }
+        format!("the tenant of workload {workload}")
+    }
+
     /// Returns the number of the tenant that a proxy names for this request, if any.
     pub(super) fn named_tenant(&self, sent: &Sent) -> Option<usize> {
         let count = self.plan(sent).named_tenants?;

@@ -12,12 +12,13 @@
 //! | What can go wrong between a gateway and a worker? | `connections` |
 //! | What do the engines do? | `engines` |
 //! | How many workers run? | `autoscaling` |
-//! | What is recorded for the invariant checks? | `audit`, `monitor`, `rejections` |
+//! | What is recorded for the invariant checks? | `audit`, `demand`, `monitor`, `rejections` |
 
 mod audit;
 mod autoscaling;
 mod clients;
 mod connections;
+mod demand;
 mod endpoints;
 mod engines;
 mod exchange;
@@ -44,6 +45,7 @@ use autoscaling::Autoscaler;
 use clients::Clients;
 use covey_engine::ExternalStore;
 use covey_router::Config;
+use demand::Demand;
 use engines::{MemoryShortage, Server};
 use exchange::Woken;
 use gateway::DrainingRouter;
@@ -93,6 +95,7 @@ pub(super) struct Service {
     has_imperfect_paths: bool,
     delays: Random,
     audit: Audit,
+    demand: Demand,
     monitor: Monitor,
     origins: Option<origins::Origins>,
     /// The requests that routers have rejected, or `None` unless recording is enabled.
@@ -168,6 +171,7 @@ impl Service {
                     .any(|event| matches!(event.fault, Fault::WorkerPath { .. })),
             delays: Random::new(plan.seed, "worker delays"),
             audit: Audit::default(),
+            demand: Demand::default(),
             monitor: Monitor::new(plan),
         }
     }

@@ -4,17 +4,21 @@
 //! Most of these invariants only apply some time after a fault. The monitor therefore tracks since when the mesh has
 //! been connected, and since when each gateway (`node`) has had no trouble with each worker.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use covey_prompt::Tenant;
 use covey_router::{Failure, RateLimits, Router};
 
 use super::super::{Checks, World};
 use super::clients::Sent;
+use super::demand::Class;
 use super::exchange::Exchange;
 use super::requests::InFlight;
+use crate::check::invariants::i16_cache_room::CacheSize;
 use crate::check::invariants::i16_limits::ReferenceBucket;
-use crate::check::invariants::i16_queues::{Circumstance, QueueWait};
+use crate::check::invariants::i16_queues::{
+    Circumstance, PASSED_OVER_US_MAX, QueueWait, Utilization,
+};
 use crate::check::invariants::i17_estimates::{CORRECTION_US, QueueProgress, RecentLoad, Size};
 use crate::check::invariants::i18_reservations::{self, Grant};
 use crate::check::invariants::i19_local_faults::{
@@ -22,6 +26,7 @@ use crate::check::invariants::i19_local_faults::{
 };
 use crate::check::invariants::{PROPAGATION_US, Violation};
 use crate::scenario::{Fault, PathFault, Plan, WorkerRole};
+use crate::workload::RequestForm;
 
 /// The interval between the periodic checks.
 const SAMPLE_US: u64 = 100_000;
@@ -45,6 +50,7 @@ pub(super) struct Monitor {
     idle_workers: BTreeMap<(usize, usize), IdleWorker>,
     engine_loads: BTreeMap<usize, RecentLoad>,
     engine_queues: BTreeMap<usize, QueueProgress>,
+    utilizations: BTreeMap<usize, Utilization>,
     /// When each worker last had a request that looks larger than it is.
     misled_us: BTreeMap<usize, u64>,
     /// The queued requests that no worker has received yet, by ID.
@@ -179,17 +185,22 @@ impl World {
             .is_some_and(|after_us| served.arrived_us + after_us + CORRECTION_US <= self.now_us)
     }
 
-    /// Returns whether any gateway holds requests to protect cached conversations, which leaves slots free on purpose.
-    fn is_headroom_awaited(&self) -> bool {
-        (0..self.slots.len())
-            .filter_map(|node| self.router(node))
-            .any(|router| {
-                router
-                    .fleet_snapshot()
-                    .models()
-                    .pools()
-                    .any(|pool| pool.waiting_for_headroom() > 0)
-            })
+    /// Returns whether a worker's KV cache gives no reason to hold any waiting request.
+    fn has_cache_room(&self, worker: usize) -> bool {
+        let service = self.serving();
+        service
+            .demand
+            .has_cache_room(worker, &service.group(worker).model)
+    }
+
+    /// Returns whether a worker clearly has the cache and the compute for another request. Compute only matters with
+    /// several tenants, because fair queueing cannot reorder the requests that wait for it inside an engine.
+    fn has_room(&self, worker: usize) -> bool {
+        let utilization = self.monitor().utilizations.get(&worker);
+        let is_busy = utilization.is_some_and(|utilization| utilization.is_high);
+        let lacks_compute = is_busy && self.serving().clients.is_multi_tenant;
+
+        self.has_cache_room(worker) && !lacks_compute
     }
 
     /// Records that a gateway has started. A restart can be too quick for any tick to see the gateway stopped.
@@ -240,7 +251,8 @@ impl World {
         self.outcome.violations.extend(violation);
     }
 
-    /// Checks that a request that was just given a worker respects the concurrency limit (I18) and priorities (I16).
+    /// Checks that a request that was just given a worker respects the concurrency limit (I18), fair shares and
+    /// priorities (I16).
     pub(super) fn monitor_grant(&mut self, request_id: usize, worker: usize) {
         if self.options.checks == Checks::Off {
             return;
@@ -248,7 +260,18 @@ impl World {
 
         let violation = self.check_concurrency(request_id, worker);
         self.outcome.violations.extend(violation);
-        if self.is_mesh_settled() && !self.is_headroom_awaited() {
+
+        let now_us = self.now_us;
+        let service = self.service();
+        let started = &service.in_flight[&request_id];
+        let violation =
+            service
+                .demand
+                .check_start(started, &service.in_flight, &service.clients, now_us);
+        self.outcome.violations.extend(violation);
+
+        // A request with a cache hit may overtake one that waits for room in the cache.
+        if self.is_mesh_settled() && self.has_cache_room(worker) {
             self.check_priorities(request_id, worker);
         }
     }
@@ -367,6 +390,7 @@ impl World {
         // Let the requests collect the reservations that this tick has granted.
         self.continue_woken();
         self.record_engine_loads();
+        self.record_cache_use();
         for node in 0..self.slots.len() {
             let Some(router) = self.router(node) else {
                 continue;
@@ -383,6 +407,7 @@ impl World {
             }
         }
         self.check_queued_requests();
+        self.record_backlogs();
         self.check_idle_workers();
         self.check_tenant_usage();
     }
@@ -447,7 +472,43 @@ impl World {
                 let stats = engine.stats();
                 let queue = service.monitor.engine_queues.entry(worker).or_default();
                 queue.record(stats.waiting == 0, stats.prompt_tokens, is_shared, now_us);
+
+                let utilization = service.monitor.utilizations.entry(worker).or_default();
+                utilization.record(stats.work_us, now_us);
             }
+        }
+    }
+
+    fn record_cache_use(&mut self) {
+        let now_us = self.now_us;
+        let service = self.service();
+        service
+            .demand
+            .record_requests(&service.in_flight, &service.clients, now_us);
+
+        for worker in 0..self.plan.workers {
+            let size = self.cache_size(worker);
+            self.service().demand.measure_cache(worker, size, now_us);
+        }
+    }
+
+    fn cache_size(&self, worker: usize) -> CacheSize {
+        let service = self.serving();
+        let group = service.group(worker);
+
+        // The gateways cannot be blamed for believing a wrong size.
+        let stated_tokens = service
+            .config
+            .worker_capacity_tokens
+            .unwrap_or(self.reported_capacity_tokens(worker));
+        let smallest_tokens = stated_tokens.min(group.cache_tokens);
+        let largest_tokens =
+            stated_tokens.max(group.largest_tier_tokens(service.clients.block_tokens));
+
+        CacheSize {
+            // In a hybrid model, each attention group may need its own blocks for a token.
+            certain_tokens: smallest_tokens / group.engine.cache.groups.len() as u64,
+            refill_us: largest_tokens * 1_000_000 / u64::from(group.engine.prefill_tokens_per_s),
         }
     }
 
@@ -570,7 +631,7 @@ impl World {
         })
     }
 
-    /// Checks that no request keeps waiting next to a free slot (I16, I17, I19).
+    /// Checks that no request keeps waiting while a worker has a free slot and room (I16, I17, I19).
     fn check_queued_requests(&mut self) {
         let now_us = self.now_us;
         let service = self.service();
@@ -579,12 +640,16 @@ impl World {
             .queued
             .retain(|request_id, _| service.in_flight.contains_key(request_id));
 
+        let is_settled = self.is_mesh_settled();
         let mut free_slots = Vec::new();
-        if self.is_mesh_settled() && !self.is_headroom_awaited() {
+        if is_settled {
             free_slots.extend(
                 (0..self.plan.workers).filter_map(|worker| Some((worker, self.free_slot(worker)?))),
             );
         }
+
+        let waiting = self.requests_where(InFlight::is_waiting).len();
+        self.outcome.activity.waiting_us += waiting as u64 * SAMPLE_US;
 
         for request_id in self.requests_where(InFlight::awaits_first_attempt) {
             let request = &self.serving().in_flight[&request_id];
@@ -592,9 +657,20 @@ impl World {
             if !(0..self.plan.workers).any(|worker| self.is_suitable(request, worker)) {
                 continue;
             }
-            let free_slot = free_slots
+
+            let mut suitable = free_slots
                 .iter()
-                .find(|(worker, _)| self.is_suitable(request, *worker));
+                .filter(|(worker, _)| self.is_suitable(request, *worker))
+                .peekable();
+            let has_free_slot = suitable.peek().is_some();
+            let free_slot = suitable.find(|(worker, _)| self.has_room(*worker));
+
+            if is_settled {
+                self.outcome.activity.waiting_checked_us += SAMPLE_US;
+            }
+            if has_free_slot && free_slot.is_none() {
+                self.outcome.activity.waiting_excused_us += SAMPLE_US;
+            }
 
             let name = self.owned_name(node);
             let queued = self.service().monitor.queued.entry(request_id).or_default();
@@ -611,10 +687,96 @@ impl World {
         }
     }
 
+    /// Tells the fair share check which tenants are backlogged (I16).
+    fn record_backlogs(&mut self) {
+        let service = self.serving();
+        let mut backlogs: BTreeMap<Class, BTreeSet<u64>> = BTreeMap::new();
+        let mut first_tenants = BTreeMap::new();
+        let mut is_contended = false;
+
+        for request in service
+            .in_flight
+            .values()
+            .filter(|request| request.is_waiting())
+        {
+            let client = service.clients.plan(&request.sent);
+            let tenant = request.sent.request.tenant;
+            is_contended |= *first_tenants.entry(&client.model).or_insert(tenant) != tenant;
+
+            if self.is_backlog(request) {
+                backlogs
+                    .entry(Class::of(client))
+                    .or_default()
+                    .insert(tenant);
+            }
+        }
+
+        let now_us = self.now_us;
+        let fair_models = self.fair_models();
+        let is_checked = self
+            .service()
+            .demand
+            .record_backlogs(&backlogs, &fair_models, now_us);
+
+        if is_contended {
+            self.outcome.activity.contention_us += SAMPLE_US;
+        }
+        if is_checked {
+            self.outcome.activity.contention_checked_us += SAMPLE_US;
+        }
+    }
+
+    /// Returns whether all gateways must know that a waiting request would take a slot at any worker of its model.
+    fn is_backlog(&self, request: &InFlight) -> bool {
+        let service = self.serving();
+        let client = service.clients.plan(&request.sent);
+        let mut pool = service
+            .groups
+            .iter()
+            .filter(|group| group.model == client.model);
+
+        // A follow-up may first wait for the worker that has its conversation.
+        let waited_us_min = if request.sent.request.is_followup {
+            PASSED_OVER_US_MAX
+        } else {
+            PROPAGATION_US
+        };
+
+        request.awaits_first_attempt()
+            && request.node.is_some()
+            && request.arrived_us + waited_us_min <= self.now_us
+            && client.form == RequestForm::Plain
+            && pool.all(|group| group.serves_all_requests_of(client))
+    }
+
+    /// Returns the models whose tenants' shares depend only on the queue. All gateways must be able to use all of the
+    /// model's workers. If prompts are reused, the caches must have room, because cache hits bypass a queue for the cache.
+    fn fair_models(&self) -> BTreeSet<String> {
+        let service = self.serving();
+        if !self.is_mesh_settled() {
+            return BTreeSet::new();
+        }
+
+        let mut models: BTreeSet<_> = service
+            .groups
+            .iter()
+            .map(|group| group.model.clone())
+            .collect();
+        for worker in 0..self.plan.workers {
+            let group = service.group(worker);
+            let is_trusted = (0..self.slots.len()).all(|node| self.must_trust(node, worker));
+            let may_be_bypassed = service.demand.has_reuse() && !self.has_cache_room(worker);
+            if group.role != WorkerRole::Both || !is_trusted || may_be_bypassed {
+                models.remove(&group.model);
+            }
+        }
+        models
+    }
+
     /// Checks that no gateway keeps a worker idle for peers that cannot use it (I19).
     fn check_idle_workers(&mut self) {
         let mut previous = std::mem::take(&mut self.service().monitor.idle_workers);
-        if !self.is_mesh_settled() || self.is_headroom_awaited() {
+        if !self.is_mesh_settled() {
             return;
         }
 
@@ -644,7 +806,8 @@ impl World {
                     .and_then(|router| router.worker(&id))
                     .is_some_and(|entry| entry.health().is_down())
         };
-        if !(0..self.slots.len()).any(is_cut_off) || self.attempts_on(worker).next().is_some() {
+        let is_idle = self.attempts_on(worker).next().is_none() && self.has_cache_room(worker);
+        if !is_idle || !(0..self.slots.len()).any(is_cut_off) {
             return None;
         }
 

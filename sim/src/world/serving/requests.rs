@@ -14,7 +14,7 @@ use covey_engine::Job;
 use covey_router::{Failure, Rejection};
 use covey_status::own::{FinishedRequest, RequestOutcome};
 
-use super::super::{Process, World};
+use super::super::{Checks, Process, World};
 use super::Signal;
 use super::clients::Sent;
 use super::exchange::Exchange;
@@ -61,6 +61,11 @@ impl InFlight {
             Stage::Prefill { .. } => job.prompt_only(),
             Stage::Decode => job.received(),
         }
+    }
+
+    /// Returns whether the request is waiting for the scheduler.
+    pub(super) fn is_waiting(&self) -> bool {
+        self.exchange.as_ref().is_some_and(Exchange::is_waiting)
     }
 
     /// Returns whether the request is waiting for the scheduler, and has never had a worker.
@@ -778,6 +783,12 @@ impl World {
                 served.failed_at_us = Some(now_us);
                 served.broken_by = Some(process);
             }
+        }
+
+        if self.options.checks != Checks::Off {
+            service
+                .demand
+                .record_end(&request, &service.clients, now_us);
         }
 
         let is_retryable = request
