@@ -225,6 +225,16 @@ pub const MUTANTS: &[Mutant] = &[
         description: "I16: a gateway ignores its peers' queue heads, so its backlog starves their urgent requests",
     },
     Mutant {
+        name: "kv-budget-tiny",
+        seed: Some(5),
+        description: "I16: the KV budget is 1 % of the cache, so requests wait next to almost empty caches",
+    },
+    Mutant {
+        name: "weights-ignored",
+        seed: Some(11),
+        description: "I16: the fair queue gives all tenants the same share, whatever their weights",
+    },
+    Mutant {
         name: "metrics-ignored",
         seed: Some(5),
         description: "I17: scrapes do not correct the estimated sequences and tokens of running requests",

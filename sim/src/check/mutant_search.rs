@@ -102,6 +102,8 @@ fn can_trigger(mutant: Mutant, plan: &Plan) -> bool {
         "restores-last-vector" => plan.saves.is_some(),
         "full-queue-rejects-newcomer"
         | "queue-ignores-peers"
+        | "kv-budget-tiny"
+        | "weights-ignored"
         | "metrics-ignored"
         | "retry-skips-admission"
         | "limit-ignores-peers"

@@ -10,6 +10,7 @@
 use std::sync::atomic::Ordering;
 
 use covey_crdt::change::AgeProfile;
+use covey_crdt::mutant;
 use covey_mesh::input::Load;
 
 use super::context::Context;
@@ -109,6 +110,10 @@ impl<'a> KvBudget<'a> {
         let device_size = device.min(stated) as f64 * scale;
         let mut fill = working_set / stated as f64;
         let mut headroom = pool.tuning.admitted_share * size - working_set;
+
+        if mutant::is_active("kv-budget-tiny") {
+            headroom = 0.01 * size - working_set;
+        }
 
         // Host memory keeps conversations between turns. Running ones need the GPU, or are reloaded for every turn.
         if device < stated {

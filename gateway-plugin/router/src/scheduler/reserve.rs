@@ -4,6 +4,7 @@
 //! streams are slow, and smaller batches everywhere would cost more than I15 allows. So only a few workers get smaller
 //! batches. New conversations of heavy tenants fill them up to that size, and otherwise use the other workers.
 
+use covey_crdt::mutant;
 use covey_prompt::Tenant;
 
 use crate::clock::Now;
@@ -45,9 +46,15 @@ pub(crate) struct Reserve<'a> {
 impl<'a> Reserve<'a> {
     /// Charges a tenant for `tokens` of work. A negative amount is a refund.
     pub(crate) fn charge(self, tenant: Tenant, tokens: f64, now: Now) {
-        self.add(tenant.id, tokens / tenant.weight, now);
+        let work = if mutant::is_active("weights-ignored") {
+            tokens
+        } else {
+            tokens / tenant.weight
+        };
+
+        self.add(tenant.id, work, now);
         if let Some(named) = tenant.named_id {
-            self.add(named, tokens / tenant.weight, now);
+            self.add(named, work, now);
         }
     }
 
