@@ -221,12 +221,12 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "queue-ignores-peers",
-        seed: Some(137),
+        seed: Some(35),
         description: "I16: a gateway ignores its peers' queue heads, so its backlog starves their urgent requests",
     },
     Mutant {
         name: "kv-budget-tiny",
-        seed: Some(5),
+        seed: Some(47),
         description: "I16: the KV budget is 1 % of the cache, so requests wait next to almost empty caches",
     },
     Mutant {
