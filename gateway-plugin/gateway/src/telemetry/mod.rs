@@ -24,7 +24,8 @@ pub(crate) mod summary;
 
 pub use counters::Counters;
 pub use decisions::{
-    CandidateView, DecisionView, Decisions, IndexVersion, ResponseView, ShadowView, SourcesView,
+    CandidateView, DecisionView, Decisions, IndexVersion, QueuedView, ResponseView, ShadowView,
+    SourcesView,
 };
 pub use metric_set::{CounterBy, Latency};
 
