@@ -96,6 +96,8 @@ pub(crate) struct FairQueue {
     duplicates: BTreeMap<Ticket, usize>,
     /// The API keys' lifts. They last until the queue is empty.
     lifts: Lifts,
+    /// The class of the first ticket at the latest lift.
+    leading_class: Option<i32>,
     len: usize,
     needing_headroom: usize,
 }
@@ -276,8 +278,16 @@ impl FairQueue {
 
     /// Lifts an arriving tenant and its key towards their lightest waiting competitors.
     pub(super) fn lift_arrival(&mut self, tenant: Tenant, usage_of: impl Fn(u64) -> f64, now: i64) {
-        let first_keys = self.classes.values().filter_map(|class| class.keys.first());
-        if let Some(&(lightest, _)) = first_keys.min() {
+        // A key does not compete with requests that are more urgent than it may be, nor with those that they starve.
+        let first = self.in_order().next().copied();
+        if let Some(first) = first
+            && first.priority >= tenant.priority_min
+        {
+            if self.leading_class.replace(first.priority_min) != Some(first.priority_min) {
+                self.lifts.forget_floor();
+            }
+
+            let lightest = self.virtual_time(first.key).unwrap_or(i64::MIN);
             self.lifts
                 .on_arrival(tenant.id, usage_of(tenant.id), lightest, now);
         }

@@ -13,7 +13,7 @@ use crate::tenants::WORK_DECAY_S;
 /// A newcomer's credit, as a fraction of the lightest waiting tenant's usage. It is worth about 3 s of that tenant's service.
 const CREDIT_SHARE: f64 = 0.1;
 /// The resolution of virtual times. Rounding keeps floating-point noise from changing the register.
-const RESOLUTION_US: i64 = 1_000;
+pub(super) const RESOLUTION_US: i64 = 1_000;
 /// The most lifts that are kept.
 const LIFTS_MAX: usize = 4_096;
 
@@ -40,6 +40,11 @@ impl Lifts {
             self.by_id.clear();
         }
         self.by_id.insert(id, virtual_time(missing, now));
+    }
+
+    /// Makes the next lift independent of the earlier ones, because the competitors have changed.
+    pub(super) const fn forget_floor(&mut self) {
+        self.floor = i64::MIN;
     }
 
     /// Returns a competitor's `usage` with its lift, in weighted tokens. The lift fades in as the credit is spent, so

@@ -24,6 +24,7 @@ use self::drain_rate::DrainRate;
 pub(super) use self::fair_queue::{FairQueue, Group, Target, Ticket};
 use self::head::Head;
 pub(super) use self::head::{HEAD_LEN, WorkerSet};
+use self::lifts::RESOLUTION_US;
 pub(super) use self::round::{Assigned, Opening, Requests, Round};
 use super::horizon::{Estimates, ReuseHorizon};
 use crate::clock::Now;
@@ -346,11 +347,17 @@ impl Queue {
         }
     }
 
-    /// Updates the virtual time of the API key `key`, or of one of its named tenants, from its `usage`. It does not fall
-    /// while that tenant has tickets here, because rounding errors would then keep changing the register.
+    /// Updates the virtual time of the API key `key`, or of one of its named tenants, from its `usage`. It falls when an
+    /// overestimate is refunded.
     fn advance(&mut self, key: u64, id: u64, usage: f64, now: i64) {
+        let Some(previous) = self.own.virtual_time(id) else {
+            return;
+        };
+
+        // A tenant without usage keeps its arrival time. Rounding errors must not keep changing the register.
         let current = self.all.lifted_time(key, id, usage, now);
-        if Some(current) > self.own.virtual_time(id) {
+        let current = current.max(previous.min(now));
+        if current.abs_diff(previous) > RESOLUTION_US.unsigned_abs() {
             self.own.set_virtual_time(id, current);
         }
         self.merge_virtual_time(id);

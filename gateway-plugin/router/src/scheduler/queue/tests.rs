@@ -257,6 +257,8 @@ fn tenants_that_join_late_do_not_stall_the_first() {
         (0..200).for_each(|index| mesh.join(index % 3, request(first, 0, 0)));
         (0..100).for_each(|_| _ = mesh.offer(1, &[0]));
 
+        // A less urgent tenant has no usage, but must not be the measure for the newcomers.
+        mesh.join(1, request(tenant(5, 10), 10, 0));
         (0..100).for_each(|_| mesh.join(1, request(second, 0, 0)));
         (0..100).for_each(|_| mesh.join(1, request(third, 0, 0)));
         let order = mesh.drain();
@@ -266,6 +268,21 @@ fn tenants_that_join_late_do_not_stall_the_first() {
         let turns = order[30..90].iter().filter(|index| **index < 200).count();
         assert!((17..=23).contains(&turns), "{order:?}");
     }
+}
+
+#[test]
+fn a_refund_moves_a_waiting_tenant_forward() {
+    let mut mesh = Mesh::new();
+    mesh.join(0, request(A, 0, 0));
+    mesh.join(0, request(B, 0, 0));
+
+    let now = mesh.gateways[0].now(mesh.ms);
+    let queue = &mut mesh.gateways[0].queue;
+    let first = [2_000.0, 500.0].map(|usage_of_a| {
+        queue.update_virtual_times(|id| if id == A.id { usage_of_a } else { 1_000.0 }, now);
+        queue.all.in_order().next().unwrap().key
+    });
+    assert_eq!(first, [B.id, A.id]);
 }
 
 #[test]
