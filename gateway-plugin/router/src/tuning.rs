@@ -16,6 +16,8 @@ pub struct Tuning {
     pub evicted_weight: f64,
     /// The weight of the delay that a prefill causes for each running stream.
     pub stream_weight: f64,
+    /// The weight of the delay that one token of a request's context causes for each running stream.
+    pub context_weight: f64,
     /// The fixed cost of a running request, in tokens. It is small next to a prompt, but spreads out fully cached
     /// requests.
     pub request_tokens: f64,
@@ -99,6 +101,7 @@ impl Tuning {
         uncached_weight: 2.0,
         evicted_weight: 4.0,
         stream_weight: 0.25,
+        context_weight: 0.1,
         request_tokens: 128.0,
         moved_weight: 6.0,
         busy_weight: 1.0,

@@ -83,7 +83,6 @@ pub(crate) struct PrefillRate {
     short: Sums,
     /// Until this time, only the first tokens of streams count as measurements.
     has_streams_until_us: AtomicU64,
-    /// Whether the latest long prefill was measured by a stream's first token.
     is_from_stream: AtomicBool,
 }
 
@@ -103,10 +102,15 @@ impl PrefillRate {
     /// Without streams, a measurement includes the decode time, and can be far too low. Requests would then queue for a
     /// cache hit that saves little, while other workers idle (I20). So the engine is assumed to be fast.
     pub(crate) fn waiting_tokens_per_us(&self) -> f64 {
-        if self.is_from_stream.load(Ordering::Relaxed) {
+        if self.is_from_stream() {
             return self.tokens_per_us();
         }
         self.tokens_per_us().max(FAST_TOKENS_PER_S / 1e6)
+    }
+
+    /// Returns whether the latest long prefill was measured by a stream's first token, however long ago.
+    pub(crate) fn is_from_stream(&self) -> bool {
+        self.is_from_stream.load(Ordering::Relaxed)
     }
 
     /// Returns the measured rate, or `None` until a long prompt has been prefilled.

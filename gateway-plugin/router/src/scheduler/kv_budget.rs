@@ -144,6 +144,11 @@ impl<'a> KvBudget<'a> {
             }
         }
 
+        // A burst may overfill the working set, because that includes conversations that have just ended. In a surge,
+        // none have, so the running requests must still fit.
+        let unpinned = device_size - pinned;
+        let burst_headroom = (pool.tuning.peak_share * device_size).min(unpinned - headroom);
+
         Some(Cache {
             scale,
             size,
@@ -152,7 +157,7 @@ impl<'a> KvBudget<'a> {
             working_set,
             pinned,
             headroom,
-            burst_headroom: pool.tuning.peak_share * device_size,
+            burst_headroom: burst_headroom.max(0.0),
         })
     }
 

@@ -140,7 +140,7 @@ fn starts_in_next_step(worker: &Worker, report: &Report, load: Load) -> u32 {
     }
 
     let free_slots = slots.saturating_sub(requests.running);
-    let mean_prompt_tokens = load.context_tokens / u64::from(load.requests.max(1));
+    let mean_prompt_tokens = load.pinned_tokens / u64::from(load.requests.max(1));
     let prompts = STEP_TOKENS.checked_div(mean_prompt_tokens).unwrap_or(0);
     free_slots.min(prompts as u32)
 }

@@ -264,6 +264,12 @@ impl Workers for Candidates<'_> {
     }
 
     fn slowness(&self, no: WorkerNo) -> f64 {
+        // Without streams, a worker that is busy decoding, or has many cache hits, would look slow.
+        let pool_rate = &self.model.pool().state.prefill_rate;
+        if !pool_rate.is_from_stream() {
+            return 1.0;
+        }
+
         let progress = &self.worker(no).load.progress;
         // Old measurements expire, because a slow worker that gets no requests cannot show that it has recovered.
         let is_outdated = self.needs.now_us > progress.moved_us() + SLOWNESS_AGE_US_MAX
@@ -273,7 +279,7 @@ impl Workers for Candidates<'_> {
             return 1.0;
         }
 
-        let slowness = progress.slowness(&self.model.pool().state.prefill_rate);
+        let slowness = progress.slowness(pool_rate);
         let max = self.tuning().slowness_max;
         slowness.min(max).max(max.recip())
     }

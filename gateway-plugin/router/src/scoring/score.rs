@@ -389,8 +389,15 @@ impl<'a, F: Workers> Scorer<'a, F> {
                 let is_session_worker = Some(scored.worker) == session_worker;
                 let is_holder = *position < holders;
                 let loses_ties = is_holder == is_copy_free;
+                let is_only_pending = scored.cached.settled_tokens < scored.cached.claimed_tokens;
                 let last_used_us = self.fleet.last_used_us(scored.worker);
-                (scored.score, !is_session_worker, loses_ties, last_used_us)
+                (
+                    scored.score,
+                    !is_session_worker,
+                    loses_ties,
+                    is_only_pending,
+                    last_used_us,
+                )
             })?;
 
         let reason = if Some(best.worker) == session_worker && is_tied(&compared, best) {
@@ -578,7 +585,12 @@ impl<'a, F: Workers> Scorer<'a, F> {
         // those streams late. The LMetric policy likewise multiplies prefill tokens by the number of requests.
         let streams = self.tuning.stream_weight * requests * self.decoding_share;
 
-        streams * prefill_cost + requests * self.tuning.request_tokens
+        // Every decode step reads this request's context. Counting the requests that this slows down, rather than their
+        // contexts, keeps the batches equally large, so that no worker runs out of slots before the others.
+        let context_cost =
+            self.tuning.context_weight * self.decoding_share * self.query.sources.tokens() as f64;
+
+        streams * prefill_cost + requests * (self.tuning.request_tokens + context_cost)
     }
 
     /// Returns a worker's total load, given the gateways' `load`. It excludes the tokens that are probably prefilled by now.

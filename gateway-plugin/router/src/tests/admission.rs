@@ -102,8 +102,10 @@ fn a_new_conversation_waits_until_live_ones_end_although_its_prefix_is_cached() 
 
 #[test]
 fn a_queue_forms_only_when_the_cache_clearly_overflows() {
-    for (own_tokens, starts) in [(1_000, true), (4_000, false)] {
-        let mut agents = Agents::new(12, Some(17_500));
+    for (own_tokens, running, starts) in
+        [(10_000, 0, true), (20_000, 0, false), (10_000, 12, false)]
+    {
+        let mut agents = Agents::with_own_tokens(10_000, 12, Some(126_000));
         let config = Config {
             tuning: Tuning::DEFAULT,
             ..Config::clone(&agents.rig.router.config())
@@ -111,9 +113,12 @@ fn a_queue_forms_only_when_the_cache_clearly_overflows() {
         agents.rig.router.configure(config).expect("valid settings");
         agents.converse(12);
 
+        let _running: Vec<_> = (0..running)
+            .map(|conversation| poll(&mut agents.send(conversation)))
+            .collect();
         let request = Request::hashed(turn(4_000, 99, own_tokens));
         let mut new = agents.rig.router.dispatch(request);
-        assert_eq!(poll(&mut new).is_some(), starts, "{own_tokens} tokens");
+        assert_eq!(poll(&mut new).is_some(), starts, "{own_tokens}, {running}");
     }
 }
 

@@ -23,6 +23,19 @@ fn shadow_mode_routes_like_off_and_reports_the_choice_of_on() {
     for nth in 0..300 {
         // The pending prompts of the previous round differ between the modes, and have ended by now.
         now_us.fetch_add(1_007_000, Ordering::Relaxed);
+        // Ties go to the least recently used worker, so all three must have used their workers in the same order.
+        for name in ["a", "b", "c", "d", "e"] {
+            now_us.fetch_add(1, Ordering::Relaxed);
+            for rig in &rigs {
+                let attempt = Attempt {
+                    only: Some(worker(&rig.router, name).no()),
+                    ..Attempt::default()
+                };
+                let lease = rig.attempt(&key(b"ping"), &attempt);
+                lease.expect("the worker is eligible").responded(400);
+            }
+        }
+
         let key = key(&prompt(nth % 23));
         let [on, off, shadow] = rigs.each_ref().map(|rig| rig.decide(&hashed(&key)));
         let reported = shadow.shadow.as_ref().expect("a choice of the mesh");

@@ -46,8 +46,15 @@ fn a_request_waits_for_the_worker_with_its_prefix_but_only_briefly() {
     let mut rig = Rig::new(with_one_slot_each(2));
     rig.probe("w0", "boot");
     rig.probe("w1", "boot");
+
+    // The first token shows that a cache miss would take 20 s.
     let prompt = [7; 400_000];
-    let holder = rig.serve(&prompt);
+    let mut lease = rig.route(&key(&prompt));
+    let holder = Arc::clone(lease.worker());
+    rig.wait_ms(20_000);
+    lease.first_token();
+    drop(lease);
+    rig.wait_ms(1_000);
     let [first, _second, _third] = fill(&rig.router, &holder);
 
     let mut patient = submit(&rig.router, &prompt);

@@ -270,7 +270,8 @@ impl PoolState {
         // The request also waited for the others.
         let new = us as f64 / (1.0 + excess);
         let old = match self.service_us.load(Ordering::Relaxed) {
-            0 => new,
+            // The first request is often a short smoke test, which must not make waiting look cheap.
+            0 => new.max(SERVICE_FIRST_US as f64),
             old_us => old_us as f64,
         };
         self.service_us.store(

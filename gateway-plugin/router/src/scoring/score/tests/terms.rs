@@ -43,7 +43,7 @@ fn a_prefill_avoids_the_worker_with_more_streams() {
     fleet.decoding_share = 1.0;
     let scored = chosen(&fleet, &query(None), 1);
     assert_eq!(scored.worker, WorkerNo(1));
-    assert_eq!(scored.terms.delay, (2_000 + 6_400) / 4 + 128);
+    assert_eq!(scored.terms.delay, (2_000 + 6_400) / 4 + 640 + 128);
 }
 
 #[test]
