@@ -24,6 +24,7 @@ from rig.processes import cancel_on_signals
 DEFAULT_PARTS = {
     "http": hit_rate.over_http,
     "grpc": hit_rate.over_grpc,
+    "system": hit_rate.with_system_prompt,
     "prefill": hit_rate.on_prefill_workers,
     "restart": faults.restart,
     "partition": faults.partition,

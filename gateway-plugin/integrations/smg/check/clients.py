@@ -74,14 +74,16 @@ class Conversation:
         self.headers = headers
         self.timeout_s = timeout_s
         self.fields = fields
+        self.system_prompt = ""
         self.messages = []
 
     async def turn(self, routers):
         tokens = self.follow_up_tokens if self.messages else self.first_tokens
         question = {"role": "user", "content": " ".join(self.random.choices(WORDS, k=tokens))}
+        system = [{"role": "system", "content": self.system_prompt}] if self.system_prompt else []
         body = {
             "model": MODEL,
-            "messages": [*self.messages, question],
+            "messages": [*system, *self.messages, question],
             "max_tokens": 16,
             "stream": self.random.random() < 0.5,
             **self.fields,

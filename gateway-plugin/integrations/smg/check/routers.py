@@ -126,10 +126,10 @@ async def start_embedded(lab, workers, count, options=(), network=None):
     return instances
 
 
-async def start_stock(lab, workers, count, own_mesh=False):
+async def start_stock(lab, workers, count, own_mesh=False, policy=("--policy=cache_aware",)):
     instances = smg_instances(lab, workers, count)
     for instance in instances:
-        options = ["--policy=cache_aware"]
+        options = list(policy)
         if own_mesh:
             options += [
                 "--enable-mesh",
