@@ -170,7 +170,7 @@ cpu: benchmark-build ## Compare the CPU time per request with nginx and other ro
 ##@ Simulations and microbenchmarks
 
 suite: release ## Simulate large fleets
-	@$(SIM) run sim/scenarios/benchmarks/published.toml $(ARGS)
+	@$(SIM) run sim/scenarios/benchmarks/published-chat.toml --set workers=240 --set workload.sessions=611/s $(ARGS)
 	@$(SIM) run sim/scenarios/benchmarks/herding.toml $(ARGS)
 
 goodput: release ## Compare the capacity with other routing rules (TRACES=FOLDER)

@@ -19,9 +19,7 @@ TRACES = {
 }
 
 # Expectations that Covey is known to miss. Meeting one fails the check, so that its entry is removed with the fix.
-KNOWN_FAILURES = {
-    "benchmarks/no-decoding.toml": {"cache_hit_rate >= 87.5%", "ttft_mean <= 1.7s"},
-}
+KNOWN_FAILURES = {}
 
 
 class Outcome(Enum):
