@@ -169,9 +169,10 @@ fn service(request: &InFlight, clients: &Clients) -> f64 {
 
 /// Returns how many tokens a request can seem to have. A byte of text is at most one token.
 fn apparent_tokens(request: &InFlight, clients: &Clients) -> u64 {
-    let ignored_bytes = match clients.plan(&request.sent).form {
-        RequestForm::IgnoredText(bytes) => u64::from(bytes),
-        _ => 0,
+    let ignored_bytes = if let RequestForm::IgnoredText(bytes) = clients.plan(&request.sent).form {
+        u64::from(bytes)
+    } else {
+        0
     };
     u64::from(request.job.prompt_tokens() + request.job.output_tokens()) + ignored_bytes
 }

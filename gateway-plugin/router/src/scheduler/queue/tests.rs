@@ -280,7 +280,12 @@ fn a_refund_moves_a_waiting_tenant_forward() {
     let queue = &mut mesh.gateways[0].queue;
     let first = [2_000.0, 500.0].map(|usage_of_a| {
         queue.update_virtual_times(|id| if id == A.id { usage_of_a } else { 1_000.0 }, now);
-        queue.all.in_order().next().unwrap().key
+        queue
+            .all
+            .in_order()
+            .next()
+            .expect("two tickets are queued")
+            .key
     });
     assert_eq!(first, [B.id, A.id]);
 }
@@ -306,7 +311,10 @@ fn skewed_clocks_do_not_inflate_a_waiting_tenants_virtual_time() {
                 .queue
                 .read_peers(&peers, &mut ReuseHorizon::default(), now);
             gateway.publish(now);
-            registers.insert(ReplicaId(id), gateway.register.clone().unwrap());
+            registers.insert(
+                ReplicaId(id),
+                gateway.register.clone().expect("a queue head"),
+            );
         }
     }
 
