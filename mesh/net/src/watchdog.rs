@@ -3,6 +3,9 @@
 //! A replacement gets a new replica ID, and keeps only the known gateways and the state on disk. A stalled thread
 //! cannot be killed, so it is marked as replaced and abandoned. If it ever resumes, it exits without publishing
 //! anything. Nothing waits for it (I11: a mesh fault never fails a request).
+//!
+//! A pause of the whole process, as in a frozen container or a VM migration, is not a stall. The watchdog therefore
+//! counts only the time that it meant to sleep, and never more than half of the limit at once.
 
 use std::any::Any;
 use std::io;
@@ -42,6 +45,20 @@ struct Running {
     state: Arc<ThreadState>,
     thread: MeshThread,
     since: MonoTime,
+    /// How long the watchdog has seen no heartbeat.
+    silence: Duration,
+}
+
+impl Running {
+    /// Updates the silence after a sleep of the watchdog that was meant to last `pause`, and has lasted `slept`.
+    fn record_sleep(&mut self, pause: Duration, slept: Duration, now: MonoTime) {
+        let heartbeat_age = self.state.heartbeat_age(now);
+        self.silence = if heartbeat_age < slept {
+            heartbeat_age.min(pause)
+        } else {
+            self.silence + slept.min(pause)
+        };
+    }
 }
 
 /// Wakes the watchdog when a mesh thread returns or panics.
@@ -75,14 +92,18 @@ impl Watchdog {
 
         loop {
             let parked_at = self.shared.platform.mono();
-            let pause = self.next_pause(running.as_ref(), was_woken, parked_at);
+            let pause = self.next_pause(running.as_ref(), was_woken);
             thread::park_timeout(pause);
             let now = self.shared.platform.mono();
-            was_woken = Duration::from_micros(now.us.saturating_sub(parked_at.us)) < pause;
+            let slept = Duration::from_micros(now.us.saturating_sub(parked_at.us));
+            was_woken = slept < pause;
+            if let Some(run) = &mut running {
+                run.record_sleep(pause, slept, now);
+            }
 
             stalled_threads.retain(|thread| !thread.is_finished());
             if let Some(ended) = running.take_if(|mesh_thread| {
-                mesh_thread.thread.is_finished() || self.has_stalled(mesh_thread, now)
+                mesh_thread.thread.is_finished() || mesh_thread.silence >= self.config.stall_after
             }) {
                 if now.since_ms(ended.since) >= STABLE_MS {
                     backoff_ms = BACKOFF_MS_MIN;
@@ -116,23 +137,19 @@ impl Watchdog {
         }
     }
 
-    /// Returns how long to sleep. Normally, that is until the mesh thread would count as stalled.
+    /// Returns how long to sleep. Normally, that is half of the time after which the mesh thread counts as stalled.
     ///
     /// The watchdog polls instead during a restart or a stop. It also polls after being woken, because an exiting
     /// thread wakes it slightly before `is_finished` becomes true.
-    fn next_pause(&self, running: Option<&Running>, was_woken: bool, now: MonoTime) -> Duration {
+    fn next_pause(&self, running: Option<&Running>, was_woken: bool) -> Duration {
         let stall_after = self.config.stall_after;
         if let Some(run) = running
             && !was_woken
             && self.shared.stop() == Stop::No
         {
-            return stall_after.saturating_sub(run.state.heartbeat_age(now));
+            return stall_after.saturating_sub(run.silence).min(stall_after / 2);
         }
         (stall_after / 8).clamp(Duration::from_millis(5), Duration::from_millis(100))
-    }
-
-    fn has_stalled(&self, run: &Running, now: MonoTime) -> bool {
-        run.state.heartbeat_age(now) >= self.config.stall_after
     }
 
     /// Starts a replacement thread under a newer replica ID, and points readers at its state.
@@ -171,6 +188,7 @@ impl Watchdog {
                 state,
                 thread,
                 since: self.shared.platform.mono(),
+                silence: Duration::ZERO,
             }),
             Err(error) => {
                 self.shared.counters.restarts_failed.add(1);

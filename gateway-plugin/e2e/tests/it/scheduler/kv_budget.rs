@@ -175,6 +175,11 @@ mod slow {
             assert_eq!(engine.received("new"), admitted, "after stop {stop}");
         }
 
+        // A new mesh thread would start with an empty replica, and see no conversations.
+        let stalled = [("reason", "stalled")];
+        let restarts = metric(&gateways[1], "covey_mesh_restarts_total", &stalled).await;
+        assert_eq!(restarts, Some(0.0), "a pause is not a stall");
+
         drop(conversations);
         until("the free cache is used", || {
             engine.received("new") > admitted
