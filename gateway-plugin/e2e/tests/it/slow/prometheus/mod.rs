@@ -19,6 +19,15 @@ const DASHBOARD: &str = include_str!("../../../../../ops/covey.grafana.json");
 const INCIDENTS: &str = "Incidents";
 const SHADOW_GAIN: &str = "Shadow gain";
 
+/// Parts of metric names whose queries only have to be valid. A cache curve needs a minute of traffic, and this mesh has
+/// no API keys, one worker, and no fault to recover from.
+const MAY_BE_EMPTY: [&str; 4] = [
+    "cache_curve",
+    "covey_fleet_tenant_",
+    "cheapest_worker",
+    "last_recovery",
+];
+
 /// Returns the rules with `for: 2s` and `interval: 1s`.
 fn fast_rules() -> String {
     let fast = |line: &'static str| match line.trim_start().split_once(": ") {
@@ -102,12 +111,7 @@ async fn every_panel_has_data(prometheus: &Prometheus) {
             assert!(prometheus.query(expr).await.is_empty(), "{title}");
             continue;
         }
-        // A gateway reports a cache curve only after a minute of traffic, and this mesh has no keys and one worker.
-        // So these queries must only be valid.
-        if !["cache_curve", "covey_fleet_tenant_", "cheapest_worker"]
-            .iter()
-            .any(|it| expr.contains(it))
-        {
+        if !MAY_BE_EMPTY.iter().any(|name| expr.contains(name)) {
             prometheus.until_some(title, expr).await;
         }
         for Sample { labels, .. } in prometheus.query(expr).await {
