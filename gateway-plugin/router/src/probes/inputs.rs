@@ -174,7 +174,9 @@ impl Probes<'_> {
     pub fn record_report(self, worker: &Worker, report: &Report, started_at: &Incarnation) {
         self.change(worker, |probing, now_us| {
             let scrape_us = probing.elapsed_us(Probe::Metrics, now_us);
-            let measurement = scheduler::metrics::measure(self.0, worker, report, scrape_us);
+            let mut measurement = scheduler::metrics::measure(self.0, worker, report, scrape_us);
+            // A gateway that cannot reach the worker does not announce the requests that it still has there.
+            measurement.sees_all_gateways &= !probing.peers.has_failing();
             worker.health().record_seen(now_us);
             self.apply_measurement(worker, &measurement, Some(started_at));
             probing.record_end(Probe::Metrics, now_us);

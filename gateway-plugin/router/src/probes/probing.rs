@@ -99,6 +99,13 @@ pub(super) struct PeerSummary {
     failing_since_us: u64,
 }
 
+impl PeerSummary {
+    /// Returns whether the health checks of any owner fail.
+    pub(super) const fn has_failing(&self) -> bool {
+        !self.failing.is_empty()
+    }
+}
+
 /// The inputs to a worker's schedule from outside its [`Probing`].
 #[derive(Clone, Copy)]
 pub(super) struct Situation<'a> {
@@ -338,7 +345,7 @@ impl Probing {
 
     /// Returns whether all other owners' checks fail, and they have had time to look for progress in the metrics.
     pub(super) const fn peers_confirm_failure(&self, now_us: u64) -> bool {
-        !self.peers.failing.is_empty()
+        self.peers.has_failing()
             && !self.peers.is_up
             && now_us >= self.peers.failing_since_us + URGENT_PAUSE_US
     }
@@ -465,7 +472,7 @@ impl Probing {
         let is_health_in_doubt = if health.is_down() {
             self.peers.is_up
         } else {
-            health.is_failing() || (self.is_slow && !self.peers.failing.is_empty())
+            health.is_failing() || (self.is_slow && self.peers.has_failing())
         };
 
         // Whatever blocks one endpoint may block the others too.
