@@ -67,7 +67,7 @@ impl Gauges {
 enum Slots {
     #[default]
     Unknown,
-    /// Twice the largest batch so far. This guess affects scoring, but holds no request back.
+    /// At least the largest batch so far. This guess affects scoring, but holds no request back.
     Assumed(u32),
     Learned(u32),
     Stated(u32),
@@ -215,7 +215,11 @@ impl ConcurrencyLimit {
             Slots::Unknown => Slots::Assumed(doubled),
             _ if gauges.has_queue() => self.slots,
             // A batch of exactly this size may be a full one, so it proves nothing.
-            Slots::Assumed(slots) if running > slots => Slots::Assumed(doubled),
+            Slots::Assumed(slots) if running > slots => {
+                // Slot counts are usually powers of two, and guessing too many would hide that the engine is full.
+                let requests = running.saturating_add(gauges.waiting);
+                Slots::Assumed(requests.checked_next_power_of_two().unwrap_or(u32::MAX))
+            }
             Slots::Learned(slots) if running > slots => Slots::Learned(doubled),
             Slots::Assumed(_) | Slots::Learned(_) | Slots::Stated(_) => self.slots,
         };
@@ -340,7 +344,7 @@ mod tests {
             engine.scrape(running, 0, running);
             engine.limit.estimated_slots()
         });
-        assert_eq!(assumed, [Some(8), Some(8), Some(18)]);
+        assert_eq!(assumed, [Some(8), Some(8), Some(16)]);
     }
 
     #[test]

@@ -337,9 +337,8 @@ async fn a_worker_that_restarts_every_20_seconds_is_a_crash_loop() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn long_streams_count_before_they_finish() {
-    // The engines have spare slots, because a queue in one of them would rightly raise the estimate.
     let (_engines, urls) =
-        engines("--running-max=32\n--decode-step-ms=40\n--stream-interval=50").await;
+        engines("--running-max=16\n--decode-step-ms=40\n--stream-interval=50").await;
     let mut deployment = Deployment::start(&urls).await;
 
     deployment.send(
