@@ -263,3 +263,19 @@ fn a_shared_prefix_does_not_attract_requests_to_one_worker_in_a_partition() {
         "{during:?}"
     );
 }
+
+#[test]
+fn equal_workers_with_unknown_slots_get_equal_load() {
+    let [covey] = results(&[r#"
+        gateways = 1
+        workers = 20
+        warmup = "30s"
+        duration = "60s"
+        compare = ["covey"]
+        engine.preset = "gpt-oss-120b-h200"
+        workload = { kind = "uniform", sessions = "40/s", prompt_tokens = 1_000, output_tokens = 1_000 }
+    "#]);
+
+    let variation = covey.whole.load_variation.unwrap();
+    assert!(variation < 0.06, "{variation}");
+}

@@ -14,6 +14,8 @@
 //!
 //! Upholds I17: a single scrape that lacks requests raises no limit, and a learned limit is probed upwards.
 
+use std::sync::atomic::{AtomicU32, Ordering};
+
 /// The slots that an engine is assumed to have until it shows more.
 const ASSUMED_SLOTS_MIN: u32 = 8;
 /// The consecutive scrapes with a queue and a steady batch size that reveal the slots.
@@ -67,7 +69,7 @@ impl Gauges {
 enum Slots {
     #[default]
     Unknown,
-    /// At least the largest batch so far. This guess affects scoring, but holds no request back.
+    /// At least the largest batch in the pool. This guess affects scoring, but holds no request back.
     Assumed(u32),
     Learned(u32),
     Stated(u32),
@@ -167,6 +169,14 @@ impl ConcurrencyLimit {
         if hides_requests && let Slots::Learned(slots) = &mut self.slots {
             *slots = slots.saturating_add(slots.div_ceil(4));
             self.missing_since_us = None;
+        }
+    }
+
+    /// Makes the assumed slots equal to the highest assumption in the worker's pool, which is `pool_slots`. With a lower
+    /// one, the worker would look full, and never get the request that proves otherwise.
+    pub(crate) fn share_assumption(&mut self, pool_slots: &AtomicU32) {
+        if let Slots::Assumed(slots) = &mut self.slots {
+            *slots = pool_slots.fetch_max(*slots, Ordering::Relaxed).max(*slots);
         }
     }
 

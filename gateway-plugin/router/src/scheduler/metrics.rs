@@ -151,7 +151,9 @@ pub(crate) fn apply(router: &Router, worker: &Worker, measurement: &Measurement)
     let config = router.config.load();
     let report = &measurement.report;
 
-    let has_backlog = router.fleet.peek().pool_of(worker).is_some_and(|pool| {
+    let fleet = router.fleet.peek();
+    let pool = fleet.pool_of(worker);
+    let has_backlog = pool.is_some_and(|pool| {
         router
             .schedulers
             .get(pool)
@@ -199,6 +201,9 @@ pub(crate) fn apply(router: &Router, worker: &Worker, measurement: &Measurement)
     let load_before = capacity.reservations.total();
     capacity.heavy_limit = measurement.heavy_limit.map(|limit| limit.ceil() as u32);
     capacity.on_scrape(&scrape, now_us);
+    if let Some(pool) = pool {
+        capacity.limit.share_assumption(&pool.state.assumed_slots);
+    }
     let was_corrected = capacity.reservations.total() != load_before;
     drop(capacity);
 

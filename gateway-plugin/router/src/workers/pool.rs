@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
 use covey_crdt::id::ModelName;
 use covey_crdt::keyspace::{Keyspace, Unit};
@@ -218,6 +218,8 @@ pub(crate) struct PoolState {
     waiting_for_headroom: AtomicUsize,
     pub(crate) retries: RetryBudget,
     pub(crate) prefill_rate: Arc<PrefillRate>,
+    /// The highest slot count that any worker is assumed to have, because it neither states nor has shown its own.
+    pub(crate) assumed_slots: AtomicU32,
     pub(crate) averages: Averages,
     pub(crate) density: TokenDensity,
     pub(crate) checks: CheckResults,
