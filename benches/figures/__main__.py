@@ -21,6 +21,8 @@ PAGES = [ROOT / "README.md", DOCS / "benchmarks.md", DOCS / "accuracy.md"]
 
 # Each figure is a function that takes a `Simulator` and returns a `pages.Figure`.
 FIGURES = benchmarks.FIGURES | accuracy.FIGURES
+# These figures take as long as all others together, so they are regenerated only by name.
+ON_REQUEST = {"published"}
 
 
 def parse_options():
@@ -65,7 +67,9 @@ def write_atomically(path, text):
 
 def main():
     options = parse_options()
-    names = [name for name in FIGURES if not options.names or any(text in name for text in options.names)]
+    names = [name for name in FIGURES if name not in ON_REQUEST]
+    if options.names:
+        names = [name for name in FIGURES if any(text in name for text in options.names)]
     pages.check_markers(PAGES, known=FIGURES, required=names)
 
     figures = generate(names, Simulator(options.simulator, options.jobs))

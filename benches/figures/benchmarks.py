@@ -15,6 +15,24 @@ GATEWAYS = [1, 2, 4, 8]
 # load, which gave the highest hit rate of the settings that we tried.
 STRICT_HASHING = ["tuning.uncached_weight=10000", "tuning.fallback_factor=10000"]
 
+CHAT_SCENARIO = "benchmarks/published-chat.toml"
+# Each experiment has a scenario, its settings, and the shared index tier's results from smg-project/smg#2438.
+PUBLISHED_EXPERIMENTS = {
+    **{
+        f"Agents, {count} gateway{'s' * (count > 1)}": (HIT_RATE_SCENARIO, [f"gateways={count}"], "95 % hits")
+        for count in GATEWAYS
+    },
+    "Chat, 30 sessions/s": (CHAT_SCENARIO, ["workload.sessions=30/s"], "94 % hits, 98 % same worker"),
+    "Chat, 61 sessions/s": (CHAT_SCENARIO, [], "87 to 88 % hits, variation 0.045"),
+    "Chat, 90 sessions/s": (CHAT_SCENARIO, ["workload.sessions=90/s"], ""),
+}
+# These faults are added to the chat scenario.
+PUBLISHED_FAULTS = {
+    "Chat, cold gateway": ('{ restart = "gw-7", for = "30s" }', "the fleet's hit rate at once"),
+    "Chat, rolling restart": ('{ restart = "gw-0..7" }', ""),
+    "Chat, partition": ('{ partition = "gw-0..3", for = "30s" }', "replicas differed on 24 to 33 of 120 workers"),
+}
+
 LOSS_PERCENTAGES = [0, 1, 5, 10]
 KV_USAGE_TARGETS = [0.5, 0.6, 0.8]
 
@@ -139,6 +157,36 @@ def hit_rate(simulator):
     return Figure(table(header, rows), chart)
 
 
+def published(simulator):
+    def run(scenario, *settings):
+        return [simulator.run(scenario, method, *settings) for method in ("covey", "covey-events")]
+
+    def cells(periods):
+        formats = {
+            HIT_RATE: partial(percent, digits=1),
+            "followup_same_worker_ratio": percent,
+            "load_variation": "{:.2f}".format,
+        }
+        return [" / ".join(show(period[metric]) for period in periods) for metric, show in formats.items()]
+
+    steady = {name: run(scenario, *settings) for name, (scenario, settings, _) in PUBLISHED_EXPERIMENTS.items()}
+    faulty = {name: run(CHAT_SCENARIO, f"fault=[{fault}]") for name, (fault, _) in PUBLISHED_FAULTS.items()}
+    faults = {name: [run.results["mean"]["faults"][0] for run in runs] for name, runs in faulty.items()}
+
+    rows = [[name, *cells(runs), PUBLISHED_EXPERIMENTS[name][-1]] for name, runs in steady.items()]
+    rows += [[name, *cells(runs), PUBLISHED_FAULTS[name][-1]] for name, runs in faulty.items()]
+    header = ["Experiment", "Follow-up hit rate", "Same worker", "Load variation", "Published for the index tier"]
+
+    cold_hit_rate = faults["Chat, cold gateway"][0]["restarted_cache_hit_rate"]
+    fleet_hit_rate = faulty["Chat, cold gateway"][0]["cache_hit_rate"]
+    converge_s = max(fault["converge_s"] for fault in faults["Chat, partition"])
+    text = (
+        f"In its first 5 s, the cold gateway has a hit rate of {percent(cold_hit_rate)} over all turns, against the "
+        f"fleet's {percent(fleet_hit_rate)}. After the partition, all replicas agree within {converge_s:.1f} s.\n"
+    )
+    return Figure(f"{table(header, rows)}\n{text}")
+
+
 def compare_agents(simulator, agents, *settings):
     return Comparison(simulator, THROUGHPUT_SCENARIO, f"workload.clients={agents}", *settings)
 
@@ -248,8 +296,7 @@ def losses(simulator):
 
     impatient = "admission/impatient-clients.toml"
     cases = {
-        "Caches almost full (100 agents)": compare_agents(simulator, 100),
-        "Batch slots almost full": compare("benchmarks/published-busy.toml"),
+        "All batch slots full": compare(CHAT_SCENARIO, "workload.sessions=90/s"),
         "Rollouts, against admission control off": compare("admission/rollout-groups.toml", baseline="no-admission"),
         "External KV store": compare("admission/external-kv-store.toml"),
         "Impatient clients, default `queue_timeout`": compare(impatient, "limits.queue_timeout=10m"),
@@ -266,6 +313,7 @@ FIGURES = {
     "readme-loss": readme_loss,
     "readme-overload": readme_overload,
     "hit-rate": hit_rate,
+    "published": published,
     "overload": overload,
     "overload-workloads": overload_workloads,
     "workers-needed": workers_needed,
