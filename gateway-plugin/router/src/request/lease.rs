@@ -128,10 +128,10 @@ impl Lease {
         };
 
         if let Some(reservation) = &lease.reservation {
-            lease.charge(
-                reservation.uncached_tokens,
-                request.expected_output_tokens(),
-            );
+            // An overestimate would be refunded, but a tenant that joins meanwhile is lifted by all of it.
+            let usual_tokens = lease.pool.state.output_tokens().unwrap_or(u64::MAX);
+            let output_tokens = request.expected_output_tokens().min(usual_tokens);
+            lease.charge(reservation.uncached_tokens, output_tokens);
         }
         lease
     }
@@ -214,6 +214,9 @@ impl Lease {
         }
 
         let output = self.final_output_tokens(counts, end);
+        if end == End::Completed && self.request.tenant.has_competitors() && output > 0 {
+            self.pool.state.record_output(output);
+        }
         if let Some(permit) = &self.permit {
             permit.record_used(self.quota_prompt_tokens(counts).saturating_add(output));
         }

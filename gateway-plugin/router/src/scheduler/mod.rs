@@ -156,12 +156,8 @@ impl Scheduler {
         self.is_multi_tenant = request.tenant.has_competitors();
         self.detect_missed_updates(context);
         if self.is_multi_tenant {
-            self.queue.limit_credit(
-                request.tenant,
-                request.priority,
-                |id| context.usage(id),
-                context.now(),
-            );
+            self.queue
+                .limit_credit(request.tenant, |id| context.usage(id), context.now());
         }
 
         let admission = Admission {

@@ -28,7 +28,7 @@ use crate::tuning::Tuning;
 
 /// The assumed service time (how long a request occupies an engine slot) until a request has ended.
 const SERVICE_FIRST_US: u64 = 2_000_000;
-/// Weight of the newest request in the service time's EWMA.
+/// Weight of the newest request in the EWMAs of the service time and the output length.
 const SERVICE_WEIGHT: f64 = 0.05;
 
 /// The workers that serve one base model.
@@ -230,6 +230,8 @@ pub(crate) struct PoolState {
     first_token_us: AtomicU64,
     /// Mean stream duration.
     stream_us: AtomicU64,
+    /// Mean output of a complete response, in tokens; `None` until there has been one.
+    output_tokens: Mutex<Option<f64>>,
 }
 
 impl PoolState {
@@ -264,6 +266,17 @@ impl PoolState {
             let before = mean.load(Ordering::Relaxed);
             mean.store(before - before / 64 + us / 64, Ordering::Relaxed);
         }
+    }
+
+    /// Returns the mean output of a complete response in tokens, or `None` if there has been none.
+    pub(crate) fn output_tokens(&self) -> Option<u64> {
+        self.output_tokens.lock().map(|tokens| tokens.ceil() as u64)
+    }
+
+    pub(crate) fn record_output(&self, tokens: u64) {
+        let mut mean = self.output_tokens.lock();
+        let mean = mean.get_or_insert(tokens as f64);
+        *mean += (tokens as f64 - *mean) * SERVICE_WEIGHT;
     }
 
     /// Records a request's duration. `excess` is how far its worker was oversubscribed when the request was sent, as a

@@ -166,23 +166,6 @@ impl FairQueue {
         self.by_key.get(&key).map_or(0, |queue| queue.len)
     }
 
-    /// Returns whether a tenant has a ticket that is at least as urgent as `priority`.
-    pub(super) fn is_tenant_waiting(&self, tenant: u64, priority: i32) -> bool {
-        let first = self
-            .by_tenant
-            .get(&tenant)
-            .and_then(|queue| queue.tickets.first());
-        first.is_some_and(|ticket| ticket.priority <= priority)
-    }
-
-    /// Returns whether one of a key's lightest tenants has a ticket that is at least as urgent as `priority`.
-    pub(super) fn is_key_waiting(&self, key: u64, priority: i32) -> bool {
-        self.by_key.get(&key).is_some_and(|queue| {
-            let mut tenants = queue.tenants.iter().take(SAMPLED_TENANTS);
-            tenants.any(|(_, tenant)| self.is_tenant_waiting(*tenant, priority))
-        })
-    }
-
     /// Returns the largest number of tickets that one of a key's tenants has, and that tenant's last ticket.
     pub(crate) fn longest_tenant_queue(&self, key: u64) -> Option<(usize, Ticket)> {
         let tenants = self.by_key.get(&key)?.tenants.iter();
@@ -293,30 +276,27 @@ impl FairQueue {
         }
     }
 
-    /// Lifts an arriving tenant's API key, which has this `usage`, towards the lightest waiting key.
-    pub(super) fn lift_key(&mut self, tenant: Tenant, usage: f64, now: i64) {
-        let Some(first) = self.in_order().next().copied() else {
-            return;
-        };
+    /// Lifts an arriving tenant and its key towards their lightest waiting competitors.
+    pub(super) fn lift_arrival(&mut self, tenant: Tenant, usage_of: impl Fn(u64) -> f64, now: i64) {
         // A key does not compete with requests that are more urgent than it may be, nor with those that they starve.
-        if first.priority < tenant.priority_min {
-            return;
+        let first = self.in_order().next().copied();
+        if let Some(first) = first
+            && first.priority >= tenant.priority_min
+        {
+            if self.leading_class.replace(first.priority_min) != Some(first.priority_min) {
+                self.lifts.forget_floor();
+            }
+
+            let lightest = self.virtual_time(first.key).unwrap_or(i64::MIN);
+            self.lifts
+                .on_arrival(tenant.id, usage_of(tenant.id), lightest, now);
         }
 
-        if self.leading_class.replace(first.priority_min) != Some(first.priority_min) {
-            self.lifts.forget_floor();
-        }
-
-        let lightest = self.virtual_time(first.key).unwrap_or(i64::MIN);
-        self.lifts.on_arrival(tenant.id, usage, lightest, now);
-    }
-
-    /// Lifts an arriving `named` tenant, which has this `usage`, towards the lightest waiting tenant of its API key.
-    pub(super) fn lift_named(&mut self, key: u64, named: u64, usage: f64, now: i64) {
-        if let Some(key) = self.by_key.get_mut(&key)
+        if let Some(named) = tenant.named_id
+            && let Some(key) = self.by_key.get_mut(&tenant.id)
             && let Some(&(lightest, _)) = key.tenants.first()
         {
-            key.lifts.on_arrival(named, usage, lightest, now);
+            key.lifts.on_arrival(named, usage_of(named), lightest, now);
         }
     }
 

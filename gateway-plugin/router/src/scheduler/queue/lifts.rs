@@ -2,7 +2,7 @@
 //!
 //! The fair queue serves the tenant with the least recent usage. A newcomer has none, so it would stall all other tenants
 //! until it had caught up with them. As in the *counter lift* of [Virtual Token Counter](https://arxiv.org/abs/2401.00588),
-//! a tenant that begins to wait is therefore raised to almost the usage of the lightest waiting one (I14).
+//! an arriving tenant is therefore raised to almost the usage of the lightest waiting one (I14).
 //!
 //! Amounts are stored as [virtual times](virtual_time), so they decay without being updated.
 
@@ -35,7 +35,7 @@ impl Lifts {
             return;
         }
 
-        // A forgotten tenant is lifted again when it next begins to wait.
+        // A forgotten tenant is lifted again when its next request arrives.
         if self.by_id.len() >= LIFTS_MAX {
             self.by_id.clear();
         }

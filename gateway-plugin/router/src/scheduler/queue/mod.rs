@@ -192,27 +192,9 @@ impl Queue {
     }
 
     /// Bounds the credit of a tenant whose request has just arrived, whether or not that request will have to wait.
-    ///
-    /// A tenant that is already waiting keeps its credit, because it has earned that by getting less than its share. Less
-    /// urgent requests do not count as waiting, because they can starve for any length of time.
-    pub(super) fn limit_credit(
-        &mut self,
-        tenant: Tenant,
-        priority: i32,
-        usage_of: impl Fn(u64) -> f64,
-        now: Now,
-    ) {
-        let priority = priority.max(tenant.priority_min);
-        let time = self.clock.peek(now);
-
-        if !self.own.is_key_waiting(tenant.id, priority) {
-            self.all.lift_key(tenant, usage_of(tenant.id), time);
-        }
-        if let Some(named) = tenant.named_id
-            && !self.own.is_tenant_waiting(named, priority)
-        {
-            self.all.lift_named(tenant.id, named, usage_of(named), time);
-        }
+    pub(super) fn limit_credit(&mut self, tenant: Tenant, usage_of: impl Fn(u64) -> f64, now: Now) {
+        self.all
+            .lift_arrival(tenant, usage_of, self.clock.peek(now));
     }
 
     /// Stores a ticket instead of the one with the same ID, to change what it waits for without losing its place.
