@@ -128,10 +128,7 @@ impl Lease {
         };
 
         if let Some(reservation) = &lease.reservation {
-            // An overestimate would be refunded, but a tenant that joins meanwhile is lifted by all of it.
-            let usual_tokens = lease.pool.state.output_tokens().unwrap_or(u64::MAX);
-            let output_tokens = request.expected_output_tokens().min(usual_tokens);
-            lease.charge(reservation.uncached_tokens, output_tokens);
+            lease.charge(reservation.uncached_tokens, lease.usual_output_tokens());
         }
         lease
     }
@@ -161,6 +158,13 @@ impl Lease {
                 Verdict::Returned => {}
             }
         }
+    }
+
+    /// Estimates the output for the tenant's fair share. An overestimate would be refunded, but a tenant that joins the
+    /// queue meanwhile would be lifted by all of it.
+    fn usual_output_tokens(&self) -> u64 {
+        let pool_mean = self.pool.state.output_tokens().unwrap_or(u64::MAX);
+        self.request.expected_output_tokens().min(pool_mean)
     }
 
     /// Charges the tenant's fair share for this attempt, replacing any earlier estimate.
@@ -213,12 +217,15 @@ impl Lease {
             return self.charge(0, 0);
         }
 
-        let output = self.final_output_tokens(counts, end);
-        if end == End::Completed && self.request.tenant.has_competitors() && output > 0 {
-            self.pool.state.record_output(output);
-        }
         if let Some(permit) = &self.permit {
+            let output =
+                self.final_output_tokens(counts, end, self.request.expected_output_tokens());
             permit.record_used(self.quota_prompt_tokens(counts).saturating_add(output));
+        }
+
+        let output = self.final_output_tokens(counts, end, self.usual_output_tokens());
+        if end == End::Completed && self.request.tenant.has_competitors() && counts.output() > 0 {
+            self.pool.state.record_output(output);
         }
 
         let prompt = counts.prompt_tokens(&self.request, self.estimated_prompt_tokens());
@@ -271,8 +278,8 @@ impl Lease {
         (tokens as u64).min(self.request.output_tokens_max().unwrap_or(u64::MAX))
     }
 
-    /// Returns the output tokens that a request pays for when it has ended.
-    fn final_output_tokens(&self, counts: TokenCounts, end: End) -> u64 {
+    /// Returns the output tokens that a request pays for when it has ended. `estimate` stands in for an unseen output.
+    fn final_output_tokens(&self, counts: TokenCounts, end: End, estimate: u64) -> u64 {
         let is_stream =
             self.request.is_stream || self.output.meter().is_some_and(TokenMeter::has_events);
         let has_counts = counts != TokenCounts::default();
@@ -285,7 +292,7 @@ impl Lease {
             return self.output_tokens(counts);
         }
 
-        let expected = self.request.expected_output_tokens().max(counts.output());
+        let expected = estimate.max(counts.output());
         if self.request.api.is_none() {
             return expected;
         }

@@ -575,18 +575,21 @@ impl Queue {
     }
 }
 
-/// A strictly increasing clock in Unix microseconds. It keeps running if the system's date steps back.
+/// A strictly increasing clock in Unix microseconds. It reads the system's date only once, because a step forward would
+/// make the lifts decay at once. Peers convert the times if the clocks differ.
 #[derive(Clone, Copy, Debug, Default)]
 struct QueueClock {
     last: i64,
     /// This clock's value at the origin of the monotonic clock.
-    epoch: i64,
+    epoch: Option<i64>,
 }
 
 impl QueueClock {
     fn read(&mut self, now: Now) -> i64 {
-        self.epoch = self.epoch.max(now.unix_ms as i64 * 1_000 - now.us as i64);
-        self.last = (self.last + 1).max(self.epoch + now.us as i64);
+        let epoch = *self
+            .epoch
+            .get_or_insert(now.unix_ms as i64 * 1_000 - now.us as i64);
+        self.last = (self.last + 1).max(epoch + now.us as i64);
         self.last
     }
 
