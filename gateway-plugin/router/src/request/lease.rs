@@ -164,7 +164,8 @@ impl Lease {
     /// queue meanwhile would be lifted by all of it.
     fn usual_output_tokens(&self) -> u64 {
         let pool_mean = self.pool.state.output_tokens().unwrap_or(u64::MAX);
-        self.request.expected_output_tokens().min(pool_mean)
+        let usual_tokens = pool_mean.saturating_mul(self.request.sequences.into());
+        self.request.expected_output_tokens().min(usual_tokens)
     }
 
     /// Charges the tenant's fair share for this attempt, replacing any earlier estimate.
@@ -223,15 +224,30 @@ impl Lease {
             permit.record_used(self.quota_prompt_tokens(counts).saturating_add(output));
         }
 
-        let output = self.final_output_tokens(counts, end, self.usual_output_tokens());
-        if end == End::Completed && self.request.tenant.has_competitors() && counts.output() > 0 {
-            self.pool.state.record_output(output);
+        // A tenant can lower the pool's mean, so it is final only where the elapsed time bounds the charge too.
+        let estimate = if end == End::Aborted && self.request.api.is_some() {
+            self.usual_output_tokens()
+        } else {
+            self.request.expected_output_tokens()
+        };
+        let output = self.final_output_tokens(counts, end, estimate);
+        if end == End::Completed && counts.output() > 0 {
+            self.record_output(output);
         }
 
         let prompt = counts.prompt_tokens(&self.request, self.estimated_prompt_tokens());
         let reported_cached = self.output.usage().and_then(|usage| usage.cached_tokens);
         let cached = reported_cached.unwrap_or(self.predicted_tokens());
         self.charge(prompt.saturating_sub(cached), output);
+    }
+
+    /// Updates the pool's mean output with a complete response. Only fair shares need it.
+    fn record_output(&self, tokens: u64) {
+        let generates = self.decision.role.generates() && !self.is_prefill_only;
+        if generates && self.request.tenant.has_competitors() {
+            let sequences = self.request.sequences.max(1);
+            self.pool.state.record_output(tokens / u64::from(sequences));
+        }
     }
 
     fn uses_tokens(&self) -> bool {

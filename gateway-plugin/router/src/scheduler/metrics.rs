@@ -201,7 +201,9 @@ pub(crate) fn apply(router: &Router, worker: &Worker, measurement: &Measurement)
     let load_before = capacity.reservations.total();
     capacity.heavy_limit = measurement.heavy_limit.map(|limit| limit.ceil() as u32);
     capacity.on_scrape(&scrape, now_us);
-    if let Some(pool) = pool {
+    if let Some(pool) = pool
+        && worker.role().generates()
+    {
         capacity.limit.share_assumption(&pool.state.assumed_slots);
     }
     let was_corrected = capacity.reservations.total() != load_before;

@@ -230,7 +230,7 @@ pub(crate) struct PoolState {
     first_token_us: AtomicU64,
     /// Mean stream duration.
     stream_us: AtomicU64,
-    /// Mean output of a complete response, in tokens; `None` until there has been one.
+    /// Mean output of a complete sequence, in tokens; `None` until there has been one.
     output_tokens: Mutex<Option<f64>>,
 }
 
@@ -268,7 +268,7 @@ impl PoolState {
         }
     }
 
-    /// Returns the mean output of a complete response in tokens, or `None` if there has been none.
+    /// Returns the mean output of a complete sequence in tokens, or `None` if there has been none.
     pub(crate) fn output_tokens(&self) -> Option<u64> {
         self.output_tokens.lock().map(|tokens| tokens.ceil() as u64)
     }
