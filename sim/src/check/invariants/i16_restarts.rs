@@ -53,7 +53,7 @@ impl Scrape {
 /// What one gateway's probes of an engine have shown, while it was an owner and could read the metrics.
 #[derive(Debug, Default)]
 pub(crate) struct Witness {
-    /// The truth when the current scrape started.
+    /// The truth at the start of the latest scrape, if that has succeeded.
     pub(crate) at_start: Option<Truth>,
     pub(crate) previous: Option<Scrape>,
     pub(crate) has_found_engine_stopped: bool,

@@ -12,7 +12,7 @@ use covey_router::Router;
 use covey_router::probes::{Action, Probe, ProbeRequest, Prober, Reply};
 use covey_router::workers::Worker;
 
-use crate::check::invariants::i16_restarts::Witness;
+use crate::check::invariants::i16_restarts::{Truth, Witness};
 
 /// A gateway's probe tasks, by worker.
 #[derive(Default)]
@@ -40,6 +40,8 @@ pub(super) struct ProbeTask {
     pub(super) worker: Arc<Worker>,
     pub(super) in_flight: Vec<SentProbe>,
     pub(super) witness: Witness,
+    /// The truth when the latest scrape was sent. It reaches the witness only if that scrape succeeds.
+    pub(super) truth_at_scrape: Option<Truth>,
     prober: Prober,
     is_woken: Arc<WakeFlag>,
     /// When to poll even without being woken, on the router's clock.
@@ -52,6 +54,7 @@ impl ProbeTask {
             worker: Arc::clone(worker),
             in_flight: Vec::new(),
             witness: Witness::default(),
+            truth_at_scrape: None,
             prober: Prober::new(
                 Arc::clone(router),
                 worker.spec().url.clone(),
@@ -83,10 +86,10 @@ impl ProbeTask {
     }
 
     pub(super) fn on_reply(&mut self, request: ProbeRequest, reply: Reply) {
-        // After a failed scrape, the prober may publish a boot ID without having read anything.
-        if request.probe == Probe::Metrics && !matches!(reply, Reply::Response { status: 200, .. })
-        {
-            self.witness.at_start = None;
+        // After a failed scrape, the prober may publish a boot ID without having read anything, even during the next one.
+        if request.probe == Probe::Metrics {
+            let has_succeeded = matches!(reply, Reply::Response { status: 200, .. });
+            self.witness.at_start = self.truth_at_scrape.filter(|_| has_succeeded);
         }
 
         self.prober.on_reply(request, reply);

@@ -55,7 +55,7 @@ impl World {
                 Action::Send(request) => {
                     if request.probe == Probe::Metrics {
                         let worker = self.worker_ids.number(task.worker.id());
-                        task.witness.at_start = worker.map(|worker| self.restart_truth(worker));
+                        task.truth_at_scrape = worker.map(|worker| self.restart_truth(worker));
                     }
 
                     self.increment_counter(if request.probe == Probe::Metrics {
