@@ -215,10 +215,15 @@ impl Reservations {
             .map(|entry| u64::from(entry.counted.requests))
             .sum();
 
-        let estimates = multiple.iter().map(|entry| entry.estimate.requests.into());
-        let cap = max_min_cap(estimates, approach(counted, measured, evidence.gateways));
-        for entry in &mut multiple {
-            entry.counted.requests = cap.clamp(1, entry.estimate.requests.into()) as u32;
+        // A common cap would round down by up to one sequence per request, which peers would take for external load.
+        let mut budget = approach(counted, measured, evidence.gateways);
+        let mut remaining = multiple.len() as u64;
+        multiple.sort_by_key(|entry| entry.estimate.requests);
+        for entry in multiple {
+            let share = (budget / remaining).clamp(1, entry.estimate.requests.into());
+            entry.counted.requests = share as u32;
+            budget = budget.saturating_sub(share);
+            remaining -= 1;
         }
     }
 
