@@ -12,9 +12,6 @@ use super::kv_usage::{KvUsageHistory, Sample};
 use super::reservations::{Evidence, ReservationId, Reservations};
 use crate::engine::{Report, Requests};
 
-/// The consecutive scrapes that must contradict the peers' load. A single one may have overtaken their requests.
-const CONTRADICTIONS_MIN: u32 = 2;
-
 /// The requests that the gateways may always have at a worker, per request that bypasses them. An engine serves its
 /// clients in proportion to their requests, so the gateways can get three quarters of a shared engine.
 const REQUESTS_PER_EXTERNAL: u32 = 3;
@@ -79,8 +76,8 @@ pub(crate) struct Capacity {
     pub(crate) kv_history: KvUsageHistory,
     /// The gateways' requests that the engine deferred in the last scrape. They count against no limit.
     deferred: u32,
-    /// The consecutive scrapes that lacked most of the requests that the peers announce.
-    contradictions: u32,
+    /// Since when all scrapes have lacked most of the requests that the peers announce.
+    contradicted_since_us: Option<u64>,
     /// Since when the requests that no gateway has sent have been enough to fill the engine.
     crowded_since_us: Option<u64>,
     /// The lower bound for all limits. See [`Self::track_external_load`].
@@ -91,6 +88,7 @@ pub(crate) struct Capacity {
 #[derive(Clone, Copy, Debug)]
 struct LastScrape {
     received_us: u64,
+    as_of_us: u64,
     requests: u32,
     used_tokens: Option<u64>,
     running: u32,
@@ -176,8 +174,13 @@ impl Capacity {
     }
 
     /// Returns whether the engine contradicts the peers' load, for example because a peer's connections hang.
-    pub(crate) const fn doubts_peers(&self) -> bool {
-        self.contradictions >= CONTRADICTIONS_MIN
+    ///
+    /// A scrape may have overtaken the peers' requests, so it must be confirmed by one that started after they arrived.
+    /// Counting scrapes would not do, because a worker's two owners can scrape it at the same moment.
+    pub(crate) fn doubts_peers(&self) -> bool {
+        self.contradicted_since_us
+            .zip(self.last_scrape)
+            .is_some_and(|(since_us, last)| last.as_of_us > since_us)
     }
 
     /// Returns the most KV cache tokens that `load` plausibly needs, judging by the mean request in the last scrape.
@@ -260,6 +263,7 @@ impl Capacity {
             progress.is_none() || previous.is_none_or(|previous| previous.progress != progress);
         self.last_scrape = Some(LastScrape {
             received_us: now_us,
+            as_of_us: scrape.as_of_us,
             requests: requests.all(),
             used_tokens: scrape.used_tokens,
             running: requests.running,
@@ -280,9 +284,9 @@ impl Capacity {
         self.track_external_load(gauges, scrape, now_us);
 
         if requests.all() < scrape.peers.requests.div_ceil(2) {
-            self.contradictions = self.contradictions.saturating_add(1);
+            self.contradicted_since_us.get_or_insert(now_us);
         } else {
-            self.contradictions = 0;
+            self.contradicted_since_us = None;
         }
 
         if is_fresh && !mutant::is_active("metrics-ignored") {
