@@ -4,6 +4,11 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+/// Shortest time between two calls of [`Router::tick`](crate::Router::tick).
+pub const TICK: Duration = Duration::from_millis(20);
+/// Longest time between two calls of [`Router::tick`](crate::Router::tick).
+pub const IDLE_TICK: Duration = Duration::from_millis(500);
+
 /// A monotonic clock in microseconds.
 #[derive(Clone)]
 pub struct Clock {

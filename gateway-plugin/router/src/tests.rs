@@ -15,9 +15,13 @@ use covey_mesh::input::{Input, Load, Local, MonoTime};
 use covey_mesh::mesh_event::{ClockState, MeshEvent};
 use covey_mesh::node::{Node, NodeConfig};
 use covey_mesh::output::Output;
+use covey_prompt::{Api, Request, RequestKey, Tenant};
+use strum::{EnumCount as _, VariantArray as _};
 
 use super::*;
-use crate::workers::{Check, WorkerSpec};
+use crate::scheduler::Limits;
+use crate::scoring::Attempt;
+use crate::workers::{Check, Ineligible, ModelCard, Worker};
 
 mod admission;
 mod block_sizes;

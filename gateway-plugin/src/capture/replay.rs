@@ -18,7 +18,8 @@ use covey_events::subscriber::{Batch, Input, Output, Subscriber, SubscriberConfi
 use covey_mesh::feed::Role;
 use covey_mesh::input::MonoTime;
 use covey_prompt::RequestKey;
-use covey_router::index::{Index, IndexWriter, Reuse, ReuseSettings, UnknownRule};
+use covey_router::ReuseSettings;
+use covey_router::index::{Index, IndexWriter, Reuse, UnknownRule};
 use covey_router::workers::{Fleet, Worker};
 
 use super::line::{Captured, CapturedRequest};

@@ -125,7 +125,10 @@ impl HostedWorkers {
             .router
             .worker(id)
             .expect("the router should have a configured worker");
-        let reporter = Arc::new(Mutex::new(Reporter::new(Arc::clone(&self.router), worker)));
+        let reporter = Arc::new(Mutex::new(Reporter::new(
+            Arc::clone(self.router.probes()),
+            worker,
+        )));
         let driver = Driver {
             worker: id.clone(),
             router: Arc::clone(&self.router),

@@ -246,7 +246,7 @@ impl Member {
     /// # Errors
     /// Returns [`LimitReached`] if the tenant is over a limit. The gateway should respond with status 429.
     pub fn permit(&self, client: Tenant, limits: RateLimits) -> Result<Permit, LimitReached> {
-        Permit::new(self.router(), client, limits)
+        self.router().rate_limiter().permit(client, limits)
     }
 
     /// Starts routing a request, with queueing and failover.

@@ -11,6 +11,7 @@ use covey_crdt::id::WorkerId;
 use covey_mesh::input::counted_restarts;
 use covey_router::Router;
 use covey_router::engine::{EngineKind, Report, SGLANG, VLLM};
+use covey_router::index::UnknownRule;
 use covey_router::prediction::{Diagnosis, FeedState, Mismatch};
 use covey_router::workers::{Ineligible, ModelCard, Pool, Worker};
 use serde::{Deserialize, Serialize};
@@ -143,7 +144,7 @@ impl WorkerDetails {
         let settings = base_model.map(|model| router.config().reuse_settings(model));
         let missing_rule = layout
             .as_ref()
-            .and_then(|layout| settings?.missing_for(layout));
+            .and_then(|layout| UnknownRule::of(layout, &settings?));
 
         // The base model is unknown until the worker responds.
         let mut advice = match base_model {

@@ -1,4 +1,4 @@
-//! Finds import cycles between the files of a package.
+//! Finds import cycles between the files of a package, and imports that point to a higher layer.
 //!
 //! A file imports another one if it names one of its items, also through a re-export. Test code does not count.
 
@@ -116,8 +116,7 @@ fn shortest_cycle<'a>(graph: &Graph<'a>, start: &'a str) -> Option<Vec<&'a str>>
     }
 }
 
-/// Returns the shortest cycles that have no file in common. A module can use the modules that contain it.
-pub(crate) fn cycles(sources: &[(String, String)]) -> Vec<String> {
+fn read_modules(sources: &[(String, String)]) -> BTreeMap<ItemPath<'_>, Module<'_>> {
     let mut modules = BTreeMap::new();
     for (file, text) in sources.iter().filter(|(file, _)| !file.contains("tests")) {
         if let Some((package, rest)) = file.trim_end_matches(".rs").split_once("/src/") {
@@ -128,6 +127,44 @@ pub(crate) fn cycles(sources: &[(String, String)]) -> Vec<String> {
             modules.insert(path, read_module(file, text));
         }
     }
+    modules
+}
+
+/// Returns the imports in `package` that do not point to a lower layer, and the modules without a layer. `layers` lists
+/// the top-level modules, from the highest layer down.
+pub(crate) fn upward(
+    sources: &[(String, String)],
+    package: &str,
+    layers: &[Vec<&str>],
+) -> Vec<String> {
+    let depth = |name: &str| layers.iter().position(|layer| layer.contains(&name));
+    let modules = read_modules(sources);
+
+    let mut wrong = BTreeSet::new();
+    for (from, module) in &modules {
+        let importer = match from[..] {
+            [folder, importer, ..] if folder == package => importer,
+            _ => continue,
+        };
+        if depth(importer).is_none() {
+            wrong.insert(format!("{importer} has no layer"));
+        }
+
+        // A re-export is a dependency too.
+        for path in module.used.iter().chain(&module.declared) {
+            let to = resolve(&modules, from, path);
+            let imported = to.get(1).copied().unwrap_or("the crate root");
+            if imported != importer && depth(imported) <= depth(importer) {
+                wrong.insert(format!("{} imports {imported}", module.file));
+            }
+        }
+    }
+    wrong.into_iter().collect()
+}
+
+/// Returns the shortest cycles that have no file in common. A module can use the modules that contain it.
+pub(crate) fn cycles(sources: &[(String, String)]) -> Vec<String> {
+    let modules = read_modules(sources);
     let mut graph = Graph::new();
     for (from, module) in &modules {
         let imported = module.used.iter().map(|path| resolve(&modules, from, path));
@@ -157,4 +194,24 @@ fn a_cycle_through_a_re_export_is_found_and_one_with_a_child_is_not() {
     ];
     let sources = sources.map(|(file, text)| (file.to_owned(), text.to_owned()));
     assert_eq!(cycles(&sources), ["p/src/a.rs → p/src/b.rs"]);
+}
+
+#[test]
+fn an_upward_import_is_found_even_through_the_crate_root() {
+    let sources = [
+        ("p/src/lib.rs", "pub use top::Top;"),
+        ("p/src/top.rs", "use crate::{left::A, right::B};"),
+        ("p/src/left/mod.rs", "pub use crate::right::B;"),
+        ("p/src/right.rs", "fn f(_: crate::Top) {}"),
+        ("p/src/stray.rs", ""),
+    ];
+    let sources = sources.map(|(file, text)| (file.to_owned(), text.to_owned()));
+    assert_eq!(
+        upward(&sources, "p", &[vec!["top"], vec!["left", "right"]]),
+        [
+            "p/src/left/mod.rs imports right",
+            "p/src/right.rs imports top",
+            "stray has no layer"
+        ]
+    );
 }

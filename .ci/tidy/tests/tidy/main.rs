@@ -1,4 +1,4 @@
-//! Checks of the code base: headers, import cycles, disabled lints, unsafe code, checkers of the invariants, paths.
+//! Checks of the code base: headers, import cycles, layers, disabled lints, unsafe code, checkers of the invariants, paths.
 
 mod imports;
 
@@ -112,6 +112,30 @@ fn no_files_import_each_other() {
     assert_none(
         &imports::cycles(&sources()),
         "import cycles; pass the parts that a function needs, or move the shared type",
+    );
+}
+
+#[test]
+fn the_router_imports_only_downwards() {
+    let page = fs::read_to_string(root().join("ARCHITECTURE.md")).expect("the page exists");
+    let (_, section) = page
+        .split_once("## The router's layers")
+        .expect("the section exists");
+    let diagram = section
+        .split("```")
+        .nth(1)
+        .expect("the section has a diagram");
+
+    // A line has the modules of one layer, and after two spaces their description.
+    let layers: Vec<Vec<&str>> = diagram
+        .lines()
+        .skip(1)
+        .filter_map(|line| line.split("  ").next())
+        .map(|names| names.split(", ").collect())
+        .collect();
+    assert_none(
+        &imports::upward(&sources(), "gateway-plugin/router", &layers),
+        "imports against the layers in ARCHITECTURE.md; pass the parts that a function needs, or move the shared type down",
     );
 }
 

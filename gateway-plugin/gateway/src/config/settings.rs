@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use covey::{Policy, Role, Transfer};
-use covey_router::index::ReuseSettings;
+use covey_router::ReuseSettings;
 use serde::{Deserialize, Deserializer};
 use toml::de::DeTable;
 

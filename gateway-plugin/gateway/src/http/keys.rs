@@ -116,7 +116,7 @@ impl Key {
         let permit = if is_unlimited {
             None
         } else {
-            let result = Permit::new(router, tenant, limits);
+            let result = router.rate_limiter().permit(tenant, limits);
             if result.is_err() {
                 counters.rejected.inc();
             }
@@ -147,10 +147,9 @@ impl Key {
         ];
 
         // The allowances are for requests and tokens, in that order, and are `None` where there is no limit.
-        let allowances = self
-            .settings
-            .limits
-            .allowances(router, self.settings.tenant());
+        let allowances = router
+            .rate_limiter()
+            .allowances(self.settings.tenant(), self.settings.limits);
         for ([limit, remaining, reset], allowance) in NAMES.into_iter().zip(allowances) {
             let Some(allowance) = allowance else { continue };
             headers.insert(limit, allowance.limit.get().into());

@@ -95,7 +95,10 @@ impl Reloader {
         let config = self.config.load();
         self.keys.replace(&config.keys);
         for key in &config.keys {
-            key.limits.apply(self.covey.router(), key.tenant());
+            self.covey
+                .router()
+                .rate_limiter()
+                .apply(key.tenant(), key.limits);
         }
 
         self.services.reloaded.notify_one();

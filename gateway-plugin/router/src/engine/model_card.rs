@@ -5,6 +5,15 @@ use std::sync::Arc;
 use covey_crdt::id::ModelName;
 use serde_json::Value;
 
+/// The wildcard that matches all models in per-model settings. It is also the name of the pool for workers whose models
+/// are unknown.
+pub const ANY_MODEL: &str = "*";
+
+/// Returns [`ANY_MODEL`] as a name.
+pub(crate) fn any_model() -> ModelName {
+    ModelName::new(ANY_MODEL).expect("the model name should be valid")
+}
+
 /// A name that a worker accepts in the field `model`.
 #[derive(Clone, Debug, Eq)]
 pub struct ModelCard {

@@ -13,10 +13,9 @@ use std::sync::Arc;
 use covey_crdt::id::ModelName;
 use serde_json::Value;
 
-use super::model_card::ModelCard;
+use super::model_card::{ANY_MODEL, ModelCard};
 use super::server_info::positive;
 use super::{EngineKind, OTHER};
-use crate::config::ANY_MODEL;
 
 /// The most base models, and the most model aliases, that are read. The rest are ignored.
 const BASES_MAX: usize = 256;

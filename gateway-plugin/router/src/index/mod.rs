@@ -19,4 +19,4 @@ mod walk;
 
 pub use overlap::{Overlap, Step, Version};
 pub use publish::{Index, IndexSnapshot, IndexWriter, LOG_OPS_MAX, PUBLISH_RETRY};
-pub use reuse::{Reuse, ReuseLimit, ReuseLookup, ReuseSettings, UnknownRule, with_commas};
+pub use reuse::{Reuse, ReuseLimit, ReuseLookup, UnknownRule, with_commas};

@@ -19,9 +19,10 @@ use parking_lot::Mutex;
 
 use super::op::Op;
 use super::overlap::{Overlap, Version};
-use super::reuse::{ReuseLookup, ReuseSettings};
+use super::reuse::ReuseLookup;
 use super::reuse_ages::ReuseAges;
 use super::tables::Tables;
+use crate::config::ReuseSettings;
 use crate::workers::{Fleet, Worker, WorkerNo};
 
 /// How long to wait before publishing again while readers still hold the spare copy.

@@ -27,11 +27,12 @@ use self::entries::{Ages, Holder, Members, Space, WorkerEntry};
 use super::op::Op;
 use super::overlap::{Overlap, Version};
 use super::pending::Pending;
-use super::reuse::{Lanes, ReuseLookup, ReuseSettings};
+use super::reuse::{Lanes, ReuseLookup};
 use super::reuse_ages::ReuseAges;
 use super::runs::{Run, Runs, SpaceId};
 use super::walk::{keep_deepest, walk};
 use crate::bits::Bits;
+use crate::config::ReuseSettings;
 use crate::workers::{Worker, WorkerNo};
 
 /// One copy of the index. Its vectors are slabs, in which `None` marks a free slot.

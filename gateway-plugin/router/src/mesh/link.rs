@@ -1,6 +1,6 @@
 //! [`MeshLink`] lets request threads read the index and submit ops, without ever waiting for the mesh thread (I11).
 //!
-//! Its counterpart on the mesh thread is [`MeshHost`](super::MeshHost). All coverage lives in the replica and its
+//! Its counterpart on the mesh thread is [`MeshHost`](crate::MeshHost). All coverage lives in the replica and its
 //! index, so a gateway without peers is simply a mesh with one replica.
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,10 +13,10 @@ use covey_crdt::id::{Incarnation, WorkerId};
 use covey_crdt::keyspace::Keyspace;
 use covey_mesh::input::{Load, Local};
 
-use super::registers::{Registers, Topic, encode};
 use super::sink::Sink;
 use super::view::{VIEW_AGE_MAX, View};
 use crate::index::{Index, IndexSnapshot};
+use crate::registers::{Registers, Topic, encode};
 use crate::workers::{Drain, Fleet, Worker};
 
 /// The router's side of the mesh.

@@ -3,24 +3,20 @@
 //! The node runs on its own thread, and requests never wait for it (I11). The connection therefore has two ends:
 //!
 //! - Request threads use [`MeshLink`]. They read snapshots of the index, and submit ops to a [`Sink`].
-//! - The mesh thread uses [`MeshHost`]. It applies replicated changes to the index, samples this gateway's load,
+//! - The mesh thread uses [`MeshHost`](crate::MeshHost). It applies replicated changes to the index, samples this gateway's load,
 //!   controls the [`Subscriptions`] to KV events, and updates the [`MeshEventCounters`].
 //!
-//! Both ends share the [`View`], which says whether the index can be trusted, and the `registers`, which carry soft
+//! Both ends share the [`View`], which says whether the index can be trusted, and the [`registers`](crate::registers), which carry soft
 //! state such as queue heads, tenant usage and probe results.
 
 mod events;
-mod host;
 mod link;
-mod registers;
 mod sink;
 mod subscriptions;
 mod view;
 
 pub use self::events::{DELAY_BOUNDS_MS, MeshEventCounters, MeshEventCounts};
-pub use self::host::MeshHost;
 pub use self::link::MeshLink;
-pub(crate) use self::registers::{Registers, Topic, VALUE_BYTES_MAX, encode};
 pub use self::sink::Sink;
 pub use self::subscriptions::Subscriptions;
 pub(crate) use self::view::unreachable_share;

@@ -1,6 +1,6 @@
 //! [`CheckResults`] records for which kinds of request a pool's KV events are proven to match the gateway's tokens.
 //!
-//! One successful [self-check](super::self_checks) proves that tokenization works, so a kind passes at once. One
+//! One successful self-check proves that tokenization works, so a kind passes at once. One
 //! failure shows that some requests of that kind are tokenized differently, so the kind then needs many successes to
 //! pass again. The results are local to this gateway.
 

@@ -8,11 +8,10 @@ use http::header::CONTENT_TYPE;
 
 use super::describer::Describer;
 use super::engine::{Engine, PoolUpdate, mutate_read};
-use super::probe::Probe;
-use super::reads::FAILURES_MAX;
-use super::reply::{ReadError, Reply};
+use super::reply::Reply;
 use super::scraper::Scraper;
 use crate::workers::Check;
+use crate::workers::probing::{FAILURES_MAX, Probe, ReadError};
 
 const HEALTH_PATH: &str = "/health";
 /// How long to wait for a recovering engine's metrics before marking it as up anyway.
@@ -131,10 +130,10 @@ impl Checker {
                 State::AwaitingModels if !engine.is_down() => self.read_metrics(engine, scraper),
                 State::AwaitingModels if describer.are_models_current() => {
                     describer.expect_new_process();
-                    self.state = State::AwaitingPools(PoolUpdate::new(&engine.router));
+                    self.state = State::AwaitingPools(PoolUpdate::new(&engine.probes));
                 }
                 State::AwaitingModels => self.discard_check(engine),
-                State::AwaitingPools(update) => match update.recheck_us(&engine.router) {
+                State::AwaitingPools(update) => match update.recheck_us(&engine.probes) {
                     Some(recheck_us) => return Some(recheck_us),
                     None => self.read_metrics(engine, scraper),
                 },
@@ -181,7 +180,7 @@ impl Checker {
             .last_check
             .expect("a check should have a result before it finishes");
         for worker in engine.ranks() {
-            engine.router.probes().record_check(worker, check);
+            engine.probes.record_check(worker, check);
         }
     }
 }
@@ -213,5 +212,5 @@ fn is_idle(engine: &Engine) -> bool {
     engine.is_up()
         && engine
             .ranks()
-            .all(|worker| engine.router.link.mesh_load(worker).requests == 0)
+            .all(|worker| engine.probes.link.mesh_load(worker).requests == 0)
 }

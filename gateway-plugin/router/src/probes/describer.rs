@@ -10,11 +10,9 @@ use serde_json::Value;
 use tracing::info;
 
 use super::engine::{Engine, mutate_read};
-use super::probe::Probe;
-use super::reads::FAILURES_MAX;
-use super::reply::{ReadError, Reply};
-use super::results::CacheSizes;
+use super::reply::Reply;
 use crate::engine::{InfoRoute, ModelList, Purpose, ServerInfo};
+use crate::workers::probing::{CacheSizes, FAILURES_MAX, Probe, ReadError};
 use crate::workers::{Description, Worker};
 
 #[derive(Default)]
@@ -97,7 +95,7 @@ impl Describer {
         }
 
         for worker in engine.ranks() {
-            engine.router.probes().record_probe_end(worker, started_us);
+            engine.probes.record_probe_end(worker, started_us);
         }
     }
 
@@ -127,8 +125,8 @@ impl Describer {
 
     /// Starts to read the server info, if it could supply something that the configuration and metrics do not.
     pub(super) fn read_server_info(&mut self, engine: &mut Engine) {
-        let needs_capacity =
-            engine.router.config().worker_capacity_tokens.is_none() && !self.metrics_have_capacity;
+        let needs_capacity = engine.probes.config.load().worker_capacity_tokens.is_none()
+            && !self.metrics_have_capacity;
 
         // Prefer the model list, because the description may rest on the server info of a previous engine.
         let kind = match &self.models {
@@ -152,10 +150,7 @@ impl Describer {
             });
         } else {
             for worker in engine.ranks() {
-                engine
-                    .router
-                    .probes()
-                    .forget_read(worker, Probe::ServerInfo);
+                engine.probes.forget_read(worker, Probe::ServerInfo);
             }
         }
     }
@@ -242,10 +237,7 @@ impl Describer {
     fn record(&self, engine: &Engine) {
         for worker in engine.ranks() {
             if let Some(description) = self.describe(worker) {
-                engine
-                    .router
-                    .probes()
-                    .record_description(worker, description);
+                engine.probes.record_description(worker, description);
             }
         }
     }
@@ -279,6 +271,6 @@ impl Describer {
 
 /// Returns whether any rank's KV event endpoint has to be discovered, because it is not configured.
 fn needs_events(engine: &Engine) -> bool {
-    engine.router.config().discovers_events
+    engine.probes.config.load().discovers_events
         && engine.ranks().any(|worker| worker.spec().events.is_none())
 }

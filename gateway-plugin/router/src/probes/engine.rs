@@ -11,13 +11,12 @@ use covey_crdt::id::{BootId, Incarnation};
 use covey_crdt::mutant;
 use strum::EnumCount as _;
 
-use super::probe::Probe;
-use super::reads::{Access, FAILURES_MAX};
-use super::reply::ReadError;
-use crate::clock::micros;
+use crate::clock::{TICK, micros};
 use crate::engine::EngineKind;
+use crate::workers::probing::{Access, FAILURES_MAX, Probe, ReadError};
 use crate::workers::{Check, Worker};
-use crate::{Router, TICK};
+
+use super::inputs::Probes;
 
 /// What a [`Prober`](super::Prober) asks its driver to do.
 #[derive(Debug)]
@@ -81,7 +80,7 @@ pub struct EngineProcess {
 
 /// The server at one URL.
 pub(super) struct Engine {
-    pub(super) router: Arc<Router>,
+    pub(super) probes: Arc<Probes>,
     pub(super) url: String,
     ranks: Vec<Arc<Worker>>,
     /// The result of this gateway's last health check.
@@ -92,9 +91,9 @@ pub(super) struct Engine {
 }
 
 impl Engine {
-    pub(super) const fn new(router: Arc<Router>, url: String, ranks: Vec<Arc<Worker>>) -> Self {
+    pub(super) const fn new(probes: Arc<Probes>, url: String, ranks: Vec<Arc<Worker>>) -> Self {
         Self {
-            router,
+            probes,
             url,
             ranks,
             last_check: None,
@@ -104,7 +103,7 @@ impl Engine {
     }
 
     pub(super) fn now_us(&self) -> u64 {
-        self.router.clock.now_us()
+        self.probes.clock.now_us()
     }
 
     /// Returns the engine's workers, one per data-parallel rank.
@@ -181,20 +180,20 @@ impl Engine {
 
     pub(super) fn record_start(&self, probe: Probe) {
         for worker in self.ranks() {
-            self.router.probes().record_start(worker, probe);
+            self.probes.record_start(worker, probe);
         }
     }
 
     /// Records whether an endpoint could be read. `error` is `None` after a success.
     pub(super) fn record_read(&self, probe: Probe, error: Option<ReadError>) {
         for worker in self.ranks() {
-            self.router.probes().record_read(worker, probe, error);
+            self.probes.record_read(worker, probe, error);
         }
     }
 
     /// Returns whether an endpoint has been failing for so long that a gateway which can read it would have taken over.
     pub(super) fn have_peers_had_time(&self, probe: Probe) -> bool {
-        self.router.link.view().gateways() == 1 || self.access(probe).failures >= FAILURES_MAX
+        self.probes.link.view().gateways() == 1 || self.access(probe).failures >= FAILURES_MAX
     }
 
     /// Returns who can read an endpoint. The answer is the same for all ranks.
@@ -213,22 +212,22 @@ pub(super) struct PoolUpdate {
 }
 
 impl PoolUpdate {
-    pub(super) fn new(router: &Router) -> Self {
+    pub(super) fn new(probes: &Probes) -> Self {
         // One tick is not enough, because it may have started before the change.
-        let ticks = if router.fleet.is_current() { 0 } else { 2 };
+        let ticks = if probes.fleet.is_current() { 0 } else { 2 };
         Self {
-            done_at_tick: router.owners.ticks() + ticks,
+            done_at_tick: probes.owners.ticks() + ticks,
         }
     }
 
     /// Returns when to check again, or `None` if the pools are up to date.
-    pub(super) fn recheck_us(self, router: &Router) -> Option<u64> {
-        if router.owners.ticks() >= self.done_at_tick {
+    pub(super) fn recheck_us(self, probes: &Probes) -> Option<u64> {
+        if probes.owners.ticks() >= self.done_at_tick {
             return None;
         }
 
-        router.want_tick();
-        Some(router.clock.now_us() + micros(TICK))
+        probes.fleet.tick_wanted.raise();
+        Some(probes.clock.now_us() + micros(TICK))
     }
 }
 

@@ -2,27 +2,27 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::task::Context;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use covey_crdt::id::{BootId, Incarnation, ReplicaId};
 use covey_mesh::input::{Load, Local};
 use covey_mesh::status::Status;
 use tracing::{info, warn};
 
-use super::liveness::{Patience, Ping, Silence, SilentRequest};
-use super::probe::Probe;
-use super::probing::{Probing, REQUESTED_PAUSE_US};
-use super::reply::ReadError;
-use super::results::Measurement;
-use super::sharing::Sharing;
-use crate::Router;
-use crate::clock::micros;
+use super::owners::Owners;
+use crate::clock::{Clock, micros};
+use crate::config::{Role, SharedConfig};
 use crate::engine::Report;
-use crate::mesh::unreachable_share;
+use crate::mesh::{MeshLink, unreachable_share};
 use crate::prediction::FeedState;
-use crate::scheduler;
-use crate::workers::{Check, Description, Outliers, Role, Transition, Worker};
+use crate::scheduler::{self, Schedulers};
+use crate::scoring::PendingPrompts;
+use crate::tenants::Accounts;
+use crate::workers::probing::{
+    Measurement, Patience, Ping, Probe, Probing, REQUESTED_PAUSE_US, ReadError, Silence,
+    SilentRequest,
+};
+use crate::workers::{Check, Description, Fleet, Outliers, Transition, Worker};
 
 /// Any client can trigger a round of model reads by naming an unknown model. Each worker adds this much to the minimum
 /// time between two rounds.
@@ -32,28 +32,40 @@ const DESCRIPTIONS_WAIT_US: u64 = 2_000_000;
 const BLOCKED_READS_MIN: u32 = 2;
 
 /// Passes information about workers to a router. A [`Prober`](super::Prober) calls most of these methods.
-#[derive(Clone, Copy)]
-pub struct Probes<'a>(pub(crate) &'a Router);
+pub struct Probes {
+    pub(super) config: SharedConfig,
+    pub(super) clock: Clock,
+    pub(super) seed: u64,
+    pub(super) fleet: Arc<Fleet>,
+    pub(super) link: Arc<MeshLink>,
+    pub(crate) owners: Arc<Owners>,
+    accounts: Arc<Accounts>,
+    pending: Arc<PendingPrompts>,
+    schedulers: Arc<Schedulers>,
+    /// Earliest time at which a request can cause the next round of probes.
+    next_round_us: AtomicU64,
+}
 
-impl Probes<'_> {
-    /// Returns when a probe is due, on the router's clock, and wakes `cx` if that changes. Also applies what other
-    /// gateways have published. A single task must drive all probes of a worker.
-    pub fn due_us(self, worker: &Worker, probe: Probe, now_us: u64, cx: &mut Context<'_>) -> u64 {
-        let probing = &mut *worker.probing.lock();
-        if worker.probing_changed.poll_take(cx).is_ready() || probing.takeover_us() <= now_us {
-            Sharing {
-                router: self.0,
-                worker,
-                probing,
-                now_us,
-            }
-            .update();
+impl Probes {
+    /// Creates the entry point for the workers of `schedulers`, whose limits follow the workers' metrics.
+    pub(crate) fn new(schedulers: Arc<Schedulers>) -> Self {
+        let environment = schedulers.environment();
+        Self {
+            config: Arc::clone(&environment.config),
+            clock: environment.clock.clone(),
+            seed: environment.seed,
+            fleet: Arc::clone(&environment.fleet),
+            link: Arc::clone(&environment.link),
+            owners: Arc::default(),
+            accounts: Arc::clone(&environment.accounts),
+            pending: Arc::clone(&environment.scorer.pending),
+            schedulers,
+            next_round_us: AtomicU64::new(0),
         }
-        probing.due_us(probe)
     }
 
     /// Records that a probe is being sent.
-    pub fn record_start(self, worker: &Worker, probe: Probe) {
+    pub fn record_start(&self, worker: &Worker, probe: Probe) {
         if probe == Probe::Metrics {
             worker.is_report_wanted.store(false, Ordering::Relaxed);
         }
@@ -63,13 +75,13 @@ impl Probes<'_> {
     }
 
     /// Changes a worker's probe state, and wakes its probe task to update the schedule and the registers.
-    fn change(self, worker: &Worker, change: impl FnOnce(&mut Probing, u64)) {
-        change(&mut worker.probing.lock(), self.0.clock.now_us());
+    fn change(&self, worker: &Worker, change: impl FnOnce(&mut Probing, u64)) {
+        change(&mut worker.probing.lock(), self.clock.now_us());
         worker.probing_changed.raise();
     }
 
     /// Records the result of a health check.
-    pub fn record_check(self, worker: &Worker, check: Check) {
+    pub fn record_check(&self, worker: &Worker, check: Check) {
         self.change(worker, |probing, now_us| {
             let health = worker.health();
             let is_slow = matches!(check, Check::TimedOut { .. });
@@ -95,20 +107,20 @@ impl Probes<'_> {
 
         // The worker's health decides whether this gateway's load there is published.
         if worker.reservations() > 0 {
-            self.0.link.load_changed();
+            self.link.load_changed();
         }
     }
 
     /// Decides what to do about a request that was sent at `sent_us`, on the router's clock, and is waiting for data.
-    pub fn check_silence(self, worker: &Worker, sent_us: u64, patience: Patience) -> Silence {
-        let now_us = self.0.clock.now_us();
+    pub fn check_silence(&self, worker: &Worker, sent_us: u64, patience: Patience) -> Silence {
+        let now_us = self.clock.now_us();
         let health = worker.health();
 
         // A failed health check justifies a prompt ping, however many other gateways send one too.
         let gateways = if health.is_failing() {
             1
         } else {
-            self.0.link.view().gateways().into()
+            self.link.view().gateways().into()
         };
         let request = SilentRequest {
             since_us: sent_us.max(health.last_seen_us()),
@@ -127,17 +139,17 @@ impl Probes<'_> {
     }
 
     /// Records the result of a ping that [`Self::check_silence`] asked for.
-    pub fn record_ping(self, worker: &Worker, ping: Ping) {
+    pub fn record_ping(&self, worker: &Worker, ping: Ping) {
         worker
             .probing
             .lock()
             .liveness
-            .record_ping(ping, self.0.clock.now_us());
+            .record_ping(ping, self.clock.now_us());
     }
 
     /// Returns whether this gateway's probes of the worker keep failing, although other gateways' probes succeed.
     #[must_use]
-    pub fn is_blocked(self, worker: &Worker) -> bool {
+    pub fn is_blocked(&self, worker: &Worker) -> bool {
         let probing = worker.probing.lock();
         let health = worker.health();
 
@@ -151,15 +163,15 @@ impl Probes<'_> {
     }
 
     /// Records what the worker serves. An empty model list means that the worker reports none. The pools change at the
-    /// next [`Router::tick`].
-    pub fn record_description(self, worker: &Worker, description: Description) {
+    /// next [`Router::tick`](crate::Router::tick).
+    pub fn record_description(&self, worker: &Worker, description: Description) {
         self.change(worker, |probing, _| {
-            probing.has_new_description |= self.0.fleet.record_description(worker, description);
+            probing.has_new_description |= self.fleet.record_description(worker, description);
         });
     }
 
     /// Applies a report that stands in for unreadable metrics. It is not shared, and is not a sign of life.
-    pub(super) fn record_substitute(self, worker: &Worker, report: Report) {
+    pub(super) fn record_substitute(&self, worker: &Worker, report: Report) {
         let measurement = Measurement {
             report,
             ..Measurement::default()
@@ -171,10 +183,11 @@ impl Probes<'_> {
     }
 
     /// Records the metrics of the worker. `started_at` is its incarnation *before* they were requested.
-    pub fn record_report(self, worker: &Worker, report: &Report, started_at: &Incarnation) {
+    pub fn record_report(&self, worker: &Worker, report: &Report, started_at: &Incarnation) {
         self.change(worker, |probing, now_us| {
             let scrape_us = probing.elapsed_us(Probe::Metrics, now_us);
-            let mut measurement = scheduler::metrics::measure(self.0, worker, report, scrape_us);
+            let mut measurement =
+                scheduler::metrics::measure(&self.schedulers, worker, report, scrape_us);
             // A gateway that cannot reach the worker does not announce the requests that it still has there.
             measurement.sees_all_gateways &= !probing.peers.has_failing();
             worker.health().record_seen(now_us);
@@ -198,34 +211,33 @@ impl Probes<'_> {
 
     /// Updates a worker's load and health from its metrics. `started_at` is `None` if another gateway scraped them.
     pub(super) fn apply_measurement(
-        self,
+        &self,
         worker: &Worker,
         measurement: &Measurement,
         started_at: Option<&Incarnation>,
     ) {
-        let router = self.0;
         let health = worker.health();
-        let now_us = router.clock.now_us();
+        let now_us = self.clock.now_us();
         let report = &measurement.report;
 
         // A stale view may still show the engine from a saved replica, which is no evidence against this report.
-        let in_mesh = if router.link.is_stale() {
+        let in_mesh = if self.link.is_stale() {
             None
         } else {
             started_at
         };
-        scheduler::metrics::apply(router, worker, measurement);
-        router.fleet.record_report(worker, report, in_mesh, now_us);
+        scheduler::metrics::apply(&self.schedulers, worker, measurement);
+        self.fleet.record_report(worker, report, in_mesh, now_us);
         // Called only to log any new cause of wrong predictions.
         let _ = worker.mismatch();
 
         // vLLM reports an idle WebSocket session as a waiting request. It shows neither work nor a lack of slots.
-        let websockets = router.link.websockets(worker);
+        let websockets = self.link.websockets(worker);
         self.apply(worker, health.record_sleep(report.is_asleep));
         let reported = report.requests.map_or(0, |requests| requests.all());
         // A stalled engine's gauges freeze too, so this gateway's own requests also count as load. Its peers' requests
         // do not, because they may never have reached the engine (I19).
-        let timeout_us = micros(router.config.load().stall_timeout());
+        let timeout_us = micros(self.config.load().stall_timeout());
         let oldest_start_us = worker.load.capacity.lock().reservations.oldest_start_us();
         // An engine rejects invalid requests without computing anything, so a request counts only after some time.
         let has_sent = oldest_start_us.is_some_and(|start_us| now_us >= start_us + timeout_us / 20);
@@ -241,13 +253,13 @@ impl Probes<'_> {
     /// Publishes the engine's boot ID and cache size to the mesh. `started_at` is the worker's incarnation from *before*
     /// the probe, so that a late response from an earlier process cannot replace a later one (P12).
     pub fn publish_boot_id(
-        self,
+        &self,
         worker: &Worker,
         started_at: Incarnation,
         boot_id: BootId,
         capacity_tokens: Option<u64>,
     ) {
-        self.0.link.submit(Local::Probed {
+        self.link.submit(Local::Probed {
             worker: worker.id().clone(),
             started_at,
             boot_id,
@@ -256,12 +268,12 @@ impl Probes<'_> {
     }
 
     /// Records that a read of the models has ended, successfully or not. `started_us` is on the router's clock.
-    pub fn record_probe_end(self, worker: &Worker, started_us: u64) {
+    pub fn record_probe_end(&self, worker: &Worker, started_us: u64) {
         worker.record_probe_end(started_us);
     }
 
     /// Records whether an endpoint could be read, and shows a failure to operators if it needs their attention.
-    pub(super) fn record_read(self, worker: &Worker, probe: Probe, error: Option<ReadError>) {
+    pub(super) fn record_read(&self, worker: &Worker, probe: Probe, error: Option<ReadError>) {
         self.change(worker, |probing, now_us| {
             probing.record_read(probe, error);
             if probe == Probe::ServerInfo {
@@ -288,7 +300,7 @@ impl Probes<'_> {
     }
 
     /// Forgets the outcome of a probe that is no longer needed.
-    pub(super) fn forget_read(self, worker: &Worker, probe: Probe) {
+    pub(super) fn forget_read(&self, worker: &Worker, probe: Probe) {
         self.change(worker, |probing, now_us| {
             probing.own.reads.set(probe, None);
             worker.record_probe_result(probe, None, now_us);
@@ -298,8 +310,8 @@ impl Probes<'_> {
     /// Derives a worker's external load from the running and waiting `requests` that it reports. `accounted_before` is
     /// how many requests the connected gateways had there before the scrape. Call this [`super::REGISTERS_SETTLE`] after
     /// the response, so that the peers' newest requests are known.
-    pub fn record_total(self, worker: &Worker, requests: u32, accounted_before: u32) {
-        let accounted = accounted_before.max(self.0.link.mesh_load(worker).requests);
+    pub fn record_total(&self, worker: &Worker, requests: u32, accounted_before: u32) {
+        let accounted = accounted_before.max(self.link.mesh_load(worker).requests);
         let external = requests.saturating_sub(accounted);
         self.apply_total(worker, requests, external);
 
@@ -310,9 +322,9 @@ impl Probes<'_> {
     }
 
     /// Stores a worker's external load, and samples the pool averages from which its size in tokens is estimated.
-    pub(super) fn apply_total(self, worker: &Worker, requests: u32, external: u32) {
-        let fleet = self.0.fleet.peek();
-        let now_us = self.0.clock.now_us();
+    pub(super) fn apply_total(&self, worker: &Worker, requests: u32, external: u32) {
+        let fleet = self.fleet.peek();
+        let now_us = self.clock.now_us();
         let Some(pool) = fleet.pool_of(worker) else {
             return;
         };
@@ -347,8 +359,8 @@ impl Probes<'_> {
     }
 
     /// Records which gateways are reachable. Call this whenever the mesh status may have changed.
-    pub fn record_peers(self, status: &Status) {
-        let view = self.0.link.view();
+    pub fn record_peers(&self, status: &Status) {
+        let view = self.link.view();
         let previous_share = view.unreachable_share();
         let share = unreachable_share(status);
         view.set_unreachable_share(share);
@@ -362,18 +374,18 @@ impl Probes<'_> {
 
         // From now on, only the workers' metrics reveal the load of the unreachable gateways.
         if share > 0.0 && previous_share == 0.0 {
-            for worker in self.0.fleet_snapshot().workers() {
+            for worker in self.fleet.snapshot().workers() {
                 worker.request_report();
             }
         }
 
         if self.record_absent(status) || share != previous_share {
-            self.0.owners.notify_all();
+            self.owners.notify_all();
         }
     }
 
     /// Records the peers that have gone, although their registers still exist. Returns whether that set has changed.
-    fn record_absent(self, status: &Status) -> bool {
+    fn record_absent(&self, status: &Status) -> bool {
         let mut present = BTreeSet::new();
         let mut silent = BTreeSet::new();
         for peer in &status.peers {
@@ -388,47 +400,43 @@ impl Probes<'_> {
         }
 
         // A gateway can restart before its silence is noticed. Its old ID is then in neither set.
-        if self
-            .0
-            .accounts
-            .set_reachable(present, self.0.clock.now_us())
-        {
-            self.0.link.load_changed();
+        if self.accounts.set_reachable(present, self.clock.now_us()) {
+            self.link.load_changed();
         }
-        self.0.link.registers.set_silent(silent)
+        self.link.registers.set_silent(silent)
     }
 
     /// Records the state of a worker's KV event subscription. `block_tokens` is the block size in the events.
-    pub fn record_subscriber(self, worker: &Worker, state: FeedState, block_tokens: Option<u32>) {
+    pub fn record_subscriber(&self, worker: &Worker, state: FeedState, block_tokens: Option<u32>) {
         worker.detector().feed(state, block_tokens);
     }
 
     /// Stops using all ranks of the worker's engine, because no connection can be established.
-    pub fn record_unreachable(self, worker: &Worker) {
-        for rank in self.0.fleet.snapshot().workers_at_url(&worker.spec().url) {
+    pub fn record_unreachable(&self, worker: &Worker) {
+        for rank in self.fleet.snapshot().workers_at_url(&worker.spec().url) {
             self.apply(rank, rank.health().record_unreachable());
         }
     }
 
     /// Removes the placements of a worker on all gateways, because its engine has cleared its cache.
-    pub fn record_cache_reset(self, worker: &Worker) {
-        self.0.pending.lock().clear(worker.no());
-        self.0.link.load_changed();
-        self.0.link.submit(Local::Reset {
+    pub fn record_cache_reset(&self, worker: &Worker) {
+        self.pending.lock().clear(worker.no());
+        self.link.load_changed();
+        self.link.submit(Local::Reset {
             worker: worker.id().clone(),
         });
     }
 
     /// Returns the minimum time between two rounds of model reads that requests trigger.
-    fn round_pause_us(self) -> u64 {
+    fn round_pause_us(&self) -> u64 {
         // All gateways together cause as many rounds as one.
-        let pause_us = REQUESTED_PAUSE_US * u64::from(self.0.link.view().gateways());
-        pause_us.max(self.0.fleet.peek().len() as u64 * ROUND_US_PER_WORKER)
+        let pause_us = REQUESTED_PAUSE_US * u64::from(self.link.view().gateways());
+        pause_us.max(self.fleet.peek().len() as u64 * ROUND_US_PER_WORKER)
     }
 
     /// Returns how long a request without workers waits for new descriptions. Its adapter may have been loaded a moment
     /// ago. If rounds are rare, the request waits for the owners' regular reads.
-    pub(crate) fn descriptions_wait_us(self) -> u64 {
+    pub(crate) fn descriptions_wait_us(&self) -> u64 {
         if self.round_pause_us() < DESCRIPTIONS_WAIT_US {
             DESCRIPTIONS_WAIT_US
         } else {
@@ -437,8 +445,8 @@ impl Probes<'_> {
     }
 
     /// Returns whether all reachable workers have described themselves since `since_us`. If not, it asks for probes.
-    pub(crate) fn describe_since(self, since_us: u64) -> bool {
-        let fleet = self.0.fleet.peek();
+    pub(crate) fn describe_since(&self, since_us: u64) -> bool {
+        let fleet = self.fleet.peek();
         let is_outdated = |worker: &&Arc<Worker>| {
             !worker.health().is_down()
                 && worker
@@ -451,11 +459,10 @@ impl Probes<'_> {
         }
 
         // Of several concurrent requests, only one starts the round.
-        let now_us = self.0.clock.now_us();
+        let now_us = self.clock.now_us();
         let next_us = now_us + self.round_pause_us();
         let claim =
-            self.0
-                .next_round_us
+            self.next_round_us
                 .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |due_us| {
                     (now_us >= due_us).then_some(next_us)
                 });
@@ -468,7 +475,7 @@ impl Probes<'_> {
     }
 
     /// Reacts to a change in a worker's health.
-    pub(super) fn apply(self, worker: &Worker, transition: Option<Transition>) {
+    pub(super) fn apply(&self, worker: &Worker, transition: Option<Transition>) {
         let Some(transition) = transition else { return };
         worker.probing_changed.raise();
 
@@ -478,7 +485,7 @@ impl Probes<'_> {
             Transition::Up => info!(worker = %id, url, "worker is up"),
             Transition::Down => {
                 // The outage explains the failures that preceded it.
-                worker.breaker.reset(self.0.clock.now_us());
+                worker.breaker.reset(self.clock.now_us());
                 warn!(worker = %id, url, "worker is down: it cannot be reached or fails its health checks, so this gateway does not send requests to it")
             }
             Transition::Asleep => {
@@ -488,13 +495,13 @@ impl Probes<'_> {
             Transition::Stalled => {
                 warn!(worker = %id, url, "worker is stalled: it has requests and computes nothing");
 
-                let fleet = self.0.fleet.peek();
+                let fleet = self.fleet.peek();
                 if let Some(pool) = fleet.pool_of(worker) {
                     let outliers = Outliers {
                         fleet: &fleet,
                         pool,
-                        may_eject: self.0.config.load().eject_outliers,
-                        now_us: self.0.clock.now_us(),
+                        may_eject: self.config.load().eject_outliers,
+                        now_us: self.clock.now_us(),
                     };
                     outliers.on_stall(worker);
                 }

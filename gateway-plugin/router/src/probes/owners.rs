@@ -8,25 +8,14 @@ use std::sync::Arc;
 use covey_crdt::id::ReplicaId;
 use parking_lot::Mutex;
 
-use super::results::ProbeResults;
 use crate::signal::Signal;
+use crate::workers::probing::{Owner, ProbeResults};
 
 /// After this long without a router tick, other gateways should not rely on this gateway's probes.
 const STALLED_US: u64 = 2_000_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Owners(Mutex<State>);
-
-/// Another gateway that probes a worker. Versions count arrivals at this gateway, so they compare across owners.
-#[derive(Debug)]
-pub(super) struct Owner {
-    pub(super) id: ReplicaId,
-    pub(super) results: Arc<ProbeResults>,
-    pub(super) measurement_version: u64,
-    /// The encoded description, which is empty if the owner publishes none.
-    pub(super) description: Arc<[u8]>,
-    pub(super) description_version: u64,
-}
 
 #[derive(Debug, Default)]
 struct State {

@@ -8,12 +8,12 @@ use strum::VariantArray as _;
 use super::checker::Checker;
 use super::describer::Describer;
 use super::engine::{Action, Engine, ProbeRequest};
-use super::probe::Probe;
-use super::probing::NEVER;
+use super::inputs::Probes;
 use super::reply::Reply;
 use super::scraper::Scraper;
-use crate::Router;
+use super::sharing::poll_due_us;
 use crate::workers::Worker;
+use crate::workers::probing::{NEVER, Probe};
 
 /// Decides which requests to send to an engine, and passes what they reveal to the router.
 ///
@@ -29,9 +29,9 @@ pub struct Prober {
 impl Prober {
     /// Creates the prober for the engine at `url`. `ranks` are the router's workers with that URL.
     #[must_use]
-    pub fn new(router: Arc<Router>, url: String, ranks: Vec<Arc<Worker>>) -> Self {
+    pub fn new(probes: Arc<Probes>, url: String, ranks: Vec<Arc<Worker>>) -> Self {
         Self {
-            engine: Engine::new(router, url, ranks),
+            engine: Engine::new(probes, url, ranks),
             checker: Checker::default(),
             describer: Describer::default(),
             scraper: Scraper::default(),
@@ -119,10 +119,10 @@ impl Prober {
     }
 
     fn due_us(&self, probe: Probe, now_us: u64, cx: &mut Context<'_>) -> u64 {
-        let probes = self.engine.router.probes();
+        let probes = &self.engine.probes;
         self.engine
             .ranks()
-            .map(|worker| probes.due_us(worker, probe, now_us, cx))
+            .map(|worker| poll_due_us(probes, worker, probe, now_us, cx))
             .min()
             .unwrap_or(NEVER)
     }

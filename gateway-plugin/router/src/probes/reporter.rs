@@ -11,15 +11,14 @@ use covey_crdt::id::{BootId, Incarnation};
 use covey_mesh::input::counted_restarts;
 use strum::VariantArray as _;
 
-use super::probe::Probe;
-use super::probing::NEVER;
-use super::reply::ReadError;
+use super::inputs::Probes;
 use super::restarts::RestartCounter;
 use super::scraper::{REGISTERS_SETTLE, substitute_report};
-use crate::clock::micros;
+use super::sharing::poll_due_us;
+use crate::clock::{TICK, micros};
 use crate::engine::{Capacity, EngineMetrics, UNTRACKED};
+use crate::workers::probing::{NEVER, Probe, ReadError};
 use crate::workers::{Check, Description, Worker};
-use crate::{Router, TICK};
 
 /// How long a new worker's registration waits for its first metrics. A boot ID that comes later looks like a restart.
 const FIRST_METRICS_US: u64 = 2_000_000;
@@ -34,7 +33,7 @@ const REGISTRATION_US: u64 = 1_000_000;
 
 /// Passes a host's reports about one worker to the router. It performs no I/O.
 pub struct Reporter {
-    router: Arc<Router>,
+    probes: Arc<Probes>,
     worker: Arc<Worker>,
     /// Since when the host has considered the worker healthy.
     healthy_since_us: Option<u64>,
@@ -68,13 +67,12 @@ struct Total {
 impl Reporter {
     /// Creates the reporter of a worker, which starts out healthy.
     #[must_use]
-    pub fn new(router: Arc<Router>, worker: Arc<Worker>) -> Self {
-        let probes = router.probes();
+    pub fn new(probes: Arc<Probes>, worker: Arc<Worker>) -> Self {
         probes.record_description(&worker, Description::default());
-        probes.record_probe_end(&worker, router.clock.now_us());
+        probes.record_probe_end(&worker, probes.clock.now_us());
 
         let mut reporter = Self {
-            router,
+            probes,
             worker,
             healthy_since_us: None,
             unreachable_since_us: None,
@@ -93,7 +91,7 @@ impl Reporter {
     /// Applies the host's verdict on the worker's health at once.
     pub fn set_health(&mut self, is_healthy: bool) {
         if is_healthy != self.healthy_since_us.is_some() {
-            self.healthy_since_us = is_healthy.then(|| self.router.clock.now_us());
+            self.healthy_since_us = is_healthy.then(|| self.probes.clock.now_us());
             self.record_health();
         }
     }
@@ -110,7 +108,7 @@ impl Reporter {
     fn record_health(&mut self) {
         self.unreachable_since_us = None;
 
-        let probes = self.router.probes();
+        let probes = &self.probes;
         if self.healthy_since_us.is_some() {
             probes.record_check(&self.worker, Check::Passed);
         } else {
@@ -127,7 +125,7 @@ impl Reporter {
             self.record_health();
         }
 
-        let current = self.router.link.incarnation(self.worker.id());
+        let current = self.probes.link.incarnation(self.worker.id());
         let before = std::mem::replace(&mut self.incarnation, current.clone());
         let known_restarts = counted_restarts(before.boot_id.as_str()).unwrap_or(0);
         metrics.report.boot_id = self.restarts.identify(&metrics.report, known_restarts);
@@ -144,7 +142,7 @@ impl Reporter {
         let started_at = if is_repeat { before } else { current.clone() };
         report.boot_id = self.boot_id(&current).to_owned();
 
-        let probes = self.router.probes();
+        let probes = &self.probes;
         probes.record_read(&self.worker, Probe::Metrics, None);
         probes.record_report(&self.worker, &report, &started_at);
         self.publish(started_at, &report.boot_id);
@@ -157,7 +155,7 @@ impl Reporter {
             let total = Total {
                 requests: requests.all(),
                 mesh_requests: requests_before.max(self.mesh_requests()),
-                due_us: self.router.clock.now_us() + micros(REGISTERS_SETTLE),
+                due_us: self.probes.clock.now_us() + micros(REGISTERS_SETTLE),
             };
             self.total.get_or_insert(total);
         }
@@ -171,14 +169,14 @@ impl Reporter {
     /// Returns whether the worker is healthy, but the mesh cannot accept its placements yet.
     #[must_use]
     pub fn awaits_registration(&self) -> bool {
-        self.healthy_since_us.is_some() && !is_live(&self.router.link.incarnation(self.worker.id()))
+        self.healthy_since_us.is_some() && !is_live(&self.probes.link.incarnation(self.worker.id()))
     }
 
     /// Does whatever is due. Returns the next deadline on the router's clock, and wakes `cx` if that changes.
     pub fn poll(&mut self, cx: &mut Context<'_>) -> u64 {
-        let now_us = self.router.clock.now_us();
+        let now_us = self.probes.clock.now_us();
         if let Some(total) = self.total.take_if(|total| total.due_us <= now_us) {
-            let probes = self.router.probes();
+            let probes = &self.probes;
             probes.record_total(&self.worker, total.requests, total.mesh_requests);
         }
         self.follow_up_request(now_us);
@@ -207,12 +205,12 @@ impl Reporter {
     fn due_us(&self, probe: Probe, now_us: u64, cx: &mut Context<'_>) -> u64 {
         match self.request {
             Some(request) if probe == Probe::Metrics => request.repeat_us,
-            _ => self.router.probes().due_us(&self.worker, probe, now_us, cx),
+            _ => poll_due_us(&self.probes, &self.worker, probe, now_us, cx),
         }
     }
 
     fn start(&mut self, probe: Probe, now_us: u64) {
-        let probes = self.router.probes();
+        let probes = &self.probes;
         probes.record_start(&self.worker, probe);
 
         match probe {
@@ -254,16 +252,16 @@ impl Reporter {
             metrics.report.requests.is_none() && metrics.report.kv_usage_ppm.is_none()
         });
         if !has_only_sizes {
-            let probes = self.router.probes();
+            let probes = &self.probes;
             probes.record_read(&self.worker, Probe::Metrics, Some(ReadError::Empty));
             self.record_substitute();
         }
     }
 
     fn record_substitute(&self) {
-        let current = self.router.link.incarnation(self.worker.id());
+        let current = self.probes.link.incarnation(self.worker.id());
         let report = substitute_report(&self.worker, self.boot_id(&current));
-        self.router.probes().record_substitute(&self.worker, report);
+        self.probes.record_substitute(&self.worker, report);
     }
 
     /// Ensures that the mesh has the worker and its cache size, even if the host reports rarely or never.
@@ -278,7 +276,7 @@ impl Reporter {
         let Some(healthy_since_us) = &mut self.healthy_since_us else {
             return;
         };
-        if self.router.link.is_stale() {
+        if self.probes.link.is_stale() {
             // The wait for the first metrics starts once the gateways can elect the worker's owners.
             *healthy_since_us = now_us;
             return;
@@ -291,7 +289,7 @@ impl Reporter {
         }
 
         // Only a fresh report may replace a real boot ID.
-        let current = self.router.link.incarnation(self.worker.id());
+        let current = self.probes.link.incarnation(self.worker.id());
         let boot_id = self.boot_id(&current);
         let in_mesh = current.boot_id.as_str();
         if !is_live(&current) || in_mesh == boot_id || counted_restarts(in_mesh).is_some() {
@@ -320,7 +318,7 @@ impl Reporter {
 
     /// Publishes the boot ID and the cache size, unless the mesh has them.
     fn publish(&self, started_at: Incarnation, boot_id: &str) {
-        let link = &self.router.link;
+        let link = &self.probes.link;
         let capacity_tokens = self.capacity_tokens();
         let is_known = link.record(self.worker.id()).is_some_and(|record| {
             record.incarnation.boot_id.as_str() == boot_id
@@ -332,13 +330,13 @@ impl Reporter {
             && !link.is_stale()
             && let Ok(boot_id) = BootId::new(boot_id)
         {
-            let probes = self.router.probes();
+            let probes = &self.probes;
             probes.publish_boot_id(&self.worker, started_at, boot_id, capacity_tokens);
         }
     }
 
     fn capacity_tokens(&self) -> Option<u64> {
-        let config = self.router.config();
+        let config = self.probes.config.load();
         let metrics = self.metrics.clone().unwrap_or_default();
         let reported = Capacity {
             device_tokens: metrics.report.capacity_tokens,
@@ -349,7 +347,7 @@ impl Reporter {
     }
 
     fn mesh_requests(&self) -> u32 {
-        self.router.link.mesh_load(&self.worker).requests
+        self.probes.link.mesh_load(&self.worker).requests
     }
 }
 

@@ -15,12 +15,12 @@ use tracing::warn;
 
 use super::describer::Describer;
 use super::engine::{Action, Engine, EngineProcess, PoolUpdate, mutate_read};
-use super::probe::Probe;
-use super::reply::{ReadError, Reply};
+use super::reply::Reply;
 use super::restarts::RestartCounter;
 use crate::clock::micros;
 use crate::engine::{Capacity, Metrics, Offload, Report, UNTRACKED};
 use crate::workers::Worker;
+use crate::workers::probing::{Probe, ReadError};
 
 /// How long it takes until the peers' load registers include the requests that a worker has just reported.
 pub const REGISTERS_SETTLE: Duration = Duration::from_millis(50);
@@ -78,7 +78,7 @@ struct Baseline {
 
 impl Baseline {
     fn of_all_ranks(engine: &Engine) -> Vec<Self> {
-        let link = &engine.router.link;
+        let link = &engine.probes.link;
         engine
             .ranks()
             .map(|worker| Self {
@@ -214,9 +214,9 @@ impl Scraper {
                         engine.request_probe(Probe::ServerInfo);
                     }
                     self.state =
-                        State::AwaitingPools(metrics.clone(), PoolUpdate::new(&engine.router));
+                        State::AwaitingPools(metrics.clone(), PoolUpdate::new(&engine.probes));
                 }
-                State::AwaitingPools(metrics, update) => match update.recheck_us(&engine.router) {
+                State::AwaitingPools(metrics, update) => match update.recheck_us(&engine.probes) {
                     Some(recheck_us) => return Some(recheck_us),
                     None => self.record(engine, describer, metrics.clone()),
                 },
@@ -236,7 +236,7 @@ impl Scraper {
         self.baselines
             .retain(|baseline| baseline.worker.peek_spec().url == engine.url);
         for baseline in self.baselines.clone() {
-            let probes = engine.router.probes();
+            let probes = &engine.probes;
             let worker = &baseline.worker;
             let rank = worker.spec().rank();
 
@@ -278,7 +278,7 @@ impl Scraper {
     fn record_totals(&self, engine: &Engine, metrics: &Metrics) {
         for baseline in &self.baselines {
             if let Some(requests) = metrics.report(baseline.worker.spec().rank()).requests {
-                engine.router.probes().record_total(
+                engine.probes.record_total(
                     &baseline.worker,
                     requests.all(),
                     baseline.mesh_requests,
@@ -295,7 +295,7 @@ impl Scraper {
             return;
         }
         // While the state file is loading, publishing a placeholder boot ID would discard the saved cache state.
-        if engine.router.link.is_stale() && engine.router.config().mesh.state.is_some() {
+        if engine.probes.link.is_stale() && engine.probes.config.load().mesh.state.is_some() {
             return;
         }
 
@@ -317,15 +317,12 @@ impl Scraper {
 
             let report = substitute_report(worker, boot_id);
             if worker.last_report().as_ref() != Some(&report) {
-                engine
-                    .router
-                    .probes()
-                    .record_substitute(worker, report.clone());
+                engine.probes.record_substitute(worker, report.clone());
             }
 
             // Publish only if the mesh has nothing better. Without metrics, the cache size could be underestimated.
             let never_had_metrics = !self.has_ever_succeeded && counted_restarts(boot_id).is_some();
-            let is_size_configured = engine.router.config().worker_capacity_tokens.is_some();
+            let is_size_configured = engine.probes.config.load().worker_capacity_tokens.is_some();
             if may_publish && (!has_record || never_had_metrics || is_size_configured) {
                 self.publish(engine, describer, baseline, &report, &Metrics::parse(""));
             }
@@ -346,7 +343,7 @@ impl Scraper {
         };
         let worker = baseline.worker;
         let spec = worker.spec();
-        let config = engine.router.config();
+        let config = engine.probes.config.load();
 
         let info_offload = describer
             .server_info()

@@ -4,48 +4,71 @@
 //! gateways keep what they have until an owner reads something new. Upholds I19.
 
 use std::sync::atomic::Ordering;
+use std::task::Context;
 
 use covey_mesh::input::counted_restarts;
 use strum::VariantArray as _;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::owners::Owner;
-use super::probe::Probe;
-use super::probing::{Duty, Probing, Situation};
-use super::results::{decode_description, encode_description};
-use crate::Router;
-use crate::mesh::{Topic, encode};
 use crate::random::mix;
+use crate::registers::{Topic, encode};
 use crate::workers::Worker;
+use crate::workers::probing::{
+    Duty, Owner, Probe, Probing, Situation, decode_description, encode_description,
+};
+
+use super::inputs::Probes;
 
 /// If at least this share of the gateways is unreachable, the workers know more about the load than the mesh does.
 const UNREACHABLE_SHARE_MIN: f64 = 0.5;
 
-pub(super) struct Sharing<'a> {
-    pub(super) router: &'a Router,
-    pub(super) worker: &'a Worker,
-    pub(super) probing: &'a mut Probing,
-    pub(super) now_us: u64,
+/// Returns when a probe is due, on the router's clock, and wakes `cx` if that changes. Also applies what other
+/// gateways have published. A single task must drive all probes of a worker.
+pub fn poll_due_us(
+    probes: &Probes,
+    worker: &Worker,
+    probe: Probe,
+    now_us: u64,
+    cx: &mut Context<'_>,
+) -> u64 {
+    let probing = &mut *worker.probing.lock();
+    if worker.probing_changed.poll_take(cx).is_ready() || probing.takeover_us() <= now_us {
+        Sharing {
+            probes,
+            worker,
+            probing,
+            now_us,
+        }
+        .update();
+    }
+    probing.due_us(probe)
+}
+
+struct Sharing<'a> {
+    probes: &'a Probes,
+    worker: &'a Worker,
+    probing: &'a mut Probing,
+    now_us: u64,
 }
 
 impl Sharing<'_> {
     /// Adopts the owners' results, updates this gateway's duty and schedule, and publishes its own results.
-    pub(super) fn update(mut self) {
+    fn update(mut self) {
         let Self {
-            router,
+            probes,
             worker,
             now_us,
             ..
         } = self;
-        let link = &router.link;
+        let link = &probes.link;
         let health = worker.health();
-        let config = router.config.load();
+        let config = probes.config.load();
 
         // The ranks of an engine have the same URL, and therefore the same owners.
         self.probing.own.priority =
-            mix(mix(router.seed) ^ xxh3_64(worker.peek_spec().url.as_bytes()));
+            mix(mix(probes.seed) ^ xxh3_64(worker.peek_spec().url.as_bytes()));
 
-        let mut owners = router
+        let mut owners = probes
             .owners
             .watch(self.probing.topic, &worker.probing_changed);
         owners.retain(|owner| !link.is_stalled() && link.registers.is_current(owner.id));
@@ -64,7 +87,7 @@ impl Sharing<'_> {
             config: &config,
             health,
             gateways: link.view().gateways().into(),
-            owned: router.owners.owned() as u64,
+            owned: probes.owners.owned() as u64,
             lacks_load: link.view().unreachable_share() >= UNREACHABLE_SHARE_MIN
                 && config.policy.uses_others_load(),
             is_joining: link.is_joining(),
@@ -134,7 +157,7 @@ impl Sharing<'_> {
             return !probing.has_new_description;
         }
 
-        self.router.fleet.record_description(worker, shared);
+        self.probes.fleet.record_description(worker, shared);
         probing.description_version = owner.description_version;
         probing.has_new_description = probing.is_owner();
 
@@ -146,7 +169,7 @@ impl Sharing<'_> {
     /// Applies the newest shared metrics. Returns `false` if their boot ID is disputed or missing from the replica.
     fn adopt_measurement(&mut self, sources: &[&Owner]) -> bool {
         let worker = self.worker;
-        let link = &self.router.link;
+        let link = &self.probes.link;
         let newest = sources
             .iter()
             .filter_map(|owner| Some((owner, owner.results.measurement.as_ref()?)))
@@ -170,9 +193,7 @@ impl Sharing<'_> {
         let is_new = self.probing.measurement_version != owner.measurement_version;
         if is_new {
             self.probing.measurement_version = owner.measurement_version;
-            self.router
-                .probes()
-                .apply_measurement(worker, measurement, None);
+            self.probes.apply_measurement(worker, measurement, None);
         }
 
         if let Some(requests) = measurement.report.requests
@@ -187,9 +208,7 @@ impl Sharing<'_> {
                         .saturating_sub(link.mesh_load(worker).requests),
                 );
             }
-            self.router
-                .probes()
-                .apply_total(worker, requests.all(), external);
+            self.probes.apply_total(worker, requests.all(), external);
         }
 
         let index = link.index_snapshot();
@@ -205,7 +224,7 @@ impl Sharing<'_> {
             owner.results.is_up == Some(true) && !owner.results.reads.has_failed(Probe::Health)
         });
         if is_up && !health.is_checked() && !health.is_down() {
-            self.router.probes().apply(self.worker, health.assume_up());
+            self.probes.apply(self.worker, health.assume_up());
         }
     }
 
@@ -221,7 +240,7 @@ impl Sharing<'_> {
             return;
         }
 
-        self.router
+        self.probes
             .owners
             .set_owned(probing.topic, probing.is_owner());
         probing.measurement_version = 0;
@@ -238,9 +257,9 @@ impl Sharing<'_> {
 
     /// Updates this gateway's registers, or removes them if it is no longer an owner.
     fn publish(&mut self) {
-        let link = &self.router.link;
+        let link = &self.probes.link;
         let probing = &mut *self.probing;
-        if !probing.is_owner() || !self.router.fleet.peek().is_listed(self.worker.no()) {
+        if !probing.is_owner() || !self.probes.fleet.peek().is_listed(self.worker.no()) {
             probing.has_new_description = false;
             link.publish(Topic::Description(probing.topic), None);
             link.publish(Topic::Probe(probing.topic), None);

@@ -16,23 +16,25 @@ use covey_crdt::id::WorkerId;
 use covey_prompt::{Request, Tenant, Work};
 
 use super::demands::Demand;
+use super::dispatcher::Dispatcher;
 use super::lease::Lease;
 use super::prefill::PrefillPlan;
-use super::rejection::Rejection;
 use super::retry::{Refusal, Retries, Suspect};
 use super::waiting_room::Seat;
-use crate::Router;
 use crate::clock::micros;
+use crate::config::Role;
 use crate::end::{End, Failure};
-use crate::probes::{Patience, Probe};
+use crate::engine::ANY_MODEL;
+use crate::rejection::Rejection;
 use crate::scheduler::{
     Arrival, Limits, OUTAGE_GRACE_US, Place, QueueHandle, QueueStatus, SharedScheduler, Submission,
     Verdict,
 };
-use crate::scoring::{Attempt, Candidates, Moment, Wait, in_grace, unknown_model};
+use crate::scoring::{Attempt, Candidates, Moment, Wait, in_grace};
 use crate::tenants::{Limit, Permit};
+use crate::workers::probing::{Patience, Probe};
 use crate::workers::{
-    FleetSnapshot, Model, ModelCard, Pool, Role, Sample, Scope, Tolerance, Worker, WorkerNo,
+    FleetSnapshot, Model, ModelCard, Pool, Sample, Scope, Tolerance, Worker, WorkerNo,
 };
 
 /// Time for which a request waits for the placement of its stored response. Another gateway may have received the
@@ -47,7 +49,7 @@ const CROSS_CHECK_WAIT_US: u64 = 1_000_000;
 /// Tracks one request across its attempts. A driver takes a [`Lease`], sends the request to its worker, and reports a failure to
 /// [`Self::retry`]. Dropping the dispatch removes the request from all queues.
 pub struct Dispatch {
-    router: Arc<Router>,
+    dispatcher: Arc<Dispatcher>,
     request: Arc<Request>,
     arrived_us: u64,
     stage: Stage,
@@ -85,10 +87,10 @@ enum Stage {
 }
 
 impl Dispatch {
-    pub(crate) fn new(router: &Arc<Router>, request: Request) -> Self {
+    pub(crate) fn new(dispatcher: &Arc<Dispatcher>, request: Request) -> Self {
         Self {
-            arrived_us: router.clock.now_us(),
-            router: Arc::clone(router),
+            arrived_us: dispatcher.clock.now_us(),
+            dispatcher: Arc::clone(dispatcher),
             request: Arc::new(request),
             stage: Stage::Ready,
             place: Place::default(),
@@ -156,7 +158,7 @@ impl Dispatch {
     fn advance(&mut self, cx: &Context<'_>) -> Poll<Result<Option<Lease>, Rejection>> {
         match &mut self.stage {
             Stage::Ready => {}
-            Stage::FindingPool(_) if self.router.is_closed() => {
+            Stage::FindingPool(_) if self.dispatcher.schedulers.is_closed() => {
                 return Poll::Ready(Err(Rejection::NoWorker(Default::default())));
             }
             Stage::FindingPool(seat) => {
@@ -183,10 +185,8 @@ impl Dispatch {
     /// Predicts how long the request would wait if it joined its pool's queue now. Returns `None` if that is unknown.
     #[must_use]
     pub fn expected_wait(&self) -> Option<Duration> {
-        let scheduler = self.router.schedulers.find(self.pool.as_ref()?)?;
-        scheduler.handle(&self.router, |scheduler, context| {
-            scheduler.expected_wait(context, &self.request)
-        })
+        let scheduler = self.dispatcher.schedulers.find(self.pool.as_ref()?)?;
+        scheduler.handle(|scheduler, context| scheduler.expected_wait(context, &self.request))
     }
 
     /// Ends an attempt that has failed before the client has received any of its output. Returns whether the request
@@ -208,11 +208,11 @@ impl Dispatch {
     /// Returns whether the client should get a healthy worker's error response, because only stalled or ejected workers
     /// are left. A retry could hang there.
     fn prefers_response(&self, worker: &Worker, failure: Failure) -> bool {
-        if !matches!(failure, Failure::Status(_)) || self.router.eligibility(worker).is_err() {
+        if !matches!(failure, Failure::Status(_)) || self.dispatcher.eligibility(worker).is_err() {
             return false;
         }
 
-        let fleet = self.router.fleet.snapshot();
+        let fleet = self.dispatcher.fleet.snapshot();
         let Some(model) = fleet.models().find(self.model_name().as_deref()) else {
             return false;
         };
@@ -231,7 +231,7 @@ impl Dispatch {
         let Some(worker) = self.current.clone() else {
             return false;
         };
-        let fleet = self.router.fleet.snapshot();
+        let fleet = self.dispatcher.fleet.snapshot();
         let Some(model) = fleet.models().find(self.model_name().as_deref()) else {
             return false;
         };
@@ -241,7 +241,7 @@ impl Dispatch {
             sample: Sample {
                 end: End::Failed(failure),
                 scope: Scope::of(self.request.tenant),
-                ended_us: self.router.clock.now_us(),
+                ended_us: self.dispatcher.clock.now_us(),
             },
         };
         let outlasts_outage =
@@ -292,7 +292,7 @@ impl Dispatch {
                     .samples_client_error(sample.scope, sample.ended_us));
         if !is_worthwhile
             || !self.retries.has_refusals_left()
-            || !withdraw_retry(&self.router, model.pool(), &self.request)
+            || !withdraw_retry(&self.dispatcher, model.pool(), &self.request)
         {
             return false;
         }
@@ -315,7 +315,7 @@ impl Dispatch {
     /// Starts the grace period of a request that has lost its connection after waiting in the queue. Returns whether the
     /// request is within such a period.
     fn begin_outage(&mut self) -> bool {
-        let now_us = self.router.clock.now_us();
+        let now_us = self.dispatcher.clock.now_us();
         if self.place.since.is_none() {
             return false;
         }
@@ -372,11 +372,11 @@ impl Dispatch {
         let withdraw = || {
             self.pool
                 .as_ref()
-                .is_some_and(|pool| withdraw_retry(&self.router, pool, &self.request))
+                .is_some_and(|pool| withdraw_retry(&self.dispatcher, pool, &self.request))
         };
         if failure.may_have_started() {
             self.retries.after_start(&self.request)
-                && self.router.config.load().retry_started
+                && self.dispatcher.config.load().retry_started
                 && withdraw()
         } else {
             // A full prefill worker shows up as a failed transfer.
@@ -389,9 +389,9 @@ impl Dispatch {
     #[must_use]
     #[doc(hidden)]
     pub fn patience(&self, worker: &Worker) -> Patience {
-        let may_repeat = self.router.config.load().retry_started
+        let may_repeat = self.dispatcher.config.load().retry_started
             && self.retries.may_repeat_started(&self.request);
-        let fleet = self.router.fleet.snapshot();
+        let fleet = self.dispatcher.fleet.snapshot();
         let Some(model) = fleet.models().find(self.model_name().as_deref()) else {
             return Patience::UntilDead;
         };
@@ -430,9 +430,9 @@ impl Dispatch {
         // Requests to other APIs have no first token.
         self.request.api?;
 
-        let timeout = self.router.config.load().first_token_timeout?;
+        let timeout = self.dispatcher.config.load().first_token_timeout?;
         let elapsed = self.first_attempt_us.map_or(Duration::ZERO, |started_us| {
-            self.router.clock.since(started_us)
+            self.dispatcher.clock.since(started_us)
         });
         Some(timeout.saturating_sub(elapsed))
     }
@@ -441,7 +441,7 @@ impl Dispatch {
     #[must_use]
     pub fn requires_prefill(&self, decode: &Lease) -> bool {
         decode.decision().role == Role::Decode
-            && PrefillPlan::is_required(&self.request, &self.router.config.load())
+            && PrefillPlan::is_required(&self.request, &self.dispatcher.config.load())
     }
 
     /// Selects a prefill worker for `decode`. Returns `None` if that lease's worker computes the prompt itself, because
@@ -453,7 +453,7 @@ impl Dispatch {
         if decode.decision().role != Role::Decode
             || !self
                 .prefill
-                .is_wanted(&self.request, &self.router.config.load())
+                .is_wanted(&self.request, &self.dispatcher.config.load())
         {
             return Ok(None);
         }
@@ -489,7 +489,7 @@ impl Dispatch {
     /// Returns whether the request's model has workers that encode media.
     #[must_use]
     pub fn has_encoders(&self) -> bool {
-        let fleet = self.router.fleet.peek();
+        let fleet = self.dispatcher.fleet.peek();
         let model = fleet.models().find(self.model_name().as_deref());
         model.is_some_and(|model| {
             fleet
@@ -512,7 +512,7 @@ impl Dispatch {
     /// Returns a lease for the worker to which the driver has sent the request instead of the selected one, as Envoy
     /// does when it retries. `None` if that worker is not eligible.
     pub fn redirected(&mut self, worker: &WorkerId) -> Option<Lease> {
-        let worker = self.router.worker(worker)?;
+        let worker = self.dispatcher.fleet.find(worker)?;
         let attempt = Attempt {
             only: Some(worker.no()),
             tried: &[],
@@ -558,7 +558,7 @@ impl Dispatch {
 
     fn start_now(&self, attempt: &Attempt<'_>, limits: Limits) -> Result<Lease, Rejection> {
         Lease::immediate(
-            &self.router,
+            &self.dispatcher,
             &self.request,
             self.model_name().as_deref(),
             attempt,
@@ -568,10 +568,10 @@ impl Dispatch {
 
     /// Submits the request to its pool's scheduler, or lets it wait until its pool is known.
     fn submit(&mut self) -> Result<Option<Lease>, Rejection> {
-        let now_us = self.router.clock.now_us();
+        let now_us = self.dispatcher.clock.now_us();
         // Check this before loading the snapshot, so that the snapshot contains what the workers have reported.
-        let was_current = self.router.fleet.is_current();
-        let fleet = self.router.fleet.peek();
+        let was_current = self.dispatcher.fleet.is_current();
+        let fleet = self.dispatcher.fleet.peek();
 
         self.retries.forget_recovered();
         let awaits_holder = self.awaits_holder(now_us)?;
@@ -597,7 +597,9 @@ impl Dispatch {
             // A stored response's worker may still be starting, and clients do not retry after a 404.
             return Err(match self.available_holder() {
                 Some(_) => Rejection::NoWorker(Default::default()),
-                None => unknown_model(&self.router, &fleet, self.model_name().as_deref()),
+                None => self
+                    .dispatcher
+                    .unknown_model(&fleet, self.model_name().as_deref()),
             });
         };
         let pool = model.pool();
@@ -606,13 +608,11 @@ impl Dispatch {
         }
 
         let submission = self.submission(is_cold_start, now_us);
-        let scheduler = self.router.schedulers.get(pool);
-        match scheduler.handle(&self.router, |scheduler, context| {
-            scheduler.on_arrival(context, submission)
-        }) {
+        let scheduler = self.dispatcher.schedulers.get(pool);
+        match scheduler.handle(|scheduler, context| scheduler.on_arrival(context, submission)) {
             Arrival::Decided(verdict) => self.on_verdict(verdict, scheduler),
             Arrival::Queued(id) => {
-                let handle = QueueHandle::new(&self.router, &scheduler, id);
+                let handle = QueueHandle::new(&scheduler, id);
                 self.stage = Stage::Queued { handle, scheduler };
                 Ok(None)
             }
@@ -620,7 +620,7 @@ impl Dispatch {
     }
 
     fn submission(&self, is_cold_start: bool, now_us: u64) -> Submission {
-        let config = self.router.config.load();
+        let config = self.dispatcher.config.load();
         let next = self.retries.next();
         let wants_prefill = self.prefill.is_wanted(&self.request, &config);
 
@@ -694,10 +694,10 @@ impl Dispatch {
         self.waited_for = grant.decision.waited_for;
         self.current = Some(Arc::clone(&grant.worker));
         self.first_attempt_us
-            .get_or_insert_with(|| self.router.clock.now_us());
+            .get_or_insert_with(|| self.dispatcher.clock.now_us());
         self.retries.count_attempt();
 
-        let mut lease = Lease::new(&self.router, &self.request, scheduler, grant);
+        let mut lease = Lease::new(&self.dispatcher, &self.request, scheduler, grant);
         lease.permit.clone_from(&self.permit);
         lease.follows(self.retries.suspects());
         Ok(Some(lease))
@@ -711,15 +711,15 @@ impl Dispatch {
             && let Some(pool) = &self.pool
             && let [suspect] = self.retries.suspects()
         {
-            suspect.blame(&self.router, pool);
+            suspect.blame(&self.dispatcher, pool);
         }
     }
 
     /// Returns whether the request waits a while longer for a sleeping engine. Such an engine passes its health checks,
     /// so the queue timeout applies (I20), unless the operator has set a cold start timeout.
     fn awaits_wake_up(&mut self) -> bool {
-        let config = self.router.config.load();
-        let now_us = self.router.clock.now_us();
+        let config = self.dispatcher.config.load();
+        let now_us = self.dispatcher.clock.now_us();
         let timeout_us = self.arrived_us.saturating_add(micros(config.queue_timeout));
         let is_waiting_already = Some(now_us) < self.outage_deadline_us;
         if is_waiting_already
@@ -730,7 +730,7 @@ impl Dispatch {
             return false;
         }
 
-        let fleet = self.router.fleet.peek();
+        let fleet = self.dispatcher.fleet.peek();
         let model = fleet.models().find(self.model_name().as_deref());
         let mut workers = fleet.resolve(model.map_or(&[], |model| model.workers()));
         if !workers.any(|worker| worker.health().is_asleep() && !worker.health().is_down()) {
@@ -748,23 +748,23 @@ impl Dispatch {
     }
 
     fn record_wait_for_worker(&mut self) {
-        self.waited = self.router.clock.since(self.arrived_us);
+        self.waited = self.dispatcher.clock.since(self.arrived_us);
         self.waited_for = Some(Wait::Worker);
     }
 
     /// Counts a queued request as demand for a cold start while it has no worker.
     fn update_demand(&mut self, has_worker: bool) {
-        if has_worker || self.router.config.load().cold_start_timeout.is_zero() {
+        if has_worker || self.dispatcher.config.load().cold_start_timeout.is_zero() {
             self.demand = None;
             return;
         }
 
-        let fleet = self.router.fleet.peek();
+        let fleet = self.dispatcher.fleet.peek();
         if self.demand.is_none()
             && let Some(model) = fleet.models().find(self.model_name().as_deref())
         {
             self.demand =
-                self.router
+                self.dispatcher
                     .demands
                     .add(model.card().name.clone(), true, self.request.tenant);
         }
@@ -774,7 +774,7 @@ impl Dispatch {
     /// that the response does not exist, which is final.
     fn available_holder(&self) -> Option<WorkerNo> {
         let holder = self.holder.as_ref()?;
-        let fleet = self.router.fleet.peek();
+        let fleet = self.dispatcher.fleet.peek();
         let model = fleet.models().find(self.model_name().as_deref());
         let may_serve = holder.description().base().is_none()
             || model.is_some_and(|model| model.workers().contains(&holder.no()));
@@ -790,7 +790,7 @@ impl Dispatch {
         was_current: bool,
         now_us: u64,
     ) -> bool {
-        let probes = self.router.probes();
+        let probes = &self.dispatcher.probes;
         let has_workers = model.is_some_and(|model| {
             !model.workers().is_empty() && !self.has_only_unknown_left(fleet, model)
         });
@@ -798,8 +798,9 @@ impl Dispatch {
             return false;
         }
 
-        let has_fresh_lists =
-            probes.describe_since(self.arrived_us) && was_current && self.router.fleet.is_current();
+        let has_fresh_lists = probes.describe_since(self.arrived_us)
+            && was_current
+            && self.dispatcher.fleet.is_current();
         !has_fresh_lists
     }
 
@@ -811,10 +812,10 @@ impl Dispatch {
             Stage::Ready | Stage::Queued { .. } => {
                 // These requests cannot be pushed out, so they must leave room for other tenants and pools.
                 let limit = Limit {
-                    amount: self.router.config.load().waiting_max as u64,
+                    amount: self.dispatcher.config.load().waiting_max as u64,
                     is_multi_tenant: !tenant.is_single_tenant || fleet.models().pools().len() > 1,
                 };
-                self.router
+                self.dispatcher
                     .waiting_room
                     .enter(tenant.id, limit)
                     .ok_or(Rejection::QueueFull)?
@@ -827,7 +828,7 @@ impl Dispatch {
         self.stage = Stage::FindingPool(seat);
         // Any earlier place was in the queue of a pool that no longer serves the request.
         self.place = Place::default();
-        self.router.want_tick();
+        self.dispatcher.fleet.tick_wanted.raise();
         Ok(())
     }
 
@@ -851,13 +852,13 @@ impl Dispatch {
             return Ok(false);
         };
 
-        self.holder = self.router.holder_of_response(self.request.tenant, id);
+        self.holder = self.dispatcher.holder_of_response(self.request.tenant, id);
         if self.holder.is_some() || now_us < self.arrived_us + STORED_RESPONSE_WAIT_US {
             Ok(self.holder.is_none())
         } else if self.request.tenant.id == Tenant::ANONYMOUS.id {
             // Any worker can try it: there are no other tenants whose responses it could return.
             Ok(false)
-        } else if self.router.link.is_stale() {
+        } else if self.dispatcher.link.is_stale() {
             // The record may exist, and clients do not retry after 404.
             Err(Rejection::NoWorker(Default::default()))
         } else {
@@ -872,7 +873,7 @@ impl Dispatch {
         model: Option<&Model>,
         now_us: u64,
     ) -> bool {
-        let timeout_us = micros(self.router.config.load().cold_start_timeout);
+        let timeout_us = micros(self.dispatcher.config.load().cold_start_timeout);
         if !self.may_wait_for_worker() || now_us >= self.arrived_us.saturating_add(timeout_us) {
             return false;
         }
@@ -889,18 +890,13 @@ impl Dispatch {
             {
                 None
             }
-            None => ModelCard::name_of(
-                self.request
-                    .model
-                    .as_deref()
-                    .unwrap_or(crate::config::ANY_MODEL),
-            ),
+            None => ModelCard::name_of(self.request.model.as_deref().unwrap_or(ANY_MODEL)),
         };
 
         if self.demand.is_none() {
             let tenant = self.request.tenant;
             self.demand =
-                name.and_then(|name| self.router.demands.add(name, model.is_some(), tenant));
+                name.and_then(|name| self.dispatcher.demands.add(name, model.is_some(), tenant));
         } else if name.is_none() {
             self.demand = None;
         }
@@ -924,15 +920,25 @@ impl Dispatch {
 
     /// Returns whether the request's conversation can continue at a drained worker. It need not wait for the others.
     fn continues_in_grace(&self) -> bool {
-        if !self.router.link.view().may_have_grace(&self.router.clock) {
+        if !self
+            .dispatcher
+            .link
+            .view()
+            .may_have_grace(&self.dispatcher.clock)
+        {
             return false;
         }
 
         let key = &self.request.prompt.key;
-        let index = self.router.link.index_snapshot();
+        let index = self.dispatcher.link.index_snapshot();
         let placed = index.lookup_in(Coverage::Placed, key.keyspace(), key.chain());
-        let holder = in_grace(&self.router, &self.request, placed.steps().first(), &index);
-        let fleet = self.router.fleet.peek();
+        let holder = in_grace(
+            &self.dispatcher.clock,
+            &self.request,
+            placed.steps().first(),
+            &index,
+        );
+        let fleet = self.dispatcher.fleet.peek();
         let holder = holder.and_then(|no| fleet.worker(no));
         self.retries.attempts() == 0 && holder.is_some_and(|worker| !worker.health().is_down())
     }
@@ -948,8 +954,8 @@ impl Dispatch {
         attempt: &Attempt<'_>,
         tolerance: Tolerance,
     ) -> bool {
-        let index = self.router.link.index_snapshot();
-        let now_us = self.router.clock.now_us();
+        let index = self.dispatcher.link.index_snapshot();
+        let now_us = self.dispatcher.clock.now_us();
         let moment = Moment {
             now_us,
             random: now_us,
@@ -992,7 +998,7 @@ impl Dispatch {
         }
 
         // The same pair is not tried again. A decode worker of vLLM can try alone.
-        let needs_prefill = PrefillPlan::is_required(&self.request, &self.router.config.load());
+        let needs_prefill = PrefillPlan::is_required(&self.request, &self.dispatcher.config.load());
         if has_decode || (needs_prefill && !has_prefill) {
             self.retries.exclude(decode);
         }
@@ -1000,9 +1006,9 @@ impl Dispatch {
 }
 
 /// Takes one retry from the pool's retry budget. Returns `false` if the budget is exhausted.
-fn withdraw_retry(router: &Router, pool: &Pool, request: &Request) -> bool {
-    let fleet = router.fleet.peek();
-    let now_us = router.clock.now_us();
+fn withdraw_retry(dispatcher: &Dispatcher, pool: &Pool, request: &Request) -> bool {
+    let fleet = dispatcher.fleet.peek();
+    let now_us = dispatcher.clock.now_us();
     let workers = fleet.resolve(pool.workers());
     let in_flight = workers
         .map(|worker| u64::from(worker.local_load().requests))

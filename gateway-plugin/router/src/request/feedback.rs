@@ -2,7 +2,8 @@
 
 use covey_prompt::{Request, Usage};
 
-use crate::prediction::{Observation, Predictions};
+use crate::accuracy::Predictions;
+use crate::prediction::Observation;
 use crate::scoring::Decision;
 use crate::workers::{Pool, Worker};
 

@@ -10,23 +10,23 @@ use covey_crdt::id::Incarnation;
 use covey_prompt::{Completion, Content, Output, Request, TokenCounts, TokenMeter, Usage, Work};
 
 use super::computed_prompt::ComputedPrompt;
+use super::dispatcher::Dispatcher;
 use super::feedback::Feedback;
-use super::rejection::Rejection;
 use super::retry::Suspect;
-use crate::Router;
+use crate::accuracy::SelfCheck;
 use crate::clock::{Now, micros};
+use crate::config::{Role, WorkerSpec};
 use crate::end::{End, Failure};
-use crate::prediction::SelfCheck;
-use crate::probes::Probe;
-use crate::scheduler::{Grant, Limits, Reservation, ReuseSample, SharedScheduler, Verdict};
+use crate::rejection::Rejection;
+use crate::scheduler::{
+    Grant, Limits, Reservation, Reserve, ReuseSample, SharedScheduler, Verdict,
+};
 use crate::scoring::{
     AFTER_ABORT_US, AFTER_PLACEMENT_US, Attempt, Candidates, Decision, Moment, PendingId,
-    unknown_model,
 };
 use crate::tenants::{Permit, WORK_DECAY_S};
-use crate::workers::{
-    Alternatives, Needs, Pool, Role, Sample, Scope, Tolerance, Worker, WorkerSpec, eligibility,
-};
+use crate::workers::probing::Probe;
+use crate::workers::{Alternatives, Needs, Pool, Sample, Scope, Tolerance, Worker, eligibility};
 
 /// The assumed output rate of one sequence whose tokens the gateway cannot see.
 const UNSEEN_TOKENS_PER_S: u64 = 20;
@@ -36,7 +36,7 @@ const UNSEEN_TOKENS_PER_S: u64 = 20;
 /// If the client disconnects, drop it: the output that was read becomes coverage.
 #[must_use = "the request counts as load of its worker only as long as the lease exists"]
 pub struct Lease {
-    router: Arc<Router>,
+    dispatcher: Arc<Dispatcher>,
     request: Arc<Request>,
     worker: Arc<Worker>,
     /// The worker's incarnation when it was selected. If the engine restarts, a late placement is discarded.
@@ -90,17 +90,17 @@ enum Response {
 impl Lease {
     /// Starts an attempt that the scheduler has granted, and charges its estimated work to the tenant's fair share.
     pub(crate) fn new(
-        router: &Arc<Router>,
+        dispatcher: &Arc<Dispatcher>,
         request: &Arc<Request>,
         scheduler: SharedScheduler,
         grant: Grant,
     ) -> Self {
         let prefill = grant
             .prefill
-            .map(|prefill| Self::new(router, request, scheduler.clone(), *prefill));
-        let started_us = router.clock.now_us();
+            .map(|prefill| Self::new(dispatcher, request, scheduler.clone(), *prefill));
+        let started_us = dispatcher.clock.now_us();
         let mut lease = Self {
-            router: Arc::clone(router),
+            dispatcher: Arc::clone(dispatcher),
             request: Arc::clone(request),
             output: Output::for_request(request).with_refusals(grant.worker.engine().refusals),
             scheduler,
@@ -135,24 +135,26 @@ impl Lease {
 
     /// Starts an attempt without queueing it.
     pub(crate) fn immediate(
-        router: &Arc<Router>,
+        dispatcher: &Arc<Dispatcher>,
         request: &Arc<Request>,
         model: Option<&str>,
         attempt: &Attempt<'_>,
         limits: Limits,
     ) -> Result<Self, Rejection> {
         loop {
-            let fleet = router.fleet.peek();
+            let fleet = dispatcher.fleet.peek();
             let Some(found) = fleet.models().find(model) else {
-                return Err(unknown_model(router, &fleet, model));
+                return Err(dispatcher.unknown_model(&fleet, model));
             };
 
-            let scheduler = router.schedulers.get(found.pool());
-            let verdict = scheduler.handle(router, |scheduler, context| {
+            let scheduler = dispatcher.schedulers.get(found.pool());
+            let verdict = scheduler.handle(|scheduler, context| {
                 scheduler.on_immediate_arrival(context, request, model, attempt, limits)
             });
             match verdict {
-                Verdict::Granted(grant) => return Ok(Self::new(router, request, scheduler, grant)),
+                Verdict::Granted(grant) => {
+                    return Ok(Self::new(dispatcher, request, scheduler, grant));
+                }
                 Verdict::Rejected(rejection) => return Err(rejection),
                 // The pools have just changed.
                 Verdict::Returned => {}
@@ -182,8 +184,11 @@ impl Lease {
             return;
         }
 
-        let reserve = self.router.reserve(&self.pool);
-        let now = Now::from_clock(&self.router.clock);
+        let reserve = Reserve {
+            pool: &self.pool,
+            accounts: &self.dispatcher.accounts,
+        };
+        let now = Now::from_clock(&self.dispatcher.clock);
         let added = work as f64 - before.unwrap_or(0) as f64;
         // A refund decays like the charge that it corrects.
         let left = (now.us.saturating_sub(self.started_us) as f64 / -1e6 / WORK_DECAY_S).exp();
@@ -286,7 +291,7 @@ impl Lease {
             return 0;
         };
 
-        let seconds = self.router.clock.since(first_read_us).as_secs_f64();
+        let seconds = self.dispatcher.clock.since(first_read_us).as_secs_f64();
         let measured_token_s = self.worker.learned.decoding.lock().token_s();
         let tokens_per_s = measured_token_s.map_or(UNSEEN_TOKENS_PER_S as f64, f64::recip);
         let tokens = seconds * tokens_per_s * f64::from(self.request.sequences);
@@ -314,7 +319,7 @@ impl Lease {
         }
 
         // A client must not save tokens by leaving just before a non-streaming response arrives.
-        let elapsed = self.router.clock.since(self.started_us);
+        let elapsed = self.dispatcher.clock.since(self.started_us);
         expected.max(UNSEEN_TOKENS_PER_S * elapsed.as_secs() * u64::from(self.request.sequences))
     }
 
@@ -379,7 +384,9 @@ impl Lease {
     pub fn responded(&mut self, status: u16) {
         self.response = Response::Received(status);
         self.prefill = Unsent::default();
-        self.worker.health().record_seen(self.router.clock.now_us());
+        self.worker
+            .health()
+            .record_seen(self.dispatcher.clock.now_us());
     }
 
     /// Reads a part of the response body. Set `is_last` if the body certainly ends with it. Content that cannot be read
@@ -398,9 +405,9 @@ impl Lease {
             && self.request.is_stored
         {
             // Every gateway finds the worker of a stored response by this placement.
-            let key = self.router.response_key(self.request.tenant, &id);
+            let key = self.dispatcher.response_key(self.request.tenant, &id);
             let chain = Arc::clone(key.chain());
-            self.router.link.place(
+            self.dispatcher.link.place(
                 self.worker.id(),
                 &self.incarnation,
                 key.keyspace(),
@@ -423,7 +430,7 @@ impl Lease {
         }
 
         let health = self.worker.health();
-        let now_us = self.router.clock.now_us();
+        let now_us = self.dispatcher.clock.now_us();
         // The HTTP server of a stalled engine still answers the other APIs.
         if is_generating && self.request.api.is_some() {
             health.record_progress(now_us)
@@ -436,7 +443,7 @@ impl Lease {
     #[doc(hidden)]
     pub fn expect_body(&mut self) {
         self.first_read_us
-            .get_or_insert_with(|| self.router.clock.now_us());
+            .get_or_insert_with(|| self.dispatcher.clock.now_us());
     }
 
     /// Excludes the response body from reading and token counting, for example because it is compressed.
@@ -454,7 +461,9 @@ impl Lease {
     #[doc(hidden)]
     pub fn release(&mut self) {
         if let Some(reservation) = self.reservation.take() {
-            self.scheduler.complete(&self.router, reservation);
+            self.dispatcher
+                .schedulers
+                .complete(&self.scheduler, reservation);
         }
     }
 
@@ -564,14 +573,14 @@ impl Lease {
             }
             // If the lease was withdrawn, the driver has not even tried to connect.
             End::Failed(Failure::Unreachable) if self.response != Response::Withdrawn => {
-                self.router.probes().record_unreachable(worker);
+                self.dispatcher.probes.record_unreachable(worker);
             }
             // The queue now waits for a sign of life from this worker.
             End::Failed(Failure::Broken) if self.pool.waiting() > 0 => {
                 worker.request_probe(Probe::Health)
             }
             End::Failed(Failure::Status(_)) => {
-                worker.health().record_seen(self.router.clock.now_us())
+                worker.health().record_seen(self.dispatcher.clock.now_us())
             }
             End::Empty | End::Truncated | End::Aborted | End::Failed(_) => {}
         }
@@ -591,8 +600,8 @@ impl Lease {
 
     /// Counts the live workers that are eligible for the request, by the state of their circuit breakers.
     fn alternatives(&self, sample: Sample) -> Alternatives {
-        let index = self.router.link.index_snapshot();
-        let fleet = self.router.fleet.peek();
+        let index = self.dispatcher.link.index_snapshot();
+        let fleet = self.dispatcher.fleet.peek();
         let Some(model) = fleet.models().find(self.request.model.as_deref()) else {
             return Alternatives::default();
         };
@@ -630,7 +639,7 @@ impl Lease {
         Sample {
             end,
             scope: Scope::of(self.request.tenant),
-            ended_us: self.router.clock.now_us(),
+            ended_us: self.dispatcher.clock.now_us(),
         }
     }
 
@@ -644,7 +653,7 @@ impl Lease {
     pub fn upgraded(&mut self) {
         if !self.is_websocket {
             self.is_websocket = true;
-            self.router.link.add_websockets(&self.worker, 1);
+            self.dispatcher.link.add_websockets(&self.worker, 1);
         }
 
         self.ignore_output();
@@ -676,7 +685,7 @@ impl Lease {
     pub(crate) fn unqueue(&mut self) {
         if let Some(reservation) = &self.reservation {
             reservation.end_prefill();
-            self.router.link.load_changed();
+            self.dispatcher.link.load_changed();
         }
     }
 
@@ -710,13 +719,13 @@ impl Lease {
         }
 
         let scope = Scope::of(self.request.tenant);
-        let now_us = self.router.clock.now_us();
+        let now_us = self.dispatcher.clock.now_us();
         self.worker
             .breaker
             .on_output(scope, self.started_us, now_us);
 
         for suspect in std::mem::take(&mut self.suspects) {
-            suspect.blame(&self.router, &self.pool);
+            suspect.blame(&self.dispatcher, &self.pool);
         }
     }
 
@@ -724,7 +733,7 @@ impl Lease {
         if self.has_first_token() {
             return;
         }
-        let now_us = self.router.clock.now_us();
+        let now_us = self.dispatcher.clock.now_us();
         self.first_token_us = Some(now_us);
 
         let Some(reservation) = &self.reservation else {
@@ -732,7 +741,7 @@ impl Lease {
         };
         reservation.on_first_token(now_us);
         let load = reservation.end_prefill();
-        self.router.link.load_changed();
+        self.dispatcher.link.load_changed();
 
         let progress = &self.worker.load.progress;
         let prefill_rate = &self.pool.state.prefill_rate;
@@ -770,7 +779,7 @@ impl Lease {
                 reported_tokens: usage.unwrap_or_default().prompt_tokens,
                 context_tokens: self.worker.context_tokens(),
             };
-            computed.publish(&self.router.link, output);
+            computed.publish(&self.dispatcher.link, output);
             self.end_pending(AFTER_PLACEMENT_US);
         }
     }
@@ -784,9 +793,9 @@ impl Lease {
             return;
         };
 
-        let prefixes = &self.router.prefixes;
+        let prefixes = &self.dispatcher.scorer.prefixes;
         let arrived_us = self.started_us.saturating_sub(micros(self.decision.waited));
-        let now_us = self.router.clock.now_us();
+        let now_us = self.dispatcher.clock.now_us();
         if prefixes.previous_turn_ended_at(&self.request, arrived_us, now_us) {
             self.scheduler.lock().on_immediate_return(sample);
         }
@@ -805,10 +814,10 @@ impl Lease {
         };
 
         let worker = self.worker.no();
-        let mut pending = self.router.pending.lock();
+        let mut pending = self.dispatcher.scorer.pending.lock();
         match after_us {
             0 => pending.remove(worker, id),
-            _ => pending.end_at(worker, id, self.router.clock.now_us() + after_us),
+            _ => pending.end_at(worker, id, self.dispatcher.clock.now_us() + after_us),
         }
     }
 
@@ -833,7 +842,7 @@ impl Lease {
             // The output of a prefill worker is not part of the conversation.
             let has_output = self.decision.role == Role::Both && !self.is_prefill_only;
             self.place(usage, has_output.then_some(output));
-            self.start_check(usage, self.router.clock.now_us());
+            self.start_check(usage, self.dispatcher.clock.now_us());
         }
 
         let may_return = end == End::Aborted;
@@ -848,7 +857,7 @@ impl Lease {
         };
 
         let state = &self.pool.state;
-        let duration_us = micros(self.router.clock.since(self.started_us));
+        let duration_us = micros(self.dispatcher.clock.since(self.started_us));
         state.record_service(duration_us, reservation.excess);
         if let Some(prefill_us) = self.time_to_first_token_us() {
             state.record_stream(prefill_us, duration_us);
@@ -863,14 +872,14 @@ impl Lease {
             worker: &self.worker,
             pool: &self.pool,
             had_exact_events: self.had_exact_events,
-            now_us: self.router.clock.now_us(),
+            now_us: self.dispatcher.clock.now_us(),
             usage,
         };
         feedback.record_length();
 
         // Some streams contain the cached tokens only at their end.
         if usage.cached_tokens.is_some() || end.is_delivered() {
-            feedback.record_cached(&self.router.predictions);
+            feedback.record_cached(&self.dispatcher.scorer.predictions);
         }
     }
 
@@ -892,8 +901,10 @@ impl Lease {
                 started_us: self.started_us,
                 ended_us: now_us,
             };
-            self.router.self_checks.start(check, &self.router.link);
-            self.router.want_tick();
+            self.dispatcher
+                .self_checks
+                .start(check, &self.dispatcher.link);
+            self.dispatcher.fleet.tick_wanted.raise();
         }
     }
 }
@@ -932,7 +943,7 @@ impl Drop for Lease {
                 worker: Arc::clone(&self.worker),
                 sample: self.sample(end),
             };
-            suspect.blame(&self.router, &self.pool);
+            suspect.blame(&self.dispatcher, &self.pool);
         }
 
         self.settle(end);
@@ -942,7 +953,7 @@ impl Drop for Lease {
         }
 
         if self.is_websocket {
-            self.router.link.add_websockets(&self.worker, -1);
+            self.dispatcher.link.add_websockets(&self.worker, -1);
         }
         self.release();
     }

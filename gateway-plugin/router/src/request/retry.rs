@@ -7,16 +7,17 @@
 //! - An attempt that may have started is repeated once, unless the request is already the client's own retry. A request
 //!   that crashes engines therefore reaches only one engine more than behind a plain load balancer.
 //!
-//! Retries draw on the pool's [budget](super::retry_budget). A successful response is never retried (I20).
+//! Retries draw on the pool's retry budget. A successful response is never retried (I20).
 
 use std::sync::Arc;
 
 use covey_prompt::{Request, Work};
 
-use crate::Router;
 use crate::end::Failure;
 use crate::scoring::Attempt;
 use crate::workers::{FleetSnapshot, Model, Outliers, Pool, Sample, Worker, WorkerNo};
+
+use super::dispatcher::Dispatcher;
 
 /// The maximum number of attempts per request.
 const ATTEMPTS_MAX: u32 = 8;
@@ -32,12 +33,12 @@ pub(crate) struct Suspect {
 
 impl Suspect {
     /// Counts the failure against the worker, which may eject it.
-    pub(super) fn blame(&self, router: &Router, pool: &Pool) {
+    pub(super) fn blame(&self, dispatcher: &Dispatcher, pool: &Pool) {
         let outliers = Outliers {
-            fleet: &router.fleet.peek(),
+            fleet: &dispatcher.fleet.peek(),
             pool,
-            may_eject: router.config.load().eject_outliers,
-            now_us: router.clock.now_us(),
+            may_eject: dispatcher.config.load().eject_outliers,
+            now_us: dispatcher.clock.now_us(),
         };
         outliers.blame(&self.worker, self.sample);
     }

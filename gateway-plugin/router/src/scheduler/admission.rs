@@ -18,14 +18,14 @@ use super::queue::{Queue, Target};
 use super::rules::{Passage, Position, Rules};
 use super::submission::Submission;
 use crate::clock::micros;
-use crate::config::Transfer;
+use crate::config::{Policy, Role, Transfer};
 use crate::load::SlotClass;
 use crate::random::mix;
-use crate::request::Rejection;
+use crate::rejection::Rejection;
 use crate::scoring::{
-    Attempt, Comparison, Moment, Policy, Ranking, Reason, Scored, Selection, Wait, Workers as _,
+    Attempt, Comparison, Moment, Ranking, Reason, Scored, Selection, Wait, Workers as _,
 };
-use crate::workers::{Ineligible, Model, Role, Scope, Tolerance, WorkerNo};
+use crate::workers::{Ineligible, Model, Scope, Tolerance, WorkerNo};
 
 /// The longest wait for a preferred worker while another one is free, in microseconds.
 const AFFINITY_WAIT_US_MAX: u64 = 5_000_000;
@@ -196,7 +196,7 @@ impl Admission<'_> {
             return Ok(None);
         };
         if chosen.grant.decision.role != Role::Decode
-            || self.context.router.config.load().transfer != Transfer::Sglang
+            || self.context.environment.config.load().transfer != Transfer::Sglang
         {
             return Ok(None);
         }
@@ -284,7 +284,7 @@ impl Admission<'_> {
     /// Scores the eligible workers and applies the rules.
     fn choose(&mut self, attempt: &Attempt<'_>, checks: Checks) -> Result<Choice, NotStarted> {
         let context = self.context;
-        let seed = context.router.seed;
+        let seed = context.environment.seed;
         let number = self.state.decisions;
         self.state.decisions += 1;
 
@@ -299,7 +299,7 @@ impl Admission<'_> {
                 .suggest(self.request.tenant, context.fleet, moment),
         };
         let comparison = Comparison {
-            router: context.router,
+            scorer: &context.environment.scorer,
             fleet: context.fleet,
             index: context.index,
             is_stale: context.is_stale,
@@ -490,7 +490,7 @@ impl Admission<'_> {
         let query = &rules.selection.query;
         let saved_tokens = full.cached.tokens.saturating_sub(free.cached.tokens);
 
-        let worthwhile_us = if self.context.router.policy == Policy::Sticky
+        let worthwhile_us = if self.context.environment.scorer.policy == Policy::Sticky
             && query.session.is_some()
         {
             u64::MAX

@@ -70,7 +70,7 @@ pub(super) fn cost_us(
     let overfill = cache.fill / cache.scale - tuning.admitted_share - tuning.peak_share;
     let price = (overfill / DOUBLING_OVERFILL).exp2().clamp(1.0, PRICE_MAX);
 
-    let gateways = f64::from(context.router.link.view().gateways());
+    let gateways = f64::from(context.environment.link.view().gateways());
     let workers = tuning.cheap_share * pool.cache_count.max(1) as f64 / gateways;
     Some((price * prefill_us.max(memory_us) / workers) as u64)
 }

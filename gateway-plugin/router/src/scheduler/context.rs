@@ -5,30 +5,33 @@ use std::time::Duration;
 
 use covey_prompt::Request;
 
+use super::environment::Environment;
 use super::queue::Group;
 use super::reserve::Reserve;
-use crate::Router;
 use crate::clock::{Now, micros};
+use crate::config::Role;
 use crate::index::IndexSnapshot;
 use crate::load::{SlotClass, SlotQuery};
 use crate::scoring::{Attempt, Candidates, Moment};
-use crate::workers::{FleetSnapshot, Model, Needs, Pool, Role, Worker, eligibility};
+use crate::workers::{FleetSnapshot, Model, Needs, Pool, Worker, eligibility};
 
 /// The time and the snapshots that all decisions of one event share.
 #[derive(Clone, Copy)]
 pub(crate) struct Context<'a> {
-    pub(super) router: &'a Router,
+    pub(super) environment: &'a Environment,
     pub(super) pool: &'a Arc<Pool>,
     pub(super) fleet: &'a FleetSnapshot,
     pub(super) index: &'a IndexSnapshot,
     /// Whether `index` is out of date, because the mesh thread is stalled or still joining.
     pub(super) is_stale: bool,
+    /// Whether there will be no more ticks, so that no request may wait.
+    pub(super) is_closed: bool,
     pub(super) now_us: u64,
 }
 
 impl<'a> Context<'a> {
     pub(super) fn now(&self) -> Now {
-        Now::from_clock(&self.router.clock)
+        Now::from_clock(&self.environment.clock)
     }
 
     /// Returns a model, unless it has disappeared or moved to another pool.
@@ -88,7 +91,7 @@ impl<'a> Context<'a> {
 
     /// Returns the inputs for counting a worker's free slots.
     pub(super) fn slot_query(&self, worker: &Worker, class: SlotClass) -> SlotQuery {
-        let view = self.router.link.view();
+        let view = self.environment.link.view();
         SlotQuery {
             class: if worker.role().generates() {
                 class
@@ -108,7 +111,10 @@ impl<'a> Context<'a> {
     }
 
     pub(super) fn reserve(&self) -> Reserve<'a> {
-        self.router.reserve(self.pool)
+        Reserve {
+            pool: self.pool,
+            accounts: &self.environment.accounts,
+        }
     }
 
     /// Returns a tenant's recent usage of the pool, in weighted tokens.
@@ -117,7 +123,7 @@ impl<'a> Context<'a> {
     }
 
     pub(super) fn queue_timeout_us(&self) -> u64 {
-        micros(self.router.config.load().queue_timeout)
+        micros(self.environment.config.load().queue_timeout)
     }
 
     /// Returns how much longer a request that has `waited` may hold out for a cache hit, or a started conversation for

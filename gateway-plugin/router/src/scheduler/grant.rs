@@ -8,9 +8,10 @@ use covey_prompt::{Request, Work};
 
 use super::context::Context;
 use super::horizon::ReuseSample;
+use crate::config::Role;
 use crate::load::{ReservationId, SlotClass};
 use crate::scoring::{Decision, PendingId, has_exact_feed};
-use crate::workers::{Pool, Role, Worker};
+use crate::workers::{Pool, Worker};
 
 /// Capacity at a worker. Dropping the reservation returns the capacity, so it cannot leak.
 #[derive(Debug)]
@@ -186,9 +187,9 @@ impl Grant {
 
     /// Tells all gateways about the attempt: its load, and the part of its prompt that the worker does not have yet.
     pub(super) fn announce(&mut self, context: &Context<'_>, request: &Request) {
-        let router = context.router;
+        let environment = context.environment;
 
-        if self.decision.role != Role::Decode && router.policy.uses_coverage() {
+        if self.decision.role != Role::Decode && environment.scorer.policy.uses_coverage() {
             let key = &request.prompt.key;
             let length = key.length().with_tokens(self.decision.prompt_tokens);
 
@@ -202,7 +203,7 @@ impl Grant {
                 .len()
                 .min(key.keyspace().capacity_blocks(capacity_tokens) as usize);
 
-            self.pending = router.pending.lock().add(
+            self.pending = environment.scorer.pending.lock().add(
                 &self.worker,
                 &self.incarnation,
                 request.tenant.id,
@@ -211,8 +212,8 @@ impl Grant {
             );
         }
 
-        router.fleet.activate(&self.worker);
-        router.link.load_changed();
+        environment.fleet.activate(&self.worker);
+        environment.link.load_changed();
     }
 
     /// Undoes a grant whose request was cancelled before it could be sent.
@@ -221,10 +222,15 @@ impl Grant {
             prefill.revoke(context);
         }
         if let Some(id) = self.pending {
-            context.router.pending.lock().remove(self.worker.no(), id);
+            context
+                .environment
+                .scorer
+                .pending
+                .lock()
+                .remove(self.worker.no(), id);
         }
 
         drop(self);
-        context.router.link.load_changed();
+        context.environment.link.load_changed();
     }
 }

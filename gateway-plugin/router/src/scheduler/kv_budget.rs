@@ -15,7 +15,8 @@ use covey_mesh::input::Load;
 
 use super::context::Context;
 use super::horizon::{Protection, ReuseHorizon};
-use crate::workers::{Role, Worker};
+use crate::config::Role;
+use crate::workers::Worker;
 
 /// If unreachable gateways send more than this share of the requests, the placements say too little about the caches.
 const EXTERNAL_SHARE_MAX: f64 = 0.2;
@@ -62,7 +63,7 @@ impl<'a> KvBudget<'a> {
     /// Returns `None` if protecting the pool's caches would gain nothing.
     pub(super) fn new(context: &'a Context<'a>, horizon: &ReuseHorizon) -> Option<Self> {
         let protection = horizon.protection()?;
-        let view = context.router.link.view();
+        let view = context.environment.link.view();
         let gateways = f64::from(view.gateways());
         let external_share = context.pool.state.averages.external_share();
 
@@ -128,7 +129,7 @@ impl<'a> KvBudget<'a> {
         }
 
         // The load of an unreachable gateway is withdrawn, but the engine shows whether its requests still run (I17).
-        if self.context.is_stale || self.context.router.link.view().is_partitioned() {
+        if self.context.is_stale || self.context.environment.link.view().is_partitioned() {
             let peers = if self.is_mesh_wide() {
                 index.peer_load(worker.no())
             } else {

@@ -8,12 +8,13 @@ use std::sync::atomic::Ordering;
 use covey_crdt::change::Touched;
 use covey_mesh::input::Load;
 
-use crate::Router;
+use super::reserve::Reserve;
+use super::shared::Schedulers;
+use crate::accuracy::LastHolders;
 use crate::engine::Report;
 use crate::load::{Placement, Scrape};
-use crate::prediction::LastHolders;
-use crate::probes::Measurement;
 use crate::scoring::History;
+use crate::workers::probing::Measurement;
 use crate::workers::{FleetSnapshot, Worker};
 
 /// The time allowed for a request to appear in an engine's gauges, and for a scrape to reach the other gateways.
@@ -65,23 +66,21 @@ pub(crate) fn count_placement(
 
 /// Combines a report that this gateway has just read with the gateways' load at that moment.
 pub(crate) fn measure(
-    router: &Router,
+    schedulers: &Schedulers,
     worker: &Worker,
     report: &Report,
     scrape_us: u64,
 ) -> Measurement {
-    let now_us = router.clock.now_us();
-    let load = router.link.mesh_load(worker);
+    let environment = schedulers.environment();
+    let now_us = environment.clock.now_us();
+    let load = environment.link.mesh_load(worker);
     let sent = load.requests;
 
-    let fleet = router.fleet.peek();
+    let fleet = environment.fleet.peek();
     if let Some(pool) = fleet.pool_of(worker) {
-        router
-            .schedulers
+        schedulers
             .get(pool)
-            .handle(router, |scheduler, context| {
-                scheduler.on_scrape(context, worker, report, sent)
-            });
+            .handle(|scheduler, context| scheduler.on_scrape(context, worker, report, sent));
     }
 
     // An idle worker's measurement must not change, or it would cause gossip.
@@ -91,8 +90,8 @@ pub(crate) fn measure(
         sent,
         tolerated: 0,
         sees_all_gateways: is_busy
-            && !router.link.is_stale()
-            && !router.link.view().is_partitioned(),
+            && !environment.link.is_stale()
+            && !environment.link.view().is_partitioned(),
         heavy_limit: None,
         kv_control: worker.learned.kv_control(),
         scrape_us: if is_busy { scrape_us } else { 0 },
@@ -102,13 +101,7 @@ pub(crate) fn measure(
     if sent > 0
         && let Some(pool) = fleet.pool_of(worker)
     {
-        let estimates = router
-            .schedulers
-            .get(pool)
-            .lock()
-            .admission
-            .horizon
-            .estimates();
+        let estimates = schedulers.get(pool).lock().admission.horizon.estimates();
         let service_us = estimates.service_us.unwrap_or(pool.state.service_us());
         let competing = report.requests.map_or(sent, |requests| {
             worker.load.capacity.lock().competing(requests, sent)
@@ -118,7 +111,12 @@ pub(crate) fn measure(
         let within_target =
             (f64::from(competing) * pool.tuning.engine_wait_ms * 1e3 / service_us as f64) as u32;
         measurement.tolerated = within_target.max(starts_in_next_step(worker, report, load));
-        measurement.heavy_limit = router.reserve(pool).limit(worker, &fleet, now_us);
+
+        let reserve = Reserve {
+            pool,
+            accounts: &environment.accounts,
+        };
+        measurement.heavy_limit = reserve.limit(worker, &fleet, now_us);
     }
     measurement
 }
@@ -146,16 +144,16 @@ fn starts_in_next_step(worker: &Worker, report: &Report, load: Load) -> u32 {
 }
 
 /// Applies a measurement from any gateway.
-pub(crate) fn apply(router: &Router, worker: &Worker, measurement: &Measurement) {
-    let now_us = router.clock.now_us();
-    let config = router.config.load();
+pub(crate) fn apply(schedulers: &Schedulers, worker: &Worker, measurement: &Measurement) {
+    let environment = schedulers.environment();
+    let now_us = environment.clock.now_us();
+    let config = environment.config.load();
     let report = &measurement.report;
 
-    let fleet = router.fleet.peek();
+    let fleet = environment.fleet.peek();
     let pool = fleet.pool_of(worker);
     let has_backlog = pool.is_some_and(|pool| {
-        router
-            .schedulers
+        schedulers
             .get(pool)
             .lock()
             .queue
@@ -190,9 +188,9 @@ pub(crate) fn apply(router: &Router, worker: &Worker, measurement: &Measurement)
         used_tokens: usage.map(|(ppm, size)| (f64::from(ppm) / 1e6 * size as f64) as u64),
         sent: measurement.sent,
         target_queue: measurement.tolerated,
-        websockets: router.link.websockets(worker),
-        peers: router.link.index_snapshot().peer_load(worker.no()),
-        gateways: router.link.view().gateways(),
+        websockets: environment.link.websockets(worker),
+        peers: environment.link.index_snapshot().peer_load(worker.no()),
+        gateways: environment.link.view().gateways(),
         has_backlog,
         sees_all_gateways: measurement.sees_all_gateways,
     };
@@ -210,6 +208,6 @@ pub(crate) fn apply(router: &Router, worker: &Worker, measurement: &Measurement)
     drop(capacity);
 
     if was_corrected {
-        router.link.load_changed();
+        environment.link.load_changed();
     }
 }

@@ -26,6 +26,7 @@ mod admission;
 mod cheap_budget;
 mod context;
 mod entry;
+mod environment;
 mod grant;
 mod horizon;
 mod kv_budget;
@@ -36,6 +37,8 @@ mod reserve;
 mod rules;
 mod shared;
 mod submission;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -51,6 +54,7 @@ use self::admission::{Admission, AdmissionState, Hold, NotStarted};
 use self::context::Context;
 use self::entry::Entry;
 pub(crate) use self::entry::OUTAGE_GRACE_US;
+pub(crate) use self::environment::Environment;
 pub(crate) use self::grant::{Grant, Reservation};
 pub(crate) use self::horizon::ReuseSample;
 use self::kv_budget::{KvBudget, refill_time_us};
@@ -63,12 +67,13 @@ pub(crate) use self::shared::{QueueHandle, Schedulers, SharedScheduler};
 use self::submission::fingerprint;
 pub(crate) use self::submission::{Place, Submission};
 use crate::clock::micros;
+use crate::config::Role;
 use crate::engine::Report;
 use crate::load::{Reading, SlotClass};
-use crate::mesh::Topic;
-use crate::request::Rejection;
+use crate::registers::Topic;
+use crate::rejection::Rejection;
 use crate::scoring::{Attempt, Wait};
-use crate::workers::{Pool, Role, Worker, WorkerNo};
+use crate::workers::{Pool, Worker, WorkerNo};
 
 /// The most entries that one tick reviews, and the most workers that it examines for them.
 const REVIEWS_MAX: usize = 1_024;
@@ -504,7 +509,7 @@ impl Scheduler {
         if (was_paused || went_stale) && has_caught_up && self.queue.own().needing_headroom() > 0 {
             self.resumed_us = context.now_us;
             self.admission.catching_up_until_us = context.now_us + CATCH_UP_US;
-        } else if !has_caught_up && context.router.link.view().is_partitioned() {
+        } else if !has_caught_up && context.environment.link.view().is_partitioned() {
             self.admission.catching_up_until_us = self.resumed_us + RECONNECT_US;
         }
     }
@@ -552,7 +557,7 @@ impl Scheduler {
         self.timers.insert((entry.review_us, ticket.id));
         self.entries.insert(ticket.id, entry);
 
-        context.router.want_tick();
+        context.environment.fleet.tick_wanted.raise();
         Ok(ticket.id)
     }
 
@@ -562,7 +567,7 @@ impl Scheduler {
         context: &Context<'_>,
         submission: &Submission,
     ) -> Result<(), Rejection> {
-        if context.router.is_closed() {
+        if context.is_closed {
             return Err(Rejection::NoWorker(BTreeMap::new()));
         }
         // A request that returns to the queue still owns its place.
@@ -571,7 +576,7 @@ impl Scheduler {
         }
 
         let tenant = submission.request.tenant;
-        let has_place = self.queue.own().len() < context.router.config.load().waiting_max;
+        let has_place = self.queue.own().len() < context.environment.config.load().waiting_max;
         let held = self.queue.own().key_len(tenant.id);
         if has_place || self.on_overflow(held) || self.on_overflow_within_key(tenant) {
             Ok(())
@@ -641,7 +646,7 @@ impl Scheduler {
     fn read_peers(&mut self, context: &Context<'_>) {
         // A stalled mesh thread may list requests that started long ago. Ignore them, so that they cannot block ours.
         // A joining gateway does receive current registers, and a wrong clock can keep it joining for long (I16).
-        let is_stalled = context.router.link.is_stalled();
+        let is_stalled = context.environment.link.is_stalled();
         let registers = if is_stalled || mutant::is_active("queue-ignores-peers") {
             None
         } else {
@@ -874,8 +879,10 @@ impl Scheduler {
             .publish(tickets, workers, estimates, context.now())
         {
             Publication::Unchanged => {}
-            Publication::Replace(register) => context.router.link.publish(topic, Some(register)),
-            Publication::Withdraw => context.router.link.publish(topic, None),
+            Publication::Replace(register) => {
+                context.environment.link.publish(topic, Some(register))
+            }
+            Publication::Withdraw => context.environment.link.publish(topic, None),
         }
     }
 

@@ -8,7 +8,8 @@ use super::entry::Entry;
 use super::grant::Grant;
 use super::queue::{Group, Queue, Requests, Ticket};
 use super::rules::Position;
-use crate::workers::{Role, WorkerNo};
+use crate::config::Role;
+use crate::workers::WorkerNo;
 
 /// How long running conversations may keep a new one waiting before aging lets it in, in microseconds. This does not
 /// follow the queue timeout, because a short timeout would then admit everything and make the caches thrash.

@@ -225,7 +225,7 @@ impl Rules<'_> {
         }
 
         !worker.breaker.diverts_arrivals(Scope::of(tenant), now_us)
-            || !self.context.router.config.load().eject_outliers
+            || !self.context.environment.config.load().eject_outliers
     }
 
     /// Returns the groups of queued requests that wait for a worker, at any gateway.

@@ -12,30 +12,45 @@ use covey_prompt::Tenant;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::context::Context;
+use super::environment::Environment;
 use super::grant::Reservation;
 use super::{QueueStatus, Scheduler};
-use crate::Router;
 use crate::random::mix;
 use crate::workers::{Pool, Worker};
 
-/// The schedulers of a router, by pool ID.
+/// The schedulers of a gateway, by pool ID.
 pub(crate) struct Schedulers {
     by_pool: RwLock<BTreeMap<u64, SharedScheduler>>,
+    common: Arc<Common>,
+}
+
+/// What all schedulers of a gateway have in common.
+struct Common {
+    environment: Environment,
+    is_closed: AtomicBool,
     checks_invariants: AtomicBool,
-    seed: u64,
 }
 
 impl Schedulers {
-    pub(crate) fn new(seed: u64) -> Self {
+    pub(crate) fn new(environment: Environment) -> Self {
         Self {
             by_pool: RwLock::default(),
-            checks_invariants: AtomicBool::new(cfg!(test)),
-            seed,
+            common: Arc::new(Common {
+                environment,
+                is_closed: AtomicBool::new(false),
+                checks_invariants: AtomicBool::new(cfg!(test)),
+            }),
         }
     }
 
+    pub(crate) fn environment(&self) -> &Environment {
+        &self.common.environment
+    }
+
     pub(crate) fn set_invariant_checks(&self, is_enabled: bool) {
-        self.checks_invariants.store(is_enabled, Ordering::Relaxed);
+        self.common
+            .checks_invariants
+            .store(is_enabled, Ordering::Relaxed);
     }
 
     /// Returns a pool's scheduler, if it has one already.
@@ -49,10 +64,11 @@ impl Schedulers {
             return scheduler;
         }
 
-        let new = SharedScheduler(Arc::new(Mutex::new(Scheduler::new(
-            Arc::clone(pool),
-            self.seed,
-        ))));
+        let scheduler = Scheduler::new(Arc::clone(pool), self.environment().seed);
+        let new = SharedScheduler(Arc::new(Shared {
+            scheduler: Mutex::new(scheduler),
+            common: Arc::clone(&self.common),
+        }));
         self.by_pool.write().entry(pool.id).or_insert(new).clone()
     }
 
@@ -61,8 +77,8 @@ impl Schedulers {
     }
 
     /// Ticks every scheduler. Returns whether requests are waiting at any gateway.
-    pub(crate) fn tick(&self, router: &Router) -> bool {
-        let fleet = router.fleet_snapshot();
+    pub(crate) fn tick(&self) -> bool {
+        let fleet = self.environment().fleet.snapshot();
         let current: Vec<_> = fleet.models().pools().map(|pool| self.get(pool)).collect();
 
         // A removed pool's scheduler lives on while requests refer to it.
@@ -75,13 +91,13 @@ impl Schedulers {
         // Pools that share workers take turns at going first.
         let mut schedulers = self.all();
         if fleet.models().has_overlap() {
-            let first = mix(router.clock.now_us()) as usize % schedulers.len();
+            let first = mix(self.environment().clock.now_us()) as usize % schedulers.len();
             schedulers.rotate_left(first);
         }
 
         let mut has_backlog = false;
         for scheduler in schedulers {
-            has_backlog |= scheduler.handle(router, |scheduler, context| {
+            has_backlog |= scheduler.handle(|scheduler, context| {
                 scheduler.on_tick(context);
                 scheduler.queue.all().len() > 0
             });
@@ -89,9 +105,42 @@ impl Schedulers {
         has_backlog
     }
 
+    /// Releases the reservation of an attempt that has ended, and passes its slot on to a queued request.
+    pub(crate) fn complete(&self, scheduler: &SharedScheduler, reservation: Reservation) {
+        let worker = Arc::clone(reservation.worker());
+        let random = mix(reservation.id.0);
+        drop(reservation);
+        self.environment().link.load_changed();
+
+        let is_awaited = scheduler.lock().on_completion();
+        if self.environment().fleet.peek().models().has_overlap() {
+            self.offer_to_all_pools(&worker, random);
+        } else if is_awaited {
+            scheduler.handle(|scheduler, context| scheduler.on_free_slot(context, &worker));
+        }
+    }
+
+    /// Offers a worker's slots to all of its pools. A random one goes first, so that no pool can starve another.
+    fn offer_to_all_pools(&self, worker: &Worker, random: u64) {
+        let fleet = self.environment().fleet.snapshot();
+        let description = worker.description();
+        let mut pools: Vec<_> = description
+            .models
+            .iter()
+            .filter_map(|card| fleet.models().pool(&card.base))
+            .collect();
+        pools.sort_by_key(|pool| mix(pool.id ^ random));
+        pools.dedup_by_key(|pool| pool.id);
+
+        for pool in pools.into_iter().filter(|pool| pool.waiting() > 0) {
+            let scheduler = self.get(pool);
+            scheduler.handle(|scheduler, context| scheduler.on_free_slot(context, worker));
+        }
+    }
+
     /// Rejects one request from the longest queue that an API key has in any pool, to make room for a tenant's request
     /// for `pool`. Returns `false` if no queue is clearly longer than that tenant's.
-    pub(crate) fn push_out(&self, router: &Router, pool: Option<&Pool>, tenant: Tenant) -> bool {
+    pub(crate) fn push_out(&self, pool: Option<&Pool>, tenant: Tenant) -> bool {
         let own = pool.and_then(|pool| self.find(pool));
         let held = own
             .as_ref()
@@ -101,16 +150,11 @@ impl Schedulers {
             .all()
             .into_iter()
             .max_by_key(|scheduler| scheduler.lock().queue.longest_key_queue());
-        if fullest.is_some_and(|fullest| {
-            fullest.handle(router, |scheduler, _| scheduler.on_overflow(held))
-        }) {
+        if fullest.is_some_and(|fullest| fullest.handle(|scheduler, _| scheduler.on_overflow(held)))
+        {
             return true;
         }
-        own.is_some_and(|own| {
-            own.handle(router, |scheduler, _| {
-                scheduler.on_overflow_within_key(tenant)
-            })
-        })
+        own.is_some_and(|own| own.handle(|scheduler, _| scheduler.on_overflow_within_key(tenant)))
     }
 
     pub(crate) fn queue_lengths(&self, tenant: Tenant) -> QueueLengths {
@@ -129,9 +173,15 @@ impl Schedulers {
         lengths
     }
 
-    pub(crate) fn close(&self, router: &Router) {
+    pub(crate) fn is_closed(&self) -> bool {
+        self.common.is_closed.load(Ordering::Acquire)
+    }
+
+    /// Rejects all requests that are queued, now or later.
+    pub(crate) fn close(&self) {
+        self.common.is_closed.store(true, Ordering::Release);
         for scheduler in self.all() {
-            scheduler.handle(router, |scheduler, _| scheduler.on_close());
+            scheduler.handle(|scheduler, _| scheduler.on_close());
         }
     }
 }
@@ -147,36 +197,40 @@ pub struct QueueLengths {
 
 /// A reference to one pool's scheduler.
 #[derive(Clone)]
-pub(crate) struct SharedScheduler(Arc<Mutex<Scheduler>>);
+pub(crate) struct SharedScheduler(Arc<Shared>);
+
+struct Shared {
+    scheduler: Mutex<Scheduler>,
+    common: Arc<Common>,
+}
 
 impl SharedScheduler {
     /// Runs an event under the lock, and then wakes the requests that it has affected.
-    pub(crate) fn handle<T>(
-        &self,
-        router: &Router,
-        event: impl FnOnce(&mut Scheduler, &Context<'_>) -> T,
-    ) -> T {
+    pub(crate) fn handle<T>(&self, event: impl FnOnce(&mut Scheduler, &Context<'_>) -> T) -> T {
+        let common = &self.0.common;
+        let environment = &common.environment;
         let mut scheduler = self.lock();
 
         // Load the index before the fleet, so that the worker numbers in the index have not been reused.
-        let index = router.link.index_snapshot();
-        let fleet = router.fleet.peek();
+        let index = environment.link.index_snapshot();
+        let fleet = environment.fleet.peek();
         let pool = fleet
             .models()
             .pool_by_id(scheduler.pool.id)
             .unwrap_or(&scheduler.pool)
             .clone();
         let context = Context {
-            router,
+            environment,
             pool: &pool,
             fleet: &fleet,
             index: &index,
-            is_stale: router.link.is_stale(),
-            now_us: router.clock.now_us(),
+            is_stale: environment.link.is_stale(),
+            is_closed: common.is_closed.load(Ordering::Acquire),
+            now_us: environment.clock.now_us(),
         };
 
         let result = event(&mut scheduler, &context);
-        if router.schedulers.checks_invariants.load(Ordering::Relaxed) {
+        if common.checks_invariants.load(Ordering::Relaxed) {
             scheduler.assert_invariants(&context);
         }
 
@@ -195,59 +249,20 @@ impl SharedScheduler {
 
     /// Locks the scheduler for a query, or for an event that needs no context and does not affect the queue.
     pub(crate) fn lock(&self) -> MutexGuard<'_, Scheduler> {
-        self.0.lock()
-    }
-
-    /// Releases the reservation of an attempt that has ended, and passes its slot on to a queued request.
-    pub(crate) fn complete(&self, router: &Router, reservation: Reservation) {
-        let worker = Arc::clone(reservation.worker());
-        let random = mix(reservation.id.0);
-        drop(reservation);
-        router.link.load_changed();
-
-        let is_awaited = self.lock().on_completion();
-        if router.fleet.peek().models().has_overlap() {
-            offer_to_all_pools(router, &worker, random);
-        } else if is_awaited {
-            self.handle(router, |scheduler, context| {
-                scheduler.on_free_slot(context, &worker)
-            });
-        }
-    }
-}
-
-/// Offers a worker's slots to all of its pools. A random one goes first, so that no pool can starve another.
-fn offer_to_all_pools(router: &Router, worker: &Worker, random: u64) {
-    let fleet = router.fleet_snapshot();
-    let description = worker.description();
-    let mut pools: Vec<_> = description
-        .models
-        .iter()
-        .filter_map(|card| fleet.models().pool(&card.base))
-        .collect();
-    pools.sort_by_key(|pool| mix(pool.id ^ random));
-    pools.dedup_by_key(|pool| pool.id);
-
-    for pool in pools.into_iter().filter(|pool| pool.waiting() > 0) {
-        let scheduler = router.schedulers.get(pool);
-        scheduler.handle(router, |scheduler, context| {
-            scheduler.on_free_slot(context, worker)
-        });
+        self.0.scheduler.lock()
     }
 }
 
 /// A request's reference to its queue entry. Dropping it cancels the request.
 pub(crate) struct QueueHandle {
-    router: Arc<Router>,
     scheduler: SharedScheduler,
     /// The ticket ID, until the verdict has been collected.
     id: Option<u64>,
 }
 
 impl QueueHandle {
-    pub(crate) fn new(router: &Arc<Router>, scheduler: &SharedScheduler, id: u64) -> Self {
+    pub(crate) fn new(scheduler: &SharedScheduler, id: u64) -> Self {
         Self {
-            router: Arc::clone(router),
             scheduler: scheduler.clone(),
             id: Some(id),
         }
@@ -275,9 +290,8 @@ impl QueueHandle {
 impl Drop for QueueHandle {
     fn drop(&mut self) {
         if let Some(id) = self.id {
-            self.scheduler.handle(&self.router, |scheduler, context| {
-                scheduler.on_cancel(context, id)
-            });
+            self.scheduler
+                .handle(|scheduler, context| scheduler.on_cancel(context, id));
         }
     }
 }

@@ -6,9 +6,10 @@ use std::time::Duration;
 use covey_prompt::Request;
 
 use super::queue::Ticket;
+use crate::config::Role;
 use crate::random::mix;
 use crate::scoring::{Attempt, Wait};
-use crate::workers::{Role, WorkerNo};
+use crate::workers::WorkerNo;
 
 /// A request, with what its earlier attempts demand of the next one.
 pub(crate) struct Submission {

@@ -12,12 +12,13 @@ use super::decision::{Candidate, Wait};
 use super::eviction::eviction_cost;
 use super::score::{Scored, Workers};
 use super::sources::Trust;
+use crate::config::Role;
 use crate::index::IndexSnapshot;
 use crate::prediction::CheckState;
-use crate::request::Rejection;
+use crate::rejection::Rejection;
 use crate::tuning::Tuning;
 use crate::workers::{
-    FleetSnapshot, Ineligible, Model, Needs, Pool, Role, Tolerance, Worker, WorkerNo, eligibility,
+    FleetSnapshot, Ineligible, Model, Needs, Pool, Tolerance, Worker, WorkerNo, eligibility,
 };
 
 /// Time after which the measured speed of an idle worker is ignored.

@@ -5,10 +5,10 @@ use std::time::Duration;
 use covey_crdt::id::{ModelName, WorkerId};
 use covey_prompt::RequestKind;
 
-use super::policy::Policy;
+use crate::accuracy::MissEvidence;
+use crate::config::{Policy, Role};
 use crate::index::{Reuse, Version};
-use crate::prediction::{CheckState, MissEvidence};
-use crate::workers::Role;
+use crate::prediction::CheckState;
 
 /// A selected worker with its reasons. It is plain data, so drivers can keep it for logs.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,7 +6,7 @@
 //! 1. `candidates` presents the model's workers with their eligibility and load.
 //! 2. `sources` predicts the cache hit at each worker from placements, KV events and the prompts in flight (`pending`).
 //! 3. `prefixes` tells a widely shared prefix, such as a system prompt, from the history of one conversation.
-//! 4. `score` ranks a few workers according to the [`Policy`]. `eviction` prices the cached tokens that they would
+//! 4. `score` ranks a few workers according to the [`Policy`](crate::Policy). `eviction` prices the cached tokens that they would
 //!    lose.
 //! 5. A [`Decision`] records the winner and the reasons.
 
@@ -14,9 +14,9 @@ mod candidates;
 mod decision;
 mod eviction;
 mod pending;
-mod policy;
 mod prefixes;
 mod score;
+mod scorer;
 mod selection;
 mod sources;
 
@@ -27,8 +27,7 @@ pub use self::decision::{
 pub use self::eviction::eviction_cost;
 pub use self::pending::PendingCounts;
 pub(crate) use self::pending::{AFTER_ABORT_US, AFTER_PLACEMENT_US, PendingId, PendingPrompts};
-pub use self::policy::{Policy, RoutingMode, UnknownName};
 pub(crate) use self::prefixes::{History, Prefixes};
 pub(crate) use self::score::{Ranking, Scored, Workers};
-pub use self::selection::ENGINE_START_MAX;
-pub(crate) use self::selection::{Comparison, Selection, in_grace, unknown_model};
+pub(crate) use self::scorer::Scorer;
+pub(crate) use self::selection::{Comparison, Selection, in_grace};

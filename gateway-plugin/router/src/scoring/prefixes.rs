@@ -14,7 +14,7 @@ use covey_crdt::change::Touched;
 use covey_crdt::hash::BlockHash;
 use covey_prompt::Request;
 
-use crate::prediction::{LastHolders, grid};
+use crate::accuracy::{LastHolders, grid};
 
 /// The size of the table of branches.
 const BRANCHES: usize = 1 << 13;

@@ -18,8 +18,8 @@
 use covey_mesh::input::Load;
 
 use super::decision::{Prediction, Reason, ScoreTerms};
-use super::policy::Policy;
 use super::sources::{HOLDERS, Source, Sources, Trust};
+use crate::config::Policy;
 use crate::index::Step;
 use crate::random::mix;
 use crate::tuning::Tuning;

@@ -1,34 +1,29 @@
 //! Compares a model's workers for one request: looks up its prompt, scores the eligible workers, and describes the
-//! resulting [`Decision`]. Whether the request may start is up to the [scheduler](crate::scheduler).
+//! resulting [`Decision`]. Whether the request may start is up to the scheduler.
 //!
 //! Upholds I8: coverage, records and the load of other gateways are from the same version of the index. The cost
 //! depends on the workers of the request's model, not on the fleet.
-
-use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use covey_prompt::Request;
 use tracing::debug_span;
 
 use super::candidates::{Attempt, Candidates, Moment};
 use super::decision::{Decision, Outcome, Shadow};
-use super::policy::{Policy, RoutingMode};
 use super::prefixes::History;
 use super::score::{Fallback, Query, Ranking, Scored, Workers, rank, score_worker};
+use super::scorer::Scorer;
 use super::sources::{Lookups, Sources};
-use crate::Router;
+use crate::accuracy::MissEvidence;
+use crate::clock::Clock;
+use crate::config::{Policy, RoutingMode};
 use crate::index::{IndexSnapshot, Step};
-use crate::prediction::{CheckState, MissEvidence};
-use crate::request::Rejection;
-use crate::workers::{Drain, FleetSnapshot, Ineligible, Model, WorkerNo};
-
-/// Time after which a worker that has never answered counts as dead, and no longer as starting.
-pub const ENGINE_START_MAX: Duration = Duration::from_secs(15 * 60);
+use crate::prediction::CheckState;
+use crate::rejection::Rejection;
+use crate::workers::{Drain, FleetSnapshot, Model, WorkerNo};
 
 /// The inputs for comparing workers.
 pub(crate) struct Comparison<'a> {
-    pub(crate) router: &'a Router,
+    pub(crate) scorer: &'a Scorer,
     pub(crate) fleet: &'a FleetSnapshot,
     pub(crate) index: &'a IndexSnapshot,
     /// Whether `index` is too old for lookups.
@@ -53,7 +48,7 @@ impl Comparison<'_> {
         decide: impl FnOnce(&Selection<'_>, Ranking) -> T,
     ) -> Result<T, Rejection> {
         let Self {
-            router,
+            scorer,
             request,
             attempt,
             ..
@@ -69,8 +64,8 @@ impl Comparison<'_> {
             });
         }
 
-        if router.pending.lock().expire(self.moment.now_us) {
-            router.link.load_changed();
+        if scorer.pending.lock().expire(self.moment.now_us) {
+            scorer.link.load_changed();
         }
         let mut workers = Candidates::new(
             self.fleet,
@@ -82,10 +77,10 @@ impl Comparison<'_> {
         );
         let mut looked_up = look_up(self, &workers);
         if let Ok(lookups) = &looked_up
-            && router.link.view().may_have_grace(&router.clock)
+            && scorer.link.view().may_have_grace(&scorer.clock)
         {
             workers.needs.in_grace =
-                in_grace(router, request, lookups.deepest_placed(), self.index);
+                in_grace(&scorer.clock, request, lookups.deepest_placed(), self.index);
         }
 
         let mut workers =
@@ -104,7 +99,7 @@ impl Comparison<'_> {
 
 /// A request with the results of its lookups.
 pub(crate) struct Selection<'a> {
-    router: &'a Router,
+    scorer: &'a Scorer,
     pub(crate) request: &'a Request,
     pub(crate) attempt: &'a Attempt<'a>,
     looked_up: &'a Result<Lookups<'a>, Outcome>,
@@ -121,7 +116,7 @@ impl<'a> Selection<'a> {
         workers: &'a Candidates<'a>,
     ) -> Self {
         let Comparison {
-            router,
+            scorer,
             request,
             attempt,
             offered,
@@ -132,27 +127,27 @@ impl<'a> Selection<'a> {
         let is_checked = workers.check == Some(CheckState::Passed);
         let sources = Sources::new(&request.prompt, looked_up.as_ref().ok(), pool, is_checked);
         let held_blocks = sources.placed.steps.first().map_or(0, |step| step.depth);
-        let history = router.prefixes.lookup(
+        let history = scorer.prefixes.lookup(
             request.prompt.key.chain(),
             held_blocks,
             workers.needs.now_us,
         );
 
         // All of an application's requests can have the same `user`, so only the sticky policy uses that field.
-        let session = if router.policy == Policy::Sticky {
+        let session = if scorer.policy == Policy::Sticky {
             request.session.or(request.user)
         } else {
             request.session
         };
 
         let mut selection = Self {
-            router,
+            scorer,
             request,
             attempt,
             looked_up,
             workers,
             history,
-            mode: if router.policy == Policy::CacheAware {
+            mode: if scorer.policy == Policy::CacheAware {
                 workers.model.routing_mode()
             } else {
                 RoutingMode::On
@@ -167,7 +162,7 @@ impl<'a> Selection<'a> {
                 turn,
             },
         };
-        if router.link.view().is_partitioned() {
+        if scorer.link.view().is_partitioned() {
             selection.query.fallback = selection.fallback(pool.state.averages.external_share());
         }
         selection
@@ -194,14 +189,14 @@ impl<'a> Selection<'a> {
     fn rank(&self) -> Option<Ranking> {
         let _span = debug_span!(target: "covey::decision", "policy").entered();
         self.in_routing_mode(|query, workers| {
-            rank(self.router.policy, query, workers, workers.needs.random)
+            rank(self.scorer.policy, query, workers, workers.needs.random)
         })
     }
 
     /// Scores an eligible worker that the ranking does not include.
     pub(crate) fn score(&self, worker: WorkerNo) -> Scored {
         self.in_routing_mode(|query, workers| {
-            score_worker(self.router.policy, query, workers, worker)
+            score_worker(self.scorer.policy, query, workers, worker)
         })
     }
 
@@ -233,7 +228,7 @@ impl<'a> Selection<'a> {
         }
 
         let ranking = rank(
-            self.router.policy,
+            self.scorer.policy,
             &self.query,
             self.workers,
             self.workers.needs.random,
@@ -276,7 +271,7 @@ impl<'a> Selection<'a> {
 
         let chain = self.request.prompt.key.chain();
         let held_blocks = (chain.len() as u64 * held).div_ceil(sources.tokens()) as u32;
-        if let Some((depth, holder)) = self.router.prefixes.holders.deepest(chain, held_blocks) {
+        if let Some((depth, holder)) = self.scorer.prefixes.holders.deepest(chain, held_blocks) {
             let worker = workers.fleet.worker(holder.worker());
             origin.known_tokens = origin.known_tokens.max(tokens(depth));
             origin.is_lost = worker.is_none_or(|worker| {
@@ -313,7 +308,7 @@ impl<'a> Selection<'a> {
     /// Describes the final ranking, for the lease and for logs.
     pub(crate) fn decision(&self, ranking: &Ranking) -> Decision {
         let Self {
-            router,
+            scorer,
             request,
             workers,
             query,
@@ -322,10 +317,10 @@ impl<'a> Selection<'a> {
         let chosen = &ranking.chosen;
         let worker = workers.worker(chosen.worker);
         if let Some(unknown) = chosen.cached.stored.unknown {
-            router.predictions.count_unknown(unknown);
+            scorer.predictions.count_unknown(unknown);
         }
 
-        let took_us = router.clock.now_us().saturating_sub(workers.needs.now_us);
+        let took_us = scorer.clock.now_us().saturating_sub(workers.needs.now_us);
         Decision {
             chosen: workers.candidate(chosen),
             role: worker.role(),
@@ -335,10 +330,10 @@ impl<'a> Selection<'a> {
                 .iter()
                 .map(|scored| workers.candidate(scored))
                 .collect(),
-            policy: router.policy,
+            policy: scorer.policy,
             reason: ranking.reason,
             outcome: if self.mode == RoutingMode::On {
-                outcome(router, chosen, self.looked_up, workers, query)
+                outcome(scorer, chosen, self.looked_up, workers, query)
             } else {
                 Outcome::Off
             },
@@ -360,41 +355,10 @@ impl<'a> Selection<'a> {
             waited: self.attempt.waited,
             waited_for: self.attempt.waited_for,
             version: workers.index.version(),
-            index_age: router.link.index_age(),
+            index_age: scorer.link.index_age(),
             // Rounded up, because most decisions take about one microsecond.
             lookup_us: request.prompt.hashing_us + took_us + 1,
         }
-    }
-}
-
-/// Returns the rejection of a request whose model has no pool.
-pub(crate) fn unknown_model(
-    router: &Router,
-    fleet: &FleetSnapshot,
-    name: Option<&str>,
-) -> Rejection {
-    // The model may belong to an engine that is still loading its weights.
-    let is_new = router.clock.since(router.listed_us.load(Ordering::Relaxed)) < ENGINE_START_MAX;
-    let starting = fleet
-        .workers()
-        .filter(|worker| worker.description().base().is_none())
-        .count();
-    if is_new && starting > 0 {
-        return Rejection::NoWorker(BTreeMap::from([(Ineligible::Down, starting)]));
-    }
-
-    let known: Vec<_> = fleet
-        .models()
-        .iter()
-        .map(|model| model.card().id())
-        .collect();
-    match name {
-        // Without any model, the workers are at fault and not the name. Clients do not retry after 404.
-        Some(name) if !known.is_empty() => Rejection::UnknownModel {
-            name: name.chars().take(256).collect(),
-            known,
-        },
-        Some(_) | None => Rejection::NoWorker(BTreeMap::new()),
     }
 }
 
@@ -404,10 +368,10 @@ fn look_up<'a>(
     workers: &Candidates<'a>,
 ) -> Result<Lookups<'a>, Outcome> {
     let Comparison {
-        router, request, ..
+        scorer, request, ..
     } = *comparison;
     let prompt = &request.prompt;
-    if !router.policy.uses_coverage() {
+    if !scorer.policy.uses_coverage() {
         return Err(Outcome::Off);
     }
     // Blocks of tokens can be shorter than those of text.
@@ -425,8 +389,8 @@ fn look_up<'a>(
 
     let _span = debug_span!(target: "covey::decision", "lookup").entered();
     let has_lost_cache = |no| {
-        let fleet = router.fleet.peek();
-        let now_us = router.clock.now_us();
+        let fleet = scorer.fleet.peek();
+        let now_us = scorer.clock.now_us();
         fleet
             .worker(no)
             .is_some_and(|worker| worker.has_just_lost_cache(now_us))
@@ -436,14 +400,14 @@ fn look_up<'a>(
         prompt,
         workers.index,
         settings,
-        &router.pending,
+        &scorer.pending,
         has_lost_cache,
     ))
 }
 
 /// Returns the drained worker at which the request's conversation can continue. `deepest` have most of its prompt.
 pub(crate) fn in_grace(
-    router: &Router,
+    clock: &Clock,
     request: &Request,
     deepest: Option<&Step>,
     index: &IndexSnapshot,
@@ -456,7 +420,7 @@ pub(crate) fn in_grace(
     let holders = deepest?;
     let is_in_grace = |no| {
         let drain = index.worker(no).and_then(Drain::from_record);
-        drain.is_some_and(|drain| drain.is_in_grace(&router.clock))
+        drain.is_some_and(|drain| drain.is_in_grace(clock))
     };
     if holders.iter().all(is_in_grace) {
         holders.iter().next()
@@ -467,18 +431,18 @@ pub(crate) fn in_grace(
 
 /// Returns the result of the lookup for the selected worker.
 fn outcome(
-    router: &Router,
+    scorer: &Scorer,
     chosen: &Scored,
     looked_up: &Result<Lookups<'_>, Outcome>,
     workers: &Candidates<'_>,
     query: &Query<'_>,
 ) -> Outcome {
     let lookups = match looked_up {
-        Err(Outcome::Off) if router.policy == Policy::Sticky && query.session.is_some() => {
+        Err(Outcome::Off) if scorer.policy == Policy::Sticky && query.session.is_some() => {
             return Outcome::Sticky;
         }
         Err(outcome) => return *outcome,
-        Ok(_) if router.link.view().is_clock_off() => return Outcome::Clock,
+        Ok(_) if scorer.link.view().is_clock_off() => return Outcome::Clock,
         Ok(lookups) => lookups,
     };
 

@@ -12,7 +12,8 @@ use covey_prompt::{Prompt, PromptLength};
 
 use super::decision::Prediction;
 use super::pending::PendingPrompts;
-use crate::index::{IndexSnapshot, Overlap, Reuse, ReuseLookup, ReuseSettings, Step};
+use crate::config::ReuseSettings;
+use crate::index::{IndexSnapshot, Overlap, Reuse, ReuseLookup, Step};
 use crate::prediction::Correction;
 use crate::workers::{Pool, WorkerNo};
 

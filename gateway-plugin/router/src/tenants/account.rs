@@ -21,7 +21,7 @@ use super::ledger::Ledger;
 use super::peers::PeerReports;
 use super::report::{Balance, ProcessId, RELAYS_MAX, Relay, RelayReason, RelayReport, UsageReport};
 use super::usage::{Charge, Rates, TenantUsage};
-use crate::mesh::{Registers, Topic, encode};
+use crate::registers::{Registers, Topic, encode};
 
 /// The interval between reviews of an active account, in microseconds. A *review* applies the rules above.
 const REVIEW_INTERVAL_US: u64 = 1_000_000;

@@ -16,7 +16,7 @@ use super::account::{Account, Writer};
 use super::report::{ProcessId, RelayReport, UsageReport};
 use super::usage::{Charge, Rates};
 use crate::clock::Now;
-use crate::mesh::{Registers, Topic, encode};
+use crate::registers::{Registers, Topic, encode};
 
 /// The interval between scans for accounts whose review is due, in microseconds.
 const SCAN_INTERVAL_US: u64 = 200_000;

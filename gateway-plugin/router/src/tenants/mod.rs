@@ -25,6 +25,6 @@ mod tests;
 mod usage;
 
 pub(crate) use self::accounts::Accounts;
-pub use self::permit::{Allowance, LimitReached, Permit, RateLimits};
+pub use self::permit::{Allowance, LimitReached, Permit, RateLimiter, RateLimits};
 pub use self::shares::{Limit, Shares};
 pub(crate) use self::usage::{Charge, WORK_DECAY_S};

@@ -17,9 +17,10 @@ use covey_prompt::{Request, Tenant, Work};
 use parking_lot::Mutex;
 
 use super::account::Account;
+use super::accounts::Accounts;
 use super::usage::{Charge, Rates, TenantUsage, WINDOW_S};
-use crate::Router;
-use crate::clock::Now;
+use crate::clock::{Clock, Now};
+use crate::mesh::MeshLink;
 
 /// The tolerance for rounding errors in a bucket's level, in requests or tokens.
 const ROUNDING: f64 = 1e-6;
@@ -80,37 +81,6 @@ impl Allowance {
 }
 
 impl RateLimits {
-    /// Returns the state of the tenant's request bucket and of its token bucket. Each is `None` without such a limit.
-    #[must_use]
-    pub fn allowances(&self, router: &Router, tenant: Tenant) -> [Option<Allowance>; 2] {
-        if self.rates() == Rates::default() {
-            return [None, None];
-        }
-
-        router
-            .accounts
-            .inspect(tenant.id, router.clock.now_us(), |account| {
-                let rates = self.rates().updated_to(account.rates());
-                let level = account.level();
-                [
-                    rates
-                        .requests
-                        .map(|limit| Allowance::new(limit, level.requests)),
-                    rates
-                        .tokens
-                        .map(|limit| Allowance::new(limit, level.tokens)),
-                ]
-            })
-    }
-
-    /// Applies changed limits to the tenant's buckets now. Otherwise, they take effect with the tenant's next request.
-    pub fn apply(&self, router: &Router, tenant: Tenant) {
-        router
-            .accounts
-            .set_rates(tenant.id, self.rates(), Now::from_clock(&router.clock));
-        router.link.load_changed();
-    }
-
     const fn rates(&self) -> Rates {
         Rates {
             requests: self.requests_per_minute,
@@ -144,7 +114,7 @@ impl RateLimits {
 
     fn check_arrival(
         &self,
-        router: &Router,
+        limiter: &RateLimiter,
         account: &Account,
         held: Held,
     ) -> Result<(), LimitReached> {
@@ -161,7 +131,7 @@ impl RateLimits {
             return Ok(());
         };
 
-        if in_flight(router, account) + held.in_flight < limit.get() {
+        if limiter.in_flight(account) + held.in_flight < limit.get() {
             return Ok(());
         }
 
@@ -181,13 +151,13 @@ struct Held {
 }
 
 impl Held {
-    fn by(tenant: Tenant, router: &Router, now: Now) -> Self {
+    fn by(tenant: Tenant, limiter: &RateLimiter, now: Now) -> Self {
         let Some(named) = tenant.named_id else {
             return Self::default();
         };
 
-        router.accounts.inspect(named, now.us, |account| Self {
-            in_flight: in_flight(router, account),
+        limiter.accounts.inspect(named, now.us, |account| Self {
+            in_flight: limiter.in_flight(account),
             work: account.level().work,
         })
     }
@@ -198,15 +168,82 @@ impl Held {
     }
 }
 
-fn in_flight(router: &Router, account: &Account) -> u64 {
-    // Requests that may have ended long ago must not cause a rejection (I11).
-    let link = &router.link;
-    account.in_flight(|peer| !link.is_stalled() && link.registers.is_current(peer))
+/// Enforces the [`RateLimits`] of all tenants at one gateway.
+pub struct RateLimiter {
+    pub(crate) clock: Clock,
+    pub(crate) link: Arc<MeshLink>,
+    pub(crate) accounts: Arc<Accounts>,
+}
+
+impl RateLimiter {
+    /// Counts a request whose body has not been read yet.
+    ///
+    /// # Errors
+    /// [`LimitReached`] for the first limit that is used up.
+    pub fn permit(
+        self: &Arc<Self>,
+        tenant: Tenant,
+        limits: RateLimits,
+    ) -> Result<Permit, LimitReached> {
+        let now = Now::from_clock(&self.clock);
+        self.accounts.set_rates(tenant.id, limits.rates(), now);
+
+        let held = Held::by(tenant, self, now);
+        let charge = limits.arrival_charge();
+        self.accounts.try_add(tenant.id, charge, now, |account| {
+            limits.check_arrival(self, account, held)
+        })?;
+
+        let permit = Permit {
+            limiter: Arc::clone(self),
+            tenant,
+            limits,
+            tokens: Mutex::default(),
+        };
+        permit.on_charged(charge, now);
+        Ok(permit)
+    }
+
+    /// Returns the state of the tenant's request bucket and of its token bucket. Each is `None` without such a limit.
+    #[must_use]
+    pub fn allowances(&self, tenant: Tenant, limits: RateLimits) -> [Option<Allowance>; 2] {
+        if limits.rates() == Rates::default() {
+            return [None, None];
+        }
+
+        self.accounts
+            .inspect(tenant.id, self.clock.now_us(), |account| {
+                let rates = limits.rates().updated_to(account.rates());
+                let level = account.level();
+                [
+                    rates
+                        .requests
+                        .map(|limit| Allowance::new(limit, level.requests)),
+                    rates
+                        .tokens
+                        .map(|limit| Allowance::new(limit, level.tokens)),
+                ]
+            })
+    }
+
+    /// Applies changed limits to the tenant's buckets now. Otherwise, they take effect with the tenant's next request.
+    pub fn apply(&self, tenant: Tenant, limits: RateLimits) {
+        self.accounts
+            .set_rates(tenant.id, limits.rates(), Now::from_clock(&self.clock));
+        self.link.load_changed();
+    }
+
+    /// Returns an account's requests in flight at all connected gateways.
+    fn in_flight(&self, account: &Account) -> u64 {
+        // Requests that may have ended long ago must not cause a rejection (I11).
+        let link = &self.link;
+        account.in_flight(|peer| !link.is_stalled() && link.registers.is_current(peer))
+    }
 }
 
 /// Counts a request against its tenant's limits until it is dropped.
 pub struct Permit {
-    router: Arc<Router>,
+    limiter: Arc<RateLimiter>,
     tenant: Tenant,
     limits: RateLimits,
     tokens: Mutex<Tokens>,
@@ -221,34 +258,6 @@ struct Tokens {
 }
 
 impl Permit {
-    /// Counts a request whose body has not been read yet.
-    ///
-    /// # Errors
-    /// [`LimitReached`] for the first limit that is used up.
-    pub fn new(
-        router: &Arc<Router>,
-        tenant: Tenant,
-        limits: RateLimits,
-    ) -> Result<Self, LimitReached> {
-        let now = Now::from_clock(&router.clock);
-        router.accounts.set_rates(tenant.id, limits.rates(), now);
-
-        let held = Held::by(tenant, router, now);
-        let charge = limits.arrival_charge();
-        router.accounts.try_add(tenant.id, charge, now, |account| {
-            limits.check_arrival(router, account, held)
-        })?;
-
-        let permit = Self {
-            router: Arc::clone(router),
-            tenant,
-            limits,
-            tokens: Mutex::default(),
-        };
-        permit.on_charged(charge, now);
-        Ok(permit)
-    }
-
     /// Charges the request's estimated tokens. [`Dispatch::with_permit`](crate::Dispatch::with_permit) corrects them.
     ///
     /// # Errors
@@ -264,10 +273,10 @@ impl Permit {
         let estimate = request.expected_prompt_tokens() + request.expected_output_tokens();
         let tokens = estimate.min(limit.get());
         let charge = self.limits.token_charge(tokens as f64);
-        let now = Now::from_clock(&self.router.clock);
-        let held = Held::by(self.tenant, &self.router, now);
+        let now = Now::from_clock(&self.limiter.clock);
+        let held = Held::by(self.tenant, &self.limiter, now);
         let result = self
-            .router
+            .limiter
             .accounts
             .try_add(self.tenant.id, charge, now, |account| {
                 let rate = charge.rates.updated_to(account.rates()).tokens;
@@ -333,8 +342,8 @@ impl Permit {
     fn current_token_limit(&self) -> Option<NonZeroU64> {
         self.limits.tokens_per_minute?;
 
-        let now_us = self.router.clock.now_us();
-        self.router
+        let now_us = self.limiter.clock.now_us();
+        self.limiter
             .accounts
             .inspect(self.tenant.id, now_us, |account| {
                 self.limits.rates().updated_to(account.rates()).tokens
@@ -342,8 +351,8 @@ impl Permit {
     }
 
     fn add(&self, charge: Charge) {
-        let now = Now::from_clock(&self.router.clock);
-        self.router.accounts.add(self.tenant.id, charge, now);
+        let now = Now::from_clock(&self.limiter.clock);
+        self.limiter.accounts.add(self.tenant.id, charge, now);
         self.on_charged(charge, now);
     }
 
@@ -357,12 +366,12 @@ impl Permit {
             part.used.work = BUCKET_WORK
                 * (buckets(charge.used.requests, charge.rates.requests)
                     + buckets(charge.used.tokens, charge.rates.tokens));
-            self.router.accounts.add(self.tenant.id, part, now);
+            self.limiter.accounts.add(self.tenant.id, part, now);
 
             part.in_flight = charge.in_flight;
-            self.router.accounts.add(named, part, now);
+            self.limiter.accounts.add(named, part, now);
         }
-        self.router.link.load_changed();
+        self.limiter.link.load_changed();
     }
 }
 

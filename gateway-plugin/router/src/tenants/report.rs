@@ -110,7 +110,7 @@ impl RelayReport {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mesh::{VALUE_BYTES_MAX, encode};
+    use crate::registers::{VALUE_BYTES_MAX, encode};
 
     fn largest_report(tokens: f64) -> RelayReport {
         let balance = Balance {

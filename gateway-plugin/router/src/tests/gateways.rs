@@ -71,8 +71,9 @@ impl Gateways {
                 .filter(|id| *id != gateway.id);
             let router = &gateway.router;
             router
+                .rate_limiter()
                 .accounts
-                .set_reachable(peers.collect(), router.clock.now_us());
+                .set_reachable(peers.collect(), router.clock().now_us());
         }
     }
 

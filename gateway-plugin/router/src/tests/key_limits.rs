@@ -18,12 +18,11 @@ fn limits([requests_max, requests_per_minute, tokens_per_minute]: [u64; 3]) -> R
 }
 
 fn enter(mesh: &Gateways, nth: usize, limits: RateLimits) -> Option<Permit> {
-    Permit::new(
-        &mesh.all[nth % mesh.all.len()].router,
-        Tenant::new(7),
-        limits,
-    )
-    .ok()
+    mesh.all[nth % mesh.all.len()]
+        .router
+        .rate_limiter()
+        .permit(Tenant::new(7), limits)
+        .ok()
 }
 
 /// Serves a request that is estimated at about 260 tokens, and has `tokens`.
@@ -119,8 +118,9 @@ fn used_tokens(mesh: &Gateways) -> Vec<u64> {
         .map(|gateway| {
             let router = &gateway.router;
             router
+                .rate_limiter()
                 .accounts
-                .inspect(7, router.clock.now_us(), |account| {
+                .inspect(7, router.clock().now_us(), |account| {
                     account.level().tokens.round() as u64
                 })
         })
@@ -135,7 +135,10 @@ fn a_debt_is_repaid_at_the_raised_limit_from_the_moment_of_the_change() {
 
     // The third gateway never sees the key.
     for gateway in &mesh.all[..2] {
-        limits([0, 0, 6_000]).apply(&gateway.router, Tenant::new(7));
+        gateway
+            .router
+            .rate_limiter()
+            .apply(Tenant::new(7), limits([0, 0, 6_000]));
     }
     mesh.wait_ms(99_990);
     mesh.start();
@@ -169,7 +172,10 @@ fn lowering_a_limit_neither_creates_nor_prolongs_a_debt() {
         mesh.wait_ms(10);
 
         for gateway in &mesh.all {
-            limits([0, 0, 600]).apply(&gateway.router, Tenant::new(7));
+            gateway
+                .router
+                .rate_limiter()
+                .apply(Tenant::new(7), limits([0, 0, 600]));
         }
         mesh.wait_ms(10);
 
@@ -188,7 +194,10 @@ fn a_limit_that_only_an_idle_gateway_had_leaves_no_difference() {
     serve(&mesh, 0, limits([0, 0, 600]), 30_000).expect("the bucket is full");
 
     for limit in [600, 6_000, 600] {
-        limits([0, 0, limit]).apply(&mesh.all[1].router, Tenant::new(7));
+        mesh.all[1]
+            .router
+            .rate_limiter()
+            .apply(Tenant::new(7), limits([0, 0, limit]));
         mesh.wait_ms(4_000);
     }
 
@@ -332,7 +341,11 @@ fn a_flooding_named_tenant_gets_the_rest_of_its_keys_rate_limit() {
     for step in 0..1_800 {
         mesh.wait_ms(100);
         let router = &mesh.all[step % 4].router;
-        let enter = |name| Permit::new(router, Tenant::new(7).named(name), limits([0, 120, 0]));
+        let enter = |name| {
+            router
+                .rate_limiter()
+                .permit(Tenant::new(7).named(name), limits([0, 120, 0]))
+        };
 
         let has_passed = enter("flood").is_ok();
         flood_passed += usize::from(has_passed && step >= 1_200);
@@ -355,11 +368,11 @@ fn named_tenants_divide_their_keys_concurrency_limit() {
         for attempt in 0..10 {
             mesh.wait_ms(50);
             let router = &mesh.all[attempt % 2].router;
-            permits.extend(Permit::new(
-                router,
-                Tenant::new(7).named(name),
-                limits([8, 0, 0]),
-            ));
+            permits.extend(
+                router
+                    .rate_limiter()
+                    .permit(Tenant::new(7).named(name), limits([8, 0, 0])),
+            );
         }
         assert_eq!(permits.len(), total, "after {name}");
     }

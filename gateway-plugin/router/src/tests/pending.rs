@@ -127,7 +127,7 @@ fn a_replicated_reset_ends_all_pending_prompts_that_are_not_in_flight() {
     assert_eq!(rig.router.pending_prompts().current, 3);
 
     let worker = in_flight.worker().id().clone();
-    rig.router.link.submit(Local::Reset { worker });
+    rig.router.link().submit(Local::Reset { worker });
     rig.wait_ms(10);
 
     assert_eq!(rig.router.pending_prompts().current, 1);

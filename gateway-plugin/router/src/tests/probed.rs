@@ -101,7 +101,7 @@ impl Probed {
         for gateway in &self.mesh.all[self.probers.len()..] {
             let ranks = vec![worker(&gateway.router, "a")];
             self.probers.push(Prober::new(
-                Arc::clone(&gateway.router),
+                Arc::clone(gateway.router.probes()),
                 spec("a").url,
                 ranks,
             ));

@@ -72,7 +72,7 @@ fn an_owner_that_sees_a_restart_late_does_not_count_it_again() {
 #[test]
 fn the_reports_of_a_host_reveal_a_restart() {
     let mut rig = Rig::new(config(&["a"]));
-    let mut reporter = Reporter::new(Arc::clone(&rig.router), worker(&rig.router, "a"));
+    let mut reporter = Reporter::new(Arc::clone(rig.router.probes()), worker(&rig.router, "a"));
 
     for (had_outage, tokens, incarnation) in [
         (false, 900, 1),

@@ -120,7 +120,13 @@ impl Rig {
         key: &RequestKey,
         attempt: &Attempt<'_>,
     ) -> Result<Lease, Rejection> {
-        Lease::immediate(&self.router, &hashed(key), None, attempt, Limits::Ignored)
+        Lease::immediate(
+            &self.router.dispatcher,
+            &hashed(key),
+            None,
+            attempt,
+            Limits::Ignored,
+        )
     }
 
     pub(super) fn outcome(&self, text: &[u8]) -> Outcome {

@@ -1,7 +1,7 @@
 //! Decisions with and without the routing mode of the mesh.
 
 use super::*;
-use crate::scoring::RoutingMode;
+use crate::config::RoutingMode;
 
 #[test]
 fn shadow_mode_routes_like_off_and_reports_the_choice_of_on() {

@@ -228,7 +228,7 @@ impl Fleet {
             ..Attempt::default()
         };
         Lease::immediate(
-            &self.rig.router,
+            &self.rig.router.dispatcher,
             &Arc::new(request),
             None,
             &attempt,
@@ -365,8 +365,14 @@ fn a_feed_that_has_stopped_does_not_overrule_placements() {
             ..Attempt::default()
         },
     );
-    let at_a = Lease::immediate(&fleet.rig.router, &request, None, &attempt, Limits::Ignored)
-        .expect("eligible");
+    let at_a = Lease::immediate(
+        &fleet.rig.router.dispatcher,
+        &request,
+        None,
+        &attempt,
+        Limits::Ignored,
+    )
+    .expect("eligible");
     assert!(!at_a.decision().prediction.events_overrule);
     at_a.finish(End::Failed(Failure::Broken));
     assert!(fleet.converse(4, 2).iter().all(|served| served.cached > 0));

@@ -2,9 +2,8 @@
 
 use covey_crdt::id::ModelName;
 
-use super::spec::WorkerSpec;
-use crate::config::{Config, any_model};
-use crate::engine::{EngineKind, KvEventSource, ModelCard};
+use crate::config::{Config, WorkerSpec};
+use crate::engine::{EngineKind, KvEventSource, ModelCard, any_model};
 
 /// What a worker serves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

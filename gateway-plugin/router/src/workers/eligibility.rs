@@ -5,9 +5,9 @@ use covey_prompt::Subset;
 
 use super::breaker::Scope;
 use super::drain::Drain;
-use super::spec::Role;
 use super::worker::{Worker, WorkerNo};
 use crate::bits::Bits;
+use crate::config::Role;
 
 /// What a request requires of its worker. The default accepts any healthy worker.
 #[derive(Clone, Copy, Default)]

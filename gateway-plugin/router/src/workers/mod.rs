@@ -1,11 +1,12 @@
 //! The [`Fleet`]: a gateway's workers, and the pools that they form.
 //!
-//! - A [`Worker`] is one engine rank. Its [`WorkerSpec`] comes from the settings, and its [`Description`] from probes.
+//! - A [`Worker`] is one engine rank. Its [`WorkerSpec`](crate::WorkerSpec) comes from the settings, and its [`Description`] from probes.
 //!   A worker is *listed* if it is in this gateway's configuration. Other workers are known only through the mesh.
 //! - A [`Pool`] consists of the workers that serve one base model. [`Models`] maps the model, alias or adapter name in
 //!   a request to its pool.
 //! - `eligibility` decides whether a worker can get a request. It considers active health checks ([`Health`]), the
 //!   circuit breaker (`breaker`, `outliers`) and an operator's [`Drain`].
+//! - `probing` holds each worker's probe schedule and results, and `retry_budget` limits a pool's retries.
 //!
 //! Requests read an immutable [`FleetSnapshot`] without locking, and changes publish a modified copy. A [`WorkerNo`] is
 //! reused once nothing refers to its worker, which keeps tables and bitsets small (I9).
@@ -19,8 +20,9 @@ mod learned;
 mod models;
 mod outliers;
 mod pool;
+pub(crate) mod probing;
+mod retry_budget;
 mod snapshot;
-mod spec;
 mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,7 +48,6 @@ pub use self::models::{Model, Models};
 pub(crate) use self::outliers::Outliers;
 pub use self::pool::Pool;
 pub use self::snapshot::FleetSnapshot;
-pub use self::spec::{InvalidWorker, Role, WorkerSpec, is_localhost};
 pub use self::worker::{Worker, WorkerNo};
 use crate::config::Config;
 pub use crate::engine::ModelCard;
@@ -284,8 +285,8 @@ impl Fleet {
 
 #[cfg(test)]
 mod tests {
-    use super::spec::WorkerSpec;
     use super::*;
+    use crate::config::WorkerSpec;
 
     fn id(name: &str) -> WorkerId {
         WorkerId::new(name, 0).expect("a name")

@@ -14,9 +14,8 @@ use super::description::Description;
 use super::pool::Pool;
 use super::worker::{Worker, WorkerNo};
 use crate::bits::Bits;
-use crate::config::{ANY_MODEL, Config, any_model};
-use crate::engine::ModelCard;
-use crate::scoring::{Policy, RoutingMode};
+use crate::config::{Config, Policy, RoutingMode};
+use crate::engine::{ANY_MODEL, ModelCard, any_model};
 
 /// The most models that are remembered for a cold start after their last worker has left.
 const KEPT_MODELS_MAX: usize = 1_024;

@@ -14,16 +14,14 @@ use covey_prompt::{RequestKind, Tokenizer};
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::spec::Role;
+use super::retry_budget::RetryBudget;
 use super::worker::{Worker, WorkerNo};
-use crate::config::{Config, any_model};
-use crate::engine::{EngineKind, OTHER};
-use crate::index::ReuseSettings;
+use crate::config::{Config, ReuseSettings, Role};
+use crate::engine::{EngineKind, OTHER, any_model};
 use crate::load::{Averages, PrefillRate};
-use crate::mesh::Topic;
 use crate::prediction::{CacheCurve, CheckResult, CheckResults, Curve, TokenDensity};
 use crate::random::mix;
-use crate::request::RetryBudget;
+use crate::registers::Topic;
 use crate::tuning::Tuning;
 
 /// The assumed service time (how long a request occupies an engine slot) until a request has ended.

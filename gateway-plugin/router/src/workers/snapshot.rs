@@ -7,10 +7,9 @@ use covey_crdt::id::{ModelName, WorkerId};
 
 use super::models::Models;
 use super::pool::Pool;
-use super::spec::Role;
 use super::worker::{Worker, WorkerNo};
 use crate::bits::Bits;
-use crate::config::Config;
+use crate::config::{Config, Role};
 
 /// An immutable list of workers, with their pools.
 #[derive(Clone, Debug, Default)]

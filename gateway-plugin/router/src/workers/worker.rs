@@ -18,14 +18,13 @@ use super::breaker::{Breaker, Scope};
 use super::description::Description;
 use super::health::Health;
 use super::learned::Learned;
-use super::spec::{Role, WorkerSpec};
-use crate::config::Config;
+use crate::config::{Config, Role, WorkerSpec};
 use crate::end::End;
 use crate::engine::{Capacity, Report};
 use crate::load::{PrefillRate, WorkerLoad};
 use crate::prediction::{Detector, FeedLag, Mismatch, Observation};
-use crate::probes::{Probe, ProbeFailures, Probing};
 use crate::signal::Signal;
+use crate::workers::probing::{Probe, ProbeFailures, Probing};
 
 /// After this many scrapes contradict the mesh's boot ID, two engines are assumed to share the worker's ID. A restart
 /// can cause a single contradiction.

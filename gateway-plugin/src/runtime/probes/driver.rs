@@ -33,7 +33,11 @@ pub(in crate::runtime) struct Context {
 
 /// Probes the engine at `url`, whose data-parallel workers are `ranks`, until the task is aborted.
 pub(super) async fn run(context: Arc<Context>, url: String, ranks: Vec<Arc<Worker>>) {
-    let mut prober = Prober::new(Arc::clone(&context.router), url.clone(), ranks.clone());
+    let mut prober = Prober::new(
+        Arc::clone(context.router.probes()),
+        url.clone(),
+        ranks.clone(),
+    );
     let mut in_flight = FuturesUnordered::new();
     let mut timer = pin!(sleep(Duration::ZERO));
     let mut timer_us = 0;

@@ -40,7 +40,8 @@ async fn dropping_the_gateway_stops_everything_although_a_lease_exists() {
         .lease()
         .await
         .expect("a worker");
-    let router = Arc::downgrade(covey.router());
+    // A lease holds the parts of the router that it reports to.
+    let probes = Arc::downgrade(covey.router().probes());
 
     drop(covey);
     until("the UDP port is free", || UdpSocket::bind(address).is_ok()).await;
@@ -49,9 +50,9 @@ async fn dropping_the_gateway_stops_everything_although_a_lease_exists() {
     })
     .await;
     let _ = subscriber.read_to_end(&mut Vec::new()).await;
-    assert!(router.strong_count() > 0, "the lease is valid");
+    assert!(probes.strong_count() > 0, "the lease is valid");
     drop(lease);
-    assert_eq!(router.strong_count(), 0);
+    assert_eq!(probes.strong_count(), 0);
 }
 
 #[tokio::test]

@@ -12,7 +12,8 @@ use covey_crdt::id::WorkerId;
 use covey_crdt::lane::Tier;
 use covey_crdt::replica::ExpandedFeed;
 use covey_engine::Hit;
-use covey_router::index::{IndexSnapshot, ReuseSettings};
+use covey_router::ReuseSettings;
+use covey_router::index::IndexSnapshot;
 use covey_router::workers::WorkerNo;
 
 use super::Violation;

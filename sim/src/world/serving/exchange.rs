@@ -15,9 +15,7 @@ use covey_crdt::scope::Scope;
 use covey_prompt::{Api, Completion, Request, RequestKey, Tenant, Work};
 use covey_router::probes::Patience;
 use covey_router::workers::Worker;
-use covey_router::{
-    Decision, Dispatch, End, Failure, Lease, LimitReached, Permit, Rejection, Router,
-};
+use covey_router::{Decision, Dispatch, End, Failure, Lease, LimitReached, Rejection, Router};
 use parking_lot::Mutex;
 
 use super::super::Served;
@@ -31,6 +29,8 @@ pub(super) type Woken = Arc<Mutex<Vec<usize>>>;
 
 /// A request's state at its router. Dropping it simulates a client disconnect.
 pub(super) struct Exchange {
+    /// A gateway that shuts down keeps ticking for as long as an exchange holds its router.
+    _router: Arc<Router>,
     dispatch: Dispatch,
     lease: Option<Lease>,
     /// The prefill worker's lease, while a disaggregated prefill is running.
@@ -101,7 +101,7 @@ impl Exchange {
 
         let permit = plan
             .limits
-            .map(|limits| Permit::new(router, routed.tenant, limits.into()))
+            .map(|limits| router.rate_limiter().permit(routed.tenant, limits.into()))
             .transpose()?;
         if let Some(permit) = &permit {
             permit.reserve(&routed)?;
@@ -113,6 +113,7 @@ impl Exchange {
             is_woken: AtomicBool::new(false),
         };
         Ok(Self {
+            _router: Arc::clone(router),
             dispatch: router.dispatch(routed).with_permit(permit.map(Arc::new)),
             lease: None,
             waiter: Arc::new(waiter),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
 
 use covey_router::Router;
-use covey_router::probes::Probe;
+use covey_router::probes::{Probe, poll_due_us};
 use covey_router::workers::{Worker, WorkerNo};
 use parking_lot::Mutex;
 
@@ -69,7 +69,12 @@ impl InstantProber {
             let probes = router.probes();
             let (due_us, probe) = [Probe::Health, Probe::Models, Probe::Metrics]
                 .into_iter()
-                .map(|probe| (probes.due_us(worker, probe, now_us, &mut context), probe))
+                .map(|probe| {
+                    (
+                        poll_due_us(probes, worker, probe, now_us, &mut context),
+                        probe,
+                    )
+                })
                 .min_by_key(|(due_us, _)| *due_us)?;
 
             self.wake_queue.lock().insert((due_us, worker_index));

@@ -848,7 +848,11 @@ impl World {
         for (&id, tenant) in &mut self.service().monitor.tenants {
             let allowances: Vec<_> = routers
                 .iter()
-                .map(|router| tenant.limits.allowances(router, Tenant::new(id)))
+                .map(|router| {
+                    router
+                        .rate_limiter()
+                        .allowances(Tenant::new(id), tenant.limits)
+                })
                 .collect();
             for (bucket, agreement) in tenant.agreements.iter_mut().enumerate() {
                 let refill_times: Vec<_> = allowances

@@ -56,7 +56,7 @@ impl ProbeTask {
             witness: Witness::default(),
             truth_at_scrape: None,
             prober: Prober::new(
-                Arc::clone(router),
+                Arc::clone(router.probes()),
                 worker.spec().url.clone(),
                 vec![Arc::clone(worker)],
             ),

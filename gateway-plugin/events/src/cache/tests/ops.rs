@@ -8,7 +8,8 @@ use covey_crdt::id::{BootId, Incarnation, ReplicaId, WorkerId};
 use covey_crdt::lattice::Merged;
 use covey_crdt::replica::Replica;
 use covey_crdt::stored::{Generation, StoredKey, StoredOp};
-use covey_router::index::{Index, IndexWriter, Reuse, ReuseSettings};
+use covey_router::ReuseSettings;
+use covey_router::index::{Index, IndexWriter, Reuse};
 use covey_router::workers::WorkerNo;
 
 use super::*;

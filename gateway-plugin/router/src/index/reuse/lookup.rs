@@ -14,8 +14,9 @@ use super::lanes::{Lanes, WorkerLanes};
 use super::marks::Path;
 use super::rule::Search;
 use super::spans::OnPath;
-use super::{Reuse, ReuseSettings};
+use super::{Reuse, UnknownRule};
 use crate::bits::Bits;
+use crate::config::ReuseSettings;
 use crate::index::Overlap;
 use crate::random::mix;
 use crate::workers::WorkerNo;
@@ -217,7 +218,7 @@ impl<'a> ReuseLookup<'a> {
             unknown: if rule.is_known {
                 None
             } else {
-                self.settings.missing_for(layout)
+                UnknownRule::of(layout, &self.settings)
             },
             ..Reuse::default()
         };

@@ -19,50 +19,13 @@ mod spans;
 mod tests;
 
 use std::fmt;
-use std::num::NonZeroU32;
 
 use covey_crdt::lane::{LaneKind, Layout, Tier};
 
 pub(super) use self::lanes::Lanes;
 pub use self::lookup::ReuseLookup;
 pub(super) use self::marks::Path;
-
-/// The parameters for predicting a model's cache hits that KV events do not provide.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub struct ReuseSettings {
-    /// The chunk size of chunked local attention, in tokens.
-    pub chunk_tokens: Option<NonZeroU32>,
-    /// The cost of loading a token from host memory, relative to recomputing it, from 0 to 1.
-    pub host_cost: f64,
-    /// The relative cost of loading a token from storage. Treated as at least `host_cost`.
-    pub storage_cost: f64,
-}
-
-impl Default for ReuseSettings {
-    fn default() -> Self {
-        Self {
-            chunk_tokens: None,
-            host_cost: 0.25,
-            storage_cost: 0.75,
-        }
-    }
-}
-
-impl ReuseSettings {
-    /// Returns what is missing to predict cache hits for `layout`, or `None` if everything is known.
-    #[must_use]
-    pub fn missing_for(&self, layout: &Layout) -> Option<UnknownRule> {
-        layout.lanes().iter().find_map(|meta| match meta.kind {
-            LaneKind::Unknown(_) => Some(UnknownRule::Kind),
-            LaneKind::SlidingWindow if meta.window_tokens == 0 => Some(UnknownRule::Window),
-            LaneKind::ChunkedLocal if self.chunk_tokens.is_none() => Some(UnknownRule::Chunk),
-            LaneKind::Full
-            | LaneKind::SlidingWindow
-            | LaneKind::ChunkedLocal
-            | LaneKind::Recurrent => None,
-        })
-    }
-}
+use crate::config::ReuseSettings;
 
 /// The reason why a worker's KV events cannot be used. Its cache is then predicted from routed prompts alone.
 #[derive(
@@ -79,6 +42,20 @@ pub enum UnknownRule {
 }
 
 impl UnknownRule {
+    /// Returns what is missing to predict cache hits for `layout`, or `None` if everything is known.
+    #[must_use]
+    pub fn of(layout: &Layout, settings: &ReuseSettings) -> Option<Self> {
+        layout.lanes().iter().find_map(|meta| match meta.kind {
+            LaneKind::Unknown(_) => Some(Self::Kind),
+            LaneKind::SlidingWindow if meta.window_tokens == 0 => Some(Self::Window),
+            LaneKind::ChunkedLocal if settings.chunk_tokens.is_none() => Some(Self::Chunk),
+            LaneKind::Full
+            | LaneKind::SlidingWindow
+            | LaneKind::ChunkedLocal
+            | LaneKind::Recurrent => None,
+        })
+    }
+
     /// Returns the name used in metrics.
     #[must_use]
     pub fn name(self) -> &'static str {

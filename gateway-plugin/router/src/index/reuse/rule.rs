@@ -16,8 +16,9 @@ use std::ops::Range;
 
 use covey_crdt::lane::{LaneId, LaneKind, LaneMeta, Layout, Tier, lcm};
 
-use super::ReuseSettings;
+use super::UnknownRule;
 use super::spans::{OnPath, Track};
+use crate::config::ReuseSettings;
 
 /// An attention group, as seen by the lookup in one memory tier.
 #[derive(Clone, Copy, Debug)]
@@ -340,7 +341,7 @@ impl Rule {
 
         Self {
             stages,
-            is_known: ReuseSettings::default().missing_for(layout).is_none(),
+            is_known: UnknownRule::of(layout, &ReuseSettings::default()).is_none(),
             common_stride: strides.fold(1, lcm),
             sparsest: sparsest_lane.map(|meta| meta.lane.group()),
         }

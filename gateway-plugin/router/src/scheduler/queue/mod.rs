@@ -28,8 +28,8 @@ use self::lifts::RESOLUTION_US;
 pub(super) use self::round::{Assigned, Opening, Requests, Round};
 use super::horizon::{Estimates, ReuseHorizon};
 use crate::clock::Now;
-use crate::mesh::encode;
 use crate::random::mix;
+use crate::registers::encode;
 
 /// How long a peer may leave its capacity unused, and how long it is then skipped, in microseconds.
 const UNUSED_US_MAX: u64 = 1_500_000;

@@ -6,7 +6,7 @@ use std::num::NonZeroU64;
 
 use self::network::{Network, STEP_MS};
 use super::usage::{Charge, Rates, TenantUsage, WINDOW_S, WORK_DECAY_S};
-use crate::mesh::Topic;
+use crate::registers::Topic;
 
 const QUOTA_ACCOUNT: u64 = 1;
 const WORK_ACCOUNT: u64 = 2;

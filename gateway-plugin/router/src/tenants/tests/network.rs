@@ -9,8 +9,8 @@ use std::sync::Arc;
 use covey_crdt::id::ReplicaId;
 
 use crate::clock::Now;
-use crate::mesh::{Registers, Topic};
 use crate::random::mix;
+use crate::registers::{Registers, Topic};
 use crate::tenants::Accounts;
 use crate::tenants::usage::TenantUsage;
 

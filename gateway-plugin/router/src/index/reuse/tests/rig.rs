@@ -12,7 +12,8 @@ use covey_crdt::lattice::Merged;
 use covey_crdt::replica::Replica;
 use covey_crdt::stored::{Added, Generation, Removed, StoredKey, StoredLane, StoredOp};
 
-use crate::index::{Index, IndexWriter, Reuse, ReuseLookup, ReuseSettings};
+use crate::config::ReuseSettings;
+use crate::index::{Index, IndexWriter, Reuse, ReuseLookup};
 use crate::workers::{Fleet, Worker, WorkerNo};
 
 /// Returns a prompt that has its first `shared` blocks in common with all others.

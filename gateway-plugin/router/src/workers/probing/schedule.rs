@@ -18,21 +18,20 @@ use strum::{EnumCount as _, VariantArray as _};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::liveness::Liveness;
-use super::owners::Owner;
 use super::probe::Probe;
+use super::read_error::ReadError;
 use super::reads::{Access, FAILURES_MAX, Outcome, Reads};
-use super::reply::ReadError;
-use super::results::{CacheSizes, ProbeResults};
+use super::results::{CacheSizes, Owner, ProbeResults};
 use crate::clock::micros;
-use crate::config::Config;
-use crate::mesh::encode;
+use crate::config::{Config, WorkerSpec};
 use crate::random::mix;
-use crate::workers::{Health, WorkerSpec};
+use crate::registers::encode;
+use crate::workers::Health;
 
 /// The due time of a probe that is not scheduled.
-pub(super) const NEVER: u64 = u64::MAX;
+pub(crate) const NEVER: u64 = u64::MAX;
 /// The shortest pause between probes that requests trigger.
-pub(super) const REQUESTED_PAUSE_US: u64 = 200_000;
+pub(crate) const REQUESTED_PAUSE_US: u64 = 200_000;
 
 const OWNERS: usize = 2;
 /// Gateways take over in order of priority, so that most of them see two new owners before their turn comes. These are
@@ -55,26 +54,26 @@ const OWNED_MAX: u64 = 1_000;
 pub(crate) struct Probing {
     /// Identifies the worker's registers. Gateways share results only if they would send the same probes.
     pub(crate) topic: u64,
-    pub(super) duty: Duty,
+    pub(crate) duty: Duty,
     /// What this gateway publishes while it is an owner.
-    pub(super) own: ProbeResults,
-    pub(super) peers: PeerSummary,
-    pub(super) liveness: Liveness,
+    pub(crate) own: ProbeResults,
+    pub(crate) peers: PeerSummary,
+    pub(crate) liveness: Liveness,
     /// Whether this gateway has read a description that it has not published.
-    pub(super) has_new_description: bool,
+    pub(crate) has_new_description: bool,
     /// The versions of the measurement and description that were last adopted from an owner, or 0.
-    pub(super) measurement_version: u64,
-    pub(super) description_version: u64,
+    pub(crate) measurement_version: u64,
+    pub(crate) description_version: u64,
     /// Whether the external load was computed for the last scrape.
-    pub(super) has_total: bool,
+    pub(crate) has_total: bool,
     /// Whether the last health check timed out.
-    pub(super) is_slow: bool,
+    pub(crate) is_slow: bool,
     timers: [Timer; Probe::COUNT],
 }
 
 /// This gateway's part in probing a worker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Duty {
+pub(crate) enum Duty {
     #[default]
     Follower,
     /// Becomes an owner at the given time, unless other gateways do so first.
@@ -88,11 +87,11 @@ pub(super) enum Duty {
 
 /// What the other owners currently publish.
 #[derive(Debug, Default)]
-pub(super) struct PeerSummary {
+pub(crate) struct PeerSummary {
     /// The best outcome of each probe.
-    pub(super) reads: Reads,
+    pub(crate) reads: Reads,
     /// Whether any owner's health checks pass.
-    pub(super) is_up: bool,
+    pub(crate) is_up: bool,
     cache_sizes: CacheSizes,
     /// The owners whose health checks fail, and since when there have been any.
     failing: Vec<ReplicaId>,
@@ -101,33 +100,33 @@ pub(super) struct PeerSummary {
 
 impl PeerSummary {
     /// Returns whether the health checks of any owner fail.
-    pub(super) const fn has_failing(&self) -> bool {
+    pub(crate) const fn has_failing(&self) -> bool {
         !self.failing.is_empty()
     }
 }
 
 /// The inputs to a worker's schedule from outside its [`Probing`].
 #[derive(Clone, Copy)]
-pub(super) struct Situation<'a> {
-    pub(super) config: &'a Config,
-    pub(super) health: &'a Health,
+pub(crate) struct Situation<'a> {
+    pub(crate) config: &'a Config,
+    pub(crate) health: &'a Health,
     /// The number of connected gateways, including this one.
-    pub(super) gateways: u64,
+    pub(crate) gateways: u64,
     /// The number of workers that this gateway owns.
-    pub(super) owned: u64,
+    pub(crate) owned: u64,
     /// Whether most gateways are unreachable, so that only the workers know the load.
-    pub(super) lacks_load: bool,
+    pub(crate) lacks_load: bool,
     /// Whether the owners' registers may not have arrived yet.
-    pub(super) is_joining: bool,
+    pub(crate) is_joining: bool,
     /// Whether the replica has the boot ID that the owners report. If not, they may be unable to publish it.
-    pub(super) is_boot_id_confirmed: bool,
-    pub(super) is_described: bool,
+    pub(crate) is_boot_id_confirmed: bool,
+    pub(crate) is_described: bool,
     /// Whether the owners supply the description, as far as there is one to read.
-    pub(super) gets_description: bool,
-    pub(super) has_report: bool,
+    pub(crate) gets_description: bool,
+    pub(crate) has_report: bool,
     /// Whether the scheduler needs fresh metrics.
-    pub(super) is_report_wanted: bool,
-    pub(super) now_us: u64,
+    pub(crate) is_report_wanted: bool,
+    pub(crate) now_us: u64,
 }
 
 impl Situation<'_> {
@@ -202,18 +201,18 @@ impl Probing {
         matches!(self.duty, Duty::Owner | Duty::FirstOwner)
     }
 
-    pub(super) const fn is_follower(&self) -> bool {
+    pub(crate) const fn is_follower(&self) -> bool {
         matches!(self.duty, Duty::Follower)
     }
 
-    pub(super) const fn takeover_us(&self) -> u64 {
+    pub(crate) const fn takeover_us(&self) -> u64 {
         match self.duty {
             Duty::Candidate { takeover_us } => takeover_us,
             Duty::Follower | Duty::Owner | Duty::FirstOwner => NEVER,
         }
     }
 
-    pub(super) const fn access(&self, probe: Probe) -> Access {
+    pub(crate) const fn access(&self, probe: Probe) -> Access {
         Access {
             own: self.own.reads.get(probe),
             peers: self.peers.reads.get(probe),
@@ -222,12 +221,12 @@ impl Probing {
     }
 
     /// Returns the sizes in the server info, preferring this gateway's own read.
-    pub(super) fn cache_sizes(&self) -> CacheSizes {
+    pub(crate) fn cache_sizes(&self) -> CacheSizes {
         self.own.cache_sizes.or(self.peers.cache_sizes)
     }
 
     /// Summarizes the other owners' results, and schedules a health check if their view of the worker has changed.
-    pub(super) fn observe_peers(
+    pub(crate) fn observe_peers(
         &mut self,
         owners: &[Owner],
         health: &Health,
@@ -271,7 +270,7 @@ impl Probing {
     }
 
     /// Decides this gateway's duty.
-    pub(super) fn elect(&mut self, owners: &[Owner], situation: Situation<'_>) {
+    pub(crate) fn elect(&mut self, owners: &[Owner], situation: Situation<'_>) {
         let is_failing = situation.health.is_failing();
         let readable = self.peers.reads.merge(self.own.current_reads());
         let own_blocked = self.own.reads.blocked(readable).count();
@@ -319,7 +318,7 @@ impl Probing {
     }
 
     /// Returns how long the current probe has been running, at most.
-    pub(super) fn elapsed_us(&self, probe: Probe, now_us: u64) -> u64 {
+    pub(crate) fn elapsed_us(&self, probe: Probe, now_us: u64) -> u64 {
         now_us.saturating_sub(self.timers[probe as usize].last_us.unwrap_or(now_us))
     }
 
@@ -344,7 +343,7 @@ impl Probing {
     }
 
     /// Returns whether all other owners' checks fail, and they have had time to look for progress in the metrics.
-    pub(super) const fn peers_confirm_failure(&self, now_us: u64) -> bool {
+    pub(crate) const fn peers_confirm_failure(&self, now_us: u64) -> bool {
         self.peers.has_failing()
             && !self.peers.is_up
             && now_us >= self.peers.failing_since_us + URGENT_PAUSE_US
@@ -357,12 +356,12 @@ impl Probing {
     }
 
     /// Asks for a probe as soon as possible, but at most once per second.
-    pub(super) fn want_soon(&mut self, probe: Probe) {
+    pub(crate) fn want_soon(&mut self, probe: Probe) {
         let last_us = self.timers[probe as usize].last_us.unwrap_or(0);
         self.want(probe, last_us + URGENT_PAUSE_US);
     }
 
-    pub(super) const fn record_start(&mut self, probe: Probe, now_us: u64) {
+    pub(crate) const fn record_start(&mut self, probe: Probe, now_us: u64) {
         let timer = &mut self.timers[probe as usize];
         timer.last_us = Some(now_us);
         timer.starts += 1;
@@ -371,12 +370,12 @@ impl Probing {
     }
 
     /// Starts the pause before the next probe, so that a slow engine does not get probes back to back.
-    pub(super) const fn record_end(&mut self, probe: Probe, now_us: u64) {
+    pub(crate) const fn record_end(&mut self, probe: Probe, now_us: u64) {
         self.timers[probe as usize].last_us = Some(now_us);
     }
 
     /// Records whether an endpoint could be read, and withdraws what this gateway can no longer vouch for.
-    pub(super) fn record_read(&mut self, probe: Probe, error: Option<ReadError>) {
+    pub(crate) fn record_read(&mut self, probe: Probe, error: Option<ReadError>) {
         // Whatever refused this endpoint may have refused the server info too, which is otherwise read only rarely.
         let was_refused = self.timers[probe as usize]
             .error
@@ -417,12 +416,12 @@ impl Probing {
     }
 
     /// Returns when a probe is due or the duty changes, or [`NEVER`].
-    pub(super) fn due_us(&self, probe: Probe) -> u64 {
+    pub(crate) fn due_us(&self, probe: Probe) -> u64 {
         self.timers[probe as usize].due_us.min(self.takeover_us())
     }
 
     /// Computes when each probe is due.
-    pub(super) fn schedule(&mut self, situation: Situation<'_>) {
+    pub(crate) fn schedule(&mut self, situation: Situation<'_>) {
         for &probe in Probe::VARIANTS {
             let timer = &mut self.timers[probe as usize];
             let last_us = *timer.last_us.get_or_insert(situation.now_us);

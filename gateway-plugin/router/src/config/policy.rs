@@ -1,5 +1,5 @@
 //! [`Policy`] and [`RoutingMode`] are the settings that determine how workers are selected. The selection itself is in
-//! `router::score`.
+//! `scoring`.
 
 use strum::VariantNames as _;
 

@@ -2,15 +2,15 @@
 //!
 //! After a response, a check looks for the prompt's last full block in the worker's feed of KV events. If the block was
 //! absent before the request and is present now, then the chat template, tokenizer, salt, block size and feed are all
-//! correct. The results are kept in [`CheckResults`](super::CheckResults).
+//! correct. The results are kept in [`CheckResults`](crate::prediction::CheckResults).
 
 use std::sync::Arc;
 
 use covey_prompt::{RequestKey, RequestKind};
 use parking_lot::Mutex;
 
-use super::detector::Mismatch;
 use crate::mesh::MeshLink;
+use crate::prediction::Mismatch;
 use crate::workers::{Pool, Worker};
 
 /// How long a check waits for KV events after the response. Engines publish events with every step.

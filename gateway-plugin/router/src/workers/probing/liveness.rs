@@ -44,7 +44,7 @@ pub enum Silence {
         /// When to check again, on the router's clock.
         until_us: u64,
     },
-    /// Request [`PING_PATH`] in the background, pass the result to [`Probes::record_ping`](super::Probes::record_ping),
+    /// Request [`PING_PATH`] in the background, pass the result to [`Probes::record_ping`](crate::Probes::record_ping),
     /// and meanwhile check again.
     Ping,
     /// Cancel the attempt, and treat it as broken.
@@ -69,17 +69,17 @@ pub enum Ping {
 
 /// The circumstances of one waiting request. Times are on the router's clock.
 #[derive(Clone, Copy)]
-pub(super) struct SilentRequest {
+pub(crate) struct SilentRequest {
     /// When the request was sent or the worker was last seen, whichever is later.
-    pub(super) since_us: u64,
-    pub(super) patience: Patience,
+    pub(crate) since_us: u64,
+    pub(crate) patience: Patience,
     /// How many gateways may be pinging the worker routinely.
-    pub(super) gateways: u64,
+    pub(crate) gateways: u64,
 }
 
 /// The state of the pings to one worker. Times are on the router's clock.
 #[derive(Debug, Default)]
-pub(super) struct Liveness {
+pub(crate) struct Liveness {
     /// The last sign of life, including error responses and refused connections.
     alive_us: u64,
     /// When the ping in flight was started.
@@ -98,12 +98,12 @@ struct FailedPings {
 }
 
 impl Liveness {
-    pub(super) const fn record_alive(&mut self, now_us: u64) {
+    pub(crate) const fn record_alive(&mut self, now_us: u64) {
         self.alive_us = now_us;
         self.failures = None;
     }
 
-    pub(super) fn record_ping(&mut self, ping: Ping, now_us: u64) {
+    pub(crate) fn record_ping(&mut self, ping: Ping, now_us: u64) {
         let started_us = self.ping_started_us.take().unwrap_or(now_us);
         self.next_ping_us = started_us + RECHECK_US;
 
@@ -129,12 +129,12 @@ impl Liveness {
     }
 
     /// Returns whether the ping in flight is taking longer than a responsive worker would need.
-    pub(super) fn is_ping_overdue(&self, now_us: u64) -> bool {
+    pub(crate) fn is_ping_overdue(&self, now_us: u64) -> bool {
         self.ping_started_us
             .is_some_and(|started_us| now_us >= started_us + RECHECK_US)
     }
 
-    pub(super) fn check(&mut self, request: SilentRequest, now_us: u64) -> Silence {
+    pub(crate) fn check(&mut self, request: SilentRequest, now_us: u64) -> Silence {
         let since_us = request.since_us.max(self.alive_us);
         if self.should_give_up(request.patience, since_us, now_us) {
             return Silence::GiveUp;

@@ -1,10 +1,15 @@
 //! [`Config`] holds the library's settings. Parsing command lines and settings files is left to `covey-gateway`.
 
+mod policy;
+mod reuse_settings;
+mod worker_spec;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use covey_crdt::hash::HashKey;
 use covey_crdt::id::{GatewayName, ModelName, WorkerId};
 use covey_crdt::limits::BLOCK_UNITS_MAX;
@@ -14,15 +19,15 @@ use http::HeaderValue;
 use ipnet::IpNet;
 use serde::Deserialize;
 
-use crate::index::ReuseSettings;
-use crate::scoring::{Policy, RoutingMode};
+pub use self::policy::{Policy, RoutingMode, UnknownName};
+pub use self::reuse_settings::ReuseSettings;
+pub use self::worker_spec::{InvalidWorker, Role, WorkerSpec, is_localhost};
+use crate::engine::any_model;
 use crate::slo::Slo;
 use crate::tuning::Tuning;
-use crate::workers::WorkerSpec;
 
-/// The wildcard that matches all models in per-model settings. It is also the name of the pool for workers whose models
-/// are unknown.
-pub const ANY_MODEL: &str = "*";
+/// The running configuration. A reload replaces it for all parts of the router at once.
+pub(crate) type SharedConfig = Arc<ArcSwap<Config>>;
 
 /// A gateway's settings. Start from [`Config::new`] and assign the fields that you want to change. Later versions may
 /// add fields.
@@ -59,9 +64,9 @@ pub struct Config {
     pub host_cost: f64,
     /// The relative cost of loading a token from storage. Treated as at least `host_cost`.
     pub storage_cost: f64,
-    /// The routing mode per model or for [`ANY_MODEL`]. Defaults to on.
+    /// The routing mode per model or for [`ANY_MODEL`](crate::ANY_MODEL). Defaults to on.
     pub routing_mode: BTreeMap<ModelName, RoutingMode>,
-    /// Whether admission control is enabled, per model or for [`ANY_MODEL`]. It queues new conversations while active
+    /// Whether admission control is enabled, per model or for [`ANY_MODEL`](crate::ANY_MODEL). It queues new conversations while active
     /// ones fill the KV caches. Defaults to enabled.
     pub admission_control: BTreeMap<ModelName, bool>,
     /// The default SLO for base models. Only the `covey` binary reports on SLOs.
@@ -305,12 +310,12 @@ impl Default for MeshSettings {
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct TokenSettings {
-    /// The tokenizer per model or for [`ANY_MODEL`]. Without one, only prompts that arrive as token IDs are matched by
+    /// The tokenizer per model or for [`ANY_MODEL`](crate::ANY_MODEL). Without one, only prompts that arrive as token IDs are matched by
     /// tokens.
     pub tokenizers: BTreeMap<ModelName, Arc<Tokenizer>>,
     /// The block size in tokens, used until a worker's KV events reveal it.
     pub block_tokens: Option<u32>,
-    /// The chunk size of chunked local attention in tokens, per model or for [`ANY_MODEL`]. KV events do not include
+    /// The chunk size of chunked local attention in tokens, per model or for [`ANY_MODEL`](crate::ANY_MODEL). KV events do not include
     /// it.
     pub attention_chunks: BTreeMap<ModelName, NonZeroU32>,
 }
@@ -328,9 +333,4 @@ impl TokenSettings {
             .filter(|tokenizer| seen.insert(Arc::as_ptr(tokenizer)));
         distinct.map(|tokenizer| tokenizer.cached_bytes()).sum()
     }
-}
-
-/// Returns [`ANY_MODEL`] as a name.
-pub(crate) fn any_model() -> ModelName {
-    ModelName::new(ANY_MODEL).expect("the model name should be valid")
 }

@@ -4,38 +4,49 @@
 
 use std::sync::Arc;
 
-use covey_crdt::id::ModelName;
+use covey_crdt::id::{ModelName, ReplicaId};
 use serde::{Deserialize, Serialize};
 
 use super::probe::Probe;
 use super::reads::Reads;
 use crate::engine::{Endpoint, EngineKind, KvEventSource, Report};
 use crate::load::Control;
-use crate::mesh::{VALUE_BYTES_MAX, encode};
+use crate::registers::{VALUE_BYTES_MAX, encode};
 use crate::workers::{Description, ModelCard};
+
+/// Another gateway that probes a worker. Versions count arrivals at this gateway, so they compare across owners.
+#[derive(Debug)]
+pub(crate) struct Owner {
+    pub(crate) id: ReplicaId,
+    pub(crate) results: Arc<ProbeResults>,
+    pub(crate) measurement_version: u64,
+    /// The encoded description, which is empty if the owner publishes none.
+    pub(crate) description: Arc<[u8]>,
+    pub(crate) description_version: u64,
+}
 
 /// One owner's results. By publishing them, a gateway claims to be an owner.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct ProbeResults {
+pub(crate) struct ProbeResults {
     /// The rendezvous hash of the gateway and the engine. Gateways with higher values are preferred as owners.
-    pub(super) priority: u64,
+    pub(crate) priority: u64,
     /// Whether the owner's health checks pass. `None` before its first check as an owner.
-    pub(super) is_up: Option<bool>,
+    pub(crate) is_up: Option<bool>,
     /// The latest scrape. `None` while the owner cannot read the metrics.
-    pub(super) measurement: Option<Measurement>,
+    pub(crate) measurement: Option<Measurement>,
     /// How many of the reported requests were not sent by a connected gateway.
-    pub(super) external: u32,
-    pub(super) reads: Reads,
-    pub(super) cache_sizes: CacheSizes,
+    pub(crate) external: u32,
+    pub(crate) reads: Reads,
+    pub(crate) cache_sizes: CacheSizes,
 }
 
 impl ProbeResults {
-    pub(super) fn is_failing(&self) -> bool {
+    pub(crate) fn is_failing(&self) -> bool {
         self.is_up == Some(false)
     }
 
     /// Returns the reads that still count as evidence. While its health checks fail, an owner sends no other probes.
-    pub(super) fn current_reads(&self) -> Reads {
+    pub(crate) fn current_reads(&self) -> Reads {
         if !self.is_failing() {
             return self.reads;
         }
@@ -48,13 +59,13 @@ impl ProbeResults {
 
 /// The sizes in an engine's server info. They are shared apart from the metrics, which the engine may lack.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct CacheSizes {
-    pub(super) capacity_tokens: Option<u64>,
-    pub(super) block_tokens: Option<u32>,
+pub(crate) struct CacheSizes {
+    pub(crate) capacity_tokens: Option<u64>,
+    pub(crate) block_tokens: Option<u32>,
 }
 
 impl CacheSizes {
-    pub(super) fn or(self, fallback: Self) -> Self {
+    pub(crate) fn or(self, fallback: Self) -> Self {
         Self {
             capacity_tokens: self.capacity_tokens.or(fallback.capacity_tokens),
             block_tokens: self.block_tokens.or(fallback.block_tokens),
@@ -153,7 +164,7 @@ impl SharedSource {
 
 /// Encodes a description, leaving out a model list that could not be read. Returns `None` if nothing could be read, or
 /// if there are too many models for a register. Each gateway then reads the models itself.
-pub(super) fn encode_description(description: &Description, reads: Reads) -> Option<Arc<[u8]>> {
+pub(crate) fn encode_description(description: &Description, reads: Reads) -> Option<Arc<[u8]>> {
     let has_models = !reads.has_failed(Probe::Models);
     if !has_models && !reads.has_succeeded(Probe::ServerInfo) {
         return None;
@@ -181,7 +192,7 @@ pub(super) fn encode_description(description: &Description, reads: Reads) -> Opt
 
 /// Decodes a description. If the register has no model list, the `current` one is kept. Returns `None` if the register
 /// is invalid, or if the models remain unknown.
-pub(super) fn decode_description(
+pub(crate) fn decode_description(
     register: &[u8],
     current: Option<&Description>,
 ) -> Option<Description> {

@@ -1,14 +1,14 @@
 //! [`Predictions`] counts how well predicted cache hits match the reported ones, for metrics.
 //!
-//! Estimates from text are left out, because they are not expected to be exact. [`Detector`](super::Detector) diagnoses
+//! Estimates from text are left out, because they are not expected to be exact. [`Detector`](crate::prediction::Detector) diagnoses
 //! the cause of errors.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use strum::EnumCount as _;
 
-use super::detector::Observation;
 use crate::index::UnknownRule;
+use crate::prediction::Observation;
 
 /// The upper bounds of the error histogram's buckets.
 pub const ERROR_BUCKETS_TOKENS: [u64; 7] = [0, 16, 64, 256, 1_024, 4_096, 16_384];

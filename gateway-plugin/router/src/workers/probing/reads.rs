@@ -10,44 +10,44 @@ use strum::{EnumCount as _, VariantArray as _};
 use super::probe::Probe;
 
 /// How many consecutive transient errors it takes for an endpoint that used to work to count as failed.
-pub(super) const FAILURES_MAX: u32 = 3;
+pub(crate) const FAILURES_MAX: u32 = 3;
 
 /// Whether an endpoint could be read. A success is the stronger evidence, so it sorts last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) enum Outcome {
+pub(crate) enum Outcome {
     Failed,
     Succeeded,
 }
 
 /// The latest outcome of each probe, or `None` if it has not been tried.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Reads([Option<Outcome>; Probe::COUNT]);
+pub(crate) struct Reads([Option<Outcome>; Probe::COUNT]);
 
 impl Reads {
-    pub(super) const fn get(self, probe: Probe) -> Option<Outcome> {
+    pub(crate) const fn get(self, probe: Probe) -> Option<Outcome> {
         self.0[probe as usize]
     }
 
-    pub(super) const fn set(&mut self, probe: Probe, outcome: Option<Outcome>) {
+    pub(crate) const fn set(&mut self, probe: Probe, outcome: Option<Outcome>) {
         self.0[probe as usize] = outcome;
     }
 
-    pub(super) fn has_failed(self, probe: Probe) -> bool {
+    pub(crate) fn has_failed(self, probe: Probe) -> bool {
         self.get(probe) == Some(Outcome::Failed)
     }
 
-    pub(super) fn has_succeeded(self, probe: Probe) -> bool {
+    pub(crate) fn has_succeeded(self, probe: Probe) -> bool {
         self.get(probe) == Some(Outcome::Succeeded)
     }
 
     /// Returns the better outcome for each probe.
-    pub(super) fn merge(self, other: Self) -> Self {
+    pub(crate) fn merge(self, other: Self) -> Self {
         Self(std::array::from_fn(|index| {
             self.0[index].max(other.0[index])
         }))
     }
 
-    pub(super) fn without_successes(self) -> Self {
+    pub(crate) fn without_successes(self) -> Self {
         Self(
             self.0
                 .map(|read| read.filter(|outcome| *outcome == Outcome::Failed)),
@@ -55,7 +55,7 @@ impl Reads {
     }
 
     /// Returns the probes that failed here, but succeeded for `others`.
-    pub(super) fn blocked(self, others: Self) -> impl Iterator<Item = Probe> {
+    pub(crate) fn blocked(self, others: Self) -> impl Iterator<Item = Probe> {
         Probe::VARIANTS
             .iter()
             .copied()
@@ -65,23 +65,23 @@ impl Reads {
 
 /// What a gateway knows about one endpoint.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Access {
-    pub(super) own: Option<Outcome>,
+pub(crate) struct Access {
+    pub(crate) own: Option<Outcome>,
     /// The best outcome among the other gateways that own the engine.
-    pub(super) peers: Option<Outcome>,
+    pub(crate) peers: Option<Outcome>,
     /// This gateway's consecutive failed reads.
-    pub(super) failures: u32,
+    pub(crate) failures: u32,
 }
 
 impl Access {
     /// Returns whether this gateway cannot read the endpoint, although another one can.
-    pub(super) fn is_blocked(self) -> bool {
+    pub(crate) fn is_blocked(self) -> bool {
         self.own == Some(Outcome::Failed) && self.peers == Some(Outcome::Succeeded)
     }
 
     /// Returns whether this gateway cannot read the endpoint, and knows of no gateway that can. Only then may it use a
     /// substitute for the missing information.
-    pub(super) fn is_unavailable(self) -> bool {
+    pub(crate) fn is_unavailable(self) -> bool {
         self.own == Some(Outcome::Failed) && !self.is_blocked()
     }
 }

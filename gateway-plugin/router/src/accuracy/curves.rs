@@ -2,8 +2,9 @@
 
 use covey_crdt::change::Touched;
 
+use crate::config::Role;
 use crate::index::{Index, IndexSnapshot};
-use crate::workers::{FleetSnapshot, Pool, Role};
+use crate::workers::{FleetSnapshot, Pool};
 
 /// Counts a placement. Placements of models that this gateway does not serve are ignored.
 pub(crate) fn record(touched: &Touched, fleet: &FleetSnapshot, index: &Index, now_us: u64) {

@@ -16,27 +16,25 @@ use covey_mesh::input::{Load, PendingHashes, Register};
 use covey_mesh::mesh_event::MeshEvent;
 use covey_mesh::output::{FeedCommand, Output};
 
-use super::events::MeshEventCounters;
-use super::registers::{Registers, Topic};
-use super::subscriptions::Subscriptions;
-use super::view::View;
-use crate::Router;
+use crate::accuracy::curves;
 use crate::clock::Clock;
+use crate::config::Role;
 use crate::index::{Index, IndexWriter};
-use crate::prediction::curves;
+use crate::mesh::{MeshEventCounters, Subscriptions, View};
 use crate::probes::Owners;
-use crate::scheduler;
+use crate::registers::{Registers, Topic};
+use crate::scheduler::{self, Environment};
 use crate::scoring::{AFTER_PLACEMENT_US, PendingPrompts, Prefixes};
 use crate::tenants::Accounts;
-use crate::workers::{Drain, Fleet, Role, Worker};
+use crate::workers::{Drain, Fleet, Worker};
 
 /// How long peers may take to withdraw their pending prompts after a cache reset: one tick, plus propagation delay.
 const WITHDRAWAL_US: u64 = 100_000;
 
 /// The host of one mesh node.
 ///
-/// The host shares individual parts of the router. Holding the whole router would create a reference cycle, because the
-/// router's sink owns the mesh.
+/// The host shares individual parts of the router. Holding the whole link would create a reference cycle, because the
+/// link's sink owns the mesh.
 pub struct MeshHost {
     writer: IndexWriter,
     index: Arc<Index>,
@@ -67,36 +65,46 @@ pub struct MeshHost {
 impl MeshHost {
     /// Creates the host for a node that starts with an empty replica and no peers.
     pub(crate) fn new(
-        router: &Router,
+        environment: &Environment,
+        owners: &Arc<Owners>,
+        events: &Arc<MeshEventCounters>,
         replica_id: ReplicaId,
         subscriptions: Option<Arc<dyn Subscriptions>>,
     ) -> Self {
-        let writer = router.link.index.writer(replica_id);
-        writer.if_current(|| router.link.view.started());
+        let Environment {
+            link,
+            accounts,
+            scorer,
+            ..
+        } = environment;
+
+        let writer = link.index.writer(replica_id);
+        writer.if_current(|| link.view.started());
         if let Some(subscriptions) = &subscriptions {
             subscriptions.started(replica_id);
         }
-        router.link.registers.restart();
-        router.accounts.start_mesh(replica_id);
-        router.owners.forget_peers();
+        link.registers.restart();
+        accounts.start_mesh(replica_id);
+        owners.forget_peers();
+
         Self {
             writer,
-            index: Arc::clone(&router.link.index),
-            fleet: Arc::clone(&router.fleet),
-            view: Arc::clone(&router.link.view),
-            prefixes: Arc::clone(&router.prefixes),
-            pending: Arc::clone(&router.pending),
-            events: Arc::clone(&router.mesh_events),
+            index: Arc::clone(&link.index),
+            fleet: Arc::clone(&environment.fleet),
+            view: Arc::clone(&link.view),
+            prefixes: Arc::clone(&scorer.prefixes),
+            pending: Arc::clone(&scorer.pending),
+            events: Arc::clone(events),
             subscriptions,
-            clock: router.clock.clone(),
-            block_tokens: router.config.load().tokens.block_tokens,
+            clock: environment.clock.clone(),
+            block_tokens: environment.config.load().tokens.block_tokens,
             is_clean_unpublished: false,
             new_records: Vec::new(),
             new_loads: Vec::new(),
             has_new_queue: false,
-            registers: Arc::clone(&router.link.registers),
-            accounts: Arc::clone(&router.accounts),
-            owners: Arc::clone(&router.owners),
+            registers: Arc::clone(&link.registers),
+            accounts: Arc::clone(accounts),
+            owners: Arc::clone(owners),
             queued: Table::default(),
         }
     }

@@ -1,0 +1,107 @@
+//! [`Scorer`] holds the state that all comparisons of workers share.
+
+use std::sync::Arc;
+
+use super::pending::PendingPrompts;
+use super::prefixes::Prefixes;
+use crate::accuracy::Predictions;
+use crate::clock::Clock;
+use crate::config::Policy;
+use crate::mesh::MeshLink;
+use crate::workers::Fleet;
+
+/// What a [`Comparison`](super::Comparison) reads and updates, apart from its snapshots.
+pub(crate) struct Scorer {
+    pub(crate) policy: Policy,
+    pub(super) clock: Clock,
+    pub(super) fleet: Arc<Fleet>,
+    pub(super) link: Arc<MeshLink>,
+    pub(crate) pending: Arc<PendingPrompts>,
+    pub(crate) prefixes: Arc<Prefixes>,
+    pub(crate) predictions: Predictions,
+}
+
+impl Scorer {
+    /// Creates a scorer that has seen no prompts.
+    pub(crate) fn new(
+        policy: Policy,
+        clock: Clock,
+        fleet: Arc<Fleet>,
+        link: Arc<MeshLink>,
+    ) -> Self {
+        Self {
+            policy,
+            clock,
+            fleet,
+            link,
+            pending: Arc::default(),
+            prefixes: Arc::new(Prefixes::new()),
+            predictions: Predictions::default(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use covey_crdt::id::{Incarnation, WorkerId};
+    use covey_prompt::{Api, Request};
+
+    use super::*;
+    use crate::config::{Config, WorkerSpec};
+    use crate::scoring::{Attempt, Comparison, Moment};
+    use crate::workers::ModelCard;
+
+    #[test]
+    fn a_prompt_in_flight_attracts_an_equal_prompt() {
+        let ids = ["a", "b", "c"].map(|name| WorkerId::new(name, 0).expect("a name"));
+        let mut config = Config::new(ids.iter().cloned().map(WorkerSpec::new).collect());
+        config.models.extend(ModelCard::name_of("m"));
+
+        let fleet = Arc::new(Fleet::default());
+        fleet.configure(&config);
+        let link = Arc::new(MeshLink::new(&fleet));
+        let scorer = Scorer::new(
+            Policy::CacheAware,
+            Clock::new(|| 1),
+            Arc::clone(&fleet),
+            link,
+        );
+
+        let snapshot = fleet.snapshot();
+        let model = snapshot.models().find(None).expect("the default model");
+        let body = format!(r#"{{"prompt": "{}"}}"#, "word ".repeat(1_000));
+        let request = Request::read(
+            Some(Api::Completions),
+            body.as_bytes(),
+            |_| std::borrow::Cow::Borrowed(&model.format),
+            &|| 0,
+        );
+
+        let holder = fleet.intern(&ids[2]);
+        let chain = request.prompt.key.chain();
+        let pending = scorer
+            .pending
+            .lock()
+            .add(&holder, &Incarnation::unknown(), 0, chain, |_| true);
+        assert!(pending.is_some());
+
+        for random in 0..20 {
+            let comparison = Comparison {
+                scorer: &scorer,
+                fleet: &snapshot,
+                index: &scorer.link.index_snapshot(),
+                is_stale: false,
+                model,
+                request: &request,
+                attempt: &Attempt::default(),
+                offered: None,
+                moment: Moment { now_us: 1, random },
+                turn: random,
+            };
+            assert_eq!(
+                comparison.run(|_, ranking| ranking.chosen.worker),
+                Ok(holder.no())
+            );
+        }
+    }
+}
