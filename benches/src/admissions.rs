@@ -22,8 +22,8 @@ impl Admissions {
     /// Creates a pool of workers with four slots each, and submits requests until `queue_length` of them are waiting.
     pub(crate) fn new(workers: usize, queue_length: usize) -> Self {
         let config = Config::new((0..workers).map(worker_spec).collect());
-        let router =
-            Router::new(config, 1, Clock::new(|| 0)).expect("the router settings should be valid");
+        let router = Router::new(config, 1, Clock::new(|| covey_router::Instant::ZERO))
+            .expect("the router settings should be valid");
         let mut pool = Self {
             router,
             running: VecDeque::new(),

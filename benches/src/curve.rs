@@ -60,7 +60,9 @@ impl Pool {
         // Replace the gateway's router with one that follows this pool's virtual clock.
         let now_ms = Arc::new(AtomicU64::new(0));
         let clock_ms = Arc::clone(&now_ms);
-        let clock = Clock::new(move || clock_ms.load(Ordering::Relaxed) * 1_000);
+        let clock = Clock::new(move || {
+            covey_router::Instant::from_micros(clock_ms.load(Ordering::Relaxed) * 1_000)
+        });
         let specs = workers.iter().map(|id| gateway.worker_spec(id.clone()));
         gateway.router = Router::new(Config::new(specs.collect()), 0, clock)
             .expect("the router settings should be valid");
@@ -165,7 +167,7 @@ impl Pool {
         let router = &self.gateway.router;
         let fleet_snapshot = router.fleet_snapshot();
         let pool = fleet_snapshot.models().pool(&self.gateway.keyspace.model)?;
-        pool.curve(router.clock().now_us())
+        pool.curve(router.clock().now())
     }
 }
 

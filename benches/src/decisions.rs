@@ -187,8 +187,12 @@ fn new_router(keyspaces: &[Arc<Keyspace>], workers: usize) -> Arc<Router> {
         spec
     });
 
-    let router = Router::new(Config::new(specs.collect()), 1, Clock::new(|| 0))
-        .expect("the router settings should be valid");
+    let router = Router::new(
+        Config::new(specs.collect()),
+        1,
+        Clock::new(|| covey_router::Instant::ZERO),
+    )
+    .expect("the router settings should be valid");
     router.link().connect(|_| true);
     router
 }

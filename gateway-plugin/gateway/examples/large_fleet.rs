@@ -63,7 +63,7 @@ struct Timings {
 
 /// Simulates the mesh second by second, timing each stage, and prints the results.
 fn main() {
-    let clock = Clock::new(|| NOW_US.load(Ordering::Relaxed));
+    let clock = Clock::new(|| covey_router::Instant::from_micros(NOW_US.load(Ordering::Relaxed)));
     let router = Router::new(Config::new(Vec::new()), 0, clock).expect("the defaults");
     let mut results: Vec<_> = (0..GATEWAYS).map(|_| LocalResults::default()).collect();
     let node = node();

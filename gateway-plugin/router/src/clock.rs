@@ -1,96 +1,215 @@
 //! [`Clock`] is the router's only source of time, so that the simulator can substitute virtual time.
+//!
+//! The two kinds of time have distinct types. An [`Instant`] is monotonic, and means nothing to another gateway. A
+//! [`WallMs`] is a Unix time, which gateways can exchange, but which may be skewed and may jump.
 
 use std::fmt;
+use std::ops::{Add, AddAssign, Sub};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, SystemTime};
+
+use covey_crdt::timestamp::WallMs;
 
 /// Shortest time between two calls of [`Router::tick`](crate::Router::tick).
 pub const TICK: Duration = Duration::from_millis(20);
 /// Longest time between two calls of [`Router::tick`](crate::Router::tick).
 pub const IDLE_TICK: Duration = Duration::from_millis(500);
 
-/// A monotonic clock in microseconds.
+/// A monotonic clock and a wall clock.
 #[derive(Clone)]
 pub struct Clock {
-    now_us: Arc<dyn Fn() -> u64 + Send + Sync>,
-    /// The wall clock in Unix milliseconds. Without one, the monotonic time doubles as Unix time.
-    unix_ms: Option<Arc<dyn Fn() -> u64 + Send + Sync>>,
+    monotonic: Arc<dyn Fn() -> Instant + Send + Sync>,
+    /// Without a wall clock, the monotonic time doubles as Unix time.
+    wall: Option<Arc<dyn Fn() -> WallMs + Send + Sync>>,
 }
 
 impl Clock {
-    /// Creates a virtual clock from a function that returns microseconds.
-    pub fn new(now_us: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
+    /// Creates a virtual clock from a function that returns the monotonic time.
+    pub fn new(monotonic: impl Fn() -> Instant + Send + Sync + 'static) -> Self {
         Self {
-            now_us: Arc::new(now_us),
-            unix_ms: None,
+            monotonic: Arc::new(monotonic),
+            wall: None,
         }
     }
 
-    /// Adds a wall clock, from a function that returns Unix milliseconds. It may be skewed and may jump.
+    /// Adds a wall clock.
     #[must_use]
-    pub fn with_wall_clock(self, unix_ms: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
+    pub fn with_wall_clock(self, wall: impl Fn() -> WallMs + Send + Sync + 'static) -> Self {
         Self {
-            unix_ms: Some(Arc::new(unix_ms)),
+            wall: Some(Arc::new(wall)),
             ..self
         }
     }
 
-    /// Returns the time in microseconds.
+    /// Returns the monotonic time.
     #[must_use]
-    pub fn now_us(&self) -> u64 {
-        (self.now_us)()
+    pub fn now(&self) -> Instant {
+        (self.monotonic)()
     }
 
-    /// Returns the Unix time in milliseconds, for deadlines that gateways exchange. This time is not monotonic.
+    /// Returns the Unix time, for deadlines that gateways exchange.
     #[must_use]
-    pub fn unix_ms(&self) -> u64 {
-        match &self.unix_ms {
-            Some(unix_ms) => unix_ms(),
-            None => self.now_us() / 1_000,
+    pub fn wall(&self) -> WallMs {
+        match &self.wall {
+            Some(wall) => wall(),
+            None => WallMs(self.now().as_micros() / 1_000),
         }
     }
 
-    /// Returns the time since `start_us`.
+    /// Returns the time since `start`, or zero if `start` is in the future.
     #[must_use]
-    pub fn since(&self, start_us: u64) -> Duration {
-        Duration::from_micros(self.now_us().saturating_sub(start_us))
+    pub fn since(&self, start: Instant) -> Duration {
+        self.now() - start
     }
 }
 
 impl Default for Clock {
     /// Returns the system clock. Its monotonic time starts at zero.
     fn default() -> Self {
-        let start = Instant::now();
-        Self::new(move || micros(start.elapsed())).with_wall_clock(|| {
-            micros(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()) / 1_000
+        let start = std::time::Instant::now();
+        Self::new(move || Instant::ZERO + start.elapsed()).with_wall_clock(|| {
+            WallMs(micros(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()) / 1_000)
         })
     }
 }
 
 impl fmt::Debug for Clock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Clock").field(&self.now_us()).finish()
+        f.debug_tuple("Clock").field(&self.now()).finish()
     }
 }
 
-/// One instant, as both monotonic time and Unix time.
+/// A reading of one [`Clock`]'s monotonic time, with a resolution of one microsecond. All arithmetic saturates.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Instant(u64);
+
+impl Instant {
+    /// The time at which the clock started.
+    pub const ZERO: Self = Self(0);
+    /// A time that the clock never reaches.
+    pub const NEVER: Self = Self(u64::MAX);
+
+    /// Returns the instant that lies `micros` microseconds after the clock's start.
+    #[must_use]
+    pub const fn from_micros(micros: u64) -> Self {
+        Self(micros)
+    }
+
+    /// Returns the microseconds since the clock's start.
+    #[must_use]
+    pub const fn as_micros(self) -> u64 {
+        self.0
+    }
+}
+
+impl Add<Duration> for Instant {
+    type Output = Self;
+
+    fn add(self, duration: Duration) -> Self {
+        Self(self.0.saturating_add(micros(duration)))
+    }
+}
+
+impl AddAssign<Duration> for Instant {
+    fn add_assign(&mut self, duration: Duration) {
+        *self = *self + duration;
+    }
+}
+
+impl Sub<Duration> for Instant {
+    type Output = Self;
+
+    fn sub(self, duration: Duration) -> Self {
+        Self(self.0.saturating_sub(micros(duration)))
+    }
+}
+
+impl Sub for Instant {
+    type Output = Duration;
+
+    /// Returns the time since `earlier`, or zero if that is in fact later.
+    fn sub(self, earlier: Self) -> Duration {
+        Duration::from_micros(self.0.saturating_sub(earlier.0))
+    }
+}
+
+/// An [`Instant`] that threads share. It orders no other memory accesses.
+#[derive(Debug, Default)]
+pub(crate) struct AtomicInstant(AtomicU64);
+
+impl AtomicInstant {
+    pub(crate) const fn new(instant: Instant) -> Self {
+        Self(AtomicU64::new(instant.0))
+    }
+
+    pub(crate) fn get(&self) -> Instant {
+        Instant(self.0.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn set(&self, instant: Instant) {
+        self.0.store(instant.0, Ordering::Relaxed);
+    }
+
+    /// Sets a new value, and returns the previous one.
+    pub(crate) fn replace(&self, instant: Instant) -> Instant {
+        Instant(self.0.swap(instant.0, Ordering::Relaxed))
+    }
+
+    /// Moves the value to `instant`, unless it is later already. Returns the previous value.
+    pub(crate) fn advance_to(&self, instant: Instant) -> Instant {
+        Instant(self.0.fetch_max(instant.0, Ordering::Relaxed))
+    }
+
+    /// Treats the value as a due time. If `now` has reached it, moves it to `next` and returns `true`. Of several
+    /// concurrent callers, only one succeeds.
+    pub(crate) fn claim(&self, now: Instant, next: Instant) -> bool {
+        let update = |due| (now.0 >= due).then_some(next.0);
+        self.0
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, update)
+            .is_ok()
+    }
+}
+
+/// One moment, as both monotonic time and Unix time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Now {
-    pub(crate) us: u64,
-    pub(crate) unix_ms: u64,
+    pub(crate) instant: Instant,
+    pub(crate) wall: WallMs,
 }
 
 impl Now {
     pub(crate) fn from_clock(clock: &Clock) -> Self {
         Self {
-            us: clock.now_us(),
-            unix_ms: clock.unix_ms(),
+            instant: clock.now(),
+            wall: clock.wall(),
         }
     }
 }
 
-/// Converts a duration to microseconds, saturating at `u64::MAX`.
+/// Converts a duration to whole microseconds, saturating at `u64::MAX`.
 #[must_use]
 pub fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+}
+
+/// Converts a duration to seconds, at the clock's resolution.
+pub(crate) fn seconds(duration: Duration) -> f64 {
+    micros(duration) as f64 / 1e6
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unlimited_timeouts_and_reordered_readings_do_not_overflow() {
+        let early = Instant::from_micros(1);
+        let late = early + Duration::from_secs(1);
+
+        assert_eq!(late + Duration::MAX, Instant::NEVER);
+        assert_eq!(late - Duration::MAX, Instant::ZERO);
+        assert_eq!(late - early, Duration::from_secs(1));
+        assert_eq!(early - late, Duration::ZERO);
+    }
 }

@@ -11,25 +11,26 @@ use std::time::Duration;
 use covey_crdt::change::{Change, FeedView, Touched, WorkerView};
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::table::Table;
+use covey_crdt::timestamp::WallMs;
 use covey_mesh::host::Host;
 use covey_mesh::input::{Load, PendingHashes, Register};
 use covey_mesh::mesh_event::MeshEvent;
 use covey_mesh::output::{FeedCommand, Output};
 
 use crate::accuracy::curves;
-use crate::clock::Clock;
+use crate::clock::{Clock, Instant};
 use crate::config::Role;
 use crate::index::{Index, IndexWriter};
 use crate::mesh::{MeshEventCounters, Subscriptions, View};
 use crate::probes::Owners;
 use crate::registers::{Registers, Topic};
 use crate::scheduler::{self, Environment};
-use crate::scoring::{AFTER_PLACEMENT_US, PendingPrompts, Prefixes};
+use crate::scoring::{AFTER_PLACEMENT, PendingPrompts, Prefixes};
 use crate::tenants::Accounts;
 use crate::workers::{Drain, Fleet, Worker};
 
 /// How long peers may take to withdraw their pending prompts after a cache reset: one tick, plus propagation delay.
-const WITHDRAWAL_US: u64 = 100_000;
+const WITHDRAWAL_DELAY: Duration = Duration::from_millis(100);
 
 /// The host of one mesh node.
 ///
@@ -119,13 +120,13 @@ impl MeshHost {
 
         if let Change::Ages { profile, .. } = &change {
             self.view
-                .record_timestamp(profile.newest_ms, self.clock.now_us());
+                .record_timestamp(WallMs(profile.newest_ms), self.clock.now());
         } else if let Change::Feed { worker, feed } = &change {
             self.feed_changed(worker, feed.as_deref());
         } else if let Change::Worker(record) = &change {
             self.worker_changed(record);
         } else if let Change::Expired { worker, age_ms } = &change {
-            self.placements_expired(worker, *age_ms);
+            self.placements_expired(worker, Duration::from_millis(*age_ms));
         }
 
         self.writer.changed(change);
@@ -133,9 +134,9 @@ impl MeshHost {
 
     /// Adds a placement from any gateway to the prefix history, its worker's KV controller and its pool's cache curve.
     fn record_placement(&self, touched: &Touched) {
-        let now_us = self.clock.now_us();
+        let now = self.clock.now();
         if touched.keyspace.is_kv_cache() {
-            let history = self.prefixes.record(touched, now_us);
+            let history = self.prefixes.record(touched, now);
             if let Some(worker) = self.fleet.find(&touched.worker) {
                 let holders = &self.prefixes.holders;
                 scheduler::metrics::count_placement(
@@ -145,26 +146,26 @@ impl MeshHost {
                     history,
                     holders,
                 );
-                holders.record(touched, &worker, &self.index.load(), now_us);
+                holders.record(touched, &worker, &self.index.load(), now);
             }
         }
 
-        curves::record(touched, &self.fleet.peek(), &self.index, now_us);
+        curves::record(touched, &self.fleet.peek(), &self.index, now);
     }
 
     /// Withdraws the pending prompts that a worker has already computed, if it lost even its newest placements. That
     /// happens on a cache reset, whichever gateway observed it.
-    fn placements_expired(&self, id: &WorkerId, age_ms: u64) {
-        if age_ms >= AFTER_PLACEMENT_US / 1_000 {
+    fn placements_expired(&self, id: &WorkerId, age: Duration) {
+        if age >= AFTER_PLACEMENT {
             return;
         }
         let Some(worker) = self.fleet.find(id) else {
             return;
         };
 
-        let now_us = self.clock.now_us();
-        worker.record_lost_cache(now_us + WITHDRAWAL_US);
-        self.pending.lock().end_early(worker.no(), now_us);
+        let now = self.clock.now();
+        worker.record_lost_cache(now + WITHDRAWAL_DELAY);
+        self.pending.lock().end_early(worker.no(), now);
         // The tick removes the prompts and tells the peers.
         self.fleet.tick_wanted.raise();
     }
@@ -172,7 +173,7 @@ impl MeshHost {
     /// Handles a change in a worker's replicated feed of KV events.
     fn feed_changed(&self, id: &WorkerId, feed: Option<&FeedView>) {
         if let Some(worker) = self.fleet.find(id) {
-            worker.feed_lag.advanced(self.clock.now_us());
+            worker.feed_lag.advanced(self.clock.now());
         }
 
         if let Some(subscriptions) = &self.subscriptions {
@@ -192,10 +193,10 @@ impl MeshHost {
             Some(self.fleet.intern(&record.worker))
         };
         if let Some(worker) = worker {
-            // After a restart, peers keep announcing the old process's pending prompts for `AFTER_PLACEMENT_US`. The
+            // After a restart, peers keep announcing the old process's pending prompts for `AFTER_PLACEMENT`. The
             // factor allows for propagation delay.
-            let until_us = self.clock.now_us() + 3 * AFTER_PLACEMENT_US;
-            worker.record_incarnation(&record.incarnation, until_us);
+            let until = self.clock.now() + 3 * AFTER_PLACEMENT;
+            worker.record_incarnation(&record.incarnation, until);
             self.new_records.push(worker);
         }
 
@@ -238,9 +239,9 @@ impl MeshHost {
         }
 
         // The load of a lost peer disappears without the worker having computed anything.
-        let now_us = self.clock.now_us();
+        let now = self.clock.now();
         if is_live {
-            record_dequeued_tokens(&worker, old, load, now_us);
+            record_dequeued_tokens(&worker, old, load, now);
         }
 
         let non_streaming_tokens = load
@@ -260,7 +261,7 @@ impl MeshHost {
                 others_before.plus(worker.local_load()),
                 added,
                 &worker.prefill_rate(),
-                now_us,
+                now,
             );
         }
     }
@@ -282,14 +283,14 @@ impl MeshHost {
             }
             Some(Topic::Account(id)) => {
                 self.accounts
-                    .receive_usage(id, peer, value, self.clock.now_us());
+                    .receive_usage(id, peer, value, self.clock.now());
                 if value.is_empty() {
                     self.fleet.tick_wanted.raise();
                 }
             }
             Some(Topic::RelayedUsage(id)) => {
                 self.accounts
-                    .receive_relays(id, peer, value, self.clock.now_us());
+                    .receive_relays(id, peer, value, self.clock.now());
             }
             Some(Topic::UsageRequest) => self.accounts.receive_request(value),
             Some(Topic::Probe(id)) => self.owners.receive_probe_results(id, peer, value),
@@ -320,7 +321,7 @@ impl MeshHost {
             let load = worker
                 .local_load()
                 .plus(self.index.load().peer_load(worker.no()));
-            worker.record_load(load, self.clock.now_us());
+            worker.record_load(load, self.clock.now());
         }
 
         if std::mem::take(&mut self.has_new_queue) {
@@ -357,7 +358,7 @@ impl MeshHost {
         const SILENCE_MIN: Duration = Duration::from_secs(2);
 
         let health = worker.health();
-        if !health.is_down() || self.clock.since(health.last_seen_us()) < SILENCE_MIN {
+        if !health.is_down() || self.clock.since(health.last_seen()) < SILENCE_MIN {
             return worker.local_load();
         }
 
@@ -378,7 +379,7 @@ impl MeshHost {
 }
 
 /// Records the tokens that left a worker's prefill queue when a peer's load changed from `old` to `new`.
-fn record_dequeued_tokens(worker: &Worker, old: Load, new: Load, now_us: u64) {
+fn record_dequeued_tokens(worker: &Worker, old: Load, new: Load, now: Instant) {
     let streaming_tokens = old
         .streaming_tokens()
         .saturating_sub(new.streaming_tokens());
@@ -396,12 +397,12 @@ fn record_dequeued_tokens(worker: &Worker, old: Load, new: Load, now_us: u64) {
         streaming_tokens > 0 && (new.requests >= old.requests || worker.role() == Role::Prefill);
     let progress = &worker.load.progress;
     if is_first_token {
-        progress.done(streaming_tokens, &worker.prefill_rate(), now_us);
+        progress.done(streaming_tokens, &worker.prefill_rate(), now);
     } else {
-        progress.ended(tokens, &worker.prefill_rate(), now_us);
+        progress.ended(tokens, &worker.prefill_rate(), now);
     }
 
-    worker.feed_lag.computed(tokens, now_us);
+    worker.feed_lag.computed(tokens, now);
 }
 
 impl Host for MeshHost {
@@ -465,8 +466,8 @@ impl Host for MeshHost {
 
     /// Returns this gateway's registers that have changed since the last call.
     fn sample_registers(&self) -> Vec<Register> {
-        self.accounts.publish(self.clock.now_us());
-        if self.owners.is_stalled(self.clock.now_us()) {
+        self.accounts.publish(self.clock.now());
+        if self.owners.is_stalled(self.clock.now()) {
             self.registers.set(Topic::Stalled, Some([1].into()));
         }
 

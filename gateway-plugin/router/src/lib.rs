@@ -36,7 +36,7 @@ pub mod workers;
 pub use self::accuracy::{
     ERROR_BUCKETS_TOKENS, MissEvidence, MissesByCause, PredictionStats, Predictions,
 };
-pub use self::clock::{Clock, IDLE_TICK, TICK, micros};
+pub use self::clock::{Clock, IDLE_TICK, Instant, TICK, micros};
 pub use self::config::{
     Config, InvalidConfig, InvalidWorker, MeshSettings, Policy, ReuseSettings, Role, RoutingMode,
     TokenSettings, Transfer, UnknownName, WorkerSpec, is_localhost,

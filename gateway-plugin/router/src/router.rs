@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use strum::{EnumCount as _, VariantArray as _};
 
 use crate::accuracy::PredictionStats;
-use crate::clock::Clock;
+use crate::clock::{Clock, Instant};
 use crate::config::{Config, InvalidConfig, SharedConfig};
 use crate::engine::any_model;
 use crate::host::MeshHost;
@@ -190,7 +190,7 @@ impl Router {
             }
         };
 
-        let now_us = &|| self.clock.now_us();
+        let now_us = &|| self.clock.now().as_micros();
         let read = || match api.zip(object) {
             Some((api, object)) => Request::read_object(api, object, format_of, now_us),
             None => Request::read(api, body, format_of, now_us),
@@ -244,19 +244,19 @@ impl Router {
             self.fleet.refresh(&self.config.load())
         };
 
-        let now_us = self.clock.now_us();
-        let has_sleepers = self.dispatcher.waiting_room.wake_until(now_us);
-        if self.scorer.pending.lock().expire(now_us) {
+        let now = self.clock.now();
+        let has_sleepers = self.dispatcher.waiting_room.wake_until(now);
+        if self.scorer.pending.lock().expire(now) {
             self.link.load_changed();
         }
-        self.dispatcher.self_checks.poll(&self.link, now_us);
+        self.dispatcher.self_checks.poll(&self.link, now);
         let has_backlog = self.schedulers.tick();
 
         // A worker's probe task can write once more while the worker is removed, so this is repeated.
-        if self.rate_limiter.accounts.sweep(now_us) || has_changed {
+        if self.rate_limiter.accounts.sweep(now) || has_changed {
             self.remove_unused_registers();
         }
-        self.probes.owners.tick(self.link.is_stale(), now_us);
+        self.probes.owners.tick(self.link.is_stale(), now);
         self.link.registers.set(Topic::Stalled, None);
         if self.link.registers.has_changes() {
             self.link.load_changed();
@@ -275,7 +275,7 @@ impl Router {
     /// Rejects all requests that wait, now or later. Call it when [`Self::tick`] is no longer called.
     pub fn close(&self) {
         self.schedulers.close();
-        self.dispatcher.waiting_room.wake_until(u64::MAX);
+        self.dispatcher.waiting_room.wake_until(Instant::NEVER);
     }
 
     /// Makes the schedulers check their invariants after every event, and panic on a violation. This is too slow for
@@ -300,11 +300,11 @@ impl Router {
         self.schedulers.queue_lengths(tenant)
     }
 
-    /// Returns how many requests have been waiting for a pool's capacity since before `time_us` on the router's clock.
+    /// Returns how many requests have been waiting for a pool's capacity since before `time`.
     #[must_use]
-    pub fn waiting_since(&self, pool: &Pool, time_us: u64) -> usize {
+    pub fn waiting_since(&self, pool: &Pool, time: Instant) -> usize {
         let scheduler = self.schedulers.find(pool);
-        scheduler.map_or(0, |scheduler| scheduler.lock().waiting_since(time_us))
+        scheduler.map_or(0, |scheduler| scheduler.lock().waiting_since(time))
     }
 
     /// Completes if the next tick should come as soon as [`TICK`](crate::TICK) allows, for example because requests wait.
@@ -447,7 +447,7 @@ impl Router {
         worker.load.external(
             self.link.mesh_load(worker).queued_tokens,
             &worker.prefill_rate(),
-            self.clock.now_us(),
+            self.clock.now(),
         )
     }
 

@@ -105,7 +105,7 @@ fn long_prompt(seed: u64) -> RequestKey {
 fn on_a_clock(config: Config) -> (Arc<Router>, Arc<AtomicU64>) {
     let now_us = Arc::new(AtomicU64::new(1));
     let read = Arc::clone(&now_us);
-    let clock = Clock::new(move || read.load(Ordering::Relaxed));
+    let clock = Clock::new(move || Instant::from_micros(read.load(Ordering::Relaxed)));
     (
         Router::new(config, 3, clock).expect("valid settings"),
         now_us,

@@ -200,15 +200,13 @@ impl Driver {
         poll_fn(|cx| -> Poll<()> {
             loop {
                 let mut reporter = self.reporter.lock();
-                let until_us = reporter.poll(cx);
+                let until = reporter.poll(cx);
                 if reporter.take_metrics_request() {
                     self.requests.add(&self.worker);
                 }
 
-                let pause_us = until_us.saturating_sub(self.router.clock().now_us());
-                timer
-                    .as_mut()
-                    .reset(Instant::now() + Duration::from_micros(pause_us));
+                let pause = until - self.router.clock().now();
+                timer.as_mut().reset(Instant::now() + pause);
                 ready!(timer.as_mut().poll(cx));
             }
         })

@@ -177,7 +177,7 @@ impl WorkerDetails {
             drained: router.eligibility(worker) == Err(Ineligible::Drained),
             is_in_maintenance: router.is_in_maintenance(worker),
             is_stalled: worker.health().is_stalled(),
-            is_disputed: worker.is_disputed(router.clock().now_us()),
+            is_disputed: worker.is_disputed(router.clock().now()),
             lacks_prefix_cache: worker.lacks_prefix_cache(),
             failing_probes,
             feed,

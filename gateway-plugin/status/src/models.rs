@@ -101,7 +101,7 @@ impl ModelView {
                 .filter(|worker| worker.lacks_prefix_cache())
                 .count();
             let curve = if uncached == 0 {
-                pool.curve(router.clock().now_us())
+                pool.curve(router.clock().now())
             } else {
                 None
             };

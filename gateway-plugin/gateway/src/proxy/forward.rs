@@ -653,7 +653,10 @@ fn add_decision_headers(response: &mut Response, decision: &Decision) {
     );
     headers.insert(headers::OUTCOME, headers::value(decision.outcome.name()));
     headers.insert(headers::PREDICTED, decision.chosen.predicted_tokens.into());
-    headers.insert(headers::LOOKUP_US, decision.lookup_us.into());
+    headers.insert(
+        headers::LOOKUP_US,
+        covey_router::micros(decision.lookup_time).into(),
+    );
     headers.insert(headers::REASON, headers::value(decision.reason.name()));
 }
 

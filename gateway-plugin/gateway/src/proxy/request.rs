@@ -106,7 +106,7 @@ fn edit_and_parse(
     let router = &frontend.router;
     let api = rules.endpoint.api;
     if let Some(api) = api {
-        record.sample_body(api, &buffer.bytes, router.clock().now_us());
+        record.sample_body(api, &buffer.bytes, router.clock().now().as_micros());
     }
     let request = router.read_parsed(api, &buffer.bytes, object.as_ref());
     drop(object);
@@ -288,7 +288,12 @@ mod tests {
             headers: &given.iter().map(header).collect(),
             session_header: configured,
         };
-        let router = Router::new(Config::new(Vec::new()), 1, Clock::new(|| 0)).expect("a router");
+        let router = Router::new(
+            Config::new(Vec::new()),
+            1,
+            Clock::new(|| covey_router::Instant::ZERO),
+        )
+        .expect("a router");
         let mut request = router.read(None, b"");
         request.session = Some(7);
         apply_head(&mut request, &head, Work::Generation);

@@ -26,7 +26,7 @@ pub(crate) struct SilenceTimeout {
     upstream: Arc<Upstream>,
     worker: Arc<Worker>,
     /// When the attempt started, on the router's clock.
-    sent_us: u64,
+    sent_at: covey_router::Instant,
     next_check: Pin<Box<Sleep>>,
 }
 
@@ -40,7 +40,7 @@ impl SilenceTimeout {
             router: Arc::clone(router),
             upstream: Arc::clone(upstream),
             worker: Arc::clone(worker),
-            sent_us: router.clock().now_us(),
+            sent_at: router.clock().now(),
             next_check: Box::pin(sleep(SILENCE_CHECK_DELAY)),
         }
     }
@@ -70,13 +70,11 @@ impl SilenceTimeout {
             ready!(self.next_check.as_mut().poll(cx));
 
             let probes = self.router.probes();
-            match probes.check_silence(&self.worker, self.sent_us, patience(&self.worker)) {
+            match probes.check_silence(&self.worker, self.sent_at, patience(&self.worker)) {
                 Silence::GiveUp => return Poll::Ready(()),
                 Silence::Ping => self.spawn_ping(),
-                Silence::Wait { until_us } => {
-                    let pause = Duration::from_micros(
-                        until_us.saturating_sub(self.router.clock().now_us()),
-                    );
+                Silence::Wait { until } => {
+                    let pause = until - self.router.clock().now();
                     self.next_check.as_mut().reset(Instant::now() + pause);
                 }
             }
@@ -142,7 +140,7 @@ mod tests {
         let url = format!("http://{}", listener.local_addr().expect("an address"));
         let spec = WorkerSpec::parse(&url).expect("a spec");
         let start = Instant::now();
-        let clock = Clock::new(move || start.elapsed().as_micros() as u64);
+        let clock = Clock::new(move || covey_router::Instant::ZERO + start.elapsed());
         let router = Router::new(Config::new(vec![spec.clone()]), 1, clock).expect("a router");
         let worker = router.worker(&spec.id).expect("a worker");
         (router, worker, listener)

@@ -225,7 +225,8 @@ impl Counters {
             self.shadow_tokens.inc_by("mesh", shadow.predicted_tokens);
         }
 
-        self.lookup.record_us(decision.lookup_us);
+        self.lookup
+            .record_us(covey_router::micros(decision.lookup_time));
         if decision.role.generates() && decision.attempt > 1 {
             self.retries.inc();
         } else if decision.role.generates() && !decision.waited.is_zero() {

@@ -2,20 +2,22 @@
 
 use covey_crdt::change::Touched;
 
+use crate::clock::Instant;
 use crate::config::Role;
 use crate::index::{Index, IndexSnapshot};
 use crate::workers::{FleetSnapshot, Pool};
 
 /// Counts a placement. Placements of models that this gateway does not serve are ignored.
-pub(crate) fn record(touched: &Touched, fleet: &FleetSnapshot, index: &Index, now_us: u64) {
+pub(crate) fn record(touched: &Touched, fleet: &FleetSnapshot, index: &Index, now: Instant) {
     let keyspace = &touched.keyspace;
     if keyspace.is_kv_cache()
         && let Some(model) = fleet.models().find(Some(keyspace.model.as_str()))
     {
         let pool = model.pool();
-        pool.state.curve.lock().record(touched, now_us, || {
-            capacity_tokens(pool, fleet, &index.load())
-        });
+        pool.state
+            .curve
+            .lock()
+            .record(touched, now, || capacity_tokens(pool, fleet, &index.load()));
     }
 }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 use covey_crdt::change::Touched;
 use covey_crdt::hash::BlockHash;
 
+use crate::clock::Instant;
 use crate::index::IndexSnapshot;
 use crate::workers::{Worker, WorkerNo};
 
@@ -106,11 +107,11 @@ impl LastHolders {
         touched: &Touched,
         worker: &Worker,
         index: &IndexSnapshot,
-        now_us: u64,
+        now: Instant,
     ) {
         let value = process_tag(worker, index) << 32
             | u64::from(worker.no().0 as u16) << 16
-            | u64::from(seconds(now_us));
+            | u64::from(wrapping_seconds(now));
 
         for depth in grid(touched.blocks(), GRID_BITS) {
             if let Some(hash) = touched.hash(depth) {
@@ -168,8 +169,8 @@ impl LastHolder {
     }
 
     /// Returns the time since the block was last used. The result wraps around after about 18 hours.
-    pub(crate) fn age(self, now_us: u64) -> Duration {
-        Duration::from_secs(seconds(now_us).wrapping_sub(self.0 as u16).into())
+    pub(crate) fn age(self, now: Instant) -> Duration {
+        Duration::from_secs(wrapping_seconds(now).wrapping_sub(self.0 as u16).into())
     }
 }
 
@@ -194,8 +195,9 @@ const fn tag(bits: u64) -> u64 {
     bits >> 40 << 40
 }
 
-const fn seconds(us: u64) -> u16 {
-    (us / 1_000_000) as u16
+/// Returns the 16-bit time that an entry stores.
+fn wrapping_seconds(time: Instant) -> u16 {
+    (time - Instant::ZERO).as_secs() as u16
 }
 
 /// Returns an 8-bit fingerprint of a worker's ID and incarnation.

@@ -5,16 +5,18 @@
 //! correct. The results are kept in [`CheckResults`](crate::prediction::CheckResults).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use covey_prompt::{RequestKey, RequestKind};
 use parking_lot::Mutex;
 
+use crate::clock::Instant;
 use crate::mesh::MeshLink;
 use crate::prediction::Mismatch;
 use crate::workers::{Pool, Worker};
 
 /// How long a check waits for KV events after the response. Engines publish events with every step.
-const EVENTS_WAIT_US: u64 = 2_000_000;
+const EVENTS_WAIT: Duration = Duration::from_secs(2);
 /// The most checks that can wait for one pool and kind of request. Further requests are not checked.
 const OPEN_PER_KIND_MAX: usize = 16;
 /// The most checks that can wait in total.
@@ -30,8 +32,8 @@ pub(crate) struct SelfCheck {
     pub(crate) key: RequestKey,
     /// The prompt length according to the worker, or 0 if it reported none.
     pub(crate) reported_tokens: u64,
-    pub(crate) started_us: u64,
-    pub(crate) ended_us: u64,
+    pub(crate) started_at: Instant,
+    pub(crate) ended_at: Instant,
 }
 
 /// The checks that are waiting for KV events.
@@ -41,7 +43,7 @@ pub(crate) struct SelfChecks(Mutex<Vec<SelfCheck>>);
 impl SelfChecks {
     /// Runs a check now, or later if its events have not arrived.
     pub(crate) fn start(&self, check: SelfCheck, link: &MeshLink) {
-        if check.conclude(link, check.ended_us) {
+        if check.conclude(link, check.ended_at) {
             return;
         }
 
@@ -67,14 +69,14 @@ impl SelfChecks {
     }
 
     /// Runs the waiting checks again.
-    pub(crate) fn poll(&self, link: &MeshLink, now_us: u64) {
-        self.0.lock().retain(|check| !check.conclude(link, now_us));
+    pub(crate) fn poll(&self, link: &MeshLink, now: Instant) {
+        self.0.lock().retain(|check| !check.conclude(link, now));
     }
 }
 
 impl SelfCheck {
     /// Records the result, if there is one by now. Returns whether the check has ended.
-    fn conclude(&self, link: &MeshLink, now_us: u64) -> bool {
+    fn conclude(&self, link: &MeshLink, now: Instant) -> bool {
         let index = link.index_snapshot();
         // Without a current feed, the check can prove nothing and is abandoned.
         let Some(feed) = index.feed(self.worker.no()) else {
@@ -102,7 +104,7 @@ impl SelfCheck {
             return true;
         }
 
-        let is_due = now_us >= self.ended_us + EVENTS_WAIT_US;
+        let is_due = now >= self.ended_at + EVENTS_WAIT;
         // An incomplete feed can lack the first blocks of a correct chain.
         if is_due && feed.is_complete {
             let (cause, evidence) = self.cause();
@@ -128,7 +130,7 @@ impl SelfCheck {
             let evidence =
                 format!("worker {id} counted {reported} prompt tokens instead of {tokens}");
             (Mismatch::Tokenization, evidence)
-        } else if !self.worker.feed_lag.has_advanced_since(self.started_us) {
+        } else if !self.worker.feed_lag.has_advanced_since(self.started_at) {
             let evidence = format!("worker {id} computed a new prompt, and no KV event arrived");
             (Mismatch::Events, evidence)
         } else {

@@ -4,6 +4,7 @@
 //! measured from the newest routed prompt in the keyspace, so no clock is needed.
 
 use covey_crdt::change::AgeProfile;
+use covey_crdt::timestamp::WallMs;
 
 /// The initial value of τ, in milliseconds.
 const TAU_MS_PRIOR: f64 = 60_000.0;
@@ -24,7 +25,7 @@ const MEMORY_MS: f64 = 600_000.0;
 /// touched.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReuseAges {
-    newest_ms: u64,
+    newest: WallMs,
     ages_ms: f64,
     squared_ages: f64,
     tau_ms: f64,
@@ -32,7 +33,7 @@ pub(crate) struct ReuseAges {
 
 impl ReuseAges {
     pub(super) const NONE: Self = Self {
-        newest_ms: 0,
+        newest: WallMs(0),
         ages_ms: 0.0,
         squared_ages: 0.0,
         tau_ms: TAU_MS_PRIOR,
@@ -40,11 +41,11 @@ impl ReuseAges {
 
     /// Decays the earlier observations, adds the reuses in `profile`, and updates τ.
     pub(super) fn record(&mut self, profile: &AgeProfile) {
-        let elapsed_ms = profile.newest_ms.saturating_sub(self.newest_ms);
+        let elapsed_ms = profile.newest_ms.saturating_sub(self.newest.0);
 
         // This approximates `exp(−elapsed / MEMORY_MS)` for the usual short intervals.
         let decay = MEMORY_MS / (MEMORY_MS + elapsed_ms as f64);
-        self.newest_ms += elapsed_ms;
+        self.newest = self.newest.max(WallMs(profile.newest_ms));
         self.ages_ms = self.ages_ms * decay + profile.reuses.ages_ms as f64;
         self.squared_ages = self.squared_ages * decay + profile.reuses.squared_ages as f64;
 
@@ -52,9 +53,9 @@ impl ReuseAges {
         self.tau_ms = (squared_ages / (self.ages_ms + PRIOR_AGES_MS)).clamp(TAU_MS_MIN, TAU_MS_MAX);
     }
 
-    /// Estimates the probability that a block last used at `used_ms` will be used again.
-    pub(crate) fn probability(&self, used_ms: u64) -> f64 {
-        let age_ms = (self.newest_ms - used_ms) as f64;
+    /// Estimates the probability that a block will be used again, given when it was last used.
+    pub(crate) fn probability(&self, used_at: WallMs) -> f64 {
+        let age_ms = (self.newest.0 - used_at.0) as f64;
         (-age_ms / self.tau_ms).exp()
     }
 }

@@ -7,9 +7,10 @@ use covey_crdt::id::ModelName;
 use covey_crdt::mutant;
 use covey_mesh::input::Load;
 
-use super::concurrency_limit::{ConcurrencyLimit, DelayLimit, Gauges, SCRAPE_VALID_US, most_of};
+use super::concurrency_limit::{ConcurrencyLimit, DelayLimit, Gauges, SCRAPE_VALIDITY, most_of};
 use super::kv_usage::{KvUsageHistory, Sample};
 use super::reservations::{Evidence, ReservationId, Reservations};
+use crate::clock::Instant;
 use crate::engine::{Report, Requests};
 
 /// The requests that the gateways may always have at a worker, per request that bypasses them. An engine serves its
@@ -41,7 +42,7 @@ pub(crate) struct SlotQuery {
     /// Whether `peer_requests` may be out of date, because of a partition or a stalled mesh thread.
     pub(crate) is_peer_load_stale: bool,
     pub(crate) gateways: u32,
-    pub(crate) now_us: u64,
+    pub(crate) now: Instant,
 }
 
 /// A worker's metrics, with what is needed to interpret them.
@@ -49,7 +50,7 @@ pub(crate) struct SlotQuery {
 pub(crate) struct Scrape<'a> {
     pub(crate) report: &'a Report,
     /// The scrape may have overtaken anything that happened after this time.
-    pub(crate) as_of_us: u64,
+    pub(crate) as_of: Instant,
     /// The KV usage gauge, converted to tokens.
     pub(crate) used_tokens: Option<u64>,
     /// The requests that all gateways had in flight at the worker.
@@ -77,9 +78,9 @@ pub(crate) struct Capacity {
     /// The gateways' requests that the engine deferred in the last scrape. They count against no limit.
     deferred: u32,
     /// Since when all scrapes have lacked most of the requests that the peers announce.
-    contradicted_since_us: Option<u64>,
+    contradicted_since: Option<Instant>,
     /// Since when the requests that no gateway has sent have been enough to fill the engine.
-    crowded_since_us: Option<u64>,
+    crowded_since: Option<Instant>,
     /// The lower bound for all limits. See [`Self::track_external_load`].
     limit_min: u32,
     last_scrape: Option<LastScrape>,
@@ -87,8 +88,8 @@ pub(crate) struct Capacity {
 
 #[derive(Clone, Copy, Debug)]
 struct LastScrape {
-    received_us: u64,
-    as_of_us: u64,
+    received_at: Instant,
+    as_of: Instant,
     requests: u32,
     used_tokens: Option<u64>,
     running: u32,
@@ -98,9 +99,7 @@ struct LastScrape {
 impl Capacity {
     /// Returns how many more requests this gateway may start.
     pub(crate) fn free_slots(&mut self, query: SlotQuery) -> u32 {
-        let limit = self
-            .limit_for(query.class, query.now_us)
-            .max(self.limit_min);
+        let limit = self.limit_for(query.class, query.now).max(self.limit_min);
         let own = self.reservations.total().requests;
         let peers = if mutant::is_active("limit-ignores-peers") {
             0
@@ -112,7 +111,7 @@ impl Capacity {
         if competing < limit || limit == u32::MAX {
             return (limit - competing).max(1);
         }
-        self.limit.on_full(query.now_us);
+        self.limit.on_full(query.now);
 
         // The peers' requests may have ended long ago, and must not keep this gateway from its share (I11).
         if query.is_peer_load_stale || self.doubts_peers() {
@@ -126,7 +125,7 @@ impl Capacity {
         self.limit.get().max(self.limit_min)
     }
 
-    fn limit_for(&self, class: SlotClass, now_us: u64) -> u32 {
+    fn limit_for(&self, class: SlotClass, now: Instant) -> u32 {
         match class {
             SlotClass::StatedOnly if !self.limit.is_stated() => u32::MAX,
             SlotClass::StatedOnly | SlotClass::SingleTenant => self.limit.get(),
@@ -134,7 +133,7 @@ impl Capacity {
                 skips_queue,
                 may_use_reserve,
             } => {
-                let mut delay_limit = self.delay_limit.get(now_us).unwrap_or(u32::MAX);
+                let mut delay_limit = self.delay_limit.get(now).unwrap_or(u32::MAX);
                 if skips_queue {
                     delay_limit = delay_limit.saturating_add((delay_limit / 8).max(2));
                 }
@@ -155,12 +154,11 @@ impl Capacity {
         &mut self,
         estimate: Load,
         adapter: Option<ModelName>,
-        now_us: u64,
+        now: Instant,
     ) -> ReservationId {
         // An unconfirmed claim of many sequences must not fill the worker on its own.
         let sequences_max = self.limit.get() / 2;
-        self.reservations
-            .add(estimate, sequences_max, adapter, now_us)
+        self.reservations.add(estimate, sequences_max, adapter, now)
     }
 
     /// Returns the length that the engine's queue would have with this many requests, as a multiple of its slots.
@@ -178,19 +176,19 @@ impl Capacity {
     /// A scrape may have overtaken the peers' requests, so it must be confirmed by one that started after they arrived.
     /// Counting scrapes would not do, because a worker's two owners can scrape it at the same moment.
     pub(crate) fn doubts_peers(&self) -> bool {
-        self.contradicted_since_us
+        self.contradicted_since
             .zip(self.last_scrape)
-            .is_some_and(|(since_us, last)| last.as_of_us > since_us)
+            .is_some_and(|(since, last)| last.as_of > since)
     }
 
     /// Returns the most KV cache tokens that `load` plausibly needs, judging by the mean request in the last scrape.
     /// Unlike the reservations, the engine counts a prefix once, however many requests share it.
-    pub(crate) fn pinned_tokens_max(&self, load: Load, now_us: u64) -> Option<u64> {
+    pub(crate) fn pinned_tokens_max(&self, load: Load, now: Instant) -> Option<u64> {
         const SAMPLE_MIN: u32 = 3;
         const TOLERANCE: f64 = 1.1;
 
         let last = self.last_scrape?;
-        if now_us >= last.received_us + SCRAPE_VALID_US || last.running < SAMPLE_MIN {
+        if now >= last.received_at + SCRAPE_VALIDITY || last.running < SAMPLE_MIN {
             return None;
         }
 
@@ -201,10 +199,10 @@ impl Capacity {
 
     /// Returns the KV cache tokens in use at the last scrape, if the engine had clearly more requests than this gateway
     /// knows of.
-    pub(crate) fn used_tokens_if_unaccounted(&self, peers: Load, now_us: u64) -> Option<u64> {
+    pub(crate) fn used_tokens_if_unaccounted(&self, peers: Load, now: Instant) -> Option<u64> {
         let last = self
             .last_scrape
-            .filter(|last| now_us < last.received_us + SCRAPE_VALID_US)?;
+            .filter(|last| now < last.received_at + SCRAPE_VALIDITY)?;
         let known = self.reservations.total().plus(peers).requests;
         if known < most_of(last.requests) {
             last.used_tokens
@@ -214,7 +212,7 @@ impl Capacity {
     }
 
     /// Returns whether an early scrape could show that requests need not wait. `load` is the sum over all gateways.
-    pub(crate) fn needs_scrape(&self, load: Load, cache_tokens: u64, now_us: u64) -> bool {
+    pub(crate) fn needs_scrape(&self, load: Load, cache_tokens: u64, now: Instant) -> bool {
         let Some(last) = self.last_scrape else {
             return false;
         };
@@ -230,7 +228,7 @@ impl Capacity {
         is_testing_limit
             || has_unconfirmed_requests
             || has_unconfirmed_tokens
-            || self.delay_limit.get(now_us).is_some()
+            || self.delay_limit.get(now).is_some()
     }
 
     /// Returns how many of the requests that the gateways have `sent` use a slot or wait for one. The rest are deferred.
@@ -250,7 +248,7 @@ impl Capacity {
     }
 
     /// Adapts the limits to a scrape, and corrects the reservations.
-    pub(crate) fn on_scrape(&mut self, scrape: &Scrape<'_>, now_us: u64) {
+    pub(crate) fn on_scrape(&mut self, scrape: &Scrape<'_>, now: Instant) {
         let previous = self.last_scrape.take();
         let Some(requests) = scrape.report.requests else {
             self.limit.skip_slow_start();
@@ -262,8 +260,8 @@ impl Capacity {
         let is_fresh =
             progress.is_none() || previous.is_none_or(|previous| previous.progress != progress);
         self.last_scrape = Some(LastScrape {
-            received_us: now_us,
-            as_of_us: scrape.as_of_us,
+            received_at: now,
+            as_of: scrape.as_of,
             requests: requests.all(),
             used_tokens: scrape.used_tokens,
             running: requests.running,
@@ -277,26 +275,26 @@ impl Capacity {
             is_fresh,
         };
         self.deferred = scrape.sent - gauges.sent;
-        self.limit.on_scrape(gauges, now_us);
+        self.limit.on_scrape(gauges, now);
         self.delay_limit
-            .on_scrape(gauges, scrape.target_queue, scrape.has_backlog, now_us);
+            .on_scrape(gauges, scrape.target_queue, scrape.has_backlog, now);
 
-        self.track_external_load(gauges, scrape, now_us);
+        self.track_external_load(gauges, scrape, now);
 
         if requests.all() < scrape.peers.requests.div_ceil(2) {
-            self.contradicted_since_us.get_or_insert(now_us);
+            self.contradicted_since.get_or_insert(now);
         } else {
-            self.contradicted_since_us = None;
+            self.contradicted_since = None;
         }
 
         if is_fresh && !mutant::is_active("metrics-ignored") {
-            self.correct_estimates(requests, scrape, now_us);
+            self.correct_estimates(requests, scrape, now);
         }
     }
 
     /// Raises the limits while clients that bypass the gateways keep the engine full. Those clients respect no limit, so
     /// holding requests back would only leave the engine to them.
-    fn track_external_load(&mut self, gauges: Gauges, scrape: &Scrape<'_>, now_us: u64) {
+    fn track_external_load(&mut self, gauges: Gauges, scrape: &Scrape<'_>, now: Instant) {
         // The gateway that scraped may have counted fewer of this gateway's requests than the engine runs.
         let claimed = self
             .reservations
@@ -312,7 +310,7 @@ impl Capacity {
         }
 
         // For a short time, they may be the requests of a gateway whose announcements are late.
-        if now_us >= *self.crowded_since_us.get_or_insert(now_us) + SCRAPE_VALID_US {
+        if now >= *self.crowded_since.get_or_insert(now) + SCRAPE_VALIDITY {
             self.limit_min = external.saturating_mul(REQUESTS_PER_EXTERNAL);
         }
     }
@@ -325,7 +323,7 @@ impl Capacity {
 
     /// Returns to the normal limits until external load has been seen for a while again.
     pub(crate) const fn forget_external_load(&mut self) {
-        self.crowded_since_us = None;
+        self.crowded_since = None;
         self.limit_min = 0;
     }
 
@@ -344,11 +342,11 @@ impl Capacity {
         without_sessions.min(requests.waiting - self.reservations.deferred(requests))
     }
 
-    fn correct_estimates(&mut self, requests: Requests, scrape: &Scrape<'_>, now_us: u64) {
+    fn correct_estimates(&mut self, requests: Requests, scrape: &Scrape<'_>, now: Instant) {
         self.reservations.reconcile(&Evidence {
             requests,
             used_tokens: scrape.used_tokens,
-            as_of_us: scrape.as_of_us,
+            as_of: scrape.as_of,
             peers: scrape.peers,
             gateways: scrape.gateways,
         });
@@ -360,8 +358,8 @@ impl Capacity {
             && let Some(used_tokens) = scrape.used_tokens
         {
             self.kv_history.record(Sample {
-                as_of_us: scrape.as_of_us,
-                received_us: now_us,
+                as_of: scrape.as_of,
+                received_at: now,
                 used_tokens,
                 processed_tokens: report.prompt_tokens.saturating_add(report.generated_tokens),
             });

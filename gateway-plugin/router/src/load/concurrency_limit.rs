@@ -15,6 +15,9 @@
 //! Upholds I17: a single scrape that lacks requests raises no limit, and a learned limit is probed upwards.
 
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use crate::clock::Instant;
 
 /// The slots that an engine is assumed to have until it shows more.
 const ASSUMED_SLOTS_MIN: u32 = 8;
@@ -23,12 +26,12 @@ const SATURATED_SCRAPES: u32 = 3;
 
 const INITIAL_WINDOW: u32 = 12;
 const WINDOW_GROWTH: u32 = 3;
-/// How long a limit may hold requests back without a new scrape, in microseconds.
-pub(super) const SCRAPE_VALID_US: u64 = 5_000_000;
-/// How long requests must be missing from an engine's gauges before the gauges count as incomplete, in microseconds.
+/// How long a limit may hold requests back without a new scrape.
+pub(super) const SCRAPE_VALIDITY: Duration = Duration::from_secs(5);
+/// How long requests must be missing from an engine's gauges before the gauges count as incomplete.
 /// The wait is longer if the engine's counters stand still, because it may just be in a long step.
-const MISSING_US: u64 = 1_000_000;
-const MISSING_WHILE_STALE_US: u64 = 3_000_000;
+const MISSING_WAIT: Duration = Duration::from_secs(1);
+const MISSING_WAIT_WHILE_STALE: Duration = Duration::from_secs(3);
 
 /// The request counts of one scrape. They exclude requests that the engine defers because of their LoRA adapters.
 #[derive(Clone, Copy, Debug)]
@@ -85,9 +88,9 @@ pub(crate) struct ConcurrencyLimit {
     /// The slow start window, which is the limit until the slots are known.
     window: Option<u32>,
     /// When the window was first found full since the last scrape.
-    window_full_since_us: Option<u64>,
+    window_full_since: Option<Instant>,
     /// Since when the limit has been nearly used up by requests that the engine's gauges do not show.
-    missing_since_us: Option<u64>,
+    missing_since: Option<Instant>,
 }
 
 impl ConcurrencyLimit {
@@ -147,28 +150,28 @@ impl ConcurrencyLimit {
     }
 
     /// Notes that the limit held a request back. If scrapes have stopped, the window grows without them.
-    pub(crate) fn on_full(&mut self, now_us: u64) {
-        let since_us = *self.window_full_since_us.get_or_insert(now_us);
-        if now_us >= since_us + SCRAPE_VALID_US {
+    pub(crate) fn on_full(&mut self, now: Instant) {
+        let since = *self.window_full_since.get_or_insert(now);
+        if now >= since + SCRAPE_VALIDITY {
             self.window = self.window.map(|size| size.saturating_mul(WINDOW_GROWTH));
-            self.window_full_since_us = None;
+            self.window_full_since = None;
         }
     }
 
     /// Adapts the limit to a scrape.
-    pub(crate) fn on_scrape(&mut self, gauges: Gauges, now_us: u64) {
+    pub(crate) fn on_scrape(&mut self, gauges: Gauges, now: Instant) {
         if self.is_stated() {
             return;
         }
 
-        let hides_requests = self.hides_requests(gauges, now_us);
+        let hides_requests = self.hides_requests(gauges, now);
         self.learn_slots(gauges);
         self.grow_window(gauges, hides_requests);
 
         // Such an engine would never show that its learned slots are too few, so try a few more.
         if hides_requests && let Slots::Learned(slots) = &mut self.slots {
             *slots = slots.saturating_add(slots.div_ceil(4));
-            self.missing_since_us = None;
+            self.missing_since = None;
         }
     }
 
@@ -187,18 +190,18 @@ impl ConcurrencyLimit {
 
     /// Returns whether the engine keeps taking requests without showing them, as happens with very short requests or
     /// lagging gauges. One scrape cannot tell, because it may have overtaken a burst on its way to the engine.
-    fn hides_requests(&mut self, gauges: Gauges, now_us: u64) -> bool {
+    fn hides_requests(&mut self, gauges: Gauges, now: Instant) -> bool {
         if gauges.has_queue() || gauges.is_complete() || gauges.sent < most_of(self.get()) {
-            self.missing_since_us = None;
+            self.missing_since = None;
             return false;
         }
 
-        let wait_us = if gauges.is_fresh {
-            MISSING_US
+        let wait = if gauges.is_fresh {
+            MISSING_WAIT
         } else {
-            MISSING_WHILE_STALE_US
+            MISSING_WAIT_WHILE_STALE
         };
-        now_us >= *self.missing_since_us.get_or_insert(now_us) + wait_us
+        now >= *self.missing_since.get_or_insert(now) + wait
     }
 
     fn learn_slots(&mut self, gauges: Gauges) {
@@ -246,7 +249,7 @@ impl ConcurrencyLimit {
         };
 
         self.window = Some(window.max(taken.saturating_mul(WINDOW_GROWTH)));
-        self.window_full_since_us = None;
+        self.window_full_since = None;
     }
 }
 
@@ -255,7 +258,7 @@ impl ConcurrencyLimit {
 #[derive(Debug, Default)]
 pub(crate) struct DelayLimit {
     limit: u32,
-    active_until_us: u64,
+    active_until: Instant,
     /// The consecutive scrapes in which the engine's queue was within its target.
     uncongested_scrapes: u32,
 }
@@ -268,7 +271,7 @@ impl DelayLimit {
         gauges: Gauges,
         target_queue: u32,
         has_backlog: bool,
-        now_us: u64,
+        now: Instant,
     ) {
         const DOUBLINGS_MAX: u32 = 5;
 
@@ -292,14 +295,14 @@ impl DelayLimit {
             .max(1);
 
         let is_congested = gauges.waiting.saturating_sub(target_queue) >= 2;
-        if is_congested || (has_backlog && self.get(now_us).is_some()) {
-            self.active_until_us = now_us + SCRAPE_VALID_US;
+        if is_congested || (has_backlog && self.get(now).is_some()) {
+            self.active_until = now + SCRAPE_VALIDITY;
         }
     }
 
     /// Returns the limit while it is active.
-    pub(crate) fn get(&self, now_us: u64) -> Option<u32> {
-        (now_us < self.active_until_us).then_some(self.limit)
+    pub(crate) fn get(&self, now: Instant) -> Option<u32> {
+        (now < self.active_until).then_some(self.limit)
     }
 }
 
@@ -315,20 +318,20 @@ mod tests {
     #[derive(Default)]
     struct Engine {
         limit: ConcurrencyLimit,
-        now_us: u64,
+        now: Instant,
     }
 
     impl Engine {
         /// Applies the next scrape, and returns the new limit.
         fn scrape(&mut self, running: u32, waiting: u32, sent: u32) -> u32 {
-            self.now_us += 250_000;
+            self.now += Duration::from_millis(250);
             let gauges = Gauges {
                 running,
                 waiting,
                 sent,
                 is_fresh: true,
             };
-            self.limit.on_scrape(gauges, self.now_us);
+            self.limit.on_scrape(gauges, self.now);
             self.limit.get()
         }
     }
@@ -376,8 +379,8 @@ mod tests {
             [12, 12, 12, 12, 36]
         );
 
-        engine.limit.on_full(engine.now_us);
-        engine.limit.on_full(engine.now_us + SCRAPE_VALID_US);
+        engine.limit.on_full(engine.now);
+        engine.limit.on_full(engine.now + SCRAPE_VALIDITY);
         assert_eq!(engine.limit.get(), 108);
 
         assert_eq!([(); 3].map(|()| engine.scrape(8, 8, 16)), [108, 108, 12]);

@@ -1,5 +1,6 @@
 //! [`Decoding`] estimates an engine's output rate and batch size from its metrics.
 
+use crate::clock::{Instant, seconds};
 use crate::engine::Report;
 
 /// The time constant of the moving averages.
@@ -14,20 +15,20 @@ pub(crate) struct Decoding {
     pub(crate) running: f64,
     /// The engine's counter of generated tokens at the last scrape.
     tokens: u64,
-    /// The time of the last scrape, or 0 before the first.
-    pub(crate) at_us: u64,
+    /// The time of the last scrape, or [`Instant::ZERO`] before the first.
+    pub(crate) updated_at: Instant,
     /// The concurrency limit for high-usage tenants that was published with the last scrape.
     pub(crate) heavy_limit: Option<f64>,
 }
 
 impl Decoding {
     /// Updates the averages with a metrics scrape.
-    pub(crate) fn record(&mut self, report: &Report, heavy_limit: Option<f64>, now_us: u64) {
+    pub(crate) fn record(&mut self, report: &Report, heavy_limit: Option<f64>, now: Instant) {
         self.heavy_limit = heavy_limit;
 
         let running = report.requests.map_or(0, |requests| requests.running);
-        let seconds = now_us.saturating_sub(self.at_us) as f64 / 1e6;
-        if running == 0 || self.at_us == 0 {
+        let seconds = seconds(now - self.updated_at);
+        if running == 0 || self.updated_at == Instant::ZERO {
             self.tokens_per_s = 0.0;
             self.running = 0.0;
         } else {
@@ -38,7 +39,7 @@ impl Decoding {
         }
 
         self.tokens = report.generated_tokens;
-        self.at_us = now_us;
+        self.updated_at = now;
     }
 
     /// Returns the time per output token (TPOT) in seconds, or `None` if the engine is idle or does not count tokens.

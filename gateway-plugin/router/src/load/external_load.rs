@@ -7,19 +7,24 @@
 //! The fields are updated one by one, so a reader may briefly see a mix of two reports.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::time::Duration;
 
 use covey_mesh::input::Load;
 
+use crate::clock::{AtomicInstant, Instant};
+
 /// How long a report stays valid.
-const VALID_US: u64 = 10_000_000;
+const REPORT_VALIDITY: Duration = Duration::from_secs(10);
 /// A request count that stays the same for longer is ignored, because a stalled engine keeps reporting its last value.
-const UNCHANGED_US_MAX: u64 = 15_000_000;
+const UNCHANGED_MAX: Duration = Duration::from_secs(15);
 /// The weight of the newest sample in the exponentially weighted moving averages (EWMA).
 const EWMA_WEIGHT: f64 = 0.1;
 /// The minimum time between two samples.
-const SAMPLE_US: u64 = 100_000;
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// The assumed tokens per request until this gateway has sent a request.
 const PRIOR_TOKENS: f64 = 1_024.0;
+/// The earliest time that is recorded, because [`Instant::ZERO`] means that nothing has happened yet.
+const EARLIEST: Instant = Instant::from_micros(1);
 
 /// The external load at one worker, as of its last report.
 #[derive(Debug, Default)]
@@ -30,54 +35,56 @@ pub(crate) struct ExternalLoad {
     requests: AtomicU32,
     /// The estimated uncomputed tokens of the external requests.
     queued_tokens: AtomicU64,
-    /// The time of the report, or 0 before the first.
-    at_us: AtomicU64,
+    /// The time of the report, or [`Instant::ZERO`] before the first.
+    reported_at: AtomicInstant,
     /// The time at which `reported` last changed.
-    same_since_us: AtomicU64,
+    same_since: AtomicInstant,
 }
 
 impl ExternalLoad {
     /// Records that the worker has `reported` requests, of which `external` are external with about `tokens_each`
     /// uncomputed tokens.
-    pub(crate) fn report(&self, reported: u32, external: u32, tokens_each: f64, now_us: u64) {
+    pub(crate) fn report(&self, reported: u32, external: u32, tokens_each: f64, now: Instant) {
         let before = self.reported.swap(reported, Ordering::Relaxed);
-        if before != reported || self.at_us.load(Ordering::Relaxed) == 0 {
-            self.same_since_us.store(now_us, Ordering::Relaxed);
+        if before != reported || self.reported_at.get() == Instant::ZERO {
+            self.same_since.set(now);
         }
 
         let queued_tokens = (f64::from(external) * tokens_each) as u64;
         self.requests.store(external, Ordering::Relaxed);
         self.queued_tokens.store(queued_tokens, Ordering::Relaxed);
-        self.at_us.store(now_us.max(1), Ordering::Relaxed);
+        self.reported_at.set(now.max(EARLIEST));
     }
 
     /// Returns whether there is a recent report whose request count is not stuck.
-    fn is_valid(&self, now_us: u64) -> bool {
-        let at_us = self.at_us.load(Ordering::Relaxed);
-        let unchanged_us = at_us.saturating_sub(self.same_since_us.load(Ordering::Relaxed));
-        at_us > 0 && now_us.saturating_sub(at_us) <= VALID_US && unchanged_us <= UNCHANGED_US_MAX
+    fn is_valid(&self, now: Instant) -> bool {
+        let reported_at = self.reported_at.get();
+        let unchanged_for = reported_at - self.same_since.get();
+        reported_at > Instant::ZERO
+            && now - reported_at <= REPORT_VALIDITY
+            && unchanged_for <= UNCHANGED_MAX
     }
 
     /// Returns the external load that is probably left by now.
     ///
     /// `accounted` is the number of tokens that connected gateways have queued at the worker. `tokens_in` returns how
-    /// many tokens the worker prefills in a given number of microseconds.
+    /// many tokens the worker prefills in a given time.
     pub(crate) fn remaining(
         &self,
         accounted: u64,
-        now_us: u64,
-        tokens_in: impl Fn(u64) -> u64,
+        now: Instant,
+        tokens_in: impl Fn(Duration) -> u64,
     ) -> Load {
         let requests = self.requests.load(Ordering::Relaxed);
-        if requests == 0 || !self.is_valid(now_us) {
+        if requests == 0 || !self.is_valid(now) {
             return Load::default();
         }
 
-        let since_us = now_us.saturating_sub(self.at_us.load(Ordering::Relaxed));
+        let elapsed = now - self.reported_at.get();
         let queued = self.queued_tokens.load(Ordering::Relaxed);
         // The worker divides its time between external and accounted tokens in proportion to their amounts.
         let share = queued as f64 / queued.saturating_add(accounted).max(1) as f64;
-        let done = (tokens_in(since_us) as f64 * share) as u64;
+        let done = (tokens_in(elapsed) as f64 * share) as u64;
 
         Load {
             requests,
@@ -87,8 +94,8 @@ impl ExternalLoad {
     }
 
     /// Returns the number of reported requests and how many of them are external. Both are 0 without a valid report.
-    pub(crate) fn counts(&self, now_us: u64) -> (u32, u32) {
-        if !self.is_valid(now_us) {
+    pub(crate) fn counts(&self, now: Instant) -> (u32, u32) {
+        if !self.is_valid(now) {
             return (0, 0);
         }
 
@@ -106,16 +113,16 @@ pub(crate) struct Averages {
     tokens: AtomicU64,
     /// The fraction of reported requests that are external.
     external_load: AtomicU64,
-    sampled_us: AtomicU64,
+    sampled_at: AtomicInstant,
 }
 
 impl Averages {
     /// Returns whether a sample is due, and if so, starts the next sampling interval.
-    pub(crate) fn is_due(&self, now_us: u64) -> bool {
-        let sampled_us = self.sampled_us.load(Ordering::Relaxed);
-        let is_due = sampled_us == 0 || now_us.saturating_sub(sampled_us) >= SAMPLE_US;
+    pub(crate) fn is_due(&self, now: Instant) -> bool {
+        let sampled_at = self.sampled_at.get();
+        let is_due = sampled_at == Instant::ZERO || now - sampled_at >= SAMPLE_INTERVAL;
         if is_due {
-            self.sampled_us.store(now_us.max(1), Ordering::Relaxed);
+            self.sampled_at.set(now.max(EARLIEST));
         }
         is_due
     }
@@ -164,57 +171,63 @@ fn update_ewma(average: &AtomicU64, sample: f64) {
 mod tests {
     use super::*;
 
-    const PACE: fn(u64) -> u64 = |us| us / 1_000;
+    const PACE: fn(Duration) -> u64 = |elapsed| elapsed.as_millis() as u64;
+
+    fn at(seconds: u64) -> Instant {
+        Instant::ZERO + Duration::from_secs(seconds)
+    }
 
     #[test]
     fn reported_load_is_computed_and_expires() {
         let external_load = ExternalLoad::default();
-        assert_eq!(external_load.remaining(0, 0, PACE), Load::default());
+        assert_eq!(external_load.remaining(0, at(0), PACE), Load::default());
 
-        external_load.report(5, 3, 1_000.0, 1_000_000);
-        let queued = |now_us, accounted| {
-            let remaining = external_load.remaining(accounted, now_us, PACE);
+        external_load.report(5, 3, 1_000.0, at(1));
+        let expired_at = at(11) + Duration::from_micros(1);
+        let queued = |now, accounted| {
+            let remaining = external_load.remaining(accounted, now, PACE);
             assert_eq!(remaining.requests, 3);
             remaining.queued_tokens
         };
         assert_eq!(
-            [1_000_000, 3_000_000, 9_000_000].map(|now_us| queued(now_us, 0)),
+            [1, 3, 9].map(|second| queued(at(second), 0)),
             [3_000, 1_000, 0]
         );
         assert_eq!(
-            queued(3_000_000, 3_000),
+            queued(at(3), 3_000),
             2_000,
             "half of the computed tokens belonged to other requests"
         );
-        assert_eq!(queued(500_000, 0), 3_000, "the clock went back");
         assert_eq!(
-            external_load.remaining(0, 11_000_001, PACE),
+            queued(at(1) - Duration::from_millis(500), 0),
+            3_000,
+            "the clock went back"
+        );
+        assert_eq!(
+            external_load.remaining(0, expired_at, PACE),
             Load::default()
         );
-        assert_eq!(external_load.counts(1_000_000), (5, 3));
-        assert_eq!(external_load.counts(11_000_001), (0, 0));
+        assert_eq!(external_load.counts(at(1)), (5, 3));
+        assert_eq!(external_load.counts(expired_at), (0, 0));
 
-        external_load.report(0, 0, 1_000.0, 4_000_000);
-        assert_eq!(external_load.remaining(0, 4_000_000, PACE), Load::default());
+        external_load.report(0, 0, 1_000.0, at(4));
+        assert_eq!(external_load.remaining(0, at(4), PACE), Load::default());
     }
 
     #[test]
     fn unchanged_gauges_are_ignored() {
         let external_load = ExternalLoad::default();
         for second in 1..=16 {
-            external_load.report(106, 106, 1_000.0, second * 1_000_000);
+            external_load.report(106, 106, 1_000.0, at(second));
         }
-        assert_eq!(external_load.counts(16_000_000), (106, 106));
+        assert_eq!(external_load.counts(at(16)), (106, 106));
 
-        external_load.report(106, 106, 1_000.0, 17_000_000);
-        assert_eq!(external_load.counts(17_000_000), (0, 0));
-        assert_eq!(
-            external_load.remaining(0, 17_000_000, PACE),
-            Load::default()
-        );
+        external_load.report(106, 106, 1_000.0, at(17));
+        assert_eq!(external_load.counts(at(17)), (0, 0));
+        assert_eq!(external_load.remaining(0, at(17), PACE), Load::default());
 
-        external_load.report(105, 105, 1_000.0, 18_000_000);
-        assert_eq!(external_load.counts(18_000_000), (105, 105));
+        external_load.report(105, 105, 1_000.0, at(18));
+        assert_eq!(external_load.counts(at(18)), (105, 105));
     }
 
     #[test]
@@ -248,8 +261,9 @@ mod tests {
         assert!((averages.tokens() - 500.0).abs() < 1.0);
         assert!((averages.external_share() - 0.75).abs() < 0.01);
 
-        assert!(averages.is_due(5));
-        assert!(!averages.is_due(SAMPLE_US));
-        assert!(averages.is_due(SAMPLE_US + 5));
+        let first = Instant::from_micros(5);
+        assert!(averages.is_due(first));
+        assert!(!averages.is_due(Instant::ZERO + SAMPLE_INTERVAL));
+        assert!(averages.is_due(first + SAMPLE_INTERVAL));
     }
 }

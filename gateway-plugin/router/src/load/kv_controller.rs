@@ -17,10 +17,12 @@
 //! The gateway that scrapes a worker runs the controller, and shares the [`Control`] along with the metrics (I16).
 
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::kv_meter::{Interval, KvMeter, Placement, Reading};
+use crate::clock::{Instant, seconds};
 use crate::tuning::Tuning;
 
 /// The bounds for [`Control::scale`].
@@ -51,8 +53,8 @@ const CEILING_SHARE: f64 = 0.89;
 /// The ceiling's initial growth per interval, and the intervals after which that growth has doubled.
 const CEILING_GROWTH: f64 = 0.0003;
 const CEILING_INTERVALS_TO_DOUBLE: f64 = 80.0;
-/// The time between two steps back to the stated size while nothing can be measured, in microseconds.
-const SUSPENDED_STEP_US: u64 = 30_000_000;
+/// The time between two steps back to the stated size while nothing can be measured.
+const SUSPENDED_STEP: Duration = Duration::from_secs(30);
 /// The time constant with which an unused budget returns to the stated size, in seconds.
 const RETURN_S: f64 = 300.0;
 /// The time constant with which accepted misses are questioned again, in seconds.
@@ -119,7 +121,7 @@ pub(crate) struct KvController {
     control: Control,
     meter: KvMeter,
     /// The start of the current step back to the stated size.
-    suspended_us: Option<u64>,
+    suspended_at: Option<Instant>,
 }
 
 impl KvController {
@@ -143,14 +145,14 @@ impl KvController {
         self.meter.on_placement(placement);
     }
 
-    /// Records that another worker has recomputed a conversation that was last served here `pause_us` ago.
-    pub(crate) fn on_move(&mut self, tokens: f64, pause_us: u64) {
-        self.meter.on_move(tokens, pause_us, self.control.scale);
+    /// Records that another worker has recomputed a conversation that was last served here `pause` ago.
+    pub(crate) fn on_move(&mut self, tokens: f64, pause: Duration) {
+        self.meter.on_move(tokens, pause, self.control.scale);
     }
 
     /// Records one of this gateway's scrapes, and adjusts the budget if that completes an interval.
     pub(crate) fn on_scrape(&mut self, reading: &Reading<'_>, tuning: &Tuning) {
-        self.suspended_us = None;
+        self.suspended_at = None;
         if let Some(interval) = self.meter.on_scrape(reading) {
             self.control.update(&interval, tuning);
         }
@@ -158,14 +160,14 @@ impl KvController {
 
     /// Records a scrape whose metrics cannot be compared with the placements. A busy worker's budget then returns to the
     /// stated size, so that a correction cannot outlive its evidence. An idle one's stays, or it would cause gossip.
-    pub(crate) fn suspend(&mut self, is_busy: bool, now_us: u64) {
+    pub(crate) fn suspend(&mut self, is_busy: bool, now: Instant) {
         self.meter.restart();
 
-        let elapsed_us = now_us.saturating_sub(*self.suspended_us.get_or_insert(now_us));
-        if is_busy && elapsed_us >= SUSPENDED_STEP_US && self.control.epoch > 0 {
-            self.suspended_us = Some(now_us);
+        let elapsed = now - *self.suspended_at.get_or_insert(now);
+        if is_busy && elapsed >= SUSPENDED_STEP && self.control.epoch > 0 {
+            self.suspended_at = Some(now);
             self.control.epoch = self.control.epoch.saturating_add(1);
-            self.control.return_to_stated_size(elapsed_us as f64 / 1e6);
+            self.control.return_to_stated_size(seconds(elapsed));
         }
     }
 
@@ -185,7 +187,7 @@ impl KvController {
         let is_current = [0, other.incarnation].contains(&self.control.incarnation);
         if is_valid && is_current && other > self.control {
             self.control = other;
-            self.suspended_us = None;
+            self.suspended_at = None;
             self.meter.restart();
         }
     }
@@ -383,6 +385,10 @@ mod tests {
         loaded_share: 0.0,
     };
 
+    fn at(seconds: u64) -> Instant {
+        Instant::ZERO + Duration::from_secs(seconds)
+    }
+
     /// Runs the loop against an `engine`, which maps the working set to what is measured. The working set follows the
     /// budget with a delay. Returns its mean in the steady state, as a fraction of the stated cache size.
     fn steady_fill(control: &mut Control, engine: impl Fn(f64) -> Interval) -> f64 {
@@ -459,11 +465,11 @@ mod tests {
         steady_fill(&mut controller.control, cache_of(0.25));
         let corrected = controller.control();
 
-        controller.suspend(false, 0);
-        controller.suspend(false, 3_600_000_000);
+        controller.suspend(false, at(0));
+        controller.suspend(false, at(3_600));
         assert_eq!(controller.control(), corrected);
 
-        controller.suspend(true, 3_601_000_000);
+        controller.suspend(true, at(3_601));
         assert!(controller.control().scale > 0.99);
     }
 

@@ -4,11 +4,14 @@
 //! The placements show the prompts of all gateways, so responses need not report their usage. Scrapes are combined into
 //! [`Interval`]s in which each running conversation has about one turn, so the loop adapts to the engine's speed.
 
+use std::time::Duration;
+
+use crate::clock::{Instant, seconds};
 use crate::engine::Report;
 
-/// The bounds for the length of an interval, in seconds.
-const INTERVAL_S_MIN: f64 = 2.0;
-const INTERVAL_S_MAX: f64 = 30.0;
+/// The bounds for the length of an interval.
+const INTERVAL_MIN: Duration = Duration::from_secs(2);
+const INTERVAL_MAX: Duration = Duration::from_secs(30);
 /// The fewest prompts that complete an interval early.
 const PROMPTS_MIN: u32 = 8;
 /// The weight that the token counts keep from one interval to the next. Engines and placements count a prompt at
@@ -29,14 +32,14 @@ pub(crate) struct Placement {
     /// The rest of what earlier requests contained, even if it has been evicted since.
     pub(crate) repeated_tokens: f64,
     /// The time since the repeated tokens were last used.
-    pub(crate) pause_us: u64,
+    pub(crate) pause: Duration,
 }
 
 /// A scrape, with what the scheduler knew at that time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reading<'a> {
     pub(crate) report: &'a Report,
-    pub(crate) now_us: u64,
+    pub(crate) now: Instant,
     /// The requests that all gateways had in flight at the worker.
     pub(crate) sent: u32,
     /// The predicted working set as a fraction of the stated cache size.
@@ -44,7 +47,7 @@ pub(crate) struct Reading<'a> {
     /// Whether requests are waiting for headroom at any gateway.
     pub(crate) has_backlog: bool,
     /// The longest time between two placements of a live conversation.
-    pub(crate) live_us: u64,
+    pub(crate) live: Duration,
     /// The fraction of the pool's prompt tokens that return within the reuse horizon, apart from shared prefixes.
     pub(crate) returning_share: f64,
     pub(crate) prefill_tokens_per_s: f64,
@@ -87,8 +90,8 @@ pub(super) struct KvMeter {
 #[derive(Debug, Default)]
 struct Current {
     first_report: Report,
-    started_us: u64,
-    live_us: u64,
+    started_at: Instant,
+    live: Duration,
     last_fill: f64,
     prompts: u32,
     placed: PlacedTokens,
@@ -139,19 +142,19 @@ impl KvMeter {
         current.prompts = current.prompts.saturating_add(1);
         current.placed.all += placement.tokens;
         current.placed.shared += placement.shared_tokens;
-        if placement.pause_us <= current.live_us {
+        if placement.pause <= current.live {
             current.placed.live += placement.repeated_tokens;
         }
     }
 
-    pub(super) fn on_move(&mut self, tokens: f64, pause_us: u64, scale: f64) {
+    pub(super) fn on_move(&mut self, tokens: f64, pause: Duration, scale: f64) {
         /// Conversations leave an emptier cache because of the load, and not because they were evicted.
         const EVICTING_FILL: f64 = 0.9;
         /// Above this scale, they also leave because the coverage is cut to the stated size.
         const SCALE_MAX: f64 = 1.25;
 
         if let Some(current) = &mut self.current
-            && pause_us <= current.live_us
+            && pause <= current.live
             && current.last_fill > EVICTING_FILL
             && scale < SCALE_MAX
         {
@@ -179,10 +182,10 @@ impl KvMeter {
         };
         current.add(reading);
 
-        let seconds = reading.now_us.saturating_sub(current.started_us) as f64 / 1e6;
+        let elapsed = reading.now - current.started_at;
         let running = report.requests?.running;
         let has_enough_prompts = current.prompts >= running.max(PROMPTS_MIN);
-        if seconds < INTERVAL_S_MIN || (seconds < INTERVAL_S_MAX && !has_enough_prompts) {
+        if elapsed < INTERVAL_MIN || (elapsed < INTERVAL_MAX && !has_enough_prompts) {
             return None;
         }
 
@@ -193,9 +196,11 @@ impl KvMeter {
         }
 
         // A conversation that is evicted while it waits in the engine was live too. Little's law gives that wait.
+        let seconds = seconds(elapsed);
         let queue_s =
             ended.waiting / f64::from(ended.scrapes) * seconds / f64::from(ended.prompts.max(1));
-        current.live_us = current.live_us.saturating_add((2e6 * queue_s) as u64);
+        let allowance = Duration::from_micros((2e6 * queue_s) as u64);
+        current.live = current.live.saturating_add(allowance);
 
         self.totals.add(&ended, report, seconds);
         Some(self.summarize(&ended, reading, seconds))
@@ -248,8 +253,8 @@ impl Current {
     fn new(reading: &Reading<'_>) -> Self {
         Self {
             first_report: reading.report.clone(),
-            started_us: reading.now_us,
-            live_us: reading.live_us,
+            started_at: reading.now,
+            live: reading.live,
             last_fill: reading.fill,
             ..Self::default()
         }
@@ -349,7 +354,7 @@ mod tests {
     /// Ten seconds in which ten conversations repeat 900 of their 1,000 estimated tokens.
     #[derive(Clone, Copy)]
     struct Traffic {
-        pause_us: u64,
+        pause: Duration,
         /// What the engine counts for all prompts together.
         prompt_tokens: u64,
         queried_tokens: u64,
@@ -358,21 +363,21 @@ mod tests {
     }
 
     const ALL_HIT: Traffic = Traffic {
-        pause_us: 1_000_000,
+        pause: Duration::from_secs(1),
         prompt_tokens: 10_000,
         queried_tokens: 10_000,
         hit_tokens: 9_000,
         waiting: 0,
     };
 
-    fn reading(report: &Report, now_us: u64) -> Reading<'_> {
+    fn reading(report: &Report, now: Instant) -> Reading<'_> {
         Reading {
             report,
-            now_us,
+            now,
             sent: 4,
             fill: 0.8,
             has_backlog: true,
-            live_us: 5_000_000,
+            live: Duration::from_secs(5),
             returning_share: 0.9,
             prefill_tokens_per_s: 2_000.0,
             is_rate_rough: false,
@@ -397,14 +402,15 @@ mod tests {
                     tokens: 1_000.0,
                     shared_tokens: 0.0,
                     repeated_tokens: 900.0,
-                    pause_us: traffic.pause_us,
+                    pause: traffic.pause,
                 });
             }
 
             report.prompt_tokens = count * traffic.prompt_tokens;
             report.queried_tokens = Some(count * traffic.queried_tokens);
             report.hits.device_tokens = count * traffic.hit_tokens;
-            last = meter.on_scrape(&reading(&report, count * 10_000_000));
+            let now = Instant::ZERO + Duration::from_secs(10 * count);
+            last = meter.on_scrape(&reading(&report, now));
         }
         last.expect("the interval should be complete")
     }
@@ -420,7 +426,7 @@ mod tests {
             ..ALL_HIT
         };
         let late = Traffic {
-            pause_us: 20_000_000,
+            pause: Duration::from_secs(20),
             ..all_miss
         };
 

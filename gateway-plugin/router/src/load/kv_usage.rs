@@ -5,6 +5,8 @@
 
 use std::collections::VecDeque;
 
+use crate::clock::Instant;
+
 const SAMPLES_MAX: usize = 128;
 /// The bound is this many times the measurement, because engines differ in when and how they count tokens.
 const SAFETY_FACTOR: u64 = 2;
@@ -13,9 +15,9 @@ const SAFETY_FACTOR: u64 = 2;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sample {
     /// The scrape includes everything before this time.
-    pub(crate) as_of_us: u64,
+    pub(crate) as_of: Instant,
     /// The scrape includes nothing after this time.
-    pub(crate) received_us: u64,
+    pub(crate) received_at: Instant,
     /// The KV cache tokens that running requests occupy.
     pub(crate) used_tokens: u64,
     /// The prompt and output tokens since the engine started.
@@ -46,12 +48,10 @@ impl KvUsageHistory {
         self.0.back().copied()
     }
 
-    /// Returns the most tokens that can have been in use between `since_us` and the latest sample. Returns `None` if
+    /// Returns the most tokens that can have been in use between `since` and the latest sample. Returns `None` if
     /// the history does not reach back that far.
-    pub(crate) fn used_since_max(&self, since_us: u64) -> Option<u64> {
-        let older = self
-            .0
-            .partition_point(|sample| sample.received_us <= since_us);
+    pub(crate) fn used_since_max(&self, since: Instant) -> Option<u64> {
+        let older = self.0.partition_point(|sample| sample.received_at <= since);
         let first = self.0[older.checked_sub(1)?];
         let last = self.latest()?;
 

@@ -28,6 +28,7 @@ pub(crate) use self::kv_meter::{Placement, Reading};
 pub(crate) use self::progress::PrefillRate;
 use self::progress::Progress;
 pub(crate) use self::reservations::ReservationId;
+use crate::clock::Instant;
 
 /// This gateway's requests at one worker, and its estimates of the worker's speed.
 #[derive(Debug, Default)]
@@ -49,8 +50,9 @@ impl WorkerLoad {
 
     /// Returns the load that the worker reports but no connected gateway has sent. `accounted` is the number of tokens
     /// that the gateways have queued there.
-    pub(crate) fn external(&self, accounted: u64, pool: &PrefillRate, now_us: u64) -> Load {
-        self.external
-            .remaining(accounted, now_us, |us| self.progress.tokens_in(us, pool))
+    pub(crate) fn external(&self, accounted: u64, pool: &PrefillRate, now: Instant) -> Load {
+        self.external.remaining(accounted, now, |elapsed| {
+            self.progress.tokens_in(elapsed, pool)
+        })
     }
 }

@@ -5,12 +5,15 @@
 //!
 //! The rate is the total of the tokens that left the queue, divided by the total time between those events, so it
 //! accounts for prompts that are batched together. The estimated progress never exceeds the queue, which limits the
-//! effect of a wrong rate. Times are on the router's clock.
+//! effect of a wrong rate.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use covey_mesh::input::Load;
 use parking_lot::Mutex;
+
+use crate::clock::{AtomicInstant, Instant, micros, seconds};
 
 /// The assumed prefill rate before the first measurement. It is lower than that of all common engines.
 const PRIOR_TOKENS_PER_S: f64 = 4_000.0;
@@ -23,7 +26,7 @@ const TOKENS_MIN: u64 = 1_024;
 /// Prefills count as one engine step if they are reported within this fraction of the first one's duration.
 const SAME_STEP_SHARE: f64 = 0.25;
 /// The upper bound for that period, which only has to cover the delay of a peer's report.
-const SAME_STEP_US_MAX: u64 = 250_000;
+const SAME_STEP_PERIOD_MAX: Duration = Duration::from_millis(250);
 /// A plausible sample is at most this many times faster than its pool, apart from the tokens of one engine step.
 const SPEEDUP_MAX: f64 = 8.0;
 const STEP_TOKENS_MAX: f64 = 32_768.0;
@@ -33,7 +36,7 @@ const EVIDENCE_TOKENS: f64 = 20_000.0;
 /// Rates within this ratio count as equal, so that noise does not concentrate requests on one worker.
 const EQUAL_RATIO: f64 = 1.25;
 /// How long rough measurements are ignored after a stream's first token has provided a precise one.
-const STREAMS_US: u64 = 60_000_000;
+const PRECISE_PERIOD: Duration = Duration::from_secs(60);
 
 /// Exponentially decaying totals of prefilled tokens and the time that they took, stored as `f64` bits. Concurrent
 /// updates may overwrite each other, which only loses a sample.
@@ -82,14 +85,14 @@ pub(crate) struct PrefillRate {
     /// The shorter prefills, which give only a lower bound.
     short: Sums,
     /// Until this time, only the first tokens of streams count as measurements.
-    has_streams_until_us: AtomicU64,
+    has_streams_until: AtomicInstant,
     is_from_stream: AtomicBool,
 }
 
 impl PrefillRate {
-    /// Returns the number of tokens that are prefilled in `us` microseconds.
-    pub(crate) fn tokens_in(&self, us: u64) -> u64 {
-        (self.tokens_per_us() * us as f64) as u64
+    /// Returns the number of tokens that are prefilled in `duration`.
+    pub(crate) fn tokens_in(&self, duration: Duration) -> u64 {
+        (self.tokens_per_us() * micros(duration) as f64) as u64
     }
 
     /// Returns the measured rate, or a conservative default.
@@ -119,8 +122,8 @@ impl PrefillRate {
     }
 
     /// Returns whether a recent stream has given a precise measurement. Otherwise, the rate includes decode time.
-    pub(crate) fn is_precise(&self, now_us: u64) -> bool {
-        now_us < self.has_streams_until_us.load(Ordering::Relaxed)
+    pub(crate) fn is_precise(&self, now: Instant) -> bool {
+        now < self.has_streams_until.get()
     }
 
     /// Returns the measured rate, or else the best known lower bound. A lower guess would overstate the cost of a miss.
@@ -141,16 +144,16 @@ struct Batch {
     tokens: u64,
     seconds: f64,
     /// Prefills that are reported before this time belong to the batch.
-    open_until_us: u64,
+    open_until: Instant,
 }
 
 impl Batch {
-    fn add(&mut self, tokens: u64, seconds: f64, now_us: u64) {
+    fn add(&mut self, tokens: u64, seconds: f64, now: Instant) {
         self.tokens = self.tokens.saturating_add(tokens);
         self.seconds += seconds;
 
-        let period_us = ((SAME_STEP_SHARE * seconds * 1e6) as u64).min(SAME_STEP_US_MAX);
-        self.open_until_us = self.open_until_us.max(now_us + period_us);
+        let period = Duration::from_micros((SAME_STEP_SHARE * seconds * 1e6) as u64);
+        self.open_until = self.open_until.max(now + period.min(SAME_STEP_PERIOD_MAX));
     }
 }
 
@@ -159,10 +162,10 @@ impl Batch {
 pub(crate) struct Progress {
     /// The time from which progress is extrapolated: when the queue last shrank or stopped being empty. [`Self::grew`]
     /// can move it forward.
-    moved_us: AtomicU64,
+    moved_at: AtomicInstant,
     /// When the prefills of non-streaming requests should be done. Such requests have no first token that would show
     /// it.
-    non_streaming_until_us: AtomicU64,
+    non_streaming_until: AtomicInstant,
     own: PrefillRate,
     /// The latest batch, if it has had only short prefills so far.
     short_batch: Mutex<Option<Batch>>,
@@ -178,50 +181,46 @@ impl Progress {
     }
 
     /// Records that a gateway has queued the `added` load on top of the load `before`.
-    pub(crate) fn added(&self, before: Load, added: Load, pool: &PrefillRate, now_us: u64) {
+    pub(crate) fn added(&self, before: Load, added: Load, pool: &PrefillRate, now: Instant) {
         let is_first_stream = before.streaming_tokens() == 0 && added.streaming_tokens() > 0;
         if before.queued_tokens == 0 || is_first_stream {
-            self.began(now_us);
+            self.began(now);
         } else {
             self.grew(
                 before.streaming_tokens(),
                 added.streaming_tokens(),
                 pool,
-                now_us,
+                now,
             );
         }
 
         if added.non_streaming_tokens > 0 {
             let tokens = self
-                .non_streaming_left(before, pool, now_us)
+                .non_streaming_left(before, pool, now)
                 .saturating_add(added.non_streaming_tokens);
             // Use the pool's rate. The worker's own may come from one rough measurement, and an overestimate would
             // attract all requests.
-            let us = tokens as f64 / pool.tokens_per_us();
-            self.non_streaming_until_us
-                .store(now_us.saturating_add(us as u64), Ordering::Relaxed);
+            let duration = Duration::from_micros((tokens as f64 / pool.tokens_per_us()) as u64);
+            self.non_streaming_until.set(now + duration);
         }
     }
 
     /// Returns how many of the queued tokens in `load` have probably not been prefilled yet.
-    pub(crate) fn left(&self, load: Load, pool: &PrefillRate, now_us: u64) -> u64 {
+    pub(crate) fn left(&self, load: Load, pool: &PrefillRate, now: Instant) -> u64 {
         let streaming = load.streaming_tokens();
-        streaming.saturating_sub(self.computed_of(streaming, pool, now_us))
-            + self.non_streaming_left(load, pool, now_us)
+        streaming.saturating_sub(self.computed_of(streaming, pool, now))
+            + self.non_streaming_left(load, pool, now)
     }
 
     /// Returns the part of [`Self::left`] that belongs to non-streaming requests.
-    fn non_streaming_left(&self, load: Load, pool: &PrefillRate, now_us: u64) -> u64 {
-        let us = self
-            .non_streaming_until_us
-            .load(Ordering::Relaxed)
-            .saturating_sub(now_us);
-        pool.tokens_in(us).min(load.non_streaming_tokens)
+    fn non_streaming_left(&self, load: Load, pool: &PrefillRate, now: Instant) -> u64 {
+        let remaining = self.non_streaming_until.get() - now;
+        pool.tokens_in(remaining).min(load.non_streaming_tokens)
     }
 
     /// Records that the worker starts to compute after it was idle.
-    fn began(&self, now_us: u64) {
-        self.moved_us.store(now_us, Ordering::Relaxed);
+    fn began(&self, now: Instant) {
+        self.moved_at.set(now);
         *self.short_batch.lock() = None;
     }
 
@@ -230,9 +229,9 @@ impl Progress {
     /// A prompt can stay queued much longer than expected, and that time must not count as progress on the new tokens.
     /// If the queue is overdue, its start time is therefore moved forward until the estimated remainder has grown by
     /// exactly `added_tokens`.
-    fn grew(&self, before_tokens: u64, added_tokens: u64, pool: &PrefillRate, now_us: u64) {
-        let since_us = now_us.saturating_sub(self.moved_us());
-        let possible = self.tokens_in(since_us, pool);
+    fn grew(&self, before_tokens: u64, added_tokens: u64, pool: &PrefillRate, now: Instant) {
+        let elapsed = now - self.moved_at();
+        let possible = self.tokens_in(elapsed, pool);
         if possible <= before_tokens || added_tokens == 0 {
             return;
         }
@@ -242,44 +241,43 @@ impl Progress {
         let before = before_tokens as f64;
         let added = added_tokens as f64;
         let left = before / (before + possible as f64);
-        let kept_us = since_us as f64 * left * (before + added) / (left * before + added);
+        let kept_us = micros(elapsed) as f64 * left * (before + added) / (left * before + added);
 
-        let moved_us = now_us.saturating_sub(kept_us as u64);
-        self.moved_us.fetch_max(moved_us, Ordering::Relaxed);
+        self.moved_at
+            .advance_to(now - Duration::from_micros(kept_us as u64));
     }
 
-    /// Returns when the worker last began or finished a prefill, or 0 if it never has.
-    pub(crate) fn moved_us(&self) -> u64 {
-        self.moved_us.load(Ordering::Relaxed)
+    /// Returns when the worker last began or finished a prefill, or [`Instant::ZERO`] if it never has.
+    pub(crate) fn moved_at(&self) -> Instant {
+        self.moved_at.get()
     }
 
     /// Records a stream's first token, which proves that its queued `tokens` have been prefilled.
-    pub(crate) fn done(&self, tokens: u64, pool: &PrefillRate, now_us: u64) {
+    pub(crate) fn done(&self, tokens: u64, pool: &PrefillRate, now: Instant) {
         if tokens >= TOKENS_MIN {
-            pool.has_streams_until_us
-                .store(now_us + STREAMS_US, Ordering::Relaxed);
+            pool.has_streams_until.set(now + PRECISE_PERIOD);
             pool.is_from_stream.store(true, Ordering::Relaxed);
         }
-        self.measure(tokens, pool, now_us);
+        self.measure(tokens, pool, now);
     }
 
     /// Records that `tokens` left the queue because their request ended. The request was aborted or has also spent time
     /// decoding, so this is a rough measurement, which is used only in pools without recent streams.
-    pub(crate) fn ended(&self, tokens: u64, pool: &PrefillRate, now_us: u64) {
-        if pool.is_precise(now_us) {
+    pub(crate) fn ended(&self, tokens: u64, pool: &PrefillRate, now: Instant) {
+        if pool.is_precise(now) {
             return;
         }
 
         if tokens >= TOKENS_MIN {
             pool.is_from_stream.store(false, Ordering::Relaxed);
         }
-        self.measure(tokens, pool, now_us);
+        self.measure(tokens, pool, now);
     }
 
     /// Updates the rates with `tokens` that were prefilled since the queue last moved.
-    fn measure(&self, tokens: u64, pool: &PrefillRate, now_us: u64) {
-        let before_us = self.moved_us.swap(now_us, Ordering::Relaxed);
-        let seconds = now_us.saturating_sub(before_us) as f64 / 1e6;
+    fn measure(&self, tokens: u64, pool: &PrefillRate, now: Instant) {
+        let started_at = self.moved_at.replace(now);
+        let seconds = seconds(now - started_at);
 
         // A huge prompt that is done in no time was overestimated, for example because the engine ignores most of its
         // text. Counting it would make cache misses look free, and so switch off the KV budget.
@@ -290,11 +288,9 @@ impl Progress {
         }
 
         let mut short_batch = self.short_batch.lock();
-        let open_batch = short_batch
-            .take()
-            .filter(|batch| now_us < batch.open_until_us);
+        let open_batch = short_batch.take().filter(|batch| now < batch.open_until);
         let mut batch = open_batch.unwrap_or_default();
-        batch.add(tokens, seconds, now_us);
+        batch.add(tokens, seconds, now);
 
         if tokens >= TOKENS_MIN {
             self.own.long.add(batch.tokens as f64, batch.seconds);
@@ -309,9 +305,9 @@ impl Progress {
     }
 
     /// Returns how many of `queued_tokens` have probably been prefilled by now.
-    fn computed_of(&self, queued_tokens: u64, pool: &PrefillRate, now_us: u64) -> u64 {
-        let since_us = now_us.saturating_sub(self.moved_us.load(Ordering::Relaxed));
-        let possible = self.tokens_in(since_us, pool) as f64;
+    fn computed_of(&self, queued_tokens: u64, pool: &PrefillRate, now: Instant) -> u64 {
+        let elapsed = now - self.moved_at();
+        let possible = self.tokens_in(elapsed, pool) as f64;
         let queued = queued_tokens as f64;
 
         // An overdue prompt is evidently not done: it missed the cache, or has a long context. The estimate therefore
@@ -319,9 +315,9 @@ impl Progress {
         (possible / (1.0 + possible / queued.max(1.0))).min(queued) as u64
     }
 
-    /// Returns the number of tokens that the worker prefills in `us` microseconds.
-    pub(crate) fn tokens_in(&self, us: u64, pool: &PrefillRate) -> u64 {
-        self.prefill_rate(pool).tokens_in(us)
+    /// Returns the number of tokens that the worker prefills in `duration`.
+    pub(crate) fn tokens_in(&self, duration: Duration, pool: &PrefillRate) -> u64 {
+        self.prefill_rate(pool).tokens_in(duration)
     }
 
     /// Returns the worker's own rate once it has been measured, and the pool's until then.
@@ -354,22 +350,28 @@ impl Progress {
 mod tests {
     use super::*;
 
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn at(millis: u64) -> Instant {
+        Instant::ZERO + Duration::from_millis(millis)
+    }
+
     #[test]
     fn the_computed_part_of_a_queue_is_estimated_from_measured_speeds() {
         let progress = Progress::default();
         let pool = PrefillRate::default();
-        progress.began(1_000_000);
+        progress.began(at(1_000));
         assert_eq!(
-            progress.computed_of(50_000, &pool, 2_000_000),
+            progress.computed_of(50_000, &pool, at(2_000)),
             3_703,
             "nearly the assumed speed"
         );
 
-        progress.done(20_000, &pool, 3_000_000);
-        assert_eq!(progress.computed_of(50_000, &pool, 5_000_000), 14_285);
-        assert_eq!(progress.computed_of(5_000, &pool, 5_000_000), 4_000);
+        progress.done(20_000, &pool, at(3_000));
+        assert_eq!(progress.computed_of(50_000, &pool, at(5_000)), 14_285);
+        assert_eq!(progress.computed_of(5_000, &pool, at(5_000)), 4_000);
         assert_eq!(
-            progress.computed_of(50_000, &pool, 0),
+            progress.computed_of(50_000, &pool, at(0)),
             0,
             "the clock went back"
         );
@@ -379,35 +381,35 @@ mod tests {
     fn prompts_computed_at_the_same_time_count_together() {
         let progress = Progress::default();
         let pool = PrefillRate::default();
-        progress.began(0);
-        progress.done(10_000, &pool, 2_000_000);
-        progress.done(10_000, &pool, 2_010_000);
+        progress.began(at(0));
+        progress.done(10_000, &pool, at(2_000));
+        progress.done(10_000, &pool, at(2_010));
         for nth in 0..100 {
-            progress.done(16, &pool, 2_010_000 + nth * 50_000);
+            progress.done(16, &pool, at(2_010 + nth * 50));
         }
 
-        progress.began(10_000_000);
+        progress.began(at(10_000));
         assert!(
-            (9_500..10_500).contains(&progress.computed_of(u64::MAX, &pool, 11_000_000)),
+            (9_500..10_500).contains(&progress.computed_of(u64::MAX, &pool, at(11_000))),
             "{}",
-            progress.computed_of(u64::MAX, &pool, 11_000_000)
+            progress.computed_of(u64::MAX, &pool, at(11_000))
         );
     }
 
     #[test]
     fn a_short_prompt_does_not_hide_the_duration_of_its_step() {
-        for delay_us in [0, 4_000, 249_000] {
+        for delay in [0, 4, 249].map(Duration::from_millis) {
             let progress = Progress::default();
             let pool = PrefillRate::default();
 
             // This gateway sees its own first tokens before those of a peer.
-            progress.began(0);
-            progress.done(400, &pool, 1_000_000);
-            progress.done(100, &pool, 1_000_000 + delay_us);
-            progress.done(1_500, &pool, 1_002_000 + delay_us);
+            progress.began(at(0));
+            progress.done(400, &pool, at(1_000));
+            progress.done(100, &pool, at(1_000) + delay);
+            progress.done(1_500, &pool, at(1_002) + delay);
 
-            let rate = pool.tokens_in(1_000_000);
-            assert!((1_500..=2_000).contains(&rate), "{delay_us} µs: {rate}");
+            let rate = pool.tokens_in(SECOND);
+            assert!((1_500..=2_000).contains(&rate), "{delay:?}: {rate}");
         }
     }
 
@@ -416,16 +418,16 @@ mod tests {
         let progress = Progress::default();
         let pool = PrefillRate::default();
 
-        progress.began(0);
-        progress.ended(16, &pool, 8_000_000);
-        progress.done(30_000, &pool, 9_000_000);
-        assert_eq!(pool.tokens_in(1_000_000), 30_000);
+        progress.began(at(0));
+        progress.ended(16, &pool, at(8_000));
+        progress.done(30_000, &pool, at(9_000));
+        assert_eq!(pool.tokens_in(SECOND), 30_000);
 
         // The worker is idle between these two.
-        progress.done(16, &pool, 10_000_000);
-        progress.began(10_000_000);
-        progress.done(30_000, &pool, 11_000_000);
-        assert!((29_999..=30_000).contains(&pool.tokens_in(1_000_000)));
+        progress.done(16, &pool, at(10_000));
+        progress.began(at(10_000));
+        progress.done(30_000, &pool, at(11_000));
+        assert!((29_999..=30_000).contains(&pool.tokens_in(SECOND)));
     }
 
     #[test]
@@ -433,14 +435,14 @@ mod tests {
         let pool = PrefillRate::default();
         let known = Progress::default();
         let new = Progress::default();
-        known.began(0);
-        known.done(30_000, &pool, 1_000_000);
+        known.began(at(0));
+        known.done(30_000, &pool, at(1_000));
 
-        new.began(0);
-        assert_eq!(new.tokens_in(1_000_000, &pool), 30_000);
-        new.done(5_000, &pool, 1_000_000);
+        new.began(at(0));
+        assert_eq!(new.tokens_in(SECOND, &pool), 30_000);
+        new.done(5_000, &pool, at(1_000));
         assert_eq!(
-            new.tokens_in(1_000_000, &pool),
+            new.tokens_in(SECOND, &pool),
             5_000,
             "its own speed is used after its first response"
         );
@@ -451,8 +453,8 @@ mod tests {
         let pool = PrefillRate::default();
         let workers: Vec<Progress> = (0..4).map(|_| Progress::default()).collect();
         let work = |worker: &Progress, rounds: u64, tokens_per_s: u64| {
-            worker.began(0);
-            (1..=rounds).for_each(|round| worker.done(tokens_per_s, &pool, round * 1_000_000));
+            worker.began(at(0));
+            (1..=rounds).for_each(|round| worker.done(tokens_per_s, &pool, at(round * 1_000)));
         };
 
         work(&workers[3], 1, 2_000);

@@ -13,6 +13,7 @@ use covey_crdt::id::ModelName;
 use covey_mesh::input::Load;
 
 use super::adapter_load::AdapterLoad;
+use crate::clock::Instant;
 use crate::engine::Requests;
 
 /// Token estimates are corrected only if they exceed the measurement by this factor. Smaller differences are noise from
@@ -30,7 +31,7 @@ pub(super) struct Evidence {
     /// The KV cache tokens that running requests occupy.
     pub(super) used_tokens: Option<u64>,
     /// The scrape may have overtaken anything that happened after this time.
-    pub(super) as_of_us: u64,
+    pub(super) as_of: Instant,
     /// The load that the other gateways announce.
     pub(super) peers: Load,
     pub(super) gateways: u32,
@@ -52,8 +53,8 @@ struct Entry {
     /// The part of the estimate that counts as load.
     counted: Load,
     adapter: Option<ModelName>,
-    started_us: u64,
-    first_token_us: Option<u64>,
+    started_at: Instant,
+    first_token_at: Option<Instant>,
     /// Whether a scrape has shown that the request is running.
     has_run: bool,
 }
@@ -62,14 +63,14 @@ impl Entry {
     /// Returns whether the request's prompt must have been in the KV cache during the scrape. `newer` is the number
     /// of this gateway's requests that reached the engine after this one.
     fn was_running(&self, newer: usize, evidence: &Evidence) -> bool {
-        if let Some(first_token_us) = self.first_token_us {
-            return first_token_us <= evidence.as_of_us;
+        if let Some(first_token_at) = self.first_token_at {
+            return first_token_at <= evidence.as_of;
         }
 
         // A non-streaming request shows no first token. Engines start requests in arrival order, so it is running if
         // the newer requests account for the engine's whole queue.
         self.estimate.non_streaming_tokens > 0
-            && self.started_us <= evidence.as_of_us
+            && self.started_at <= evidence.as_of
             && evidence.requests.waiting as usize <= newer
     }
 }
@@ -90,8 +91,8 @@ impl Reservations {
     }
 
     /// Returns when the oldest request started.
-    pub(crate) fn oldest_start_us(&self) -> Option<u64> {
-        self.entries.values().next().map(|entry| entry.started_us)
+    pub(crate) fn oldest_start(&self) -> Option<Instant> {
+        self.entries.values().next().map(|entry| entry.started_at)
     }
 
     /// Adds a reservation. It counts as at most `sequences_max` requests until a scrape confirms more.
@@ -100,7 +101,7 @@ impl Reservations {
         estimate: Load,
         sequences_max: u32,
         adapter: Option<ModelName>,
-        now_us: u64,
+        now: Instant,
     ) -> ReservationId {
         assert!(estimate.requests > 0, "a reservation should take a slot");
 
@@ -121,8 +122,8 @@ impl Reservations {
                 estimate,
                 counted,
                 adapter,
-                started_us: now_us,
-                first_token_us: None,
+                started_at: now,
+                first_token_at: None,
                 has_run: false,
             },
         );
@@ -144,7 +145,7 @@ impl Reservations {
             self.adapters.remove(
                 adapter,
                 entry.estimate.requests,
-                entry.first_token_us.is_some(),
+                entry.first_token_at.is_some(),
             );
         }
     }
@@ -163,12 +164,12 @@ impl Reservations {
     }
 
     /// Records a request's first token. Call this at most once per reservation.
-    pub(crate) fn on_first_token(&mut self, id: ReservationId, now_us: u64) {
+    pub(crate) fn on_first_token(&mut self, id: ReservationId, now: Instant) {
         let entry = self
             .entries
             .get_mut(&id)
             .expect("the reservation should be held");
-        entry.first_token_us = Some(now_us);
+        entry.first_token_at = Some(now);
 
         if let Some(adapter) = &entry.adapter {
             self.adapters.mark_started(adapter, entry.estimate.requests);
@@ -186,7 +187,7 @@ impl Reservations {
         let arrived = self
             .entries
             .values()
-            .filter(|entry| entry.started_us <= evidence.as_of_us)
+            .filter(|entry| entry.started_at <= evidence.as_of)
             .count();
         if (evidence.requests.all() as usize) < arrived.div_ceil(2) {
             return;
@@ -205,7 +206,7 @@ impl Reservations {
         let mut multiple: Vec<&mut Entry> = self
             .entries
             .values_mut()
-            .filter(|entry| entry.estimate.requests > 1 && entry.started_us <= evidence.as_of_us)
+            .filter(|entry| entry.estimate.requests > 1 && entry.started_at <= evidence.as_of)
             .collect();
 
         let others = u64::from(evidence.peers.requests) + (attempts - multiple.len()) as u64;
@@ -232,7 +233,7 @@ impl Reservations {
         let mut running = Vec::new();
         let mut newer = 0;
         for entry in self.entries.values_mut().rev() {
-            let has_arrived = entry.started_us <= evidence.as_of_us;
+            let has_arrived = entry.started_at <= evidence.as_of;
 
             // Other gateways' requests can lengthen the queue later, which does not put this one back into it.
             entry.has_run |= entry.was_running(newer, evidence);
@@ -323,25 +324,31 @@ fn max_min_cap(amounts: impl Iterator<Item = u64>, mut budget: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
+
+    fn at(seconds: u64) -> Instant {
+        Instant::ZERO + Duration::from_secs(seconds)
+    }
 
     fn start(
         ledger: &mut Reservations,
         requests: u32,
         pinned_tokens: u64,
-        now_us: u64,
+        now: Instant,
     ) -> ReservationId {
         let estimate = Load {
             requests,
             pinned_tokens,
             ..Load::default()
         };
-        let id = ledger.add(estimate, 12, None, now_us);
-        ledger.on_first_token(id, now_us);
+        let id = ledger.add(estimate, 12, None, now);
+        ledger.on_first_token(id, now);
         id
     }
 
-    /// Applies a scrape from time 10, and returns the counted requests and tokens.
+    /// Applies a scrape from second 10, and returns the counted requests and tokens.
     fn scrape(
         ledger: &mut Reservations,
         running: u32,
@@ -354,7 +361,7 @@ mod tests {
                 ..Requests::default()
             },
             used_tokens: Some(used_tokens),
-            as_of_us: 10,
+            as_of: at(10),
             peers,
             gateways: 1,
         });
@@ -365,8 +372,8 @@ mod tests {
     #[test]
     fn the_largest_estimate_absorbs_the_correction_and_can_be_restored() {
         let mut ledger = Reservations::default();
-        start(&mut ledger, 2, 500, 0);
-        let misleading = start(&mut ledger, 1_024, 250_000, 0);
+        start(&mut ledger, 2, 500, at(0));
+        let misleading = start(&mut ledger, 1_024, 250_000, at(0));
         assert_eq!(ledger.total.requests, 14);
 
         assert_eq!(scrape(&mut ledger, 5, 1_500, Load::default()), (5, 1_500));
@@ -392,7 +399,7 @@ mod tests {
             non_streaming_tokens: 9_000,
             ..Load::default()
         };
-        ledger.add(estimate, 12, None, 0);
+        ledger.add(estimate, 12, None, at(0));
         assert_eq!(scrape(&mut ledger, 2, 800, Load::default()), (1, 800));
 
         ledger.reconcile(&Evidence {
@@ -402,7 +409,7 @@ mod tests {
                 ..Requests::default()
             },
             used_tokens: Some(100),
-            as_of_us: 20,
+            as_of: at(20),
             peers: Load::default(),
             gateways: 1,
         });
@@ -412,17 +419,17 @@ mod tests {
     #[test]
     fn overtaken_requests_and_lagging_gauges_change_nothing() {
         let mut ledger = Reservations::default();
-        start(&mut ledger, 8, 9_000, 11);
+        start(&mut ledger, 8, 9_000, at(11));
         assert_eq!(scrape(&mut ledger, 1, 10, Load::default()), (8, 9_000));
 
-        start(&mut ledger, 8, 9_000, 0);
+        start(&mut ledger, 8, 9_000, at(0));
         assert_eq!(scrape(&mut ledger, 0, 0, Load::default()), (16, 18_000));
     }
 
     #[test]
     fn a_peer_counts_only_while_the_engine_can_be_running_its_requests() {
         let mut ledger = Reservations::default();
-        start(&mut ledger, 1, 9_000, 0);
+        start(&mut ledger, 1, 9_000, at(0));
         let peers = Load {
             requests: 4,
             pinned_tokens: 8_000,

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
+use covey_crdt::timestamp::WallMs;
 use covey_mesh::limits::GONE_MS;
 use covey_mesh::mesh_event::ClockState;
 use covey_mesh::status::Status;
 
-use crate::clock::Clock;
+use crate::clock::{Clock, Instant};
 use crate::workers::Drain;
 
 /// The index is stale if the mesh thread has not run for this long.
@@ -52,8 +53,8 @@ impl View {
 
     /// Learns the mesh's time from a placement's timestamp. The largest offset is kept, because it comes from the
     /// placement that arrived with the least delay.
-    pub(crate) fn record_timestamp(&self, unix_ms: u64, now_us: u64) {
-        let offset_ms = unix_ms as i64 - (now_us / 1_000) as i64;
+    pub(crate) fn record_timestamp(&self, timestamp: WallMs, now: Instant) {
+        let offset_ms = timestamp.0 as i64 - (now - Instant::ZERO).as_millis() as i64;
         self.timestamp_offset_ms
             .fetch_max(offset_ms, Ordering::Relaxed);
     }
@@ -65,20 +66,23 @@ impl View {
 
     /// Returns the timestamp that a placement would get now, even if this gateway's wall clock is wrong. Returns `None`
     /// if the node has seen no placement since it started or changed its replica ID.
-    pub(crate) fn timestamp_ms(&self, now_us: u64) -> Option<u64> {
-        (now_us / 1_000).checked_add_signed(self.timestamp_offset_ms.load(Ordering::Relaxed))
+    pub(crate) fn timestamp(&self, now: Instant) -> Option<WallMs> {
+        let uptime_ms = (now - Instant::ZERO).as_millis() as u64;
+        let offset_ms = self.timestamp_offset_ms.load(Ordering::Relaxed);
+        uptime_ms.checked_add_signed(offset_ms).map(WallMs)
     }
 
     /// Notes when a draining worker's grace period ends, for [`Self::may_have_grace`].
     pub(crate) fn record_drain(&self, drain: Option<Drain>) {
-        let until_ms = drain.and_then(|drain| drain.grace_until_ms).unwrap_or(0);
-        self.grace_until_ms.fetch_max(until_ms, Ordering::Relaxed);
+        if let Some(until) = drain.and_then(|drain| drain.grace_until) {
+            self.grace_until_ms.fetch_max(until.0, Ordering::Relaxed);
+        }
     }
 
     /// Returns whether any draining worker may be in its grace period. If not, routing can skip the search for one.
     pub(crate) fn may_have_grace(&self, clock: &Clock) -> bool {
         let until_ms = self.grace_until_ms.load(Ordering::Relaxed);
-        until_ms > 0 && clock.unix_ms() < until_ms
+        until_ms > 0 && clock.wall() < WallMs(until_ms)
     }
 
     /// Sets the number of gateways, this one included.

@@ -7,11 +7,14 @@
 
 mod stack;
 
+use std::time::Duration;
+
 use covey_crdt::change::Touched;
 use covey_crdt::keyspace::Unit;
 use covey_crdt::limits::BYTES_PER_TOKEN;
 
 use self::stack::{Reuse, Stack};
+use crate::clock::{Instant, micros};
 
 /// The simulated cache sizes, as multiples of the pool's capacity.
 pub const CURVE_SIZES: [f64; 5] = [0.25, 0.5, 1.0, 2.0, 4.0];
@@ -28,11 +31,11 @@ const BUCKETS: usize = (SIZE_MAX * *SAMPLES_ALLOWED.end() / BUCKET_SAMPLES) as u
 // Compacting a full stack must free some entries.
 const _: () = assert!(SIZE_MAX * *SAMPLES_ALLOWED.end() < stack::SAMPLES_MAX as u64);
 /// The age at which a request has half its weight.
-const HALF_LIFE_US: f64 = 20.0 * 60e6;
+const HALF_LIFE: Duration = Duration::from_secs(20 * 60);
 /// The interval at which the capacity is read and the counts are decayed.
-const REFRESH_US: u64 = 1_000_000;
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// How long sampling must run before there is a curve.
-const AGE_US_MIN: u64 = 60_000_000;
+const AGE_MIN: Duration = Duration::from_secs(60);
 /// The recent traffic that a curve needs, in samples. This is an eighth of the capacity.
 const PROMPT_SAMPLES_MIN: f64 = SAMPLES as f64 / 8.0;
 
@@ -54,7 +57,7 @@ pub struct Curve {
 pub(crate) struct CacheCurve {
     /// `None` while the capacity is unknown.
     estimate: Option<Estimate>,
-    refreshed_us: Option<u64>,
+    refreshed_at: Option<Instant>,
 }
 
 /// The samples and counts that were collected at one sampling rate.
@@ -63,7 +66,7 @@ struct Estimate {
     stack: Stack,
     counts: Counts,
     capacity_bytes: u64,
-    started_us: u64,
+    started_at: Instant,
 }
 
 /// Exponentially decaying totals, in prompt bytes.
@@ -86,12 +89,14 @@ impl CacheCurve {
     pub(crate) fn record(
         &mut self,
         touched: &Touched,
-        now_us: u64,
+        now: Instant,
         capacity_tokens: impl FnOnce() -> Option<u64>,
     ) {
-        let since_us = self.refreshed_us.map(|us| now_us.saturating_sub(us));
-        if since_us.is_none_or(|us| us >= REFRESH_US) {
-            self.refresh(now_us, capacity_tokens());
+        let is_due = self
+            .refreshed_at
+            .is_none_or(|refreshed_at| now - refreshed_at >= REFRESH_INTERVAL);
+        if is_due {
+            self.refresh(now, capacity_tokens());
         }
 
         if let Some(estimate) = &mut self.estimate {
@@ -100,12 +105,12 @@ impl CacheCurve {
     }
 
     /// Returns the curve, or `None` if the capacity is unknown or there is too little recent traffic.
-    pub(crate) fn curve(&self, now_us: u64) -> Option<Curve> {
+    pub(crate) fn curve(&self, now: Instant) -> Option<Curve> {
         let estimate = self.estimate.as_ref()?;
         let Estimate { counts, stack, .. } = estimate;
 
-        let samples = counts.prompts * self.decay(now_us) / stack.gap_bytes() as f64;
-        if now_us < estimate.started_us + AGE_US_MIN || samples < PROMPT_SAMPLES_MIN {
+        let samples = counts.prompts * self.decay(now) / stack.gap_bytes() as f64;
+        if now < estimate.started_at + AGE_MIN || samples < PROMPT_SAMPLES_MIN {
             return None;
         }
 
@@ -118,16 +123,16 @@ impl CacheCurve {
     }
 
     /// Returns the factor by which the counts have decayed since the last refresh.
-    fn decay(&self, now_us: u64) -> f64 {
-        let since_us = now_us.saturating_sub(self.refreshed_us.unwrap_or(now_us));
-        (-(since_us as f64) / HALF_LIFE_US).exp2()
+    fn decay(&self, now: Instant) -> f64 {
+        let elapsed = now - self.refreshed_at.unwrap_or(now);
+        (-(micros(elapsed) as f64) / micros(HALF_LIFE) as f64).exp2()
     }
 
     /// Decays the counts and adopts the current capacity. An unknown capacity discards the estimate.
-    fn refresh(&mut self, now_us: u64, capacity_tokens: Option<u64>) {
-        let decay = self.decay(now_us);
+    fn refresh(&mut self, now: Instant, capacity_tokens: Option<u64>) {
+        let decay = self.decay(now);
         let previous = self.estimate.take();
-        self.refreshed_us = Some(now_us);
+        self.refreshed_at = Some(now);
         let Some(tokens) = capacity_tokens else {
             return;
         };
@@ -136,7 +141,7 @@ impl CacheCurve {
         let capacity_bytes = tokens.clamp(1, 1 << 40) * BYTES_PER_TOKEN;
         let mut estimate = previous
             .filter(|estimate| estimate.suits(capacity_bytes))
-            .unwrap_or_else(|| Estimate::new(capacity_bytes, now_us));
+            .unwrap_or_else(|| Estimate::new(capacity_bytes, now));
 
         // Reuse distances are in bytes, so the counts stay valid when the capacity changes.
         estimate.capacity_bytes = capacity_bytes;
@@ -146,7 +151,7 @@ impl CacheCurve {
 }
 
 impl Estimate {
-    fn new(capacity_bytes: u64, now_us: u64) -> Self {
+    fn new(capacity_bytes: u64, now: Instant) -> Self {
         Self {
             stack: Stack::new(capacity_bytes.div_ceil(SAMPLES) as u32),
             counts: Counts {
@@ -154,7 +159,7 @@ impl Estimate {
                 ..Counts::default()
             },
             capacity_bytes,
-            started_us: now_us,
+            started_at: now,
         }
     }
 

@@ -4,41 +4,42 @@
 //! every gateway can tell from the load registers that the engine has finished a prefill. A prefill stores blocks, so
 //! the feed must advance at about the same time.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use crate::clock::{AtomicInstant, Instant};
 
 /// A prefill of this many tokens fills at least one block on most engines.
 const COMPUTED_TOKENS_MIN: u64 = 256;
 /// How long a prompt's KV events can precede its first token, or its non-streaming response.
-const EVENTS_LEAD_US: u64 = 2_000_000;
+const EVENTS_LEAD: Duration = Duration::from_secs(2);
 
-/// When the feed last advanced and when the engine last finished a prefill, on the router's clock.
+/// When the feed last advanced and when the engine last finished a prefill.
 #[derive(Debug, Default)]
 pub(crate) struct FeedLag {
-    advanced_us: AtomicU64,
-    computed_us: AtomicU64,
+    advanced_at: AtomicInstant,
+    computed_at: AtomicInstant,
 }
 
 impl FeedLag {
     /// Records that the replicated feed has changed.
-    pub(crate) fn advanced(&self, now_us: u64) {
-        self.advanced_us.store(now_us, Ordering::Relaxed);
+    pub(crate) fn advanced(&self, now: Instant) {
+        self.advanced_at.set(now);
     }
 
     /// Records that the engine has computed tokens that were not cached.
-    pub(crate) fn computed(&self, tokens: u64, now_us: u64) {
+    pub(crate) fn computed(&self, tokens: u64, now: Instant) {
         if tokens >= COMPUTED_TOKENS_MIN {
-            self.computed_us.store(now_us, Ordering::Relaxed);
+            self.computed_at.set(now);
         }
     }
 
-    /// Returns whether the feed has changed at or after the time `us`.
-    pub(crate) fn has_advanced_since(&self, us: u64) -> bool {
-        self.advanced_us.load(Ordering::Relaxed) >= us
+    /// Returns whether the feed has changed at or after `time`.
+    pub(crate) fn has_advanced_since(&self, time: Instant) -> bool {
+        self.advanced_at.get() >= time
     }
 
     /// Returns whether the feed has kept up with the latest prefill.
     pub(crate) fn is_current(&self) -> bool {
-        let computed_us = self.computed_us.load(Ordering::Relaxed);
-        self.has_advanced_since(computed_us.saturating_sub(EVENTS_LEAD_US))
+        self.has_advanced_since(self.computed_at.get() - EVENTS_LEAD)
     }
 }

@@ -3,6 +3,8 @@
 //! An engine that was down may come back with a different model, so a passed check is held back until the engine's
 //! models and metrics have been read again.
 
+use std::time::Duration;
+
 use http::HeaderMap;
 use http::header::CONTENT_TYPE;
 
@@ -10,20 +12,21 @@ use super::describer::Describer;
 use super::engine::{Engine, PoolUpdate, mutate_read};
 use super::reply::Reply;
 use super::scraper::Scraper;
+use crate::clock::Instant;
 use crate::workers::Check;
 use crate::workers::probing::{FAILURES_MAX, Probe, ReadError};
 
 const HEALTH_PATH: &str = "/health";
 /// How long to wait for a recovering engine's metrics before marking it as up anyway.
-const FIRST_REPORT_US: u64 = 500_000;
+const FIRST_REPORT_WAIT: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 pub(super) struct Checker {
     state: State,
-    /// When the latest check was started, on the router's clock.
-    started_us: u64,
+    /// When the latest check was started.
+    started_at: Instant,
     /// When a check was last passed to the router.
-    recorded_us: u64,
+    recorded_at: Instant,
     /// How many consecutive checks were discarded because the model list could not be read.
     discarded_checks: u32,
     got_response: bool,
@@ -38,7 +41,7 @@ enum State {
     AwaitingModels,
     AwaitingPools(PoolUpdate),
     AwaitingMetrics {
-        until_us: u64,
+        until: Instant,
     },
 }
 
@@ -60,7 +63,7 @@ impl Checker {
         };
 
         self.state = State::AwaitingReply;
-        self.started_us = engine.now_us();
+        self.started_at = engine.now();
         engine.send(Probe::Health, path);
     }
 
@@ -87,7 +90,7 @@ impl Checker {
                 return;
             }
             Reply::TimedOut => Check::TimedOut {
-                started_us: self.started_us,
+                started: self.started_at,
             },
             Reply::ConnectionFailed | Reply::Response { status: 500.., .. } => Check::Failed,
             Reply::Response { .. } | Reply::TooLarge => judge_response(engine, reply),
@@ -111,7 +114,7 @@ impl Checker {
                 engine.is_down()
                     && engine
                         .ranks()
-                        .any(|worker| worker.health().last_seen_us() > self.recorded_us)
+                        .any(|worker| worker.health().last_seen() > self.recorded_at)
             }
         }
     }
@@ -122,7 +125,7 @@ impl Checker {
         engine: &mut Engine,
         describer: &mut Describer,
         scraper: &mut Scraper,
-    ) -> Option<u64> {
+    ) -> Option<Instant> {
         loop {
             match self.state {
                 State::Idle | State::AwaitingReply => return None,
@@ -133,13 +136,13 @@ impl Checker {
                     self.state = State::AwaitingPools(PoolUpdate::new(&engine.probes));
                 }
                 State::AwaitingModels => self.discard_check(engine),
-                State::AwaitingPools(update) => match update.recheck_us(&engine.probes) {
-                    Some(recheck_us) => return Some(recheck_us),
+                State::AwaitingPools(update) => match update.recheck_at(&engine.probes) {
+                    Some(recheck_at) => return Some(recheck_at),
                     None => self.read_metrics(engine, scraper),
                 },
-                State::AwaitingMetrics { until_us } => {
-                    if scraper.is_reading() && engine.now_us() < until_us {
-                        return Some(until_us);
+                State::AwaitingMetrics { until } => {
+                    if scraper.is_reading() && engine.now() < until {
+                        return Some(until);
                     }
                     self.finish(engine);
                 }
@@ -158,7 +161,7 @@ impl Checker {
         engine.record_start(Probe::Metrics);
         scraper.start(engine);
         self.state = State::AwaitingMetrics {
-            until_us: engine.now_us() + FIRST_REPORT_US,
+            until: engine.now() + FIRST_REPORT_WAIT,
         };
     }
 
@@ -174,7 +177,7 @@ impl Checker {
     fn finish(&mut self, engine: &Engine) {
         self.state = State::Idle;
         self.discarded_checks = 0;
-        self.recorded_us = engine.now_us();
+        self.recorded_at = engine.now();
 
         let check = engine
             .last_check

@@ -11,6 +11,7 @@ use tracing::info;
 
 use super::engine::{Engine, mutate_read};
 use super::reply::Reply;
+use crate::clock::Instant;
 use crate::engine::{InfoRoute, ModelList, Purpose, ServerInfo};
 use crate::workers::probing::{CacheSizes, FAILURES_MAX, Probe, ReadError};
 use crate::workers::{Description, Worker};
@@ -21,7 +22,7 @@ pub(super) struct Describer {
     models: Option<ModelList>,
     server_info: Option<ServerInfo>,
     /// When the request for the model list was started, if it is still in flight.
-    models_started_us: Option<u64>,
+    models_started_at: Option<Instant>,
     server_info_search: Option<Search>,
     /// Whether the last request for the model list got a definitive answer.
     are_models_current: bool,
@@ -41,7 +42,7 @@ struct Search {
 
 impl Describer {
     pub(super) const fn is_reading_models(&self) -> bool {
-        self.models_started_us.is_some()
+        self.models_started_at.is_some()
     }
 
     pub(super) const fn is_reading_server_info(&self) -> bool {
@@ -74,12 +75,12 @@ impl Describer {
     }
 
     pub(super) fn read_models(&mut self, engine: &mut Engine) {
-        self.models_started_us = Some(engine.now_us());
+        self.models_started_at = Some(engine.now());
         engine.send(Probe::Models, "/v1/models");
     }
 
     pub(super) fn on_models(&mut self, engine: &Engine, reply: Reply) {
-        let Some(started_us) = self.models_started_us.take() else {
+        let Some(started_at) = self.models_started_at.take() else {
             return;
         };
 
@@ -95,7 +96,7 @@ impl Describer {
         }
 
         for worker in engine.ranks() {
-            engine.probes.record_probe_end(worker, started_us);
+            engine.probes.record_probe_end(worker, started_at);
         }
     }
 

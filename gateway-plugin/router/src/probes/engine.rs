@@ -11,7 +11,7 @@ use covey_crdt::id::{BootId, Incarnation};
 use covey_crdt::mutant;
 use strum::EnumCount as _;
 
-use crate::clock::{TICK, micros};
+use crate::clock::{Instant, TICK};
 use crate::engine::EngineKind;
 use crate::workers::probing::{Access, FAILURES_MAX, Probe, ReadError};
 use crate::workers::{Check, Worker};
@@ -29,7 +29,7 @@ pub enum Action {
     /// Poll again when the waker is woken, when a reply arrives, or at the deadline.
     Wait {
         /// The deadline on the router's clock, if there is one.
-        until_us: Option<u64>,
+        until: Option<Instant>,
     },
 }
 
@@ -102,8 +102,8 @@ impl Engine {
         }
     }
 
-    pub(super) fn now_us(&self) -> u64 {
-        self.probes.clock.now_us()
+    pub(super) fn now(&self) -> Instant {
+        self.probes.clock.now()
     }
 
     /// Returns the engine's workers, one per data-parallel rank.
@@ -221,13 +221,13 @@ impl PoolUpdate {
     }
 
     /// Returns when to check again, or `None` if the pools are up to date.
-    pub(super) fn recheck_us(self, probes: &Probes) -> Option<u64> {
+    pub(super) fn recheck_at(self, probes: &Probes) -> Option<Instant> {
         if probes.owners.ticks() >= self.done_at_tick {
             return None;
         }
 
         probes.fleet.tick_wanted.raise();
-        Some(probes.clock.now_us() + micros(TICK))
+        Some(probes.clock.now() + TICK)
     }
 }
 

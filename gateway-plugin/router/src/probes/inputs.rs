@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use covey_crdt::id::{BootId, Incarnation, ReplicaId};
 use covey_mesh::input::{Load, Local};
@@ -10,7 +11,7 @@ use covey_mesh::status::Status;
 use tracing::{info, warn};
 
 use super::owners::Owners;
-use crate::clock::{Clock, micros};
+use crate::clock::{AtomicInstant, Clock, Instant};
 use crate::config::{Role, SharedConfig};
 use crate::engine::Report;
 use crate::mesh::{MeshLink, unreachable_share};
@@ -19,15 +20,14 @@ use crate::scheduler::{self, Schedulers};
 use crate::scoring::PendingPrompts;
 use crate::tenants::Accounts;
 use crate::workers::probing::{
-    Measurement, Patience, Ping, Probe, Probing, REQUESTED_PAUSE_US, ReadError, Silence,
-    SilentRequest,
+    Measurement, Patience, Ping, Probe, Probing, REQUESTED_PAUSE, ReadError, Silence, SilentRequest,
 };
 use crate::workers::{Check, Description, Fleet, Outliers, Transition, Worker};
 
 /// Any client can trigger a round of model reads by naming an unknown model. Each worker adds this much to the minimum
 /// time between two rounds.
-const ROUND_US_PER_WORKER: u64 = 2_000;
-const DESCRIPTIONS_WAIT_US: u64 = 2_000_000;
+const ROUND_PAUSE_PER_WORKER: Duration = Duration::from_millis(2);
+const DESCRIPTIONS_WAIT: Duration = Duration::from_secs(2);
 /// Operators hear about a blocked endpoint after this many consecutive failures, because one can be a coincidence.
 const BLOCKED_READS_MIN: u32 = 2;
 
@@ -43,7 +43,7 @@ pub struct Probes {
     pending: Arc<PendingPrompts>,
     schedulers: Arc<Schedulers>,
     /// Earliest time at which a request can cause the next round of probes.
-    next_round_us: AtomicU64,
+    next_round_at: AtomicInstant,
 }
 
 impl Probes {
@@ -60,7 +60,7 @@ impl Probes {
             accounts: Arc::clone(&environment.accounts),
             pending: Arc::clone(&environment.scorer.pending),
             schedulers,
-            next_round_us: AtomicU64::new(0),
+            next_round_at: AtomicInstant::new(Instant::ZERO),
         }
     }
 
@@ -69,26 +69,24 @@ impl Probes {
         if probe == Probe::Metrics {
             worker.is_report_wanted.store(false, Ordering::Relaxed);
         }
-        self.change(worker, |probing, now_us| {
-            probing.record_start(probe, now_us)
-        });
+        self.change(worker, |probing, now| probing.record_start(probe, now));
     }
 
     /// Changes a worker's probe state, and wakes its probe task to update the schedule and the registers.
-    fn change(&self, worker: &Worker, change: impl FnOnce(&mut Probing, u64)) {
-        change(&mut worker.probing.lock(), self.clock.now_us());
+    fn change(&self, worker: &Worker, change: impl FnOnce(&mut Probing, Instant)) {
+        change(&mut worker.probing.lock(), self.clock.now());
         worker.probing_changed.raise();
     }
 
     /// Records the result of a health check.
     pub fn record_check(&self, worker: &Worker, check: Check) {
-        self.change(worker, |probing, now_us| {
+        self.change(worker, |probing, now| {
             let health = worker.health();
             let is_slow = matches!(check, Check::TimedOut { .. });
-            let mut transition = health.record_check(check, now_us);
+            let mut transition = health.record_check(check, now);
 
             // The owners' failure counts as the first of two, since waiting for another timeout would take seconds.
-            if is_slow && probing.peers_confirm_failure(now_us) && health.is_failing() {
+            if is_slow && probing.peers_confirm_failure(now) && health.is_failing() {
                 transition = transition.or(health.record_unreachable());
             }
 
@@ -96,12 +94,12 @@ impl Probes {
             let needs_first_report =
                 transition == Some(Transition::Up) || probing.own.is_up.is_none();
             if is_slow || (probing.is_owner() && needs_first_report) {
-                probing.want(Probe::Metrics, now_us);
+                probing.want(Probe::Metrics, now);
             }
 
             probing.is_slow = is_slow;
             probing.own.is_up = Some(!health.is_failing());
-            probing.record_end(Probe::Health, now_us);
+            probing.record_end(Probe::Health, now);
             self.apply(worker, transition);
         });
 
@@ -111,9 +109,9 @@ impl Probes {
         }
     }
 
-    /// Decides what to do about a request that was sent at `sent_us`, on the router's clock, and is waiting for data.
-    pub fn check_silence(&self, worker: &Worker, sent_us: u64, patience: Patience) -> Silence {
-        let now_us = self.clock.now_us();
+    /// Decides what to do about a request that was sent at `sent_at` and is waiting for data.
+    pub fn check_silence(&self, worker: &Worker, sent_at: Instant, patience: Patience) -> Silence {
+        let now = self.clock.now();
         let health = worker.health();
 
         // A failed health check justifies a prompt ping, however many other gateways send one too.
@@ -123,19 +121,19 @@ impl Probes {
             self.link.view().gateways().into()
         };
         let request = SilentRequest {
-            since_us: sent_us.max(health.last_seen_us()),
+            since: sent_at.max(health.last_seen()),
             patience,
             gateways,
         };
 
         let mut probing = worker.probing.lock();
-        if probing.liveness.is_ping_overdue(now_us) {
+        if probing.liveness.is_ping_overdue(now) {
             // Another endpoint may still answer. If none does, the health check keeps new requests away.
             probing.want_soon(Probe::Health);
             probing.want_soon(Probe::Metrics);
             worker.probing_changed.raise();
         }
-        probing.liveness.check(request, now_us)
+        probing.liveness.check(request, now)
     }
 
     /// Records the result of a ping that [`Self::check_silence`] asked for.
@@ -144,7 +142,7 @@ impl Probes {
             .probing
             .lock()
             .liveness
-            .record_ping(ping, self.clock.now_us());
+            .record_ping(ping, self.clock.now());
     }
 
     /// Returns whether this gateway's probes of the worker keep failing, although other gateways' probes succeed.
@@ -184,15 +182,15 @@ impl Probes {
 
     /// Records the metrics of the worker. `started_at` is its incarnation *before* they were requested.
     pub fn record_report(&self, worker: &Worker, report: &Report, started_at: &Incarnation) {
-        self.change(worker, |probing, now_us| {
-            let scrape_us = probing.elapsed_us(Probe::Metrics, now_us);
+        self.change(worker, |probing, now| {
+            let scrape_time = probing.elapsed(Probe::Metrics, now);
             let mut measurement =
-                scheduler::metrics::measure(&self.schedulers, worker, report, scrape_us);
+                scheduler::metrics::measure(&self.schedulers, worker, report, scrape_time);
             // A gateway that cannot reach the worker does not announce the requests that it still has there.
             measurement.sees_all_gateways &= !probing.peers.has_failing();
-            worker.health().record_seen(now_us);
+            worker.health().record_seen(now);
             self.apply_measurement(worker, &measurement, Some(started_at));
-            probing.record_end(Probe::Metrics, now_us);
+            probing.record_end(Probe::Metrics, now);
 
             // A slow scrape yields no load total, and must not renew the previous one.
             if !probing.has_total {
@@ -217,7 +215,7 @@ impl Probes {
         started_at: Option<&Incarnation>,
     ) {
         let health = worker.health();
-        let now_us = self.clock.now_us();
+        let now = self.clock.now();
         let report = &measurement.report;
 
         // A stale view may still show the engine from a saved replica, which is no evidence against this report.
@@ -227,7 +225,7 @@ impl Probes {
             started_at
         };
         scheduler::metrics::apply(&self.schedulers, worker, measurement);
-        self.fleet.record_report(worker, report, in_mesh, now_us);
+        self.fleet.record_report(worker, report, in_mesh, now);
         // Called only to log any new cause of wrong predictions.
         let _ = worker.mismatch();
 
@@ -237,16 +235,16 @@ impl Probes {
         let reported = report.requests.map_or(0, |requests| requests.all());
         // A stalled engine's gauges freeze too, so this gateway's own requests also count as load. Its peers' requests
         // do not, because they may never have reached the engine (I19).
-        let timeout_us = micros(self.config.load().stall_timeout());
-        let oldest_start_us = worker.load.capacity.lock().reservations.oldest_start_us();
+        let timeout = self.config.load().stall_timeout();
+        let oldest_start = worker.load.capacity.lock().reservations.oldest_start();
         // An engine rejects invalid requests without computing anything, so a request counts only after some time.
-        let has_sent = oldest_start_us.is_some_and(|start_us| now_us >= start_us + timeout_us / 20);
+        let has_sent = oldest_start.is_some_and(|start| now >= start + timeout / 20);
         // The requests of a decode worker can still be at their prefill workers.
         let is_loaded = reported > websockets || (has_sent && worker.role() != Role::Decode);
 
         self.apply(
             worker,
-            health.record_counters(report, started_at.is_some(), is_loaded, timeout_us, now_us),
+            health.record_counters(report, started_at.is_some(), is_loaded, timeout, now),
         );
     }
 
@@ -267,17 +265,17 @@ impl Probes {
         });
     }
 
-    /// Records that a read of the models has ended, successfully or not. `started_us` is on the router's clock.
-    pub fn record_probe_end(&self, worker: &Worker, started_us: u64) {
-        worker.record_probe_end(started_us);
+    /// Records that a read of the models has ended, successfully or not.
+    pub fn record_probe_end(&self, worker: &Worker, started_at: Instant) {
+        worker.record_probe_end(started_at);
     }
 
     /// Records whether an endpoint could be read, and shows a failure to operators if it needs their attention.
     pub(super) fn record_read(&self, worker: &Worker, probe: Probe, error: Option<ReadError>) {
-        self.change(worker, |probing, now_us| {
+        self.change(worker, |probing, now| {
             probing.record_read(probe, error);
             if probe == Probe::ServerInfo {
-                probing.record_end(probe, now_us);
+                probing.record_end(probe, now);
             }
 
             let is_harmless = match probe {
@@ -292,7 +290,7 @@ impl Probes {
                 _ => None,
             };
 
-            let should_log = worker.record_probe_result(probe, message.as_deref(), now_us);
+            let should_log = worker.record_probe_result(probe, message.as_deref(), now);
             if should_log && let Some(message) = message {
                 warn!(worker = %worker.id(), "{}", probe.describe(&message, worker.engine()));
             }
@@ -301,9 +299,9 @@ impl Probes {
 
     /// Forgets the outcome of a probe that is no longer needed.
     pub(super) fn forget_read(&self, worker: &Worker, probe: Probe) {
-        self.change(worker, |probing, now_us| {
+        self.change(worker, |probing, now| {
             probing.own.reads.set(probe, None);
-            worker.record_probe_result(probe, None, now_us);
+            worker.record_probe_result(probe, None, now);
         });
     }
 
@@ -324,7 +322,7 @@ impl Probes {
     /// Stores a worker's external load, and samples the pool averages from which its size in tokens is estimated.
     pub(super) fn apply_total(&self, worker: &Worker, requests: u32, external: u32) {
         let fleet = self.fleet.peek();
-        let now_us = self.clock.now_us();
+        let now = self.clock.now();
         let Some(pool) = fleet.pool_of(worker) else {
             return;
         };
@@ -333,10 +331,10 @@ impl Probes {
         worker
             .load
             .external
-            .report(requests, external, averages.tokens(), now_us);
+            .report(requests, external, averages.tokens(), now);
 
         // Idle workers add nothing to the averages, so their reports are not worth a pass over the pool.
-        if requests == 0 || !averages.is_due(now_us) {
+        if requests == 0 || !averages.is_due(now) {
             return;
         }
 
@@ -345,13 +343,13 @@ impl Probes {
         let mut external_sum = 0_u32;
         for load in fleet.resolve(pool.workers()).map(|worker| &worker.load) {
             let own = load.own();
-            let queued_tokens = load.progress.left(own, &pool.state.prefill_rate, now_us);
+            let queued_tokens = load.progress.left(own, &pool.state.prefill_rate, now);
             own_sum = own_sum.plus(Load {
                 queued_tokens,
                 ..own
             });
 
-            let (reported, external) = load.external.counts(now_us);
+            let (reported, external) = load.external.counts(now);
             reported_sum = reported_sum.saturating_add(reported);
             external_sum = external_sum.saturating_add(external);
         }
@@ -400,7 +398,7 @@ impl Probes {
         }
 
         // A gateway can restart before its silence is noticed. Its old ID is then in neither set.
-        if self.accounts.set_reachable(present, self.clock.now_us()) {
+        if self.accounts.set_reachable(present, self.clock.now()) {
             self.link.load_changed();
         }
         self.link.registers.set_silent(silent)
@@ -428,30 +426,29 @@ impl Probes {
     }
 
     /// Returns the minimum time between two rounds of model reads that requests trigger.
-    fn round_pause_us(&self) -> u64 {
+    fn round_pause(&self) -> Duration {
         // All gateways together cause as many rounds as one.
-        let pause_us = REQUESTED_PAUSE_US * u64::from(self.link.view().gateways());
-        pause_us.max(self.fleet.peek().len() as u64 * ROUND_US_PER_WORKER)
+        let pause = REQUESTED_PAUSE * self.link.view().gateways();
+        let workers = u32::try_from(self.fleet.peek().len()).unwrap_or(u32::MAX);
+        pause.max(ROUND_PAUSE_PER_WORKER * workers)
     }
 
     /// Returns how long a request without workers waits for new descriptions. Its adapter may have been loaded a moment
     /// ago. If rounds are rare, the request waits for the owners' regular reads.
-    pub(crate) fn descriptions_wait_us(&self) -> u64 {
-        if self.round_pause_us() < DESCRIPTIONS_WAIT_US {
-            DESCRIPTIONS_WAIT_US
+    pub(crate) fn descriptions_wait(&self) -> Duration {
+        if self.round_pause() < DESCRIPTIONS_WAIT {
+            DESCRIPTIONS_WAIT
         } else {
-            2 * DESCRIPTIONS_WAIT_US
+            2 * DESCRIPTIONS_WAIT
         }
     }
 
-    /// Returns whether all reachable workers have described themselves since `since_us`. If not, it asks for probes.
-    pub(crate) fn describe_since(&self, since_us: u64) -> bool {
+    /// Returns whether all reachable workers have described themselves at or after `since`. If not, it asks for probes.
+    pub(crate) fn describe_since(&self, since: Instant) -> bool {
         let fleet = self.fleet.peek();
         let is_outdated = |worker: &&Arc<Worker>| {
             !worker.health().is_down()
-                && worker
-                    .probed_us()
-                    .is_none_or(|probed_us| probed_us < since_us)
+                && worker.probed_at().is_none_or(|probed_at| probed_at < since)
         };
         let mut outdated = fleet.workers().filter(is_outdated).peekable();
         if outdated.peek().is_none() {
@@ -459,14 +456,8 @@ impl Probes {
         }
 
         // Of several concurrent requests, only one starts the round.
-        let now_us = self.clock.now_us();
-        let next_us = now_us + self.round_pause_us();
-        let claim =
-            self.next_round_us
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |due_us| {
-                    (now_us >= due_us).then_some(next_us)
-                });
-        if claim.is_ok() {
+        let now = self.clock.now();
+        if self.next_round_at.claim(now, now + self.round_pause()) {
             for worker in outdated {
                 worker.request_probe(Probe::Models);
             }
@@ -485,7 +476,7 @@ impl Probes {
             Transition::Up => info!(worker = %id, url, "worker is up"),
             Transition::Down => {
                 // The outage explains the failures that preceded it.
-                worker.breaker.reset(self.clock.now_us());
+                worker.breaker.reset(self.clock.now());
                 warn!(worker = %id, url, "worker is down: it cannot be reached or fails its health checks, so this gateway does not send requests to it")
             }
             Transition::Asleep => {
@@ -501,7 +492,7 @@ impl Probes {
                         fleet: &fleet,
                         pool,
                         may_eject: self.config.load().eject_outliers,
-                        now_us: self.clock.now_us(),
+                        now: self.clock.now(),
                     };
                     outliers.on_stall(worker);
                 }

@@ -4,15 +4,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use covey_crdt::id::ReplicaId;
 use parking_lot::Mutex;
 
+use crate::clock::Instant;
 use crate::signal::Signal;
 use crate::workers::probing::{Owner, ProbeResults};
 
 /// After this long without a router tick, other gateways should not rely on this gateway's probes.
-const STALLED_US: u64 = 2_000_000;
+const STALLED_AFTER: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(crate) struct Owners(Mutex<State>);
@@ -28,7 +30,7 @@ struct State {
     owned: BTreeSet<u64>,
     was_stale: bool,
     ticks: u64,
-    ticked_us: u64,
+    ticked_at: Instant,
 }
 
 #[derive(Debug)]
@@ -149,10 +151,10 @@ impl Owners {
     }
 
     /// Records a router tick, which shows that this gateway's tasks are running.
-    pub(crate) fn tick(&self, is_stale: bool, now_us: u64) {
+    pub(crate) fn tick(&self, is_stale: bool, now: Instant) {
         let mut state = self.0.lock();
         state.ticks += 1;
-        state.ticked_us = now_us;
+        state.ticked_at = now;
         let was_stale = std::mem::replace(&mut state.was_stale, is_stale);
         drop(state);
 
@@ -167,8 +169,8 @@ impl Owners {
     }
 
     /// Returns whether this gateway owns workers, but its tasks are not running to probe them.
-    pub(crate) fn is_stalled(&self, now_us: u64) -> bool {
+    pub(crate) fn is_stalled(&self, now: Instant) -> bool {
         let state = self.0.lock();
-        !state.owned.is_empty() && now_us > state.ticked_us + STALLED_US
+        !state.owned.is_empty() && now > state.ticked_at + STALLED_AFTER
     }
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::task::Context;
+use std::time::Duration;
 
 use strum::VariantArray as _;
 
@@ -11,9 +12,10 @@ use super::engine::{Action, Engine, ProbeRequest};
 use super::inputs::Probes;
 use super::reply::Reply;
 use super::scraper::Scraper;
-use super::sharing::poll_due_us;
+use super::sharing::poll_due;
+use crate::clock::Instant;
 use crate::workers::Worker;
-use crate::workers::probing::{NEVER, Probe};
+use crate::workers::probing::Probe;
 
 /// Decides which requests to send to an engine, and passes what they reveal to the router.
 ///
@@ -46,11 +48,11 @@ impl Prober {
         }
 
         // Continue the probes that were waiting for another one, before that one can start again.
-        let scraper_us = self.scraper.advance(&mut self.engine, &self.describer);
-        let checker_us =
+        let scraper_due = self.scraper.advance(&mut self.engine, &self.describer);
+        let checker_due =
             self.checker
                 .advance(&mut self.engine, &mut self.describer, &mut self.scraper);
-        let schedule_us = self.start_due_probes(cx);
+        let schedule_due = self.start_due_probes(cx);
 
         // These steps depend on the peers' results, which consulting the schedule has just refreshed.
         self.describer.defer_to_owners(&self.engine);
@@ -60,14 +62,14 @@ impl Prober {
         self.scraper
             .substitute_if_unavailable(&mut self.engine, &self.describer);
 
-        let until_us = [scraper_us, checker_us, schedule_us]
+        let until = [scraper_due, checker_due, schedule_due]
             .into_iter()
             .flatten()
             .min();
         self.engine
             .actions
             .pop_front()
-            .unwrap_or(Action::Wait { until_us })
+            .unwrap_or(Action::Wait { until })
     }
 
     /// Handles the result of a request. Call [`Self::poll`] afterwards.
@@ -75,7 +77,7 @@ impl Prober {
         let engine = &mut self.engine;
         if reply.status().is_some() {
             for worker in engine.ranks() {
-                worker.probing.lock().liveness.record_alive(engine.now_us());
+                worker.probing.lock().liveness.record_alive(engine.now());
             }
         }
         if reply == Reply::ConnectionFailed {
@@ -100,31 +102,31 @@ impl Prober {
     }
 
     /// Starts the probes that are due for any rank. Returns when the next one is due.
-    fn start_due_probes(&mut self, cx: &mut Context<'_>) -> Option<u64> {
-        let now_us = self.engine.now_us();
-        let mut next_us = NEVER;
+    fn start_due_probes(&mut self, cx: &mut Context<'_>) -> Option<Instant> {
+        let now = self.engine.now();
+        let mut next_due = Instant::NEVER;
 
         for &probe in Probe::VARIANTS {
-            let mut due_us = self.due_us(probe, now_us, cx);
-            if due_us <= now_us && !self.is_running(probe) {
+            let mut due = self.due(probe, now, cx);
+            if due <= now && !self.is_running(probe) {
                 self.engine.record_start(probe);
                 self.start(probe);
-                due_us = self.due_us(probe, now_us, cx);
+                due = self.due(probe, now, cx);
             }
             if !self.is_running(probe) {
-                next_us = next_us.min(due_us);
+                next_due = next_due.min(due);
             }
         }
-        (next_us != NEVER).then_some(next_us.max(now_us + 1))
+        (next_due != Instant::NEVER).then_some(next_due.max(now + Duration::from_micros(1)))
     }
 
-    fn due_us(&self, probe: Probe, now_us: u64, cx: &mut Context<'_>) -> u64 {
+    fn due(&self, probe: Probe, now: Instant, cx: &mut Context<'_>) -> Instant {
         let probes = &self.engine.probes;
         self.engine
             .ranks()
-            .map(|worker| poll_due_us(probes, worker, probe, now_us, cx))
+            .map(|worker| poll_due(probes, worker, probe, now, cx))
             .min()
-            .unwrap_or(NEVER)
+            .unwrap_or(Instant::NEVER)
     }
 
     fn is_running(&self, probe: Probe) -> bool {

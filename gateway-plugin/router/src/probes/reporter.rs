@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 use std::task::Context;
+use std::time::Duration;
 
 use covey_crdt::id::{BootId, Incarnation};
 use covey_mesh::input::counted_restarts;
@@ -14,31 +15,31 @@ use strum::VariantArray as _;
 use super::inputs::Probes;
 use super::restarts::RestartCounter;
 use super::scraper::{REGISTERS_SETTLE, substitute_report};
-use super::sharing::poll_due_us;
-use crate::clock::{TICK, micros};
+use super::sharing::poll_due;
+use crate::clock::{Instant, TICK};
 use crate::engine::{Capacity, EngineMetrics, UNTRACKED};
-use crate::workers::probing::{NEVER, Probe, ReadError};
+use crate::workers::probing::{Probe, ReadError};
 use crate::workers::{Check, Description, Worker};
 
 /// How long a new worker's registration waits for its first metrics. A boot ID that comes later looks like a restart.
-const FIRST_METRICS_US: u64 = 2_000_000;
+const FIRST_METRICS_WAIT: Duration = Duration::from_secs(2);
 /// The gauges expire if the host leaves a request for metrics unanswered for this long.
-const METRICS_TIMEOUT_US: u64 = 15_000_000;
+const METRICS_TIMEOUT: Duration = Duration::from_secs(15);
 /// The pause before an unanswered request for metrics is repeated.
-const REPEAT_US: u64 = 1_000_000;
+const REPEAT_PAUSE: Duration = Duration::from_secs(1);
 /// How long a refused connection outweighs a host's older verdict, unless the worker's metrics can be read.
-const UNREACHABLE_US: u64 = 10_000_000;
+const UNREACHABLE_HOLD: Duration = Duration::from_secs(10);
 /// The longest pause between two checks that the mesh has a record of the worker.
-const REGISTRATION_US: u64 = 1_000_000;
+const REGISTRATION_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Passes a host's reports about one worker to the router. It performs no I/O.
 pub struct Reporter {
     probes: Arc<Probes>,
     worker: Arc<Worker>,
     /// Since when the host has considered the worker healthy.
-    healthy_since_us: Option<u64>,
+    healthy_since: Option<Instant>,
     /// Since when the worker has been down against that verdict.
-    unreachable_since_us: Option<u64>,
+    unreachable_since: Option<Instant>,
     metrics: Option<EngineMetrics>,
     restarts: RestartCounter,
     /// The worker's incarnation at the last report, which is before the host reads the next one (P12).
@@ -46,14 +47,14 @@ pub struct Reporter {
     request: Option<MetricsRequest>,
     wants_metrics: bool,
     total: Option<Total>,
-    registration_us: u64,
+    registration_due: Instant,
 }
 
 /// A request for metrics that the host has not answered.
 #[derive(Clone, Copy)]
 struct MetricsRequest {
-    since_us: u64,
-    repeat_us: u64,
+    since: Instant,
+    repeat_at: Instant,
     mesh_requests: u32,
 }
 
@@ -61,7 +62,7 @@ struct MetricsRequest {
 struct Total {
     requests: u32,
     mesh_requests: u32,
-    due_us: u64,
+    due: Instant,
 }
 
 impl Reporter {
@@ -69,20 +70,20 @@ impl Reporter {
     #[must_use]
     pub fn new(probes: Arc<Probes>, worker: Arc<Worker>) -> Self {
         probes.record_description(&worker, Description::default());
-        probes.record_probe_end(&worker, probes.clock.now_us());
+        probes.record_probe_end(&worker, probes.clock.now());
 
         let mut reporter = Self {
             probes,
             worker,
-            healthy_since_us: None,
-            unreachable_since_us: None,
+            healthy_since: None,
+            unreachable_since: None,
             metrics: None,
             restarts: RestartCounter::default(),
             incarnation: Incarnation::unknown(),
             request: None,
             wants_metrics: false,
             total: None,
-            registration_us: 0,
+            registration_due: Instant::ZERO,
         };
         reporter.set_health(true);
         reporter
@@ -90,26 +91,24 @@ impl Reporter {
 
     /// Applies the host's verdict on the worker's health at once.
     pub fn set_health(&mut self, is_healthy: bool) {
-        if is_healthy != self.healthy_since_us.is_some() {
-            self.healthy_since_us = is_healthy.then(|| self.probes.clock.now_us());
+        if is_healthy != self.healthy_since.is_some() {
+            self.healthy_since = is_healthy.then(|| self.probes.clock.now());
             self.record_health();
         }
     }
 
-    fn repeat_health(&mut self, now_us: u64) {
-        let is_disputed = self.healthy_since_us.is_some() && self.worker.health().is_down();
-        if !is_disputed
-            || now_us >= *self.unreachable_since_us.get_or_insert(now_us) + UNREACHABLE_US
-        {
+    fn repeat_health(&mut self, now: Instant) {
+        let is_disputed = self.healthy_since.is_some() && self.worker.health().is_down();
+        if !is_disputed || now >= *self.unreachable_since.get_or_insert(now) + UNREACHABLE_HOLD {
             self.record_health();
         }
     }
 
     fn record_health(&mut self) {
-        self.unreachable_since_us = None;
+        self.unreachable_since = None;
 
         let probes = &self.probes;
-        if self.healthy_since_us.is_some() {
+        if self.healthy_since.is_some() {
             probes.record_check(&self.worker, Check::Passed);
         } else {
             self.restarts.record_unreachable();
@@ -155,7 +154,7 @@ impl Reporter {
             let total = Total {
                 requests: requests.all(),
                 mesh_requests: requests_before.max(self.mesh_requests()),
-                due_us: self.probes.clock.now_us() + micros(REGISTERS_SETTLE),
+                due: self.probes.clock.now() + REGISTERS_SETTLE,
             };
             self.total.get_or_insert(total);
         }
@@ -169,24 +168,24 @@ impl Reporter {
     /// Returns whether the worker is healthy, but the mesh cannot accept its placements yet.
     #[must_use]
     pub fn awaits_registration(&self) -> bool {
-        self.healthy_since_us.is_some() && !is_live(&self.probes.link.incarnation(self.worker.id()))
+        self.healthy_since.is_some() && !is_live(&self.probes.link.incarnation(self.worker.id()))
     }
 
     /// Does whatever is due. Returns the next deadline on the router's clock, and wakes `cx` if that changes.
-    pub fn poll(&mut self, cx: &mut Context<'_>) -> u64 {
-        let now_us = self.probes.clock.now_us();
-        if let Some(total) = self.total.take_if(|total| total.due_us <= now_us) {
+    pub fn poll(&mut self, cx: &mut Context<'_>) -> Instant {
+        let now = self.probes.clock.now();
+        if let Some(total) = self.total.take_if(|total| total.due <= now) {
             let probes = &self.probes;
             probes.record_total(&self.worker, total.requests, total.mesh_requests);
         }
-        self.follow_up_request(now_us);
-        if self.registration_us <= now_us {
-            self.register(now_us);
+        self.follow_up_request(now);
+        if self.registration_due <= now {
+            self.register(now);
         }
 
         for &probe in Probe::VARIANTS {
-            if self.due_us(probe, now_us, cx) <= now_us {
-                self.start(probe, now_us);
+            if self.due(probe, now, cx) <= now {
+                self.start(probe, now);
             }
         }
 
@@ -195,32 +194,37 @@ impl Reporter {
             self.worker.is_probe_owner(),
         );
 
-        let mut next_us = self.total.as_ref().map_or(NEVER, |total| total.due_us);
+        let mut next_due = self
+            .total
+            .as_ref()
+            .map_or(Instant::NEVER, |total| total.due);
         for &probe in Probe::VARIANTS {
-            next_us = next_us.min(self.due_us(probe, now_us, cx));
+            next_due = next_due.min(self.due(probe, now, cx));
         }
-        next_us.min(self.registration_us).max(now_us + 1)
+        next_due
+            .min(self.registration_due)
+            .max(now + Duration::from_micros(1))
     }
 
-    fn due_us(&self, probe: Probe, now_us: u64, cx: &mut Context<'_>) -> u64 {
+    fn due(&self, probe: Probe, now: Instant, cx: &mut Context<'_>) -> Instant {
         match self.request {
-            Some(request) if probe == Probe::Metrics => request.repeat_us,
-            _ => poll_due_us(&self.probes, &self.worker, probe, now_us, cx),
+            Some(request) if probe == Probe::Metrics => request.repeat_at,
+            _ => poll_due(&self.probes, &self.worker, probe, now, cx),
         }
     }
 
-    fn start(&mut self, probe: Probe, now_us: u64) {
+    fn start(&mut self, probe: Probe, now: Instant) {
         let probes = &self.probes;
         probes.record_start(&self.worker, probe);
 
         match probe {
-            Probe::Health => self.repeat_health(now_us),
-            Probe::Models => probes.record_probe_end(&self.worker, now_us),
-            Probe::Metrics if self.healthy_since_us.is_some() => {
+            Probe::Health => self.repeat_health(now),
+            Probe::Models => probes.record_probe_end(&self.worker, now),
+            Probe::Metrics if self.healthy_since.is_some() => {
                 self.wants_metrics = true;
                 self.request = Some(MetricsRequest {
-                    since_us: now_us,
-                    repeat_us: now_us + REPEAT_US,
+                    since: now,
+                    repeat_at: now + REPEAT_PAUSE,
                     mesh_requests: self.mesh_requests(),
                 });
             }
@@ -230,18 +234,18 @@ impl Reporter {
 
     /// Repeats an unanswered request for metrics. In the end, withdraws the stale gauges, so that they cannot hold
     /// requests back (I17) and a gateway whose host has metrics becomes the owner.
-    fn follow_up_request(&mut self, now_us: u64) {
-        let Some(request) = self.request.take_if(|request| request.repeat_us <= now_us) else {
+    fn follow_up_request(&mut self, now: Instant) {
+        let Some(request) = self.request.take_if(|request| request.repeat_at <= now) else {
             return;
         };
-        if self.healthy_since_us.is_none() {
+        if self.healthy_since.is_none() {
             return;
         }
 
-        if now_us < request.since_us + METRICS_TIMEOUT_US {
+        if now < request.since + METRICS_TIMEOUT {
             self.wants_metrics = true;
             self.request = Some(MetricsRequest {
-                repeat_us: now_us + REPEAT_US,
+                repeat_at: now + REPEAT_PAUSE,
                 ..request
             });
             return;
@@ -265,23 +269,23 @@ impl Reporter {
     }
 
     /// Ensures that the mesh has the worker and its cache size, even if the host reports rarely or never.
-    fn register(&mut self, now_us: u64) {
-        let pause_us = if self.awaits_registration() {
-            micros(TICK)
+    fn register(&mut self, now: Instant) {
+        let pause = if self.awaits_registration() {
+            TICK
         } else {
-            REGISTRATION_US
+            REGISTRATION_PAUSE_MAX
         };
-        self.registration_us = now_us + pause_us;
+        self.registration_due = now + pause;
 
-        let Some(healthy_since_us) = &mut self.healthy_since_us else {
+        let Some(healthy_since) = &mut self.healthy_since else {
             return;
         };
         if self.probes.link.is_stale() {
             // The wait for the first metrics starts once the gateways can elect the worker's owners.
-            *healthy_since_us = now_us;
+            *healthy_since = now;
             return;
         }
-        if self.metrics.is_none() && now_us < *healthy_since_us + FIRST_METRICS_US {
+        if self.metrics.is_none() && now < *healthy_since + FIRST_METRICS_WAIT {
             return;
         }
         if self.worker.last_report().is_none() {

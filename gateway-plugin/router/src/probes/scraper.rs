@@ -17,7 +17,7 @@ use super::describer::Describer;
 use super::engine::{Action, Engine, EngineProcess, PoolUpdate, mutate_read};
 use super::reply::Reply;
 use super::restarts::RestartCounter;
-use crate::clock::micros;
+use crate::clock::Instant;
 use crate::engine::{Capacity, Metrics, Offload, Report, UNTRACKED};
 use crate::workers::Worker;
 use crate::workers::probing::{Probe, ReadError};
@@ -26,13 +26,13 @@ use crate::workers::probing::{Probe, ReadError};
 pub const REGISTERS_SETTLE: Duration = Duration::from_millis(50);
 
 /// If a scrape takes longer than this, its request count is too stale to compare with the gateways' count.
-const FRESH_SCRAPE_US_MAX: u64 = 200_000;
+const FRESH_SCRAPE_TIME_MAX: Duration = Duration::from_millis(200);
 
 #[derive(Default)]
 pub(super) struct Scraper {
     state: State,
-    /// When the latest scrape was started, on the router's clock.
-    started_us: u64,
+    /// When the latest scrape was started.
+    started_at: Instant,
     baselines: Vec<Baseline>,
     pub(super) restarts: RestartCounter,
     /// The restart count that was known when the latest scrape was started.
@@ -63,7 +63,7 @@ enum State {
     /// The peers' newest requests would be mistaken for external load until their load registers have arrived.
     AwaitingPeerLoad {
         metrics: Metrics,
-        until_us: u64,
+        until: Instant,
     },
 }
 
@@ -115,7 +115,7 @@ impl Scraper {
             None
         };
         self.state = State::AwaitingReply;
-        self.started_us = engine.now_us();
+        self.started_at = engine.now();
         self.baselines = Baseline::of_all_ranks(engine);
         self.known_restarts = self
             .baselines
@@ -204,7 +204,11 @@ impl Scraper {
     }
 
     /// Continues a scrape that was waiting. Returns the time at which to call this again, if any.
-    pub(super) fn advance(&mut self, engine: &mut Engine, describer: &Describer) -> Option<u64> {
+    pub(super) fn advance(
+        &mut self,
+        engine: &mut Engine,
+        describer: &Describer,
+    ) -> Option<Instant> {
         loop {
             match &self.state {
                 State::Idle | State::AwaitingReply => return None,
@@ -216,12 +220,12 @@ impl Scraper {
                     self.state =
                         State::AwaitingPools(metrics.clone(), PoolUpdate::new(&engine.probes));
                 }
-                State::AwaitingPools(metrics, update) => match update.recheck_us(&engine.probes) {
-                    Some(recheck_us) => return Some(recheck_us),
+                State::AwaitingPools(metrics, update) => match update.recheck_at(&engine.probes) {
+                    Some(recheck_at) => return Some(recheck_at),
                     None => self.record(engine, describer, metrics.clone()),
                 },
-                State::AwaitingPeerLoad { until_us, .. } if engine.now_us() < *until_us => {
-                    return Some(*until_us);
+                State::AwaitingPeerLoad { until, .. } if engine.now() < *until => {
+                    return Some(*until);
                 }
                 State::AwaitingPeerLoad { metrics, .. } => {
                     self.record_totals(engine, metrics);
@@ -257,8 +261,8 @@ impl Scraper {
             self.publish(engine, describer, baseline, &report, &metrics);
         }
 
-        let now_us = engine.now_us();
-        if now_us > self.started_us + FRESH_SCRAPE_US_MAX {
+        let now = engine.now();
+        if now > self.started_at + FRESH_SCRAPE_TIME_MAX {
             self.state = State::Idle;
             return;
         }
@@ -267,10 +271,14 @@ impl Scraper {
             .report(None)
             .requests
             .is_some_and(|requests| requests.all() > 0);
-        let settle_us = if is_busy { micros(REGISTERS_SETTLE) } else { 0 };
+        let settle_time = if is_busy {
+            REGISTERS_SETTLE
+        } else {
+            Duration::ZERO
+        };
         self.state = State::AwaitingPeerLoad {
             metrics,
-            until_us: now_us + settle_us,
+            until: now + settle_time,
         };
     }
 

@@ -10,6 +10,7 @@ use covey_mesh::input::counted_restarts;
 use strum::VariantArray as _;
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::clock::Instant;
 use crate::random::mix;
 use crate::registers::{Topic, encode};
 use crate::workers::Worker;
@@ -24,31 +25,31 @@ const UNREACHABLE_SHARE_MIN: f64 = 0.5;
 
 /// Returns when a probe is due, on the router's clock, and wakes `cx` if that changes. Also applies what other
 /// gateways have published. A single task must drive all probes of a worker.
-pub fn poll_due_us(
+pub fn poll_due(
     probes: &Probes,
     worker: &Worker,
     probe: Probe,
-    now_us: u64,
+    now: Instant,
     cx: &mut Context<'_>,
-) -> u64 {
+) -> Instant {
     let probing = &mut *worker.probing.lock();
-    if worker.probing_changed.poll_take(cx).is_ready() || probing.takeover_us() <= now_us {
+    if worker.probing_changed.poll_take(cx).is_ready() || probing.takeover_at() <= now {
         Sharing {
             probes,
             worker,
             probing,
-            now_us,
+            now,
         }
         .update();
     }
-    probing.due_us(probe)
+    probing.due(probe)
 }
 
 struct Sharing<'a> {
     probes: &'a Probes,
     worker: &'a Worker,
     probing: &'a mut Probing,
-    now_us: u64,
+    now: Instant,
 }
 
 impl Sharing<'_> {
@@ -57,7 +58,7 @@ impl Sharing<'_> {
         let Self {
             probes,
             worker,
-            now_us,
+            now,
             ..
         } = self;
         let link = &probes.link;
@@ -72,13 +73,13 @@ impl Sharing<'_> {
             .owners
             .watch(self.probing.topic, &worker.probing_changed);
         owners.retain(|owner| !link.is_stalled() && link.registers.is_current(owner.id));
-        self.probing.observe_peers(&owners, health, &config, now_us);
+        self.probing.observe_peers(&owners, health, &config, now);
 
         let sources = self.best_sources(&owners);
         let has_shared_description = self.adopt_description(&sources);
         let is_boot_id_confirmed = health.is_failing() || self.adopt_measurement(&sources);
         self.adopt_initial_health(&sources);
-        worker.record_load(link.mesh_load(worker), now_us);
+        worker.record_load(link.mesh_load(worker), now);
 
         let peers = &self.probing.peers;
         let is_described = worker.is_described();
@@ -96,7 +97,7 @@ impl Sharing<'_> {
             gets_description: has_shared_description || lacks_model_list || !peers.is_up,
             has_report: worker.last_report().is_some(),
             is_report_wanted: worker.is_report_wanted.load(Ordering::Relaxed),
-            now_us,
+            now,
         };
 
         let was_owner = self.probing.is_owner();
@@ -162,7 +163,7 @@ impl Sharing<'_> {
         probing.has_new_description = probing.is_owner();
 
         // The description's age is unknown, so a request for a missing model must still trigger a read.
-        worker.record_probe_end(worker.probed_us().unwrap_or(0));
+        worker.record_probe_end(worker.probed_at().unwrap_or(Instant::ZERO));
         true
     }
 
@@ -250,7 +251,7 @@ impl Sharing<'_> {
         // A former owner does not retry a read that failed only briefly, so nothing else would clear the error.
         for &probe in Probe::VARIANTS {
             if probing.own.reads.get(probe).is_none() {
-                self.worker.record_probe_result(probe, None, self.now_us);
+                self.worker.record_probe_result(probe, None, self.now);
             }
         }
     }

@@ -21,13 +21,13 @@ use super::lease::Lease;
 use super::prefill::PrefillPlan;
 use super::retry::{Refusal, Retries, Suspect};
 use super::waiting_room::Seat;
-use crate::clock::micros;
+use crate::clock::Instant;
 use crate::config::Role;
 use crate::end::{End, Failure};
 use crate::engine::ANY_MODEL;
 use crate::rejection::Rejection;
 use crate::scheduler::{
-    Arrival, Limits, OUTAGE_GRACE_US, Place, QueueHandle, QueueStatus, SharedScheduler, Submission,
+    Arrival, Limits, OUTAGE_GRACE, Place, QueueHandle, QueueStatus, SharedScheduler, Submission,
     Verdict,
 };
 use crate::scoring::{Attempt, Candidates, Moment, Wait, in_grace};
@@ -39,23 +39,23 @@ use crate::workers::{
 
 /// Time for which a request waits for the placement of its stored response. Another gateway may have received the
 /// response a moment ago.
-const STORED_RESPONSE_WAIT_US: u64 = 200_000;
+const STORED_RESPONSE_WAIT: Duration = Duration::from_millis(200);
 /// Bounds of the pause between two tries of a waiting request. It grows with the time that the request has waited.
-const PAUSE_US_MIN: u64 = 10_000;
-const PAUSE_US_MAX: u64 = 250_000;
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_millis(250);
 /// How long a cross-check may wait for a slot. Its client is most likely waiting for an error.
-const CROSS_CHECK_WAIT_US: u64 = 1_000_000;
+const CROSS_CHECK_WAIT: Duration = Duration::from_secs(1);
 
 /// Tracks one request across its attempts. A driver takes a [`Lease`], sends the request to its worker, and reports a failure to
 /// [`Self::retry`]. Dropping the dispatch removes the request from all queues.
 pub struct Dispatch {
     dispatcher: Arc<Dispatcher>,
     request: Arc<Request>,
-    arrived_us: u64,
+    arrived_at: Instant,
     stage: Stage,
     place: Place,
     /// Until this time, the request waits for workers that are asleep, or that it has lost after being queued.
-    outage_deadline_us: Option<u64>,
+    outage_deadline: Option<Instant>,
     /// The total time that the request has waited in this gateway.
     waited: Duration,
     waited_for: Option<Wait>,
@@ -66,10 +66,10 @@ pub struct Dispatch {
     holder: Option<Arc<Worker>>,
     /// The worker of the current attempt.
     current: Option<Arc<Worker>>,
-    first_attempt_us: Option<u64>,
+    first_attempt_at: Option<Instant>,
     retries: Retries,
     /// Set while the request is retried only to check a client error.
-    cross_check_deadline_us: Option<u64>,
+    cross_check_deadline: Option<Instant>,
     prefill: PrefillPlan,
     permit: Option<Arc<Permit>>,
 }
@@ -89,21 +89,21 @@ enum Stage {
 impl Dispatch {
     pub(crate) fn new(dispatcher: &Arc<Dispatcher>, request: Request) -> Self {
         Self {
-            arrived_us: dispatcher.clock.now_us(),
+            arrived_at: dispatcher.clock.now(),
             dispatcher: Arc::clone(dispatcher),
             request: Arc::new(request),
             stage: Stage::Ready,
             place: Place::default(),
-            outage_deadline_us: None,
+            outage_deadline: None,
             waited: Duration::ZERO,
             waited_for: None,
             demand: None,
             pool: None,
             holder: None,
             current: None,
-            first_attempt_us: None,
+            first_attempt_at: None,
             retries: Retries::default(),
-            cross_check_deadline_us: None,
+            cross_check_deadline: None,
             prefill: PrefillPlan::default(),
             permit: None,
         }
@@ -241,7 +241,7 @@ impl Dispatch {
             sample: Sample {
                 end: End::Failed(failure),
                 scope: Scope::of(self.request.tenant),
-                ended_us: self.dispatcher.clock.now_us(),
+                ended_at: self.dispatcher.clock.now(),
             },
         };
         let outlasts_outage =
@@ -289,7 +289,7 @@ impl Dispatch {
             || (has_other_engine
                 && worker
                     .breaker
-                    .samples_client_error(sample.scope, sample.ended_us));
+                    .samples_client_error(sample.scope, sample.ended_at));
         if !is_worthwhile
             || !self.retries.has_refusals_left()
             || !withdraw_retry(&self.dispatcher, model.pool(), &self.request)
@@ -303,8 +303,8 @@ impl Dispatch {
             self.retries.exclude_engine(worker, fleet);
         }
         if refusal == Refusal::ClientError {
-            self.cross_check_deadline_us
-                .get_or_insert(sample.ended_us + CROSS_CHECK_WAIT_US);
+            self.cross_check_deadline
+                .get_or_insert(sample.ended_at + CROSS_CHECK_WAIT);
         }
         if refusal.may_be_defect(model) {
             self.retries.suspect(suspect);
@@ -315,22 +315,20 @@ impl Dispatch {
     /// Starts the grace period of a request that has lost its connection after waiting in the queue. Returns whether the
     /// request is within such a period.
     fn begin_outage(&mut self) -> bool {
-        let now_us = self.dispatcher.clock.now_us();
+        let now = self.dispatcher.clock.now();
         if self.place.since.is_none() {
             return false;
         }
 
-        let deadline_us = self
-            .outage_deadline_us
-            .get_or_insert(now_us + OUTAGE_GRACE_US);
-        now_us < *deadline_us
+        let deadline = self.outage_deadline.get_or_insert(now + OUTAGE_GRACE);
+        now < *deadline
     }
 
     /// Returns whether the request is being retried only to check a 4xx status. Unless the retry succeeds, the client
     /// should get that earlier response.
     #[must_use]
     pub const fn is_cross_checking(&self) -> bool {
-        self.cross_check_deadline_us.is_some()
+        self.cross_check_deadline.is_some()
     }
 
     /// Returns whether the client should not send the failed request again, because a worker may have run tools for it.
@@ -431,8 +429,8 @@ impl Dispatch {
         self.request.api?;
 
         let timeout = self.dispatcher.config.load().first_token_timeout?;
-        let elapsed = self.first_attempt_us.map_or(Duration::ZERO, |started_us| {
-            self.dispatcher.clock.since(started_us)
+        let elapsed = self.first_attempt_at.map_or(Duration::ZERO, |started_at| {
+            self.dispatcher.clock.since(started_at)
         });
         Some(timeout.saturating_sub(elapsed))
     }
@@ -568,19 +566,19 @@ impl Dispatch {
 
     /// Submits the request to its pool's scheduler, or lets it wait until its pool is known.
     fn submit(&mut self) -> Result<Option<Lease>, Rejection> {
-        let now_us = self.dispatcher.clock.now_us();
+        let now = self.dispatcher.clock.now();
         // Check this before loading the snapshot, so that the snapshot contains what the workers have reported.
         let was_current = self.dispatcher.fleet.is_current();
         let fleet = self.dispatcher.fleet.peek();
 
         self.retries.forget_recovered();
-        let awaits_holder = self.awaits_holder(now_us)?;
+        let awaits_holder = self.awaits_holder(now)?;
         let model = fleet
             .models()
             .find(self.model_name().as_deref())
             .map(Arc::as_ref);
-        let awaits_model_lists = self.awaits_model_lists(&fleet, model, was_current, now_us);
-        let is_cold_start = self.awaits_cold_start(&fleet, model, now_us);
+        let awaits_model_lists = self.awaits_model_lists(&fleet, model, was_current, now);
+        let is_cold_start = self.awaits_cold_start(&fleet, model, now);
 
         // A known pool queues its cold starts, so that its first slots go to the most urgent requests.
         let awaits_pool = if is_cold_start {
@@ -589,7 +587,7 @@ impl Dispatch {
             awaits_model_lists
         };
         if awaits_holder || awaits_pool {
-            self.sleep(&fleet, now_us)?;
+            self.sleep(&fleet, now)?;
             return Ok(None);
         }
 
@@ -604,10 +602,10 @@ impl Dispatch {
         };
         let pool = model.pool();
         if self.pool.replace(Arc::clone(pool)).is_none() {
-            pool.state.retries.deposit(now_us);
+            pool.state.retries.deposit(now);
         }
 
-        let submission = self.submission(is_cold_start, now_us);
+        let submission = self.submission(is_cold_start, now);
         let scheduler = self.dispatcher.schedulers.get(pool);
         match scheduler.handle(|scheduler, context| scheduler.on_arrival(context, submission)) {
             Arrival::Decided(verdict) => self.on_verdict(verdict, scheduler),
@@ -619,35 +617,32 @@ impl Dispatch {
         }
     }
 
-    fn submission(&self, is_cold_start: bool, now_us: u64) -> Submission {
+    fn submission(&self, is_cold_start: bool, now: Instant) -> Submission {
         let config = self.dispatcher.config.load();
         let next = self.retries.next();
         let wants_prefill = self.prefill.is_wanted(&self.request, &config);
 
         // The time that earlier attempts spent at their workers does not count towards the queue timeout.
         let mut place = self.place;
-        if let Some(deadline_us) = &mut place.deadline_us {
-            *deadline_us =
-                now_us.saturating_add(micros(config.queue_timeout.saturating_sub(self.waited)));
+        if let Some(deadline) = &mut place.deadline {
+            *deadline = now + config.queue_timeout.saturating_sub(self.waited);
         }
 
-        let mut worker_deadline_us = self.outage_deadline_us.unwrap_or(0);
+        let mut worker_deadline = self.outage_deadline.unwrap_or(Instant::ZERO);
         if is_cold_start {
-            let cold_start_deadline_us = self
-                .arrived_us
-                .saturating_add(micros(config.cold_start_timeout));
-            worker_deadline_us = worker_deadline_us.max(cold_start_deadline_us);
-            place.deadline_us = None;
-        } else if self.first_attempt_us.is_some()
+            let cold_start_deadline = self.arrived_at + config.cold_start_timeout;
+            worker_deadline = worker_deadline.max(cold_start_deadline);
+            place.deadline = None;
+        } else if self.first_attempt_at.is_some()
             && let Some(remaining) = self.first_token_timeout()
         {
             // The first-token timeout keeps running while a retry is queued.
-            let deadline_us = now_us.saturating_add(micros(remaining.min(config.queue_timeout)));
-            place.deadline_us = Some(deadline_us.min(place.deadline_us.unwrap_or(u64::MAX)));
+            let deadline = now + remaining.min(config.queue_timeout);
+            place.deadline = Some(deadline.min(place.deadline.unwrap_or(Instant::NEVER)));
         }
 
-        if let Some(deadline_us) = self.cross_check_deadline_us {
-            place = Place::of_cross_check(deadline_us);
+        if let Some(deadline) = self.cross_check_deadline {
+            place = Place::of_cross_check(deadline);
         }
 
         Submission {
@@ -665,7 +660,7 @@ impl Dispatch {
             waited: self.waited,
             waited_for: self.waited_for,
             place,
-            worker_deadline_us,
+            worker_deadline,
         }
     }
 
@@ -684,7 +679,7 @@ impl Dispatch {
             }
             Verdict::Returned => {
                 // The grace period is over, so the request now fares like a new arrival.
-                self.outage_deadline_us = Some(0);
+                self.outage_deadline = Some(Instant::ZERO);
                 self.record_wait_for_worker();
                 return Ok(None);
             }
@@ -693,8 +688,8 @@ impl Dispatch {
         self.waited = grant.decision.waited;
         self.waited_for = grant.decision.waited_for;
         self.current = Some(Arc::clone(&grant.worker));
-        self.first_attempt_us
-            .get_or_insert_with(|| self.dispatcher.clock.now_us());
+        self.first_attempt_at
+            .get_or_insert_with(|| self.dispatcher.clock.now());
         self.retries.count_attempt();
 
         let mut lease = Lease::new(&self.dispatcher, &self.request, scheduler, grant);
@@ -719,11 +714,11 @@ impl Dispatch {
     /// so the queue timeout applies (I20), unless the operator has set a cold start timeout.
     fn awaits_wake_up(&mut self) -> bool {
         let config = self.dispatcher.config.load();
-        let now_us = self.dispatcher.clock.now_us();
-        let timeout_us = self.arrived_us.saturating_add(micros(config.queue_timeout));
-        let is_waiting_already = Some(now_us) < self.outage_deadline_us;
+        let now = self.dispatcher.clock.now();
+        let times_out_at = self.arrived_at + config.queue_timeout;
+        let is_waiting_already = Some(now) < self.outage_deadline;
         if is_waiting_already
-            || now_us >= timeout_us
+            || now >= times_out_at
             || !config.cold_start_timeout.is_zero()
             || !self.may_wait_for_worker()
         {
@@ -737,7 +732,7 @@ impl Dispatch {
             return false;
         }
 
-        self.outage_deadline_us = Some(timeout_us.min(now_us + OUTAGE_GRACE_US));
+        self.outage_deadline = Some(times_out_at.min(now + OUTAGE_GRACE));
         true
     }
 
@@ -748,7 +743,7 @@ impl Dispatch {
     }
 
     fn record_wait_for_worker(&mut self) {
-        self.waited = self.dispatcher.clock.since(self.arrived_us);
+        self.waited = self.dispatcher.clock.since(self.arrived_at);
         self.waited_for = Some(Wait::Worker);
     }
 
@@ -788,24 +783,24 @@ impl Dispatch {
         fleet: &FleetSnapshot,
         model: Option<&Model>,
         was_current: bool,
-        now_us: u64,
+        now: Instant,
     ) -> bool {
         let probes = &self.dispatcher.probes;
         let has_workers = model.is_some_and(|model| {
             !model.workers().is_empty() && !self.has_only_unknown_left(fleet, model)
         });
-        if has_workers || now_us >= self.arrived_us + probes.descriptions_wait_us() {
+        if has_workers || now >= self.arrived_at + probes.descriptions_wait() {
             return false;
         }
 
-        let has_fresh_lists = probes.describe_since(self.arrived_us)
+        let has_fresh_lists = probes.describe_since(self.arrived_at)
             && was_current
             && self.dispatcher.fleet.is_current();
         !has_fresh_lists
     }
 
     /// Lets the request sleep before it looks for its pool again. It keeps its seat, even in a full waiting room.
-    fn sleep(&mut self, fleet: &FleetSnapshot, now_us: u64) -> Result<(), Rejection> {
+    fn sleep(&mut self, fleet: &FleetSnapshot, now: Instant) -> Result<(), Rejection> {
         let tenant = self.request.tenant;
         let mut seat = match std::mem::replace(&mut self.stage, Stage::Ready) {
             Stage::FindingPool(seat) => seat,
@@ -822,9 +817,8 @@ impl Dispatch {
             }
         };
 
-        let pause_us =
-            (now_us.saturating_sub(self.arrived_us) / 8).clamp(PAUSE_US_MIN, PAUSE_US_MAX);
-        seat.sleep_until(now_us + pause_us);
+        let pause = ((now - self.arrived_at) / 8).clamp(PAUSE_MIN, PAUSE_MAX);
+        seat.sleep_until(now + pause);
         self.stage = Stage::FindingPool(seat);
         // Any earlier place was in the queue of a pool that no longer serves the request.
         self.place = Place::default();
@@ -844,7 +838,7 @@ impl Dispatch {
     }
 
     /// Looks for the worker that has the request's stored response. Returns whether the request waits for it.
-    fn awaits_holder(&mut self, now_us: u64) -> Result<bool, Rejection> {
+    fn awaits_holder(&mut self, now: Instant) -> Result<bool, Rejection> {
         if self.holder.is_some() {
             return Ok(false);
         }
@@ -853,7 +847,7 @@ impl Dispatch {
         };
 
         self.holder = self.dispatcher.holder_of_response(self.request.tenant, id);
-        if self.holder.is_some() || now_us < self.arrived_us + STORED_RESPONSE_WAIT_US {
+        if self.holder.is_some() || now < self.arrived_at + STORED_RESPONSE_WAIT {
             Ok(self.holder.is_none())
         } else if self.request.tenant.id == Tenant::ANONYMOUS.id {
             // Any worker can try it: there are no other tenants whose responses it could return.
@@ -871,10 +865,10 @@ impl Dispatch {
         &mut self,
         fleet: &FleetSnapshot,
         model: Option<&Model>,
-        now_us: u64,
+        now: Instant,
     ) -> bool {
-        let timeout_us = micros(self.dispatcher.config.load().cold_start_timeout);
-        if !self.may_wait_for_worker() || now_us >= self.arrived_us.saturating_add(timeout_us) {
+        let timeout = self.dispatcher.config.load().cold_start_timeout;
+        if !self.may_wait_for_worker() || now >= self.arrived_at + timeout {
             return false;
         }
 
@@ -904,7 +898,7 @@ impl Dispatch {
         if self.demand.is_some() {
             self.retries.forget_unreachable();
             // The time for the first token starts again at the worker that comes up.
-            self.first_attempt_us = None;
+            self.first_attempt_at = None;
         }
         self.demand.is_some()
     }
@@ -955,10 +949,10 @@ impl Dispatch {
         tolerance: Tolerance,
     ) -> bool {
         let index = self.dispatcher.link.index_snapshot();
-        let now_us = self.dispatcher.clock.now_us();
+        let now = self.dispatcher.clock.now();
         let moment = Moment {
-            now_us,
-            random: now_us,
+            now,
+            random: now.as_micros(),
         };
 
         let mut workers = Candidates::new(fleet, &index, model, &self.request, attempt, moment);
@@ -1008,12 +1002,12 @@ impl Dispatch {
 /// Takes one retry from the pool's retry budget. Returns `false` if the budget is exhausted.
 fn withdraw_retry(dispatcher: &Dispatcher, pool: &Pool, request: &Request) -> bool {
     let fleet = dispatcher.fleet.peek();
-    let now_us = dispatcher.clock.now_us();
+    let now = dispatcher.clock.now();
     let workers = fleet.resolve(pool.workers());
     let in_flight = workers
         .map(|worker| u64::from(worker.local_load().requests))
         .sum();
     pool.state
         .retries
-        .withdraw(request.tenant.id, in_flight, now_us)
+        .withdraw(request.tenant.id, in_flight, now)
 }

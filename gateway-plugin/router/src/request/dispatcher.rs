@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use covey_crdt::id::ModelName;
@@ -13,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::demands::Demands;
 use super::waiting_room::WaitingRoom;
 use crate::accuracy::SelfChecks;
-use crate::clock::Clock;
+use crate::clock::{AtomicInstant, Clock};
 use crate::config::SharedConfig;
 use crate::mesh::MeshLink;
 use crate::probes::Probes;
@@ -45,7 +44,7 @@ pub(crate) struct Dispatcher {
     /// The keyspace in which the mesh records the workers of stored responses.
     responses: Arc<Keyspace>,
     /// Time of the last configuration with workers that had not described themselves.
-    listed_us: AtomicU64,
+    listed_at: AtomicInstant,
 }
 
 impl Dispatcher {
@@ -70,7 +69,7 @@ impl Dispatcher {
             demands: Arc::default(),
             self_checks: SelfChecks::default(),
             responses: Arc::new(responses.expect("a valid size")),
-            listed_us: AtomicU64::new(environment.clock.now_us()),
+            listed_at: AtomicInstant::new(environment.clock.now()),
             schedulers,
             probes,
         }
@@ -78,13 +77,13 @@ impl Dispatcher {
 
     /// Records that workers were listed whose engines may still be starting.
     pub(crate) fn record_new_workers(&self) {
-        self.listed_us.store(self.clock.now_us(), Ordering::Relaxed);
+        self.listed_at.set(self.clock.now());
     }
 
     /// Returns whether a worker could get a request for one of its models now, or else the reason why not.
     pub(crate) fn eligibility(&self, worker: &Worker) -> Result<(), Ineligible> {
         let needs = Needs {
-            now_us: self.clock.now_us(),
+            now: self.clock.now(),
             ..Needs::default()
         };
         eligibility(worker, self.link.index_snapshot().record(worker), &needs)
@@ -93,7 +92,7 @@ impl Dispatcher {
     /// Returns the rejection of a request whose model has no pool.
     pub(crate) fn unknown_model(&self, fleet: &FleetSnapshot, name: Option<&str>) -> Rejection {
         // The model may belong to an engine that is still loading its weights.
-        let is_new = self.clock.since(self.listed_us.load(Ordering::Relaxed)) < ENGINE_START_MAX;
+        let is_new = self.clock.since(self.listed_at.get()) < ENGINE_START_MAX;
         let starting = fleet
             .workers()
             .filter(|worker| worker.description().base().is_none())

@@ -3,6 +3,7 @@
 use covey_prompt::{Request, Usage};
 
 use crate::accuracy::Predictions;
+use crate::clock::Instant;
 use crate::prediction::Observation;
 use crate::scoring::Decision;
 use crate::workers::{Pool, Worker};
@@ -15,7 +16,7 @@ pub(crate) struct Feedback<'a> {
     pub(crate) pool: &'a Pool,
     /// Whether the prompt was looked up in events that showed the worker's whole cache.
     pub(crate) had_exact_events: bool,
-    pub(crate) now_us: u64,
+    pub(crate) now: Instant,
     pub(crate) usage: Usage,
 }
 
@@ -59,7 +60,7 @@ impl Feedback<'_> {
         };
 
         predictions.record(observation);
-        self.worker.observe(observation, self.now_us);
+        self.worker.observe(observation, self.now);
 
         if let Some(reported_tokens) = reported_tokens
             && self.had_exact_events

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use covey_crdt::id::Incarnation;
 use covey_prompt::{Completion, Content, Output, Request, TokenCounts, TokenMeter, Usage, Work};
@@ -14,7 +15,7 @@ use super::dispatcher::Dispatcher;
 use super::feedback::Feedback;
 use super::retry::Suspect;
 use crate::accuracy::SelfCheck;
-use crate::clock::{Now, micros};
+use crate::clock::{Instant, Now, seconds};
 use crate::config::{Role, WorkerSpec};
 use crate::end::{End, Failure};
 use crate::rejection::Rejection;
@@ -22,7 +23,7 @@ use crate::scheduler::{
     Grant, Limits, Reservation, Reserve, ReuseSample, SharedScheduler, Verdict,
 };
 use crate::scoring::{
-    AFTER_ABORT_US, AFTER_PLACEMENT_US, Attempt, Candidates, Decision, Moment, PendingId,
+    AFTER_ABORT, AFTER_PLACEMENT, Attempt, Candidates, Decision, Moment, PendingId,
 };
 use crate::tenants::{Permit, WORK_DECAY_S};
 use crate::workers::probing::Probe;
@@ -52,7 +53,7 @@ pub struct Lease {
     pub(crate) permit: Option<Arc<Permit>>,
     /// The work charged to the tenant for this attempt, in tokens.
     work: Option<u64>,
-    started_us: u64,
+    started_at: Instant,
     /// Whether the prompt was looked up in events that showed the worker's whole cache.
     had_exact_events: bool,
     /// The pause that the scheduler has recorded for this request, until it has been verified.
@@ -62,8 +63,8 @@ pub struct Lease {
     pending: Option<PendingId>,
     is_placed: bool,
     /// When the driver passed the first part of the response body.
-    first_read_us: Option<u64>,
-    first_token_us: Option<u64>,
+    first_read_at: Option<Instant>,
+    first_token_at: Option<Instant>,
     /// Whether the lease counts as one of the worker's WebSocket sessions, however it ends.
     is_websocket: bool,
     /// Whether a worker that the router does not know generates the output.
@@ -98,7 +99,7 @@ impl Lease {
         let prefill = grant
             .prefill
             .map(|prefill| Self::new(dispatcher, request, scheduler.clone(), *prefill));
-        let started_us = dispatcher.clock.now_us();
+        let started_at = dispatcher.clock.now();
         let mut lease = Self {
             dispatcher: Arc::clone(dispatcher),
             request: Arc::clone(request),
@@ -113,13 +114,13 @@ impl Lease {
             had_exact_events: grant.had_exact_events,
             reuse: grant.reuse,
             prefill: Unsent::new(prefill),
-            started_us,
+            started_at,
             permit: None,
             work: None,
             response: Response::Awaited,
             is_placed: false,
-            first_read_us: None,
-            first_token_us: None,
+            first_read_at: None,
+            first_token_at: None,
             is_websocket: false,
             is_prefill_only: false,
             suspects: Vec::new(),
@@ -191,7 +192,7 @@ impl Lease {
         let now = Now::from_clock(&self.dispatcher.clock);
         let added = work as f64 - before.unwrap_or(0) as f64;
         // A refund decays like the charge that it corrects.
-        let left = (now.us.saturating_sub(self.started_us) as f64 / -1e6 / WORK_DECAY_S).exp();
+        let left = (-seconds(now.instant - self.started_at) / WORK_DECAY_S).exp();
         reserve.charge(tenant, added.max(added * left), now);
         if before.is_none() {
             reserve.count(tenant, added, now);
@@ -287,14 +288,14 @@ impl Lease {
 
     /// Estimates the tokens generated since the first event, from the worker's measured time per output token.
     fn output_tokens_by_time(&self) -> u64 {
-        let Some(first_read_us) = self.first_read_us else {
+        let Some(first_read_at) = self.first_read_at else {
             return 0;
         };
 
-        let seconds = self.dispatcher.clock.since(first_read_us).as_secs_f64();
+        let elapsed = self.dispatcher.clock.since(first_read_at);
         let measured_token_s = self.worker.learned.decoding.lock().token_s();
         let tokens_per_s = measured_token_s.map_or(UNSEEN_TOKENS_PER_S as f64, f64::recip);
-        let tokens = seconds * tokens_per_s * f64::from(self.request.sequences);
+        let tokens = elapsed.as_secs_f64() * tokens_per_s * f64::from(self.request.sequences);
 
         (tokens as u64).min(self.request.output_tokens_max().unwrap_or(u64::MAX))
     }
@@ -319,7 +320,7 @@ impl Lease {
         }
 
         // A client must not save tokens by leaving just before a non-streaming response arrives.
-        let elapsed = self.dispatcher.clock.since(self.started_us);
+        let elapsed = self.dispatcher.clock.since(self.started_at);
         expected.max(UNSEEN_TOKENS_PER_S * elapsed.as_secs() * u64::from(self.request.sequences))
     }
 
@@ -365,7 +366,7 @@ impl Lease {
     /// Returns whether the engine has computed the prompt.
     #[must_use]
     pub const fn has_first_token(&self) -> bool {
-        self.first_token_us.is_some()
+        self.first_token_at.is_some()
     }
 
     /// Returns whether the request asks for output, but the response has had none so far.
@@ -386,7 +387,7 @@ impl Lease {
         self.prefill = Unsent::default();
         self.worker
             .health()
-            .record_seen(self.dispatcher.clock.now_us());
+            .record_seen(self.dispatcher.clock.now());
     }
 
     /// Reads a part of the response body. Set `is_last` if the body certainly ends with it. Content that cannot be read
@@ -430,20 +431,20 @@ impl Lease {
         }
 
         let health = self.worker.health();
-        let now_us = self.dispatcher.clock.now_us();
+        let now = self.dispatcher.clock.now();
         // The HTTP server of a stalled engine still answers the other APIs.
         if is_generating && self.request.api.is_some() {
-            health.record_progress(now_us)
+            health.record_progress(now)
         } else {
-            health.record_seen(now_us)
+            health.record_seen(now)
         }
     }
 
     /// Declares that the driver passes the whole response body, so that a missing body means missing output.
     #[doc(hidden)]
     pub fn expect_body(&mut self) {
-        self.first_read_us
-            .get_or_insert_with(|| self.dispatcher.clock.now_us());
+        self.first_read_at
+            .get_or_insert_with(|| self.dispatcher.clock.now());
     }
 
     /// Excludes the response body from reading and token counting, for example because it is compressed.
@@ -542,7 +543,7 @@ impl Lease {
         }
 
         // A driver that passes no body knows best.
-        if reported != End::Completed || self.first_read_us.is_none() {
+        if reported != End::Completed || self.first_read_at.is_none() {
             return reported;
         }
 
@@ -580,7 +581,7 @@ impl Lease {
                 worker.request_probe(Probe::Health)
             }
             End::Failed(Failure::Status(_)) => {
-                worker.health().record_seen(self.dispatcher.clock.now_us())
+                worker.health().record_seen(self.dispatcher.clock.now())
             }
             End::Empty | End::Truncated | End::Aborted | End::Failed(_) => {}
         }
@@ -612,8 +613,8 @@ impl Lease {
             ..Attempt::default()
         };
         let moment = Moment {
-            now_us: sample.ended_us,
-            random: sample.ended_us,
+            now: sample.ended_at,
+            random: sample.ended_at.as_micros(),
         };
         let needs = Needs {
             tolerance: Tolerance::Alive,
@@ -626,7 +627,7 @@ impl Lease {
                 continue;
             }
 
-            if worker.breaker.is_open(sample.scope, sample.ended_us) {
+            if worker.breaker.is_open(sample.scope, sample.ended_at) {
                 alternatives.failing += 1;
             } else {
                 alternatives.working += 1;
@@ -639,7 +640,7 @@ impl Lease {
         Sample {
             end,
             scope: Scope::of(self.request.tenant),
-            ended_us: self.dispatcher.clock.now_us(),
+            ended_at: self.dispatcher.clock.now(),
         }
     }
 
@@ -690,11 +691,11 @@ impl Lease {
     }
 
     /// Returns a stream's time to first token. Other responses reveal their first token only when they end.
-    fn time_to_first_token_us(&self) -> Option<u64> {
+    fn time_to_first_token(&self) -> Option<Duration> {
         if !self.request.is_stream {
             return None;
         }
-        Some(self.first_token_us?.saturating_sub(self.started_us))
+        Some(self.first_token_at? - self.started_at)
     }
 
     /// Returns whether the next turn can reuse this worker's cache. A decode worker does not qualify, because the next
@@ -719,10 +720,8 @@ impl Lease {
         }
 
         let scope = Scope::of(self.request.tenant);
-        let now_us = self.dispatcher.clock.now_us();
-        self.worker
-            .breaker
-            .on_output(scope, self.started_us, now_us);
+        let now = self.dispatcher.clock.now();
+        self.worker.breaker.on_output(scope, self.started_at, now);
 
         for suspect in std::mem::take(&mut self.suspects) {
             suspect.blame(&self.dispatcher, &self.pool);
@@ -733,30 +732,28 @@ impl Lease {
         if self.has_first_token() {
             return;
         }
-        let now_us = self.dispatcher.clock.now_us();
-        self.first_token_us = Some(now_us);
+        let now = self.dispatcher.clock.now();
+        self.first_token_at = Some(now);
 
         let Some(reservation) = &self.reservation else {
             return;
         };
-        reservation.on_first_token(now_us);
+        reservation.on_first_token(now);
         let load = reservation.end_prefill();
         self.dispatcher.link.load_changed();
 
         let progress = &self.worker.load.progress;
         let prefill_rate = &self.pool.state.prefill_rate;
         if load.non_streaming_tokens == 0 {
-            progress.done(load.queued_tokens, prefill_rate, now_us);
+            progress.done(load.queued_tokens, prefill_rate, now);
         } else {
-            progress.ended(load.queued_tokens, prefill_rate, now_us);
+            progress.ended(load.queued_tokens, prefill_rate, now);
         }
-        self.worker.feed_lag.computed(load.queued_tokens, now_us);
+        self.worker.feed_lag.computed(load.queued_tokens, now);
 
         if self.is_prefill_only {
-            let duration_us = now_us.saturating_sub(self.started_us);
-            self.pool
-                .state
-                .record_service(duration_us, reservation.excess);
+            let duration = now - self.started_at;
+            self.pool.state.record_service(duration, reservation.excess);
             self.release();
         }
     }
@@ -780,7 +777,7 @@ impl Lease {
                 context_tokens: self.worker.context_tokens(),
             };
             computed.publish(&self.dispatcher.link, output);
-            self.end_pending(AFTER_PLACEMENT_US);
+            self.end_pending(AFTER_PLACEMENT);
         }
     }
 
@@ -794,9 +791,9 @@ impl Lease {
         };
 
         let prefixes = &self.dispatcher.scorer.prefixes;
-        let arrived_us = self.started_us.saturating_sub(micros(self.decision.waited));
-        let now_us = self.dispatcher.clock.now_us();
-        if prefixes.previous_turn_ended_at(&self.request, arrived_us, now_us) {
+        let arrived_at = self.started_at - self.decision.waited;
+        let now = self.dispatcher.clock.now();
+        if prefixes.previous_turn_ended_at(&self.request, arrived_at, now) {
             self.scheduler.lock().on_immediate_return(sample);
         }
     }
@@ -804,20 +801,21 @@ impl Lease {
     /// Records that the worker never gets the request. Call this before you drop an unused lease, or similar prompts
     /// are drawn to its worker for another 30 s.
     pub fn withdraw(&mut self) {
-        self.end_pending(0);
+        self.end_pending(Duration::ZERO);
         self.response = Response::Withdrawn;
     }
 
-    fn end_pending(&mut self, after_us: u64) {
+    fn end_pending(&mut self, delay: Duration) {
         let Some(id) = self.pending.take() else {
             return;
         };
 
         let worker = self.worker.no();
         let mut pending = self.dispatcher.scorer.pending.lock();
-        match after_us {
-            0 => pending.remove(worker, id),
-            _ => pending.end_at(worker, id, self.dispatcher.clock.now_us() + after_us),
+        if delay.is_zero() {
+            pending.remove(worker, id);
+        } else {
+            pending.end_at(worker, id, self.dispatcher.clock.now() + delay);
         }
     }
 
@@ -842,11 +840,15 @@ impl Lease {
             // The output of a prefill worker is not part of the conversation.
             let has_output = self.decision.role == Role::Both && !self.is_prefill_only;
             self.place(usage, has_output.then_some(output));
-            self.start_check(usage, self.dispatcher.clock.now_us());
+            self.start_check(usage, self.dispatcher.clock.now());
         }
 
         let may_return = end == End::Aborted;
-        self.end_pending(if may_return { AFTER_ABORT_US } else { 0 });
+        self.end_pending(if may_return {
+            AFTER_ABORT
+        } else {
+            Duration::ZERO
+        });
     }
 
     /// Updates the pool's service time with a complete response.
@@ -857,10 +859,10 @@ impl Lease {
         };
 
         let state = &self.pool.state;
-        let duration_us = micros(self.dispatcher.clock.since(self.started_us));
-        state.record_service(duration_us, reservation.excess);
-        if let Some(prefill_us) = self.time_to_first_token_us() {
-            state.record_stream(prefill_us, duration_us);
+        let duration = self.dispatcher.clock.since(self.started_at);
+        state.record_service(duration, reservation.excess);
+        if let Some(prefill) = self.time_to_first_token() {
+            state.record_stream(prefill, duration);
         }
     }
 
@@ -872,7 +874,7 @@ impl Lease {
             worker: &self.worker,
             pool: &self.pool,
             had_exact_events: self.had_exact_events,
-            now_us: self.dispatcher.clock.now_us(),
+            now: self.dispatcher.clock.now(),
             usage,
         };
         feedback.record_length();
@@ -884,7 +886,7 @@ impl Lease {
     }
 
     /// Starts a self-check if the worker's KV events lacked the prompt's last full block.
-    fn start_check(&self, usage: Option<Usage>, now_us: u64) {
+    fn start_check(&self, usage: Option<Usage>, now: Instant) {
         let prompt = &self.request.prompt;
         let was_stored = self.decision.prediction.stored.is_whole;
         if let Some(key) = prompt.engine_key()
@@ -898,8 +900,8 @@ impl Lease {
                 kind: prompt.kind,
                 key: key.clone(),
                 reported_tokens: usage.unwrap_or_default().prompt_tokens,
-                started_us: self.started_us,
-                ended_us: now_us,
+                started_at: self.started_at,
+                ended_at: now,
             };
             self.dispatcher
                 .self_checks

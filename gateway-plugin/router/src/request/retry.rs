@@ -38,7 +38,7 @@ impl Suspect {
             fleet: &dispatcher.fleet.peek(),
             pool,
             may_eject: dispatcher.config.load().eject_outliers,
-            now_us: dispatcher.clock.now_us(),
+            now: dispatcher.clock.now(),
         };
         outliers.blame(&self.worker, self.sample);
     }

@@ -9,6 +9,7 @@ use std::task::{Poll, Waker};
 
 use parking_lot::Mutex;
 
+use crate::clock::Instant;
 use crate::tenants::{Limit, Shares};
 
 /// A bounded set of timers.
@@ -19,7 +20,7 @@ pub(crate) struct WaitingRoom(Mutex<State>);
 struct State {
     seats: Shares,
     /// The sleeping requests, by wake-up time and seat number.
-    sleepers: BTreeMap<(u64, u64), Waker>,
+    sleepers: BTreeMap<(Instant, u64), Waker>,
     next_number: u64,
 }
 
@@ -29,7 +30,7 @@ pub(super) struct Seat {
     room: Arc<WaitingRoom>,
     tenant: u64,
     number: u64,
-    until_us: u64,
+    until: Instant,
 }
 
 impl WaitingRoom {
@@ -45,16 +46,16 @@ impl WaitingRoom {
             room: Arc::clone(self),
             tenant,
             number: state.next_number,
-            until_us: 0,
+            until: Instant::ZERO,
         })
     }
 
-    /// Wakes the requests that sleep until `now_us` or earlier. Returns whether any seats are taken.
-    pub(crate) fn wake_until(&self, now_us: u64) -> bool {
+    /// Wakes the requests that sleep until `now` or earlier. Returns whether any seats are taken.
+    pub(crate) fn wake_until(&self, now: Instant) -> bool {
         let mut state = self.0.lock();
         let mut due = Vec::new();
         while let Some(first) = state.sleepers.first_entry()
-            && first.key().0 <= now_us
+            && first.key().0 <= now
         {
             due.push(first.remove());
         }
@@ -70,8 +71,8 @@ impl WaitingRoom {
 
 impl Seat {
     /// Starts the next sleep. The previous one must have ended.
-    pub(super) fn sleep_until(&mut self, until_us: u64) {
-        self.until_us = until_us;
+    pub(super) fn sleep_until(&mut self, until: Instant) {
+        self.until = until;
         let mut state = self.room.0.lock();
         state.sleepers.insert(self.timer(), Waker::noop().clone());
     }
@@ -87,8 +88,8 @@ impl Seat {
         Poll::Pending
     }
 
-    const fn timer(&self) -> (u64, u64) {
-        (self.until_us, self.number)
+    const fn timer(&self) -> (Instant, u64) {
+        (self.until, self.number)
     }
 }
 

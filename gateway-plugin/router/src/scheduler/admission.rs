@@ -5,6 +5,7 @@
 //! is [delay scheduling](https://doi.org/10.1145/1755913.1755940). It waits at most as long as the cache miss would cost.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use covey_crdt::mutant;
 use covey_prompt::{Request, Work};
@@ -17,7 +18,7 @@ use super::kv_budget::KvBudget;
 use super::queue::{Queue, Target};
 use super::rules::{Passage, Position, Rules};
 use super::submission::Submission;
-use crate::clock::micros;
+use crate::clock::Instant;
 use crate::config::{Policy, Role, Transfer};
 use crate::load::SlotClass;
 use crate::random::mix;
@@ -27,8 +28,8 @@ use crate::scoring::{
 };
 use crate::workers::{Ineligible, Model, Scope, Tolerance, WorkerNo};
 
-/// The longest wait for a preferred worker while another one is free, in microseconds.
-const AFFINITY_WAIT_US_MAX: u64 = 5_000_000;
+/// The longest wait for a preferred worker while another one is free.
+const AFFINITY_WAIT_MAX: Duration = Duration::from_secs(5);
 /// The most workers that are searched for a free slot if all compared ones are full, and the most that are scored.
 const SEARCHED_MAX: usize = 2_048;
 const SCORED_MAX: usize = 8;
@@ -39,7 +40,7 @@ pub(super) struct AdmissionState {
     pub(super) horizon: ReuseHorizon,
     cheap_budget: CheapBudget,
     /// Until this time, the caches may look emptier than they are, because this gateway has missed updates.
-    pub(super) catching_up_until_us: u64,
+    pub(super) catching_up_until: Instant,
     /// The number of decisions so far, which drives round robin and the random samples.
     decisions: u64,
 }
@@ -69,7 +70,7 @@ pub(super) struct Hold {
     pub(super) tokens: u32,
     pub(super) target: Target,
     /// How long to wait for [`Target::worker`], if that worker is only preferred.
-    pub(super) affinity_us: Option<u64>,
+    pub(super) affinity_wait: Option<Duration>,
     /// A draining worker on which the request's conversation may continue.
     pub(super) in_grace: Option<WorkerNo>,
     /// Whether the request's conversation would lose its cache during a long wait.
@@ -89,7 +90,7 @@ pub(super) struct Admission<'a> {
     pub(super) model: &'a Model,
     pub(super) position: Position,
     /// How long the request has already waited for a preferred worker.
-    pub(super) affinity_waited_us: u64,
+    pub(super) affinity_waited: Duration,
 }
 
 /// Which checks a choice of worker is subject to.
@@ -135,7 +136,7 @@ impl Admission<'_> {
             waits_for_health: false,
         };
         if submission.is_cross_check() {
-            self.affinity_waited_us = u64::MAX;
+            self.affinity_waited = Duration::MAX;
         }
 
         let mut prefill = None;
@@ -162,7 +163,7 @@ impl Admission<'_> {
         }
 
         checks.uses_kv_budget &= prefill.is_none();
-        checks.waits_for_health = self.context.now_us < submission.worker_deadline_us;
+        checks.waits_for_health = self.context.now < submission.worker_deadline;
         let mut choice = match (self.choose(attempt, checks), &prefill) {
             (Err(NotStarted::Held(hold)), Some(prefill)) if hold.wait == Wait::Slot => {
                 return Err(NotStarted::Held(prefill.fallback));
@@ -216,7 +217,7 @@ impl Admission<'_> {
             Ok(prefill) => Ok(Some(prefill)),
             Err(NotStarted::Held(hold)) if self.has_worker_for(attempt) => {
                 Err(NotStarted::Held(Hold {
-                    affinity_us: hold.affinity_us,
+                    affinity_wait: hold.affinity_wait,
                     ..chosen.fallback
                 }))
             }
@@ -269,14 +270,14 @@ impl Admission<'_> {
             self.state.horizon.record_request(reuse);
         }
 
-        if let Passage::Cheap { cost_us } = choice.passage {
-            self.state.cheap_budget.spend(cost_us, self.context.now_us);
+        if let Passage::Cheap { cost } = choice.passage {
+            self.state.cheap_budget.spend(cost, self.context.now);
         }
 
         let mut grant = choice.grant;
         grant.reuse = choice.reuse;
         let scope = Scope::of(self.request.tenant);
-        grant.worker.breaker.on_start(scope, self.context.now_us);
+        grant.worker.breaker.on_start(scope, self.context.now);
         grant.announce(self.context, self.request);
         grant
     }
@@ -289,7 +290,7 @@ impl Admission<'_> {
         self.state.decisions += 1;
 
         let moment = Moment {
-            now_us: context.now_us,
+            now: context.now,
             random: mix(seed ^ mix(number)),
         };
         let offered = match self.position {
@@ -356,9 +357,7 @@ impl Admission<'_> {
             cheap_budget: &self.state.cheap_budget,
             kv_budget: budget.filter(|budget| self.is_subject_to(budget, selection)),
             is_light_tenant: is_limited
-                && context
-                    .reserve()
-                    .is_light(self.request.tenant, context.now_us),
+                && context.reserve().is_light(self.request.tenant, context.now),
         };
 
         if is_in_panic && checks.waits_for_health {
@@ -391,10 +390,10 @@ impl Admission<'_> {
                 returned_tokens: selection
                     .known_tokens()
                     .saturating_sub(selection.query.shared_tokens),
-                pause_us: selection
+                pause: selection
                     .history
-                    .pause_us
-                    .saturating_sub(micros(selection.attempt.waited)),
+                    .pause
+                    .saturating_sub(selection.attempt.waited),
             });
         }
 
@@ -416,7 +415,7 @@ impl Admission<'_> {
         }
 
         // A few cache misses cost less than a task that fails midway.
-        if self.context.patience_us(selection.attempt.waited) == 0 && selection.is_started() {
+        if self.context.patience(selection.attempt.waited).is_zero() && selection.is_started() {
             return false;
         }
         if budget.is_mesh_wide() {
@@ -425,7 +424,7 @@ impl Admission<'_> {
 
         // Without the mesh, a running conversation can look new, and a mesh fault must not delay it (I11). So hold only
         // a request that would have waited anyway: a new conversation behind others.
-        let is_history_current = self.context.now_us < self.state.catching_up_until_us;
+        let is_history_current = self.context.now < self.state.catching_up_until;
         let is_new =
             self.request.prompt.is_first_turn || (is_history_current && !selection.is_started());
         is_new && self.position != Position::First && self.queue.own().needing_headroom() > 0
@@ -462,50 +461,52 @@ impl Admission<'_> {
         // The best worker is full.
         let best = ranking.chosen;
         let mut hold = hold_for(Wait::Slot, rules, &best);
-        let affinity_us = if divert(rules, ranking) {
-            match self.affinity_wait_us(rules, &best, &ranking.chosen) {
-                0 => return Ok(()),
-                wait_us => wait_us,
+        let affinity_wait = if divert(rules, ranking) {
+            let wait = self.affinity_wait(rules, &best, &ranking.chosen);
+            if wait.is_zero() {
+                return Ok(());
             }
+            wait
         } else if hold.is_warm && matches!(self.position, Position::Offered { .. }) {
             // The free workers have no headroom for this conversation, so there is no point in offering them again.
-            AFFINITY_WAIT_US_MAX
+            AFFINITY_WAIT_MAX
         } else {
             return Err(hold);
         };
 
         hold.target.worker = Some(rules.selection.workers.worker(best.worker).id_hash());
-        hold.affinity_us = Some(affinity_us);
+        hold.affinity_wait = Some(affinity_wait);
         Err(hold)
     }
 
     /// Returns how much longer the request should wait for the `full` worker instead of starting on the `free` one.
-    fn affinity_wait_us(&self, rules: &Rules<'_>, full: &Scored, free: &Scored) -> u64 {
+    fn affinity_wait(&self, rules: &Rules<'_>, full: &Scored, free: &Scored) -> Duration {
         // The queue does not wait for workers that are down, so passing up the free one would fail the request (I11).
         if rules.selection.workers.is_in_panic() {
-            return 0;
+            return Duration::ZERO;
         }
 
         let pool = self.context.pool;
         let query = &rules.selection.query;
         let saved_tokens = full.cached.tokens.saturating_sub(free.cached.tokens);
 
-        let worthwhile_us = if self.context.environment.scorer.policy == Policy::Sticky
+        let worthwhile = if self.context.environment.scorer.policy == Policy::Sticky
             && query.session.is_some()
         {
-            u64::MAX
+            Duration::MAX
         } else if saved_tokens as f64 > pool.tuning.useful_share * query.sources.tokens() as f64 {
             // Scores are in prefill tokens.
             let gain_tokens = free.score.saturating_sub(full.score) as f64;
-            (gain_tokens / pool.state.prefill_rate.waiting_tokens_per_us()) as u64
+            let gain_us = gain_tokens / pool.state.prefill_rate.waiting_tokens_per_us();
+            Duration::from_micros(gain_us as u64)
         } else {
-            return 0;
+            return Duration::ZERO;
         };
 
-        let remaining_us = worthwhile_us
-            .min(AFFINITY_WAIT_US_MAX)
-            .saturating_sub(self.affinity_waited_us);
-        remaining_us.min(self.context.patience_us(rules.selection.attempt.waited))
+        let remaining = worthwhile
+            .min(AFFINITY_WAIT_MAX)
+            .saturating_sub(self.affinity_waited);
+        remaining.min(self.context.patience(rules.selection.attempt.waited))
     }
 
     /// Returns whether a running conversation has to give its headroom to a tenant with less usage. That happens only
@@ -522,10 +523,10 @@ impl Admission<'_> {
         }
 
         // The headroom of the previous preemption becomes free only after the horizon.
-        let interval_us = context
-            .eviction_interval_us(footprint.own)
-            .max(budget.protection.horizon_us);
-        self.queue.standstill_us(context.now_us) >= interval_us
+        let interval = context
+            .eviction_interval(footprint.own)
+            .max(budget.protection.horizon);
+        self.queue.standstill(context.now) >= interval
             && self
                 .queue
                 .is_led_by_lighter_tenant(tenant, |id| context.usage(id))
@@ -542,7 +543,7 @@ impl Hold {
                 scope: model.scope,
                 ..Target::default()
             },
-            affinity_us: None,
+            affinity_wait: None,
             in_grace: None,
             is_warm: false,
             is_started: false,

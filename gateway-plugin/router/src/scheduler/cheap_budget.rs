@@ -8,16 +8,19 @@
 //! The bucket is stored as a single time, as in the [generic cell rate
 //! algorithm](https://en.wikipedia.org/wiki/Generic_cell_rate_algorithm). Each gateway has an equal part of the rate.
 
+use std::time::Duration;
+
 use covey_prompt::Request;
 
 use super::context::Context;
 use super::kv_budget::Cache;
+use crate::clock::{Instant, micros};
 
 /// A prompt of this many uncached tokens is cheap even for a small cache, up to [`CACHE_SHARE_MAX`] of it.
 const SMALL_PROMPT_TOKENS: f64 = 512.0;
 const CACHE_SHARE_MAX: f64 = 0.04;
-/// The size of the bucket, as the time in which it refills, in microseconds.
-const BURST_US: u64 = 10_000_000;
+/// The size of the bucket, as the time in which it refills.
+const BURST: Duration = Duration::from_secs(10);
 /// The price doubles whenever a working set exceeds its cache by this fraction more, up to [`PRICE_MAX`].
 const DOUBLING_OVERFILL: f64 = 0.05;
 const PRICE_MAX: f64 = 8.0;
@@ -26,29 +29,28 @@ const PRICE_MAX: f64 = 8.0;
 #[derive(Debug, Default)]
 pub(super) struct CheapBudget {
     /// When the bucket will be full again.
-    full_at_us: u64,
+    full_at: Instant,
 }
 
 impl CheapBudget {
-    pub(super) const fn is_exhausted(&self, now_us: u64) -> bool {
-        self.full_at_us > now_us + BURST_US
+    pub(super) fn is_exhausted(&self, now: Instant) -> bool {
+        self.full_at > now + BURST
     }
 
-    /// Takes a cost from [`cost_us`] out of the bucket.
-    pub(super) fn spend(&mut self, cost_us: u64, now_us: u64) {
-        self.full_at_us = self.full_at_us.max(now_us).saturating_add(cost_us);
+    /// Takes a request's [`cost`] out of the bucket.
+    pub(super) fn spend(&mut self, cost: Duration, now: Instant) {
+        self.full_at = self.full_at.max(now) + cost;
     }
 }
 
-/// Returns the time in which the bucket earns what a request costs, in microseconds. Returns `None` if the request is
-/// not cheap.
-pub(super) fn cost_us(
+/// Returns the time in which the bucket earns what a request costs. Returns `None` if the request is not cheap.
+pub(super) fn cost(
     context: &Context<'_>,
     request: &Request,
     uncached_tokens: u64,
     cache: &Cache,
-    horizon_us: u64,
-) -> Option<u64> {
+    horizon: Duration,
+) -> Option<Duration> {
     let pool = context.pool;
     let tuning = &pool.tuning;
 
@@ -64,13 +66,14 @@ pub(super) fn cost_us(
 
     // The request costs whichever takes more of one worker: its prefill, or the memory that it keeps busy.
     let prefill_us = 1e6 * uncached_tokens as f64 / pool.state.prefill_rate.least_tokens_per_s();
-    let memory_us = tokens / cache.device_size * pool.state.service_us() as f64
-        + tokens / cache.size * horizon_us as f64;
+    let memory_us = tokens / cache.device_size * micros(pool.state.service_time()) as f64
+        + tokens / cache.size * micros(horizon) as f64;
 
     let overfill = cache.fill / cache.scale - tuning.admitted_share - tuning.peak_share;
     let price = (overfill / DOUBLING_OVERFILL).exp2().clamp(1.0, PRICE_MAX);
 
     let gateways = f64::from(context.environment.link.view().gateways());
     let workers = tuning.cheap_share * pool.cache_count.max(1) as f64 / gateways;
-    Some((price * prefill_us.max(memory_us) / workers) as u64)
+    let earning_us = price * prefill_us.max(memory_us) / workers;
+    Some(Duration::from_micros(earning_us as u64))
 }

@@ -8,7 +8,7 @@ use covey_prompt::Request;
 use super::environment::Environment;
 use super::queue::Group;
 use super::reserve::Reserve;
-use crate::clock::{Now, micros};
+use crate::clock::{Instant, Now, micros};
 use crate::config::Role;
 use crate::index::IndexSnapshot;
 use crate::load::{SlotClass, SlotQuery};
@@ -26,11 +26,12 @@ pub(crate) struct Context<'a> {
     pub(super) is_stale: bool,
     /// Whether there will be no more ticks, so that no request may wait.
     pub(super) is_closed: bool,
-    pub(super) now_us: u64,
+    pub(super) now: Instant,
 }
 
 impl<'a> Context<'a> {
-    pub(super) fn now(&self) -> Now {
+    /// Reads the clock again, to get the Unix time as well.
+    pub(super) fn now_with_wall(&self) -> Now {
         Now::from_clock(&self.environment.clock)
     }
 
@@ -49,8 +50,8 @@ impl<'a> Context<'a> {
     pub(super) fn healthy_workers(&self, role: Role) -> impl Iterator<Item = &'a Arc<Worker>> {
         let needs = Needs {
             role: Some(role),
-            now_us: self.now_us,
-            random: self.now_us,
+            now: self.now,
+            random: self.now.as_micros(),
             ..Needs::default()
         };
         self.workers()
@@ -65,8 +66,8 @@ impl<'a> Context<'a> {
         attempt: &Attempt<'a>,
     ) -> Candidates<'a> {
         let moment = Moment {
-            now_us: self.now_us,
-            random: self.now_us,
+            now: self.now,
+            random: self.now.as_micros(),
         };
         Candidates::new(self.fleet, self.index, model, request, attempt, moment)
     }
@@ -101,7 +102,7 @@ impl<'a> Context<'a> {
             peer_requests: self.index.peer_load(worker.no()).requests,
             is_peer_load_stale: self.is_stale || view.is_partitioned(),
             gateways: view.gateways(),
-            now_us: self.now_us,
+            now: self.now,
         }
     }
 
@@ -119,24 +120,27 @@ impl<'a> Context<'a> {
 
     /// Returns a tenant's recent usage of the pool, in weighted tokens.
     pub(super) fn usage(&self, tenant: u64) -> f64 {
-        self.reserve().work(tenant, self.now_us)
+        self.reserve().work(tenant, self.now)
     }
 
-    pub(super) fn queue_timeout_us(&self) -> u64 {
-        micros(self.environment.config.load().queue_timeout)
+    pub(super) fn queue_timeout(&self) -> Duration {
+        self.environment.config.load().queue_timeout
     }
 
     /// Returns how much longer a request that has `waited` may hold out for a cache hit, or a started conversation for
     /// headroom. The other half of the queue timeout is left for getting a slot.
-    pub(super) fn patience_us(&self, waited: Duration) -> u64 {
-        (self.queue_timeout_us() / 2).saturating_sub(micros(waited))
+    pub(super) fn patience(&self, waited: Duration) -> Duration {
+        // Round down to the clock's resolution, so that the patience runs out at an instant that a timer can be set to.
+        let half_timeout = Duration::from_micros(micros(self.queue_timeout()) / 2);
+        half_timeout.saturating_sub(waited)
     }
 
     /// Returns how long the queue must stand still before a prompt may evict live conversations. This limits such
     /// evictions to a small share of the pool's prefill time.
-    pub(super) fn eviction_interval_us(&self, tokens: u64) -> u64 {
+    pub(super) fn eviction_interval(&self, tokens: u64) -> Duration {
         let pool_tokens_per_us =
             self.pool.state.prefill_rate.tokens_per_us() * self.pool.cache_count as f64;
-        (tokens as f64 / (self.pool.tuning.turn_share * pool_tokens_per_us)) as u64
+        let interval_us = tokens as f64 / (self.pool.tuning.turn_share * pool_tokens_per_us);
+        Duration::from_micros(interval_us as u64)
     }
 }

@@ -6,24 +6,25 @@ use std::time::Duration;
 use super::admission::Hold;
 use super::context::Context;
 use super::submission::Submission;
+use crate::clock::Instant;
 use crate::scoring::{Attempt, Candidates, Moment};
 use crate::workers::{Needs, Tolerance, Worker, WorkerNo, eligibility};
 
-/// How long a queued request keeps its place after losing its last worker, in microseconds.
-pub(crate) const OUTAGE_GRACE_US: u64 = 10_000_000;
-/// The interval at which an entry checks that it still has a worker, in microseconds.
-const REVIEW_INTERVAL_US: u64 = 500_000;
+/// How long a queued request keeps its place after losing its last worker.
+pub(crate) const OUTAGE_GRACE: Duration = Duration::from_secs(10);
+/// The interval at which an entry checks that it still has a worker.
+const REVIEW_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A queued request.
 pub(super) struct Entry {
     pub(super) submission: Submission,
     pub(super) hold: Hold,
     pub(super) waker: Waker,
-    pub(super) joined_us: u64,
+    pub(super) joined_at: Instant,
     /// The part of the ticket's age that the request has not really waited.
-    pub(super) head_start_us: u64,
+    pub(super) head_start: Duration,
     /// The entry's key in the scheduler's timers.
-    pub(super) review_us: u64,
+    pub(super) review_at: Instant,
 
     /// Whether the request had a live worker at its last review.
     pub(super) has_worker: bool,
@@ -32,57 +33,55 @@ pub(super) struct Entry {
     /// The worker found at the last review. Checking it first usually saves a search.
     known_worker: Option<WorkerNo>,
     /// When the request first passed up a free worker to wait for a preferred one.
-    affinity_since_us: Option<u64>,
+    affinity_since: Option<Instant>,
     /// When the current preference ends.
-    pub(super) affinity_until_us: Option<u64>,
+    pub(super) affinity_until: Option<Instant>,
 }
 
 impl Entry {
-    pub(super) fn new(submission: Submission, hold: Hold, now_us: u64) -> Self {
+    pub(super) fn new(submission: Submission, hold: Hold, now: Instant) -> Self {
         let mut entry = Self {
             submission,
             hold,
             waker: Waker::noop().clone(),
-            joined_us: now_us,
-            head_start_us: 0,
-            review_us: now_us,
+            joined_at: now,
+            head_start: Duration::ZERO,
+            review_at: now,
             has_worker: false,
             tolerance: Tolerance::Healthy,
             known_worker: None,
-            affinity_since_us: None,
-            affinity_until_us: None,
+            affinity_since: None,
+            affinity_until: None,
         };
-        entry.set_hold(hold, now_us);
+        entry.set_hold(hold, now);
         entry
     }
 
-    pub(super) fn set_hold(&mut self, hold: Hold, now_us: u64) {
+    pub(super) fn set_hold(&mut self, hold: Hold, now: Instant) {
         self.hold = hold;
 
         // Reconsider a preference regularly, because the other workers may have become idle.
-        self.affinity_until_us = hold
-            .affinity_us
-            .map(|wait_us| now_us + wait_us.min(REVIEW_INTERVAL_US));
-        if hold.affinity_us.is_some() {
-            self.affinity_since_us.get_or_insert(now_us);
+        self.affinity_until = hold
+            .affinity_wait
+            .map(|wait| now + wait.min(REVIEW_INTERVAL));
+        if hold.affinity_wait.is_some() {
+            self.affinity_since.get_or_insert(now);
         }
     }
 
-    pub(super) fn affinity_waited_us(&self, now_us: u64) -> u64 {
-        self.affinity_since_us
-            .map_or(0, |since_us| now_us.saturating_sub(since_us))
+    pub(super) fn affinity_waited(&self, now: Instant) -> Duration {
+        self.affinity_since
+            .map_or(Duration::ZERO, |since| now - since)
     }
 
     /// Records that the request has a worker to wait for. This starts its queue timeout and renews its grace period.
     pub(super) fn confirm_worker(&mut self, context: &Context<'_>) {
         let submission = &mut self.submission;
-        submission.worker_deadline_us = submission
-            .worker_deadline_us
-            .max(context.now_us + OUTAGE_GRACE_US);
+        submission.worker_deadline = submission.worker_deadline.max(context.now + OUTAGE_GRACE);
         submission
             .place
-            .deadline_us
-            .get_or_insert_with(|| context.now_us.saturating_add(context.queue_timeout_us()));
+            .deadline
+            .get_or_insert_with(|| context.now + context.queue_timeout());
 
         self.has_worker = true;
     }
@@ -130,15 +129,15 @@ impl Entry {
     /// Returns what the request waits for from now on, if it stops waiting for a preferred worker or for headroom.
     pub(super) fn relaxed_hold(&self, context: &Context<'_>) -> Option<Hold> {
         let loses_affinity = self
-            .affinity_until_us
-            .is_some_and(|until_us| until_us <= context.now_us);
+            .affinity_until
+            .is_some_and(|until| until <= context.now);
         let skips_headroom = self.hold.is_started
             && self.hold.tokens > 0
-            && context.patience_us(self.attempt(context.now_us).waited) == 0;
+            && context.patience(self.attempt(context.now).waited).is_zero();
 
         let mut hold = self.hold;
         if loses_affinity {
-            hold.affinity_us = None;
+            hold.affinity_wait = None;
             hold.target.worker = None;
         }
         if skips_headroom {
@@ -154,8 +153,8 @@ impl Entry {
     ) -> impl Fn(&Worker) -> bool + 'a {
         let submission = &self.submission;
         let moment = Moment {
-            now_us: context.now_us,
-            random: context.now_us ^ self.joined_us,
+            now: context.now,
+            random: context.now.as_micros() ^ self.joined_at.as_micros(),
         };
 
         let needs = context.model(submission.model()).map(|model| Needs {
@@ -173,30 +172,29 @@ impl Entry {
     }
 
     /// Returns the attempt that the request would make now.
-    pub(super) fn attempt(&self, now_us: u64) -> Attempt<'_> {
+    pub(super) fn attempt(&self, now: Instant) -> Attempt<'_> {
         Attempt {
-            waited: self.submission.waited
-                + Duration::from_micros(now_us.saturating_sub(self.joined_us)),
+            waited: self.submission.waited + (now - self.joined_at),
             waited_for: Some(self.hold.limit),
             ..self.submission.attempt()
         }
     }
 
-    /// Returns when the entry next needs attention, which is always after `now_us`.
-    pub(super) fn next_review_us(&self, context: &Context<'_>) -> u64 {
-        let now_us = context.now_us;
-        let patience_us = context.patience_us(self.attempt(now_us).waited);
+    /// Returns when the entry next needs attention, which is always in the future.
+    pub(super) fn next_review(&self, context: &Context<'_>) -> Instant {
+        let now = context.now;
+        let patience = context.patience(self.attempt(now).waited);
 
         let deadlines = [
-            self.submission.place.deadline_us,
-            Some(self.submission.worker_deadline_us),
-            self.affinity_until_us,
-            (patience_us > 0).then(|| now_us + patience_us),
+            self.submission.place.deadline,
+            Some(self.submission.worker_deadline),
+            self.affinity_until,
+            (!patience.is_zero()).then(|| now + patience),
         ];
-        let earliest_us = deadlines
+        let earliest = deadlines
             .into_iter()
             .flatten()
-            .fold(now_us + REVIEW_INTERVAL_US, u64::min);
-        earliest_us.max(now_us + 1)
+            .fold(now + REVIEW_INTERVAL, Instant::min);
+        earliest.max(now + Duration::from_micros(1))
     }
 }

@@ -8,6 +8,7 @@ use covey_prompt::{Request, Work};
 
 use super::context::Context;
 use super::horizon::ReuseSample;
+use crate::clock::Instant;
 use crate::config::Role;
 use crate::load::{ReservationId, SlotClass};
 use crate::scoring::{Decision, PendingId, has_exact_feed};
@@ -30,9 +31,9 @@ impl Reservation {
     }
 
     /// Records that the attempt has produced its first token.
-    pub(crate) fn on_first_token(&self, now_us: u64) {
+    pub(crate) fn on_first_token(&self, now: Instant) {
         let mut capacity = self.worker.load.capacity.lock();
-        capacity.reservations.on_first_token(self.id, now_us);
+        capacity.reservations.on_first_token(self.id, now);
     }
 
     /// Stops counting the prompt as waiting for prefill. Returns the reservation's load before this change.
@@ -123,7 +124,7 @@ impl Grant {
             return false;
         }
         let before = capacity.reservations.total().plus(peers);
-        let id = capacity.reserve(estimate, adapter.cloned(), context.now_us);
+        let id = capacity.reserve(estimate, adapter.cloned(), context.now);
         // Engines split embedding batches and parallel samples into several requests, which could look like other clients'.
         if request.api.is_none() || estimate.requests > capacity.limit.get() / 2 {
             capacity.forget_external_load();
@@ -142,9 +143,9 @@ impl Grant {
             before,
             estimate,
             &context.pool.state.prefill_rate,
-            context.now_us,
+            context.now,
         );
-        worker.record_load(after, context.now_us);
+        worker.record_load(after, context.now);
         true
     }
 

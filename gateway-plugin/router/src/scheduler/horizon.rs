@@ -4,8 +4,11 @@
 //! pause with the highest net gain, as in the [five-minute rule](https://doi.org/10.1145/38714.38755). Single requests
 //! and chats with long pauses gain nothing, so their caches are not protected.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
+use crate::clock::micros;
 use crate::tuning::Tuning;
 
 /// Buckets in the pause histogram. The bounds grow by a factor of √2, up to 6 minutes.
@@ -23,7 +26,7 @@ const REQUESTS_MIN: u64 = 16;
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Protection {
     /// Time after its last use for which a block is live.
-    pub(crate) horizon_us: u64,
+    pub(crate) horizon: Duration,
     /// The fraction of prompt tokens that return within the horizon, apart from shared prefixes.
     pub(crate) returning_share: f64,
 }
@@ -36,7 +39,7 @@ pub(crate) struct ReuseSample {
     /// The part of `tokens` that an earlier request contained.
     pub(super) returned_tokens: u64,
     /// The time from the last use of those tokens to the request's arrival.
-    pub(super) pause_us: u64,
+    pub(super) pause: Duration,
 }
 
 impl ReuseSample {
@@ -47,7 +50,7 @@ impl ReuseSample {
 
     /// Returns the index in the pause histogram, which is out of range for a very long pause.
     fn bucket(&self) -> usize {
-        let squared = (self.pause_us as f64 / FIRST_BUCKET_US).powi(2) as u64;
+        let squared = (micros(self.pause) as f64 / FIRST_BUCKET_US).powi(2) as u64;
         squared.checked_ilog2().map_or(0, |log| log as usize + 1)
     }
 }
@@ -64,7 +67,7 @@ pub(crate) struct Estimates {
     /// count too, so that a pool can recover from thrashing.
     returned: [f32; BUCKETS],
     /// Mean request duration. A worker's owner needs this even if it serves no requests itself.
-    pub(crate) service_us: Option<u64>,
+    service_us: Option<u64>,
 }
 
 /// The estimator of one pool.
@@ -119,8 +122,8 @@ impl ReuseHorizon {
         estimates.count_update();
     }
 
-    pub(crate) fn set_service_us(&mut self, us: u64) {
-        self.estimates.service_us = Some(us);
+    pub(crate) fn set_service_time(&mut self, service_time: Duration) {
+        self.estimates.service_us = Some(micros(service_time));
         self.estimates.count_update();
     }
 
@@ -161,6 +164,11 @@ impl ReuseHorizon {
 }
 
 impl Estimates {
+    /// Returns the mean request duration, if any gateway has measured it.
+    pub(crate) fn service_time(&self) -> Option<Duration> {
+        self.service_us.map(Duration::from_micros)
+    }
+
     fn count_update(&mut self) {
         self.updates = self.updates.wrapping_add(1);
     }
@@ -193,7 +201,7 @@ impl Estimates {
             if gain > best_gain {
                 best_gain = gain;
                 best = Some(Protection {
-                    horizon_us: until_us as u64,
+                    horizon: Duration::from_micros(until_us as u64),
                     returning_share: 1.0 - pausing + returned,
                 });
             }
@@ -211,14 +219,14 @@ mod tests {
     use super::*;
 
     /// Returns the estimator after conversations of ten turns with equal pauses.
-    fn after_pauses(pause_us: u64) -> ReuseHorizon {
+    fn after_pauses(pause: Duration) -> ReuseHorizon {
         let mut set = ReuseHorizon::default();
         for turn in 0..100 {
             let returned_tokens = if turn % 10 == 0 { 0 } else { 950 };
             set.record_request(ReuseSample {
                 tokens: 1_000,
                 returned_tokens,
-                pause_us,
+                pause,
             });
         }
         set
@@ -232,13 +240,14 @@ mod tests {
 
     #[test]
     fn the_horizon_covers_the_pauses_that_are_cheaper_than_a_prefill() {
-        let horizon_ms =
-            |pause_us| Some(protection(&mut after_pauses(pause_us))?.horizon_us / 1_000);
+        let horizon_ms = |pause| Some(protection(&mut after_pauses(pause))?.horizon.as_millis());
         assert_eq!(
-            [300_000, 3_000_000, 30_000_000].map(horizon_ms),
+            [300, 3_000, 30_000]
+                .map(Duration::from_millis)
+                .map(horizon_ms),
             [Some(353), Some(4_000), None]
         );
-        let mut of_unknown_size = after_pauses(300_000);
+        let mut of_unknown_size = after_pauses(Duration::from_millis(300));
         of_unknown_size.conclude(&Tuning::DEFAULT, false, || None);
         assert_eq!(of_unknown_size.protection(), None);
     }
@@ -248,21 +257,24 @@ mod tests {
         let sample = ReuseSample {
             tokens: 1_000,
             returned_tokens: 950,
-            pause_us: 30_000_000,
+            pause: Duration::from_secs(30),
         };
-        let mut set = after_pauses(sample.pause_us);
+        let mut set = after_pauses(sample.pause);
         assert_eq!(protection(&mut set), None);
 
         for _ in 0..1_000 {
             set.retract_pause(sample);
         }
 
-        assert_eq!(protection(&mut set), protection(&mut after_pauses(0)));
+        assert_eq!(
+            protection(&mut set),
+            protection(&mut after_pauses(Duration::ZERO))
+        );
     }
 
     #[test]
     fn a_new_gateway_continues_the_estimates_of_a_peer() {
-        let mut old = after_pauses(300_000);
+        let mut old = after_pauses(Duration::from_millis(300));
         let mut new = ReuseHorizon::default();
 
         old.adopt(&new.estimates());

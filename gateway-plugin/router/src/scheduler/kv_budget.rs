@@ -8,13 +8,16 @@
 //! misses would keep the queues long after the overload has ended.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use covey_crdt::change::AgeProfile;
 use covey_crdt::mutant;
+use covey_crdt::timestamp::WallMs;
 use covey_mesh::input::Load;
 
 use super::context::Context;
 use super::horizon::{Protection, ReuseHorizon};
+use crate::clock::micros;
 use crate::config::Role;
 use crate::workers::Worker;
 
@@ -34,8 +37,8 @@ pub(super) struct KvBudget<'a> {
 /// What the budget is computed from.
 #[derive(Clone, Copy)]
 enum Basis {
-    /// The placements and reservations of all gateways. `now_ms` is the time on the placements' clock.
-    Mesh { now_ms: u64 },
+    /// The placements and reservations of all gateways. `timestamp` is the time on the placements' clock.
+    Mesh { timestamp: WallMs },
     /// Only this gateway's reservations, against this share of each cache, because the mesh cannot be relied on.
     OwnShare(f64),
 }
@@ -73,7 +76,7 @@ impl<'a> KvBudget<'a> {
             Basis::OwnShare((1.0 - external_share).max(PARTITION_SHARE_MIN) / gateways)
         } else {
             Basis::Mesh {
-                now_ms: view.timestamp_ms(context.now_us)?,
+                timestamp: view.timestamp(context.now)?,
             }
         };
         Some(Self {
@@ -139,7 +142,7 @@ impl<'a> KvBudget<'a> {
                 .load
                 .capacity
                 .lock()
-                .used_tokens_if_unaccounted(peers, self.context.now_us)
+                .used_tokens_if_unaccounted(peers, self.context.now)
             {
                 headroom = headroom.min(pool.tuning.admitted_share * size - used as f64 * scale);
             }
@@ -165,29 +168,28 @@ impl<'a> KvBudget<'a> {
     fn pinned_and_live_tokens(&self, worker: &Worker) -> (f64, f64) {
         let capacity = worker.load.capacity.lock();
         let mut load = capacity.reservations.total();
-        let Basis::Mesh { now_ms } = self.basis else {
+        let Basis::Mesh { timestamp } = self.basis else {
             return (load.pinned_tokens as f64, load.pinned_tokens as f64);
         };
         if !capacity.doubts_peers() {
             load = load.plus(self.context.index.peer_load(worker.no()));
         }
 
-        let now_us = self.context.now_us;
-        if let Some(measured) = capacity.pinned_tokens_max(load, now_us) {
+        let now = self.context.now;
+        if let Some(measured) = capacity.pinned_tokens_max(load, now) {
             load.pinned_tokens = load.pinned_tokens.min(measured);
         }
 
-        let horizon_us = self.protection.horizon_us;
-        let mut recent = self.placed_tokens(worker, now_ms, horizon_us);
+        let horizon = self.protection.horizon;
+        let mut recent = self.placed_tokens(worker, timestamp, horizon);
 
         // The metrics overrule the placements up to the last scrape.
         let history = &capacity.kv_history;
-        if let Some(measured) = history.used_since_max(now_us.saturating_sub(horizon_us))
+        if let Some(measured) = history.used_since_max(now - horizon)
             && (measured as f64) < recent
             && let Some(latest) = history.latest()
         {
-            let unmeasured =
-                self.placed_tokens(worker, now_ms, now_us.saturating_sub(latest.as_of_us));
+            let unmeasured = self.placed_tokens(worker, timestamp, now - latest.as_of);
             recent = recent.min(measured as f64 + unmeasured);
         }
 
@@ -195,15 +197,14 @@ impl<'a> KvBudget<'a> {
         (pinned, (recent + self.unplaced_tokens(load)).max(pinned))
     }
 
-    /// Returns the tokens that were placed at a worker during the last `period_us`.
-    fn placed_tokens(&self, worker: &Worker, now_ms: u64, period_us: u64) -> f64 {
+    /// Returns the tokens that were placed at a worker during the last `period`.
+    fn placed_tokens(&self, worker: &Worker, timestamp: WallMs, period: Duration) -> f64 {
         let density = &self.context.pool.state.density;
         let profiles = self.context.index.profiles(worker.no());
 
         let mut tokens = 0.0;
         for (keyspace, profile) in profiles.filter(|(keyspace, _)| keyspace.is_kv_cache()) {
-            tokens +=
-                blocks_used_in(profile, now_ms, period_us / 1_000) * density.block_tokens(keyspace);
+            tokens += blocks_used_in(profile, timestamp, period) * density.block_tokens(keyspace);
         }
         tokens
     }
@@ -214,8 +215,8 @@ impl<'a> KvBudget<'a> {
         let decoding = load.pinned_tokens - before_first_token;
 
         // A prompt is placed at its first token. With exponential service times, this share is older than the horizon.
-        let service_us = self.context.pool.state.service_us() as f64;
-        let older_share = (-(self.protection.horizon_us as f64) / service_us).exp();
+        let service_us = micros(self.context.pool.state.service_time()) as f64;
+        let older_share = (-(micros(self.protection.horizon) as f64) / service_us).exp();
         before_first_token as f64 + decoding as f64 * older_share
     }
 
@@ -266,10 +267,10 @@ pub(super) fn refill_time_us(context: &Context<'_>) -> Option<f64> {
     (count > 0.0).then(|| 1e6 * (tokens / count) / tokens_per_s)
 }
 
-/// Returns the number of blocks that were used in the last `period_ms`. The profile divides the blocks into equal slices
+/// Returns the number of blocks that were used in the last `period`. The profile divides the blocks into equal slices
 /// by age and records the time at the middle of each, so this interpolates between two slices.
-fn blocks_used_in(profile: &AgeProfile, now_ms: u64, period_ms: u64) -> f64 {
-    let since_ms = now_ms.saturating_sub(period_ms);
+fn blocks_used_in(profile: &AgeProfile, now: WallMs, period: Duration) -> f64 {
+    let since_ms = now.0.saturating_sub(period.as_millis() as u64);
     let older_slices = profile
         .used_ms
         .partition_point(|used_ms| *used_ms <= since_ms);

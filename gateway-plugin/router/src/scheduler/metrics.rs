@@ -4,6 +4,7 @@
 //! the same numbers, and so arrives at the same limits (I16).
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use covey_crdt::change::Touched;
 use covey_mesh::input::Load;
@@ -11,6 +12,7 @@ use covey_mesh::input::Load;
 use super::reserve::Reserve;
 use super::shared::Schedulers;
 use crate::accuracy::LastHolders;
+use crate::clock::micros;
 use crate::engine::Report;
 use crate::load::{Placement, Scrape};
 use crate::scoring::History;
@@ -18,7 +20,7 @@ use crate::workers::probing::Measurement;
 use crate::workers::{FleetSnapshot, Worker};
 
 /// The time allowed for a request to appear in an engine's gauges, and for a scrape to reach the other gateways.
-const SCRAPE_MARGIN_US: u64 = 150_000;
+const SCRAPE_MARGIN: Duration = Duration::from_millis(150);
 
 /// Tells a worker's KV controller which cache hit a prompt from any gateway should have had.
 pub(crate) fn count_placement(
@@ -51,7 +53,7 @@ pub(crate) fn count_placement(
                 .learned
                 .kv_controller
                 .lock()
-                .on_move(lost_tokens, history.pause_us);
+                .on_move(lost_tokens, history.pause);
         }
         lost_tokens = 0.0;
     }
@@ -60,7 +62,7 @@ pub(crate) fn count_placement(
         tokens: tokens(touched.prompt_blocks),
         shared_tokens: tokens(history.shared_blocks.min(touched.held_blocks)),
         repeated_tokens: held_tokens + lost_tokens - tokens(history.shared_blocks),
-        pause_us: history.pause_us,
+        pause: history.pause,
     });
 }
 
@@ -69,10 +71,10 @@ pub(crate) fn measure(
     schedulers: &Schedulers,
     worker: &Worker,
     report: &Report,
-    scrape_us: u64,
+    scrape_time: Duration,
 ) -> Measurement {
     let environment = schedulers.environment();
-    let now_us = environment.clock.now_us();
+    let now = environment.clock.now();
     let load = environment.link.mesh_load(worker);
     let sent = load.requests;
 
@@ -94,29 +96,31 @@ pub(crate) fn measure(
             && !environment.link.view().is_partitioned(),
         heavy_limit: None,
         kv_control: worker.learned.kv_control(),
-        scrape_us: if is_busy { scrape_us } else { 0 },
-        busy_us: is_busy.then_some(now_us),
+        scrape_us: if is_busy { micros(scrape_time) } else { 0 },
+        busy_us: is_busy.then_some(now.as_micros()),
     };
 
     if sent > 0
         && let Some(pool) = fleet.pool_of(worker)
     {
         let estimates = schedulers.get(pool).lock().admission.horizon.estimates();
-        let service_us = estimates.service_us.unwrap_or(pool.state.service_us());
+        let service_time = estimates
+            .service_time()
+            .unwrap_or(pool.state.service_time());
         let competing = report.requests.map_or(sent, |requests| {
             worker.load.capacity.lock().competing(requests, sent)
         });
 
         // By Little's law, this many requests start within the target queueing delay.
-        let within_target =
-            (f64::from(competing) * pool.tuning.engine_wait_ms * 1e3 / service_us as f64) as u32;
+        let within_target = (f64::from(competing) * pool.tuning.engine_wait_ms * 1e3
+            / micros(service_time) as f64) as u32;
         measurement.tolerated = within_target.max(starts_in_next_step(worker, report, load));
 
         let reserve = Reserve {
             pool,
             accounts: &environment.accounts,
         };
-        measurement.heavy_limit = reserve.limit(worker, &fleet, now_us);
+        measurement.heavy_limit = reserve.limit(worker, &fleet, now);
     }
     measurement
 }
@@ -146,7 +150,7 @@ fn starts_in_next_step(worker: &Worker, report: &Report, load: Load) -> u32 {
 /// Applies a measurement from any gateway.
 pub(crate) fn apply(schedulers: &Schedulers, worker: &Worker, measurement: &Measurement) {
     let environment = schedulers.environment();
-    let now_us = environment.clock.now_us();
+    let now = environment.clock.now();
     let config = environment.config.load();
     let report = &measurement.report;
 
@@ -175,16 +179,14 @@ pub(crate) fn apply(schedulers: &Schedulers, worker: &Worker, measurement: &Meas
         .learned
         .decoding
         .lock()
-        .record(report, measurement.heavy_limit, now_us);
+        .record(report, measurement.heavy_limit, now);
 
     let usage = report
         .kv_usage_ppm
         .zip(device_tokens.max(report.capacity_tokens));
     let scrape = Scrape {
         report,
-        as_of_us: now_us
-            .saturating_sub(measurement.scrape_us)
-            .saturating_sub(SCRAPE_MARGIN_US),
+        as_of: now - Duration::from_micros(measurement.scrape_us) - SCRAPE_MARGIN,
         used_tokens: usage.map(|(ppm, size)| (f64::from(ppm) / 1e6 * size as f64) as u64),
         sent: measurement.sent,
         target_queue: measurement.tolerated,
@@ -198,7 +200,7 @@ pub(crate) fn apply(schedulers: &Schedulers, worker: &Worker, measurement: &Meas
     let mut capacity = worker.load.capacity.lock();
     let load_before = capacity.reservations.total();
     capacity.heavy_limit = measurement.heavy_limit.map(|limit| limit.ceil() as u32);
-    capacity.on_scrape(&scrape, now_us);
+    capacity.on_scrape(&scrape, now);
     if let Some(pool) = pool
         && worker.role().generates()
     {

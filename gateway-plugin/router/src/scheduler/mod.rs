@@ -53,20 +53,22 @@ pub(crate) use self::admission::Limits;
 use self::admission::{Admission, AdmissionState, Hold, NotStarted};
 use self::context::Context;
 use self::entry::Entry;
-pub(crate) use self::entry::OUTAGE_GRACE_US;
+pub(crate) use self::entry::OUTAGE_GRACE;
 pub(crate) use self::environment::Environment;
 pub(crate) use self::grant::{Grant, Reservation};
 pub(crate) use self::horizon::ReuseSample;
 use self::kv_budget::{KvBudget, refill_time_us};
-use self::offers::{Offers, STARVATION_US};
-use self::queue::{HEAD_LEN, NewTicket, Opening, Publication, Queue, Round, Ticket, WorkerSet};
+use self::offers::{Offers, STARVATION};
+use self::queue::{
+    HEAD_LEN, NewTicket, Opening, Publication, Queue, Round, Ticket, TicketId, WorkerSet,
+};
 pub(crate) use self::reserve::Reserve;
 use self::rules::Position;
 pub use self::shared::QueueLengths;
 pub(crate) use self::shared::{QueueHandle, Schedulers, SharedScheduler};
 use self::submission::fingerprint;
 pub(crate) use self::submission::{Place, Submission};
-use crate::clock::micros;
+use crate::clock::Instant;
 use crate::config::Role;
 use crate::engine::Report;
 use crate::load::{Reading, SlotClass};
@@ -78,13 +80,13 @@ use crate::workers::{Pool, Worker, WorkerNo};
 /// The most entries that one tick reviews, and the most workers that it examines for them.
 const REVIEWS_MAX: usize = 1_024;
 const REVIEW_STEPS_MAX: usize = 32_768;
-/// A longer gap between the ticks of a busy scheduler means that the process was paused, in microseconds.
-const TICK_GAP_US_MAX: u64 = 1_000_000;
-/// How long no headroom is handed out after a pause, in microseconds.
-const CATCH_UP_US: u64 = 1_000_000;
-/// Replaces [`CATCH_UP_US`] if peers are silent after the pause. Their QUIC connections have backed off or timed out,
+/// A longer gap between the ticks of a busy scheduler means that the process was paused.
+const TICK_GAP_MAX: Duration = Duration::from_secs(1);
+/// How long no headroom is handed out after a pause.
+const CATCH_UP: Duration = Duration::from_secs(1);
+/// Replaces [`CATCH_UP`] if peers are silent after the pause. Their QUIC connections have backed off or timed out,
 /// and take over a second to recover. I11 allows 2 s.
-const RECONNECT_US: u64 = 1_800_000;
+const RECONNECT: Duration = Duration::from_millis(1_800);
 
 /// How a submission ends.
 pub(crate) enum Verdict {
@@ -98,7 +100,7 @@ pub(crate) enum Verdict {
 pub(crate) enum Arrival {
     Decided(Verdict),
     /// The request was queued under this ticket ID.
-    Queued(u64),
+    Queued(TicketId),
 }
 
 /// The state of a request that was queued.
@@ -116,21 +118,21 @@ pub(crate) struct Scheduler {
     is_multi_tenant: bool,
 
     queue: Queue,
-    /// This gateway's queued requests, by ticket ID.
-    entries: Table<u64, Box<Entry>>,
-    /// The time of each entry's next review, with its ticket ID.
-    timers: BTreeSet<(u64, u64)>,
+    /// This gateway's queued requests.
+    entries: Table<TicketId, Box<Entry>>,
+    /// The time of each entry's next review.
+    timers: BTreeSet<(Instant, TicketId)>,
     /// The verdicts that their requests have not collected yet.
-    decided: Table<u64, (Verdict, Place)>,
+    decided: Table<TicketId, (Verdict, Place)>,
     /// The tasks to wake once the lock is released.
     wakers: Vec<Waker>,
 
     /// Each worker's headroom at the previous tick.
     previous_headroom: Table<WorkerNo, i64>,
-    last_tick_us: u64,
+    ticked_at: Instant,
     was_stale: bool,
     /// When this gateway last began to catch up on missed updates.
-    resumed_us: u64,
+    resumed_at: Instant,
 }
 
 // The events.
@@ -146,9 +148,9 @@ impl Scheduler {
             decided: Table::default(),
             wakers: Vec::new(),
             previous_headroom: Table::default(),
-            last_tick_us: 0,
+            ticked_at: Instant::ZERO,
             was_stale: false,
-            resumed_us: 0,
+            resumed_at: Instant::ZERO,
         }
     }
 
@@ -161,8 +163,11 @@ impl Scheduler {
         self.is_multi_tenant = request.tenant.has_competitors();
         self.detect_missed_updates(context);
         if self.is_multi_tenant {
-            self.queue
-                .limit_credit(request.tenant, |id| context.usage(id), context.now());
+            self.queue.limit_credit(
+                request.tenant,
+                |id| context.usage(id),
+                context.now_with_wall(),
+            );
         }
 
         let admission = Admission {
@@ -172,7 +177,7 @@ impl Scheduler {
             state: &mut self.admission,
             request,
             model,
-            affinity_waited_us: 0,
+            affinity_waited: Duration::ZERO,
         };
         let verdict = match admission.try_start(&submission, &submission.attempt()) {
             Ok(grant) => {
@@ -208,7 +213,7 @@ impl Scheduler {
             request,
             model,
             position: Position::First,
-            affinity_waited_us: u64::MAX,
+            affinity_waited: Duration::MAX,
         };
         match admission.start_now(attempt, limits) {
             Ok(grant) => Verdict::Granted(grant),
@@ -218,7 +223,7 @@ impl Scheduler {
     }
 
     /// Hands a queued request its verdict, or registers the task to wake when its status changes.
-    fn on_poll(&mut self, id: u64, waker: &Waker) -> QueueStatus {
+    fn on_poll(&mut self, id: TicketId, waker: &Waker) -> QueueStatus {
         if let Some((verdict, place)) = self.decided.remove(&id) {
             return QueueStatus::Decided(verdict, place);
         }
@@ -231,7 +236,7 @@ impl Scheduler {
     }
 
     /// Forgets a request whose client has left before it collected its verdict.
-    fn on_cancel(&mut self, context: &Context<'_>, id: u64) {
+    fn on_cancel(&mut self, context: &Context<'_>, id: TicketId) {
         match self.decided.remove(&id) {
             Some((Verdict::Granted(grant), _)) => {
                 let worker = Arc::clone(&grant.worker);
@@ -244,8 +249,7 @@ impl Scheduler {
                 let entry = self.dequeue(id);
                 let request = &entry.submission.request;
                 if !entry.submission.is_cross_check() {
-                    self.queue
-                        .abandon(fingerprint(request), since, context.now_us);
+                    self.queue.abandon(fingerprint(request), since, context.now);
                 }
             }
         }
@@ -261,7 +265,7 @@ impl Scheduler {
         if self.is_multi_tenant || self.admission.horizon.protection().is_some() {
             self.admission
                 .horizon
-                .set_service_us(self.pool.state.service_us());
+                .set_service_time(self.pool.state.service_time());
         }
         self.queue.own().needing_only_a_slot() > 0
     }
@@ -293,7 +297,7 @@ impl Scheduler {
         };
 
         let results = offers.results;
-        self.queue.record_round(&assigned, context.now_us);
+        self.queue.record_round(&assigned, context.now);
         self.apply_offers(context, results);
     }
 
@@ -306,23 +310,23 @@ impl Scheduler {
             && let Some(budget) = self.kv_budget(context).filter(KvBudget::is_mesh_wide)
             && let Some(cache) = budget.cache(worker)
         {
-            let service_us = self.admission.horizon.estimates().service_us;
+            let service_time = self.admission.horizon.estimates().service_time();
             let pool_rate = &pool.state.prefill_rate;
             let reading = Reading {
                 report,
                 sent,
-                now_us: context.now_us,
+                now: context.now,
                 fill: cache.fill,
                 has_backlog: self.queue.all().needing_headroom() > 0,
                 // A prompt is placed at its first token, or only at its end if it is not streamed.
-                live_us: budget
+                live: budget
                     .protection
-                    .horizon_us
-                    .saturating_add(service_us.unwrap_or(0).saturating_mul(2)),
+                    .horizon
+                    .saturating_add(service_time.unwrap_or_default().saturating_mul(2)),
                 returning_share: budget.protection.returning_share,
                 prefill_tokens_per_s: pool_rate.least_tokens_per_s()
                     / worker.load.progress.slowness(pool_rate),
-                is_rate_rough: !pool_rate.is_precise(context.now_us),
+                is_rate_rough: !pool_rate.is_precise(context.now),
             };
             worker
                 .learned
@@ -334,14 +338,14 @@ impl Scheduler {
                 .learned
                 .kv_controller
                 .lock()
-                .suspend(sent > 0, context.now_us);
+                .suspend(sent > 0, context.now);
         }
     }
 
     /// Reads the peers' state, runs the timers, hands out all free capacity, and publishes the head of the queue.
     fn on_tick(&mut self, context: &Context<'_>) {
         self.detect_missed_updates(context);
-        self.last_tick_us = context.now_us;
+        self.ticked_at = context.now;
         self.read_peers(context);
 
         if !context.is_stale {
@@ -360,7 +364,7 @@ impl Scheduler {
             // Update the order only after the round, so that the peers learn of it before the next one.
             if self.is_multi_tenant {
                 self.queue
-                    .update_virtual_times(|tenant| context.usage(tenant), context.now());
+                    .update_virtual_times(|tenant| context.usage(tenant), context.now_with_wall());
             }
         }
         self.publish_head(context);
@@ -404,22 +408,17 @@ impl Scheduler {
                 .map(|worker| worker.reservations() as u64)
                 .sum()
         };
-        let wait_us = self.queue.expected_wait_us(
-            request.tenant,
-            request.priority,
-            in_flight,
-            context.now_us,
-        )?;
-        Some(Duration::from_micros(
-            wait_us.min(context.queue_timeout_us()),
-        ))
+        let wait =
+            self.queue
+                .expected_wait(request.tenant, request.priority, in_flight, context.now)?;
+        Some(wait.min(context.queue_timeout()))
     }
 
-    /// Returns how many requests have been waiting for capacity since before `time_us`.
-    pub(crate) fn waiting_since(&self, time_us: u64) -> usize {
+    /// Returns how many requests have been waiting for capacity since before `time`.
+    pub(crate) fn waiting_since(&self, time: Instant) -> usize {
         self.entries
             .values()
-            .filter(|entry| entry.has_worker && entry.joined_us < time_us)
+            .filter(|entry| entry.has_worker && entry.joined_at < time)
             .count()
     }
 
@@ -449,10 +448,10 @@ impl Scheduler {
             "every entry should have one timer"
         );
 
-        for (review_us, id) in &self.timers {
+        for (review_at, id) in &self.timers {
             let entry = &self.entries[id];
             let ticket = self.queue.ticket(*id);
-            assert_eq!(entry.review_us, *review_us);
+            assert_eq!(entry.review_at, *review_at);
             assert_eq!(
                 (ticket.tokens, ticket.target),
                 (entry.hold.tokens, entry.hold.target)
@@ -487,7 +486,7 @@ impl Scheduler {
                     tenant,
                     request.priority,
                     |id| context.usage(id),
-                    context.now(),
+                    context.now_with_wall(),
                 ));
 
         if is_first {
@@ -500,17 +499,17 @@ impl Scheduler {
     /// Notices that the process was paused or the mesh view has gone stale. The placements then look old, which must not
     /// be mistaken for headroom.
     fn detect_missed_updates(&mut self, context: &Context<'_>) {
-        let was_paused = context.now_us > self.last_tick_us + TICK_GAP_US_MAX;
+        let was_paused = context.now > self.ticked_at + TICK_GAP_MAX;
         let went_stale = context.is_stale && !self.was_stale;
         self.was_stale = context.is_stale;
 
         // A gateway that keeps being paused must still hand out headroom now and then.
-        let has_caught_up = self.last_tick_us >= self.admission.catching_up_until_us;
+        let has_caught_up = self.ticked_at >= self.admission.catching_up_until;
         if (was_paused || went_stale) && has_caught_up && self.queue.own().needing_headroom() > 0 {
-            self.resumed_us = context.now_us;
-            self.admission.catching_up_until_us = context.now_us + CATCH_UP_US;
+            self.resumed_at = context.now;
+            self.admission.catching_up_until = context.now + CATCH_UP;
         } else if !has_caught_up && context.environment.link.view().is_partitioned() {
-            self.admission.catching_up_until_us = self.resumed_us + RECONNECT_US;
+            self.admission.catching_up_until = self.resumed_at + RECONNECT;
         }
     }
 
@@ -520,18 +519,18 @@ impl Scheduler {
         context: &Context<'_>,
         mut submission: Submission,
         hold: Hold,
-    ) -> Result<u64, Rejection> {
+    ) -> Result<TicketId, Rejection> {
         self.make_place(context, &submission)?;
         if hold.is_preempted {
-            self.queue.record_move(context.now_us);
+            self.queue.record_move(context.now);
         }
 
         // Finishing started work comes first: a task that fails midway wastes all its turns. A retry has had its turn.
         let has_precedence = hold.is_warm || hold.is_started || submission.number > 1;
-        let head_start_us = if has_precedence && !hold.is_preempted {
-            STARVATION_US
+        let head_start = if has_precedence && !hold.is_preempted {
+            STARVATION
         } else {
-            0
+            Duration::ZERO
         };
 
         let request = &submission.request;
@@ -543,18 +542,18 @@ impl Scheduler {
             tokens: hold.tokens,
             target: hold.target,
             since: submission.place.since,
-            head_start_us: head_start_us.max(micros(submission.waited)),
+            head_start: head_start.max(submission.waited),
             fingerprint: fingerprint(request),
         };
-        let ticket = self.queue.push(new, context.now());
+        let ticket = self.queue.push(new, context.now_with_wall());
         submission.place.since = Some(ticket.since);
 
-        let mut entry = Box::new(Entry::new(submission, hold, context.now_us));
-        entry.head_start_us = head_start_us;
+        let mut entry = Box::new(Entry::new(submission, hold, context.now));
+        entry.head_start = head_start;
         if hold.wait != Wait::Worker {
             entry.confirm_worker(context);
         }
-        self.timers.insert((entry.review_us, ticket.id));
+        self.timers.insert((entry.review_at, ticket.id));
         self.entries.insert(ticket.id, entry);
 
         context.environment.fleet.tick_wanted.raise();
@@ -598,49 +597,49 @@ impl Scheduler {
         true
     }
 
-    fn entry_mut(&mut self, id: u64) -> &mut Entry {
+    fn entry_mut(&mut self, id: TicketId) -> &mut Entry {
         self.entries
             .get_mut(&id)
             .expect("the request should be queued")
     }
 
-    fn dequeue(&mut self, id: u64) -> Box<Entry> {
+    fn dequeue(&mut self, id: TicketId) -> Box<Entry> {
         let entry = self
             .entries
             .remove(&id)
             .expect("the request should be queued");
-        self.timers.remove(&(entry.review_us, id));
+        self.timers.remove(&(entry.review_at, id));
         self.queue.remove(id);
         entry
     }
 
     /// Ends a request's wait.
-    fn decide(&mut self, id: u64, verdict: Verdict) {
+    fn decide(&mut self, id: TicketId, verdict: Verdict) {
         let entry = self.dequeue(id);
         self.decided.insert(id, (verdict, entry.submission.place));
         self.wakers.push(entry.waker);
     }
 
     /// Changes what a queued request waits for.
-    fn set_hold(&mut self, context: &Context<'_>, id: u64, hold: Hold) {
-        let now_us = context.now_us;
+    fn set_hold(&mut self, context: &Context<'_>, id: TicketId, hold: Hold) {
+        let now = context.now;
         let ticket = Ticket {
             tokens: hold.tokens,
             target: hold.target,
             ..self.queue.ticket(id)
         };
-        self.queue.replace(ticket, now_us);
+        self.queue.replace(ticket, now);
 
         let entry = self.entry_mut(id);
-        entry.set_hold(hold, now_us);
-        let review_us = entry.review_us.min(entry.next_review_us(context));
-        self.set_timer(id, review_us);
+        entry.set_hold(hold, now);
+        let review_at = entry.review_at.min(entry.next_review(context));
+        self.set_timer(id, review_at);
     }
 
-    fn set_timer(&mut self, id: u64, review_us: u64) {
-        let previous_us = std::mem::replace(&mut self.entry_mut(id).review_us, review_us);
-        self.timers.remove(&(previous_us, id));
-        self.timers.insert((review_us, id));
+    fn set_timer(&mut self, id: TicketId, review_at: Instant) {
+        let previous = std::mem::replace(&mut self.entry_mut(id).review_at, review_at);
+        self.timers.remove(&(previous, id));
+        self.timers.insert((review_at, id));
     }
 
     fn read_peers(&mut self, context: &Context<'_>) {
@@ -656,19 +655,19 @@ impl Scheduler {
         self.queue.read_peers(
             registers.unwrap_or(&BTreeMap::new()),
             &mut self.admission.horizon,
-            context.now(),
+            context.now_with_wall(),
         );
     }
 
     /// Reviews the entries whose timers are due. Returns the tickets of those that keep waiting.
     fn review_entries(&mut self, context: &Context<'_>, responsive: &[WorkerNo]) -> Vec<Ticket> {
-        let now_us = context.now_us;
+        let now = context.now;
         let mut reviewed = Vec::new();
         let mut steps = 0;
 
         for _ in 0..REVIEWS_MAX {
             let id = match self.timers.first() {
-                Some(&(review_us, id)) if review_us <= now_us && steps < REVIEW_STEPS_MAX => id,
+                Some(&(review_at, id)) if review_at <= now && steps < REVIEW_STEPS_MAX => id,
                 Some(_) | None => break,
             };
 
@@ -679,8 +678,8 @@ impl Scheduler {
             let has_timed_out = entry
                 .submission
                 .place
-                .deadline_us
-                .is_some_and(|deadline_us| deadline_us <= now_us);
+                .deadline
+                .is_some_and(|deadline| deadline <= now);
             let had_worker = entry.has_worker;
             steps += entry.look_for_worker(context, responsive);
 
@@ -700,7 +699,7 @@ impl Scheduler {
                 self.set_hold(context, id, hold);
             }
 
-            self.set_timer(id, self.entries[&id].next_review_us(context));
+            self.set_timer(id, self.entries[&id].next_review(context));
             reviewed.push(self.queue.ticket(id));
         }
         reviewed
@@ -751,8 +750,8 @@ impl Scheduler {
         let assigned = Round::new(offers.queue, openings, &mut offers).run(reviewed);
 
         let results = offers.results;
-        self.queue.record_round(&assigned, context.now_us);
-        self.queue.skip_idle_peers(&assigned, context.now_us);
+        self.queue.record_round(&assigned, context.now);
+        self.queue.skip_idle_peers(&assigned, context.now);
         self.apply_offers(context, results);
     }
 
@@ -762,7 +761,7 @@ impl Scheduler {
             || !self
                 .kv_budget(context)
                 .is_some_and(|budget| budget.is_mesh_wide())
-            || context.now_us < self.admission.catching_up_until_us
+            || context.now < self.admission.catching_up_until
         {
             return;
         }
@@ -820,7 +819,7 @@ impl Scheduler {
         budget: Option<KvBudget<'_>>,
     ) -> i64 {
         match budget.and_then(|budget| budget.cache(worker)) {
-            Some(_) if context.now_us < self.admission.catching_up_until_us => 0,
+            Some(_) if context.now < self.admission.catching_up_until => 0,
             Some(cache) => cache.headroom as i64,
             None => i64::MAX,
         }
@@ -850,7 +849,7 @@ impl Scheduler {
     fn apply_offers(
         &mut self,
         context: &Context<'_>,
-        results: Vec<(u64, Result<Grant, NotStarted>)>,
+        results: Vec<(TicketId, Result<Grant, NotStarted>)>,
     ) {
         for (id, result) in results {
             match result {
@@ -876,7 +875,7 @@ impl Scheduler {
         let topic = Topic::Queue(context.pool.id);
         match self
             .queue
-            .publish(tickets, workers, estimates, context.now())
+            .publish(tickets, workers, estimates, context.now_with_wall())
         {
             Publication::Unchanged => {}
             Publication::Replace(register) => {
@@ -895,7 +894,7 @@ impl Scheduler {
         WorkerSet::new(context.workers().map(|worker| {
             let is_usable = tickets.iter().any(|ticket| {
                 let is_eligible = self.entries[&ticket.id].worker_filter(context);
-                is_eligible(worker) && worker.takes_queued_requests(ticket.key, context.now_us)
+                is_eligible(worker) && worker.takes_queued_requests(ticket.key, context.now)
             });
             (worker.id_hash(), is_usable)
         }))
@@ -914,8 +913,8 @@ fn responsive_workers(context: &Context<'_>) -> Vec<WorkerNo> {
 /// Returns whether an entry without a worker should stop waiting in this pool.
 fn is_stranded(entry: &Entry, context: &Context<'_>) -> bool {
     let submission = &entry.submission;
-    let is_cold_start = submission.place.deadline_us.is_none();
-    if context.now_us >= submission.worker_deadline_us
+    let is_cold_start = submission.place.deadline.is_none();
+    if context.now >= submission.worker_deadline
         || (!is_cold_start && mutant::is_active("outage-empties-queue"))
     {
         return true;

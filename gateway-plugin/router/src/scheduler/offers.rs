@@ -1,19 +1,22 @@
 //! [`Offers`] connects a queue [round](super::queue::Round), which knows only tickets, to this gateway's requests.
 
+use std::time::Duration;
+
 use covey_crdt::table::Table;
 
 use super::admission::{Admission, AdmissionState, NotStarted};
 use super::context::Context;
 use super::entry::Entry;
 use super::grant::Grant;
-use super::queue::{Group, Queue, Requests, Ticket};
+use super::queue::{Group, Queue, Requests, Ticket, TicketId};
 use super::rules::Position;
+use crate::clock::micros;
 use crate::config::Role;
 use crate::workers::WorkerNo;
 
-/// How long running conversations may keep a new one waiting before aging lets it in, in microseconds. This does not
-/// follow the queue timeout, because a short timeout would then admit everything and make the caches thrash.
-pub(super) const STARVATION_US: u64 = 150_000_000;
+/// How long running conversations may keep a new one waiting before aging lets it in. This does not follow the queue
+/// timeout, because a short timeout would then admit everything and make the caches thrash.
+pub(super) const STARVATION: Duration = Duration::from_secs(150);
 /// Cache hits are essential if a miss takes this many times as long as the rest of a turn.
 const ESSENTIAL_MISS_COST: f64 = 1.7;
 /// How steeply a long wait outweighs cache hits that are not essential.
@@ -25,12 +28,12 @@ const SAMPLED_WORKERS: usize = 16;
 pub(super) struct Offers<'a> {
     pub(super) context: &'a Context<'a>,
     pub(super) queue: &'a Queue,
-    pub(super) entries: &'a Table<u64, Box<Entry>>,
+    pub(super) entries: &'a Table<TicketId, Box<Entry>>,
     pub(super) state: &'a mut AdmissionState,
     /// The role of the workers that provide headroom in this round.
     pub(super) cache_role: Role,
     /// The results by ticket ID. The scheduler applies them afterwards, because the round is reading the queue.
-    pub(super) results: Vec<(u64, Result<Grant, NotStarted>)>,
+    pub(super) results: Vec<(TicketId, Result<Grant, NotStarted>)>,
 }
 
 impl Offers<'_> {
@@ -50,7 +53,7 @@ impl Offers<'_> {
         ticket: &Ticket,
         position: Position,
     ) -> Option<Result<Grant, NotStarted>> {
-        let now_us = self.context.now_us;
+        let now = self.context.now;
         let entry = &self.entries[&ticket.id];
         let admission = Admission {
             context: self.context,
@@ -59,9 +62,9 @@ impl Offers<'_> {
             request: &entry.submission.request,
             model: self.context.model(entry.submission.model())?,
             position,
-            affinity_waited_us: entry.affinity_waited_us(now_us),
+            affinity_waited: entry.affinity_waited(now),
         };
-        Some(admission.try_start(&entry.submission, &entry.attempt(now_us)))
+        Some(admission.try_start(&entry.submission, &entry.attempt(now)))
     }
 }
 
@@ -79,7 +82,7 @@ impl Requests for Offers<'_> {
         move |worker| {
             let worker = self.context.fleet.worker(worker);
             worker.is_some_and(|worker| {
-                is_eligible(worker) && worker.takes_queued_requests(ticket.key, self.context.now_us)
+                is_eligible(worker) && worker.takes_queued_requests(ticket.key, self.context.now)
             })
         }
     }
@@ -87,24 +90,22 @@ impl Requests for Offers<'_> {
     fn is_starving(&self, ticket: &Ticket) -> bool {
         let context = self.context;
         let entry = &self.entries[&ticket.id];
-        let age_us = self.queue.age_us(ticket, context.now());
+        let age = self.queue.age(ticket, context.now_with_wall());
 
         // With a short queue timeout, no single request gets old, however long the queue stands still.
-        let standstill_us = self.queue.standstill_us(context.now_us);
-        let waited_us = age_us
-            .saturating_sub(entry.head_start_us)
-            .max(standstill_us);
-        if waited_us < STARVATION_US {
+        let standstill = self.queue.standstill(context.now);
+        let waited = age.saturating_sub(entry.head_start).max(standstill);
+        if waited < STARVATION {
             return false;
         }
 
         // Such admissions evict live conversations. The more those are worth, the more strictly they are rationed.
         // As the wait grows, only cache hits that are essential justify it.
         let worth = hit_worth(context);
-        let urgency = AGING_EXPONENT * waited_us as f64 / STARVATION_US as f64;
+        let urgency = AGING_EXPONENT * micros(waited) as f64 / micros(STARVATION) as f64;
         let interval_us =
-            context.eviction_interval_us(ticket.tokens.into()) as f64 * worth.powf(urgency);
-        standstill_us >= STARVATION_US.min(interval_us as u64)
+            micros(context.eviction_interval(ticket.tokens.into())) as f64 * worth.powf(urgency);
+        standstill >= STARVATION.min(Duration::from_micros(interval_us as u64))
     }
 
     fn offer(&mut self, ticket: &Ticket, worker: WorkerNo) -> Option<WorkerNo> {

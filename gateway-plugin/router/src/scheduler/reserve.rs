@@ -7,7 +7,7 @@
 use covey_crdt::mutant;
 use covey_prompt::Tenant;
 
-use crate::clock::Now;
+use crate::clock::{Instant, Now, seconds};
 use crate::scoring::Moment;
 use crate::tenants::{Accounts, Charge};
 use crate::workers::{FleetSnapshot, Pool, Worker, WorkerNo};
@@ -60,26 +60,28 @@ impl<'a> Reserve<'a> {
 
     /// Adds the estimated tokens of a request to the accounts of the pool.
     pub(crate) fn count(self, tenant: Tenant, tokens: f64, now: Now) {
-        if self.is_light(tenant, now.us) {
+        if self.is_light(tenant, now.instant) {
             self.add(LIGHT, tokens, now);
         }
         self.add(ALL, tokens, now);
-        self.add(BY_WORK, tokens * self.work(tenant.share_id(), now.us), now);
+        self.add(
+            BY_WORK,
+            tokens * self.work(tenant.share_id(), now.instant),
+            now,
+        );
     }
 
     /// Returns whether a tenant has had less work than most.
-    pub(crate) fn is_light(self, tenant: Tenant, now_us: u64) -> bool {
+    pub(crate) fn is_light(self, tenant: Tenant, now: Instant) -> bool {
         tenant.has_competitors()
-            && self.work(tenant.share_id(), now_us) * self.work(ALL, now_us)
-                < LIGHT_RATIO * self.work(BY_WORK, now_us)
+            && self.work(tenant.share_id(), now) * self.work(ALL, now)
+                < LIGHT_RATIO * self.work(BY_WORK, now)
     }
 
     /// Returns the recent work of a tenant in the pool.
-    pub(crate) fn work(self, id: u64, now_us: u64) -> f64 {
+    pub(crate) fn work(self, id: u64, now: Instant) -> f64 {
         self.accounts
-            .inspect(self.pool.account(id), now_us, |account| {
-                account.level().work
-            })
+            .inspect(self.pool.account(id), now, |account| account.level().work)
     }
 
     fn add(self, id: u64, work: f64, now: Now) {
@@ -89,9 +91,9 @@ impl<'a> Reserve<'a> {
     }
 
     /// Returns the workers that are reserved if the pool is slow. All gateways select the same ones.
-    pub(crate) fn workers(self, now_us: u64) -> &'a [WorkerNo] {
+    pub(crate) fn workers(self, now: Instant) -> &'a [WorkerNo] {
         let ring = &self.pool.ring;
-        let light_share = self.work(LIGHT, now_us) / self.work(ALL, now_us).max(1.0);
+        let light_share = self.work(LIGHT, now) / self.work(ALL, now).max(1.0);
         // If light tenants do most of the work, nobody is flooding the pool.
         if !(LIGHT_SHARE_MIN..0.5).contains(&light_share) {
             return &[];
@@ -114,8 +116,8 @@ impl<'a> Reserve<'a> {
         let first = fleet.worker(*self.pool.ring.first()?)?;
         first.load.capacity.lock().heavy_limit?;
 
-        let (reserved, others) = self.pool.ring.split_at(self.workers(moment.now_us).len());
-        let side = if self.is_light(tenant, moment.now_us) {
+        let (reserved, others) = self.pool.ring.split_at(self.workers(moment.now).len());
+        let side = if self.is_light(tenant, moment.now) {
             reserved
         } else {
             others
@@ -124,8 +126,8 @@ impl<'a> Reserve<'a> {
     }
 
     /// Returns the number of requests up to which heavy tenants can fill a worker; `None` if it is not reserved.
-    pub(crate) fn limit(self, worker: &Worker, fleet: &FleetSnapshot, now_us: u64) -> Option<f64> {
-        let reserved = self.workers(now_us);
+    pub(crate) fn limit(self, worker: &Worker, fleet: &FleetSnapshot, now: Instant) -> Option<f64> {
+        let reserved = self.workers(now);
         if !reserved.contains(&worker.no()) {
             return None;
         }
@@ -165,9 +167,9 @@ impl<'a> Reserve<'a> {
 
         // Light tenants' requests come on top of the limit, so the limit has to stay below the batch size.
         let error = batch - previous.max(own.running);
-        let seconds = now_us.saturating_sub(own.at_us) as f64 / 1e6;
-        let smoothed = previous + error * seconds / (seconds + SETTLING_S);
-        let ceiling = previous * (1.0 + GROWTH_PER_S * seconds);
+        let elapsed_s = seconds(now - own.updated_at);
+        let smoothed = previous + error * elapsed_s / (elapsed_s + SETTLING_S);
+        let ceiling = previous * (1.0 + GROWTH_PER_S * elapsed_s);
         Some(smoothed.max(batch / 2.0).min(ceiling).max(1.0))
     }
 }

@@ -6,6 +6,8 @@
 //! request is queued, and is checked again whenever it is offered a free slot. Put any parameter into
 //! [`Tuning`](crate::Tuning). A rule runs under the scheduler's lock for several workers per request, so keep it cheap.
 
+use std::time::Duration;
+
 use super::cheap_budget::{self, CheapBudget};
 use super::context::Context;
 use super::kv_budget::{Cache, KvBudget};
@@ -53,7 +55,7 @@ pub(super) enum Passage {
     Fits,
     /// The request is cheap, and takes this cost out of the [`CheapBudget`].
     Cheap {
-        cost_us: u64,
+        cost: Duration,
     },
 }
 
@@ -117,16 +119,16 @@ impl Rules<'_> {
         } else {
             footprint.uncached
         };
-        let horizon_us = budget.protection.horizon_us;
-        match cheap_budget::cost_us(
+        let horizon = budget.protection.horizon;
+        match cheap_budget::cost(
             self.context,
             self.selection.request,
             tokens,
             &cache,
-            horizon_us,
+            horizon,
         ) {
-            Some(cost_us) if !self.cheap_budget.is_exhausted(self.context.now_us) => {
-                Ok(Passage::Cheap { cost_us })
+            Some(cost) if !self.cheap_budget.is_exhausted(self.context.now) => {
+                Ok(Passage::Cheap { cost })
             }
             Some(_) | None => Err(Wait::Headroom),
         }
@@ -219,12 +221,12 @@ impl Rules<'_> {
     /// A failing worker must not drain the queue, nor attract the new requests because it looks idle.
     fn respects_backoff(&self, worker: &Worker) -> bool {
         let tenant = self.selection.request.tenant;
-        let now_us = self.context.now_us;
+        let now = self.context.now;
         if self.position != Position::First {
-            return worker.takes_queued_requests(tenant.id, now_us);
+            return worker.takes_queued_requests(tenant.id, now);
         }
 
-        !worker.breaker.diverts_arrivals(Scope::of(tenant), now_us)
+        !worker.breaker.diverts_arrivals(Scope::of(tenant), now)
             || !self.context.environment.config.load().eject_outliers
     }
 

@@ -14,6 +14,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use super::context::Context;
 use super::environment::Environment;
 use super::grant::Reservation;
+use super::queue::TicketId;
 use super::{QueueStatus, Scheduler};
 use crate::random::mix;
 use crate::workers::{Pool, Worker};
@@ -91,7 +92,7 @@ impl Schedulers {
         // Pools that share workers take turns at going first.
         let mut schedulers = self.all();
         if fleet.models().has_overlap() {
-            let first = mix(self.environment().clock.now_us()) as usize % schedulers.len();
+            let first = mix(self.environment().clock.now().as_micros()) as usize % schedulers.len();
             schedulers.rotate_left(first);
         }
 
@@ -226,7 +227,7 @@ impl SharedScheduler {
             index: &index,
             is_stale: environment.link.is_stale(),
             is_closed: common.is_closed.load(Ordering::Acquire),
-            now_us: environment.clock.now_us(),
+            now: environment.clock.now(),
         };
 
         let result = event(&mut scheduler, &context);
@@ -257,11 +258,11 @@ impl SharedScheduler {
 pub(crate) struct QueueHandle {
     scheduler: SharedScheduler,
     /// The ticket ID, until the verdict has been collected.
-    id: Option<u64>,
+    id: Option<TicketId>,
 }
 
 impl QueueHandle {
-    pub(crate) fn new(scheduler: &SharedScheduler, id: u64) -> Self {
+    pub(crate) fn new(scheduler: &SharedScheduler, id: TicketId) -> Self {
         Self {
             scheduler: scheduler.clone(),
             id: Some(id),

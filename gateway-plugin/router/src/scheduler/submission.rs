@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use covey_prompt::Request;
 
-use super::queue::Ticket;
+use super::queue::{QueueTime, Ticket};
+use crate::clock::Instant;
 use crate::config::Role;
 use crate::random::mix;
 use crate::scoring::{Attempt, Wait};
@@ -32,24 +33,24 @@ pub(crate) struct Submission {
     pub(crate) waited_for: Option<Wait>,
     pub(crate) place: Place,
     /// Until this time, the request waits if it has no healthy worker.
-    pub(crate) worker_deadline_us: u64,
+    pub(crate) worker_deadline: Instant,
 }
 
 /// A request's place in the queue, which it keeps across attempts (I18).
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Place {
     /// The time by which the request is ordered, or `None` if it has never been queued.
-    pub(crate) since: Option<i64>,
+    pub(crate) since: Option<QueueTime>,
     /// When `queue_timeout` ends. It starts once the request has workers to wait for.
-    pub(crate) deadline_us: Option<u64>,
+    pub(crate) deadline: Option<Instant>,
 }
 
 impl Place {
     /// Returns the place of a cross-check, which takes the next free slot.
-    pub(crate) const fn of_cross_check(deadline_us: u64) -> Self {
+    pub(crate) const fn of_cross_check(deadline: Instant) -> Self {
         Self {
             since: Some(Ticket::FRONT),
-            deadline_us: Some(deadline_us),
+            deadline: Some(deadline),
         }
     }
 }

@@ -1,14 +1,13 @@
 //! A scheduler on its own, with one worker that has one slot.
 
 use std::borrow::Cow;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 use covey_crdt::id::WorkerId;
 use covey_prompt::Api;
 
 use super::*;
-use crate::clock::Clock;
+use crate::clock::{AtomicInstant, Clock};
 use crate::config::{Config, WorkerSpec};
 use crate::mesh::MeshLink;
 use crate::scoring::Scorer;
@@ -20,7 +19,7 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 struct Rig {
     schedulers: Schedulers,
     scheduler: SharedScheduler,
-    now_us: Arc<AtomicU64>,
+    now: Arc<AtomicInstant>,
 }
 
 impl Rig {
@@ -31,9 +30,9 @@ impl Rig {
         config.models.extend(ModelCard::name_of("m"));
         config.queue_timeout = QUEUE_TIMEOUT;
 
-        let now_us = Arc::new(AtomicU64::new(1));
-        let shared_us = Arc::clone(&now_us);
-        let clock = Clock::new(move || shared_us.load(Ordering::Relaxed));
+        let now = Arc::new(AtomicInstant::new(Instant::from_micros(1)));
+        let shared_now = Arc::clone(&now);
+        let clock = Clock::new(move || shared_now.get());
 
         let fleet = Arc::new(Fleet::default());
         fleet.configure(&config);
@@ -59,7 +58,7 @@ impl Rig {
         Self {
             scheduler: schedulers.get(pool),
             schedulers,
-            now_us,
+            now,
         }
     }
 
@@ -84,7 +83,7 @@ impl Rig {
             waited: Duration::ZERO,
             waited_for: None,
             place: Place::default(),
-            worker_deadline_us: 0,
+            worker_deadline: Instant::ZERO,
         };
         self.scheduler
             .handle(|scheduler, context| scheduler.on_arrival(context, submission))
@@ -107,7 +106,7 @@ impl Rig {
     }
 
     fn advance(&self, duration: Duration) {
-        self.now_us.fetch_add(micros(duration), Ordering::Relaxed);
+        self.now.set(self.now.get() + duration);
         self.schedulers.tick();
     }
 }

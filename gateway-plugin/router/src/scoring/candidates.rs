@@ -12,6 +12,7 @@ use super::decision::{Candidate, Wait};
 use super::eviction::eviction_cost;
 use super::score::{Scored, Workers};
 use super::sources::Trust;
+use crate::clock::{Instant, micros};
 use crate::config::Role;
 use crate::index::IndexSnapshot;
 use crate::prediction::CheckState;
@@ -22,7 +23,7 @@ use crate::workers::{
 };
 
 /// Time after which the measured speed of an idle worker is ignored.
-const SLOWNESS_AGE_US_MAX: u64 = 30_000_000;
+const SLOWNESS_AGE_MAX: Duration = Duration::from_secs(30);
 
 /// What earlier attempts of a request demand of the next worker.
 #[derive(Clone, Copy, Debug, Default)]
@@ -40,7 +41,7 @@ pub(crate) struct Attempt<'a> {
 /// The inputs of a decision that differ between two equal requests.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Moment {
-    pub(crate) now_us: u64,
+    pub(crate) now: Instant,
     pub(crate) random: u64,
 }
 
@@ -109,7 +110,7 @@ impl<'a> Candidates<'a> {
             is_administrative: request.work == Work::Administration,
             tenant: request.tenant.id,
             tolerance: Tolerance::Healthy,
-            now_us: moment.now_us,
+            now: moment.now,
             random: moment.random,
         }
     }
@@ -236,7 +237,7 @@ impl Workers for Candidates<'_> {
         self.worker(worker).load.external(
             accounted,
             &self.model.pool().state.prefill_rate,
-            self.needs.now_us,
+            self.needs.now,
         )
     }
 
@@ -244,14 +245,14 @@ impl Workers for Candidates<'_> {
         self.worker(worker).load.progress.left(
             load,
             &self.model.pool().state.prefill_rate,
-            self.needs.now_us,
+            self.needs.now,
         )
     }
 
     fn waiting_tokens(&self, worker: WorkerNo, requests: u32) -> u64 {
         let load = &self.worker(worker).load;
         let pool = &self.model.pool().state;
-        let waiting_us = load.capacity.lock().excess(requests) * pool.service_us() as f64;
+        let waiting_us = load.capacity.lock().excess(requests) * micros(pool.service_time()) as f64;
         // With the worker's own speed, an equal wait would cost more at a worker that seems faster.
         (waiting_us * pool.prefill_rate.waiting_tokens_per_us()) as u64
     }
@@ -273,7 +274,7 @@ impl Workers for Candidates<'_> {
 
         let progress = &self.worker(no).load.progress;
         // Old measurements expire, because a slow worker that gets no requests cannot show that it has recovered.
-        let is_outdated = self.needs.now_us > progress.moved_us() + SLOWNESS_AGE_US_MAX
+        let is_outdated = self.needs.now > progress.moved_at() + SLOWNESS_AGE_MAX
             && self.own_load(no).queued_tokens == 0
             && self.others_load(no).queued_tokens == 0;
         if is_outdated {
@@ -289,8 +290,8 @@ impl Workers for Candidates<'_> {
         self.model.pool().state.decoding_share()
     }
 
-    fn last_used_us(&self, worker: WorkerNo) -> u64 {
-        self.worker(worker).load.progress.moved_us()
+    fn last_used_at(&self, worker: WorkerNo) -> Instant {
+        self.worker(worker).load.progress.moved_at()
     }
 
     fn tuning(&self) -> &Tuning {

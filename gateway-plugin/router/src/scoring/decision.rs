@@ -52,7 +52,7 @@ pub struct Decision {
     /// The time since the mesh thread last ran.
     pub index_age: Duration,
     /// The time spent on hashing, lookup and selection.
-    pub lookup_us: u64,
+    pub lookup_time: Duration,
 }
 
 /// What a request waits for in a gateway. The names appear in `covey explain` and as metric labels.

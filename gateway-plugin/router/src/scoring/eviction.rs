@@ -6,6 +6,7 @@ use std::sync::Arc;
 use covey_crdt::change::AgeProfile;
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::limits::BYTES_PER_TOKEN;
+use covey_crdt::timestamp::WallMs;
 
 use crate::index::IndexSnapshot;
 use crate::workers::WorkerNo;
@@ -48,14 +49,14 @@ pub fn eviction_cost(
     // The age profile divides the cache into equal slices, each with the time of its last use.
     let slice_tokens = f64::from(profile.blocks) * block_tokens / AgeProfile::SLICES as f64;
     let mut cost = 0.0;
-    for (slice, used_ms) in (1..).zip(profile.used_ms) {
+    for (slice, used_at) in (1..).zip(profile.used_ms.map(WallMs)) {
         if position >= end {
             return cost;
         }
 
         let slice_end = end.min(f64::from(slice) * slice_tokens);
         if slice_end > position {
-            cost += (slice_end - position) * reuse_ages.probability(used_ms);
+            cost += (slice_end - position) * reuse_ages.probability(used_at);
             position = slice_end;
         }
     }

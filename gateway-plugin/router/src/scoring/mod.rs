@@ -26,7 +26,7 @@ pub use self::decision::{
 };
 pub use self::eviction::eviction_cost;
 pub use self::pending::PendingCounts;
-pub(crate) use self::pending::{AFTER_ABORT_US, AFTER_PLACEMENT_US, PendingId, PendingPrompts};
+pub(crate) use self::pending::{AFTER_ABORT, AFTER_PLACEMENT, PendingId, PendingPrompts};
 pub(crate) use self::prefixes::{History, Prefixes};
 pub(crate) use self::score::{Ranking, Scored, Workers};
 pub(crate) use self::scorer::Scorer;

@@ -10,6 +10,7 @@
 use std::collections::BTreeSet;
 use std::iter::successors;
 use std::sync::Arc;
+use std::time::Duration;
 
 use covey_crdt::hash::BlockHash;
 use covey_crdt::id::Incarnation;
@@ -18,15 +19,16 @@ use covey_mesh::limits::{PENDING_HASHES_MAX, PENDING_HASHES_PER_WORKER_MAX};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
+use crate::clock::Instant;
 use crate::index::{IndexSnapshot, Overlap};
 use crate::workers::{Worker, WorkerNo};
 
 /// How long a prompt stays pending after its placement. Peers receive the placement within milliseconds, but KV events
 /// can take longer.
-pub(crate) const AFTER_PLACEMENT_US: u64 = 1_000_000;
+pub(crate) const AFTER_PLACEMENT: Duration = Duration::from_secs(1);
 /// How long a prompt stays pending after its request is cancelled. The engine may have cached it, and a retry is
 /// likely.
-pub(crate) const AFTER_ABORT_US: u64 = 30_000_000;
+pub(crate) const AFTER_ABORT: Duration = Duration::from_secs(30);
 
 /// The most hashes that are announced per prompt.
 const POINTS: usize = 4;
@@ -48,7 +50,7 @@ struct PendingPrompt {
     tenant: u64,
     hashes: SmallVec<[BlockHash; POINTS]>,
     /// When the prompt expires. `None` while the request is in flight and has no placement.
-    until_us: Option<u64>,
+    deadline: Option<Instant>,
 }
 
 /// The pending prompts at one worker, oldest first.
@@ -77,8 +79,8 @@ pub(crate) struct Table {
     by_hash: Map<BlockHash, SmallVec<[WorkerNo; 2]>>,
     /// The number of prompts per tenant. No entry is 0.
     by_tenant: Map<u64, usize>,
-    /// The prompts that have an expiry time, ordered by that time in microseconds.
-    deadlines: BTreeSet<(u64, WorkerNo, PendingId)>,
+    /// The prompts that have an expiry time, ordered by that time.
+    deadlines: BTreeSet<(Instant, WorkerNo, PendingId)>,
     next_id: u64,
     counts: PendingCounts,
 }
@@ -162,41 +164,41 @@ impl Table {
             id,
             tenant,
             hashes,
-            until_us: None,
+            deadline: None,
         });
         Some(id)
     }
 
-    /// Schedules a prompt to expire at `until_us`. Must be called at most once per prompt.
-    pub(crate) fn end_at(&mut self, worker: WorkerNo, id: PendingId, until_us: u64) {
+    /// Schedules a prompt to expire at `deadline`. Must be called at most once per prompt.
+    pub(crate) fn end_at(&mut self, worker: WorkerNo, id: PendingId, deadline: Instant) {
         if let Some(prompts) = self.by_worker.get_mut(&worker)
             && let Some(position) = prompts.position(id)
         {
-            prompts.entries[position].until_us = Some(until_us);
-            self.deadlines.insert((until_us, worker, id));
+            prompts.entries[position].deadline = Some(deadline);
+            self.deadlines.insert((deadline, worker, id));
         }
     }
 
-    /// Makes a worker's prompts expire at `now_us`, except those that are in flight and have no placement yet.
-    pub(crate) fn end_early(&mut self, worker: WorkerNo, now_us: u64) {
+    /// Makes a worker's prompts expire at `now`, except those that are in flight and have no placement yet.
+    pub(crate) fn end_early(&mut self, worker: WorkerNo, now: Instant) {
         let Some(prompts) = self.by_worker.get_mut(&worker) else {
             return;
         };
 
         for entry in &mut prompts.entries {
-            if let Some(until_us) = &mut entry.until_us {
-                self.deadlines.remove(&(*until_us, worker, entry.id));
-                self.deadlines.insert((now_us, worker, entry.id));
-                *until_us = now_us;
+            if let Some(deadline) = &mut entry.deadline {
+                self.deadlines.remove(&(*deadline, worker, entry.id));
+                self.deadlines.insert((now, worker, entry.id));
+                *deadline = now;
             }
         }
     }
 
     /// Removes the expired prompts, and returns whether there were any.
-    pub(crate) fn expire(&mut self, now_us: u64) -> bool {
+    pub(crate) fn expire(&mut self, now: Instant) -> bool {
         let before = self.counts.current;
-        while let Some(&(until_us, worker, id)) = self.deadlines.first()
-            && until_us <= now_us
+        while let Some(&(deadline, worker, id)) = self.deadlines.first()
+            && deadline <= now
         {
             self.remove(worker, id);
         }
@@ -233,8 +235,8 @@ impl Table {
             1 => self.by_tenant.remove(&entry.tenant),
             count => self.by_tenant.insert(entry.tenant, count - 1),
         };
-        if let Some(until_us) = entry.until_us {
-            self.deadlines.remove(&(until_us, worker, id));
+        if let Some(deadline) = entry.deadline {
+            self.deadlines.remove(&(deadline, worker, id));
         }
         self.counts.current -= 1;
     }
@@ -272,13 +274,13 @@ impl Table {
         // The tenant with the most prompts loses its oldest one, preferably one that is already due to expire. A tenant
         // that has used up its share can only replace its own prompts.
         let rank_alike = |first: &PendingPrompt, second: &PendingPrompt| {
-            first.tenant == second.tenant && first.until_us.is_some() == second.until_us.is_some()
+            first.tenant == second.tenant && first.deadline.is_some() == second.deadline.is_some()
         };
         let oldest_of_each_run = entries.chunk_by(rank_alike).map(|run| &run[0]);
         let victim = oldest_of_each_run
             .filter(|entry| has_share || entry.tenant == tenant)
             .rev()
-            .max_by_key(|entry| (self.count_of(entry.tenant), entry.until_us.is_some()))
+            .max_by_key(|entry| (self.count_of(entry.tenant), entry.deadline.is_some()))
             .map(|entry| entry.id);
 
         // Either the victim or the new prompt is dropped.

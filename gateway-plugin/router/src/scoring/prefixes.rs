@@ -9,21 +9,23 @@
 //! Colliding entries overwrite each other. A conversation whose entries are lost counts as a new one.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use covey_crdt::change::Touched;
 use covey_crdt::hash::BlockHash;
 use covey_prompt::Request;
 
 use crate::accuracy::{LastHolders, grid};
+use crate::clock::{Instant, micros};
 
 /// The size of the table of branches.
 const BRANCHES: usize = 1 << 13;
 /// The size of the table of ends.
 const ENDS: usize = 1 << 16;
 /// The time resolution of an entry, about 66 ms.
-const TICK_US: u64 = 1 << 16;
+const TICK: Duration = Duration::from_micros(1 << 16);
 /// The time that a placement may take to reach the other gateways.
-const PLACEMENT_DELAY_US_MAX: u64 = 250_000;
+const PLACEMENT_DELAY_MAX: Duration = Duration::from_millis(250);
 /// Branch counts are halved every `2^HALF_LIFE_BITS` ticks, which is about 17 s.
 const HALF_LIFE_BITS: u32 = 8;
 /// A prefix with this many recent uses is shared. Fewer uses may come from one conversation that resends a turn.
@@ -47,7 +49,7 @@ pub(crate) struct History {
     /// The length of the prefix that an earlier request contained, or 0 if none is remembered.
     pub(crate) known_blocks: u32,
     /// The time since the known prefix was last used.
-    pub(crate) pause_us: u64,
+    pub(crate) pause: Duration,
     /// Whether that use was certainly the end of a response, rather than its first token.
     is_after_response: bool,
 }
@@ -72,7 +74,7 @@ impl Prefixes {
     }
 
     /// Records where a placement branched from its worker's cache, and where it ends. Returns its history until now.
-    pub(crate) fn record(&self, touched: &Touched, now_us: u64) -> History {
+    pub(crate) fn record(&self, touched: &Touched, now: Instant) -> History {
         let held = touched.held_blocks.min(touched.prompt_blocks);
         if let Some(branch) = touched.hash(held) {
             let weight = if touched.blocks() > held {
@@ -80,10 +82,10 @@ impl Prefixes {
             } else {
                 1
             };
-            self.count_branch(branch, weight, now_us);
+            self.count_branch(branch, weight, now);
         }
 
-        let history = self.history(|depth| touched.hash(depth), touched.blocks(), held, now_us);
+        let history = self.history(|depth| touched.hash(depth), touched.blocks(), held, now);
         let end = End {
             shared_blocks: history.shared_blocks,
             is_after_response: touched.prompt_blocks < touched.blocks(),
@@ -92,38 +94,38 @@ impl Prefixes {
             .take(ENDS_PER_CHAIN)
             .filter_map(|depth| touched.hash(depth))
         {
-            self.ends.set(hash, Entry::new(hash, now_us, end.pack()));
+            self.ends.set(hash, Entry::new(hash, now, end.pack()));
         }
         history
     }
 
     /// Returns the history of a prompt. `held_blocks` is the longest prefix that any worker has cached.
-    pub(crate) fn lookup(&self, chain: &[BlockHash], held_blocks: u32, now_us: u64) -> History {
+    pub(crate) fn lookup(&self, chain: &[BlockHash], held_blocks: u32, now: Instant) -> History {
         self.history(
             |depth| chain.get(depth.checked_sub(1)? as usize).copied(),
             chain.len() as u32,
             held_blocks,
-            now_us,
+            now,
         )
     }
 
-    /// Returns whether the previous turn of a request ended at about `time_us`. Call this before placing its prompt.
+    /// Returns whether the previous turn of a request ended at about `time`. Call this before placing its prompt.
     pub(crate) fn previous_turn_ended_at(
         &self,
         request: &Request,
-        time_us: u64,
-        now_us: u64,
+        time: Instant,
+        now: Instant,
     ) -> bool {
-        let history = self.lookup(request.prompt.key.chain(), 0, now_us);
+        let history = self.lookup(request.prompt.key.chain(), 0, now);
 
         // The placement may be the first token of a parallel stream with the same history.
         if history.known_blocks == 0 || (request.is_stream && !history.is_after_response) {
             return false;
         }
 
-        let recorded_us = now_us.saturating_sub(history.pause_us);
-        let period = time_us.saturating_sub(TICK_US)..time_us + PLACEMENT_DELAY_US_MAX;
-        period.contains(&recorded_us)
+        let recorded_at = now - history.pause;
+        let period = (time - TICK)..(time + PLACEMENT_DELAY_MAX);
+        period.contains(&recorded_at)
     }
 
     /// Returns the history of a chain of `blocks` blocks. `hash_at` returns the block at a depth, counted from 1.
@@ -132,7 +134,7 @@ impl Prefixes {
         hash_at: impl Fn(u32) -> Option<BlockHash>,
         blocks: u32,
         held_blocks: u32,
-        now_us: u64,
+        now: Instant,
     ) -> History {
         let mut history = History::default();
 
@@ -143,39 +145,39 @@ impl Prefixes {
         if let Some((depth, entry)) = previous_end {
             let end = End::unpack(entry.value());
             history.known_blocks = depth;
-            history.pause_us = entry.age_ticks(now_us) * TICK_US;
+            history.pause = entry.age(now);
             history.shared_blocks = end.shared_blocks.min(blocks);
             history.is_after_response = end.is_after_response;
         }
 
         // If many prompts branch where this cache hit ends, the whole hit is a shared prefix.
-        if self.recent_uses(hash_at(held_blocks), now_us) >= SHARED_USES_MIN {
+        if self.recent_uses(hash_at(held_blocks), now) >= SHARED_USES_MIN {
             history.shared_blocks = held_blocks;
         }
 
-        history.shared_uses = self.recent_uses(hash_at(history.shared_blocks), now_us);
+        history.shared_uses = self.recent_uses(hash_at(history.shared_blocks), now);
         history
     }
 
     /// Returns how many prompts have recently branched at `block`.
-    fn recent_uses(&self, block: Option<BlockHash>, now_us: u64) -> u32 {
+    fn recent_uses(&self, block: Option<BlockHash>, now: Instant) -> u32 {
         block
             .and_then(|hash| self.branches.find(hash))
-            .map_or(0, |entry| entry.decayed_count(now_us) / REPEATS_PER_USE)
+            .map_or(0, |entry| entry.decayed_count(now) / REPEATS_PER_USE)
     }
 
     /// Adds `weight` to the count of prompts that branch at `hash`.
-    fn count_branch(&self, hash: BlockHash, weight: u32, now_us: u64) {
+    fn count_branch(&self, hash: BlockHash, weight: u32, now: Instant) {
         let old = self.branches.occupant(hash);
-        let count = old.decayed_count(now_us);
+        let count = old.decayed_count(now);
 
         let new = if old.matches(hash) {
-            Entry::new(hash, now_us, count + weight)
+            Entry::new(hash, now, count + weight)
         } else if count <= REPEATS_PER_USE {
-            Entry::new(hash, now_us, weight)
+            Entry::new(hash, now, weight)
         } else {
             // As in a majority vote, a popular prefix keeps its slot until collisions have worn down its count.
-            Entry::new(BlockHash(old.0), now_us, count - weight)
+            Entry::new(BlockHash(old.0), now, count - weight)
         };
         self.branches.set(hash, new);
     }
@@ -234,9 +236,9 @@ struct Entry(u64);
 impl Entry {
     const TICK_MASK: u64 = (1 << 24) - 1;
 
-    fn new(hash: BlockHash, now_us: u64, value: u32) -> Self {
+    fn new(hash: BlockHash, now: Instant, value: u32) -> Self {
         let tag = hash.0 >> 40;
-        let tick = (now_us / TICK_US) & Self::TICK_MASK;
+        let tick = ticks(now) & Self::TICK_MASK;
         let value = u64::from(value.min(0xffff));
         Self(tag << 40 | tick << 16 | value)
     }
@@ -250,17 +252,26 @@ impl Entry {
     }
 
     /// Returns the time since the entry was written.
-    const fn age_ticks(self, now_us: u64) -> u64 {
-        // The entry can be one tick newer than a reader's `now_us`. Measuring from the next tick avoids a wraparound.
-        let next_tick = now_us / TICK_US + 1;
+    fn age(self, now: Instant) -> Duration {
+        TICK * self.age_ticks(now) as u32
+    }
+
+    fn age_ticks(self, now: Instant) -> u64 {
+        // The entry can be one tick newer than a reader's `now`. Measuring from the next tick avoids a wraparound.
+        let next_tick = ticks(now) + 1;
         let age_at_next_tick = next_tick.wrapping_sub(self.0 >> 16) & Self::TICK_MASK;
         age_at_next_tick.saturating_sub(1)
     }
 
     /// Returns the value, halved for each half-life period that has begun since the entry was written.
-    const fn decayed_count(self, now_us: u64) -> u32 {
+    fn decayed_count(self, now: Instant) -> u32 {
         let ticks_into_period = (self.0 >> 16) % (1 << HALF_LIFE_BITS);
-        let halvings = (ticks_into_period + self.age_ticks(now_us)) >> HALF_LIFE_BITS;
+        let halvings = (ticks_into_period + self.age_ticks(now)) >> HALF_LIFE_BITS;
         self.value().unbounded_shr(halvings as u32)
     }
+}
+
+/// Returns the number of whole ticks between the clock's start and `time`.
+fn ticks(time: Instant) -> u64 {
+    time.as_micros() / micros(TICK)
 }

@@ -19,6 +19,7 @@ use covey_mesh::input::Load;
 
 use super::decision::{Prediction, Reason, ScoreTerms};
 use super::sources::{HOLDERS, Source, Sources, Trust};
+use crate::clock::Instant;
 use crate::config::Policy;
 use crate::index::Step;
 use crate::random::mix;
@@ -101,8 +102,8 @@ pub(crate) trait Workers {
     /// Returns the fraction of requests in flight that are decoding, from 0 to 1.
     fn decoding_share(&self) -> f64;
 
-    /// Returns when the worker last began or finished a prefill for any gateway, in microseconds, or 0 if it never has.
-    fn last_used_us(&self, worker: WorkerNo) -> u64;
+    /// Returns when the worker last began or finished a prefill for any gateway, or [`Instant::ZERO`] if it never has.
+    fn last_used_at(&self, worker: WorkerNo) -> Instant;
 
     /// Returns the weights of the score.
     fn tuning(&self) -> &Tuning;
@@ -390,13 +391,13 @@ impl<'a, F: Workers> Scorer<'a, F> {
                 let is_holder = *position < holders;
                 let loses_ties = is_holder == is_copy_free;
                 let is_only_pending = scored.cached.settled_tokens < scored.cached.claimed_tokens;
-                let last_used_us = self.fleet.last_used_us(scored.worker);
+                let last_used_at = self.fleet.last_used_at(scored.worker);
                 (
                     scored.score,
                     !is_session_worker,
                     loses_ties,
                     is_only_pending,
-                    last_used_us,
+                    last_used_at,
                 )
             })?;
 

@@ -47,6 +47,7 @@ mod tests {
     use covey_prompt::{Api, Request};
 
     use super::*;
+    use crate::clock::Instant;
     use crate::config::{Config, WorkerSpec};
     use crate::scoring::{Attempt, Comparison, Moment};
     use crate::workers::ModelCard;
@@ -60,9 +61,10 @@ mod tests {
         let fleet = Arc::new(Fleet::default());
         fleet.configure(&config);
         let link = Arc::new(MeshLink::new(&fleet));
+        let now = Instant::from_micros(1);
         let scorer = Scorer::new(
             Policy::CacheAware,
-            Clock::new(|| 1),
+            Clock::new(move || now),
             Arc::clone(&fleet),
             link,
         );
@@ -95,7 +97,7 @@ mod tests {
                 request: &request,
                 attempt: &Attempt::default(),
                 offered: None,
-                moment: Moment { now_us: 1, random },
+                moment: Moment { now, random },
                 turn: random,
             };
             assert_eq!(

@@ -4,6 +4,8 @@
 //! Upholds I8: coverage, records and the load of other gateways are from the same version of the index. The cost
 //! depends on the workers of the request's model, not on the fleet.
 
+use std::time::Duration;
+
 use covey_prompt::Request;
 use tracing::debug_span;
 
@@ -64,7 +66,7 @@ impl Comparison<'_> {
             });
         }
 
-        if scorer.pending.lock().expire(self.moment.now_us) {
+        if scorer.pending.lock().expire(self.moment.now) {
             scorer.link.load_changed();
         }
         let mut workers = Candidates::new(
@@ -127,11 +129,10 @@ impl<'a> Selection<'a> {
         let is_checked = workers.check == Some(CheckState::Passed);
         let sources = Sources::new(&request.prompt, looked_up.as_ref().ok(), pool, is_checked);
         let held_blocks = sources.placed.steps.first().map_or(0, |step| step.depth);
-        let history = scorer.prefixes.lookup(
-            request.prompt.key.chain(),
-            held_blocks,
-            workers.needs.now_us,
-        );
+        let history =
+            scorer
+                .prefixes
+                .lookup(request.prompt.key.chain(), held_blocks, workers.needs.now);
 
         // All of an application's requests can have the same `user`, so only the sticky policy uses that field.
         let session = if scorer.policy == Policy::Sticky {
@@ -277,7 +278,7 @@ impl<'a> Selection<'a> {
             origin.is_lost = worker.is_none_or(|worker| {
                 !holder.is(worker, workers.index) || !workers.is_eligible(worker.no())
             });
-            origin.unused_for = holder.age(workers.needs.now_us);
+            origin.unused_for = holder.age(workers.needs.now);
         }
         origin
     }
@@ -320,7 +321,8 @@ impl<'a> Selection<'a> {
             scorer.predictions.count_unknown(unknown);
         }
 
-        let took_us = scorer.clock.now_us().saturating_sub(workers.needs.now_us);
+        let hashing_time = Duration::from_micros(request.prompt.hashing_us);
+        let selection_time = scorer.clock.since(workers.needs.now);
         Decision {
             chosen: workers.candidate(chosen),
             role: worker.role(),
@@ -357,7 +359,7 @@ impl<'a> Selection<'a> {
             version: workers.index.version(),
             index_age: scorer.link.index_age(),
             // Rounded up, because most decisions take about one microsecond.
-            lookup_us: request.prompt.hashing_us + took_us + 1,
+            lookup_time: hashing_time + selection_time + Duration::from_micros(1),
         }
     }
 }
@@ -390,10 +392,10 @@ fn look_up<'a>(
     let _span = debug_span!(target: "covey::decision", "lookup").entered();
     let has_lost_cache = |no| {
         let fleet = scorer.fleet.peek();
-        let now_us = scorer.clock.now_us();
+        let now = scorer.clock.now();
         fleet
             .worker(no)
-            .is_some_and(|worker| worker.has_just_lost_cache(now_us))
+            .is_some_and(|worker| worker.has_just_lost_cache(now))
     };
     let settings = workers.model.pool().reuse_settings();
     Ok(Lookups::new(

@@ -13,6 +13,7 @@
 //! Otherwise, a gateway with an old, low limit would count the traffic at the others as a debt.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use covey_crdt::id::ReplicaId;
 use covey_crdt::mutant;
@@ -21,23 +22,24 @@ use super::ledger::Ledger;
 use super::peers::PeerReports;
 use super::report::{Balance, ProcessId, RELAYS_MAX, Relay, RelayReason, RelayReport, UsageReport};
 use super::usage::{Charge, Rates, TenantUsage};
+use crate::clock::Instant;
 use crate::registers::{Registers, Topic, encode};
 
-/// The interval between reviews of an active account, in microseconds. A *review* applies the rules above.
-const REVIEW_INTERVAL_US: u64 = 1_000_000;
-/// The interval between reviews of an account whose work is only decaying, in microseconds.
-const IDLE_REVIEW_INTERVAL_US: u64 = 10_000_000;
-/// The time from a report's last change to its repetition, in microseconds. It outlasts network outages that are too
+/// The interval between reviews of an active account. A *review* applies the rules above.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between reviews of an account whose work is only decaying.
+const IDLE_REVIEW_INTERVAL: Duration = Duration::from_secs(10);
+/// The time from a report's last change to its repetition. It outlasts network outages that are too
 /// short for the mesh to notice.
-const REPEAT_DELAY_US: u64 = 5_000_000;
-/// How long a gateway keeps relaying a balance for a peer that had an outdated copy, in microseconds.
-const CORRECTION_US: u64 = 10_000_000;
+const REPEAT_DELAY: Duration = Duration::from_secs(5);
+/// How long a gateway keeps relaying a balance for a peer that had an outdated copy.
+const CORRECTION_LIFETIME: Duration = Duration::from_secs(10);
 /// Relayed work is outdated if it exceeds the local copy by this factor, which corresponds to a delay of 0.3 s.
 const OUTDATED_WORK_RATIO: f64 = 1.01;
-/// How long an empty balance is remembered, in microseconds, so that a late report cannot bring back an older version.
-const TOMBSTONE_US: u64 = 30_000_000;
-/// How long limits count after they were last applied, in microseconds. An idle gateway may have missed a change.
-const CONFIGURED_US: u64 = 60_000_000;
+/// How long an empty balance is remembered, so that a late report cannot bring back an older version.
+const TOMBSTONE_LIFETIME: Duration = Duration::from_secs(30);
+/// How long limits count after they were last applied. An idle gateway may have missed a change.
+const CONFIGURED_LIFETIME: Duration = Duration::from_secs(60);
 
 /// One tenant's usage, or that tenant's work in one pool.
 #[derive(Debug, Default)]
@@ -46,19 +48,19 @@ pub(crate) struct Account {
     peers: PeerReports,
     /// The requests in flight at this gateway.
     in_flight: u32,
-    /// The limits in this gateway's settings, until `configured_until_us`.
+    /// The limits in this gateway's settings, until `configured_until`.
     configured: Option<Rates>,
-    configured_until_us: u64,
+    configured_until: Instant,
     /// The balances that a peer had an outdated copy of, with the time at which to stop relaying each.
-    corrections: BTreeMap<ProcessId, u64>,
+    corrections: BTreeMap<ProcessId, Instant>,
 
     /// Whether peers need a new version of this gateway's usage report.
     is_changed: bool,
     published_usage: Option<UsageReport>,
     published_relays: Option<RelayReport>,
     /// When to send both reports once more.
-    repeat_us: Option<u64>,
-    review_us: u64,
+    repeat_at: Option<Instant>,
+    review_at: Instant,
 }
 
 /// What an account needs to write its registers.
@@ -95,13 +97,13 @@ impl Account {
     }
 
     /// Sets the time for all following calls.
-    pub(super) fn advance(&mut self, now_us: u64) {
-        self.ledger.advance(now_us);
+    pub(super) fn advance(&mut self, now: Instant) {
+        self.ledger.advance(now);
     }
 
     /// Returns whether [`Self::publish`] has anything to do.
-    pub(super) const fn is_due(&self, now_us: u64) -> bool {
-        self.is_changed || self.review_us <= now_us
+    pub(super) fn is_due(&self, now: Instant) -> bool {
+        self.is_changed || self.review_at <= now
     }
 
     /// Returns whether the account can be removed without losing anything.
@@ -119,11 +121,11 @@ impl Account {
 
     /// Applies the limits in this gateway's settings.
     pub(super) fn configure(&mut self, rates: Rates) {
-        self.configured_until_us = self.ledger.now_us() + CONFIGURED_US;
+        self.configured_until = self.ledger.now() + CONFIGURED_LIFETIME;
 
         if self.configured.replace(rates) != Some(rates) {
             self.update_rates();
-            self.review_within(0);
+            self.review_within(Duration::ZERO);
         }
     }
 
@@ -148,7 +150,7 @@ impl Account {
     pub(super) fn receive_usage(&mut self, peer: ReplicaId, report: UsageReport) {
         let previous = self.peers.usage.insert(peer, report);
         let has_resized = previous.is_some_and(|previous| previous.rates != report.rates);
-        self.review_within(REVIEW_INTERVAL_US);
+        self.review_within(REVIEW_INTERVAL);
 
         // Lowering a limit scales the balances down, which must happen exactly once to each of them.
         if report.rates == self.rates() {
@@ -172,7 +174,7 @@ impl Account {
         let Some(report) = self.peers.usage.remove(&peer) else {
             return;
         };
-        self.review_within(0);
+        self.review_within(Duration::ZERO);
 
         if mutant::is_active("usage-not-reconciled") {
             // The last balance from before a partition is never replaced.
@@ -196,7 +198,7 @@ impl Account {
 
         self.peers.relays.insert(peer, report.clone());
         self.update_rates();
-        self.review_within(REVIEW_INTERVAL_US);
+        self.review_within(REVIEW_INTERVAL);
 
         for relay in &report.relays {
             let mut balance = relay.balance;
@@ -209,7 +211,7 @@ impl Account {
             if let Some(known) = self.ledger.copy_of(balance.owner) {
                 if relay.reason == RelayReason::Orphan && is_outdated(balance, known) {
                     self.corrections
-                        .insert(balance.owner, self.ledger.now_us() + CORRECTION_US);
+                        .insert(balance.owner, self.ledger.now() + CORRECTION_LIFETIME);
                 }
 
                 // Two relayers must not keep swapping their extrapolations, so the lower ID wins.
@@ -230,46 +232,46 @@ impl Account {
     /// Drops a peer's relay report. This gateway may have to relay the balances instead.
     pub(super) fn withdraw_relays(&mut self, peer: ReplicaId) {
         if self.peers.relays.remove(&peer).is_some() {
-            self.review_within(0);
+            self.review_within(Duration::ZERO);
         }
     }
 
     /// Drops all peers' reports, but keeps their balances.
     pub(super) fn forget_peers(&mut self) {
         self.peers = PeerReports::default();
-        self.review_within(REVIEW_INTERVAL_US);
+        self.review_within(REVIEW_INTERVAL);
     }
 
     /// Records which peers are reachable. The balances of the others become orphans.
     pub(super) fn set_reachable(&mut self, reachable: &BTreeSet<ReplicaId>) {
         self.peers.set_reachable(reachable);
-        self.review_within(0);
+        self.review_within(Duration::ZERO);
     }
 
     /// Makes the next call to [`Self::publish`] repeat this gateway's reports.
     pub(super) fn repeat_reports(&mut self) {
         if self.is_published() {
-            self.repeat_us = Some(0);
-            self.review_within(0);
+            self.repeat_at = Some(Instant::ZERO);
+            self.review_within(Duration::ZERO);
         }
     }
 
     /// Brings this gateway's registers up to date.
     pub(super) fn publish(&mut self, writer: Writer<'_>) {
-        if self.review_us <= self.ledger.now_us() {
+        if self.review_at <= self.ledger.now() {
             self.review(writer);
         } else if self.is_changed {
             self.write_usage(writer);
         }
     }
 
-    fn review_within(&mut self, delay_us: u64) {
-        self.review_us = self.review_us.min(self.ledger.now_us() + delay_us);
+    fn review_within(&mut self, delay: Duration) {
+        self.review_at = self.review_at.min(self.ledger.now() + delay);
     }
 
     fn schedule_repeat(&mut self) {
-        self.repeat_us = Some(self.ledger.now_us() + REPEAT_DELAY_US);
-        self.review_within(REVIEW_INTERVAL_US);
+        self.repeat_at = Some(self.ledger.now() + REPEAT_DELAY);
+        self.review_within(REVIEW_INTERVAL);
     }
 
     /// Recomputes the limits in effect. If no gateway has applied its settings recently, the published limits stay, so
@@ -288,35 +290,35 @@ impl Account {
             && rates != self.rates()
         {
             self.ledger.set_rates(rates);
-            self.review_within(0);
+            self.review_within(Duration::ZERO);
         }
     }
 
     /// Drops what has expired, and then writes, repeats or withdraws each register.
     fn review(&mut self, writer: Writer<'_>) {
-        let now_us = self.ledger.now_us();
-        self.corrections.retain(|_, until_us| now_us < *until_us);
-        if self.configured_until_us <= now_us {
+        let now = self.ledger.now();
+        self.corrections.retain(|_, until| now < *until);
+        if self.configured_until <= now {
             self.configured = None;
         }
         self.update_rates();
 
         let is_repeat_due = self
-            .repeat_us
-            .take_if(|repeat_us| *repeat_us <= now_us)
+            .repeat_at
+            .take_if(|repeat_at| *repeat_at <= now)
             .is_some();
         self.review_usage(writer, is_repeat_due);
         self.review_relays(writer, is_repeat_due);
 
         let is_active = self.rates() != Rates::default()
-            || self.repeat_us.is_some()
+            || self.repeat_at.is_some()
             || !self.corrections.is_empty();
-        let interval_us = if is_active {
-            REVIEW_INTERVAL_US
+        let interval = if is_active {
+            REVIEW_INTERVAL
         } else {
-            IDLE_REVIEW_INTERVAL_US
+            IDLE_REVIEW_INTERVAL
         };
-        self.review_us = now_us + interval_us;
+        self.review_at = now + interval;
     }
 
     fn review_usage(&mut self, writer: Writer<'_>, is_repeat_due: bool) {
@@ -346,7 +348,7 @@ impl Account {
 
         if self.is_changed || (is_needed && is_repeat_due) {
             self.write_usage(writer);
-        } else if !is_needed && self.repeat_us.is_none() && self.published_usage.take().is_some() {
+        } else if !is_needed && self.repeat_at.is_none() && self.published_usage.take().is_some() {
             writer
                 .registers
                 .set(Topic::Account(writer.account_id), None);
@@ -430,7 +432,7 @@ impl Account {
                     balance,
                     reason: RelayReason::Orphan,
                 });
-            } else if copy.received_us + TOMBSTONE_US <= self.ledger.now_us() {
+            } else if copy.received_at + TOMBSTONE_LIFETIME <= self.ledger.now() {
                 self.ledger.remove(balance.owner);
             }
         }

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use covey_crdt::id::ReplicaId;
 use parking_lot::Mutex;
@@ -15,15 +16,15 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::account::{Account, Writer};
 use super::report::{ProcessId, RelayReport, UsageReport};
 use super::usage::{Charge, Rates};
-use crate::clock::Now;
+use crate::clock::{Instant, Now};
 use crate::registers::{Registers, Topic, encode};
 
-/// The interval between scans for accounts whose review is due, in microseconds.
-const SCAN_INTERVAL_US: u64 = 200_000;
-/// The interval between sweeps for unused accounts, in microseconds.
-const SWEEP_INTERVAL_US: u64 = 10_000_000;
-/// How long a [`Topic::UsageRequest`] stays published, in microseconds.
-const REQUEST_US: u64 = 5_000_000;
+/// The interval between scans for accounts whose review is due.
+const SCAN_INTERVAL: Duration = Duration::from_millis(200);
+/// The interval between sweeps for unused accounts.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a [`Topic::UsageRequest`] stays published.
+const REQUEST_LIFETIME: Duration = Duration::from_secs(5);
 
 /// The accounts that were used recently.
 #[derive(Debug)]
@@ -45,53 +46,53 @@ struct State {
     /// Whether the next scan repeats all reports.
     is_repeat_wanted: bool,
     /// Until when this gateway asks its peers to repeat their reports.
-    request_until_us: u64,
-    next_scan_us: u64,
-    next_sweep_us: u64,
+    request_until: Instant,
+    next_scan_at: Instant,
+    next_sweep_at: Instant,
 }
 
 impl State {
-    /// Changes an account as of `now_us`, creating it if necessary.
-    fn update<T>(&mut self, id: u64, now_us: u64, change: impl FnOnce(&mut Account) -> T) -> T {
+    /// Changes an account as of `now`, creating it if necessary.
+    fn update<T>(&mut self, id: u64, now: Instant, change: impl FnOnce(&mut Account) -> T) -> T {
         let account = self.by_id.entry(id).or_default();
-        account.advance(now_us);
+        account.advance(now);
 
         let result = change(account);
-        if account.is_due(now_us) {
+        if account.is_due(now) {
             self.due.insert(id);
         }
         result
     }
 
     /// Finds the accounts whose review is due, and publishes or withdraws the request for the peers' reports.
-    fn scan(&mut self, registers: &Registers, now_us: u64) {
-        self.next_scan_us = now_us + SCAN_INTERVAL_US;
+    fn scan(&mut self, registers: &Registers, now: Instant) {
+        self.next_scan_at = now + SCAN_INTERVAL;
 
         let is_repeat_wanted = std::mem::take(&mut self.is_repeat_wanted);
         for (id, account) in &mut self.by_id {
             if is_repeat_wanted {
                 account.repeat_reports();
             }
-            if account.is_due(now_us) {
+            if account.is_due(now) {
                 self.due.insert(*id);
             }
         }
 
         // The value serves only to distinguish one request from the next.
-        let is_requesting = now_us < self.request_until_us && !self.by_id.is_empty();
+        let is_requesting = now < self.request_until && !self.by_id.is_empty();
         registers.set(
             Topic::UsageRequest,
-            is_requesting.then(|| encode(&self.request_until_us)),
+            is_requesting.then(|| encode(&self.request_until.as_micros())),
         );
     }
 
-    fn publish(&mut self, id: u64, registers: &Registers, now_us: u64) {
+    fn publish(&mut self, id: u64, registers: &Registers, now: Instant) {
         let Some(account) = self.by_id.get_mut(&id) else {
             return;
         };
 
         self.version += 1;
-        account.advance(now_us);
+        account.advance(now);
         account.publish(Writer {
             registers,
             account_id: id,
@@ -110,13 +111,13 @@ impl Accounts {
     }
 
     /// Reads the current state of an account.
-    pub(crate) fn inspect<T>(&self, id: u64, now_us: u64, read: impl FnOnce(&Account) -> T) -> T {
+    pub(crate) fn inspect<T>(&self, id: u64, now: Instant, read: impl FnOnce(&Account) -> T) -> T {
         let mut state = self.state.lock();
         let Some(account) = state.by_id.get_mut(&id) else {
             return read(&Account::default());
         };
 
-        account.advance(now_us);
+        account.advance(now);
         read(account)
     }
 
@@ -124,7 +125,7 @@ impl Accounts {
     pub(crate) fn set_rates(&self, id: u64, rates: Rates, now: Now) {
         self.state
             .lock()
-            .update(id, now.us, |account| account.configure(rates));
+            .update(id, now.instant, |account| account.configure(rates));
     }
 
     /// Applies a charge, unless `check` rejects it. The check and the update are atomic.
@@ -135,7 +136,7 @@ impl Accounts {
         now: Now,
         check: impl FnOnce(&Account) -> Result<(), E>,
     ) -> Result<(), E> {
-        self.state.lock().update(id, now.us, |account| {
+        self.state.lock().update(id, now.instant, |account| {
             check(account)?;
             account.charge(charge);
             Ok(())
@@ -148,24 +149,22 @@ impl Accounts {
     }
 
     /// Handles a change to a peer's [`Topic::Account`]. An empty or invalid value withdraws the report.
-    pub(crate) fn receive_usage(&self, id: u64, peer: ReplicaId, register: &[u8], now_us: u64) {
+    pub(crate) fn receive_usage(&self, id: u64, peer: ReplicaId, register: &[u8], now: Instant) {
         let report = UsageReport::decode(register);
 
-        self.state
-            .lock()
-            .update(id, now_us, |account| match report {
-                Some(report) => account.receive_usage(peer, report),
-                None => account.withdraw_usage(peer),
-            });
+        self.state.lock().update(id, now, |account| match report {
+            Some(report) => account.receive_usage(peer, report),
+            None => account.withdraw_usage(peer),
+        });
     }
 
     /// Handles a change to a peer's [`Topic::RelayedUsage`]. An empty or invalid value withdraws the report.
-    pub(crate) fn receive_relays(&self, id: u64, peer: ReplicaId, register: &[u8], now_us: u64) {
+    pub(crate) fn receive_relays(&self, id: u64, peer: ReplicaId, register: &[u8], now: Instant) {
         let report = RelayReport::decode(register);
 
         let mut state = self.state.lock();
         let local = state.process.unwrap_or_default();
-        state.update(id, now_us, |account| match &report {
+        state.update(id, now, |account| match &report {
             Some(report) => account.receive_relays(peer, report, local),
             None => account.withdraw_relays(peer),
         });
@@ -179,7 +178,7 @@ impl Accounts {
     }
 
     /// Records which peers are reachable. Returns whether they changed, in which case the mesh thread should be woken.
-    pub(crate) fn set_reachable(&self, reachable: BTreeSet<ReplicaId>, now_us: u64) -> bool {
+    pub(crate) fn set_reachable(&self, reachable: BTreeSet<ReplicaId>, now: Instant) -> bool {
         let state = &mut *self.state.lock();
         if reachable == state.reachable {
             return false;
@@ -189,14 +188,14 @@ impl Accounts {
         // may not have noticed an outage that affected only one direction.
         if !reachable.is_subset(&state.reachable) {
             state.is_repeat_wanted = true;
-            state.request_until_us = now_us + REQUEST_US;
+            state.request_until = now + REQUEST_LIFETIME;
         }
 
         for account in state.by_id.values_mut() {
             account.set_reachable(&reachable);
         }
         state.reachable = reachable;
-        state.next_scan_us = 0;
+        state.next_scan_at = Instant::ZERO;
         true
     }
 
@@ -214,35 +213,35 @@ impl Accounts {
 
         // Reports from before the first start do not name their owner yet.
         state.is_repeat_wanted = true;
-        state.next_scan_us = 0;
+        state.next_scan_at = Instant::ZERO;
     }
 
     /// Writes the reports that are due to the registers.
-    pub(crate) fn publish(&self, now_us: u64) {
+    pub(crate) fn publish(&self, now: Instant) {
         let mut state = self.state.lock();
-        if state.next_scan_us <= now_us {
-            state.scan(&self.registers, now_us);
+        if state.next_scan_at <= now {
+            state.scan(&self.registers, now);
         }
         let due = std::mem::take(&mut state.due);
         drop(state);
 
         // Lock once per account, so that requests do not wait for the whole batch.
         for id in due {
-            self.state.lock().publish(id, &self.registers, now_us);
+            self.state.lock().publish(id, &self.registers, now);
         }
     }
 
     /// Publishes the reports that are due, and occasionally removes unused accounts. Call this at least once per
     /// second. Returns whether it looked for unused accounts.
-    pub(crate) fn sweep(&self, now_us: u64) -> bool {
-        self.publish(now_us);
+    pub(crate) fn sweep(&self, now: Instant) -> bool {
+        self.publish(now);
 
         let mut state = self.state.lock();
-        if now_us < state.next_sweep_us {
+        if now < state.next_sweep_at {
             return false;
         }
 
-        state.next_sweep_us = now_us + SWEEP_INTERVAL_US;
+        state.next_sweep_at = now + SWEEP_INTERVAL;
         state.by_id.retain(|_, account| !account.is_unused());
         true
     }

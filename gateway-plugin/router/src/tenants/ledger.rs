@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 
 use super::report::{Balance, ProcessId};
 use super::usage::{Rates, TenantUsage};
+use crate::clock::{Instant, seconds};
 
 /// The time constant with which credits cancel, in seconds. It is far above the network latency, because each gateway
 /// cancels its own part, starting when it hears of the credit.
@@ -22,11 +23,11 @@ const COPIES_MAX: usize = 1_024;
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     rates: Rates,
-    /// The level at `now_us`. It advances separately from the balances, so that reading it takes constant time.
+    /// The level at `now`. It advances separately from the balances, so that reading it takes constant time.
     level: TenantUsage,
-    now_us: u64,
+    now: Instant,
     /// The time up to which refill and decay were applied to the balances below.
-    settled_us: u64,
+    settled_at: Instant,
     own: TenantUsage,
     copies: BTreeMap<ProcessId, BalanceCopy>,
     /// The sum of the positive balances.
@@ -39,7 +40,7 @@ pub(super) struct Ledger {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BalanceCopy {
     pub(super) balance: Balance,
-    pub(super) received_us: u64,
+    pub(super) received_at: Instant,
 }
 
 impl Ledger {
@@ -52,16 +53,15 @@ impl Ledger {
     }
 
     /// Returns the latest time that was passed to [`Self::advance`].
-    pub(super) const fn now_us(&self) -> u64 {
-        self.now_us
+    pub(super) const fn now(&self) -> Instant {
+        self.now
     }
 
-    /// Refills the buckets and decays the work up to `now_us`.
-    pub(super) fn advance(&mut self, now_us: u64) {
-        if now_us > self.now_us {
-            let seconds = (now_us - self.now_us) as f64 / 1e6;
-            self.level = self.level.advanced_by(seconds, self.rates);
-            self.now_us = now_us;
+    /// Refills the buckets and decays the work up to `now`.
+    pub(super) fn advance(&mut self, now: Instant) {
+        if now > self.now {
+            self.level = self.level.advanced_by(now - self.now, self.rates);
+            self.now = now;
         }
     }
 
@@ -132,13 +132,13 @@ impl Ledger {
             balance.owner,
             BalanceCopy {
                 balance,
-                received_us: self.now_us,
+                received_at: self.now,
             },
         );
         self.update_sums(known.amount, balance.amount);
 
         if self.copies.len() > COPIES_MAX
-            && let Some(oldest) = self.copies.values().min_by_key(|copy| copy.received_us)
+            && let Some(oldest) = self.copies.values().min_by_key(|copy| copy.received_at)
         {
             self.remove(oldest.balance.owner);
         }
@@ -154,7 +154,7 @@ impl Ledger {
 
     /// Brings the balances up to date with the level.
     fn settle(&mut self) {
-        if self.settled_us < self.now_us {
+        if self.settled_at < self.now {
             self.scale_balances(self.remaining_credits());
         }
     }
@@ -165,8 +165,8 @@ impl Ledger {
             return TenantUsage::default();
         }
 
-        let seconds = (self.now_us - self.settled_us) as f64 / 1e6;
-        let remaining = (-seconds / CREDIT_DECAY_S).exp();
+        let elapsed = self.now - self.settled_at;
+        let remaining = (-seconds(elapsed) / CREDIT_DECAY_S).exp();
         self.credits.zip(self.debits, |credits, debits| {
             credits.min(debits) * remaining
         })
@@ -194,7 +194,7 @@ impl Ledger {
             self.debits = self.debits.zip(debit, |sum, debit| sum + debit);
             self.credits = self.credits.zip(credit, |sum, credit| sum + credit);
         }
-        self.settled_us = self.now_us;
+        self.settled_at = self.now;
     }
 
     /// Updates the sums and the level after one balance has changed from `old` to `new`.

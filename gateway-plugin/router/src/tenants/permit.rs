@@ -156,10 +156,12 @@ impl Held {
             return Self::default();
         };
 
-        limiter.accounts.inspect(named, now.us, |account| Self {
-            in_flight: limiter.in_flight(account),
-            work: account.level().work,
-        })
+        limiter
+            .accounts
+            .inspect(named, now.instant, |account| Self {
+                in_flight: limiter.in_flight(account),
+                work: account.level().work,
+            })
     }
 
     /// Returns by which factor this tenant's margin inflates the levels of the key's buckets, from 1 to 2.
@@ -212,7 +214,7 @@ impl RateLimiter {
         }
 
         self.accounts
-            .inspect(tenant.id, self.clock.now_us(), |account| {
+            .inspect(tenant.id, self.clock.now(), |account| {
                 let rates = limits.rates().updated_to(account.rates());
                 let level = account.level();
                 [
@@ -342,10 +344,10 @@ impl Permit {
     fn current_token_limit(&self) -> Option<NonZeroU64> {
         self.limits.tokens_per_minute?;
 
-        let now_us = self.limiter.clock.now_us();
+        let now = self.limiter.clock.now();
         self.limiter
             .accounts
-            .inspect(self.tenant.id, now_us, |account| {
+            .inspect(self.tenant.id, now, |account| {
                 self.limits.rates().updated_to(account.rates()).tokens
             })
     }

@@ -1,16 +1,19 @@
 //! [`TenantUsage`] and [`Rates`]: amounts of usage, and the token bucket arithmetic that applies to them.
 
 use std::num::NonZeroU64;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+
+use crate::clock::seconds;
 
 /// The time in which an empty bucket refills, in seconds.
 pub(crate) const WINDOW_S: f64 = 60.0;
 /// The time constant with which past work decays exponentially, in seconds. A tenant that starts flooding can keep its
 /// place in the fair queue for about this long.
 pub(crate) const WORK_DECAY_S: f64 = 30.0;
-/// An amount that a bucket refills within this many seconds is not worth tracking.
-const NEGLIGIBLE_S: f64 = 0.001;
+/// An amount that a bucket refills within this time is not worth tracking.
+const NEGLIGIBLE_TIME: Duration = Duration::from_millis(1);
 /// The largest amount that a peer may report. Sums and products of such amounts cannot overflow.
 const AMOUNT_MAX: f64 = 1e100;
 
@@ -34,12 +37,12 @@ impl TenantUsage {
         }
     }
 
-    /// Returns this level after `seconds` of bucket refill and work decay.
-    pub(super) fn advanced_by(self, seconds: f64, rates: Rates) -> Self {
+    /// Returns this level after the buckets have refilled and the work has decayed for `elapsed`.
+    pub(super) fn advanced_by(self, elapsed: Duration, rates: Rates) -> Self {
         Self {
-            requests: refill(self.requests, rates.requests, seconds),
-            tokens: refill(self.tokens, rates.tokens, seconds),
-            work: self.work * (-seconds / WORK_DECAY_S).exp(),
+            requests: refill(self.requests, rates.requests, elapsed),
+            tokens: refill(self.tokens, rates.tokens, elapsed),
+            work: self.work * (-seconds(elapsed) / WORK_DECAY_S).exp(),
         }
     }
 
@@ -62,16 +65,16 @@ impl TenantUsage {
     }
 
     pub(super) fn is_negligible(self, rates: Rates) -> bool {
-        refill(self.requests.abs(), rates.requests, NEGLIGIBLE_S) == 0.0
-            && refill(self.tokens.abs(), rates.tokens, NEGLIGIBLE_S) == 0.0
+        refill(self.requests.abs(), rates.requests, NEGLIGIBLE_TIME) == 0.0
+            && refill(self.tokens.abs(), rates.tokens, NEGLIGIBLE_TIME) == 0.0
             && self.work < 1.0
     }
 }
 
 /// Returns a bucket's level after some time. A bucket without a limit is always full.
-fn refill(level: f64, limit: Option<NonZeroU64>, seconds: f64) -> f64 {
+fn refill(level: f64, limit: Option<NonZeroU64>, elapsed: Duration) -> f64 {
     match limit {
-        Some(limit) => (level - limit.get() as f64 * seconds / WINDOW_S).max(0.0),
+        Some(limit) => (level - limit.get() as f64 * seconds(elapsed) / WINDOW_S).max(0.0),
         None => 0.0,
     }
 }

@@ -173,7 +173,7 @@ fn nothing_waits_if_there_is_room_or_the_size_is_unknown_or_admission_is_off() {
 #[test]
 fn a_short_timeout_keeps_protecting_the_cache_but_does_not_starve_new_conversations() {
     let mut agents = Agents::with_own_tokens(10_000, 12, Some(138_000));
-    let started_us = agents.rig.router.clock().now_us();
+    let started_at = agents.rig.router.clock().now();
 
     let mut waiting = Vec::new();
     let mut results = Vec::new();
@@ -194,7 +194,7 @@ fn a_short_timeout_keeps_protecting_the_cache_but_does_not_starve_new_conversati
     }
 
     assert_eq!(results[0], Some(Rejection::QueueTimeout));
-    assert_eq!(agents.rig.router.clock().since(started_us).as_secs(), 150);
+    assert_eq!(agents.rig.router.clock().since(started_at).as_secs(), 150);
 }
 
 #[test]

@@ -73,17 +73,17 @@ fn predictions_follow_a_worker_that_keeps_reporting_no_cached_tokens() {
 #[test]
 fn wrong_predictions_are_no_incident_after_the_traffic_has_stopped() {
     let mut rig = Rig::with_workers(Policy::CacheAware, &["a"]);
-    let mut sent_us = 0;
+    let mut sent_at = Instant::ZERO;
     for _ in 0..6 {
-        sent_us = rig.router.clock().now_us();
+        sent_at = rig.router.clock().now();
         serve(&mut rig, &text(1, 4_000), 1_000, 0);
     }
-    let (a, now_us) = (worker(&rig.router, "a"), rig.router.clock().now_us());
+    let (a, now) = (worker(&rig.router, "a"), rig.router.clock().now());
     assert_eq!(
-        a.recent_mismatch(sent_us + 299_000_000),
+        a.recent_mismatch(sent_at + Duration::from_secs(299)),
         Some(Mismatch::NotCached)
     );
-    assert_eq!(a.recent_mismatch(now_us + 300_000_000), None);
+    assert_eq!(a.recent_mismatch(now + Duration::from_secs(300)), None);
 }
 
 /// I14: a client can make an engine skip its cache, for example with `prompt_logprobs`.

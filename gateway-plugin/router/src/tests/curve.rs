@@ -97,7 +97,7 @@ impl Traffic {
         roster
             .models()
             .pool(&model("m"))?
-            .curve(clock.now_us() + seconds * 1_000_000)
+            .curve(clock.now() + Duration::from_secs(seconds))
     }
 
     fn assert_exact(&self, worker_tokens: u64) {

@@ -67,16 +67,16 @@ impl Fleet {
 
     /// Returns the names of the workers that are ejected for a tenant.
     fn ejected(&self, tenant: Tenant) -> String {
-        let now_us = self.router.clock().now_us();
+        let now = self.router.clock().now();
         let fleet = self.router.fleet_snapshot();
         let ejected = fleet
             .workers()
-            .filter(|worker| !worker.breaker.admits(Scope::of(tenant), now_us, 0));
+            .filter(|worker| !worker.breaker.admits(Scope::of(tenant), now, 0));
         ejected.map(|worker| worker.id().name()).collect()
     }
 
     fn symptom(&self, name: &str) -> Option<End> {
-        worker(&self.router, name).lasting_failure(self.router.clock().now_us())
+        worker(&self.router, name).lasting_failure(self.router.clock().now())
     }
 
     fn fill(&self, name: &str) -> Vec<Lease> {
@@ -169,7 +169,10 @@ fn a_worker_that_fails_every_request_is_ejected_and_named_within_a_minute_and_re
         while fleet.symptom("a").is_none() {
             let received = fleet.send(Tenant::ANONYMOUS, failing("a", end));
             failed += usize::from(received.failure().is_some());
-            assert!(fleet.router.clock().now_us() < 60_000_000, "{end:?}");
+            assert!(
+                fleet.router.clock().since(Instant::ZERO) < Duration::from_secs(60),
+                "{end:?}"
+            );
         }
         assert_eq!(fleet.symptom("a"), Some(end));
         assert_eq!(fleet.ejected(Tenant::ANONYMOUS), "a");
@@ -367,7 +370,7 @@ fn requests_that_fail_everywhere_do_not_keep_stalling_the_valid_ones_between_the
     drop(running);
 
     // Nineteen of twenty requests get 500 from any worker.
-    let started_us = fleet.router.clock().now_us();
+    let started_at = fleet.router.clock().now();
     while !queued.is_empty() {
         queued.retain_mut(|(number, dispatch)| {
             let Poll::Ready(result) = poll(dispatch) else {
@@ -384,8 +387,8 @@ fn requests_that_fail_everywhere_do_not_keep_stalling_the_valid_ones_between_the
         fleet.wait_ms(20);
     }
 
-    let elapsed_us = fleet.router.clock().now_us() - started_us;
-    assert!(elapsed_us < 15_000_000, "{elapsed_us} µs");
+    let elapsed = fleet.router.clock().now() - started_at;
+    assert!(elapsed < Duration::from_secs(15), "{elapsed:?}");
 }
 
 #[test]

@@ -39,7 +39,7 @@ impl Gateways {
         let router = Router::new(
             config(&["a"]),
             self.started,
-            Clock::new(move || now_us.load(Ordering::Relaxed)),
+            Clock::new(move || Instant::from_micros(now_us.load(Ordering::Relaxed))),
         )
         .expect("valid settings");
         let mut host = router.mesh_host(id, None);
@@ -73,7 +73,7 @@ impl Gateways {
             router
                 .rate_limiter()
                 .accounts
-                .set_reachable(peers.collect(), router.clock().now_us());
+                .set_reachable(peers.collect(), router.clock().now());
         }
     }
 

@@ -120,7 +120,7 @@ fn used_tokens(mesh: &Gateways) -> Vec<u64> {
             router
                 .rate_limiter()
                 .accounts
-                .inspect(7, router.clock().now_us(), |account| {
+                .inspect(7, router.clock().now(), |account| {
                     account.level().tokens.round() as u64
                 })
         })

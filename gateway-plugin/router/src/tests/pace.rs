@@ -212,7 +212,8 @@ fn gateways_start_round_robin_at_different_workers() {
             policy: Policy::RoundRobin,
             ..config(&names)
         };
-        let router = Router::new(config, seed, Clock::new(|| 1)).expect("valid settings");
+        let router = Router::new(config, seed, Clock::new(|| Instant::from_micros(1)))
+            .expect("valid settings");
         let mut round = names.map(|_| route(&router, &key(b"")).worker().id().name().as_bytes()[0]);
         first[usize::from(round[0] - b'a')] += 1;
         round.sort_unstable();
@@ -239,7 +240,7 @@ fn aborts_and_long_non_streaming_responses_of_a_peer_change_neither_speed_nor_qu
         host.load(ReplicaId(9), a.id(), Some(load));
         a.load
             .progress
-            .left(load, &a.prefill_rate(), now_us.load(Ordering::Relaxed))
+            .left(load, &a.prefill_rate(), router.clock().now())
     };
     after_ms(0, 1, 8_000, 0);
     after_ms(1_000, 1, 0, 0);
@@ -250,5 +251,5 @@ fn aborts_and_long_non_streaming_responses_of_a_peer_change_neither_speed_nor_qu
         [8_000, 4_000, 0]
     );
     after_ms(30_000, 1, 0, 0);
-    assert_eq!(a.prefill_rate().tokens_in(1_000_000), 8_000);
+    assert_eq!(a.prefill_rate().tokens_in(Duration::from_secs(1)), 8_000);
 }

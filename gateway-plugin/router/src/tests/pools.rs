@@ -123,7 +123,7 @@ fn an_unknown_model_is_rejected_after_the_workers_were_asked_again() {
     router.fleet_snapshot().workers().for_each(|worker| {
         router
             .probes()
-            .record_probe_end(worker, router.clock().now_us())
+            .record_probe_end(worker, router.clock().now())
     });
     advance(&router, &now_us, 20);
     let unknown = Rejection::UnknownModel {

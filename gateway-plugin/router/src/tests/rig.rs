@@ -32,7 +32,7 @@ impl Rig {
     pub(super) fn new(config: Config) -> Self {
         let now_us = Arc::new(AtomicU64::new(1));
         let read = Arc::clone(&now_us);
-        let clock = Clock::new(move || read.load(Ordering::Relaxed));
+        let clock = Clock::new(move || Instant::from_micros(read.load(Ordering::Relaxed)));
         Self {
             now_us,
             ..Self::on(clock, config)

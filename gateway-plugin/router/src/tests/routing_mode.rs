@@ -10,7 +10,7 @@ fn shadow_mode_routes_like_off_and_reports_the_choice_of_on() {
     let mut rigs = modes.map(|mode| {
         let read = Arc::clone(&now_us);
         let mut rig = Rig::on(
-            Clock::new(move || read.load(Ordering::Relaxed)),
+            Clock::new(move || Instant::from_micros(read.load(Ordering::Relaxed))),
             Config {
                 routing_mode: [(model("m"), mode)].into(),
                 ..config(&[])

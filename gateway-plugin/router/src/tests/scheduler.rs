@@ -214,7 +214,7 @@ fn two_gateways_with_one_worker() -> (gateways::Gateways, [Arc<Router>; 2]) {
 #[test]
 fn an_ejection_does_not_change_the_order_of_the_queue() {
     let eject = |worker: &Worker| {
-        worker.breaker.on_stall(0);
+        worker.breaker.on_stall(Instant::ZERO);
         worker.breaker.eject(Scope::AllTenants);
     };
 

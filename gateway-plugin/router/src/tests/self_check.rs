@@ -312,7 +312,7 @@ fn reports_do_not_correct_predictions_from_events() {
         kind: covey_prompt::RequestKind::Chat,
     };
     let holder = worker(&fleet.rig.router, WORKERS[holder]);
-    (0..8).for_each(|_| holder.observe(miss, 0));
+    (0..8).for_each(|_| holder.observe(miss, Instant::ZERO));
     let next = fleet.serve(&conversation(0, 2));
     assert!(next.cached > 0);
     assert_eq!(next.decision.chosen.predicted_tokens, next.cached);

@@ -44,7 +44,7 @@ fn an_overloaded_worker_and_unknown_models_cause_a_bounded_number_of_reads() {
         let mut scrapes = 0;
         for _ in 0..320 {
             for gateway in &probed.mesh.all {
-                gateway.router.probes().describe_since(u64::MAX);
+                gateway.router.probes().describe_since(Instant::NEVER);
             }
             probed.engine.generated_tokens += 1;
             let counts = probed.run_ms(100);
@@ -139,8 +139,8 @@ fn a_new_gateway_knows_a_worker_without_a_probe() {
         probed.worker(probed.owners()[0]).last_report()
     );
     assert_eq!(
-        worker.health().last_seen_us(),
-        0,
+        worker.health().last_seen(),
+        Instant::ZERO,
         "the gateway has had no answer itself"
     );
 }

@@ -106,7 +106,7 @@ fn a_stale_view_disputes_no_worker() {
     let is_disputed = || {
         let worker = worker(&router, "a");
         (0..5).for_each(|_| router.probes().record_report(&worker, &report, &saved));
-        worker.is_disputed(router.clock().now_us())
+        worker.is_disputed(router.clock().now())
     };
     assert!(!is_disputed());
     Rig::over(Arc::clone(&router), Arc::default(), ReplicaId(1)).pump();

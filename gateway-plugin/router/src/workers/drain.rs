@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey_crdt::change::WorkerView;
+use covey_crdt::timestamp::WallMs;
 
 use crate::clock::{Clock, micros};
 
@@ -19,16 +20,16 @@ pub const DRAINED: &str = "drained";
 pub struct Drain {
     /// The Unix time until which existing conversations can continue at the worker. Each gateway compares it with its
     /// own clock, so ending the grace period needs no message.
-    pub(crate) grace_until_ms: Option<u64>,
+    pub(crate) grace_until: Option<WallMs>,
 }
 
 impl Drain {
     /// Creates a drain whose grace period starts now.
     #[must_use]
     pub fn new(grace: Duration, clock: &Clock) -> Self {
-        let until_ms = clock.unix_ms().saturating_add(micros(grace) / 1_000);
+        let until = WallMs(clock.wall().0.saturating_add(micros(grace) / 1_000));
         Self {
-            grace_until_ms: (!grace.is_zero()).then_some(until_ms),
+            grace_until: (!grace.is_zero()).then_some(until),
         }
     }
 
@@ -43,24 +44,23 @@ impl Drain {
 
     /// Parses a [`DRAINED`] label, or returns `None` for any other label. An invalid time means no grace period.
     pub(crate) fn from_label(label: &str) -> Option<Self> {
-        let grace_until_ms = match label.strip_prefix(DRAINED)? {
+        let grace_until = match label.strip_prefix(DRAINED)? {
             "" => None,
-            rest => rest.strip_prefix('=')?.parse().ok(),
+            rest => rest.strip_prefix('=')?.parse().ok().map(WallMs),
         };
-        Some(Self { grace_until_ms })
+        Some(Self { grace_until })
     }
 
     /// Encodes the drain as a [`DRAINED`] label.
     pub(crate) fn label(self) -> Arc<str> {
-        match self.grace_until_ms {
-            Some(until_ms) => format!("{DRAINED}={until_ms}").into(),
+        match self.grace_until {
+            Some(until) => format!("{DRAINED}={}", until.0).into(),
             None => DRAINED.into(),
         }
     }
 
     /// Returns whether conversations can still continue at the worker.
     pub(crate) fn is_in_grace(self, clock: &Clock) -> bool {
-        self.grace_until_ms
-            .is_some_and(|until_ms| clock.unix_ms() < until_ms)
+        self.grace_until.is_some_and(|until| clock.wall() < until)
     }
 }

@@ -7,6 +7,7 @@ use super::breaker::Scope;
 use super::drain::Drain;
 use super::worker::{Worker, WorkerNo};
 use crate::bits::Bits;
+use crate::clock::Instant;
 use crate::config::Role;
 
 /// What a request requires of its worker. The default accepts any healthy worker.
@@ -31,7 +32,7 @@ pub(crate) struct Needs<'a> {
     /// The tenant's ID. A worker can be ejected for one tenant only.
     pub(crate) tenant: u64,
     pub(crate) tolerance: Tolerance,
-    pub(crate) now_us: u64,
+    pub(crate) now: Instant,
     /// A random number per request, which decides whether it is in the share of traffic that a readmitted worker gets.
     pub(crate) random: u64,
 }
@@ -152,7 +153,7 @@ fn check_health(worker: &Worker, needs: &Needs<'_>) -> Result<(), Ineligible> {
     let random = needs.random ^ worker.id_hash();
     if !worker
         .breaker
-        .admits(Scope::Tenant(needs.tenant), needs.now_us, random)
+        .admits(Scope::Tenant(needs.tenant), needs.now, random)
     {
         return Err(Ineligible::Ejected);
     }

@@ -3,16 +3,18 @@
 //! Health is local: if this gateway cannot reach a worker, only this gateway stops using it. Failed requests are
 //! counted in [`super::breaker`], and [`super::eligibility()`] decides how both affect routing.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use crate::clock::{AtomicInstant, Instant, micros};
 use crate::engine::Report;
 
 /// A worker is down after this many consecutive failed checks.
 const FAILURES_MAX: u32 = 2;
 /// Timeouts that are further apart than this belong to separate series.
-const SERIES_US: u64 = 10_000_000;
+const SERIES_GAP_MAX: Duration = Duration::from_secs(10);
 
 /// Result of a health check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,8 +25,8 @@ pub enum Check {
     Failed,
     /// The engine did not respond in time.
     TimedOut {
-        /// Start of the check, on the router's clock.
-        started_us: u64,
+        /// When the check started.
+        started: Instant,
     },
 }
 
@@ -46,9 +48,9 @@ pub struct Health {
     is_asleep: AtomicBool,
     is_stalled: AtomicBool,
     /// When this gateway last received an answer from the worker.
-    last_seen_us: AtomicU64,
+    last_seen: AtomicInstant,
     /// When this gateway last saw the worker make progress.
-    progress_us: AtomicU64,
+    progressed_at: AtomicInstant,
     history: Mutex<History>,
 }
 
@@ -59,12 +61,12 @@ struct History {
     /// Consecutive failed checks.
     failures: u32,
     /// When the current series of timed-out checks started.
-    slow_since_us: Option<u64>,
+    slow_since: Option<Instant>,
     /// The progress value in the last report, and when that report arrived.
     progress: Option<u64>,
-    reported_us: u64,
+    reported_at: Instant,
     /// Time under load since the last progress.
-    stalled_us: u64,
+    stalled_for: Duration,
 }
 
 impl Health {
@@ -99,11 +101,11 @@ impl Health {
     /// Returns whether the worker is down, or has failed its last check and made no progress since.
     pub(crate) fn is_failing(&self) -> bool {
         let history = self.history.lock();
-        self.is_down() || (history.failures > 0 && !self.has_progress_since(history.slow_since_us))
+        self.is_down() || (history.failures > 0 && !self.has_progress_since(history.slow_since))
     }
 
-    fn has_progress_since(&self, since_us: Option<u64>) -> bool {
-        since_us.is_some_and(|since_us| self.progress_us.load(Ordering::Relaxed) > since_us)
+    fn has_progress_since(&self, since: Option<Instant>) -> bool {
+        since.is_some_and(|since| self.progressed_at.get() > since)
     }
 
     /// Returns whether the engine is in sleep mode.
@@ -118,49 +120,46 @@ impl Health {
         self.is_stalled.load(Ordering::Relaxed)
     }
 
-    /// Returns when this gateway last received an answer from the worker, on the router's clock. Other gateways' results,
-    /// failed probes and pings do not count.
-    pub fn last_seen_us(&self) -> u64 {
-        self.last_seen_us.load(Ordering::Relaxed)
+    /// Returns when this gateway last received an answer from the worker. Other gateways' results, failed probes and
+    /// pings do not count.
+    pub fn last_seen(&self) -> Instant {
+        self.last_seen.get()
     }
 
     /// Records that the worker has sent something.
-    pub(crate) fn record_seen(&self, now_us: u64) {
-        self.last_seen_us.store(now_us, Ordering::Relaxed);
+    pub(crate) fn record_seen(&self, now: Instant) {
+        self.last_seen.set(now);
     }
 
     /// Records that the worker has computed something.
-    pub(crate) fn record_progress(&self, now_us: u64) {
-        self.record_seen(now_us);
-        self.progress_us.store(now_us, Ordering::Relaxed);
+    pub(crate) fn record_progress(&self, now: Instant) {
+        self.record_seen(now);
+        self.progressed_at.set(now);
     }
 
-    pub(crate) fn record_check(&self, check: Check, now_us: u64) -> Option<Transition> {
+    pub(crate) fn record_check(&self, check: Check, now: Instant) -> Option<Transition> {
         let mut history = self.history.lock();
         history.is_checked = true;
 
         match check {
             Check::Passed => {
-                self.record_seen(now_us);
+                self.record_seen(now);
                 return self.mark_up(&mut history);
             }
-            Check::Failed => history.slow_since_us = None,
-            Check::TimedOut { started_us } => {
+            Check::Failed => history.slow_since = None,
+            Check::TimedOut { started } => {
                 // Progress after a timeout long ago excuses that timeout, but says nothing about this one.
                 let is_series_old = history
-                    .slow_since_us
-                    .is_some_and(|since_us| since_us + SERIES_US < started_us);
-                if is_series_old
-                    && self.has_progress_since(history.slow_since_us)
-                    && !self.is_down()
-                {
+                    .slow_since
+                    .is_some_and(|since| since + SERIES_GAP_MAX < started);
+                if is_series_old && self.has_progress_since(history.slow_since) && !self.is_down() {
                     history.failures = 0;
-                    history.slow_since_us = None;
+                    history.slow_since = None;
                 }
 
                 // SGLang's `/health` generates a token, so it is slow exactly when the engine is busy.
-                history.slow_since_us.get_or_insert(started_us);
-                if self.has_progress_since(history.slow_since_us) {
+                history.slow_since.get_or_insert(started);
+                if self.has_progress_since(history.slow_since) {
                     return self.mark_up(&mut history);
                 }
             }
@@ -182,7 +181,7 @@ impl Health {
 
     fn mark_up(&self, history: &mut History) -> Option<Transition> {
         history.failures = 0;
-        history.slow_since_us = None;
+        history.slow_since = None;
 
         let was_ever_up = std::mem::replace(&mut history.was_up, true);
         let was_down = self.is_down.swap(false, Ordering::Relaxed);
@@ -206,39 +205,40 @@ impl Health {
     }
 
     /// Compares the engine's counters with those in its previous report. A loaded engine is stalled once it has spent
-    /// `timeout_us` under load without progress. `is_own` says whether this gateway read the report itself.
+    /// `timeout` under load without progress. `is_own` says whether this gateway read the report itself.
     pub(crate) fn record_counters(
         &self,
         report: &Report,
         is_own: bool,
         is_loaded: bool,
-        timeout_us: u64,
-        now_us: u64,
+        timeout: Duration,
+        now: Instant,
     ) -> Option<Transition> {
         let mut history = self.history.lock();
         let previous = std::mem::replace(&mut history.progress, report.progress);
-        let previous_us = std::mem::replace(&mut history.reported_us, now_us);
+        let previous_at = std::mem::replace(&mut history.reported_at, now);
 
         let has_counters = previous.is_some() && report.progress.is_some();
         let has_advanced = has_counters && previous != report.progress;
         // Another gateway's report does not show that this gateway can reach the worker.
         if has_advanced && is_own {
-            self.record_progress(now_us);
+            self.record_progress(now);
         }
 
         if !has_counters
             || has_advanced
             || report.is_asleep
-            || self.has_progress_since(Some(previous_us))
+            || self.has_progress_since(Some(previous_at))
         {
-            history.stalled_us = 0;
+            history.stalled_for = Duration::ZERO;
         } else if is_loaded {
             // Idle periods do not reset the sum, because a stalled engine's clients give up and retry. One interval
             // counts for at most a third of the timeout, because the load may have arrived at its end.
-            history.stalled_us += now_us.saturating_sub(previous_us).min(timeout_us / 3);
+            let interval_max = Duration::from_micros(micros(timeout) / 3);
+            history.stalled_for += (now - previous_at).min(interval_max);
         }
 
-        let is_stalled = is_loaded && history.stalled_us >= timeout_us;
+        let is_stalled = is_loaded && history.stalled_for >= timeout;
         let transition = if is_stalled {
             Transition::Stalled
         } else {
@@ -261,12 +261,14 @@ impl Health {
 mod tests {
     use super::*;
 
-    const SECOND: u64 = 1_000_000;
+    fn at(seconds: u64) -> Instant {
+        Instant::ZERO + Duration::from_secs(seconds)
+    }
 
     #[test]
     fn two_failed_checks_mark_a_worker_down_and_a_passed_one_up() {
         let health = Health::default();
-        let check = |check| health.record_check(check, 1);
+        let check = |check| health.record_check(check, Instant::from_micros(1));
         assert_eq!(check(Check::Passed), Some(Transition::Up));
         assert_eq!(check(Check::Failed), None);
         assert_eq!(check(Check::Passed), None, "failures must be in a row");
@@ -279,28 +281,24 @@ mod tests {
     #[test]
     fn a_failed_connection_marks_a_worker_down_immediately() {
         let health = Health::default();
-        health.record_check(Check::Passed, 1);
+        health.record_check(Check::Passed, Instant::from_micros(1));
         assert_eq!(health.record_unreachable(), Some(Transition::Down));
         assert_eq!(health.record_unreachable(), None);
-        assert_eq!(health.record_check(Check::Passed, 2), Some(Transition::Up));
+        assert_eq!(
+            health.record_check(Check::Passed, Instant::from_micros(2)),
+            Some(Transition::Up)
+        );
     }
 
     #[test]
     fn slow_checks_count_only_without_progress() {
         let health = Health::default();
-        health.record_check(Check::Passed, 1);
-        let slow = |s: u64| {
-            health.record_check(
-                Check::TimedOut {
-                    started_us: s * SECOND,
-                },
-                (s + 2) * SECOND,
-            )
-        };
+        health.record_check(Check::Passed, Instant::from_micros(1));
+        let slow = |s: u64| health.record_check(Check::TimedOut { started: at(s) }, at(s + 2));
         for round in 0..5 {
             assert_eq!(slow(6 * round + 1), None);
             // Between two checks.
-            health.record_progress((6 * round + 3) * SECOND + 1);
+            health.record_progress(at(6 * round + 3) + Duration::from_micros(1));
             assert_eq!(slow(6 * round + 4), None);
         }
         assert_eq!((slow(40), slow(43)), (None, Some(Transition::Down)));
@@ -314,7 +312,7 @@ mod tests {
                 progress,
                 ..Report::default()
             };
-            health.record_counters(&report, true, is_loaded, 10 * SECOND, s * SECOND)
+            health.record_counters(&report, true, is_loaded, Duration::from_secs(10), at(s))
         };
         assert!(
             (0..100).all(|s| report(None, true, s).is_none()),

@@ -49,6 +49,7 @@ pub(crate) use self::outliers::Outliers;
 pub use self::pool::Pool;
 pub use self::snapshot::FleetSnapshot;
 pub use self::worker::{Worker, WorkerNo};
+use crate::clock::Instant;
 use crate::config::Config;
 pub use crate::engine::ModelCard;
 use crate::engine::Report;
@@ -178,9 +179,9 @@ impl Fleet {
         worker: &Worker,
         report: &Report,
         in_mesh: Option<&Incarnation>,
-        now_us: u64,
+        now: Instant,
     ) {
-        let has_new_block_size = worker.record_report(report, in_mesh, now_us);
+        let has_new_block_size = worker.record_report(report, in_mesh, now);
         if has_new_block_size {
             self.mark_changed(worker);
         }

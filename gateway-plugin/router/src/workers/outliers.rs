@@ -8,6 +8,7 @@ use super::breaker::{Breaker, Sample, Scope};
 use super::pool::Pool;
 use super::snapshot::FleetSnapshot;
 use super::worker::Worker;
+use crate::clock::Instant;
 
 /// Outlier detection for one pool.
 pub(crate) struct Outliers<'a> {
@@ -15,7 +16,7 @@ pub(crate) struct Outliers<'a> {
     pub(crate) pool: &'a Pool,
     /// If `false`, outliers are only reported.
     pub(crate) may_eject: bool,
-    pub(crate) now_us: u64,
+    pub(crate) now: Instant,
 }
 
 impl Outliers<'_> {
@@ -41,7 +42,7 @@ impl Outliers<'_> {
             return self.readmit_all(Scope::AllTenants);
         }
 
-        worker.breaker.on_stall(self.now_us);
+        worker.breaker.on_stall(self.now);
         self.eject(
             worker,
             Scope::AllTenants,
@@ -53,7 +54,7 @@ impl Outliers<'_> {
     fn is_majority_failing(&self, worker: &Worker, scope: Scope) -> bool {
         let failing_peers = self
             .peers(worker)
-            .filter(|peer| peer.is_failing(scope, self.now_us));
+            .filter(|peer| peer.is_failing(scope, self.now));
         2 * (1 + failing_peers.count()) > self.pool.workers().len()
     }
 

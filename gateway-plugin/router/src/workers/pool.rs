@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use covey_crdt::id::ModelName;
 use covey_crdt::keyspace::{Keyspace, Unit};
@@ -16,6 +17,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::retry_budget::RetryBudget;
 use super::worker::{Worker, WorkerNo};
+use crate::clock::{Instant, micros};
 use crate::config::{Config, ReuseSettings, Role};
 use crate::engine::{EngineKind, OTHER, any_model};
 use crate::load::{Averages, PrefillRate};
@@ -25,7 +27,7 @@ use crate::registers::Topic;
 use crate::tuning::Tuning;
 
 /// The assumed service time (how long a request occupies an engine slot) until a request has ended.
-const SERVICE_FIRST_US: u64 = 2_000_000;
+const SERVICE_FIRST: Duration = Duration::from_secs(2);
 /// Weight of the newest request in the EWMAs of the service time and the output length.
 const SERVICE_WEIGHT: f64 = 0.05;
 
@@ -191,8 +193,8 @@ impl Pool {
 
     /// Returns the pool's cache curve, or `None` if its capacity is unknown or there were too few recent requests.
     #[must_use]
-    pub fn curve(&self, now_us: u64) -> Option<Curve> {
-        self.state.curve.lock().curve(now_us)
+    pub fn curve(&self, now: Instant) -> Option<Curve> {
+        self.state.curve.lock().curve(now)
     }
 
     /// Returns the number of requests that wait at this gateway for a slot, for cache headroom, or for a cold start.
@@ -239,11 +241,11 @@ impl PoolState {
             .store(waiting_for_headroom, Ordering::Relaxed);
     }
 
-    /// Returns the mean time for which a request occupies a slot, in microseconds.
-    pub(crate) fn service_us(&self) -> u64 {
+    /// Returns the mean time for which a request occupies a slot.
+    pub(crate) fn service_time(&self) -> Duration {
         match self.service_us.load(Ordering::Relaxed) {
-            0 => SERVICE_FIRST_US,
-            us => us,
+            0 => SERVICE_FIRST,
+            mean_us => Duration::from_micros(mean_us),
         }
     }
 
@@ -255,14 +257,14 @@ impl PoolState {
     }
 
     /// Records the times from the selection of a stream's worker to its first token and to its end.
-    pub(crate) fn record_stream(&self, first_token_us: u64, end_us: u64) {
-        for (mean, us) in [
-            (&self.first_token_us, first_token_us),
-            (&self.stream_us, end_us),
-        ] {
+    pub(crate) fn record_stream(&self, prefill: Duration, total: Duration) {
+        for (mean, duration) in [(&self.first_token_us, prefill), (&self.stream_us, total)] {
             // The mean is that of about the last 64 streams.
             let before = mean.load(Ordering::Relaxed);
-            mean.store(before - before / 64 + us / 64, Ordering::Relaxed);
+            mean.store(
+                before - before / 64 + micros(duration) / 64,
+                Ordering::Relaxed,
+            );
         }
     }
 
@@ -279,12 +281,12 @@ impl PoolState {
 
     /// Records a request's duration. `excess` is how far its worker was oversubscribed when the request was sent, as a
     /// share of the worker's slots.
-    pub(crate) fn record_service(&self, us: u64, excess: f64) {
+    pub(crate) fn record_service(&self, duration: Duration, excess: f64) {
         // The request also waited for the others.
-        let new = us as f64 / (1.0 + excess);
+        let new = micros(duration) as f64 / (1.0 + excess);
         let old = match self.service_us.load(Ordering::Relaxed) {
             // The first request is often a short smoke test, which must not make waiting look cheap.
-            0 => new.max(SERVICE_FIRST_US as f64),
+            0 => new.max(micros(SERVICE_FIRST) as f64),
             old_us => old_us as f64,
         };
         self.service_us.store(

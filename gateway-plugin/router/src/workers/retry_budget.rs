@@ -10,11 +10,14 @@
 //!   total is at most twice the budget.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// The length of each of the sliding window's two periods, in microseconds.
-const PERIOD_US: u64 = 5_000_000;
+use crate::clock::{Instant, micros};
+
+/// The length of each of the sliding window's two periods.
+const PERIOD: Duration = Duration::from_secs(5);
 /// The retries per window that are always allowed, for pools with little traffic.
 const RETRIES_MIN: u64 = 100;
 /// How many requests earn one more retry.
@@ -41,18 +44,18 @@ struct Count {
 
 impl RetryBudget {
     /// Counts a request.
-    pub(crate) fn deposit(&self, now_us: u64) {
+    pub(crate) fn deposit(&self, now: Instant) {
         // Requests do not wait for each other. A lost count makes the budget slightly smaller.
         if let Some(mut window) = self.0.try_lock() {
-            window.advance(now_us);
+            window.advance(now);
             window.requests.current += 1;
         }
     }
 
     /// Counts a tenant's retry if the budget allows it. `in_flight` is the number of running requests in the pool.
-    pub(crate) fn withdraw(&self, tenant: u64, in_flight: u64, now_us: u64) -> bool {
+    pub(crate) fn withdraw(&self, tenant: u64, in_flight: u64, now: Instant) -> bool {
         let mut window = self.0.lock();
-        window.advance(now_us);
+        window.advance(now);
 
         let requests = in_flight.max(window.requests.total());
         let budget = RETRIES_MIN + requests / REQUESTS_PER_RETRY;
@@ -66,8 +69,8 @@ impl RetryBudget {
 }
 
 impl Window {
-    fn advance(&mut self, now_us: u64) {
-        let period = now_us / PERIOD_US;
+    fn advance(&mut self, now: Instant) {
+        let period = now.as_micros() / micros(PERIOD);
         for _ in 0..period.saturating_sub(self.period).min(2) {
             self.requests.start_period();
             self.retries_by_tenant.retain(|_, retries| {
@@ -105,27 +108,28 @@ impl Count {
 mod tests {
     use super::*;
 
-    fn retries(budget: &RetryBudget, tenant: u64, in_flight: u64, now_us: u64) -> usize {
-        let allowed = (0..10_000).filter(|_| budget.withdraw(tenant, in_flight, now_us));
+    fn start_of(period: u32) -> Instant {
+        Instant::ZERO + period * PERIOD
+    }
+
+    fn retries(budget: &RetryBudget, tenant: u64, in_flight: u64, now: Instant) -> usize {
+        let allowed = (0..10_000).filter(|_| budget.withdraw(tenant, in_flight, now));
         allowed.count()
     }
 
     #[test]
     fn retries_are_a_fifth_of_the_recent_or_running_requests() {
         let budget = RetryBudget::default();
-        (0..1_000).for_each(|_| budget.deposit(0));
-        let times = [0, PERIOD_US, 2 * PERIOD_US];
-        assert_eq!(
-            times.map(|now_us| retries(&budget, 1, 0, now_us)),
-            [300, 0, 100]
-        );
-        assert_eq!(retries(&budget, 1, 2_000, 4 * PERIOD_US), 500);
+        (0..1_000).for_each(|_| budget.deposit(start_of(0)));
+        let times = [0, 1, 2].map(start_of);
+        assert_eq!(times.map(|now| retries(&budget, 1, 0, now)), [300, 0, 100]);
+        assert_eq!(retries(&budget, 1, 2_000, start_of(4)), 500);
     }
 
     #[test]
     fn one_client_cannot_use_up_the_retries_of_the_others() {
         let budget = RetryBudget::default();
-        let by_tenant = [1, 2, 1, 3].map(|tenant| retries(&budget, tenant, 0, 0));
+        let by_tenant = [1, 2, 1, 3].map(|tenant| retries(&budget, tenant, 0, start_of(0)));
         assert_eq!(by_tenant, [100, 100, 0, 0]);
     }
 }

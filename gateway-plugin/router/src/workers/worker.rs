@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
 use covey_crdt::id::{Incarnation, WorkerId};
@@ -18,6 +19,7 @@ use super::breaker::{Breaker, Scope};
 use super::description::Description;
 use super::health::Health;
 use super::learned::Learned;
+use crate::clock::{AtomicInstant, Instant};
 use crate::config::{Config, Role, WorkerSpec};
 use crate::end::End;
 use crate::engine::{Capacity, Report};
@@ -31,7 +33,7 @@ use crate::workers::probing::{Probe, ProbeFailures, Probing};
 const DISPUTES: u32 = 2;
 /// How long a duplicate worker ID is reported. This outlasts the minute for which the mesh ignores a flapping boot ID,
 /// during which only one of the two engines is contradicted.
-const DISPUTED_US: u64 = 90_000_000;
+const DISPUTE_DURATION: Duration = Duration::from_secs(90);
 
 /// A worker's index in this gateway's tables and bitsets. It is not reused while the [`Worker`] is referenced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -65,10 +67,10 @@ pub struct Worker {
     /// The latest incarnation counter in the mesh, or 0 if there is none yet.
     incarnation: AtomicU64,
     /// Until this time, peers may still announce pending prompts that were sent before a restart or a cache reset.
-    lost_cache_until_us: AtomicU64,
+    lost_cache_until: AtomicInstant,
     reported: Mutex<Reported>,
     /// The time of the latest observation in [`Self::detector`].
-    observed_us: AtomicU64,
+    observed_at: AtomicInstant,
     pub(crate) probing: Mutex<Probing>,
     /// Raised when the probe schedule has to be recomputed.
     pub(crate) probing_changed: Arc<Signal>,
@@ -83,14 +85,14 @@ pub struct Worker {
 struct Reported {
     description: Option<Description>,
     /// The start time of the last completed probe, whether it succeeded or not.
-    probed_us: Option<u64>,
+    probed_at: Option<Instant>,
     metrics: Option<Report>,
     failures: BTreeMap<Probe, ProbeFailures>,
     /// The block size in the worker's replicated KV events.
     event_block_tokens: Option<u32>,
     /// Counts up for each scrape that contradicts the mesh's boot ID, and down for each other scrape.
     disputes: u32,
-    disputed_until_us: u64,
+    disputed_until: Instant,
     /// The latest distinct boot IDs in this gateway's own scrapes.
     boot_ids: VecDeque<String>,
 }
@@ -109,7 +111,7 @@ impl Reported {
     }
 
     /// Records whether a scrape contradicted the mesh's boot ID, and flags the worker's ID if that keeps happening.
-    fn record_dispute(&mut self, is_disputed: bool, now_us: u64) {
+    fn record_dispute(&mut self, is_disputed: bool, now: Instant) {
         if is_disputed {
             self.disputes += 1;
         } else {
@@ -118,7 +120,7 @@ impl Reported {
 
         if self.disputes >= DISPUTES {
             self.disputes = DISPUTES;
-            self.disputed_until_us = now_us + DISPUTED_US;
+            self.disputed_until = now + DISPUTE_DURATION;
         }
     }
 }
@@ -144,9 +146,9 @@ impl Worker {
             feed_lag: FeedLag::default(),
             learned: Learned::new(id_hash),
             incarnation: AtomicU64::new(0),
-            lost_cache_until_us: AtomicU64::new(0),
+            lost_cache_until: AtomicInstant::new(Instant::ZERO),
             reported: Mutex::default(),
-            observed_us: AtomicU64::new(0),
+            observed_at: AtomicInstant::new(Instant::ZERO),
             probing: Mutex::default(),
             probing_changed: Arc::default(),
             is_first_owner: AtomicBool::new(false),
@@ -227,7 +229,7 @@ impl Worker {
 
     /// Makes this gateway send a probe now, even if it is not an owner.
     pub fn request_probe(&self, probe: Probe) {
-        self.probing.lock().want(probe, 0);
+        self.probing.lock().want(probe, Instant::ZERO);
         self.probing_changed.raise();
     }
 
@@ -239,7 +241,7 @@ impl Worker {
     }
 
     /// Asks for an early scrape if it could show that requests need not wait. `load` is the sum over all gateways.
-    pub(crate) fn record_load(&self, load: Load, now_us: u64) {
+    pub(crate) fn record_load(&self, load: Load, now: Instant) {
         if !self.is_first_owner() {
             return;
         }
@@ -249,7 +251,7 @@ impl Worker {
             .load
             .capacity
             .lock()
-            .needs_scrape(load, cache_tokens, now_us);
+            .needs_scrape(load, cache_tokens, now);
         if needs_scrape || self.may_only_seem_full(load.requests) {
             self.request_report();
         }
@@ -281,19 +283,18 @@ impl Worker {
         self.rejects_key.load(Ordering::Relaxed)
     }
 
-    /// Returns how the worker fails, if it keeps failing far more requests than its pool. `now_us` is on the router's
-    /// clock.
+    /// Returns how the worker fails, if it keeps failing far more requests than its pool.
     #[must_use]
-    pub fn lasting_failure(&self, now_us: u64) -> Option<End> {
-        self.breaker.symptom(now_us)
+    pub fn lasting_failure(&self, now: Instant) -> Option<End> {
+        self.breaker.symptom(now)
     }
 
     /// Returns whether the circuit breaker lets a tenant's queued requests go to the worker.
-    pub(crate) fn takes_queued_requests(&self, tenant: u64, now_us: u64) -> bool {
-        let last_seen_us = self.health.last_seen_us();
+    pub(crate) fn takes_queued_requests(&self, tenant: u64, now: Instant) -> bool {
+        let last_seen = self.health.last_seen();
         !self
             .breaker
-            .holds_queue(Scope::Tenant(tenant), last_seen_us, now_us)
+            .holds_queue(Scope::Tenant(tenant), last_seen, now)
     }
 
     /// Returns the load that this gateway has at the worker.
@@ -402,8 +403,8 @@ impl Worker {
     }
 
     /// Records a request's predicted and reported cache hit, and updates its tenant's correction.
-    pub(crate) fn observe(&self, observation: Observation, now_us: u64) {
-        self.observed_us.store(now_us, Ordering::Relaxed);
+    pub(crate) fn observe(&self, observation: Observation, now: Instant) {
+        self.observed_at.set(now);
         let block_tokens = self.reported_block_tokens().unwrap_or_default();
 
         let mut window = self.detector();
@@ -415,14 +416,14 @@ impl Worker {
 
     /// Returns [`Self::mismatch`], or `None` if the worker has had no recent requests that could show a recovery.
     #[must_use]
-    pub fn recent_mismatch(&self, now_us: u64) -> Option<Mismatch> {
+    pub fn recent_mismatch(&self, now: Instant) -> Option<Mismatch> {
         /// Longer than the pauses in light traffic, but shorter than the alert's delay.
-        const AGE_US_MAX: u64 = 300_000_000;
+        const AGE_MAX: Duration = Duration::from_secs(300);
 
-        let age_us = now_us.saturating_sub(self.observed_us.load(Ordering::Relaxed));
+        let age = now - self.observed_at.get();
         // Diagnose even an idle worker, so that a change is logged.
         let mismatch = self.mismatch();
-        if age_us < AGE_US_MAX { mismatch } else { None }
+        if age < AGE_MAX { mismatch } else { None }
     }
 
     /// Returns why the worker's cache hits are mispredicted, if they are. Logs whenever the result changes.
@@ -456,18 +457,18 @@ impl Worker {
     #[must_use]
     pub fn is_known(&self) -> bool {
         self.health.is_checked()
-            && (self.health.is_up() != Some(true) || self.probed_us().is_some())
+            && (self.health.is_up() != Some(true) || self.probed_at().is_some())
     }
 
-    /// Returns whether other gateways use this worker's ID for another engine. `now_us` is on the router's clock.
+    /// Returns whether other gateways use this worker's ID for another engine.
     #[must_use]
-    pub fn is_disputed(&self, now_us: u64) -> bool {
-        now_us < self.reported.lock().disputed_until_us
+    pub fn is_disputed(&self, now: Instant) -> bool {
+        now < self.reported.lock().disputed_until
     }
 
     /// Records the worker's incarnation in the mesh. If it changed, everything [`Learned`] is discarded, and
-    /// [`Self::has_just_lost_cache`] holds until `until_us`.
-    pub(crate) fn record_incarnation(&self, incarnation: &Incarnation, until_us: u64) {
+    /// [`Self::has_just_lost_cache`] holds until `until`.
+    pub(crate) fn record_incarnation(&self, incarnation: &Incarnation, until: Instant) {
         let before = self
             .incarnation
             .swap(incarnation.counter, Ordering::Relaxed);
@@ -478,19 +479,18 @@ impl Worker {
                 .set_incarnation(incarnation.counter);
         } else if before != incarnation.counter {
             self.learned.reset(incarnation.counter, &self.load);
-            self.record_lost_cache(until_us);
+            self.record_lost_cache(until);
         }
     }
 
-    /// Records a restart or a cache reset. [`Self::has_just_lost_cache`] then holds at least until `until_us`.
-    pub(crate) fn record_lost_cache(&self, until_us: u64) {
-        self.lost_cache_until_us
-            .fetch_max(until_us, Ordering::Relaxed);
+    /// Records a restart or a cache reset. [`Self::has_just_lost_cache`] then holds at least until `until`.
+    pub(crate) fn record_lost_cache(&self, until: Instant) {
+        self.lost_cache_until.advance_to(until);
     }
 
     /// Returns whether peers may still announce pending prompts that the worker has lost.
-    pub(crate) fn has_just_lost_cache(&self, now_us: u64) -> bool {
-        now_us < self.lost_cache_until_us.load(Ordering::Relaxed)
+    pub(crate) fn has_just_lost_cache(&self, now: Instant) -> bool {
+        now < self.lost_cache_until.get()
     }
 
     /// Returns the prefill rate of the worker's pool.
@@ -499,8 +499,8 @@ impl Worker {
     }
 
     /// Returns when the last completed probe started.
-    pub(crate) fn probed_us(&self) -> Option<u64> {
-        self.reported.lock().probed_us
+    pub(crate) fn probed_at(&self) -> Option<Instant> {
+        self.reported.lock().probed_at
     }
 
     /// Returns the block size in the worker's metrics, if they state one.
@@ -520,7 +520,7 @@ impl Worker {
 
         if !was_listed || old.url != spec.url {
             self.health.reset();
-            self.breaker.reset(0);
+            self.breaker.reset(Instant::ZERO);
             self.rejects_key.store(false, Ordering::Relaxed);
             let mut reported = self.reported.lock();
             // Keep the feed's block size: the feed belongs to the ID, and the mesh only reports when it changes.
@@ -567,9 +567,9 @@ impl Worker {
         has_changed
     }
 
-    /// Records that the probe that began at `started_us` has completed, successfully or not.
-    pub(crate) fn record_probe_end(&self, started_us: u64) {
-        self.reported.lock().probed_us = Some(started_us);
+    /// Records that the probe that began at `started_at` has completed, successfully or not.
+    pub(crate) fn record_probe_end(&self, started_at: Instant) {
+        self.reported.lock().probed_at = Some(started_at);
     }
 
     /// Stores the result of an optional probe. Returns whether it should be logged.
@@ -577,10 +577,10 @@ impl Worker {
         &self,
         probe: Probe,
         error: Option<&str>,
-        now_us: u64,
+        now: Instant,
     ) -> bool {
         let failures = &mut self.reported.lock().failures;
-        failures.entry(probe).or_default().record(error, now_us)
+        failures.entry(probe).or_default().record(error, now)
     }
 
     /// Stores the block size in the worker's KV events, and returns whether it has changed.
@@ -598,7 +598,7 @@ impl Worker {
         &self,
         report: &Report,
         in_mesh: Option<&Incarnation>,
-        now_us: u64,
+        now: Instant,
     ) -> bool {
         let mut reported = self.reported.lock();
         let before = reported.metrics.replace(report.clone());
@@ -614,12 +614,12 @@ impl Worker {
             && in_mesh.is_some_and(|known| {
                 known.counter > 0 && !known.is_removed() && known.boot_id.as_str() != report.boot_id
             });
-        reported.record_dispute(is_disputed, now_us);
+        reported.record_dispute(is_disputed, now);
         drop(reported);
 
         if before.is_some() && !is_same_engine {
             // The previous process's failures do not count against this one.
-            self.breaker.reset(now_us);
+            self.breaker.reset(now);
         }
 
         before.and_then(|before| before.block_tokens) != report.block_tokens

@@ -72,7 +72,12 @@ impl Gateway {
 
         let now_us = Arc::new(AtomicU64::new(1));
         let time = Arc::clone(&now_us);
-        let router = Router::new(config, 1, Clock::new(move || time.load(SeqCst))).unwrap();
+        let router = Router::new(
+            config,
+            1,
+            Clock::new(move || covey_router::Instant::from_micros(time.load(SeqCst))),
+        )
+        .unwrap();
         assert_eq!(router.fleet_snapshot().models().pools().len(), MODELS.len());
 
         Self {

@@ -40,7 +40,7 @@ pub(super) async fn run(context: Arc<Context>, url: String, ranks: Vec<Arc<Worke
     );
     let mut in_flight = FuturesUnordered::new();
     let mut timer = pin!(sleep(Duration::ZERO));
-    let mut timer_us = 0;
+    let mut timer_deadline = covey_router::Instant::ZERO;
 
     poll_fn(|cx| -> Poll<()> {
         loop {
@@ -50,18 +50,18 @@ pub(super) async fn run(context: Arc<Context>, url: String, ranks: Vec<Arc<Worke
                     in_flight.push(context.send(request, http_request));
                 }
                 Action::Publish(process) => context.publish(process),
-                Action::Wait { until_us } => {
+                Action::Wait { until } => {
                     if let Poll::Ready(Some((request, reply))) = in_flight.poll_next_unpin(cx) {
                         prober.on_reply(request, reply);
                         continue;
                     }
 
-                    let Some(until_us) = until_us else {
+                    let Some(until) = until else {
                         return Poll::Pending;
                     };
-                    if until_us != timer_us || timer.is_elapsed() {
-                        timer_us = until_us;
-                        context.set_timer(timer.as_mut(), until_us);
+                    if until != timer_deadline || timer.is_elapsed() {
+                        timer_deadline = until;
+                        context.set_timer(timer.as_mut(), until);
                     }
                     ready!(timer.as_mut().poll(cx));
                 }
@@ -72,9 +72,9 @@ pub(super) async fn run(context: Arc<Context>, url: String, ranks: Vec<Arc<Worke
 }
 
 impl Context {
-    fn set_timer(&self, timer: Pin<&mut Sleep>, until_us: u64) {
-        let pause_us = until_us.saturating_sub(self.router.clock().now_us());
-        timer.reset(Instant::now() + Duration::from_micros(pause_us));
+    fn set_timer(&self, timer: Pin<&mut Sleep>, until: covey_router::Instant) {
+        let pause = until - self.router.clock().now();
+        timer.reset(Instant::now() + pause);
     }
 
     /// Builds a GET request with the worker's API key, or with the default key if it has none.

@@ -3,24 +3,25 @@
 //! [`IncidentKind`] documents what a [`Problem`]'s fields mean for each kind.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use covey_crdt::id::WorkerId;
 use covey_mesh::input::Problem;
 use covey_mesh::limits::SUMMARY_PROBLEMS_MAX;
 use covey_mesh::status::Status;
-use covey_router::Router;
+use covey_router::{Instant, Router};
 
 use super::workers::WorkerProblems;
 use crate::incident_kind::{IncidentKind, problem};
 
 /// How long a one-off event, such as a dropped update, keeps being reported as a problem.
-const RECENT_US: u64 = 60_000_000;
+const RECENT: Duration = Duration::from_secs(60);
 
 /// Detects the local gateway's problems, and tracks how long each has lasted.
 #[derive(Debug, Default)]
 pub struct LocalProblems {
     /// When each current problem started on the router's clock, keyed by kind and subject.
-    first_seen_us: BTreeMap<(String, String), u64>,
+    first_seen: BTreeMap<(String, String), Instant>,
     workers: WorkerProblems,
     lost_placements: RecentIncrease,
 }
@@ -35,17 +36,17 @@ impl LocalProblems {
         expects_workers: bool,
         mut problems: Vec<Problem>,
     ) -> Vec<Problem> {
-        let now_us = router.clock().now_us();
+        let now = router.clock().now();
         problems.extend(self.workers.find(router, expects_workers));
 
         // A placement records that a worker has cached a prompt. Count only those dropped for lack of capacity: clock
         // skew raises a separate incident, and drops after a worker restart are expected.
         let lost = router.link().dropped() + router.mesh_events().get("dropped", "limit");
-        if self.lost_placements.update(lost, now_us) {
+        if self.lost_placements.update(lost, now) {
             problems.push(problem(IncidentKind::PlacementsLost, "", &[], ""));
         }
 
-        self.set_durations(&mut problems, now_us);
+        self.set_durations(&mut problems, now);
         problems.sort_by_key(|problem| problem.kind.parse::<IncidentKind>().ok());
         problems.truncate(SUMMARY_PROBLEMS_MAX);
         problems
@@ -58,13 +59,13 @@ impl LocalProblems {
     }
 
     /// Sets how long each problem has lasted, and forgets the problems that have ended.
-    fn set_durations(&mut self, problems: &mut [Problem], now_us: u64) {
-        let previous = std::mem::take(&mut self.first_seen_us);
+    fn set_durations(&mut self, problems: &mut [Problem], now: Instant) {
+        let previous = std::mem::take(&mut self.first_seen);
         for problem in problems {
             let key = (problem.kind.to_string(), problem.subject.to_string());
-            let since_us = previous.get(&key).copied().unwrap_or(now_us);
-            problem.for_ms = now_us.saturating_sub(since_us) / 1_000;
-            self.first_seen_us.insert(key, since_us);
+            let since = previous.get(&key).copied().unwrap_or(now);
+            problem.for_ms = (now - since).as_millis() as u64;
+            self.first_seen.insert(key, since);
         }
     }
 }
@@ -73,7 +74,7 @@ impl LocalProblems {
 #[must_use]
 pub fn warnings(router: &Router, status: &Status) -> Vec<String> {
     let fleet = router.fleet_snapshot();
-    let now_us = router.clock().now_us();
+    let now = router.clock().now();
     let mut warnings = Vec::new();
 
     let down = fleet
@@ -86,7 +87,7 @@ pub fn warnings(router: &Router, status: &Status) -> Vec<String> {
     }
 
     // Name conflicts: another gateway uses a worker's ID for a different worker, or has the same name as this one.
-    for worker in fleet.workers().filter(|worker| worker.is_disputed(now_us)) {
+    for worker in fleet.workers().filter(|worker| worker.is_disputed(now)) {
         let id = worker.id().to_string();
         warnings.extend(warning(IncidentKind::WorkerDisputed, "", &id));
     }
@@ -116,19 +117,19 @@ fn warning(kind: IncidentKind, subject: &str, location: &str) -> Option<String> 
 #[derive(Debug, Default)]
 pub struct RecentIncrease {
     count: u64,
-    increased_us: Option<u64>,
+    increased_at: Option<Instant>,
 }
 
 impl RecentIncrease {
     /// Records the counter's current value, and returns whether it increased in the last minute.
-    pub fn update(&mut self, count: u64, now_us: u64) -> bool {
+    pub fn update(&mut self, count: u64, now: Instant) -> bool {
         if count > self.count {
-            self.increased_us = Some(now_us);
+            self.increased_at = Some(now);
         }
         self.count = count;
 
-        self.increased_us
-            .is_some_and(|at_us| now_us.saturating_sub(at_us) < RECENT_US)
+        self.increased_at
+            .is_some_and(|increased_at| now - increased_at < RECENT)
     }
 }
 
@@ -139,8 +140,11 @@ mod tests {
     #[test]
     fn an_increase_is_recent_for_one_minute() {
         let mut recent = RecentIncrease::default();
-        assert!(!recent.update(0, 0));
-        assert!(recent.update(2, 5) && recent.update(2, RECENT_US));
-        assert!(!recent.update(2, RECENT_US + 5));
+        assert!(!recent.update(0, Instant::ZERO));
+
+        let increased_at = Instant::from_micros(5);
+        assert!(recent.update(2, increased_at));
+        assert!(recent.update(2, Instant::ZERO + RECENT));
+        assert!(!recent.update(2, increased_at + RECENT));
     }
 }

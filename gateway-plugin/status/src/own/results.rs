@@ -6,12 +6,13 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use covey_crdt::id::{ModelName, WorkerId};
 use covey_mesh::input::{Batch, sanitize_text};
 use covey_mesh::limits::BATCH_BYTES_MAX;
 use covey_router::workers::ModelCard;
-use covey_router::{ANY_MODEL, Router};
+use covey_router::{ANY_MODEL, Instant, Router};
 use smol_str::{SmolStr, ToSmolStr as _};
 
 use super::clients::{Caller, Familiarity, LastServed, ServedClients};
@@ -20,7 +21,7 @@ use crate::results::SUBJECTS_MAX;
 use crate::results::counts::{Counts, QueueView, Row, Subject};
 
 /// Minimum time between batches, just under the one-second interval between reports.
-const PERIOD_US: u64 = 900_000;
+const PERIOD: Duration = Duration::from_millis(900);
 /// How many batches are retained. A long simulation takes snapshots many seconds apart, and must not miss a batch.
 const BATCHES_MAX: usize = 32;
 /// How much of a batch the queue rows may use.
@@ -33,7 +34,7 @@ pub struct LocalResults {
     batches: VecDeque<Batch>,
     /// The sequence number of the latest batch.
     seq: u64,
-    next_batch_us: u64,
+    next_batch_at: Instant,
     /// Whether the latest batch reported any queued requests.
     had_queues: bool,
     /// Whether the next batch must report a reload.
@@ -114,9 +115,9 @@ impl LocalResults {
 
     /// Packs a new batch if one is due, and returns the retained batches, oldest first.
     pub fn batches(&mut self, router: &Router) -> Vec<Batch> {
-        let now_us = router.clock().now_us();
-        if now_us >= self.next_batch_us {
-            self.next_batch_us = now_us + PERIOD_US;
+        let now = router.clock().now();
+        if now >= self.next_batch_at {
+            self.next_batch_at = now + PERIOD;
             self.pack(queue_rows(router));
         }
         self.last_batches()
@@ -236,11 +237,11 @@ fn pool_name(base_model: &ModelName) -> SmolStr {
 fn queue_rows(router: &Router) -> Vec<Row> {
     let fleet = router.fleet_snapshot();
     let config = router.config();
-    let now_us = router.clock().now_us();
+    let now = router.clock().now();
 
     let mut rows = Vec::new();
     for pool in fleet.models().pools().filter(|pool| pool.waiting() > 0) {
-        let ttft_limit_us = (config.slo_of(pool.name()).ttft_ms * 1e3) as u64;
+        let ttft_limit = Duration::from_micros((config.slo_of(pool.name()).ttft_ms * 1e3) as u64);
         let queued_at_gateways = pool.waiting() as u32;
         let waiting_for_kv_cache = pool.waiting_for_headroom() as u32;
 
@@ -248,7 +249,7 @@ fn queue_rows(router: &Router) -> Vec<Row> {
         let queue = QueueView {
             queued_at_gateways,
             waiting_for_kv_cache,
-            overdue: router.waiting_since(pool, now_us.saturating_sub(ttft_limit_us)) as u32,
+            overdue: router.waiting_since(pool, now - ttft_limit) as u32,
             // Every gateway already knows the engines' queue lengths, so sending them would count them twice.
             queued_at_engines: 0,
         };

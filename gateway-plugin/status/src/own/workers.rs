@@ -7,11 +7,9 @@ use std::sync::Arc;
 
 use covey_crdt::id::WorkerId;
 use covey_mesh::input::Problem;
-use covey_router::ENGINE_START_MAX;
-use covey_router::End;
 use covey_router::prediction::Mismatch;
 use covey_router::workers::{Ineligible, ModelCard, Pool, Worker};
-use covey_router::{ANY_MODEL, Router};
+use covey_router::{ANY_MODEL, ENGINE_START_MAX, End, Instant, Router};
 
 use crate::incident_kind::{IncidentKind, problem};
 
@@ -19,15 +17,15 @@ use crate::incident_kind::{IncidentKind, problem};
 #[derive(Debug, Default)]
 pub(super) struct WorkerProblems {
     /// For each worker that has never been up, when it was first seen down on the router's clock.
-    starting_since_us: BTreeMap<WorkerId, u64>,
+    starting_since: BTreeMap<WorkerId, Instant>,
 }
 
 impl WorkerProblems {
     /// Returns the current problems. An empty worker list counts as one only if `expects_workers` is set.
     pub(super) fn find(&mut self, router: &Router, expects_workers: bool) -> Vec<Problem> {
         let fleet = router.fleet_snapshot();
-        let now_us = router.clock().now_us();
-        self.update_starting(router, now_us);
+        let now = router.clock().now();
+        self.update_starting(router, now);
 
         // With cold starts enabled, having no worker is normal, and requests wait for one. If none arrives, the failed
         // requests raise a different incident.
@@ -73,7 +71,7 @@ impl WorkerProblems {
         // An ID is disputed if another gateway uses it for a different worker.
         let disputed: Vec<String> = fleet
             .workers()
-            .filter(|worker| worker.is_disputed(now_us))
+            .filter(|worker| worker.is_disputed(now))
             .map(|worker| worker.id().to_string())
             .collect();
         problems.extend(problem_if_any(IncidentKind::WorkerDisputed, "", &disputed));
@@ -81,23 +79,23 @@ impl WorkerProblems {
     }
 
     /// Starts the grace period for new workers that are down, and forgets the workers that came up or were removed.
-    fn update_starting(&mut self, router: &Router, now_us: u64) {
-        let previous = std::mem::take(&mut self.starting_since_us);
+    fn update_starting(&mut self, router: &Router, now: Instant) {
+        let previous = std::mem::take(&mut self.starting_since);
         for worker in router.fleet_snapshot().workers() {
             // A pod that is not ready counts as drained rather than down, so its grace period starts once it is ready.
             if worker.health().is_down()
                 && !worker.health().was_up()
                 && router.eligibility(worker) == Err(Ineligible::Down)
             {
-                let since_us = previous.get(worker.id()).copied().unwrap_or(now_us);
-                self.starting_since_us.insert(worker.id().clone(), since_us);
+                let since = previous.get(worker.id()).copied().unwrap_or(now);
+                self.starting_since.insert(worker.id().clone(), since);
             }
         }
     }
 
     /// Returns the sorted IDs of the workers that did not come up within the grace period.
     pub(super) fn overdue(&self, router: &Router) -> Vec<WorkerId> {
-        self.starting_since_us
+        self.starting_since
             .keys()
             .filter(|id| self.is_overdue(router, id))
             .cloned()
@@ -105,9 +103,9 @@ impl WorkerProblems {
     }
 
     fn is_overdue(&self, router: &Router, id: &WorkerId) -> bool {
-        self.starting_since_us
+        self.starting_since
             .get(id)
-            .is_some_and(|since_us| router.clock().since(*since_us) >= ENGINE_START_MAX)
+            .is_some_and(|since| router.clock().since(*since) >= ENGINE_START_MAX)
     }
 
     /// Sorts workers by what, if anything, is wrong with them.
@@ -123,7 +121,7 @@ impl WorkerProblems {
             if matches!(eligibility, Ok(()) | Err(Ineligible::Ejected)) {
                 if worker.rejects_key() {
                     group.unauthorized.push(id.to_string());
-                } else if let Some(defect) = worker.lasting_failure(router.clock().now_us()) {
+                } else if let Some(defect) = worker.lasting_failure(router.clock().now()) {
                     group.failing.push(id.to_string());
                     group.defect.get_or_insert(defect);
                 }
@@ -137,7 +135,7 @@ impl WorkerProblems {
                     // A prefill-only worker cannot produce a response by itself.
                     group.has_usable_worker =
                         group.has_usable_worker || worker.spec().role.generates();
-                    if let Some(cause) = worker.recent_mismatch(router.clock().now_us()) {
+                    if let Some(cause) = worker.recent_mismatch(router.clock().now()) {
                         group.mispredicted.push(id.to_string());
                         group.misprediction_cause.get_or_insert(cause);
                     }

@@ -45,5 +45,5 @@ fn router() -> Arc<Router> {
     // Use small blocks, so that even short inputs span several of them.
     config.mesh.block_bytes = 16;
     config.tokens.block_tokens = Some(4);
-    Router::new(config, 1, Clock::new(|| 1)).expect("the router settings should be valid")
+    Router::new(config, 1, Clock::new(|| covey_router::Instant::from_micros(1))).expect("the router settings should be valid")
 }

@@ -4,6 +4,7 @@
 //! arrives when the fault ends, unless the gateway has given up by then.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use covey_router::probes::{PING_TIMEOUT, Patience, Ping, SILENCE_CHECK_DELAY, Silence};
 use covey_router::{Failure, Router, micros};
@@ -122,8 +123,8 @@ impl World {
                 .patience(&worker)
         };
 
-        let sent_us = router.clock().now_us() - waited_us;
-        match router.probes().check_silence(&worker, sent_us, patience) {
+        let sent_at = router.clock().now() - Duration::from_micros(waited_us);
+        match router.probes().check_silence(&worker, sent_at, patience) {
             Silence::Wait { .. } => None,
             Silence::Ping => {
                 let gateway = self.slots[node].gateway.as_mut()?;

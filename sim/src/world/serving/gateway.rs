@@ -14,7 +14,7 @@ use covey_mesh::host::Host;
 use covey_mesh::input::Local;
 use covey_mesh::load_sample::LoadSample;
 use covey_router::workers::Worker;
-use covey_router::{Clock, Config, IDLE_TICK, MeshHost, Router, Sink, WorkerSpec, micros};
+use covey_router::{Clock, Config, IDLE_TICK, Instant, MeshHost, Router, Sink, WorkerSpec, micros};
 use parking_lot::Mutex;
 
 use super::instant_prober::InstantProber;
@@ -72,7 +72,7 @@ struct Inbox {
     is_load_changed: AtomicBool,
     is_joining: AtomicBool,
     /// When the mesh thread stopped for good, on the router's clock.
-    stopped_us: OnceLock<u64>,
+    stopped_at: OnceLock<Instant>,
 }
 
 struct InboxSink {
@@ -96,10 +96,10 @@ impl Sink for InboxSink {
     }
 
     fn idle_for(&self) -> Duration {
-        let Some(stopped_us) = self.inbox.stopped_us.get() else {
+        let Some(stopped_at) = self.inbox.stopped_at.get() else {
             return Duration::ZERO;
         };
-        Duration::from_micros(self.clock.now_us() - stopped_us)
+        self.clock.since(*stopped_at)
     }
 }
 
@@ -143,8 +143,8 @@ impl Gateway {
     /// peers' queues once it notices that the mesh thread has stopped.
     pub(super) fn into_draining(self) -> DrainingRouter {
         self.inbox.is_joining.store(true, Ordering::Relaxed);
-        let now_us = self.router.clock().now_us();
-        self.inbox.stopped_us.get_or_init(|| now_us);
+        let now = self.router.clock().now();
+        self.inbox.stopped_at.get_or_init(|| now);
 
         let prober = InstantProber::default();
         prober.wake_all(&self.router);

@@ -6,14 +6,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
+use std::time::Duration;
 
-use covey_router::Router;
-use covey_router::probes::{Probe, poll_due_us};
+use covey_router::probes::{Probe, poll_due};
 use covey_router::workers::{Worker, WorkerNo};
+use covey_router::{Instant, Router};
 use parking_lot::Mutex;
 
-/// The run queue, as `(due time in microseconds, worker)`. Woken tasks are due at time 0.
-type WakeQueue = Arc<Mutex<BTreeSet<(u64, WorkerNo)>>>;
+/// The run queue, as `(due time, worker)`. Woken tasks are due at time 0.
+type WakeQueue = Arc<Mutex<BTreeSet<(Instant, WorkerNo)>>>;
 
 #[derive(Default)]
 pub(super) struct InstantProber {
@@ -28,7 +29,7 @@ struct Task {
 
 impl Wake for Task {
     fn wake(self: Arc<Self>) {
-        self.wake_queue.lock().insert((0, self.worker));
+        self.wake_queue.lock().insert((Instant::ZERO, self.worker));
     }
 }
 
@@ -39,18 +40,18 @@ impl InstantProber {
             router
                 .fleet_snapshot()
                 .workers()
-                .map(|worker| (0, worker.no())),
+                .map(|worker| (Instant::ZERO, worker.no())),
         );
     }
 
     /// Returns the next due probe and records its start, or returns `None` if no probe is due.
-    pub(super) fn next(&self, router: &Router, now_us: u64) -> Option<(Arc<Worker>, Probe)> {
+    pub(super) fn next(&self, router: &Router, now: Instant) -> Option<(Arc<Worker>, Probe)> {
         loop {
             // Pop the earliest task that is due.
             let (_, worker_index) = self
                 .wake_queue
                 .lock()
-                .extract_if(..(now_us + 1, WorkerNo(0)), |_| true)
+                .extract_if(..(now + Duration::from_micros(1), WorkerNo(0)), |_| true)
                 .next()?;
             let snapshot = router.fleet_snapshot();
             let Some(worker) = snapshot.worker(worker_index) else {
@@ -67,18 +68,13 @@ impl InstantProber {
             }));
             let mut context = Context::from_waker(&waker);
             let probes = router.probes();
-            let (due_us, probe) = [Probe::Health, Probe::Models, Probe::Metrics]
+            let (due, probe) = [Probe::Health, Probe::Models, Probe::Metrics]
                 .into_iter()
-                .map(|probe| {
-                    (
-                        poll_due_us(probes, worker, probe, now_us, &mut context),
-                        probe,
-                    )
-                })
-                .min_by_key(|(due_us, _)| *due_us)?;
+                .map(|probe| (poll_due(probes, worker, probe, now, &mut context), probe))
+                .min_by_key(|(due, _)| *due)?;
 
-            self.wake_queue.lock().insert((due_us, worker_index));
-            if due_us <= now_us {
+            self.wake_queue.lock().insert((due, worker_index));
+            if due <= now {
                 probes.record_start(worker, probe);
                 return Some((Arc::clone(worker), probe));
             }

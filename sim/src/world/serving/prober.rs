@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Wake, Waker};
 
 use covey_crdt::id::WorkerId;
-use covey_router::Router;
 use covey_router::probes::{Action, Probe, ProbeRequest, Prober, Reply};
 use covey_router::workers::Worker;
+use covey_router::{Instant, Router};
 
 use crate::check::invariants::i16_restarts::{Truth, Witness};
 
@@ -45,7 +45,7 @@ pub(super) struct ProbeTask {
     prober: Prober,
     is_woken: Arc<WakeFlag>,
     /// When to poll even without being woken, on the router's clock.
-    deadline_us: u64,
+    deadline: Instant,
 }
 
 impl ProbeTask {
@@ -61,14 +61,14 @@ impl ProbeTask {
                 vec![Arc::clone(worker)],
             ),
             is_woken: Arc::default(),
-            deadline_us: 0,
+            deadline: Instant::ZERO,
         }
     }
 
-    /// Returns the prober's next action, or `None` while the task sleeps. `now_us` is on the router's clock.
-    pub(super) fn poll(&mut self, now_us: u64) -> Option<Action> {
+    /// Returns the prober's next action, or `None` while the task sleeps.
+    pub(super) fn poll(&mut self, now: Instant) -> Option<Action> {
         let is_woken = self.is_woken.0.swap(false, Ordering::Relaxed);
-        if !is_woken && now_us < self.deadline_us {
+        if !is_woken && now < self.deadline {
             return None;
         }
 
@@ -78,9 +78,9 @@ impl ProbeTask {
             self.witness.previous = None;
         }
 
-        self.deadline_us = match action {
-            Action::Wait { until_us } => until_us.unwrap_or(u64::MAX),
-            Action::Send(_) | Action::Publish(_) => 0,
+        self.deadline = match action {
+            Action::Wait { until } => until.unwrap_or(Instant::NEVER),
+            Action::Send(_) | Action::Publish(_) => Instant::ZERO,
         };
         Some(action)
     }
@@ -93,7 +93,7 @@ impl ProbeTask {
         }
 
         self.prober.on_reply(request, reply);
-        self.deadline_us = 0;
+        self.deadline = Instant::ZERO;
     }
 }
 

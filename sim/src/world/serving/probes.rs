@@ -10,7 +10,7 @@ use covey_mesh::input::{UNTRACKED, counted_restarts};
 use covey_router::engine::{Hits, Report, Requests, is_understated};
 use covey_router::probes::{Action, EngineProcess, Probe, ProbeRequest, Reply};
 use covey_router::workers::{Check, Worker};
-use covey_router::{REGISTERS_SETTLE, Router, micros};
+use covey_router::{Instant, REGISTERS_SETTLE, Router, micros};
 
 use super::super::{Checks, World};
 use super::Signal;
@@ -34,7 +34,7 @@ impl World {
 
         let mut tasks = std::mem::take(tasks);
         for task in tasks.iter_mut() {
-            self.run_probe_task(node, task, router.clock().now_us());
+            self.run_probe_task(node, task, router.clock().now());
         }
         if let Some(probing) = self.probing(node) {
             *probing = Probing::Http(tasks);
@@ -45,12 +45,12 @@ impl World {
         Some(&mut self.slots[node].gateway.as_mut()?.probing)
     }
 
-    fn run_probe_task(&mut self, node: usize, task: &mut ProbeTask, router_now_us: u64) {
+    fn run_probe_task(&mut self, node: usize, task: &mut ProbeTask, now: Instant) {
         for sent in std::mem::take(&mut task.in_flight) {
             self.advance_probe(node, task, sent);
         }
 
-        while let Some(action) = task.poll(router_now_us) {
+        while let Some(action) = task.poll(now) {
             match action {
                 Action::Send(request) => {
                     if request.probe == Probe::Metrics {
@@ -192,10 +192,10 @@ impl World {
     /// Runs a gateway's due probes, and reports the results to its router immediately.
     fn probe_instantly(&mut self, node: usize, router: &Router) {
         let probes = router.probes();
-        let now_us = router.clock().now_us();
+        let now = router.clock().now();
 
         while let Some(Probing::Instant(prober)) = self.probing(node)
-            && let Some((worker_entry, probe)) = prober.next(router, now_us)
+            && let Some((worker_entry, probe)) = prober.next(router, now)
         {
             match (probe, self.connect(node, &worker_entry)) {
                 (Probe::Health, Some(_)) => probes.record_check(&worker_entry, Check::Passed),
@@ -203,7 +203,7 @@ impl World {
                 (Probe::Models, Some(worker)) => {
                     let description = self.serving().group(worker).description();
                     probes.record_description(&worker_entry, description.unwrap_or_default());
-                    probes.record_probe_end(&worker_entry, now_us);
+                    probes.record_probe_end(&worker_entry, now);
                 }
                 (Probe::Metrics, Some(worker)) => {
                     self.read_metrics(node, worker, router, &worker_entry)
@@ -217,9 +217,9 @@ impl World {
     /// requests may be waiting for the results.
     pub(super) fn probe_while_draining(&self, draining: &DrainingRouter) {
         let DrainingRouter { router, prober } = draining;
-        let now_us = router.clock().now_us();
+        let now = router.clock().now();
 
-        while let Some((worker_entry, probe)) = prober.next(router, now_us) {
+        while let Some((worker_entry, probe)) = prober.next(router, now) {
             if probe == Probe::Health {
                 let check = match self.worker_ids.number(worker_entry.id()) {
                     Some(worker) if !self.engines[worker].is_down => Check::Passed,

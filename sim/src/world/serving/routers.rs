@@ -8,7 +8,7 @@ use covey_crdt::id::{ModelName, ReplicaId, WorkerId};
 use covey_mesh::input::{Input, Local};
 use covey_mesh::status::Phase;
 
-use covey_router::{Clock, Role, Router, TICK, WorkerSpec};
+use covey_router::{Clock, Instant, Role, Router, TICK, WorkerSpec};
 use parking_lot::Mutex;
 
 use super::super::{Checks, World};
@@ -50,10 +50,10 @@ impl World {
             Some(wall_clock) => {
                 let started_us = self.now_us;
                 let now_us = true_time_us.clone();
-                Clock::new(move || now_us() - started_us)
-                    .with_wall_clock(move || wall_clock.lock().wall(true_time_us()).0)
+                Clock::new(move || Instant::from_micros(now_us() - started_us))
+                    .with_wall_clock(move || wall_clock.lock().wall(true_time_us()))
             }
-            None => Clock::new(true_time_us),
+            None => Clock::new(move || Instant::from_micros(true_time_us())),
         };
 
         let is_checked = self.options.checks > Checks::Off;
@@ -267,7 +267,7 @@ mod tests {
             assert!(world.step());
         }
 
-        let unix_ms = |node| world.router(node).expect("a router").clock().unix_ms();
+        let unix_ms = |node| world.router(node).expect("a router").clock().wall().0;
         assert_eq!(unix_ms(1) - unix_ms(0), 120_000);
     }
 }

@@ -219,6 +219,7 @@ async fn send(
 fn blocks(api: Option<Api>, body: &[u8]) -> f64 {
     let config = Config::new(Vec::new());
     let block_bytes = f64::from(config.mesh.block_bytes);
-    let router = Router::new(config, 1, Clock::new(|| 0)).expect("a router");
+    let router =
+        Router::new(config, 1, Clock::new(|| covey_router::Instant::ZERO)).expect("a router");
     router.read(api, body).prompt.tokens() as f64 * 4.0 / block_bytes
 }

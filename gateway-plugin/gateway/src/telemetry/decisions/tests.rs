@@ -67,7 +67,7 @@ fn store(ring: &Decisions, id: &str, to: &str) -> Arc<Attempt> {
             changes: 7,
         },
         index_age: Duration::from_millis(3),
-        lookup_us: 21,
+        lookup_time: Duration::from_micros(21),
     };
     let attempt = Arc::new(Attempt::new(
         RequestIds::new(1).for_request(&client),

@@ -238,7 +238,7 @@ pub(super) fn decision_view(attempt: &Attempt) -> DecisionView {
             changes,
             age_ms: millis(decision.index_age),
         },
-        lookup_us: decision.lookup_us,
+        lookup_us: covey_router::micros(decision.lookup_time),
         response: response(attempt),
     }
 }

@@ -152,9 +152,9 @@ fn write_pools(page: &mut Page<'_>, fleet: &FleetSnapshot) -> Result<(), Error> 
 /// Writes each pool's hit rate curve, which estimates the cache hit rate at other cache sizes.
 fn write_curves(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
     let fleet = router.fleet_snapshot();
-    let now_us = router.clock().now_us();
+    let now = router.clock().now();
     let with_model_id =
-        |pool: &Arc<Pool>| Some((ModelCard::base(pool.name()).id(), pool.curve(now_us)?));
+        |pool: &Arc<Pool>| Some((ModelCard::base(pool.name()).id(), pool.curve(now)?));
     let curves: Vec<_> = fleet.models().pools().filter_map(with_model_id).collect();
 
     let sizes = CURVE_SIZES.map(|size| size.to_string());

@@ -15,21 +15,28 @@ use covey_prompt::Tenant;
 use serde::{Deserialize, Serialize};
 
 use super::lifts::{Lifts, virtual_time};
+use super::time::QueueTime;
 
 /// The number of tenants from which a queue position is extrapolated.
 const SAMPLED_TENANTS: usize = 64;
 /// The number of priorities per tenant that are counted for a queue position.
 const COUNTED_PRIORITIES: usize = 64;
 
+/// A random number that identifies a [`Ticket`] in the mesh.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+#[serde(transparent)]
+pub(crate) struct TicketId(pub(super) u64);
+
 /// A queued request, as all gateways see it. The field order defines the order within a tenant.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Ticket {
     /// Lower values are more urgent.
     pub(crate) priority: i32,
-    /// The arrival time in Unix microseconds. It is earlier if the request has a head start or an inherited place.
-    pub(crate) since: i64,
-    /// A random number that identifies the ticket in the mesh.
-    pub(crate) id: u64,
+    /// The arrival time. It is earlier if the request has a head start or an inherited place.
+    pub(crate) since: QueueTime,
+    pub(crate) id: TicketId,
     /// The named tenant, or else the same as `key`.
     pub(crate) tenant: u64,
     /// The API key whose share the request uses.
@@ -61,9 +68,9 @@ pub(crate) struct Group {
 
 impl Ticket {
     /// The [`Self::since`] of a cross-check, which goes before all other requests of its tenant and priority.
-    pub(crate) const FRONT: i64 = i64::MIN;
+    pub(crate) const FRONT: QueueTime = QueueTime::MIN;
 
-    pub(crate) const fn is_cross_check(&self) -> bool {
+    pub(crate) fn is_cross_check(&self) -> bool {
         self.since == Self::FRONT
     }
 
@@ -106,9 +113,9 @@ pub(crate) struct FairQueue {
 struct KeyQueue {
     priority_min: i32,
     /// Grows with the recent usage of all the key's tenants.
-    virtual_time: i64,
+    virtual_time: QueueTime,
     /// The virtual time and the ID of each tenant.
-    tenants: BTreeSet<(i64, u64)>,
+    tenants: BTreeSet<(QueueTime, u64)>,
     /// The named tenants' lifts.
     lifts: Lifts,
     len: usize,
@@ -118,7 +125,7 @@ struct KeyQueue {
 struct TenantQueue {
     key: u64,
     /// Grows with the tenant's recent usage. Without any usage, it is the arrival time of the first ticket.
-    virtual_time: i64,
+    virtual_time: QueueTime,
     tickets: BTreeSet<Ticket>,
     priorities: PriorityCounts,
 }
@@ -126,7 +133,7 @@ struct TenantQueue {
 #[derive(Debug, Default)]
 struct Class {
     /// The virtual time and the ID of each key.
-    keys: BTreeSet<(i64, u64)>,
+    keys: BTreeSet<(QueueTime, u64)>,
     priorities: PriorityCounts,
 }
 
@@ -269,7 +276,7 @@ impl FairQueue {
     }
 
     /// Returns the virtual time of a key or a tenant, if it has queued requests.
-    pub(super) fn virtual_time(&self, id: u64) -> Option<i64> {
+    pub(super) fn virtual_time(&self, id: u64) -> Option<QueueTime> {
         match self.by_key.get(&id) {
             Some(key) => Some(key.virtual_time),
             None => self.by_tenant.get(&id).map(|queue| queue.virtual_time),
@@ -277,7 +284,12 @@ impl FairQueue {
     }
 
     /// Lifts an arriving tenant and its key towards their lightest waiting competitors.
-    pub(super) fn lift_arrival(&mut self, tenant: Tenant, usage_of: impl Fn(u64) -> f64, now: i64) {
+    pub(super) fn lift_arrival(
+        &mut self,
+        tenant: Tenant,
+        usage_of: impl Fn(u64) -> f64,
+        now: QueueTime,
+    ) {
         // A key does not compete with requests that are more urgent than it may be, nor with those that they starve.
         let first = self.in_order().next().copied();
         if let Some(first) = first
@@ -287,7 +299,7 @@ impl FairQueue {
                 self.lifts.forget_floor();
             }
 
-            let lightest = self.virtual_time(first.key).unwrap_or(i64::MIN);
+            let lightest = self.virtual_time(first.key).unwrap_or(QueueTime::MIN);
             self.lifts
                 .on_arrival(tenant.id, usage_of(tenant.id), lightest, now);
         }
@@ -301,7 +313,7 @@ impl FairQueue {
     }
 
     /// Returns the virtual time for the `usage` of `id`, which is either the API key `key` or one of its named tenants.
-    pub(super) fn lifted_time(&self, key: u64, id: u64, usage: f64, now: i64) -> i64 {
+    pub(super) fn lifted_time(&self, key: u64, id: u64, usage: f64, now: QueueTime) -> QueueTime {
         let lifts = if id == key {
             Some(&self.lifts)
         } else {
@@ -313,8 +325,8 @@ impl FairQueue {
     }
 
     /// Sets the virtual time of a key or a tenant, if it has queued requests.
-    pub(super) fn set_virtual_time(&mut self, id: u64, virtual_time: i64) {
-        let reorder = |order: &mut BTreeSet<(i64, u64)>, current: &mut i64| {
+    pub(super) fn set_virtual_time(&mut self, id: u64, virtual_time: QueueTime) {
+        let reorder = |order: &mut BTreeSet<(QueueTime, u64)>, current: &mut QueueTime| {
             if virtual_time != *current {
                 order.remove(&(*current, id));
                 order.insert((virtual_time, id));
@@ -362,7 +374,7 @@ impl FairQueue {
     fn class_in_order<'a>(
         &'a self,
         class: &'a Class,
-    ) -> impl Iterator<Item = (i32, i64, &'a Ticket)> {
+    ) -> impl Iterator<Item = (i32, QueueTime, &'a Ticket)> {
         let tickets = class.keys.iter().flat_map(|&(virtual_time, key)| {
             self.by_key[&key]
                 .tenants
@@ -418,7 +430,11 @@ impl FairQueue {
 
 /// Estimates how many tickets some competitors get served while one of them gets `own`. They take turns, so none gets
 /// more than that (I14).
-fn turns(competitors: &BTreeSet<(i64, u64)>, own: usize, len_of: impl Fn(u64) -> usize) -> usize {
+fn turns(
+    competitors: &BTreeSet<(QueueTime, u64)>,
+    own: usize,
+    len_of: impl Fn(u64) -> usize,
+) -> usize {
     let sample = competitors.iter().take(SAMPLED_TENANTS);
     let sample_len = sample.len();
     let turns: usize = sample.map(|(_, id)| len_of(*id).min(own)).sum();

@@ -1,10 +1,12 @@
 //! [`Head`] is the register in which a gateway publishes the front of its queue for one pool.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::fair_queue::Ticket;
+use super::time::QueueTime;
 use crate::scheduler::horizon::Estimates;
 
 /// The number of tickets that a gateway publishes.
@@ -13,24 +15,24 @@ pub(crate) const HEAD_LEN: usize = 16;
 pub(super) const WORKERS_MAX: usize = 1_024;
 /// Up to this many usable workers are always listed, which also rules out workers that the gateway does not know.
 const SHORT_LIST: usize = 64;
-/// Times are converted only if two clocks differ by more than this many microseconds. Below that, all gateways compare
-/// the same numbers, and so agree exactly on the order.
-const SKEW_US_MAX: u64 = 1_000_000;
+/// Times are converted only if two clocks differ by more than this. Below that, all gateways compare the same numbers,
+/// and so agree exactly on the order.
+const SKEW_MAX: Duration = Duration::from_secs(1);
 
-/// The register's value. Times are Unix microseconds on the writer's clock.
+/// The register's value. Times are on the writer's clock.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Head {
     /// The time of the last change.
-    pub(super) written: i64,
+    pub(super) written: QueueTime,
     pub(super) tickets: Vec<Ticket>,
     /// The workers that the writer can use for these tickets. Peers leave it no capacity on any others (I19).
     pub(super) workers: WorkerSet,
     /// The virtual times that the writer has computed for these tickets' keys and tenants. All gateways order by the
     /// highest, because their usage accounts can differ briefly.
-    pub(super) virtual_times: Vec<(u64, i64)>,
+    pub(super) virtual_times: Vec<(u64, QueueTime)>,
     /// The fingerprints of requests whose clients recently gave up. Each has its [`Ticket::since`], or `None` once a
     /// retry has inherited that place.
-    pub(super) abandoned: VecDeque<(u64, Option<i64>)>,
+    pub(super) abandoned: VecDeque<(u64, Option<QueueTime>)>,
     /// Incremented whenever the first request that needs headroom gets it, so that peers can see the queue move.
     pub(super) moves: u64,
     pub(super) estimates: Estimates,
@@ -39,14 +41,14 @@ pub(super) struct Head {
 impl Head {
     /// Decodes a register that has just arrived, and converts its times to the local clock. An unknown format counts as
     /// an empty queue.
-    pub(super) fn decode(bytes: &[u8], now: i64) -> Self {
+    pub(super) fn decode(bytes: &[u8], now: QueueTime) -> Self {
         let mut head: Self = rmp_serde::from_slice(bytes).unwrap_or_default();
         head.tickets.truncate(HEAD_LEN);
         head.virtual_times.truncate(2 * HEAD_LEN);
         head.abandoned.truncate(HEAD_LEN);
 
-        let skew = now.saturating_sub(head.written);
-        if skew.unsigned_abs() > SKEW_US_MAX {
+        if now.abs_diff(head.written) > SKEW_MAX {
+            let skew_us = now.micros_since(head.written);
             let arrivals = head
                 .tickets
                 .iter_mut()
@@ -59,14 +61,14 @@ impl Head {
                 .filter_map(|(_, since)| since.as_mut());
 
             for time in arrivals.chain(virtual_times).chain(places) {
-                *time = time.saturating_add(skew);
+                *time = time.shifted_by_micros(skew_us);
             }
         }
         head
     }
 
     /// Announces that a place was abandoned, or with `None`, that it was inherited.
-    pub(super) fn set_abandoned(&mut self, fingerprint: u64, since: Option<i64>) {
+    pub(super) fn set_abandoned(&mut self, fingerprint: u64, since: Option<QueueTime>) {
         self.abandoned.retain(|(known, _)| *known != fingerprint);
         self.abandoned.truncate(HEAD_LEN - 1);
         self.abandoned.push_front((fingerprint, since));

@@ -6,14 +6,17 @@
 //!
 //! Amounts are stored as [virtual times](virtual_time), so they decay without being updated.
 
+use std::time::Duration;
+
 use covey_crdt::table::Table;
 
+use super::time::QueueTime;
 use crate::tenants::WORK_DECAY_S;
 
 /// A newcomer's credit, as a fraction of the lightest waiting tenant's usage. It is worth about 3 s of that tenant's service.
 const CREDIT_SHARE: f64 = 0.1;
 /// The resolution of virtual times. Rounding keeps floating-point noise from changing the register.
-pub(super) const RESOLUTION_US: i64 = 1_000;
+pub(super) const RESOLUTION: Duration = Duration::from_millis(1);
 /// The most lifts that are kept.
 const LIFTS_MAX: usize = 4_096;
 
@@ -21,13 +24,13 @@ const LIFTS_MAX: usize = 4_096;
 #[derive(Debug, Default)]
 pub(super) struct Lifts {
     /// The highest virtual time that the lightest waiting competitor has had. One newcomer must not lower it for the next.
-    floor: i64,
-    by_id: Table<u64, i64>,
+    floor: QueueTime,
+    by_id: Table<u64, QueueTime>,
 }
 
 impl Lifts {
     /// Lifts an arriving competitor with this `usage`, given the virtual time of the `lightest` waiting one.
-    pub(super) fn on_arrival(&mut self, id: u64, usage: f64, lightest: i64, now: i64) {
+    pub(super) fn on_arrival(&mut self, id: u64, usage: f64, lightest: QueueTime, now: QueueTime) {
         self.floor = self.floor.max(lightest);
 
         let missing = (1.0 - CREDIT_SHARE) * usage_at(self.floor, now) - usage;
@@ -44,32 +47,32 @@ impl Lifts {
 
     /// Makes the next lift independent of the earlier ones, because the competitors have changed.
     pub(super) const fn forget_floor(&mut self) {
-        self.floor = i64::MIN;
+        self.floor = QueueTime::MIN;
     }
 
     /// Returns a competitor's `usage` with its lift, in weighted tokens. The lift fades in as the credit is spent, so
     /// tenants that use very little keep their order among themselves.
-    pub(super) fn lifted(&self, id: u64, usage: f64, now: i64) -> f64 {
+    pub(super) fn lifted(&self, id: u64, usage: f64, now: QueueTime) -> f64 {
         (usage + self.lift(id, now)).min(usage / CREDIT_SHARE)
     }
 
-    fn lift(&self, id: u64, now: i64) -> f64 {
+    fn lift(&self, id: u64, now: QueueTime) -> f64 {
         self.by_id.get(&id).map_or(0.0, |time| usage_at(*time, now))
     }
 }
 
 /// Returns a tenant's virtual time: the time at which its recent usage will have decayed to one token. Unlike the
 /// usage, it stays constant while the tenant is not served.
-pub(super) fn virtual_time(usage: f64, now: i64) -> i64 {
+pub(super) fn virtual_time(usage: f64, now: QueueTime) -> QueueTime {
     if usage <= 1.0 {
-        return i64::MIN;
+        return QueueTime::MIN;
     }
 
-    let decay_us = (usage.ln() * WORK_DECAY_S * 1e6) as i64;
-    now.saturating_add(decay_us) / RESOLUTION_US * RESOLUTION_US
+    let decay = Duration::from_micros((usage.ln() * WORK_DECAY_S * 1e6) as u64);
+    (now + decay).truncated_to(RESOLUTION)
 }
 
 /// The inverse of [`virtual_time`].
-fn usage_at(virtual_time: i64, now: i64) -> f64 {
-    (virtual_time.saturating_sub(now) as f64 / 1e6 / WORK_DECAY_S).exp()
+fn usage_at(virtual_time: QueueTime, now: QueueTime) -> f64 {
+    (virtual_time.micros_since(now) as f64 / 1e6 / WORK_DECAY_S).exp()
 }

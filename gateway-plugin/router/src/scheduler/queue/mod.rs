@@ -12,30 +12,34 @@ mod lifts;
 mod round;
 #[cfg(test)]
 mod tests;
+mod time;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use covey_crdt::id::ReplicaId;
 use covey_crdt::table::Table;
 use covey_prompt::Tenant;
 
 use self::drain_rate::DrainRate;
-pub(super) use self::fair_queue::{FairQueue, Group, Target, Ticket};
+pub(super) use self::fair_queue::{FairQueue, Group, Target, Ticket, TicketId};
 use self::head::Head;
 pub(super) use self::head::{HEAD_LEN, WorkerSet};
-use self::lifts::RESOLUTION_US;
+use self::lifts::RESOLUTION;
 pub(super) use self::round::{Assigned, Opening, Requests, Round};
+use self::time::QueueClock;
+pub(super) use self::time::QueueTime;
 use super::horizon::{Estimates, ReuseHorizon};
-use crate::clock::Now;
+use crate::clock::{Instant, Now};
 use crate::random::mix;
 use crate::registers::encode;
 
-/// How long a peer may leave its capacity unused, and how long it is then skipped, in microseconds.
-const UNUSED_US_MAX: u64 = 1_500_000;
-const SKIPPED_US: u64 = 10_000_000;
-/// How long a client's retry can inherit an abandoned place, in microseconds, and how many such places are kept.
-const ABANDONED_US_MAX: u64 = 30_000_000;
+/// How long a peer may leave its capacity unused, and how long it is then skipped.
+const UNUSED_MAX: Duration = Duration::from_millis(1_500);
+const SKIPPED_FOR: Duration = Duration::from_secs(10);
+/// How long a client's retry can inherit an abandoned place, and how many such places are kept.
+const ABANDONED_AGE_MAX: Duration = Duration::from_secs(30);
 const ABANDONED_MAX: usize = 4_096;
 /// The ratio between two tenants' usage at which the heavier one can be preempted.
 const UNFAIR_RATIO: f64 = 1.1;
@@ -54,9 +58,9 @@ pub(super) struct NewTicket {
     pub(super) tokens: u32,
     pub(super) target: Target,
     /// The [`Ticket::since`] from the request's previous stay in the queue.
-    pub(super) since: Option<i64>,
+    pub(super) since: Option<QueueTime>,
     /// How long the request counts as having waited already.
-    pub(super) head_start_us: u64,
+    pub(super) head_start: Duration,
     /// A hash of the tenant and the prompt, by which a client's retry is recognized.
     pub(super) fingerprint: u64,
 }
@@ -66,20 +70,20 @@ pub(super) struct NewTicket {
 pub(super) struct Queue {
     /// This gateway's tickets, with the virtual times that it has computed itself.
     own: FairQueue,
-    own_by_id: Table<u64, Ticket>,
+    own_by_id: Table<TicketId, Ticket>,
     /// The number of tickets and the ID of each key in `own`.
     keys_by_len: BTreeSet<(usize, u64)>,
     /// This gateway's tickets together with those that its peers publish. A tenant has the highest of its virtual times.
     all: FairQueue,
     peers: BTreeMap<ReplicaId, Peer>,
-    peer_by_ticket: Table<u64, ReplicaId>,
+    peer_by_ticket: Table<TicketId, ReplicaId>,
     /// The highest virtual time that any peer currently publishes for each key and tenant.
-    peer_virtual_times: Table<u64, i64>,
+    peer_virtual_times: Table<u64, QueueTime>,
 
     /// The places that clients' retries can inherit, by fingerprint.
     abandoned: Table<u64, AbandonedPlace>,
     /// When the first request that needs headroom last got it, or when there was no such request.
-    moved_us: u64,
+    moved_at: Instant,
     drain_rate: DrainRate,
 
     head: Head,
@@ -91,8 +95,8 @@ pub(super) struct Queue {
 
 #[derive(Debug)]
 struct AbandonedPlace {
-    since: i64,
-    expires_us: u64,
+    since: QueueTime,
+    expires_at: Instant,
 }
 
 #[derive(Debug, Default)]
@@ -102,8 +106,8 @@ struct Peer {
     /// The peer's tickets that are in the merged queue.
     merged: Vec<Ticket>,
     /// The ID of a ticket that has had capacity left for it, and since when.
-    unused: Option<(u64, u64)>,
-    skipped_until_us: u64,
+    unused: Option<(TicketId, Instant)>,
+    skipped_until: Option<Instant>,
 }
 
 /// A change to this gateway's register.
@@ -132,7 +136,7 @@ impl Queue {
     }
 
     /// Returns one of this gateway's tickets, which must exist.
-    pub(super) fn ticket(&self, id: u64) -> Ticket {
+    pub(super) fn ticket(&self, id: TicketId) -> Ticket {
         self.own_by_id[&id]
     }
 
@@ -152,7 +156,10 @@ impl Queue {
     }
 
     /// Removes the abandoned place of a client that has come back, and returns its [`Ticket::since`].
-    pub(super) fn take_abandoned(&mut self, fingerprint: impl FnOnce() -> u64) -> Option<i64> {
+    pub(super) fn take_abandoned(
+        &mut self,
+        fingerprint: impl FnOnce() -> u64,
+    ) -> Option<QueueTime> {
         if self.abandoned.is_empty() {
             return None;
         }
@@ -165,7 +172,7 @@ impl Queue {
 
     pub(super) fn push(&mut self, new: NewTicket, now: Now) -> Ticket {
         let arrival = self.clock.read(now);
-        let mut since = arrival.saturating_sub_unsigned(new.head_start_us);
+        let mut since = arrival - new.head_start;
         if let Some(previous) = new.since {
             since = previous;
         } else if let Some(inherited) = self.take_abandoned(|| new.fingerprint) {
@@ -175,7 +182,7 @@ impl Queue {
         let ticket = Ticket {
             priority: new.priority.max(new.tenant.priority_min),
             since,
-            id: mix(mix(self.seed) ^ arrival as u64),
+            id: TicketId(mix(mix(self.seed) ^ arrival.as_micros() as u64)),
             tenant: new.tenant.queue_id(),
             key: new.tenant.id,
             priority_min: new.tenant.priority_min,
@@ -183,7 +190,7 @@ impl Queue {
             target: new.target,
         };
         let len_before = self.own.key_len(ticket.key);
-        self.replace(ticket, now.us);
+        self.replace(ticket, now.instant);
         self.on_key_resized(ticket.key, len_before);
 
         self.advance(ticket.key, ticket.tenant, new.usage, arrival);
@@ -198,9 +205,9 @@ impl Queue {
     }
 
     /// Stores a ticket instead of the one with the same ID, to change what it waits for without losing its place.
-    pub(super) fn replace(&mut self, ticket: Ticket, now_us: u64) {
+    pub(super) fn replace(&mut self, ticket: Ticket, now: Instant) {
         if self.all.needing_headroom() == 0 {
-            self.moved_us = now_us;
+            self.moved_at = now;
         }
 
         // Insert before removing, because a tenant without tickets loses its virtual time.
@@ -212,7 +219,7 @@ impl Queue {
         }
     }
 
-    pub(super) fn remove(&mut self, id: u64) -> Ticket {
+    pub(super) fn remove(&mut self, id: TicketId) -> Ticket {
         let ticket = self
             .own_by_id
             .remove(&id)
@@ -240,16 +247,16 @@ impl Queue {
     }
 
     /// Keeps the place of a request whose client gave up, so that the client's retry can inherit it at any gateway.
-    pub(super) fn abandon(&mut self, fingerprint: u64, since: i64, now_us: u64) {
-        self.keep_place(fingerprint, since, now_us);
+    pub(super) fn abandon(&mut self, fingerprint: u64, since: QueueTime, now: Instant) {
+        self.keep_place(fingerprint, since, now);
         self.head.set_abandoned(fingerprint, Some(since));
     }
 
-    fn keep_place(&mut self, fingerprint: u64, since: i64, now_us: u64) {
+    fn keep_place(&mut self, fingerprint: u64, since: QueueTime, now: Instant) {
         if self.abandoned.len() < ABANDONED_MAX {
-            let expires_us = now_us + ABANDONED_US_MAX;
+            let expires_at = now + ABANDONED_AGE_MAX;
             self.abandoned
-                .insert(fingerprint, AbandonedPlace { since, expires_us });
+                .insert(fingerprint, AbandonedPlace { since, expires_at });
         }
     }
 
@@ -297,33 +304,33 @@ impl Queue {
             && UNFAIR_RATIO * usage_of(rival) < usage_of(own)
     }
 
-    /// Returns how long the first request that needs headroom has been first, in microseconds.
-    pub(super) const fn standstill_us(&self, now_us: u64) -> u64 {
-        now_us.saturating_sub(self.moved_us)
+    /// Returns how long the first request that needs headroom has been first.
+    pub(super) fn standstill(&self, now: Instant) -> Duration {
+        now - self.moved_at
     }
 
     /// Ends the standstill at all gateways.
-    pub(super) const fn record_move(&mut self, now_us: u64) {
-        self.moved_us = now_us;
+    pub(super) const fn record_move(&mut self, now: Instant) {
+        self.moved_at = now;
         self.head.moves += 1;
     }
 
-    /// Returns how long a ticket counts as having waited, in microseconds.
-    pub(super) fn age_us(&self, ticket: &Ticket, now: Now) -> u64 {
-        self.clock.peek(now).saturating_sub(ticket.since).max(0) as u64
+    /// Returns how long a ticket counts as having waited.
+    pub(super) fn age(&self, ticket: &Ticket, now: Now) -> Duration {
+        self.clock.peek(now) - ticket.since
     }
 
     /// Predicts how long a new request would wait. `in_flight` returns the number of this gateway's running requests.
-    pub(super) fn expected_wait_us(
+    pub(super) fn expected_wait(
         &self,
         tenant: Tenant,
         priority: i32,
         in_flight: impl FnOnce() -> u64,
-        now_us: u64,
-    ) -> Option<u64> {
-        let interval_us = self.drain_rate.interval_us(in_flight, now_us)?;
+        now: Instant,
+    ) -> Option<Duration> {
+        let interval = self.drain_rate.interval(in_flight, now)?;
         let position = self.own.position(tenant, priority.max(tenant.priority_min));
-        Some(interval_us.saturating_mul(position as u64))
+        Some(interval.saturating_mul(position as u32))
     }
 
     /// Updates the virtual times of the tenants at the front. The others are updated when they get there.
@@ -349,7 +356,7 @@ impl Queue {
 
     /// Updates the virtual time of the API key `key`, or of one of its named tenants, from its `usage`. It falls when an
     /// overestimate is refunded.
-    fn advance(&mut self, key: u64, id: u64, usage: f64, now: i64) {
+    fn advance(&mut self, key: u64, id: u64, usage: f64, now: QueueTime) {
         let Some(previous) = self.own.virtual_time(id) else {
             return;
         };
@@ -357,7 +364,7 @@ impl Queue {
         // A tenant without usage keeps its arrival time. Rounding errors must not keep changing the register.
         let current = self.all.lifted_time(key, id, usage, now);
         let current = current.max(previous.min(now));
-        if current.abs_diff(previous) > RESOLUTION_US.unsigned_abs() {
+        if current.abs_diff(previous) > RESOLUTION {
             self.own.set_virtual_time(id, current);
         }
         self.merge_virtual_time(id);
@@ -372,23 +379,23 @@ impl Queue {
     }
 
     /// Records the progress of a round. Call this before removing the started tickets.
-    pub(super) fn record_round(&mut self, assigned: &Assigned, now_us: u64) {
+    pub(super) fn record_round(&mut self, assigned: &Assigned, now: Instant) {
         for _ in 0..assigned.starts {
-            self.drain_rate.on_admission(now_us);
+            self.drain_rate.on_admission(now);
         }
         if assigned.has_moved {
-            self.record_move(now_us);
+            self.record_move(now);
         }
     }
 
     /// Skips the peers that keep leaving their capacity unused, because they are paused or dead. `assigned` must come
     /// from a round over all workers.
-    pub(super) fn skip_idle_peers(&mut self, assigned: &Assigned, now_us: u64) {
+    pub(super) fn skip_idle_peers(&mut self, assigned: &Assigned, now: Instant) {
         for peer in self.peers.values_mut() {
             match peer.unused {
-                Some((id, since_us)) if assigned.tickets.contains(&id) => {
-                    if now_us >= since_us + UNUSED_US_MAX {
-                        peer.skipped_until_us = now_us + SKIPPED_US;
+                Some((id, since)) if assigned.tickets.contains(&id) => {
+                    if now >= since + UNUSED_MAX {
+                        peer.skipped_until = Some(now + SKIPPED_FOR);
                     }
                 }
                 Some(_) | None => {
@@ -396,7 +403,7 @@ impl Queue {
                         .merged
                         .iter()
                         .find(|ticket| assigned.tickets.contains(&ticket.id));
-                    peer.unused = first.map(|ticket| (ticket.id, now_us));
+                    peer.unused = first.map(|ticket| (ticket.id, now));
                 }
             }
         }
@@ -410,10 +417,11 @@ impl Queue {
         now: Now,
     ) {
         if self.all.needing_headroom() == 0 {
-            self.moved_us = now.us;
+            self.moved_at = now.instant;
         }
 
-        self.abandoned.retain(|_, place| now.us < place.expires_us);
+        self.abandoned
+            .retain(|_, place| now.instant < place.expires_at);
         let mut peers = std::mem::take(&mut self.peers);
         let mut has_any_changed = false;
 
@@ -421,7 +429,7 @@ impl Queue {
             peers.extract_if(.., |replica_id, _| !registers.contains_key(replica_id))
         {
             gone.head = Head::default();
-            self.merge_tickets(replica_id, &mut gone, now.us);
+            self.merge_tickets(replica_id, &mut gone, now.instant);
             has_any_changed = true;
         }
 
@@ -432,8 +440,8 @@ impl Queue {
                 self.read_head(peer, register, now);
                 horizon.adopt(&peer.head.estimates);
             }
-            if has_changed || peer.skipped_until_us > 0 {
-                self.merge_tickets(*replica_id, peer, now.us);
+            if has_changed || peer.skipped_until.is_some() {
+                self.merge_tickets(*replica_id, peer, now.instant);
                 has_any_changed = true;
             }
         }
@@ -463,7 +471,7 @@ impl Queue {
     fn read_head(&mut self, peer: &mut Peer, register: &Arc<[u8]>, now: Now) {
         let head = Head::decode(register, self.clock.read(now));
         if head.moves > peer.head.moves {
-            self.moved_us = now.us;
+            self.moved_at = now.instant;
         }
 
         for &(fingerprint, since) in &head.abandoned {
@@ -475,7 +483,7 @@ impl Queue {
             }
 
             match since {
-                Some(since) => self.keep_place(fingerprint, since, now.us),
+                Some(since) => self.keep_place(fingerprint, since, now.instant),
                 None => _ = self.abandoned.remove(&fingerprint),
             }
         }
@@ -485,8 +493,8 @@ impl Queue {
     }
 
     /// Makes the merged queue contain a peer's current tickets, or none of them while the peer is skipped.
-    fn merge_tickets(&mut self, replica_id: ReplicaId, peer: &mut Peer, now_us: u64) {
-        let tickets = if now_us < peer.skipped_until_us {
+    fn merge_tickets(&mut self, replica_id: ReplicaId, peer: &mut Peer, now: Instant) {
+        let tickets = if peer.skipped_until.is_some_and(|until| now < until) {
             &[][..]
         } else {
             &peer.head.tickets
@@ -572,29 +580,5 @@ impl Queue {
             (own_len..=own_len + peer_tickets).contains(&self.all.len()),
             "the merged queue should hold only current tickets (I19)"
         );
-    }
-}
-
-/// A strictly increasing clock in Unix microseconds. It reads the system's date only once, because a step forward would
-/// make the lifts decay at once. Peers convert the times if the clocks differ.
-#[derive(Clone, Copy, Debug, Default)]
-struct QueueClock {
-    last: i64,
-    /// This clock's value at the origin of the monotonic clock.
-    epoch: Option<i64>,
-}
-
-impl QueueClock {
-    fn read(&mut self, now: Now) -> i64 {
-        let epoch = *self
-            .epoch
-            .get_or_insert(now.unix_ms as i64 * 1_000 - now.us as i64);
-        self.last = (self.last + 1).max(epoch + now.us as i64);
-        self.last
-    }
-
-    /// Returns the time without advancing the clock.
-    fn peek(mut self, now: Now) -> i64 {
-        self.read(now)
     }
 }

@@ -12,7 +12,7 @@ use covey_crdt::mutant;
 use covey_crdt::table::Set;
 
 use super::Queue;
-use super::fair_queue::{Group, Ticket};
+use super::fair_queue::{Group, Ticket, TicketId};
 use crate::workers::WorkerNo;
 
 /// The most tickets that a round passes over in fair queue order, and the most groups that it visits afterwards.
@@ -53,7 +53,7 @@ pub(crate) trait Requests {
 #[derive(Debug, Default)]
 pub(crate) struct Assigned {
     /// The tickets that were offered a worker, including those of peers.
-    pub(super) tickets: Set<u64>,
+    pub(super) tickets: Set<TicketId>,
     pub(super) starts: usize,
     /// Whether the first request that needed headroom has started at this gateway.
     pub(super) has_moved: bool,

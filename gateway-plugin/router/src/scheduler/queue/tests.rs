@@ -1,5 +1,7 @@
 //! Tests the order of one queue, and of several gateways' queues together.
 
+use covey_crdt::timestamp::WallMs;
+
 use super::*;
 use crate::workers::WorkerNo;
 
@@ -22,7 +24,7 @@ fn request(tenant: Tenant, priority: i32, tokens: u32) -> NewTicket {
         usage: 0.0,
         key_usage: 0.0,
         since: None,
-        head_start_us: 0,
+        head_start: Duration::ZERO,
         fingerprint: 0,
     }
 }
@@ -31,7 +33,7 @@ fn request(tenant: Tenant, priority: i32, tokens: u32) -> NewTicket {
 struct Accepting<'a> {
     gateway: &'a Gateway,
     now: Now,
-    started: Vec<u64>,
+    started: Vec<TicketId>,
 }
 
 impl Requests for Accepting<'_> {
@@ -45,8 +47,8 @@ impl Requests for Accepting<'_> {
 
     fn is_starving(&self, ticket: &Ticket) -> bool {
         let queue = &self.gateway.queue;
-        queue.age_us(ticket, self.now) >= 100_000_000
-            && queue.standstill_us(self.now.us) >= 1_000 * u64::from(ticket.tokens)
+        queue.age(ticket, self.now) >= Duration::from_secs(100)
+            && queue.standstill(self.now.instant) >= Duration::from_millis(ticket.tokens.into())
     }
 
     fn offer(&mut self, ticket: &Ticket, worker: WorkerNo) -> Option<WorkerNo> {
@@ -59,16 +61,16 @@ impl Requests for Accepting<'_> {
 struct Gateway {
     queue: Queue,
     register: Option<Arc<[u8]>>,
-    clock_ahead_ms: u64,
+    clock_ahead: Duration,
     is_paused: bool,
     unreachable: Option<u32>,
 }
 
 impl Gateway {
-    fn now(&self, ms: u64) -> Now {
+    fn now(&self, elapsed: Duration) -> Now {
         Now {
-            us: ms * 1_000,
-            unix_ms: ms + self.clock_ahead_ms,
+            instant: Instant::ZERO + elapsed,
+            wall: WallMs((elapsed + self.clock_ahead).as_millis() as u64),
         }
     }
 
@@ -102,8 +104,8 @@ impl Gateway {
         let assigned = Round::new(&self.queue, openings, &mut requests).run(&[]);
         let started = requests.started;
 
-        self.queue.record_round(&assigned, now.us);
-        self.queue.skip_idle_peers(&assigned, now.us);
+        self.queue.record_round(&assigned, now.instant);
+        self.queue.skip_idle_peers(&assigned, now.instant);
         self.queue.assert_invariants();
         started
             .into_iter()
@@ -115,7 +117,7 @@ impl Gateway {
 /// Three gateways' queues for one pool. Requests are identified by their order of arrival.
 struct Mesh {
     gateways: [Gateway; 3],
-    ms: u64,
+    elapsed: Duration,
     arrived: Vec<Ticket>,
     served: Vec<Ticket>,
 }
@@ -136,16 +138,16 @@ impl Mesh {
         });
         Self {
             gateways,
-            ms: 0,
+            elapsed: Duration::ZERO,
             arrived: Vec::new(),
             served: Vec::new(),
         }
     }
 
     fn join(&mut self, gateway: usize, new: NewTicket) {
-        self.ms += 1;
+        self.elapsed += Duration::from_millis(1);
         let gateway = &mut self.gateways[gateway];
-        let now = gateway.now(self.ms);
+        let now = gateway.now(self.elapsed);
 
         gateway
             .queue
@@ -155,14 +157,14 @@ impl Mesh {
 
     /// Lets all gateways see the same free capacity at the same time. Returns the requests that start.
     fn offer(&mut self, slots: u32, headroom: &[i64]) -> Vec<usize> {
-        self.ms += 20;
+        self.elapsed += Duration::from_millis(20);
 
         let mut registers = BTreeMap::new();
         for (id, gateway) in (0..).zip(&mut self.gateways) {
             gateway
                 .queue
-                .update_virtual_times(|id| usage(&self.served, id), gateway.now(self.ms));
-            gateway.publish(gateway.now(self.ms));
+                .update_virtual_times(|id| usage(&self.served, id), gateway.now(self.elapsed));
+            gateway.publish(gateway.now(self.elapsed));
             registers.extend(
                 gateway
                     .register
@@ -179,7 +181,7 @@ impl Mesh {
             let mut peers = registers.clone();
             peers.remove(&ReplicaId(id));
 
-            let now = gateway.now(self.ms);
+            let now = gateway.now(self.elapsed);
             gateway
                 .queue
                 .read_peers(&peers, &mut ReuseHorizon::default(), now);
@@ -205,9 +207,9 @@ impl Mesh {
 
 /// Returns the order of admission, and checks that it does not depend on where the requests arrive (I16).
 fn admitted(requests: &[(Tenant, i32)]) -> Vec<usize> {
-    let orders = [(1, 0), (2, 0), (3, 0), (3, 3_600_000)].map(|(gateways, ahead_ms)| {
+    let orders = [(1, 0), (2, 0), (3, 0), (3, 3_600)].map(|(gateways, ahead_s)| {
         let mut mesh = Mesh::new();
-        mesh.gateways[1].clock_ahead_ms = ahead_ms;
+        mesh.gateways[1].clock_ahead = Duration::from_secs(ahead_s);
         for (index, (tenant, priority)) in requests.iter().enumerate() {
             mesh.join(index % gateways, request(*tenant, *priority, 0));
         }
@@ -276,7 +278,7 @@ fn a_refund_moves_a_waiting_tenant_forward() {
     mesh.join(0, request(A, 0, 0));
     mesh.join(0, request(B, 0, 0));
 
-    let now = mesh.gateways[0].now(mesh.ms);
+    let now = mesh.gateways[0].now(mesh.elapsed);
     let queue = &mut mesh.gateways[0].queue;
     let first = [2_000.0, 500.0].map(|usage_of_a| {
         queue.update_virtual_times(|id| if id == A.id { usage_of_a } else { 1_000.0 }, now);
@@ -293,20 +295,20 @@ fn a_refund_moves_a_waiting_tenant_forward() {
 #[test]
 fn skewed_clocks_do_not_inflate_a_waiting_tenants_virtual_time() {
     let mut mesh = Mesh::new();
-    mesh.gateways[1].clock_ahead_ms = 120_000;
+    mesh.gateways[1].clock_ahead = Duration::from_secs(120);
     (0..3).for_each(|gateway| mesh.join(gateway, request(A, 0, 0)));
 
     // Each register takes 20 ms to arrive.
     let mut registers = BTreeMap::new();
     for _ in 0..100 {
-        mesh.ms += 20;
+        mesh.elapsed += Duration::from_millis(20);
         let sent = registers.clone();
 
         for (id, gateway) in (0..).zip(&mut mesh.gateways) {
             let mut peers = sent.clone();
             peers.remove(&ReplicaId(id));
 
-            let now = gateway.now(mesh.ms);
+            let now = gateway.now(mesh.elapsed);
             gateway
                 .queue
                 .read_peers(&peers, &mut ReuseHorizon::default(), now);
@@ -319,7 +321,10 @@ fn skewed_clocks_do_not_inflate_a_waiting_tenants_virtual_time() {
     }
 
     let virtual_time = mesh.gateways[0].queue.all.virtual_time(A.id);
-    assert!(virtual_time < Some(50_000), "{virtual_time:?}");
+    assert!(
+        virtual_time < Some(QueueTime::from_micros(50_000)),
+        "{virtual_time:?}"
+    );
 }
 
 #[test]
@@ -337,10 +342,10 @@ fn a_large_prompt_earmarks_one_worker_and_does_not_starve() {
     }
     assert_eq!(mesh.offer(9, &[5_000, 150]), [1, 3]);
 
-    mesh.ms += 100_000;
+    mesh.elapsed += Duration::from_secs(100);
     assert_eq!(mesh.offer(9, &[0, 0]), [0]);
     assert!(mesh.offer(9, &[0, 0]).is_empty(), "aging is rate limited");
-    mesh.ms += 100;
+    mesh.elapsed += Duration::from_millis(100);
     assert_eq!(mesh.offer(9, &[0, 0]), [2]);
 }
 
@@ -352,9 +357,9 @@ fn a_paused_gateway_delays_the_others_for_less_than_two_seconds() {
     (0..21).for_each(|index| mesh.join(index / 20, request(A, 0, 100)));
 
     while mesh.offer(9, &[100]) != [20] {
-        assert!(mesh.ms < 2_000);
+        assert!(mesh.elapsed < Duration::from_secs(2));
     }
-    assert!(mesh.ms > 1_000);
+    assert!(mesh.elapsed > Duration::from_secs(1));
 }
 
 /// I19.
@@ -368,11 +373,7 @@ fn a_backlog_does_not_claim_a_worker_that_its_gateway_cannot_reach() {
 
 #[test]
 fn one_retry_within_30_seconds_inherits_the_place_at_any_gateway() {
-    for (gateway, after_ms, order) in [
-        (0, 0, [2, 1, 3]),
-        (1, 29_000, [2, 1, 3]),
-        (1, 31_000, [1, 2, 3]),
-    ] {
+    for (gateway, after_s, order) in [(0, 0, [2, 1, 3]), (1, 29, [2, 1, 3]), (1, 31, [1, 2, 3])] {
         let mut mesh = Mesh::new();
         let retried = NewTicket {
             fingerprint: 7,
@@ -382,9 +383,11 @@ fn one_retry_within_30_seconds_inherits_the_place_at_any_gateway() {
         mesh.join(2, request(A, 0, 0));
 
         let abandoned = mesh.gateways[0].queue.remove(mesh.arrived[0].id);
-        mesh.gateways[0].queue.abandon(7, abandoned.since, 0);
-        for ms in [0, 0, after_ms] {
-            mesh.ms += ms;
+        mesh.gateways[0]
+            .queue
+            .abandon(7, abandoned.since, Instant::ZERO);
+        for seconds in [0, 0, after_s] {
+            mesh.elapsed += Duration::from_secs(seconds);
             mesh.offer(0, &[0]);
         }
 
@@ -404,34 +407,37 @@ fn one_retry_within_30_seconds_inherits_the_place_at_any_gateway() {
 
 #[test]
 fn the_expected_wait_follows_the_drain_rate_and_the_fair_order() {
-    fn wait_us(mesh: &Mesh, (tenant, priority): (Tenant, i32), in_flight: u64) -> Option<u64> {
-        mesh.gateways[0]
-            .queue
-            .expected_wait_us(tenant, priority, || in_flight, mesh.ms * 1_000)
+    fn wait(mesh: &Mesh, (tenant, priority): (Tenant, i32), in_flight: u64) -> Option<Duration> {
+        mesh.gateways[0].queue.expected_wait(
+            tenant,
+            priority,
+            || in_flight,
+            Instant::ZERO + mesh.elapsed,
+        )
     }
 
     let mut mesh = Mesh::new();
     (0..25).for_each(|_| mesh.join(0, request(A, -1, 0)));
     for _ in 0..5 {
-        assert_eq!(wait_us(&mesh, (A, -1), 2), None);
+        assert_eq!(wait(&mesh, (A, -1), 2), None);
         mesh.offer(1, &[0]);
     }
-    assert_eq!(wait_us(&mesh, (A, -1), 8), None);
+    assert_eq!(wait(&mesh, (A, -1), 8), None);
 
-    let waits = [(A, -1), (A, -2), (B, 0), (LOW, 0)].map(|request| wait_us(&mesh, request, 2));
-    assert_eq!(waits, [400_000, 0, 0, 400_000].map(Some));
+    let waits = [(A, -1), (A, -2), (B, 0), (LOW, 0)].map(|request| wait(&mesh, request, 2));
+    assert_eq!(waits, [400, 0, 0, 400].map(Duration::from_millis).map(Some));
 
     mesh.drain();
-    mesh.ms += 61_000;
-    assert_eq!(wait_us(&mesh, (A, -1), 2), None);
+    mesh.elapsed += Duration::from_secs(61);
+    assert_eq!(wait(&mesh, (A, -1), 2), None);
 }
 
 #[test]
 fn the_largest_head_fits_a_register() {
     let ticket = Ticket {
         priority: i32::MIN,
-        since: i64::MIN,
-        id: u64::MAX,
+        since: QueueTime::MIN,
+        id: TicketId(u64::MAX),
         tenant: u64::MAX,
         key: u64::MAX,
         priority_min: i32::MIN,
@@ -445,8 +451,8 @@ fn the_largest_head_fits_a_register() {
     let head = Head {
         tickets: vec![ticket; HEAD_LEN],
         workers: WorkerSet::new((0..100_000).map(|worker| (!worker, worker % 2 == 0))),
-        virtual_times: [(u64::MAX, i64::MIN); 2 * HEAD_LEN].into(),
-        abandoned: [(u64::MAX, Some(i64::MIN)); HEAD_LEN].into(),
+        virtual_times: [(u64::MAX, QueueTime::MIN); 2 * HEAD_LEN].into(),
+        abandoned: [(u64::MAX, Some(QueueTime::MIN)); HEAD_LEN].into(),
         ..Head::default()
     };
 
@@ -478,7 +484,7 @@ fn a_request_stays_in_the_queue_if_a_peer_with_the_same_ticket_leaves() {
     gateway.queue.read_peers(
         &clone.into(),
         &mut ReuseHorizon::default(),
-        gateway.now(mesh.ms),
+        gateway.now(mesh.elapsed),
     );
     assert_eq!(mesh.drain(), [0]);
 }

@@ -106,8 +106,8 @@ impl Workers for Numbers {
         load.queued_tokens.saturating_sub(computed.unwrap_or(0))
     }
 
-    fn last_used_us(&self, _: WorkerNo) -> u64 {
-        0
+    fn last_used_at(&self, _: WorkerNo) -> Instant {
+        Instant::ZERO
     }
 
     fn tuning(&self) -> &Tuning {

@@ -3,9 +3,11 @@
 mod network;
 
 use std::num::NonZeroU64;
+use std::time::Duration;
 
-use self::network::{Network, STEP_MS};
+use self::network::{Network, STEP, steps_in};
 use super::usage::{Charge, Rates, TenantUsage, WINDOW_S, WORK_DECAY_S};
+use crate::clock::seconds;
 use crate::registers::Topic;
 
 const QUOTA_ACCOUNT: u64 = 1;
@@ -70,12 +72,11 @@ impl Run {
         fits
     }
 
-    fn wait_ms(&mut self, ms: u64) {
-        self.network.wait_ms(ms);
+    fn wait(&mut self, duration: Duration) {
+        self.network.wait(duration);
 
-        let seconds = ms as f64 / 1e3;
-        self.expected.tokens = (self.expected.tokens - TOKENS_PER_S * seconds).max(0.0);
-        self.expected.work *= (-seconds / WORK_DECAY_S).exp();
+        self.expected.tokens = (self.expected.tokens - TOKENS_PER_S * seconds(duration)).max(0.0);
+        self.expected.work *= (-seconds(duration) / WORK_DECAY_S).exp();
     }
 
     fn tokens(&self) -> Vec<f64> {
@@ -95,11 +96,11 @@ impl Run {
     }
 
     /// Offers up to four times the limit, or nothing at all, to a random subset of the gateways.
-    fn random_traffic(&mut self, seconds: u64, events: &[Event]) {
+    fn random_traffic(&mut self, duration: Duration, events: &[Event]) {
         let tokens = 25.0 * self.network.random_below(5) as f64;
         let busy_mask = self.network.random_below(256);
 
-        for _ in 0..4 * seconds {
+        for _ in 0..4 * duration.as_secs() {
             let index = self.network.random_gateway();
             if busy_mask & (1 << index) != 0 && tokens > 0.0 {
                 self.offer(index, tokens);
@@ -116,7 +117,7 @@ impl Run {
                 }
                 None => {}
             }
-            self.wait_ms(250);
+            self.wait(Duration::from_millis(250));
         }
     }
 
@@ -144,17 +145,18 @@ impl Run {
     /// four for the mesh to reconnect.
     fn after_random_faults(seed: u64, events: &[Event]) -> Self {
         let mut run = Self::new(2 + seed as usize % 5, seed);
-        run.random_traffic(30, events);
+        run.random_traffic(Duration::from_secs(30), events);
 
         for _ in 0..=run.network.random_below(3) {
             run.random_cut();
-            let seconds = [1, 2, 5, 20, 90][run.network.random_below(5) as usize];
-            run.random_traffic(seconds, events);
-            run.random_traffic(seconds, events);
+            let durations = [1, 2, 5, 20, 90].map(Duration::from_secs);
+            let duration = durations[run.network.random_below(5) as usize];
+            run.random_traffic(duration, events);
+            run.random_traffic(duration, events);
         }
 
         run.network.cuts.clear();
-        run.random_traffic(6, &[]);
+        run.random_traffic(Duration::from_secs(6), &[]);
         run
     }
 
@@ -164,7 +166,7 @@ impl Run {
         let gateway = &self.network.gateways[0];
         let limit = gateway
             .accounts
-            .inspect(QUOTA_ACCOUNT, gateway.now.us, |account| {
+            .inspect(QUOTA_ACCOUNT, gateway.now.instant, |account| {
                 account.rates().tokens
             });
         let allowance = limit.map_or(0, NonZeroU64::get) as f64 / WINDOW_S;
@@ -199,7 +201,7 @@ fn connected_gateways_behave_like_one_bucket() {
     for seed in 0..SEEDS {
         let mut run = Run::new(2 + seed as usize % 5, seed);
         for _ in 0..4 {
-            run.random_traffic(30, &[Event::Refund, Event::Debt]);
+            run.random_traffic(Duration::from_secs(30), &[Event::Refund, Event::Debt]);
 
             assert_near(&run.tokens(), run.expected.tokens, TOKENS_PER_S, seed);
         }
@@ -220,7 +222,7 @@ fn gateways_agree_after_any_faults_and_keep_agreeing() {
         let mut run = Run::after_random_faults(seed, &events);
         for _ in 0..10 {
             run.assert_agreement(seed);
-            run.wait_ms(1_000);
+            run.wait(Duration::from_secs(1));
         }
     }
 }
@@ -251,7 +253,7 @@ fn nothing_remains_of_an_idle_tenant() {
     for seed in 0..SEEDS / 8 {
         let mut run =
             Run::after_random_faults(seed, &[Event::Refund, Event::Restart, Event::Rejoin]);
-        run.wait_ms(480_000);
+        run.wait(Duration::from_secs(480));
 
         for gateway in &run.network.gateways {
             assert!(
@@ -267,12 +269,12 @@ fn decaying_work_causes_no_traffic() {
     let mut run = Run::new(3, 0);
     run.charge(0, 1_000.0);
     run.charge(1, 1_000.0);
-    run.wait_ms(1_000);
+    run.wait(Duration::from_secs(1));
     run.network.restart(0);
-    run.wait_ms(40_000);
+    run.wait(Duration::from_secs(40));
 
     let writes = run.network.writes;
-    run.wait_ms(60_000);
+    run.wait(Duration::from_secs(60));
 
     assert_eq!(run.network.writes, writes);
     assert_near(&run.work(), run.expected.work, 1.0, 0);
@@ -281,25 +283,25 @@ fn decaying_work_causes_no_traffic() {
 #[test]
 fn one_cut_link_neither_raises_the_limit_nor_locks_out_a_gateway() {
     let mut run = Run::new(3, 0);
-    let offer_twice_the_limit = |run: &mut Run, seconds: u64| {
+    let offer_twice_the_limit = |run: &mut Run, duration: Duration| {
         let mut served = [0; 3];
-        for _ in 0..seconds * 1_000 / STEP_MS {
+        for _ in 0..steps_in(duration) {
             let index = run.network.random_gateway();
             served[index] += u32::from(run.offer(index, 10.0));
-            run.wait_ms(STEP_MS);
+            run.wait(STEP);
         }
         served
     };
-    offer_twice_the_limit(&mut run, 70);
+    offer_twice_the_limit(&mut run, Duration::from_secs(70));
 
     run.network.cuts.extend([[0, 1], [1, 0]]);
-    let served = offer_twice_the_limit(&mut run, 40);
+    let served = offer_twice_the_limit(&mut run, Duration::from_secs(40));
     assert!(served.iter().sum::<u32>().abs_diff(400) <= 40, "{served:?}");
 
     run.network.cuts.clear();
-    offer_twice_the_limit(&mut run, 5);
+    offer_twice_the_limit(&mut run, Duration::from_secs(5));
     run.assert_agreement(0);
-    let served = offer_twice_the_limit(&mut run, 30);
+    let served = offer_twice_the_limit(&mut run, Duration::from_secs(30));
     assert!(served.iter().all(|count| *count >= 50), "{served:?}");
 }
 
@@ -307,13 +309,13 @@ fn one_cut_link_neither_raises_the_limit_nor_locks_out_a_gateway() {
 fn a_refund_during_a_partition_reaches_the_other_side() {
     let mut run = Run::new(2, 0);
     run.charge(0, 50_000.0);
-    run.wait_ms(1_000);
+    run.wait(Duration::from_secs(1));
 
     run.network.cuts.extend([[0, 1], [1, 0]]);
     run.charge(0, -50_000.0);
-    run.wait_ms(120_000);
+    run.wait(Duration::from_secs(120));
     run.network.cuts.clear();
-    run.wait_ms(1_000);
+    run.wait(Duration::from_secs(1));
 
     assert_near(&run.tokens(), 0.0, 1.0, 0);
 }
@@ -322,11 +324,11 @@ fn a_refund_during_a_partition_reaches_the_other_side() {
 fn a_debt_survives_a_rolling_restart_and_only_one_gateway_relays_it() {
     let mut run = Run::new(5, 0);
     run.charge(0, 50_000.0);
-    run.wait_ms(1_000);
+    run.wait(Duration::from_secs(1));
 
     for index in 0..5 {
         run.network.restart(index);
-        run.wait_ms(8_000);
+        run.wait(Duration::from_secs(8));
     }
 
     assert_near(&run.tokens(), run.expected.tokens, TOKENS_PER_S, 0);

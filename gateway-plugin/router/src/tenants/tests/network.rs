@@ -5,18 +5,20 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use covey_crdt::id::ReplicaId;
+use covey_crdt::timestamp::WallMs;
 
-use crate::clock::Now;
+use crate::clock::{Instant, Now};
 use crate::random::mix;
 use crate::registers::{Registers, Topic};
 use crate::tenants::Accounts;
 use crate::tenants::usage::TenantUsage;
 
-pub(super) const STEP_MS: u64 = 50;
-const UNREACHABLE_MS: u64 = 2_500;
-const WITHDRAWN_MS: u64 = 6_000;
+pub(super) const STEP: Duration = Duration::from_millis(50);
+const UNREACHABLE_AFTER: Duration = Duration::from_millis(2_500);
+const WITHDRAWN_AFTER: Duration = Duration::from_secs(6);
 
 type Values = BTreeMap<Topic, Arc<[u8]>>;
 
@@ -35,7 +37,7 @@ pub(super) struct Gateway {
 struct Link {
     in_transit: VecDeque<Values>,
     delivered: Values,
-    silent_ms: u64,
+    silence: Duration,
 }
 
 #[derive(Default)]
@@ -55,7 +57,7 @@ impl Network {
             ..Self::default()
         };
         network.gateways = (0..gateways).map(|_| network.new_gateway()).collect();
-        network.wait_ms(1_000);
+        network.wait(Duration::from_secs(1));
         network
     }
 
@@ -75,8 +77,8 @@ impl Network {
         accounts.start_mesh(id);
 
         let now = Now {
-            us: self.random_below(3_600_000_000),
-            unix_ms: self.random_below(3_600_000),
+            instant: Instant::from_micros(self.random_below(3_600_000_000)),
+            wall: WallMs(self.random_below(3_600_000)),
         };
         Gateway {
             accounts,
@@ -109,27 +111,27 @@ impl Network {
             .map(|gateway| {
                 gateway
                     .accounts
-                    .inspect(id, gateway.now.us, |account| account.level())
+                    .inspect(id, gateway.now.instant, |account| account.level())
             })
             .collect()
     }
 
-    pub(super) fn wait_ms(&mut self, ms: u64) {
-        for _ in 0..ms / STEP_MS {
+    pub(super) fn wait(&mut self, duration: Duration) {
+        for _ in 0..steps_in(duration) {
             for writer in 0..self.gateways.len() {
                 self.send(writer);
             }
             for gateway in &mut self.gateways {
                 gateway.receive();
-                gateway.now.us += STEP_MS * 1_000;
-                gateway.now.unix_ms += STEP_MS;
+                gateway.now.instant += STEP;
+                gateway.now.wall.0 += STEP.as_millis() as u64;
             }
         }
     }
 
     fn send(&mut self, writer: usize) {
         let gateway = &mut self.gateways[writer];
-        gateway.accounts.sweep(gateway.now.us);
+        gateway.accounts.sweep(gateway.now.instant);
         for register in gateway.registers.take_changes() {
             let topic = Topic::parse(&register.name).expect("a known topic");
             gateway.published.insert(topic, register.value);
@@ -143,7 +145,7 @@ impl Network {
             if reader != writer && !self.cuts.contains(&[writer, reader]) {
                 let link = gateway.links.entry(id).or_default();
                 link.in_transit.push_back(values.clone());
-                link.silent_ms = 0;
+                link.silence = Duration::ZERO;
             }
         }
     }
@@ -152,9 +154,9 @@ impl Network {
 impl Gateway {
     fn receive(&mut self) {
         for (peer, link) in &mut self.links {
-            link.silent_ms += STEP_MS;
+            link.silence += STEP;
             let latency_steps = ((peer.0 ^ self.id.0) % 3) as usize;
-            let values = if link.silent_ms >= WITHDRAWN_MS {
+            let values = if link.silence >= WITHDRAWN_AFTER {
                 Values::new()
             } else if link.in_transit.len() > latency_steps {
                 link.in_transit.pop_front().expect("the link is not empty")
@@ -170,10 +172,11 @@ impl Gateway {
 
                 let value = values.get(topic).cloned().unwrap_or_default();
                 if let Topic::Account(id) = topic {
-                    self.accounts.receive_usage(*id, *peer, &value, self.now.us);
+                    self.accounts
+                        .receive_usage(*id, *peer, &value, self.now.instant);
                 } else if let Topic::RelayedUsage(id) = topic {
                     self.accounts
-                        .receive_relays(*id, *peer, &value, self.now.us);
+                        .receive_relays(*id, *peer, &value, self.now.instant);
                 } else {
                     self.accounts.receive_request(&value);
                 }
@@ -181,13 +184,18 @@ impl Gateway {
             link.delivered = values;
         }
 
-        self.links.retain(|_, link| link.silent_ms < WITHDRAWN_MS);
+        self.links.retain(|_, link| link.silence < WITHDRAWN_AFTER);
         let reachable = self
             .links
             .iter()
-            .filter(|(_, link)| link.silent_ms < UNREACHABLE_MS)
+            .filter(|(_, link)| link.silence < UNREACHABLE_AFTER)
             .map(|(peer, _)| *peer);
         self.accounts
-            .set_reachable(reachable.collect(), self.now.us);
+            .set_reachable(reachable.collect(), self.now.instant);
     }
+}
+
+/// Returns how many whole steps fit in `duration`.
+pub(super) fn steps_in(duration: Duration) -> u128 {
+    duration.as_micros() / STEP.as_micros()
 }

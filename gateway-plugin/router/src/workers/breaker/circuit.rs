@@ -1,4 +1,4 @@
-//! [`Circuit`] is the state machine of a [circuit breaker](super). Times are microseconds on the router's clock.
+//! [`Circuit`] is the state machine of a [circuit breaker](super).
 //!
 //! ```text
 //!          3 failures in a row                  score at its maximum
@@ -9,16 +9,19 @@
 //!
 //! The backoff continues during an ejection, because an ejected worker still gets requests if no other one is healthy.
 
+use std::time::Duration;
+
+use crate::clock::{Instant, micros};
 use crate::end::End;
 use crate::random::mix;
 
 /// The consecutive failures that start a backoff.
 const STREAK_MIN: u32 = 3;
 /// The shortest and the longest pause between two trial requests.
-const PAUSE_US_MIN: u64 = 125_000;
-pub(super) const PAUSE_US_MAX: u64 = 2_000_000;
+const PAUSE_MIN: Duration = Duration::from_millis(125);
+pub(super) const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// How long a backoff may last if no other worker does better, and how long a streak outlives its last failure.
-const STREAK_US: u64 = 10_000_000;
+const STREAK_WINDOW: Duration = Duration::from_secs(10);
 
 /// The score at which a worker stands out. A worker that is like its pool gets there once in e¹⁴ ≈ 10⁶ requests.
 const SCORE_MAX: f64 = 14.0;
@@ -26,10 +29,10 @@ const SCORE_MAX: f64 = 14.0;
 const WEIGHT_MAX: f64 = 3.0;
 
 /// The first and the longest ejection. Consecutive ejections double in length.
-const EJECTION_US_MIN: u64 = 5_000_000;
-const EJECTION_US_MAX: u64 = 80_000_000;
+const EJECTION_MIN: Duration = Duration::from_secs(5);
+const EJECTION_MAX: Duration = Duration::from_secs(80);
 /// How long a readmitted worker takes to get its full share of requests again.
-const RAMP_US: u64 = 10_000_000;
+const RAMP: Duration = Duration::from_secs(10);
 
 /// The failures of one worker, for one tenant or for all.
 #[derive(Debug, Default)]
@@ -41,9 +44,9 @@ pub(super) struct Circuit {
     outage: Option<Outage>,
     /// The failures since the last output, whatever their cause.
     streak: u32,
-    first_failure_us: u64,
-    last_failure_us: u64,
-    last_output_us: u64,
+    first_failure_at: Instant,
+    last_failure_at: Instant,
+    last_output_at: Instant,
     /// The evidence that the worker fails more than its pool, from 0 to [`SCORE_MAX`]. See [`Self::blame`].
     score: f64,
     /// How the worker fails, once that has lasted long enough to be reported.
@@ -53,9 +56,9 @@ pub(super) struct Circuit {
 /// Queued requests reach the worker only as trials, with exponentially growing pauses.
 #[derive(Clone, Copy, Debug)]
 struct Backoff {
-    since_us: u64,
-    pause_us: u64,
-    next_trial_us: u64,
+    since: Instant,
+    pause: Duration,
+    next_trial_at: Instant,
     /// Whether requests that have not been queued avoid the worker too.
     diverts_arrivals: bool,
 }
@@ -64,14 +67,14 @@ struct Backoff {
 /// every worker would start one short outage after another, and hold up the queue forever.
 #[derive(Clone, Copy, Debug)]
 struct Outage {
-    since_us: u64,
-    until_us: u64,
+    since: Instant,
+    until: Instant,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Ejection {
-    duration_us: u64,
-    until_us: u64,
+    duration: Duration,
+    until: Instant,
 }
 
 /// The live workers that could serve a request, including the one that has just failed it.
@@ -83,26 +86,26 @@ pub(crate) struct Alternatives {
 }
 
 impl Circuit {
-    pub(super) fn new(now_us: u64) -> Self {
+    pub(super) fn new(now: Instant) -> Self {
         Self {
-            first_failure_us: now_us,
-            last_failure_us: now_us,
+            first_failure_at: now,
+            last_failure_at: now,
             ..Self::default()
         }
     }
 
-    pub(super) fn on_failure(&mut self, now_us: u64) {
-        if !self.has_just_failed(now_us) {
+    pub(super) fn on_failure(&mut self, now: Instant) {
+        if !self.has_just_failed(now) {
             self.end_streak();
         }
         self.streak = self.streak.saturating_add(1);
-        self.last_failure_us = self.last_failure_us.max(now_us);
+        self.last_failure_at = self.last_failure_at.max(now);
     }
 
     /// Starts the next pause, after a streak whose latest attempt had this `end`.
-    pub(super) fn back_off(&mut self, end: End, alternatives: Alternatives, now_us: u64) {
-        let since_us = self.backoff.map_or(now_us, |backoff| backoff.since_us);
-        let duration_us = now_us.saturating_sub(since_us.max(self.last_output_us));
+    pub(super) fn back_off(&mut self, end: End, alternatives: Alternatives, now: Instant) {
+        let since = self.backoff.map_or(now, |backoff| backoff.since);
+        let duration = now - since.max(self.last_output_at);
 
         let failure = end.failure();
         let is_server_error = failure.is_some_and(|failure| !failure.is_client_error());
@@ -115,60 +118,58 @@ impl Circuit {
             alternatives.working >= alternatives.failing
         };
         // Even then, the queue waits out a short outage. Afterwards, the clients should get the responses.
-        let is_short_outage = is_server_error && self.extend_outage(now_us) < STREAK_US;
-        let pause_us = if is_better_elsewhere || is_short_outage {
-            duration_us.clamp(PAUSE_US_MIN, PAUSE_US_MAX)
+        let is_short_outage = is_server_error && self.extend_outage(now) < STREAK_WINDOW;
+        let pause = if is_better_elsewhere || is_short_outage {
+            duration.clamp(PAUSE_MIN, PAUSE_MAX)
         } else {
-            0
+            Duration::ZERO
         };
 
         // Invalid requests should get their errors at once. But a worker that fails far faster than trials would allow
         // could swallow a whole burst before any of it is queued.
-        let trials_max = (now_us.saturating_sub(since_us) + PAUSE_US_MAX) / PAUSE_US_MIN;
+        let trials_max = micros(now - since + PAUSE_MAX) / micros(PAUSE_MIN);
         let is_flood = u64::from(self.streak) > trials_max;
 
         self.backoff = Some(Backoff {
-            since_us,
-            pause_us,
-            next_trial_us: now_us + pause_us,
+            since,
+            pause,
+            next_trial_at: now + pause,
             diverts_arrivals: is_better_elsewhere && (is_server_error || is_at_fault || is_flood),
         });
     }
 
     /// Starts or extends an outage, and returns how long it has lasted.
-    fn extend_outage(&mut self, now_us: u64) -> u64 {
-        let since_us = self
-            .current_outage(now_us)
-            .map_or(now_us, |outage| outage.since_us);
+    fn extend_outage(&mut self, now: Instant) -> Duration {
+        let since = self.current_outage(now).map_or(now, |outage| outage.since);
         self.outage = Some(Outage {
-            since_us,
-            until_us: now_us + STREAK_US,
+            since,
+            until: now + STREAK_WINDOW,
         });
-        now_us.saturating_sub(since_us)
+        now - since
     }
 
-    fn current_outage(&self, now_us: u64) -> Option<Outage> {
-        self.outage.filter(|outage| now_us < outage.until_us)
+    fn current_outage(&self, now: Instant) -> Option<Outage> {
+        self.outage.filter(|outage| now < outage.until)
     }
 
     /// Records the start of an attempt. Trials follow each other ever faster until one fails, because a non-streaming
     /// request can take minutes to show its success.
-    pub(super) const fn on_start(&mut self, now_us: u64) {
+    pub(super) fn on_start(&mut self, now: Instant) {
         if let Some(backoff) = &mut self.backoff
-            && now_us >= backoff.next_trial_us
+            && now >= backoff.next_trial_at
         {
-            backoff.next_trial_us = now_us + backoff.pause_us;
-            backoff.pause_us /= 4;
+            backoff.next_trial_at = now + backoff.pause;
+            backoff.pause /= 4;
         }
     }
 
-    /// Records the output of an attempt that began at `started_us`. Only a trial ends a backoff, because a broken engine
+    /// Records the output of an attempt that began at `started_at`. Only a trial ends a backoff, because a broken engine
     /// can still finish the requests that it accepted earlier. Their output merely keeps the pauses short.
-    pub(super) fn on_output(&mut self, started_us: u64, now_us: u64) {
-        self.last_output_us = now_us;
+    pub(super) fn on_output(&mut self, started_at: Instant, now: Instant) {
+        self.last_output_at = now;
         if self
             .backoff
-            .is_none_or(|backoff| started_us >= backoff.since_us)
+            .is_none_or(|backoff| started_at >= backoff.since)
         {
             self.end_streak();
         }
@@ -201,8 +202,8 @@ impl Circuit {
     }
 
     /// Reports how the worker fails, unless it has only had a burst of failures, as in a crash or a shutdown.
-    pub(super) const fn report(&mut self, symptom: End) {
-        if self.last_failure_us >= self.first_failure_us + EJECTION_US_MIN {
+    pub(super) fn report(&mut self, symptom: End) {
+        if self.last_failure_at >= self.first_failure_at + EJECTION_MIN {
             self.symptom = Some(symptom);
         }
     }
@@ -211,18 +212,20 @@ impl Circuit {
     ///
     /// The ejection is dated from that failure. A retry can take minutes, and its late success must not keep out a
     /// worker that has recovered (I19).
-    pub(super) fn eject(&mut self) -> Option<u64> {
-        if self.is_ejected(self.last_failure_us) {
+    pub(super) fn eject(&mut self) -> Option<Duration> {
+        if self.is_ejected(self.last_failure_at) {
             return None;
         }
 
-        let previous_us = self.ejection.map_or(0, |ejection| ejection.duration_us);
-        let duration_us = (2 * previous_us).clamp(EJECTION_US_MIN, EJECTION_US_MAX);
+        let previous = self
+            .ejection
+            .map_or(Duration::ZERO, |ejection| ejection.duration);
+        let duration = (2 * previous).clamp(EJECTION_MIN, EJECTION_MAX);
         self.ejection = Some(Ejection {
-            duration_us,
-            until_us: self.last_failure_us + duration_us,
+            duration,
+            until: self.last_failure_at + duration,
         });
-        Some(duration_us)
+        Some(duration)
     }
 
     pub(super) const fn readmit(&mut self) {
@@ -230,25 +233,27 @@ impl Circuit {
     }
 
     /// Returns whether the worker is eligible. `random` is a random number for this request and worker.
-    pub(super) fn admits(&self, now_us: u64, random: u64) -> bool {
-        self.ejection
-            .is_none_or(|ejection| now_us > ejection.until_us + mix(random) % RAMP_US)
+    pub(super) fn admits(&self, now: Instant, random: u64) -> bool {
+        self.ejection.is_none_or(|ejection| {
+            let delay = Duration::from_micros(mix(random) % micros(RAMP));
+            now > ejection.until + delay
+        })
     }
 
     /// Returns whether a request has to wait for the next trial.
-    pub(super) fn is_paused(&self, is_queued: bool, now_us: u64) -> bool {
+    pub(super) fn is_paused(&self, is_queued: bool, now: Instant) -> bool {
         self.backoff.is_some_and(|backoff| {
-            now_us < backoff.next_trial_us && (is_queued || backoff.diverts_arrivals)
+            now < backoff.next_trial_at && (is_queued || backoff.diverts_arrivals)
         })
     }
 
     /// Returns whether the worker's latest attempt was a recent failure.
-    const fn has_just_failed(&self, now_us: u64) -> bool {
-        self.streak > 0 && now_us < self.last_failure_us + STREAK_US
+    fn has_just_failed(&self, now: Instant) -> bool {
+        self.streak > 0 && now < self.last_failure_at + STREAK_WINDOW
     }
 
-    pub(super) const fn has_streak(&self, now_us: u64) -> bool {
-        self.streak >= STREAK_MIN && self.has_just_failed(now_us)
+    pub(super) fn has_streak(&self, now: Instant) -> bool {
+        self.streak >= STREAK_MIN && self.has_just_failed(now)
     }
 
     /// Returns whether the worker has recently failed a request that was probably valid.
@@ -257,28 +262,27 @@ impl Circuit {
     }
 
     /// Returns whether the worker is ejected, or well on its way there.
-    pub(super) fn is_failing(&self, now_us: u64) -> bool {
-        self.has_high_score() || self.is_ejected(now_us)
+    pub(super) fn is_failing(&self, now: Instant) -> bool {
+        self.has_high_score() || self.is_ejected(now)
     }
 
     /// Returns whether the worker has recovered, so that the circuit can be dropped.
-    pub(super) fn has_recovered(&self, now_us: u64) -> bool {
-        let is_ramping_up = self.is_ejected(now_us.saturating_sub(RAMP_US));
-        let still_fails = self.has_just_failed(now_us) || self.current_outage(now_us).is_some();
+    pub(super) fn has_recovered(&self, now: Instant) -> bool {
+        let is_ramping_up = self.is_ejected(now - RAMP);
+        let still_fails = self.has_just_failed(now) || self.current_outage(now).is_some();
         !still_fails && !self.is_blamed() && !is_ramping_up
     }
 
     /// Returns whether the failures are too old to matter. They outlast an ejection, during which nothing is learned.
-    pub(super) const fn is_outdated(&self, now_us: u64) -> bool {
-        now_us >= self.last_failure_us + 2 * EJECTION_US_MAX
+    pub(super) fn is_outdated(&self, now: Instant) -> bool {
+        now >= self.last_failure_at + 2 * EJECTION_MAX
     }
 
     fn has_high_score(&self) -> bool {
         self.score >= SCORE_MAX / 3.0
     }
 
-    pub(super) fn is_ejected(&self, now_us: u64) -> bool {
-        self.ejection
-            .is_some_and(|ejection| now_us < ejection.until_us)
+    pub(super) fn is_ejected(&self, now: Instant) -> bool {
+        self.ejection.is_some_and(|ejection| now < ejection.until)
     }
 }

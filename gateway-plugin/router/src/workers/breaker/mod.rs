@@ -22,12 +22,13 @@ use covey_prompt::Tenant;
 use parking_lot::Mutex;
 
 pub(crate) use self::circuit::Alternatives;
-use self::circuit::{Circuit, PAUSE_US_MAX};
+use self::circuit::{Circuit, PAUSE_MAX};
+use crate::clock::Instant;
 use crate::end::{End, Failure};
 
 /// Client errors and empty answers are usually legitimate, and come in bursts, such as the samples of one prompt. So only
-/// one in this interval is cross-checked or counted, in microseconds.
-const SAMPLE_INTERVAL_US: u64 = 1_000_000;
+/// one in this interval is cross-checked or counted.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The numbers of results per worker from which a pool's failure rate is estimated. The higher estimate counts: the
 /// long window is precise, and the short one notices at once if all workers start to fail.
 const WINDOWS: [u32; 2] = [8, u64::BITS];
@@ -56,10 +57,10 @@ impl Scope {
 pub(crate) struct Sample {
     pub(crate) end: End,
     pub(crate) scope: Scope,
-    pub(crate) ended_us: u64,
+    pub(crate) ended_at: Instant,
 }
 
-/// The circuit breaker of one worker. Times are on the router's clock.
+/// The circuit breaker of one worker.
 #[derive(Debug, Default)]
 pub(crate) struct Breaker {
     /// Lets decisions skip the lock at a worker without recent failures.
@@ -73,32 +74,32 @@ struct State {
     circuits: BTreeMap<Scope, Circuit>,
     results: Results,
     last_blamed: Option<Scope>,
-    last_cross_check: Option<(Scope, u64)>,
+    last_cross_check: Option<(Scope, Instant)>,
     /// Until this time, further empty answers are not counted.
-    next_empty_us: u64,
-    last_disconnect_us: Option<u64>,
+    next_empty_at: Instant,
+    last_disconnect_at: Option<Instant>,
     /// Failures before this time are explained by an outage or a restart.
-    reset_us: u64,
+    reset_at: Instant,
 }
 
 // The events.
 impl Breaker {
     /// Records that an attempt starts.
-    pub(crate) fn on_start(&self, scope: Scope, now_us: u64) {
-        self.update_existing(scope, |circuit| circuit.on_start(now_us));
+    pub(crate) fn on_start(&self, scope: Scope, now: Instant) {
+        self.update_existing(scope, |circuit| circuit.on_start(now));
     }
 
-    /// Records that an attempt that began at `started_us` has produced output.
-    pub(crate) fn on_output(&self, scope: Scope, started_us: u64, now_us: u64) {
+    /// Records that an attempt that began at `started_at` has produced output.
+    pub(crate) fn on_output(&self, scope: Scope, started_at: Instant, now: Instant) {
         for scope in [scope, Scope::AllTenants] {
-            self.update_existing(scope, |circuit| circuit.on_output(started_us, now_us));
+            self.update_existing(scope, |circuit| circuit.on_output(started_at, now));
         }
     }
 
     /// Records the end of an attempt.
     pub(crate) fn on_end(&self, sample: Sample, alternatives: impl FnOnce() -> Alternatives) {
         match sample.end {
-            End::Completed => return self.update(|state| state.on_success(sample.ended_us)),
+            End::Completed => return self.update(|state| state.on_success(sample.ended_at)),
             // Health checks cover unreachable workers, and the other two say nothing about this worker.
             End::Aborted | End::Failed(Failure::Unreachable | Failure::Transfer { .. }) => return,
             End::Empty | End::Truncated | End::Failed(_) => {}
@@ -108,7 +109,7 @@ impl Breaker {
         if has_streak {
             let alternatives = alternatives();
             self.update_existing(sample.scope, |circuit| {
-                circuit.back_off(sample.end, alternatives, sample.ended_us)
+                circuit.back_off(sample.end, alternatives, sample.ended_at)
             });
         }
     }
@@ -128,8 +129,8 @@ impl Breaker {
     }
 
     /// Records that the worker has requests, but computes nothing.
-    pub(crate) fn on_stall(&self, now_us: u64) {
-        self.update(|state| state.circuit(Scope::AllTenants, now_us).on_failure(now_us));
+    pub(crate) fn on_stall(&self, now: Instant) {
+        self.update(|state| state.circuit(Scope::AllTenants, now).on_failure(now));
     }
 
     /// Makes [`Self::symptom`] report how the worker fails, if its failures have lasted for a while.
@@ -139,8 +140,7 @@ impl Breaker {
 
     /// Ejects a worker that has failed or stalled. Returns for how long, or `None` if it is ejected already.
     pub(crate) fn eject(&self, scope: Scope) -> Option<Duration> {
-        let duration_us = self.state.lock().circuits.get_mut(&scope)?.eject()?;
-        Some(Duration::from_micros(duration_us))
+        self.state.lock().circuits.get_mut(&scope)?.eject()
     }
 
     /// Ends an ejection at once.
@@ -149,31 +149,33 @@ impl Breaker {
     }
 
     /// Forgets all failures so far, because the worker is down or is another engine now.
-    pub(crate) fn reset(&self, now_us: u64) {
+    pub(crate) fn reset(&self, now: Instant) {
         self.update(|state| {
             *state = State {
-                reset_us: now_us,
+                reset_at: now,
                 ..State::default()
             };
         });
     }
 
     /// Returns whether to *cross-check* a client error, which means trying the request on another worker.
-    pub(crate) fn samples_client_error(&self, scope: Scope, now_us: u64) -> bool {
+    pub(crate) fn samples_client_error(&self, scope: Scope, now: Instant) -> bool {
         // Once the worker has failed a valid request, every cross-check is likely to save one.
         if self.any(scope, Circuit::is_blamed) {
             return true;
         }
-        if !self.any(scope, |circuit| circuit.has_streak(now_us)) {
+        if !self.any(scope, |circuit| circuit.has_streak(now)) {
             return false;
         }
 
         let mut state = self.state.lock();
-        let is_due = state.last_cross_check.is_none_or(|(last_scope, last_us)| {
-            last_scope != scope || now_us >= last_us + SAMPLE_INTERVAL_US
-        });
+        let is_due = state
+            .last_cross_check
+            .is_none_or(|(last_scope, checked_at)| {
+                last_scope != scope || now >= checked_at + SAMPLE_INTERVAL
+            });
         if is_due {
-            state.last_cross_check = Some((scope, now_us));
+            state.last_cross_check = Some((scope, now));
         }
         is_due
     }
@@ -198,48 +200,47 @@ impl Breaker {
 // The queries.
 impl Breaker {
     /// Returns whether the worker is not ejected. `random` decides whether a request is part of the ramp-up afterwards.
-    pub(crate) fn admits(&self, scope: Scope, now_us: u64, random: u64) -> bool {
-        !self.any(scope, |circuit| !circuit.admits(now_us, random))
+    pub(crate) fn admits(&self, scope: Scope, now: Instant, random: u64) -> bool {
+        !self.any(scope, |circuit| !circuit.admits(now, random))
     }
 
     /// Returns whether a request that has not been queued should go to another worker.
-    pub(crate) fn diverts_arrivals(&self, scope: Scope, now_us: u64) -> bool {
-        self.any(scope, |circuit| circuit.is_paused(false, now_us))
+    pub(crate) fn diverts_arrivals(&self, scope: Scope, now: Instant) -> bool {
+        self.any(scope, |circuit| circuit.is_paused(false, now))
     }
 
-    /// Returns whether queued requests have to avoid the worker, which last answered anything at `last_seen_us`.
-    pub(super) fn holds_queue(&self, scope: Scope, last_seen_us: u64, now_us: u64) -> bool {
+    /// Returns whether queued requests have to avoid the worker, which last answered anything at `last_seen`.
+    pub(super) fn holds_queue(&self, scope: Scope, last_seen: Instant, now: Instant) -> bool {
         if !self.has_circuits.load(Ordering::Relaxed) {
             return false;
         }
 
         // After a broken connection, wait for any sign of life.
-        let disconnect_us = self.state.lock().last_disconnect_us;
-        let may_be_dead = disconnect_us
-            .is_some_and(|at_us| last_seen_us <= at_us && now_us < at_us + PAUSE_US_MAX);
-        may_be_dead || self.any(scope, |circuit| circuit.is_paused(true, now_us))
+        let last_disconnect = self.state.lock().last_disconnect_at;
+        let may_be_dead = last_disconnect.is_some_and(|at| last_seen <= at && now < at + PAUSE_MAX);
+        may_be_dead || self.any(scope, |circuit| circuit.is_paused(true, now))
     }
 
     /// Returns whether the worker is ejected, or has just failed several requests in a row.
-    pub(crate) fn is_open(&self, scope: Scope, now_us: u64) -> bool {
+    pub(crate) fn is_open(&self, scope: Scope, now: Instant) -> bool {
         self.any(scope, |circuit| {
-            circuit.has_streak(now_us) || circuit.is_ejected(now_us)
+            circuit.has_streak(now) || circuit.is_ejected(now)
         })
     }
 
     /// Returns whether the worker is ejected, or well on its way there.
-    pub(crate) fn is_failing(&self, scope: Scope, now_us: u64) -> bool {
+    pub(crate) fn is_failing(&self, scope: Scope, now: Instant) -> bool {
         self.any(scope, |circuit| {
-            circuit.is_failing(now_us) && !circuit.is_outdated(now_us)
+            circuit.is_failing(now) && !circuit.is_outdated(now)
         })
     }
 
     /// Returns how the worker fails, if it keeps standing out from its pool for any tenant.
-    pub(super) fn symptom(&self, now_us: u64) -> Option<End> {
+    pub(super) fn symptom(&self, now: Instant) -> Option<End> {
         let state = self.state.lock();
         let circuits = state.circuits.values();
         circuits
-            .filter(|circuit| !circuit.is_outdated(now_us))
+            .filter(|circuit| !circuit.is_outdated(now))
             .find_map(|circuit| circuit.symptom)
     }
 
@@ -258,13 +259,13 @@ impl Breaker {
 }
 
 impl State {
-    fn on_success(&mut self, now_us: u64) {
+    fn on_success(&mut self, now: Instant) {
         self.results.push(false);
 
         // The pool's failure rate covers all tenants, so any tenant's success speaks for the worker.
         self.circuits.retain(|_, circuit| {
             circuit.on_success();
-            !circuit.has_recovered(now_us)
+            !circuit.has_recovered(now)
         });
     }
 
@@ -275,34 +276,34 @@ impl State {
             self.results.push(true);
         }
         if sample.end == End::Failed(Failure::Broken) {
-            self.last_disconnect_us = Some(sample.ended_us);
+            self.last_disconnect_at = Some(sample.ended_at);
         }
 
-        let circuit = self.circuit(sample.scope, sample.ended_us);
-        circuit.on_failure(sample.ended_us);
-        circuit.has_streak(sample.ended_us)
+        let circuit = self.circuit(sample.scope, sample.ended_at);
+        circuit.on_failure(sample.ended_at);
+        circuit.has_streak(sample.ended_at)
     }
 
     fn blame(&mut self, sample: Sample, pool_failure_rate: f64) -> Option<Scope> {
-        if sample.ended_us < self.reset_us {
+        if sample.ended_at < self.reset_at {
             return None;
         }
 
         if sample.end == End::Empty {
-            if sample.ended_us < self.next_empty_us {
+            if sample.ended_at < self.next_empty_at {
                 return None;
             }
-            self.next_empty_us = sample.ended_us + SAMPLE_INTERVAL_US;
+            self.next_empty_at = sample.ended_at + SAMPLE_INTERVAL;
         }
 
-        let own = self.circuit(sample.scope, sample.ended_us);
+        let own = self.circuit(sample.scope, sample.ended_at);
         let stands_out = own.blame(pool_failure_rate);
 
         // A failure concerns all tenants only if the previous one was another tenant's. No tenant can cause that alone.
         let previous = self.last_blamed.replace(sample.scope);
         if previous.is_some_and(|previous| previous != sample.scope) {
-            let shared = self.circuit(Scope::AllTenants, sample.ended_us);
-            shared.on_failure(sample.ended_us);
+            let shared = self.circuit(Scope::AllTenants, sample.ended_at);
+            shared.on_failure(sample.ended_at);
             if shared.blame(pool_failure_rate) {
                 return Some(Scope::AllTenants);
             }
@@ -310,12 +311,11 @@ impl State {
         stands_out.then_some(sample.scope)
     }
 
-    fn circuit(&mut self, scope: Scope, now_us: u64) -> &mut Circuit {
-        self.circuits
-            .retain(|_, circuit| !circuit.is_outdated(now_us));
+    fn circuit(&mut self, scope: Scope, now: Instant) -> &mut Circuit {
+        self.circuits.retain(|_, circuit| !circuit.is_outdated(now));
         self.circuits
             .entry(scope)
-            .or_insert_with(|| Circuit::new(now_us))
+            .or_insert_with(|| Circuit::new(now))
     }
 }
 

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use crate::clock::micros;
+use crate::clock::Instant;
 
 /// The path of a ping. Any status will do. Unlike `/health`, this endpoint does not wait for a busy engine's scheduler.
 pub const PING_PATH: &str = "/v1/models";
@@ -18,13 +18,13 @@ pub const SILENCE_CHECK_DELAY: Duration = Duration::from_secs(2);
 
 /// Each gateway in the mesh adds this much to the silence before a ping, so that a worker with long non-streaming
 /// requests from all gateways gets about two pings per second.
-const QUIET_US_PER_GATEWAY: u64 = 500_000;
+const QUIET_PER_GATEWAY: Duration = Duration::from_millis(500);
 /// The longest silence before a ping.
-const QUIET_US_MAX: u64 = 20_000_000;
+const QUIET_MAX: Duration = Duration::from_secs(20);
 /// The silence after which a worker is considered dead.
-const DEAD_US: u64 = 30_000_000;
+const DEAD_AFTER: Duration = Duration::from_secs(30);
 /// How often requests look for the result of a ping. This is also the shortest interval between pings.
-const RECHECK_US: u64 = 500_000;
+const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a request should wait for a silent worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,8 +41,8 @@ pub enum Patience {
 pub enum Silence {
     /// Keep waiting.
     Wait {
-        /// When to check again, on the router's clock.
-        until_us: u64,
+        /// When to check again.
+        until: Instant,
     },
     /// Request [`PING_PATH`] in the background, pass the result to [`Probes::record_ping`](crate::Probes::record_ping),
     /// and meanwhile check again.
@@ -67,116 +67,114 @@ pub enum Ping {
     NotSent,
 }
 
-/// The circumstances of one waiting request. Times are on the router's clock.
+/// The circumstances of one waiting request.
 #[derive(Clone, Copy)]
 pub(crate) struct SilentRequest {
     /// When the request was sent or the worker was last seen, whichever is later.
-    pub(crate) since_us: u64,
+    pub(crate) since: Instant,
     pub(crate) patience: Patience,
     /// How many gateways may be pinging the worker routinely.
     pub(crate) gateways: u64,
 }
 
-/// The state of the pings to one worker. Times are on the router's clock.
+/// The state of the pings to one worker.
 #[derive(Debug, Default)]
 pub(crate) struct Liveness {
     /// The last sign of life, including error responses and refused connections.
-    alive_us: u64,
+    alive_at: Instant,
     /// When the ping in flight was started.
-    ping_started_us: Option<u64>,
-    next_ping_us: u64,
+    ping_started_at: Option<Instant>,
+    next_ping_at: Instant,
     failures: Option<FailedPings>,
 }
 
 /// An unbroken series of failed pings.
 #[derive(Clone, Copy, Debug)]
 struct FailedPings {
-    started_us: u64,
-    ended_us: u64,
+    started_at: Instant,
+    ended_at: Instant,
     /// The start of the part of the series in which not even a reset came back.
-    unanswered_since_us: u64,
+    unanswered_since: Instant,
 }
 
 impl Liveness {
-    pub(crate) const fn record_alive(&mut self, now_us: u64) {
-        self.alive_us = now_us;
+    pub(crate) const fn record_alive(&mut self, now: Instant) {
+        self.alive_at = now;
         self.failures = None;
     }
 
-    pub(crate) fn record_ping(&mut self, ping: Ping, now_us: u64) {
-        let started_us = self.ping_started_us.take().unwrap_or(now_us);
-        self.next_ping_us = started_us + RECHECK_US;
+    pub(crate) fn record_ping(&mut self, ping: Ping, now: Instant) {
+        let started_at = self.ping_started_at.take().unwrap_or(now);
+        self.next_ping_at = started_at + RECHECK_INTERVAL;
 
         match ping {
-            Ping::Answered | Ping::Refused => self.record_alive(now_us),
+            Ping::Answered | Ping::Refused => self.record_alive(now),
             Ping::NotSent => {}
             Ping::Reset | Ping::Unanswered => {
                 // The worker may have recovered while nobody was pinging it.
                 self.failures
-                    .take_if(|series| series.ended_us + micros(SILENCE_CHECK_DELAY) < started_us);
+                    .take_if(|series| series.ended_at + SILENCE_CHECK_DELAY < started_at);
 
                 let series = self.failures.get_or_insert(FailedPings {
-                    started_us,
-                    ended_us: now_us,
-                    unanswered_since_us: started_us,
+                    started_at,
+                    ended_at: now,
+                    unanswered_since: started_at,
                 });
-                series.ended_us = now_us;
+                series.ended_at = now;
                 if ping == Ping::Reset {
-                    series.unanswered_since_us = now_us;
+                    series.unanswered_since = now;
                 }
             }
         }
     }
 
     /// Returns whether the ping in flight is taking longer than a responsive worker would need.
-    pub(crate) fn is_ping_overdue(&self, now_us: u64) -> bool {
-        self.ping_started_us
-            .is_some_and(|started_us| now_us >= started_us + RECHECK_US)
+    pub(crate) fn is_ping_overdue(&self, now: Instant) -> bool {
+        self.ping_started_at
+            .is_some_and(|started_at| now >= started_at + RECHECK_INTERVAL)
     }
 
-    pub(crate) fn check(&mut self, request: SilentRequest, now_us: u64) -> Silence {
-        let since_us = request.since_us.max(self.alive_us);
-        if self.should_give_up(request.patience, since_us, now_us) {
+    pub(crate) fn check(&mut self, request: SilentRequest, now: Instant) -> Silence {
+        let since = request.since.max(self.alive_at);
+        if self.should_give_up(request.patience, since, now) {
             return Silence::GiveUp;
         }
 
-        let quiet_us_min = micros(SILENCE_CHECK_DELAY);
-        let quiet_us = match request.patience {
+        let quiet = match request.patience {
             Patience::UntilUnreachable => {
-                (request.gateways * QUIET_US_PER_GATEWAY).clamp(quiet_us_min, QUIET_US_MAX)
+                let gateways = u32::try_from(request.gateways).unwrap_or(u32::MAX);
+                (QUIET_PER_GATEWAY * gateways).clamp(SILENCE_CHECK_DELAY, QUIET_MAX)
             }
-            Patience::UntilDead => QUIET_US_MAX,
+            Patience::UntilDead => QUIET_MAX,
         };
-        if now_us < since_us + quiet_us {
+        if now < since + quiet {
             // The request's circumstances can change, so do not sleep through a long quiet period.
             return Silence::Wait {
-                until_us: (since_us + quiet_us).min(now_us + quiet_us_min),
+                until: (since + quiet).min(now + SILENCE_CHECK_DELAY),
             };
         }
 
-        if now_us < self.next_ping_us {
+        if now < self.next_ping_at {
             return Silence::Wait {
-                until_us: now_us + RECHECK_US,
+                until: now + RECHECK_INTERVAL,
             };
         }
 
-        self.ping_started_us = Some(now_us);
+        self.ping_started_at = Some(now);
         // This deadline applies only if the driver loses the ping.
-        self.next_ping_us = now_us + 2 * micros(PING_TIMEOUT);
+        self.next_ping_at = now + 2 * PING_TIMEOUT;
         Silence::Ping
     }
 
     /// Elapsed time alone never suffices, because the gateway itself may have been paused.
-    fn should_give_up(&self, patience: Patience, since_us: u64, now_us: u64) -> bool {
+    fn should_give_up(&self, patience: Patience, since: Instant, now: Instant) -> bool {
         let Some(series) = self.failures else {
             return false;
         };
-        let timeout_us = micros(PING_TIMEOUT);
 
-        let is_unreachable =
-            series.ended_us >= series.unanswered_since_us.max(since_us) + timeout_us;
-        let is_dead = series.ended_us >= series.started_us.max(since_us) + timeout_us
-            && now_us >= since_us + DEAD_US;
+        let is_unreachable = series.ended_at >= series.unanswered_since.max(since) + PING_TIMEOUT;
+        let is_dead = series.ended_at >= series.started_at.max(since) + PING_TIMEOUT
+            && now >= since + DEAD_AFTER;
         is_dead || (is_unreachable && patience == Patience::UntilUnreachable)
     }
 }
@@ -185,32 +183,36 @@ impl Liveness {
 mod tests {
     use super::*;
 
-    const SECOND: u64 = 1_000_000;
+    fn at(seconds: u64) -> Instant {
+        Instant::ZERO + Duration::from_secs(seconds)
+    }
 
     /// Runs 50 silent requests for five minutes. Every ping ends with `result` after `ping_s` seconds. Returns the
     /// second in which the requests were abandoned, and the number of pings.
     fn run(patience: Patience, gateways: u64, result: Ping, ping_s: u64) -> (Option<u64>, u64) {
         let request = SilentRequest {
-            since_us: 0,
+            since: Instant::ZERO,
             patience,
             gateways,
         };
         let mut liveness = Liveness::default();
-        let mut ping_end_us = None;
+        let mut ping_ends_at = None;
         let mut pings = 0;
 
-        for now_us in (0..300 * SECOND).step_by(100_000) {
-            if ping_end_us.take_if(|end_us| *end_us <= now_us).is_some() {
-                liveness.record_ping(result, now_us);
+        for step in 0..3_000 {
+            let elapsed = Duration::from_millis(100 * step);
+            let now = Instant::ZERO + elapsed;
+            if ping_ends_at.take_if(|ends_at| *ends_at <= now).is_some() {
+                liveness.record_ping(result, now);
             }
             for _ in 0..50 {
-                match liveness.check(request, now_us) {
-                    Silence::Wait { until_us } => assert!(until_us > now_us),
+                match liveness.check(request, now) {
+                    Silence::Wait { until } => assert!(until > now),
                     Silence::Ping => {
                         pings += 1;
-                        ping_end_us = Some(now_us + ping_s * SECOND);
+                        ping_ends_at = Some(now + Duration::from_secs(ping_s));
                     }
-                    Silence::GiveUp => return (Some(now_us / SECOND), pings),
+                    Silence::GiveUp => return (Some(elapsed.as_secs()), pings),
                 }
             }
         }
@@ -262,16 +264,16 @@ mod tests {
     fn neither_old_failures_nor_a_paused_gateway_end_a_request() {
         let mut liveness = Liveness::default();
         let mut request = SilentRequest {
-            since_us: 0,
+            since: Instant::ZERO,
             patience: Patience::UntilUnreachable,
             gateways: 1,
         };
-        assert_eq!(liveness.check(request, 2 * SECOND), Silence::Ping);
-        liveness.record_ping(Ping::Unanswered, 7 * SECOND);
+        assert_eq!(liveness.check(request, at(2)), Silence::Ping);
+        liveness.record_ping(Ping::Unanswered, at(7));
 
-        request.since_us = 8 * SECOND;
-        assert_eq!(liveness.check(request, 100 * SECOND), Silence::Ping);
-        liveness.record_ping(Ping::Unanswered, 100 * SECOND);
-        assert_ne!(liveness.check(request, 100 * SECOND), Silence::GiveUp);
+        request.since = at(8);
+        assert_eq!(liveness.check(request, at(100)), Silence::Ping);
+        liveness.record_ping(Ping::Unanswered, at(100));
+        assert_ne!(liveness.check(request, at(100)), Silence::GiveUp);
     }
 }

@@ -23,4 +23,4 @@ pub(crate) use self::reads::{Access, FAILURES_MAX};
 pub(crate) use self::results::{
     CacheSizes, Measurement, Owner, ProbeResults, decode_description, encode_description,
 };
-pub(crate) use self::schedule::{Duty, NEVER, Probing, REQUESTED_PAUSE_US, Situation};
+pub(crate) use self::schedule::{Duty, Probing, REQUESTED_PAUSE, Situation};

@@ -1,9 +1,12 @@
 //! [`Probe`] names the periodic requests to an engine, and [`ProbeFailures`] tracks their errors for operators.
 
+use std::time::Duration;
+
+use crate::clock::Instant;
 use crate::engine::EngineKind;
 
 /// The minimum time between two log lines about one probe of a worker. A busy engine can fail every other read.
-const LOG_INTERVAL_US: u64 = 60_000_000;
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A periodic request to an engine. Only the health check has to succeed for the engine to be used. The names appear in
 /// logs, metrics and `covey doctor`.
@@ -72,15 +75,15 @@ pub struct ProbeFailures {
     pub count: u64,
     /// Why the last read failed, or `None` if it succeeded.
     pub error: Option<String>,
-    next_log_us: u64,
+    next_log_at: Instant,
 }
 
 impl ProbeFailures {
     /// Records the result of a read. Returns whether it is a new failure that should be logged.
-    pub(crate) fn record(&mut self, error: Option<&str>, now_us: u64) -> bool {
-        let is_new = error.is_some() && self.error.is_none() && now_us >= self.next_log_us;
+    pub(crate) fn record(&mut self, error: Option<&str>, now: Instant) -> bool {
+        let is_new = error.is_some() && self.error.is_none() && now >= self.next_log_at;
         if is_new {
-            self.next_log_us = now_us + LOG_INTERVAL_US;
+            self.next_log_at = now + LOG_INTERVAL;
         }
 
         self.count += u64::from(error.is_some());
@@ -98,9 +101,10 @@ mod tests {
         let mut failures = ProbeFailures::default();
         let error = Some("status 501");
 
-        let logged = [error, None, error].map(|error| failures.record(error, 0));
+        let logged = [error, None, error].map(|error| failures.record(error, Instant::ZERO));
         assert_eq!(logged, [true, false, false]);
-        let logged = [error, None, error].map(|error| failures.record(error, LOG_INTERVAL_US));
+        let later = Instant::ZERO + LOG_INTERVAL;
+        let logged = [error, None, error].map(|error| failures.record(error, later));
         assert_eq!((logged, failures.count), ([false, false, true], 4));
     }
 }

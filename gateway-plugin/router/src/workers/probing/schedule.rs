@@ -12,6 +12,7 @@
 //! verdict. Upholds I16 and I19.
 
 use std::cmp::Reverse;
+use std::time::Duration;
 
 use covey_crdt::id::ReplicaId;
 use strum::{EnumCount as _, VariantArray as _};
@@ -22,34 +23,32 @@ use super::probe::Probe;
 use super::read_error::ReadError;
 use super::reads::{Access, FAILURES_MAX, Outcome, Reads};
 use super::results::{CacheSizes, Owner, ProbeResults};
-use crate::clock::micros;
+use crate::clock::{Instant, micros};
 use crate::config::{Config, WorkerSpec};
 use crate::random::mix;
 use crate::registers::encode;
 use crate::workers::Health;
 
-/// The due time of a probe that is not scheduled.
-pub(crate) const NEVER: u64 = u64::MAX;
 /// The shortest pause between probes that requests trigger.
-pub(crate) const REQUESTED_PAUSE_US: u64 = 200_000;
+pub(crate) const REQUESTED_PAUSE: Duration = Duration::from_millis(200);
 
 const OWNERS: usize = 2;
 /// Gateways take over in order of priority, so that most of them see two new owners before their turn comes. These are
 /// the mean time between two turns, and the longest delay.
-const TAKEOVER_STEP_US: u64 = 50_000;
-const TAKEOVER_US_MAX: u64 = 1_000_000;
+const TAKEOVER_STEP: Duration = Duration::from_millis(50);
+const TAKEOVER_DELAY_MAX: Duration = Duration::from_secs(1);
 /// The time allowed for an owner's boot ID to reach the replica, and for a new gateway to receive the registers.
-const CONFIRMATION_US: u64 = 1_000_000;
+const CONFIRMATION_DELAY: Duration = Duration::from_secs(1);
 /// A follower's routine checks are at least this many intervals apart. All followers together send one per interval.
 const RARE_INTERVALS: u64 = 30;
 /// The longest pause between scrapes when they are the only evidence of progress or load.
-const URGENT_PAUSE_US: u64 = 1_000_000;
+const URGENT_PAUSE: Duration = Duration::from_secs(1);
 /// The server info is expensive for some engines, and changes only when they restart.
-const SERVER_INFO_PAUSE_US: u64 = 60_000_000;
+const SERVER_INFO_PAUSE: Duration = Duration::from_secs(60);
 /// A gateway that owns more workers than this probes each of them less often.
 const OWNED_MAX: u64 = 1_000;
 
-/// The probe state of one worker. Times are on the router's clock.
+/// The probe state of one worker.
 #[derive(Debug, Default)]
 pub(crate) struct Probing {
     /// Identifies the worker's registers. Gateways share results only if they would send the same probes.
@@ -78,7 +77,7 @@ pub(crate) enum Duty {
     Follower,
     /// Becomes an owner at the given time, unless other gateways do so first.
     Candidate {
-        takeover_us: u64,
+        takeover_at: Instant,
     },
     Owner,
     /// The owner that also sends the extra scrapes for a busy worker.
@@ -95,7 +94,7 @@ pub(crate) struct PeerSummary {
     cache_sizes: CacheSizes,
     /// The owners whose health checks fail, and since when there have been any.
     failing: Vec<ReplicaId>,
-    failing_since_us: u64,
+    failing_since: Instant,
 }
 
 impl PeerSummary {
@@ -126,41 +125,41 @@ pub(crate) struct Situation<'a> {
     pub(crate) has_report: bool,
     /// Whether the scheduler needs fresh metrics.
     pub(crate) is_report_wanted: bool,
-    pub(crate) now_us: u64,
+    pub(crate) now: Instant,
 }
 
 impl Situation<'_> {
     /// Returns the configured interval of a probe.
-    fn interval_us(&self, probe: Probe) -> u64 {
-        micros(match probe {
+    fn interval(&self, probe: Probe) -> Duration {
+        match probe {
             Probe::Health => self.config.health_interval,
             Probe::Models | Probe::Metrics | Probe::ServerInfo => self.config.probe_interval,
-        })
+        }
     }
 
     /// Lengthens a pause if this gateway owns very many workers.
-    fn stretched(&self, pause_us: u64) -> u64 {
-        pause_us.saturating_mul(self.owned.max(OWNED_MAX)) / OWNED_MAX
+    fn stretched(&self, pause: Duration) -> Duration {
+        Duration::from_micros(micros(pause).saturating_mul(self.owned.max(OWNED_MAX)) / OWNED_MAX)
     }
 
     /// Converts an owner's pause to that of a follower's routine check.
-    fn rarely(&self, pause_us: u64) -> u64 {
-        pause_us.saturating_mul(self.gateways.max(RARE_INTERVALS))
+    fn rarely(&self, pause: Duration) -> Duration {
+        multiple_of(pause, self.gateways.max(RARE_INTERVALS))
     }
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Timer {
     /// When the probe last started or ended. `None` until the worker has a schedule.
-    last_us: Option<u64>,
+    last_at: Option<Instant>,
     starts: u64,
-    wanted_us: Option<u64>,
-    due_us: u64,
+    wanted_at: Option<Instant>,
+    due: Instant,
     /// Consecutive failed reads, and the error of the last one.
     failures: u32,
     error: Option<ReadError>,
     /// Since when the owners have been unable to read the endpoint.
-    peers_failed_us: Option<u64>,
+    peers_failed_since: Option<Instant>,
 }
 
 impl Probing {
@@ -205,10 +204,10 @@ impl Probing {
         matches!(self.duty, Duty::Follower)
     }
 
-    pub(crate) const fn takeover_us(&self) -> u64 {
+    pub(crate) const fn takeover_at(&self) -> Instant {
         match self.duty {
-            Duty::Candidate { takeover_us } => takeover_us,
-            Duty::Follower | Duty::Owner | Duty::FirstOwner => NEVER,
+            Duty::Candidate { takeover_at } => takeover_at,
+            Duty::Follower | Duty::Owner | Duty::FirstOwner => Instant::NEVER,
         }
     }
 
@@ -231,7 +230,7 @@ impl Probing {
         owners: &[Owner],
         health: &Health,
         config: &Config,
-        now_us: u64,
+        now: Instant,
     ) {
         let mut peers = PeerSummary::default();
         for owner in owners {
@@ -244,10 +243,10 @@ impl Probing {
                 peers.cache_sizes = peers.cache_sizes.or(results.cache_sizes);
             }
         }
-        peers.failing_since_us = if self.peers.failing.is_empty() {
-            now_us
+        peers.failing_since = if self.peers.failing.is_empty() {
+            now
         } else {
-            self.peers.failing_since_us
+            self.peers.failing_since
         };
 
         let has_recovered = peers.is_up && !self.peers.is_up;
@@ -261,11 +260,11 @@ impl Probing {
         }
 
         // Spread the followers' checks, so that the engine does not get all of them at once.
-        let offset_us = fraction_of(micros(config.health_interval), self.own.priority);
+        let offset = fraction_of(config.health_interval, self.own.priority);
         if has_recovered && health.is_failing() {
-            self.record_end(Probe::Health, now_us.saturating_sub(offset_us));
+            self.record_end(Probe::Health, now - offset);
         } else if has_new_failure && !health.is_failing() {
-            self.want(Probe::Health, now_us + offset_us / 4);
+            self.want(Probe::Health, now + offset / 4);
         }
     }
 
@@ -297,18 +296,18 @@ impl Probing {
         }
 
         if !self.is_owner() {
-            let takeover_us = self
-                .takeover_us()
-                .min(situation.now_us + self.takeover_delay_us(ahead, situation));
-            if situation.now_us < takeover_us {
-                self.duty = Duty::Candidate { takeover_us };
+            let takeover_at = self
+                .takeover_at()
+                .min(situation.now + self.takeover_delay(ahead, situation));
+            if situation.now < takeover_at {
+                self.duty = Duty::Candidate { takeover_at };
                 return;
             }
 
             // Until its own read, a new owner passes on the description that the previous owners found.
             self.has_new_description = true;
-            self.want(Probe::Health, situation.now_us);
-            self.want(Probe::ServerInfo, situation.now_us);
+            self.want(Probe::Health, situation.now);
+            self.want(Probe::ServerInfo, situation.now);
         }
         self.duty = if ahead == 0 {
             Duty::FirstOwner
@@ -318,8 +317,8 @@ impl Probing {
     }
 
     /// Returns how long the current probe has been running, at most.
-    pub(crate) fn elapsed_us(&self, probe: Probe, now_us: u64) -> u64 {
-        now_us.saturating_sub(self.timers[probe as usize].last_us.unwrap_or(now_us))
+    pub(crate) fn elapsed(&self, probe: Probe, now: Instant) -> Duration {
+        now - self.timers[probe as usize].last_at.unwrap_or(now)
     }
 
     /// Drops this gateway's results, which would go stale. Failures are kept, or a blocked gateway would take over again.
@@ -332,46 +331,46 @@ impl Probing {
         };
     }
 
-    fn takeover_delay_us(&self, ahead: usize, situation: Situation<'_>) -> u64 {
-        let window_us = (TAKEOVER_STEP_US * (situation.gateways - 1)).min(TAKEOVER_US_MAX);
-        let turn_us = fraction_of(window_us, !self.own.priority);
+    fn takeover_delay(&self, ahead: usize, situation: Situation<'_>) -> Duration {
+        let window = multiple_of(TAKEOVER_STEP, situation.gateways - 1).min(TAKEOVER_DELAY_MAX);
+        let turn = fraction_of(window, !self.own.priority);
         if ahead >= OWNERS || situation.is_joining {
-            turn_us + CONFIRMATION_US
+            turn + CONFIRMATION_DELAY
         } else {
-            turn_us
+            turn
         }
     }
 
     /// Returns whether all other owners' checks fail, and they have had time to look for progress in the metrics.
-    pub(crate) const fn peers_confirm_failure(&self, now_us: u64) -> bool {
+    pub(crate) fn peers_confirm_failure(&self, now: Instant) -> bool {
         self.peers.has_failing()
             && !self.peers.is_up
-            && now_us >= self.peers.failing_since_us + URGENT_PAUSE_US
+            && now >= self.peers.failing_since + URGENT_PAUSE
     }
 
-    /// Asks for a probe no later than `at_us`, regardless of this gateway's duty.
-    pub(crate) fn want(&mut self, probe: Probe, at_us: u64) {
-        let wanted_us = &mut self.timers[probe as usize].wanted_us;
-        *wanted_us = Some(at_us.min(wanted_us.unwrap_or(NEVER)));
+    /// Asks for a probe no later than `deadline`, regardless of this gateway's duty.
+    pub(crate) fn want(&mut self, probe: Probe, deadline: Instant) {
+        let wanted_at = &mut self.timers[probe as usize].wanted_at;
+        *wanted_at = Some(deadline.min(wanted_at.unwrap_or(Instant::NEVER)));
     }
 
     /// Asks for a probe as soon as possible, but at most once per second.
     pub(crate) fn want_soon(&mut self, probe: Probe) {
-        let last_us = self.timers[probe as usize].last_us.unwrap_or(0);
-        self.want(probe, last_us + URGENT_PAUSE_US);
+        let last_at = self.timers[probe as usize].last_at.unwrap_or(Instant::ZERO);
+        self.want(probe, last_at + URGENT_PAUSE);
     }
 
-    pub(crate) const fn record_start(&mut self, probe: Probe, now_us: u64) {
+    pub(crate) const fn record_start(&mut self, probe: Probe, now: Instant) {
         let timer = &mut self.timers[probe as usize];
-        timer.last_us = Some(now_us);
+        timer.last_at = Some(now);
         timer.starts += 1;
-        timer.wanted_us = None;
-        timer.due_us = NEVER;
+        timer.wanted_at = None;
+        timer.due = Instant::NEVER;
     }
 
     /// Starts the pause before the next probe, so that a slow engine does not get probes back to back.
-    pub(crate) const fn record_end(&mut self, probe: Probe, now_us: u64) {
-        self.timers[probe as usize].last_us = Some(now_us);
+    pub(crate) const fn record_end(&mut self, probe: Probe, now: Instant) {
+        self.timers[probe as usize].last_at = Some(now);
     }
 
     /// Records whether an endpoint could be read, and withdraws what this gateway can no longer vouch for.
@@ -415,57 +414,60 @@ impl Probing {
         }
     }
 
-    /// Returns when a probe is due or the duty changes, or [`NEVER`].
-    pub(crate) fn due_us(&self, probe: Probe) -> u64 {
-        self.timers[probe as usize].due_us.min(self.takeover_us())
+    /// Returns when a probe is due or the duty changes, or [`Instant::NEVER`].
+    pub(crate) fn due(&self, probe: Probe) -> Instant {
+        self.timers[probe as usize].due.min(self.takeover_at())
     }
 
     /// Computes when each probe is due.
     pub(crate) fn schedule(&mut self, situation: Situation<'_>) {
         for &probe in Probe::VARIANTS {
             let timer = &mut self.timers[probe as usize];
-            let last_us = *timer.last_us.get_or_insert(situation.now_us);
+            let last_at = *timer.last_at.get_or_insert(situation.now);
             if self.peers.reads.has_failed(probe) {
-                timer.peers_failed_us.get_or_insert(situation.now_us);
+                timer.peers_failed_since.get_or_insert(situation.now);
             } else {
-                timer.peers_failed_us = None;
+                timer.peers_failed_since = None;
             }
 
             // Any client can trigger a read of the models by naming an unknown one, so these reads are rate limited.
-            let mut wanted_us = timer.wanted_us.unwrap_or(NEVER);
+            let mut wanted_at = timer.wanted_at.unwrap_or(Instant::NEVER);
             if probe == Probe::Models && timer.starts > 0 {
-                wanted_us = wanted_us.max(last_us + REQUESTED_PAUSE_US);
+                wanted_at = wanted_at.max(last_at + REQUESTED_PAUSE);
             }
 
-            let pauses_us = [
-                self.regular_pause_us(probe, situation),
-                self.retry_pause_us(probe, situation),
+            let pauses = [
+                self.regular_pause(probe, situation),
+                self.retry_pause(probe, situation),
             ];
-            let periodic_us = match pauses_us.into_iter().flatten().min() {
-                Some(pause_us) => last_us.saturating_add(self.jittered(probe, pause_us)),
-                None => NEVER,
+            let periodic_at = match pauses.into_iter().flatten().min() {
+                Some(pause) => last_at + self.jittered(probe, pause),
+                None => Instant::NEVER,
             };
 
-            let verification_us = self.verification_us(probe, situation).unwrap_or(NEVER);
-            self.timers[probe as usize].due_us = wanted_us.min(periodic_us).min(verification_us);
+            let verification_at = self
+                .verification_at(probe, situation)
+                .unwrap_or(Instant::NEVER);
+            self.timers[probe as usize].due = wanted_at.min(periodic_at).min(verification_at);
         }
     }
 
     /// The first pause spreads the workers over time. Later pauses vary by 10 %, so that the workers stay apart.
-    fn jittered(&self, probe: Probe, pause_us: u64) -> u64 {
+    fn jittered(&self, probe: Probe, pause: Duration) -> Duration {
         let starts = self.timers[probe as usize].starts;
         let random = mix(self.own.priority ^ (starts << 2 | probe as u64));
         if starts <= 1 {
-            pause_us / 2 + fraction_of(pause_us / 2, random)
+            pause / 2 + fraction_of(pause / 2, random)
         } else {
-            (pause_us - pause_us / 10).saturating_add(fraction_of(pause_us / 5, random))
+            let tenth = Duration::from_micros(micros(pause) / 10);
+            (pause - tenth).saturating_add(fraction_of(pause / 5, random))
         }
     }
 
     /// Returns the mean pause between two probes, or `None` if this gateway leaves the probe to the owners.
-    fn regular_pause_us(&self, probe: Probe, situation: Situation<'_>) -> Option<u64> {
+    fn regular_pause(&self, probe: Probe, situation: Situation<'_>) -> Option<Duration> {
         let health = situation.health;
-        let interval_us = situation.interval_us(probe);
+        let interval = situation.interval(probe);
         let is_owner = self.is_owner();
         let is_first_owner = self.duty == Duty::FirstOwner;
         let is_health_in_doubt = if health.is_down() {
@@ -477,14 +479,14 @@ impl Probing {
         // Whatever blocks one endpoint may block the others too.
         let is_blocked = self.own.reads.blocked(self.peers.reads).next().is_some();
 
-        let pause_us = match probe {
-            Probe::Health if is_health_in_doubt || is_blocked => return Some(interval_us),
-            Probe::Health if !is_owner => return Some(situation.rarely(interval_us)),
+        let pause = match probe {
+            Probe::Health if is_health_in_doubt || is_blocked => return Some(interval),
+            Probe::Health if !is_owner => return Some(situation.rarely(interval)),
 
             Probe::Models if !is_owner && situation.gets_description => return None,
             // The worker gets no requests until it is described.
             Probe::Models if !situation.is_described => {
-                interval_us.min(situation.interval_us(Probe::Health))
+                interval.min(situation.interval(Probe::Health))
             }
 
             // The owners may consider a stalled worker idle, and would then never report the end of the stall.
@@ -492,52 +494,52 @@ impl Probing {
                 return None;
             }
             Probe::Metrics if is_first_owner && situation.is_report_wanted => {
-                interval_us.min(REQUESTED_PAUSE_US)
+                interval.min(REQUESTED_PAUSE)
             }
             Probe::Metrics if self.is_slow || (is_first_owner && situation.lacks_load) => {
-                interval_us.min(URGENT_PAUSE_US)
+                interval.min(URGENT_PAUSE)
             }
 
             Probe::ServerInfo if !is_owner => return None,
-            Probe::ServerInfo => self.server_info_pause_us(interval_us),
+            Probe::ServerInfo => self.server_info_pause(interval),
 
-            Probe::Health | Probe::Models | Probe::Metrics => interval_us,
+            Probe::Health | Probe::Models | Probe::Metrics => interval,
         };
-        Some(situation.stretched(pause_us))
+        Some(situation.stretched(pause))
     }
 
     /// Retries transient errors with exponential backoff.
-    fn server_info_pause_us(&self, interval_us: u64) -> u64 {
+    fn server_info_pause(&self, interval: Duration) -> Duration {
         let timer = &self.timers[Probe::ServerInfo as usize];
         if timer.error.is_some_and(ReadError::is_transient) {
             let factor = 2_u64.saturating_pow(timer.failures - 1);
-            interval_us.saturating_mul(factor).min(SERVER_INFO_PAUSE_US)
+            multiple_of(interval, factor).min(SERVER_INFO_PAUSE)
         } else if self.own.reads.get(Probe::ServerInfo).is_none() {
-            interval_us
+            interval
         } else {
-            SERVER_INFO_PAUSE_US
+            SERVER_INFO_PAUSE
         }
     }
 
     /// Returns the pause after a failed read. A blocked gateway keeps trying, so that it notices when the fault ends.
-    fn retry_pause_us(&self, probe: Probe, situation: Situation<'_>) -> Option<u64> {
+    fn retry_pause(&self, probe: Probe, situation: Situation<'_>) -> Option<Duration> {
         let access = self.access(probe);
         if access.is_blocked() {
-            return Some(situation.interval_us(probe));
+            return Some(situation.interval(probe));
         }
 
-        let pause_us = if probe == Probe::ServerInfo {
-            SERVER_INFO_PAUSE_US
+        let pause = if probe == Probe::ServerInfo {
+            SERVER_INFO_PAUSE
         } else {
-            situation.interval_us(probe)
+            situation.interval(probe)
         };
-        access.is_unavailable().then(|| situation.rarely(pause_us))
+        access.is_unavailable().then(|| situation.rarely(pause))
     }
 
     /// Returns when to try an endpoint that the owners cannot read. They may all be blocked, so every gateway tries once.
-    fn verification_us(&self, probe: Probe, situation: Situation<'_>) -> Option<u64> {
+    fn verification_at(&self, probe: Probe, situation: Situation<'_>) -> Option<Instant> {
         let timer = &self.timers[probe as usize];
-        let peers_failed_us = timer.peers_failed_us?;
+        let peers_failed_since = timer.peers_failed_since?;
         let awaits_health_check = probe != Probe::Health && !situation.health.is_checked();
         if self.own.reads.get(probe).is_some()
             || situation.health.is_failing()
@@ -553,24 +555,30 @@ impl Probing {
             Probe::Metrics => !situation.has_report || situation.health.is_asleep(),
             Probe::ServerInfo => false,
         };
-        let interval_us = situation.interval_us(probe);
-        let window_us = if is_urgent {
-            0
+        let interval = situation.interval(probe);
+        let window = if is_urgent {
+            Duration::ZERO
         } else {
-            interval_us.saturating_mul(situation.gateways)
+            multiple_of(interval, situation.gateways)
         };
-        let turn_us = peers_failed_us.saturating_add(fraction_of(window_us, !self.own.priority));
+        let turn_at = peers_failed_since + fraction_of(window, !self.own.priority);
 
-        let earliest_us = if timer.starts == 0 {
-            0
+        let earliest = if timer.starts == 0 {
+            Instant::ZERO
         } else {
-            timer.last_us?.saturating_add(interval_us)
+            timer.last_at? + interval
         };
-        Some(turn_us.max(earliest_us))
+        Some(turn_at.max(earliest))
     }
 }
 
+/// Multiplies a duration by `factor`, saturating instead of overflowing.
+fn multiple_of(duration: Duration, factor: u64) -> Duration {
+    Duration::from_micros(micros(duration).saturating_mul(factor))
+}
+
 /// Scales a duration by `numerator / 2^64`.
-const fn fraction_of(duration_us: u64, numerator: u64) -> u64 {
-    ((duration_us as u128 * numerator as u128) >> 64) as u64
+fn fraction_of(duration: Duration, numerator: u64) -> Duration {
+    let scaled = (u128::from(micros(duration)) * u128::from(numerator)) >> 64;
+    Duration::from_micros(scaled as u64)
 }

@@ -574,7 +574,12 @@ fn a_worker_with_several_models_is_counted_once() {
         spec
     };
     let config = Config::new(vec![spec("http://w0:1"), spec("http://w1:1")]);
-    let router = Router::new(config, 1, Clock::new(|| 1)).expect("valid settings");
+    let router = Router::new(
+        config,
+        1,
+        Clock::new(|| covey_router::Instant::from_micros(1)),
+    )
+    .expect("valid settings");
     let workers: Vec<_> = router.fleet_snapshot().workers().cloned().collect();
     for worker in &workers {
         router.probes().record_check(worker, Check::Passed);

@@ -1,0 +1,103 @@
+//! [`QueueTime`] is the time by which all gateways order their queued requests. A [`QueueClock`] provides it.
+
+use std::ops::{Add, Sub};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::clock::{Instant, Now, micros};
+
+/// An arrival time or a tenant's virtual time, in Unix microseconds on one gateway's [`QueueClock`].
+///
+/// Unlike an [`Instant`], a queue time can be sent to other gateways, which convert it if their
+/// clocks differ. It is signed, because a head start or such a conversion can move it before the Unix epoch. All
+/// arithmetic saturates.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct QueueTime(i64);
+
+impl QueueTime {
+    /// The time that goes before all others.
+    pub(super) const MIN: Self = Self(i64::MIN);
+
+    /// Returns the time that lies `micros` microseconds after the Unix epoch.
+    pub(super) const fn from_micros(micros: i64) -> Self {
+        Self(micros)
+    }
+
+    /// Returns the microseconds since the Unix epoch.
+    pub(super) const fn as_micros(self) -> i64 {
+        self.0
+    }
+
+    /// Returns the microseconds since `origin`, which are negative if `origin` is later.
+    pub(super) const fn micros_since(self, origin: Self) -> i64 {
+        self.0.saturating_sub(origin.0)
+    }
+
+    /// Moves the time by a signed number of microseconds.
+    pub(super) const fn shifted_by_micros(self, micros: i64) -> Self {
+        Self(self.0.saturating_add(micros))
+    }
+
+    /// Returns the distance between two times, whichever is later.
+    pub(super) const fn abs_diff(self, other: Self) -> Duration {
+        Duration::from_micros(self.0.abs_diff(other.0))
+    }
+
+    /// Rounds towards the Unix epoch, to a multiple of `resolution`.
+    pub(super) const fn truncated_to(self, resolution: Duration) -> Self {
+        let step = resolution.as_micros() as i64;
+        Self(self.0 / step * step)
+    }
+}
+
+impl Add<Duration> for QueueTime {
+    type Output = Self;
+
+    fn add(self, duration: Duration) -> Self {
+        Self(self.0.saturating_add_unsigned(micros(duration)))
+    }
+}
+
+impl Sub<Duration> for QueueTime {
+    type Output = Self;
+
+    fn sub(self, duration: Duration) -> Self {
+        Self(self.0.saturating_sub_unsigned(micros(duration)))
+    }
+}
+
+impl Sub for QueueTime {
+    type Output = Duration;
+
+    /// Returns the time since `earlier`, or zero if that is in fact later.
+    fn sub(self, earlier: Self) -> Duration {
+        Duration::from_micros(self.micros_since(earlier).max(0) as u64)
+    }
+}
+
+/// A strictly increasing clock that follows Unix time. It reads the system's date only once, because a step forward would
+/// make the lifts decay at once. Peers convert the times if the clocks differ.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct QueueClock {
+    last: QueueTime,
+    /// This clock's value at the origin of the monotonic clock.
+    origin: Option<QueueTime>,
+}
+
+impl QueueClock {
+    pub(super) fn read(&mut self, now: Now) -> QueueTime {
+        let uptime = now.instant - Instant::ZERO;
+        let wall = QueueTime::from_micros(now.wall.0 as i64 * 1_000);
+        let origin = *self.origin.get_or_insert(wall - uptime);
+
+        self.last = (self.last + Duration::from_micros(1)).max(origin + uptime);
+        self.last
+    }
+
+    /// Returns the time without advancing the clock.
+    pub(super) fn peek(mut self, now: Now) -> QueueTime {
+        self.read(now)
+    }
+}
