@@ -95,6 +95,7 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
             command.env_remove(key);
         }
     }
+    command.env_remove("RUST_LOG");
     command.process_group(0);
     command
 }

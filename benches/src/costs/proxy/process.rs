@@ -46,6 +46,7 @@ impl GatewayProcess {
             .stderr(File::create(directory.join("gateway.log"))?);
 
         // These variables would override the configuration file.
+        command.env_remove("RUST_LOG");
         for (name, _) in std::env::vars_os() {
             if name.to_string_lossy().starts_with("COVEY_") {
                 command.env_remove(name);

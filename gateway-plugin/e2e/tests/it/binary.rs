@@ -253,6 +253,39 @@ async fn requests_are_cut_off_after_the_drain_timeout() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn rust_log_shows_why_a_request_was_queued_admitted_and_failed() {
+    let worker =
+        FakeWorker::start(|_| vec![Step::Await, reply("500 Error", "text/plain", "")]).await;
+    let env = [("RUST_LOG", "info,covey_router=debug")];
+    let process = Process::with_env(&[&worker], &["w0.slots = 1"], &env).await;
+    let send = |id: &str| {
+        let request = client().post(process.url(CHAT)).header("x-request-id", id);
+        tokio::spawn(status_of(request.body(chat_body(id, false).to_string())))
+    };
+
+    // A worker with one slot takes three requests.
+    let running = ["a", "b", "c"].map(send);
+    until("a full worker", || worker.requests().len() == 3).await;
+    let last = send("the-last");
+    until("a queue", || process.child.log().contains("request queued")).await;
+    worker.release(4);
+    for response in running.into_iter().chain([last]) {
+        assert_eq!(response.await.expect("a response"), 500);
+    }
+
+    let log = process.stop().await;
+    let mut lines = log.lines().filter(|line| line.contains("the-last"));
+    for (event, reason) in [
+        ("request queued", "waits_for=\"slot\""),
+        ("request admitted", "waited_for=\"slot\""),
+        ("attempt failed", "failure=Status(500)"),
+    ] {
+        let is_logged = lines.any(|line| line.contains(event) && line.contains(reason));
+        assert!(is_logged, "no {event:?} with {reason} in {log}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn spans_of_a_decision_are_log_lines_if_the_filter_selects_them() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     for (filter, wanted) in [("info", 0), ("info,covey::decision=debug", 8)] {

@@ -56,6 +56,9 @@ pub struct GatewayArgs {
     /// gateways. Default: none.
     #[arg(long, env = "COVEY_STATE_DIR", value_name = "DIR")]
     pub state_dir: Option<PathBuf>,
+    /// Log level, or a filter such as "info,covey_router=debug". Default: info.
+    #[arg(long, env = "RUST_LOG", value_name = "FILTER")]
+    pub log_filter: Option<String>,
     /// This gateway's name, which must be unique in the mesh. Default: the host name.
     #[arg(
         long,
@@ -158,6 +161,11 @@ impl GatewayArgs {
         }
         if let Some(state_dir) = &self.state_dir {
             settings.state_dir = Some(state_dir.clone());
+        }
+        if let Some(filter) = &self.log_filter
+            && !filter.trim().is_empty()
+        {
+            settings.log.filter.clone_from(filter);
         }
 
         let models = non_blank(&self.model);

@@ -43,7 +43,10 @@ impl TrackedRequest {
         Self {
             attempt: None,
             admitted: Unsent::default(),
-            dispatch: frontend.router.dispatch(request),
+            dispatch: frontend
+                .router
+                .dispatch(request)
+                .with_id(record.id.as_str()),
             context,
             record,
         }

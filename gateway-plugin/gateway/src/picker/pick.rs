@@ -91,7 +91,7 @@ pub(super) async fn pick(
         .make_room(&request)
         .map_err(|fault| record.refuse(fault))?;
 
-    let mut dispatch = router.dispatch(request);
+    let mut dispatch = router.dispatch(request).with_id(record.id.as_str());
     let needs_encoder = dispatch.has_encoders() && body.chunks.iter().any(|chunk| has_media(chunk));
     if !keeps_body && !body.is_edited {
         // Envoy has a copy of the body, so free this one before queueing.

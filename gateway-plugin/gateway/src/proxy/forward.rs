@@ -290,7 +290,10 @@ async fn route_request(
     let api = match request.api {
         Some(api) if can_start_early => api,
         _ => {
-            let dispatch = router.dispatch(request).with_permit(permit);
+            let dispatch = router
+                .dispatch(request)
+                .with_id(context.record.id.as_str())
+                .with_permit(permit);
             // Without the box, streams would carry space for this future in addition to their own boxed copy.
             return Box::pin(send_with_retries(context.clone(), dispatch, outgoing)).await;
         }
@@ -300,7 +303,10 @@ async fn route_request(
     let user_agent = outgoing.headers.get(USER_AGENT);
     let is_opencode = user_agent.is_some_and(|agent| agent.as_bytes().starts_with(b"opencode"));
 
-    let dispatch = router.dispatch(request).with_permit(permit);
+    let dispatch = router
+        .dispatch(request)
+        .with_id(context.record.id.as_str())
+        .with_permit(permit);
     let mut pending = Box::pin(send_with_retries(context.clone(), dispatch, outgoing));
     let queues_silently = config.limits.queue_timeout <= SILENT_QUEUE_TIMEOUT_MAX;
     loop {

@@ -96,6 +96,16 @@ struct LastScrape {
     progress: Option<u64>,
 }
 
+/// A worker's current limits in requests, for logs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct CurrentLimits {
+    concurrency: u32,
+    basis: &'static str,
+    /// The limit that keeps the engine's queue short if there are several tenants.
+    delay: Option<u32>,
+    heavy_tenants: Option<u32>,
+}
+
 impl Capacity {
     /// Returns how many more requests this gateway may start.
     pub(crate) fn free_slots(&mut self, query: SlotQuery) -> u32 {
@@ -123,6 +133,19 @@ impl Capacity {
     /// Returns the most requests that all gateways together may send, which is `u32::MAX` if there is no limit.
     pub(crate) fn concurrency_limit(&self) -> u32 {
         self.limit.get().max(self.limit_min)
+    }
+
+    pub(crate) fn current_limits(&self, now: Instant) -> CurrentLimits {
+        CurrentLimits {
+            concurrency: self.concurrency_limit(),
+            basis: if self.limit_min > self.limit.get() {
+                "external load"
+            } else {
+                self.limit.basis()
+            },
+            delay: self.delay_limit.get(now),
+            heavy_tenants: self.heavy_limit,
+        }
     }
 
     fn limit_for(&self, class: SlotClass, now: Instant) -> u32 {

@@ -17,6 +17,8 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use tracing::debug;
+
 use crate::clock::Instant;
 
 /// The slots that an engine is assumed to have until it shows more.
@@ -149,12 +151,28 @@ impl ConcurrencyLimit {
         }
     }
 
+    /// Returns what the limit is based on, for logs.
+    pub(super) const fn basis(&self) -> &'static str {
+        match (self.slots, self.window) {
+            (Slots::Stated(_), _) => "stated slots",
+            (Slots::Learned(_), _) => "learned slots",
+            (Slots::Unknown | Slots::Assumed(_), Some(_)) => "slow start",
+            (Slots::Unknown | Slots::Assumed(_), None) => "no request metrics",
+        }
+    }
+
     /// Notes that the limit held a request back. If scrapes have stopped, the window grows without them.
     pub(crate) fn on_full(&mut self, now: Instant) {
         let since = *self.window_full_since.get_or_insert(now);
         if now >= since + SCRAPE_VALIDITY {
             self.window = self.window.map(|size| size.saturating_mul(WINDOW_GROWTH));
             self.window_full_since = None;
+            if self.slots().is_none() {
+                debug!(
+                    to = self.window,
+                    "a full slow start window has grown, because scrapes have stopped"
+                );
+            }
         }
     }
 

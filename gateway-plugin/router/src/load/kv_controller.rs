@@ -150,12 +150,16 @@ impl KvController {
         self.meter.on_move(tokens, pause, self.control.scale);
     }
 
-    /// Records one of this gateway's scrapes, and adjusts the budget if that completes an interval.
-    pub(crate) fn on_scrape(&mut self, reading: &Reading<'_>, tuning: &Tuning) {
+    /// Records one of this gateway's scrapes, and adjusts the budget if that completes an interval. Returns the reason
+    /// for an adjustment.
+    pub(crate) fn on_scrape(
+        &mut self,
+        reading: &Reading<'_>,
+        tuning: &Tuning,
+    ) -> Option<&'static str> {
         self.suspended_at = None;
-        if let Some(interval) = self.meter.on_scrape(reading) {
-            self.control.update(&interval, tuning);
-        }
+        let interval = self.meter.on_scrape(reading)?;
+        self.control.update(&interval, tuning)
     }
 
     /// Records a scrape whose metrics cannot be compared with the placements. A busy worker's budget then returns to the
@@ -200,7 +204,7 @@ impl Control {
         self.reuse_time / ((1.0 - self.prefill_time) * self.demand.min(1.0)).max(0.1)
     }
 
-    fn update(&mut self, interval: &Interval, tuning: &Tuning) {
+    fn update(&mut self, interval: &Interval, tuning: &Tuning) -> Option<&'static str> {
         self.epoch = self.epoch.saturating_add(1);
         self.reuse_time += WEIGHT * (interval.reuse_time - self.reuse_time);
         self.prefill_time += WEIGHT * (interval.prefill_time - self.prefill_time);
@@ -222,22 +226,23 @@ impl Control {
 
         let wasted_time =
             interval.reuse_time * miss_cost * (interval.miss_rate - self.accepted_miss_rate);
-        self.adjust_scale(interval, wasted_time, is_batch_too_small, tuning);
+        let reason = self.adjust_scale(interval, wasted_time, is_batch_too_small, tuning);
 
         if wasted_time <= tuning.waste_target {
             self.healthy_scale = self.scale;
         }
         self.wasted_time = wasted_time;
+        reason
     }
 
-    /// Applies the first matching rule from the table at the top of this file.
+    /// Applies the first matching rule from the table at the top of this file, and returns its condition.
     fn adjust_scale(
         &mut self,
         interval: &Interval,
         wasted_time: f64,
         is_batch_too_small: bool,
         tuning: &Tuning,
-    ) {
+    ) -> Option<&'static str> {
         let usage_target = self.usage_target(tuning);
         let spare = self.spare_capacity(usage_target);
         let is_congested = interval.has_preemptions || interval.demand > tuning.pinned_share;
@@ -257,27 +262,37 @@ impl Control {
         let is_total_collapse = interval.miss_rate - self.accepted_miss_rate > TOTAL_MISS_RATE
             && wasted_time > TOTAL_WASTE_FACTOR * tuning.waste_target;
 
-        if is_total_collapse && !is_batch_too_small {
+        let reason = if is_total_collapse && !is_batch_too_small {
             self.scale = self.scale.min(interval.fill * TOTAL_MISS_SHARE);
+            Some("almost every live conversation misses")
         } else if is_congested && self.demand > usage_target && fitting < self.scale {
             self.scale = (self.scale * fitting).sqrt();
+            Some("the cache is full, with a queue or preemptions")
         } else if is_batch_too_small && may_increase {
             self.scale *= 1.0 + (spare / 2.0).min(STEP_MAX);
+            Some("the small batch costs more than cache misses would")
         } else if wasted_time > tuning.waste_target && !is_batch_too_small {
             self.decrease(interval.fill, wasted_time, tuning);
+            Some("too much time goes into recomputing live conversations")
         } else if may_increase {
             if wasted_time < tuning.waste_target / 2.0 {
                 self.increases = increases.saturating_add(1);
             }
             self.increase(spare, wasted_time, tuning);
+            Some("the budget is used up, and the engine has spare capacity")
         } else if spare < 0.0 && self.scale > 1.0 {
             // Without this, random dips in the load would ratchet the budget upwards.
             self.scale = (self.scale * (1.0 + spare * APPROACH)).max(1.0);
+            Some("the engine is fully loaded")
         } else if !is_binding {
             self.return_to_stated_size(interval.seconds);
-        }
+            Some("the budget is not needed")
+        } else {
+            None
+        };
 
         self.scale = self.scale.clamp(*SCALES.start(), *SCALES.end());
+        reason
     }
 
     /// Returns the KV usage to aim for. The more there is to lose, the more is kept free for conversations to grow.

@@ -14,12 +14,13 @@ use std::time::Duration;
 use covey_crdt::change::Coverage;
 use covey_crdt::id::WorkerId;
 use covey_prompt::{Request, Tenant, Work};
+use tracing::{Span, debug, debug_span};
 
 use super::demands::Demand;
 use super::dispatcher::Dispatcher;
 use super::lease::Lease;
 use super::prefill::PrefillPlan;
-use super::retry::{Refusal, Retries, Suspect};
+use super::retry::{NoRetry, Refusal, Retries, Suspect};
 use super::waiting_room::Seat;
 use crate::clock::Instant;
 use crate::config::Role;
@@ -30,7 +31,7 @@ use crate::scheduler::{
     Arrival, Limits, OUTAGE_GRACE, Place, QueueHandle, QueueStatus, SharedScheduler, Submission,
     Verdict,
 };
-use crate::scoring::{Attempt, Candidates, Moment, Wait, in_grace};
+use crate::scoring::{Attempt, Candidates, Decision, Moment, Wait, in_grace};
 use crate::tenants::{Limit, Permit};
 use crate::workers::probing::{Patience, Probe};
 use crate::workers::{
@@ -72,6 +73,8 @@ pub struct Dispatch {
     cross_check_deadline: Option<Instant>,
     prefill: PrefillPlan,
     permit: Option<Arc<Permit>>,
+    /// The parent of all debug logs about the request.
+    span: Span,
 }
 
 /// Where a request is on its way to the next attempt.
@@ -106,6 +109,7 @@ impl Dispatch {
             cross_check_deadline: None,
             prefill: PrefillPlan::default(),
             permit: None,
+            span: Span::none(),
         }
     }
 
@@ -113,6 +117,13 @@ impl Dispatch {
     #[must_use]
     pub fn with_permit(mut self, permit: Option<Arc<Permit>>) -> Self {
         self.permit = permit;
+        self
+    }
+
+    /// Names the request in the router's debug logs.
+    #[must_use]
+    pub fn with_id(mut self, request_id: &str) -> Self {
+        self.span = debug_span!(parent: None, "dispatch", request_id);
         self
     }
 
@@ -148,6 +159,11 @@ impl Dispatch {
                 break result;
             }
         };
+
+        match &result {
+            Ok(lease) => log_admission(&self.span, lease.decision()),
+            Err(rejection) => debug!(parent: &self.span, %rejection, "request rejected"),
+        }
 
         self.stage = Stage::Ready;
         self.demand = None;
@@ -193,16 +209,27 @@ impl Dispatch {
     /// should be sent again, with another [`Self::lease`].
     pub fn retry(&mut self, mut lease: Lease, failure: Failure) -> bool {
         lease.conclude(End::Failed(failure));
-        let will_retry =
-            self.plan_retry(failure) && !self.prefers_response(lease.worker(), failure);
+        let worker = lease.worker();
+        let mut plan = self.plan_retry(failure);
+        if plan.is_ok() && self.prefers_response(worker, failure) {
+            plan = Err(NoRetry::NoHealthyWorker);
+        }
 
-        if !will_retry {
+        if let Err(reason) = plan {
+            debug!(parent: &self.span, worker = %worker.id(), ?failure, %reason, "attempt failed, and is not retried");
             // An embedding gateway may follow its own retry policy, and must then get another worker.
-            self.retries.exclude(lease.worker());
-        } else if !matches!(failure, Failure::Transfer { .. }) {
+            self.retries.exclude(worker);
+            return false;
+        }
+
+        debug!(
+            parent: &self.span, worker = %worker.id(), ?failure, is_cross_check = self.is_cross_checking(),
+            "attempt failed, and is retried"
+        );
+        if !matches!(failure, Failure::Transfer { .. }) {
             lease.defer_blame();
         }
-        will_retry
+        true
     }
 
     /// Returns whether the client should get a healthy worker's error response, because only stalled or ejected workers
@@ -222,18 +249,16 @@ impl Dispatch {
     }
 
     /// Decides whether the request is sent again after this failure, and excludes the workers that would fail it too.
-    fn plan_retry(&mut self, failure: Failure) -> bool {
-        let may_repeat = self.may_repeat(failure) && self.retries.has_attempts_left();
-        if !may_repeat {
-            return false;
+    fn plan_retry(&mut self, failure: Failure) -> Result<(), NoRetry> {
+        self.count_failure(failure)?;
+        if !self.retries.has_attempts_left() {
+            return Err(NoRetry::TooManyAttempts);
         }
 
-        let Some(worker) = self.current.clone() else {
-            return false;
-        };
         let fleet = self.dispatcher.fleet.snapshot();
-        let Some(model) = fleet.models().find(self.model_name().as_deref()) else {
-            return false;
+        let model = fleet.models().find(self.model_name().as_deref());
+        let (Some(worker), Some(model)) = (self.current.clone(), model) else {
+            return Err(NoRetry::NoHealthyWorker);
         };
 
         let suspect = Suspect {
@@ -263,12 +288,11 @@ impl Dispatch {
             }
             Failure::Status(_) | Failure::Unauthorized | Failure::Broken => {
                 let refusal = Refusal::of(failure, &self.request, &worker, model);
-                return refusal.is_some_and(|refusal| {
-                    self.plan_after_refusal(refusal, suspect, &fleet, model)
-                });
+                let refusal = refusal.ok_or(NoRetry::SameAnswer)?;
+                return self.plan_after_refusal(refusal, suspect, &fleet, model);
             }
         }
-        true
+        Ok(())
     }
 
     /// Decides whether a request that a worker has refused goes to another worker.
@@ -278,7 +302,7 @@ impl Dispatch {
         suspect: Suspect,
         fleet: &FleetSnapshot,
         model: &Model,
-    ) -> bool {
+    ) -> Result<(), NoRetry> {
         let Suspect { worker, sample } = &suspect;
         if refusal == Refusal::MissingModel {
             worker.request_probe(Probe::Models);
@@ -290,12 +314,13 @@ impl Dispatch {
                 && worker
                     .breaker
                     .samples_client_error(sample.scope, sample.ended_at));
-        if !is_worthwhile
-            || !self.retries.has_refusals_left()
-            || !withdraw_retry(&self.dispatcher, model.pool(), &self.request)
-        {
-            return false;
+        if !is_worthwhile {
+            return Err(NoRetry::SameAnswer);
         }
+        if !self.retries.has_refusals_left() {
+            return Err(NoRetry::TooManyAttempts);
+        }
+        withdraw_retry(&self.dispatcher, model.pool(), &self.request)?;
 
         self.retries.after_refusal(worker, refusal);
         // The ranks of an engine share their settings and shut down together, so they would give the same answer.
@@ -309,7 +334,7 @@ impl Dispatch {
         if refusal.may_be_defect(model) {
             self.retries.suspect(suspect);
         }
-        true
+        Ok(())
     }
 
     /// Starts the grace period of a request that has lost its connection after waiting in the queue. Returns whether the
@@ -365,21 +390,21 @@ impl Dispatch {
         self.demand.is_some()
     }
 
-    /// Counts a failure. Returns `false` if the attempt may have started, and must not be repeated.
-    fn may_repeat(&mut self, failure: Failure) -> bool {
-        let withdraw = || {
-            self.pool
-                .as_ref()
-                .is_some_and(|pool| withdraw_retry(&self.dispatcher, pool, &self.request))
-        };
+    /// Counts a failure. Returns an error if the attempt may have started, and must not be repeated.
+    fn count_failure(&mut self, failure: Failure) -> Result<(), NoRetry> {
         if failure.may_have_started() {
-            self.retries.after_start(&self.request)
-                && self.dispatcher.config.load().retry_started
-                && withdraw()
-        } else {
-            // A full prefill worker shows up as a failed transfer.
-            !matches!(failure, Failure::Transfer { .. }) || withdraw()
+            let may_repeat = self.retries.after_start(&self.request);
+            if !may_repeat || !self.dispatcher.config.load().retry_started {
+                return Err(NoRetry::MayHaveStarted);
+            }
         }
+
+        // A full prefill worker shows up as a failed transfer.
+        if failure.may_have_started() || matches!(failure, Failure::Transfer { .. }) {
+            let pool = self.pool.as_ref().ok_or(NoRetry::BudgetExhausted)?;
+            withdraw_retry(&self.dispatcher, pool, &self.request)?;
+        }
+        Ok(())
     }
 
     /// Returns how long an attempt without output should wait if its `worker` goes silent. It gives up early only if
@@ -481,7 +506,9 @@ impl Dispatch {
     /// whether the request can continue, with another prefill worker or without one.
     pub fn prefill_failed(&mut self, failure: Failure) -> bool {
         self.prefill.exclude_current();
-        self.may_repeat(failure)
+        let outcome = self.count_failure(failure);
+        debug!(parent: &self.span, ?failure, continues = outcome.is_ok(), "prefill failed");
+        outcome.is_ok()
     }
 
     /// Returns whether the request's model has workers that encode media.
@@ -587,6 +614,9 @@ impl Dispatch {
             awaits_model_lists
         };
         if awaits_holder || awaits_pool {
+            if matches!(self.stage, Stage::Ready) {
+                debug!(parent: &self.span, awaits_holder, is_cold_start, "request waits until its pool is known");
+            }
             self.sleep(&fleet, now)?;
             return Ok(None);
         }
@@ -661,6 +691,7 @@ impl Dispatch {
             waited_for: self.waited_for,
             place,
             worker_deadline,
+            span: self.span.clone(),
         }
     }
 
@@ -999,15 +1030,36 @@ impl Dispatch {
     }
 }
 
-/// Takes one retry from the pool's retry budget. Returns `false` if the budget is exhausted.
-fn withdraw_retry(dispatcher: &Dispatcher, pool: &Pool, request: &Request) -> bool {
+/// Takes one retry from the pool's retry budget.
+fn withdraw_retry(dispatcher: &Dispatcher, pool: &Pool, request: &Request) -> Result<(), NoRetry> {
     let fleet = dispatcher.fleet.peek();
     let now = dispatcher.clock.now();
     let workers = fleet.resolve(pool.workers());
     let in_flight = workers
         .map(|worker| u64::from(worker.local_load().requests))
         .sum();
-    pool.state
+
+    if pool
+        .state
         .retries
         .withdraw(request.tenant.id, in_flight, now)
+    {
+        Ok(())
+    } else {
+        Err(NoRetry::BudgetExhausted)
+    }
+}
+
+fn log_admission(span: &Span, decision: &Decision) {
+    debug!(
+        parent: span,
+        worker = %decision.chosen.worker,
+        attempt = decision.attempt,
+        reason = decision.reason.name(),
+        prompt_tokens = decision.prompt_tokens,
+        cached_tokens = decision.chosen.predicted_tokens,
+        waited = ?decision.waited,
+        waited_for = decision.waited_for.map(<&str>::from),
+        "request admitted"
+    );
 }

@@ -173,6 +173,21 @@ impl Retries {
     }
 }
 
+/// Why a failed request is not sent again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum NoRetry {
+    #[error("the worker may have started the request, which must not be repeated")]
+    MayHaveStarted,
+    #[error("another worker would give the same answer")]
+    SameAnswer,
+    #[error("the request has used up its attempts")]
+    TooManyAttempts,
+    #[error("the pool's retry budget is exhausted")]
+    BudgetExhausted,
+    #[error("no other healthy worker is left")]
+    NoHealthyWorker,
+}
+
 /// Why another worker might serve a request that one worker has refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {

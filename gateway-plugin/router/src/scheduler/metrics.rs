@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use covey_crdt::change::Touched;
 use covey_mesh::input::Load;
+use tracing::debug;
 
 use super::reserve::Reserve;
 use super::shared::Schedulers;
@@ -165,11 +166,17 @@ pub(crate) fn apply(schedulers: &Schedulers, worker: &Worker, measurement: &Meas
             .needing_only_a_slot()
             > 0
     });
+
+    let scale_before = worker.learned.kv_control().scale;
     worker
         .learned
         .kv_controller
         .lock()
         .adopt(measurement.kv_control);
+    let scale = worker.learned.kv_control().scale;
+    if scale != scale_before {
+        debug!(worker = %worker.id(), from = scale_before, to = scale, "KV budget scale adopted from another gateway");
+    }
 
     let device_tokens = config.worker_capacity_tokens.or(report.capacity_tokens);
     worker
@@ -198,6 +205,7 @@ pub(crate) fn apply(schedulers: &Schedulers, worker: &Worker, measurement: &Meas
     };
 
     let mut capacity = worker.load.capacity.lock();
+    let limits_before = capacity.current_limits(now);
     let load_before = capacity.reservations.total();
     capacity.heavy_limit = measurement.heavy_limit.map(|limit| limit.ceil() as u32);
     capacity.on_scrape(&scrape, now);
@@ -207,8 +215,20 @@ pub(crate) fn apply(schedulers: &Schedulers, worker: &Worker, measurement: &Meas
         capacity.limit.share_assumption(&pool.state.assumed_slots);
     }
     let was_corrected = capacity.reservations.total() != load_before;
+    let limits = capacity.current_limits(now);
     drop(capacity);
 
+    if limits != limits_before {
+        debug!(
+            worker = %worker.id(),
+            from = ?limits_before,
+            to = ?limits,
+            running = report.requests.map(|requests| requests.running),
+            waiting = report.requests.map(|requests| requests.waiting),
+            sent = measurement.sent,
+            "concurrency limit changed after a scrape"
+        );
+    }
     if was_corrected {
         environment.link.load_changed();
     }

@@ -48,6 +48,7 @@ use std::time::Duration;
 use covey_crdt::mutant;
 use covey_crdt::table::Table;
 use covey_prompt::{Request, Tenant};
+use tracing::debug;
 
 pub(crate) use self::admission::Limits;
 use self::admission::{Admission, AdmissionState, Hold, NotStarted};
@@ -304,9 +305,10 @@ impl Scheduler {
     /// Passes one of this gateway's scrapes to the worker's KV controller. The gateways had `sent` requests in flight.
     fn on_scrape(&self, context: &Context<'_>, worker: &Worker, report: &Report, sent: u32) {
         let pool = context.pool;
+        let scale_before = worker.learned.kv_control().scale;
         let is_controlled = report.supports_feedback() && pool.tuning.budget_gain > 0.0;
 
-        if is_controlled
+        let reason = if is_controlled
             && let Some(budget) = self.kv_budget(context).filter(KvBudget::is_mesh_wide)
             && let Some(cache) = budget.cache(worker)
         {
@@ -332,13 +334,19 @@ impl Scheduler {
                 .learned
                 .kv_controller
                 .lock()
-                .on_scrape(&reading, &pool.tuning);
+                .on_scrape(&reading, &pool.tuning)
         } else {
             worker
                 .learned
                 .kv_controller
                 .lock()
                 .suspend(sent > 0, context.now);
+            Some("the metrics cannot be compared with the placements")
+        };
+
+        let scale = worker.learned.kv_control().scale;
+        if scale != scale_before {
+            debug!(worker = %worker.id(), from = scale_before, to = scale, reason, "KV budget scale changed");
         }
     }
 
@@ -350,9 +358,24 @@ impl Scheduler {
 
         if !context.is_stale {
             let is_holding = self.queue.all().needing_headroom() > 0;
+            let before = self
+                .admission
+                .horizon
+                .protection()
+                .map(|protection| protection.horizon);
             self.admission
                 .horizon
                 .conclude(&context.pool.tuning, is_holding, || refill_time_us(context));
+
+            let horizon = self
+                .admission
+                .horizon
+                .protection()
+                .map(|protection| protection.horizon);
+            if horizon != before {
+                let estimates = self.admission.horizon.estimates();
+                debug!(pool = %context.pool.name(), from = ?before, to = ?horizon, ?estimates, "reuse horizon changed");
+            }
         }
 
         if !self.entries.is_empty() {
@@ -547,6 +570,18 @@ impl Scheduler {
         };
         let ticket = self.queue.push(new, context.now_with_wall());
         submission.place.since = Some(ticket.since);
+        debug!(
+            parent: &submission.span,
+            pool = %context.pool.name(),
+            waits_for = <&str>::from(hold.wait),
+            limit_reached = <&str>::from(hold.limit),
+            headroom_tokens = hold.tokens,
+            prefers_worker_for = hold.affinity_wait.map(tracing::field::debug),
+            is_preempted = hold.is_preempted,
+            has_precedence,
+            queue_length = self.queue.all().len(),
+            "request queued"
+        );
 
         let mut entry = Box::new(Entry::new(submission, hold, context.now));
         entry.head_start = head_start;
@@ -631,6 +666,15 @@ impl Scheduler {
         self.queue.replace(ticket, now);
 
         let entry = self.entry_mut(id);
+        if (hold.wait, hold.target) != (entry.hold.wait, entry.hold.target) {
+            debug!(
+                parent: &entry.submission.span,
+                waits_for = <&str>::from(hold.wait),
+                headroom_tokens = hold.tokens,
+                needs_one_worker = hold.target.worker.is_some(),
+                "queued request waits for something else"
+            );
+        }
         entry.set_hold(hold, now);
         let review_at = entry.review_at.min(entry.next_review(context));
         self.set_timer(id, review_at);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey_prompt::Request;
+use tracing::Span;
 
 use super::queue::{QueueTime, Ticket};
 use crate::clock::Instant;
@@ -34,6 +35,8 @@ pub(crate) struct Submission {
     pub(crate) place: Place,
     /// Until this time, the request waits if it has no healthy worker.
     pub(crate) worker_deadline: Instant,
+    /// The parent of all debug logs about the request.
+    pub(crate) span: Span,
 }
 
 /// A request's place in the queue, which it keeps across attempts (I18).

@@ -84,6 +84,7 @@ impl Rig {
             waited_for: None,
             place: Place::default(),
             worker_deadline: Instant::ZERO,
+            span: tracing::Span::none(),
         };
         self.scheduler
             .handle(|scheduler, context| scheduler.on_arrival(context, submission))
