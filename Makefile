@@ -3,7 +3,7 @@
 
 .DEFAULT_GOAL := help
 .PHONY: help demo dashboard docs reference test test-build check slow-tests page-tests check-costs checks lint verify fix mutants coverage fuzz soak \
-  benchmark benchmark-admission benchmark-build cpu figures fit-engines suite goodput bench bench-baselines smg optimized dist image cargo release
+  benchmark benchmark-admission benchmark-build cpu figures fit-engines suite goodput bench bench-baselines smg dist image cargo release
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 PROGRAMS := -p covey-gateway --bin covey -p covey-sim --bin covey-sim
@@ -107,9 +107,6 @@ dist: cargo dashboard ## Build the archive and the wheel into target/dist
 
 image: dist ## Build the container image (needs buildah)
 	@gateway-plugin/deploy/dist/image.sh
-
-optimized: dashboard benchmark-build ## Build a gateway that uses less CPU time into target/optimized (Linux)
-	@gateway-plugin/deploy/dist/optimize.sh $(LIVE) $(ARGS)
 
 smg: cargo ## Build SMG with Covey's mesh mode into target/smg (needs protoc)
 	@gateway-plugin/integrations/smg/build.sh $(ARGS)
