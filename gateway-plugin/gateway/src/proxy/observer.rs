@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use axum::http::StatusCode;
 use axum::http::header::{CONTENT_ENCODING, HeaderMap};
 use covey::{End, Failure, Lease, Role};
-use covey_prompt::TokenMeter;
+use covey_prompt::Output;
 use covey_router::Router;
 use covey_router::workers::Worker;
 use tokio::sync::watch;
@@ -138,7 +138,7 @@ impl Observer {
     /// Returns the deadline for the next token, or `None` before the first token or if the response is not being
     /// parsed.
     pub(super) fn token_deadline(&self, timeout: Duration) -> Option<Instant> {
-        let output = self.lease.as_ref()?.output();
+        let output = self.output()?;
         if output.is_partial() || output.is_ignored() {
             return None;
         }
@@ -164,9 +164,9 @@ impl Observer {
             .keep_alive_interval
     }
 
-    /// Returns the response's token meter, or `None` if the response is compressed or has ended.
-    pub(super) fn meter(&self) -> Option<&TokenMeter> {
-        self.lease.as_ref()?.output().meter()
+    /// Returns the output that was read so far, or `None` if the attempt has ended.
+    pub(super) fn output(&self) -> Option<&Output> {
+        Some(self.lease.as_ref()?.output())
     }
 
     /// Returns an empty allocation from the tenant's memory budget.

@@ -206,7 +206,7 @@ impl State {
             self.buffered.is_empty(),
             "buffered output should be sent to the client before a keep-alive"
         );
-        let (Some(timer), Some(meter)) = (&mut self.keep_alive, self.observer.meter()) else {
+        let (Some(timer), Some(output)) = (&mut self.keep_alive, self.observer.output()) else {
             return Poll::Pending;
         };
 
@@ -215,11 +215,11 @@ impl State {
 
             // If the worker is down or stalled, the client's own timeout should be allowed to end the request.
             let health = self.observer.worker().health();
-            if health.is_down() || health.is_stalled() || !meter.is_between_events() {
+            if health.is_down() || health.is_stalled() || !output.is_between_events() {
                 continue;
             }
 
-            if meter.has_event_ids() {
+            if output.has_event_ids() {
                 return Poll::Ready(form.bytes_after_event_id());
             }
             return Poll::Ready(form.bytes());

@@ -3,13 +3,20 @@
 //! The router uses the output to predict the conversation's next turn, and the errors to decide on retries. Engines
 //! send many forms of valid responses, so parsing never fails. If an event cannot be parsed, the output from that point
 //! on is no longer collected, but its tokens are still counted.
+//!
+//! The body is split into events once, and [`EventScanner`] makes one pass over each. For an event that only adds
+//! tokens, that pass supplies the commit point, the text and the token count. Other events, and non-streaming bodies,
+//! also go through their API's decoder.
 
 mod chunks;
+mod delta;
 mod error;
+mod event_scanner;
+mod framing;
 mod generation;
 mod items;
+mod json_scanner;
 mod meter;
-mod sse;
 mod sse_splitter;
 #[cfg(test)]
 mod tests;
@@ -18,14 +25,20 @@ use covey_crdt::limits::BYTES_PER_TOKEN;
 use serde_json::Value;
 
 use self::chunks::{Chunk, UsageOnly};
+use self::delta::Delta;
+use self::event_scanner::EventScanner;
+use self::framing::Framing;
 use self::generation::Generation;
-pub use self::meter::{TokenCounts, TokenMeter};
-pub use self::sse::{Overlong, SseParser};
+pub use self::meter::TokenCounts;
+use self::meter::TokenMeter;
+use self::sse_splitter::{SsePart, SseSplitter};
 use crate::request::json::has_small_tree;
 use crate::request::{Api, Completion, Request, Work};
 
 /// The largest non-streaming body that is buffered, in bytes. The output of a larger body is not collected.
 const BODY_BYTES_MAX: usize = 16 << 20;
+/// The largest line or event that is decoded, in bytes. Collection stops at a larger one (I9: memory is bounded).
+const EVENT_BYTES_MAX: usize = 4 << 20;
 
 /// Token counts that a worker reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -72,20 +85,21 @@ struct EventSummary {
     output_tokens: Option<u64>,
 }
 
-/// An incremental reader for one response body.
+/// An incremental reader for one response body. The default reader ignores the body.
 #[derive(Debug, Default)]
 pub struct Output {
-    /// The response's API. With `None`, events are parsed as chat chunks.
+    /// The response's API. With `None`, no output is collected.
     api: Option<Api>,
     refusals: Refusals,
     has_finish_reason: bool,
     /// The parser state for SGLang's native API.
     generation: Generation,
-    format: Format,
+    /// The incomplete event or body, in case it needs a decoder. `None` if the output is not being collected.
+    buffer: Option<Vec<u8>>,
     completion: Completion,
     usage: Option<Usage>,
     /// `None` if the tokens cannot be counted. Boxed, because an `Output` is moved often.
-    meter: Option<Box<TokenMeter>>,
+    scan: Option<Box<Scan>>,
     output_events: u64,
     /// The response ID in the Responses API, until [`Self::take_id`] takes it.
     id: Option<String>,
@@ -96,17 +110,11 @@ pub struct Output {
     is_partial: bool,
 }
 
-/// The framing of a response body, with its parser state.
+/// The progress of the pass over a response body.
 #[derive(Debug, Default)]
-enum Format {
-    /// Nothing but whitespace has arrived yet.
-    #[default]
-    Unknown,
-    Events(SseParser),
-    /// A non-streaming JSON body, buffered until it ends.
-    Json(Vec<u8>),
-    /// The rest of the body is not read.
-    Ignored,
+struct Scan {
+    framing: Framing,
+    scanner: EventScanner,
 }
 
 impl Output {
@@ -115,7 +123,8 @@ impl Output {
     pub fn for_api(api: Api) -> Self {
         Self {
             api: Some(api),
-            meter: Some(Box::default()),
+            buffer: Some(Vec::new()),
+            scan: Some(Box::default()),
             ..Self::default()
         }
     }
@@ -128,7 +137,7 @@ impl Output {
             // The usage in a stored response was counted when that response was generated.
             None if request.work == Work::Information => Self::ignored(),
             None => Self {
-                meter: Some(Box::default()),
+                scan: Some(Box::default()),
                 ..Self::ignored()
             },
         }
@@ -151,45 +160,87 @@ impl Output {
     /// Creates a reader that ignores the body, for example because it is compressed.
     #[must_use]
     pub fn ignored() -> Self {
-        Self {
-            format: Format::Ignored,
-            ..Self::default()
-        }
+        Self::default()
     }
 
     /// Reads the next piece of the body. If `is_last` is set, a JSON body that arrives in one piece is parsed without
     /// copying it.
     pub fn read(&mut self, data: &[u8], is_last: bool) {
-        if let Some(meter) = &mut self.meter {
-            meter.read(data);
+        // Without the events, any data has to count as the first token.
+        self.has_begun |= self.is_ignored();
+
+        // Move the scan out, so that its callbacks can borrow `self`.
+        let Some(mut scan) = self.scan.take() else {
+            return;
+        };
+        let Scan { framing, scanner } = &mut *scan;
+
+        if framing.detect(data) {
+            scanner.expect_body();
+        }
+        match framing {
+            Framing::Unknown(splitter) | Framing::Events(splitter) => {
+                self.read_events(splitter, scanner, data)
+            }
+            Framing::Json => {
+                scanner.feed(data);
+                self.read_json(data, is_last);
+            }
         }
 
-        if let Format::Unknown = self.format {
-            // Detect the framing from the data instead of the content type. An event stream never starts with a brace
-            // or a bracket.
-            self.format = match data.trim_ascii_start().first() {
-                None => return,
-                Some(b'{' | b'[') => Format::Json(Vec::new()),
-                Some(_) => Format::Events(SseParser::default()),
-            };
+        self.scan = Some(scan);
+    }
+
+    /// Reads a piece of an event stream.
+    fn read_events(&mut self, splitter: &mut SseSplitter, scanner: &mut EventScanner, data: &[u8]) {
+        // Most events arrive in one piece, so their data is buffered only if more of it follows.
+        let mut unbuffered: &[u8] = &[];
+
+        splitter.feed(data, &mut |part| match part {
+            SsePart::Data(bytes) => {
+                scanner.feed(bytes);
+                self.extend_buffer(std::mem::replace(&mut unbuffered, bytes), EVENT_BYTES_MAX);
+            }
+            SsePart::EventEnd => {
+                self.end_event(std::mem::take(&mut unbuffered), scanner.delta());
+                scanner.end_event();
+            }
+        });
+
+        self.extend_buffer(unbuffered, EVENT_BYTES_MAX);
+        if splitter.line_bytes() > EVENT_BYTES_MAX && !self.is_ignored() {
+            self.stop_collecting();
+        }
+    }
+
+    /// Handles a stream event whose data ends with `tail`.
+    fn end_event(&mut self, tail: &[u8], delta: Option<&Delta>) {
+        if self.buffer.as_ref().is_some_and(Vec::is_empty) && tail.len() <= EVENT_BYTES_MAX {
+            return self.on_event(tail, delta);
         }
 
-        match &mut self.format {
-            Format::Unknown | Format::Ignored => self.has_begun = true,
-            Format::Events(_) => {
-                self.parse_events(|parser, on_event| parser.feed(data, on_event).is_ok())
-            }
-            Format::Json(buffer) if is_last && buffer.is_empty() => {
-                self.on_event(data);
-                self.format = Format::Ignored;
-            }
-            Format::Json(buffer) if buffer.len() + data.len() > BODY_BYTES_MAX => {
-                self.stop_collecting()
-            }
-            Format::Json(buffer) => {
-                buffer.extend_from_slice(data);
-                self.has_begun = true;
-            }
+        self.extend_buffer(tail, EVENT_BYTES_MAX);
+        if let Some(event) = self.buffer.as_mut().map(std::mem::take) {
+            self.on_event(&event, delta);
+        }
+    }
+
+    /// Reads a piece of a non-streaming body.
+    fn read_json(&mut self, data: &[u8], is_last: bool) {
+        if is_last && self.buffer.take_if(|buffer| buffer.is_empty()).is_some() {
+            return self.decode(data);
+        }
+
+        self.extend_buffer(data, BODY_BYTES_MAX);
+        self.has_begun |= !self.is_ignored();
+    }
+
+    /// Buffers `data`, or stops collecting if the buffer would exceed `bytes_max`.
+    fn extend_buffer(&mut self, data: &[u8], bytes_max: usize) {
+        match &mut self.buffer {
+            Some(buffer) if buffer.len() + data.len() > bytes_max => self.stop_collecting(),
+            Some(buffer) => buffer.extend_from_slice(data),
+            None => {}
         }
     }
 
@@ -208,50 +259,45 @@ impl Output {
 
         self.has_begun = true;
         self.output_events += 1;
-        self.meter.get_or_insert_default().add_output(tokens);
+        let meter = &mut self.scan.get_or_insert_default().scanner.meter;
+        meter.add_output(tokens);
     }
 
     /// Records token counts that the caller has decoded itself.
     pub fn set_usage(&mut self, usage: Usage, output_tokens: u64) {
         self.usage = Some(usage);
-        let meter = self.meter.get_or_insert_default();
+        let meter = &mut self.scan.get_or_insert_default().scanner.meter;
         meter.set_usage(usage.prompt_tokens, output_tokens);
     }
 
-    /// Parses any buffered data. Call this when the body ends.
+    /// Decodes any buffered data. Call this when the body ends. Some engines omit the empty line after the last event.
     pub fn end(&mut self) {
-        match std::mem::take(&mut self.format) {
-            Format::Json(buffer) => self.on_event(&buffer),
-            Format::Events(parser) => {
-                self.format = Format::Events(parser);
-                self.parse_events(|parser, on_event| parser.finish(on_event).is_ok());
-            }
-            Format::Unknown | Format::Ignored => {}
-        }
-        self.format = Format::Ignored;
-    }
-
-    /// Runs `parse` on the SSE parser, and handles each event that it completes. Stops collecting output if `parse`
-    /// returns `false`.
-    fn parse_events(&mut self, parse: impl FnOnce(&mut SseParser, &mut dyn FnMut(&[u8])) -> bool) {
-        // Move the parser out, so that the callback can borrow `self`.
-        let Format::Events(mut parser) = std::mem::take(&mut self.format) else {
-            return;
-        };
-        let succeeded = parse(&mut parser, &mut |event| self.on_event(event));
-        self.format = Format::Events(parser);
-
-        if !succeeded {
-            self.stop_collecting();
+        if let Some(buffer) = self.buffer.take() {
+            self.decode(&buffer);
         }
     }
 
-    /// Handles the data of one stream event, or a whole non-streaming body.
-    fn on_event(&mut self, data: &[u8]) {
+    /// Handles a complete stream event. Decodes its data only if the scan's `delta` is not sufficient.
+    fn on_event(&mut self, data: &[u8], delta: Option<&Delta>) {
+        if let (Some(api), Some(delta)) = (self.api, delta)
+            && let Some(summary) = delta.read(api, &mut self.completion)
+        {
+            self.find_id(data);
+            self.record(summary, data);
+        } else {
+            self.decode(data);
+        }
+    }
+
+    /// Decodes the data of one stream event, or a whole non-streaming body.
+    fn decode(&mut self, data: &[u8]) {
         match data.trim_ascii() {
             b"" => {}
             b"[DONE]" => self.on_done(),
-            json => self.on_json(json),
+            json => {
+                let summary = self.parse_event(json);
+                self.record(summary, json);
+            }
         }
     }
 
@@ -265,9 +311,8 @@ impl Output {
         }
     }
 
-    /// Parses a JSON event or body, and updates the response's progress, error status and usage.
-    fn on_json(&mut self, data: &[u8]) {
-        let summary = self.parse_event(data);
+    /// Updates the response's progress, error status and usage with the summary of the event or body in `data`.
+    fn record(&mut self, summary: EventSummary, data: &[u8]) {
         self.has_begun |= summary.has_begun;
         self.output_events += u64::from(summary.has_output);
         self.has_finish_reason |= summary.has_finish_reason;
@@ -333,17 +378,13 @@ impl Output {
     /// Returns the memory used by buffered data and collected output, in bytes.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
-        let buffered_bytes = match &self.format {
-            Format::Json(buffer) => buffer.capacity(),
-            Format::Events(parser) => parser.memory_bytes(),
-            Format::Unknown | Format::Ignored => 0,
-        };
+        let buffered_bytes = self.buffer.as_ref().map_or(0, Vec::capacity);
         buffered_bytes + self.completion.memory_bytes()
     }
 
     /// Stops collecting output and frees the buffered data. Tokens are still counted.
     pub fn stop_collecting(&mut self) {
-        if let Format::Json(start) = std::mem::replace(&mut self.format, Format::Ignored) {
+        if let Some(start) = self.buffer.take() {
             self.find_id(&start);
         }
         self.is_partial = true;
@@ -391,7 +432,7 @@ impl Output {
                 self.api,
                 Some(Api::Chat | Api::Completions | Api::Messages | Api::Responses)
             )
-            && self.meter().is_some_and(TokenMeter::has_events)
+            && self.has_events()
     }
 
     /// Returns whether the stream contained its final event.
@@ -415,7 +456,7 @@ impl Output {
     /// Returns whether the rest of the body is ignored, apart from token counting.
     #[must_use]
     pub const fn is_ignored(&self) -> bool {
-        matches!(self.format, Format::Ignored)
+        self.buffer.is_none()
     }
 
     /// Returns whether a part of the response could not be read.
@@ -430,16 +471,46 @@ impl Output {
         self.usage
     }
 
-    /// Returns the token meter, or `None` if the body is ignored entirely.
-    #[must_use]
-    pub fn meter(&self) -> Option<&TokenMeter> {
-        self.meter.as_deref()
-    }
-
     /// Returns the tokens of the response so far.
     #[must_use]
     pub fn tokens(&self) -> TokenCounts {
-        self.meter().map(TokenMeter::counts).unwrap_or_default()
+        let Some(scan) = &self.scan else {
+            return TokenCounts::default();
+        };
+        scan.scanner.meter.counts(&scan.framing)
+    }
+
+    /// Returns whether the response is a stream with at least one complete event.
+    #[must_use]
+    pub fn has_events(&self) -> bool {
+        self.meter().is_some_and(TokenMeter::has_events)
+    }
+
+    /// Returns whether the response contains an error message. Unlike [`Self::has_error`], this also covers unknown
+    /// APIs, and the part of a response that is no longer collected.
+    #[must_use]
+    pub fn has_error_message(&self) -> bool {
+        self.meter().is_some_and(TokenMeter::has_error)
+    }
+
+    /// Returns whether an SSE comment could be inserted now without splitting an event.
+    #[must_use]
+    pub fn is_between_events(&self) -> bool {
+        self.splitter().is_some_and(SseSplitter::is_between_events)
+    }
+
+    /// Returns whether any event so far had an SSE `id` field.
+    #[must_use]
+    pub fn has_event_ids(&self) -> bool {
+        self.splitter().is_some_and(SseSplitter::has_event_ids)
+    }
+
+    fn meter(&self) -> Option<&TokenMeter> {
+        Some(&self.scan.as_ref()?.scanner.meter)
+    }
+
+    fn splitter(&self) -> Option<&SseSplitter> {
+        self.scan.as_ref()?.framing.splitter()
     }
 
     /// Returns the number of events with generated text. An event can hold any number of tokens.

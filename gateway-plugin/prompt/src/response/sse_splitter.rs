@@ -1,8 +1,7 @@
 //! [`SseSplitter`] finds the data and the boundaries of
 //! [server-sent events](https://html.spec.whatwg.org/multipage/server-sent-events.html#event-stream-interpretation).
 //!
-//! The splitter buffers nothing, so it works for events of any size. [`SseParser`](super::SseParser) collects its output
-//! into whole events.
+//! The splitter buffers nothing, so it works for events of any size.
 
 /// The longest field name that the splitter recognizes is `data`.
 const NAME_BYTES_MAX: usize = 4;
@@ -52,7 +51,7 @@ enum EventProgress {
 
 impl SseSplitter {
     /// Splits the next piece of the stream.
-    pub(super) fn feed(&mut self, mut bytes: &[u8], emit: &mut impl FnMut(SsePart<'_>)) {
+    pub(super) fn feed<'a>(&mut self, mut bytes: &'a [u8], emit: &mut impl FnMut(SsePart<'a>)) {
         while !bytes.is_empty() {
             if std::mem::take(&mut self.after_return) {
                 bytes = bytes.strip_prefix(b"\n").unwrap_or(bytes);
@@ -67,12 +66,6 @@ impl SseSplitter {
             self.after_return = bytes[line_end] == b'\r';
             bytes = &bytes[line_end + 1..];
         }
-    }
-
-    /// Ends the stream. An event without its final empty line counts, because some engines omit that line.
-    pub(super) fn finish(&mut self, emit: &mut impl FnMut(SsePart<'_>)) {
-        self.end_line(emit);
-        self.end_event(emit);
     }
 
     /// Returns the length of the unfinished line, in bytes.
@@ -92,7 +85,7 @@ impl SseSplitter {
 
     /// Processes more bytes of the current line: first the field name, then the value, which is emitted for `data`
     /// fields. `bytes` contains no line break.
-    fn extend_line(&mut self, mut bytes: &[u8], emit: &mut impl FnMut(SsePart<'_>)) {
+    fn extend_line<'a>(&mut self, mut bytes: &'a [u8], emit: &mut impl FnMut(SsePart<'a>)) {
         while self.position == Position::FieldName
             && let Some((&byte, rest)) = bytes.split_first()
         {
@@ -119,7 +112,7 @@ impl SseSplitter {
     }
 
     /// Handles a complete field name. A `data` field starts or continues the event's data, and other lines are skipped.
-    fn end_field_name(&mut self, emit: &mut impl FnMut(SsePart<'_>)) {
+    fn end_field_name<'a>(&mut self, emit: &mut impl FnMut(SsePart<'a>)) {
         let name = &self.name[..self.line_bytes];
         if name != b"data" {
             let is_comment = name.is_empty();
@@ -139,7 +132,7 @@ impl SseSplitter {
     }
 
     /// Handles a line break. An empty line ends the event.
-    fn end_line(&mut self, emit: &mut impl FnMut(SsePart<'_>)) {
+    fn end_line<'a>(&mut self, emit: &mut impl FnMut(SsePart<'a>)) {
         if self.line_bytes == 0 {
             return self.end_event(emit);
         }
@@ -153,7 +146,7 @@ impl SseSplitter {
         self.line_bytes = 0;
     }
 
-    fn end_event(&mut self, emit: &mut impl FnMut(SsePart<'_>)) {
+    fn end_event<'a>(&mut self, emit: &mut impl FnMut(SsePart<'a>)) {
         if std::mem::take(&mut self.event) == EventProgress::Data {
             emit(SsePart::EventEnd);
         }
@@ -163,6 +156,24 @@ impl SseSplitter {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn any_cut_of_the_stream_gives_the_same_events() {
+        let stream = b": ping\r\n\r\ndata: {\"a\":1}\n\nevent: x\rdata: two\rdata:lines\r\rid: 7\n\ndata\n\ndata: [DONE]\n\n";
+
+        for size in 1..=stream.len() {
+            let mut splitter = SseSplitter::default();
+            let mut events = Vec::new();
+            for piece in stream.chunks(size) {
+                splitter.feed(piece, &mut |part| match part {
+                    SsePart::Data(bytes) => events.extend_from_slice(bytes),
+                    SsePart::EventEnd => events.push(b'|'),
+                });
+            }
+
+            assert_eq!(events, b"{\"a\":1}|two\nlines||[DONE]|", "pieces of {size}");
+        }
+    }
 
     #[test]
     fn the_stream_is_between_events_only_after_a_whole_event_or_comment() {

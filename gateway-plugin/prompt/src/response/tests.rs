@@ -6,7 +6,7 @@ use super::*;
 use crate::request::CompletionForm;
 
 fn read(events: &[&str]) -> Output {
-    let mut output = Output::default();
+    let mut output = Output::for_api(Api::Chat);
     events
         .iter()
         .for_each(|event| output.read(format!("data: {event}\n\n").as_bytes(), false));
@@ -43,7 +43,7 @@ fn a_stream_and_a_non_streaming_response_have_the_same_text() {
         })
     );
     for size in [1, 100, WHOLE.len()] {
-        let mut whole = Output::default();
+        let mut whole = Output::for_api(Api::Chat);
         for (at, piece) in WHOLE.as_bytes().chunks(size).enumerate() {
             whole.read(piece, (at + 1) * size >= WHOLE.len());
         }
@@ -226,6 +226,32 @@ fn all_forms_of_sglangs_native_response_have_the_same_output() {
 fn an_error_in_the_response_is_detected() {
     assert!(read(&[r#"{"error":{"message":"out of memory"}}"#]).has_error());
     assert!(!read(&[r#"{"error":null,"choices":[]}"#]).has_error());
+}
+
+#[test]
+fn a_last_event_without_its_empty_line_counts_at_the_end() {
+    let mut output = Output::for_api(Api::Chat);
+    output.read(b"data: [DONE]", false);
+    assert!(!output.is_done());
+
+    output.end();
+    assert!(output.is_done());
+}
+
+#[test]
+fn an_endless_line_or_event_stops_the_collection() {
+    let text = "x".repeat(64 << 10);
+
+    for piece in [format!("data: {text}\n"), text] {
+        let mut output = Output::for_api(Api::Chat);
+        for _ in 0..=EVENT_BYTES_MAX >> 16 {
+            assert!(output.memory_bytes() <= 2 * EVENT_BYTES_MAX);
+            output.read(piece.as_bytes(), false);
+        }
+
+        assert!(output.is_partial() && output.is_ignored());
+        assert_eq!(output.memory_bytes(), 0);
+    }
 }
 
 fn stream(api: Api, events: &[Value]) -> Output {

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use covey_crdt::id::Incarnation;
-use covey_prompt::{Completion, Content, Output, Request, TokenCounts, TokenMeter, Usage, Work};
+use covey_prompt::{Completion, Content, Output, Request, TokenCounts, Usage, Work};
 
 use super::computed_prompt::ComputedPrompt;
 use super::dispatcher::Dispatcher;
@@ -215,8 +215,8 @@ impl Lease {
     /// Replaces the estimates in the tenant's quota and fair share by the final token counts.
     fn settle(&mut self, end: End) {
         let counts = self.output.tokens();
-        let has_failed = (end.failure().is_some() && !self.has_first_token())
-            || self.output.meter().is_some_and(TokenMeter::has_error);
+        let has_failed =
+            (end.failure().is_some() && !self.has_first_token()) || self.output.has_error_message();
         if self.response == Response::Withdrawn
             || !self.uses_tokens()
             || (has_failed && counts.output() == 0)
@@ -302,8 +302,7 @@ impl Lease {
 
     /// Returns the output tokens that a request pays for when it has ended. `estimate` stands in for an unseen output.
     fn final_output_tokens(&self, counts: TokenCounts, end: End, estimate: u64) -> u64 {
-        let is_stream =
-            self.request.is_stream || self.output.meter().is_some_and(TokenMeter::has_events);
+        let is_stream = self.request.is_stream || self.output.has_events();
         let has_counts = counts != TokenCounts::default();
         let is_metered = match end {
             End::Completed | End::Empty | End::Truncated => has_counts,
@@ -547,7 +546,7 @@ impl Lease {
             return reported;
         }
 
-        let has_events = self.output.meter().is_some_and(TokenMeter::has_events);
+        let has_events = self.output.has_events();
         if self.lacks_output() && self.output.lacks_finish_reason() {
             // The engine has dropped the request, which is a refusal like any other.
             End::Failed(Failure::Status(503))

@@ -1,12 +1,11 @@
 //! Fuzzes response parsing. The input's first byte selects the API, and the rest is a body that arrives in pieces. The
-//! parsed events and token counts must not depend on where the body is split.
+//! output and the token counts must not depend on where the body is split.
 
 #![no_main]
 
 use covey::Api;
 use covey_fuzz::{MEMORY_BYTES_MAX, join, split, with_case, with_memory_limit, write_seeds};
-use covey_prompt::CompletionForm;
-use covey_prompt::{Output, SseParser};
+use covey_prompt::{CompletionForm, Output};
 use libfuzzer_sys::fuzz_target;
 
 const EVENTS: [&str; 15] = [
@@ -63,18 +62,20 @@ fn event_stream(events: &[&str]) -> Vec<u8> {
 fn check(input: &[u8]) {
     let [case, rest @ ..] = input else { return };
     let pieces: Vec<_> = split(rest).collect();
-    assert_eq!(events(&pieces), events(&[&pieces.concat()]));
 
-    let mut output = Output::for_api(Api::ALL[usize::from(*case) % Api::ALL.len()]);
+    let api = Api::ALL[usize::from(*case) % Api::ALL.len()];
+    let mut output = Output::for_api(api);
     for (index, piece) in pieces.iter().enumerate() {
         let is_last = index + 1 == pieces.len();
         output.read(piece, is_last);
     }
     output.end();
 
-    let mut unsplit = Output::for_api(Api::Chat);
+    let mut unsplit = Output::for_api(api);
     unsplit.read(&pieces.concat(), true);
+    unsplit.end();
     assert_eq!(output.tokens(), unsplit.tokens());
+    assert_eq!(output.completion(), unsplit.completion());
 
     // Rendering the parsed response in any format must not panic.
     let response = output.into_completion();
@@ -82,21 +83,4 @@ fn check(input: &[u8]) {
         response.computed_ids(),
         FORMS.map(|form| form.render(&response)),
     ));
-}
-
-/// Returns the payloads of the server-sent events in `pieces`.
-fn events(pieces: &[&[u8]]) -> Vec<Vec<u8>> {
-    let mut parser = SseParser::default();
-    let mut events = Vec::new();
-    let mut add = |event: &[u8]| events.push(event.to_vec());
-
-    for piece in pieces {
-        parser
-            .feed(piece, &mut add)
-            .expect("the input should be within the parser's size limit");
-    }
-    parser
-        .finish(&mut add)
-        .expect("the input should be within the parser's size limit");
-    events
 }

@@ -3,9 +3,9 @@
 use strum::EnumCount as _;
 
 use super::field::{Count, Field};
-use super::json_scanner::Value;
 use super::text_estimate::TextEstimate;
 use crate::request::AUDIO_TOKENS_PER_SECOND;
+use crate::response::json_scanner::Value;
 
 /// The values that have been scanned in the current event.
 #[derive(Debug, Default)]

@@ -4,11 +4,11 @@
 //! JSON paths match. A `usage` object inside a document or metadata that the engine echoes is therefore never mistaken
 //! for a usage report.
 
-use super::json_scanner::Selector;
+use crate::response::json_scanner::Selector;
 
 /// A position in a response body, or in one event of a stream.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Field {
+pub(in crate::response) enum Field {
     /// The root of a non-streaming response.
     Body,
     /// The root of an event.
@@ -39,7 +39,7 @@ pub(super) enum Field {
 
 /// A number in a usage report. Each API's names are counted separately, because some servers send several of them.
 #[derive(Clone, Copy, Debug, strum::EnumCount)]
-pub(super) enum Count {
+pub(in crate::response) enum Count {
     /// The chat and completions APIs, and SGLang's native API.
     Prompt,
     Completion,

@@ -10,15 +10,16 @@
 
 mod event;
 mod field;
-mod json_scanner;
 #[cfg(test)]
 mod tests;
 mod text_estimate;
 
+use smallvec::SmallVec;
+
 use self::event::Event;
-use self::field::Field;
-use self::json_scanner::JsonScanner;
-use super::sse_splitter::{SsePart, SseSplitter};
+pub(super) use self::field::Field;
+use super::framing::Framing;
+use super::json_scanner::Value;
 use crate::request::Request;
 
 /// The number of sequences whose usage reports are kept apart. The output of further sequences is estimated.
@@ -64,61 +65,23 @@ impl TokenCounts {
     }
 }
 
-/// Counts the tokens of one response, which may arrive in pieces of any size.
-#[derive(Debug)]
-pub struct TokenMeter {
-    framing: Framing,
-    scanner: JsonScanner<Field>,
+/// Counts the tokens of one response, from the values that the JSON scanner finds in it.
+#[derive(Debug, Default)]
+pub(super) struct TokenMeter {
     event: Event,
     totals: Totals,
 }
 
-#[derive(Debug)]
-enum Framing {
-    /// Only whitespace has arrived so far.
-    Unknown(SseSplitter),
-    Events(SseSplitter),
-    Json,
-}
-
 impl TokenMeter {
-    /// Reads the next piece of the response body.
-    pub(super) fn read(&mut self, data: &[u8]) {
-        // The first non-whitespace byte tells a JSON body from an event stream.
-        if let Framing::Unknown(splitter) = &mut self.framing {
-            match data.trim_ascii_start().first() {
-                Some(b'{' | b'[') => {
-                    self.framing = Framing::Json;
-                    self.scanner = JsonScanner::new(Field::Body);
-                }
-                Some(_) => self.framing = Framing::Events(std::mem::take(splitter)),
-                None => {}
-            }
-        }
+    /// Records a value of the current event.
+    pub(super) fn record(&mut self, field: Field, value: Value<'_>) {
+        self.event.record(field, value);
+    }
 
-        let Self {
-            framing,
-            scanner,
-            event,
-            totals,
-        } = self;
-        let mut on_part = |part: SsePart<'_>| match part {
-            SsePart::Data(json) => {
-                scanner.feed(json, &mut |field, value| event.record(field, value))
-            }
-            SsePart::EventEnd => {
-                totals.add(event.sequence, event);
-                *event = event.successor();
-                *scanner = JsonScanner::new(Field::Event);
-            }
-        };
-
-        match framing {
-            Framing::Unknown(splitter) | Framing::Events(splitter) => {
-                splitter.feed(data, &mut on_part)
-            }
-            Framing::Json => on_part(SsePart::Data(data)),
-        }
+    /// Adds the current event to the totals.
+    pub(super) fn end_event(&mut self) {
+        self.totals.add(self.event.sequence, &self.event);
+        self.event = self.event.successor();
     }
 
     /// Counts output that did not arrive as a response body.
@@ -139,9 +102,8 @@ impl TokenMeter {
     }
 
     /// Returns the tokens so far. An incomplete event counts too, because the client has received its text.
-    #[must_use]
-    pub fn counts(&self) -> TokenCounts {
-        let pending_sequence = match &self.framing {
+    pub(super) fn counts(&self, framing: &Framing) -> TokenCounts {
+        let pending_sequence = match framing {
             Framing::Unknown(splitter) | Framing::Events(splitter) => {
                 if splitter.is_between_events() {
                     return self.totals.counts();
@@ -158,8 +120,7 @@ impl TokenMeter {
     }
 
     /// Returns whether the response is a stream with at least one complete event.
-    #[must_use]
-    pub const fn has_events(&self) -> bool {
+    pub(super) const fn has_events(&self) -> bool {
         self.totals.has_events
     }
 
@@ -169,39 +130,8 @@ impl TokenMeter {
     }
 
     /// Returns whether the response contains an error message.
-    #[must_use]
-    pub const fn has_error(&self) -> bool {
+    pub(super) const fn has_error(&self) -> bool {
         self.totals.has_error || self.event.has_error
-    }
-
-    /// Returns whether an SSE comment could be inserted now without splitting an event.
-    #[must_use]
-    pub fn is_between_events(&self) -> bool {
-        self.splitter().is_some_and(SseSplitter::is_between_events)
-    }
-
-    /// Returns whether any event so far had an SSE `id` field.
-    #[must_use]
-    pub fn has_event_ids(&self) -> bool {
-        self.splitter().is_some_and(SseSplitter::has_event_ids)
-    }
-
-    const fn splitter(&self) -> Option<&SseSplitter> {
-        match &self.framing {
-            Framing::Unknown(splitter) | Framing::Events(splitter) => Some(splitter),
-            Framing::Json => None,
-        }
-    }
-}
-
-impl Default for TokenMeter {
-    fn default() -> Self {
-        Self {
-            framing: Framing::Unknown(SseSplitter::default()),
-            scanner: JsonScanner::new(Field::Event),
-            event: Event::default(),
-            totals: Totals::default(),
-        }
     }
 }
 
@@ -213,7 +143,8 @@ impl Default for TokenMeter {
 struct Totals {
     /// The events without a sequence index. A usage report in one of them covers the whole response.
     response: Tally,
-    sequences: Vec<Tally>,
+    /// Most responses have one sequence. Storing it inline avoids a cache miss for each token.
+    sequences: SmallVec<[Tally; 1]>,
     has_events: bool,
     has_output: bool,
     has_error: bool,

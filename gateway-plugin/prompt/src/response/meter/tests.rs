@@ -16,11 +16,11 @@ fn meter(body: &str) -> TokenCounts {
 }
 
 fn meter_in_pieces(body: &[u8], piece_bytes: usize) -> TokenCounts {
-    let mut meter = TokenMeter::default();
+    let mut output = Output::for_api(Api::Chat);
     for piece in body.chunks(piece_bytes) {
-        meter.read(piece);
+        output.read(piece, false);
     }
-    meter.counts()
+    output.tokens()
 }
 
 fn stream(events: &[Value]) -> String {

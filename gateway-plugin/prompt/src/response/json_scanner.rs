@@ -11,10 +11,15 @@ const DEPTH_MAX: usize = 16;
 /// Longer keys are truncated. No selected key is this long.
 const KEY_BYTES_MAX: usize = 32;
 
-/// Identifies a position in a JSON document. Array items have the same position as the array itself.
+/// Identifies a position in a JSON document.
 pub(super) trait Selector: Copy {
     /// Returns the position of an object's member, or `None` to skip the member.
     fn member(self, key: &[u8]) -> Option<Self>;
+
+    /// Returns the position of an array's items, which by default is that of the array itself.
+    fn item(self) -> Self {
+        self
+    }
 }
 
 /// A selected value, or a part of one.
@@ -26,6 +31,10 @@ pub(super) enum Value<'a> {
     StringPart(&'a [u8]),
     /// The integer part of a number that is not negative.
     Integer(u64),
+    ObjectStart,
+    ArrayStart,
+    /// A negative number, or any word other than `null`. The scanner does not report `null`.
+    OtherLiteral,
 }
 
 /// Scans one JSON document, which may arrive in pieces of any size.
@@ -95,7 +104,7 @@ impl<S: Selector> JsonScanner<S> {
             // Each step returns the number of bytes that it consumed.
             let consumed = match self.state {
                 State::BetweenTokens if self.skipped.is_some() => self.skip_container(bytes),
-                State::BetweenTokens => self.start_token(byte, emit),
+                State::BetweenTokens => self.start_token(bytes, emit),
                 State::Integer(value) => self.continue_integer(value, byte, emit),
                 State::OtherLiteral => self.skip_literal(bytes),
                 State::String => self.continue_string(bytes, emit),
@@ -108,35 +117,77 @@ impl<S: Selector> JsonScanner<S> {
         }
     }
 
-    /// Handles whitespace, punctuation, or the first byte of a value. Always consumes one byte.
-    fn start_token(&mut self, byte: u8, emit: &mut impl FnMut(S, Value<'_>)) -> usize {
-        match byte {
-            b'"' => {
-                self.state = State::String;
-                if let Target::Selected(position) = self.target {
-                    emit(position, Value::StringStart);
-                }
+    /// Returns whether no string or container is open.
+    pub(super) fn is_complete(&self) -> bool {
+        matches!(self.state, State::BetweenTokens)
+            && self.containers.is_empty()
+            && self.skipped.is_none()
+    }
+
+    /// Handles whitespace, punctuation, a key, or the first byte of a value. Returns the number of bytes consumed.
+    fn start_token(&mut self, bytes: &[u8], emit: &mut impl FnMut(S, Value<'_>)) -> usize {
+        match bytes[0] {
+            b'"' => return 1 + self.start_string(&bytes[1..], emit),
+            b'{' => {
+                self.report(Value::ObjectStart, emit);
+                self.open(b'{', b'}', Container::Object);
             }
-            b'{' => self.open(b'{', b'}', Container::Object),
-            b'[' => self.open(b'[', b']', Container::Array),
+            b'[' => {
+                self.report(Value::ArrayStart, emit);
+                self.open(b'[', b']', Container::Array);
+            }
             b'}' | b']' => {
                 self.containers.pop();
                 self.target = Target::Skipped;
             }
             b',' => self.start_entry(),
             b':' => {
-                if let Some(Container::Object(position)) = self.containers.last() {
-                    let member = position.member(&self.key);
-                    self.target = member.map_or(Target::Skipped, Target::Selected);
-                }
+                let key = std::mem::take(&mut self.key);
+                self.start_member(&key);
             }
-            b'0'..=b'9' if matches!(self.target, Target::Selected(_)) => {
-                self.state = State::Integer(u64::from(byte - b'0'));
+            digit @ b'0'..=b'9' if matches!(self.target, Target::Selected(_)) => {
+                self.state = State::Integer(u64::from(digit - b'0'));
             }
             ..=b' ' => {}
-            _ => self.state = State::OtherLiteral,
+            b'n' => self.state = State::OtherLiteral,
+            _ => {
+                self.report(Value::OtherLiteral, emit);
+                self.state = State::OtherLiteral;
+            }
         }
         1
+    }
+
+    /// Handles the bytes after an opening quote. Returns the number of bytes consumed.
+    fn start_string(&mut self, bytes: &[u8], emit: &mut impl FnMut(S, Value<'_>)) -> usize {
+        // Most strings are keys that arrive in one piece with their colon, and need no copy.
+        if matches!(self.target, Target::Key)
+            && self.key.is_empty()
+            && let Some(length) = memchr2(b'"', b'\\', bytes)
+            && bytes[length..].starts_with(b"\":")
+        {
+            self.start_member(&bytes[..length]);
+            return length + 2;
+        }
+
+        self.report(Value::StringStart, emit);
+        self.state = State::String;
+        self.continue_string(bytes, emit)
+    }
+
+    /// Prepares for the value of the member `key`.
+    fn start_member(&mut self, key: &[u8]) {
+        if let Some(Container::Object(position)) = self.containers.last() {
+            let member = position.member(key);
+            self.target = member.map_or(Target::Skipped, Target::Selected);
+        }
+    }
+
+    /// Emits `value` if the current token is selected.
+    fn report(&self, value: Value<'_>, emit: &mut impl FnMut(S, Value<'_>)) {
+        if let Target::Selected(position) = self.target {
+            emit(position, value);
+        }
     }
 
     /// Enters an object or array, or starts skipping it if it is not selected or is nested too deeply.
@@ -161,7 +212,7 @@ impl<S: Selector> JsonScanner<S> {
         self.key.clear();
         self.target = match self.containers.last() {
             Some(Container::Object(_)) => Target::Key,
-            Some(Container::Array(position)) => Target::Selected(*position),
+            Some(Container::Array(position)) => Target::Selected(position.item()),
             None => Target::Skipped,
         };
     }
@@ -198,9 +249,7 @@ impl<S: Selector> JsonScanner<S> {
             return 1;
         }
 
-        if let Target::Selected(position) = self.target {
-            emit(position, Value::Integer(value));
-        }
+        self.report(Value::Integer(value), emit);
         self.state = State::OtherLiteral;
         0
     }
