@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use super::budget::{Allocation, Budget};
@@ -41,7 +41,7 @@ struct State {
 #[derive(Debug)]
 struct Unprotected {
     evictable_at: Instant,
-    evicted: Arc<Notify>,
+    evict: oneshot::Sender<()>,
 }
 
 /// Counts one connection against the limit until it is dropped.
@@ -49,7 +49,8 @@ struct Unprotected {
 pub(crate) struct ConnectionPermit {
     connections: Arc<Connections>,
     number: u64,
-    evicted: Arc<Notify>,
+    /// Closed once the connection is protected. [`Self::run`] takes the receiver.
+    evicted: Mutex<Option<oneshot::Receiver<()>>>,
     protection: OnceLock<Allocation>,
     /// The client's address, once the listener has set it.
     pub(crate) peer: Option<IpAddr>,
@@ -89,7 +90,8 @@ impl Connections {
                 if now < evictable_at {
                     return Err(evictable_at);
                 }
-                oldest.remove().evicted.notify_one();
+                // The connection may be closing already.
+                let _ = oldest.remove().evict.send(());
             }
             return Err(now + RECHECK_INTERVAL);
         }
@@ -97,17 +99,17 @@ impl Connections {
         state.open += 1;
         state.accepted += 1;
         let number = state.accepted;
-        let evicted = Arc::new(Notify::new());
+        let (evict, evicted) = oneshot::channel();
         let entry = Unprotected {
             evictable_at: now + GRACE_PERIOD,
-            evicted: Arc::clone(&evicted),
+            evict,
         };
         state.unprotected.insert(number, entry);
 
         Ok(ConnectionPermit {
             connections: Arc::clone(self),
             number,
-            evicted,
+            evicted: Mutex::new(Some(evicted)),
             protection: OnceLock::new(),
             peer: None,
         })
@@ -136,9 +138,13 @@ impl ConnectionPermit {
 
     /// Runs the connection until it ends or is evicted.
     pub(crate) async fn run(&self, connection: impl Future<Output = ()>) {
+        let evicted = self.evicted.lock().take();
+        let evicted = evicted.expect("a connection should run only once");
+
+        // Protection disables the first branch, so that a stream does not check for eviction with every token.
         tokio::select! {
             biased;
-            () = self.evicted.notified() => {}
+            Ok(()) = evicted => {}
             () = connection => {}
         }
     }
