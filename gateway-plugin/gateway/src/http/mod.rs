@@ -15,6 +15,7 @@ pub(crate) mod request_id;
 pub(crate) mod routes;
 pub(crate) mod streams;
 pub(crate) mod supervisor;
+pub(crate) mod timer;
 pub(crate) mod upload;
 pub(crate) mod wakeup;
 

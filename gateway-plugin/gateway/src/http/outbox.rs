@@ -18,11 +18,12 @@ use axum::http::Response;
 use bytes::{Buf, Bytes};
 use http_body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
-use tokio::time::{Instant, Sleep, sleep_until};
+use tokio::time::Instant;
 
 use super::budget::{Allocation, Budget};
 use super::fault::Fault;
 use super::supervisor::{self, Supervised};
+use super::timer::Timer;
 use crate::telemetry::counters::Counters;
 
 /// Memory overhead of a stream and its task, excluding the response.
@@ -74,7 +75,7 @@ impl Outbox {
             chunks: 0,
             progress_at: Instant::now(),
             timeout,
-            timer: None,
+            timer: Timer::default(),
             end_waker: None,
             bytes: 0,
             memory: None,
@@ -253,7 +254,7 @@ struct Unwritten {
     chunks: usize,
     progress_at: Instant,
     timeout: Duration,
-    timer: Option<Pin<Box<Sleep>>>,
+    timer: Timer,
     /// Woken when the last chunk has been written.
     end_waker: Option<Waker>,
     /// This response's contribution to [`Outbox::bytes`].
@@ -292,11 +293,7 @@ impl Supervised for Unwritten {
         }
 
         let deadline = self.progress_at + self.timeout;
-        let timer = self
-            .timer
-            .get_or_insert_with(|| Box::pin(sleep_until(deadline)));
-        timer.as_mut().reset(deadline);
-        ready!(timer.as_mut().poll(cx));
+        ready!(self.timer.poll_until(deadline, cx));
 
         self.outbox.counters.errors.inc(Fault::SlowClient.name());
         Poll::Ready(())

@@ -4,7 +4,6 @@
 //! LangChain.js takes the message type from the first chunk, and openai-go drops chunks whose ID differs from the first.
 //! The default is therefore an SSE comment. `make check-clients` tests keep-alives against real libraries.
 
-use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -12,7 +11,9 @@ use axum::http::HeaderMap;
 use axum::http::header::USER_AGENT;
 use bytes::Bytes;
 use covey::Api;
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::time::Instant;
+
+use crate::http::timer::Timer;
 
 /// `User-Agent` prefixes of clients whose idle timeout is reset only by chunks, and which accept one without choices.
 const CLIENTS_THAT_IGNORE_COMMENTS: [&str; 1] = ["QwenCode/"];
@@ -74,8 +75,7 @@ pub(super) struct KeepAliveTimer {
     form: KeepAlive,
     interval: Duration,
     silent_since: Instant,
-    /// The timer is moved only when it fires, because moving it for every token would be expensive.
-    wake_up: Pin<Box<Sleep>>,
+    timer: Timer,
 }
 
 impl KeepAliveTimer {
@@ -89,7 +89,7 @@ impl KeepAliveTimer {
             form,
             interval,
             silent_since: Instant::now(),
-            wake_up: Box::pin(sleep(interval)),
+            timer: Timer::default(),
         })
     }
 
@@ -100,16 +100,12 @@ impl KeepAliveTimer {
 
     /// Completes when a keep-alive is due, and starts the next interval.
     pub(super) fn poll_due(&mut self, cx: &mut Context<'_>) -> Poll<KeepAlive> {
-        loop {
-            ready!(self.wake_up.as_mut().poll(cx));
+        let Some(due) = self.silent_since.checked_add(self.interval) else {
+            return Poll::Pending;
+        };
+        ready!(self.timer.poll_until(due, cx));
 
-            let remaining = self.interval.saturating_sub(self.silent_since.elapsed());
-            if remaining.is_zero() {
-                self.restart();
-                self.wake_up.set(sleep(self.interval));
-                return Poll::Ready(self.form);
-            }
-            self.wake_up.set(sleep(remaining));
-        }
+        self.restart();
+        Poll::Ready(self.form)
     }
 }

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use http_body::{Body as _, Frame, SizeHint};
 use parking_lot::Mutex;
 use tokio::task::coop;
-use tokio::time::{Instant, Sleep, sleep, sleep_until};
+use tokio::time::Instant;
 
 use super::connection::ResponseBody;
 use super::keep_alive::{KeepAlive, KeepAliveTimer};
@@ -27,6 +27,7 @@ use super::silence::SilenceTimeout;
 use crate::http::budget::Allocation;
 use crate::http::fault::Fault;
 use crate::http::supervisor::{self, Supervised};
+use crate::http::timer::Timer;
 
 /// The granularity of response buffering and memory accounting. Usage is rounded down, so small responses are free.
 pub(super) const SEGMENT_BYTES: usize = 16 << 10;
@@ -43,7 +44,7 @@ struct State {
     observer: Observer,
     silence: SilenceTimeout,
     /// `limits.inter_token_timeout`, and its timer.
-    token_timeout: Option<(Duration, Pin<Box<Sleep>>)>,
+    token_timeout: Option<(Duration, Timer)>,
     /// `None` if this response gets no keep-alives.
     keep_alive: Option<KeepAliveTimer>,
     source: Source,
@@ -59,7 +60,7 @@ struct State {
     /// When reading ahead stopped because the memory budget was exhausted.
     lagging_since: Option<Instant>,
     /// Fires at the slow-client deadline.
-    timer: Option<Pin<Box<Sleep>>>,
+    timer: Timer,
 }
 
 /// State of the worker's side.
@@ -90,7 +91,7 @@ impl Relay {
         };
         let token_timeout = observer
             .inter_token_timeout()
-            .map(|timeout| (timeout, Box::pin(sleep(timeout))));
+            .map(|timeout| (timeout, Timer::default()));
         let keep_alive =
             keep_alive.and_then(|form| KeepAliveTimer::start(form, observer.keep_alive_interval()));
 
@@ -114,7 +115,7 @@ impl Relay {
             is_consumer_waiting: false,
             unread_since: None,
             lagging_since: None,
-            timer: None,
+            timer: Timer::default(),
         }));
         Self(state)
     }
@@ -272,12 +273,10 @@ impl State {
     fn poll_timeouts(&mut self, cx: &mut Context<'_>) -> Poll<(Fault, &'static str)> {
         if let Some((timeout, timer)) = &mut self.token_timeout
             && let Some(deadline) = self.observer.token_deadline(*timeout)
+            && timer.poll_until(deadline.into(), cx).is_ready()
         {
-            timer.as_mut().reset(deadline.into());
-            if timer.as_mut().poll(cx).is_ready() {
-                let detail = "the worker sent no token within limits.inter_token_timeout";
-                return Poll::Ready((Fault::InterTokenTimeout, detail));
-            }
+            let detail = "the worker sent no token within limits.inter_token_timeout";
+            return Poll::Ready((Fault::InterTokenTimeout, detail));
         }
 
         ready!(self.silence.poll_expired(cx));
@@ -361,11 +360,7 @@ impl Supervised for State {
         if let Some(lagging_since) = self.lagging_since {
             deadline = deadline.min(lagging_since + LAG_MAX);
         }
-        let timer = self
-            .timer
-            .get_or_insert_with(|| Box::pin(sleep_until(deadline)));
-        timer.as_mut().reset(deadline);
-        ready!(timer.as_mut().poll(cx));
+        ready!(self.timer.poll_until(deadline, cx));
 
         self.observer.abandoned_by_client();
         Poll::Ready(())

@@ -3,10 +3,8 @@
 
 use std::future::poll_fn;
 use std::io::ErrorKind;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use axum::http::Request;
 use axum::http::header::AUTHORIZATION;
@@ -14,11 +12,12 @@ use covey::internal::lenient_timeout;
 use covey_router::Router;
 use covey_router::probes::{PING_PATH, PING_TIMEOUT, Patience, Ping, SILENCE_CHECK_DELAY, Silence};
 use covey_router::workers::Worker;
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::time::Instant;
 
 use super::upstream::Upstream;
 use super::worker_body::WorkerBody;
 use crate::http::fault::Fault;
+use crate::http::timer::Timer;
 
 /// Expires when a request's worker shows no sign of life at all.
 pub(crate) struct SilenceTimeout {
@@ -27,7 +26,8 @@ pub(crate) struct SilenceTimeout {
     worker: Arc<Worker>,
     /// When the attempt started, on the router's clock.
     sent_at: covey_router::Instant,
-    next_check: Pin<Box<Sleep>>,
+    next_check: Instant,
+    timer: Timer,
 }
 
 impl SilenceTimeout {
@@ -41,7 +41,8 @@ impl SilenceTimeout {
             upstream: Arc::clone(upstream),
             worker: Arc::clone(worker),
             sent_at: router.clock().now(),
-            next_check: Box::pin(sleep(SILENCE_CHECK_DELAY)),
+            next_check: Instant::now() + SILENCE_CHECK_DELAY,
+            timer: Timer::default(),
         }
     }
 
@@ -67,7 +68,7 @@ impl SilenceTimeout {
         patience: impl Fn(&Worker) -> Patience,
     ) -> Poll<()> {
         loop {
-            ready!(self.next_check.as_mut().poll(cx));
+            ready!(self.timer.poll_until(self.next_check, cx));
 
             let probes = self.router.probes();
             match probes.check_silence(&self.worker, self.sent_at, patience(&self.worker)) {
@@ -75,7 +76,7 @@ impl SilenceTimeout {
                 Silence::Ping => self.spawn_ping(),
                 Silence::Wait { until } => {
                     let pause = until - self.router.clock().now();
-                    self.next_check.as_mut().reset(Instant::now() + pause);
+                    self.next_check = Instant::now() + pause;
                 }
             }
         }
@@ -127,10 +128,12 @@ async fn ping(upstream: &Upstream, worker: &Worker, router: &Router) -> Ping {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use covey::{Config, WorkerSpec};
     use covey_router::Clock;
     use covey_router::workers::Check;
-    use tokio::time::timeout;
+    use tokio::time::{sleep, timeout};
 
     use super::*;
 
