@@ -158,8 +158,12 @@ benchmark-admission: benchmark-build ## Check admission control's targets with r
 	-@.ci/install routers
 	@$(ADMISSION) $(ARGS)
 
-cpu: benchmark-build ## Compare the CPU time per request with nginx and other routers
+# With ARGS, `cpu` skips the streamed requests, and passes the arguments to `covey-live cpu`.
+cpu: benchmark-build ## Compare the CPU time of streamed and short requests with nginx and other routers
 	-@.ci/install nginx
+ifeq ($(ARGS),)
+	@PATH="$$PATH:$(CURDIR)/target/tools/nginx/bin" $(LIVE) streams
+endif
 	-@.ci/install routers
 	-@.ci/install smg
 	@PATH="$(CURDIR)/target/tools/smg/bin:$$PATH:$(CURDIR)/target/tools/nginx/bin" $(LIVE) cpu --routers "$(CURDIR)/target/tools/routers/bin" $(ARGS)

@@ -14,12 +14,19 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 use serde_json::{Value, json};
 
 /// The measured resource costs of one program.
+#[derive(Clone)]
 pub(super) struct Costs {
     pub(super) name: &'static str,
     pub(super) values: Vec<Cost>,
 }
 
 impl Costs {
+    /// Returns the measurement with this JSON field name.
+    pub(super) fn value(&self, key: &str) -> f64 {
+        let cost = self.values.iter().find(|cost| cost.key == key);
+        cost.expect("the cost should have been measured").value
+    }
+
     fn to_json(&self) -> Value {
         let mut object = json!({"name": self.name});
         for cost in &self.values {
@@ -30,12 +37,13 @@ impl Costs {
 }
 
 /// One measurement, such as memory per stream.
+#[derive(Clone)]
 pub(super) struct Cost {
     /// The JSON field name.
     key: &'static str,
     /// The row label in the table, including the unit.
     label: &'static str,
-    value: f64,
+    pub(super) value: f64,
 }
 
 impl Cost {

@@ -99,7 +99,7 @@ struct Section {
     runs: Vec<Run>,
 }
 
-/// Moves the current thread off the gateway's core, and returns a single-threaded runtime builder for [`run`].
+/// Moves the current thread off the gateway's core, and returns a single-threaded runtime builder.
 #[must_use]
 pub(super) fn runtime() -> Builder {
     #[cfg(target_os = "linux")]
@@ -123,10 +123,7 @@ pub(super) async fn run(args: &CpuArgs) -> Result<ExitCode> {
         bail!("this measurement needs Linux to pin a process to a core");
     }
 
-    let sections = tokio::select! {
-        sections = interruptible(measure_medians(args)) => sections?,
-        () = busy_loop() => unreachable!("the busy loop never returns"),
-    };
+    let sections = without_parking(interruptible(measure_medians(args))).await?;
 
     let mut text = String::new();
     let mut all_runs = Vec::new();
@@ -336,7 +333,14 @@ async fn measure_short_chats(
     Ok(runs)
 }
 
-/// Keeps the runtime busy, so that its thread never parks.
+/// Runs `measurement` while keeping the runtime busy, so that its thread never parks.
+pub(super) async fn without_parking<T>(measurement: impl Future<Output = T>) -> T {
+    tokio::select! {
+        result = measurement => result,
+        () = busy_loop() => unreachable!("the busy loop never returns"),
+    }
+}
+
 async fn busy_loop() {
     loop {
         yield_now().await;

@@ -1,7 +1,7 @@
 //! `covey-live hyper-proxy`: the least that a proxy on Covey's HTTP stack has to do.
 //!
-//! [`super::cpu`] uses it as a floor. It buffers each request, and sends it over one worker connection per client
-//! connection. It has no timeouts, limits, retries or metrics, and does not read responses.
+//! [`super::streams`] and [`super::cpu`] use it as a floor. It buffers each request, and sends it over one worker
+//! connection per client connection. It has no timeouts, limits, retries or metrics, and does not read responses.
 
 use std::borrow::Cow;
 use std::net::SocketAddr;

@@ -51,10 +51,10 @@ enum Command {
     Admission(Box<admission::AdmissionArgs>),
     /// Measure CPU time per request for Covey, nginx and other routers
     Cpu(Box<cpu::CpuArgs>),
-    /// Run the minimal proxy that `cpu` measures
+    /// Run the minimal proxy that `cpu` and `streams` measure
     #[command(hide = true)]
     HyperProxy(hyper_proxy::HyperProxyArgs),
-    /// Measure memory per stream and CPU time per token for Covey and nginx, with many slow streams
+    /// Measure the CPU time and memory of whole streamed requests for Covey, nginx and a minimal proxy
     Streams(Box<streams::StreamsArgs>),
     /// Measure the overhead of an idle mesh on its gateways and workers
     Idle(Box<idle::IdleArgs>),
@@ -71,8 +71,8 @@ enum Command {
 impl Command {
     /// Runs the benchmark to completion on a new Tokio runtime.
     fn run(&self) -> Result<ExitCode> {
-        // The CPU benchmark needs a runtime that stays off the core reserved for the gateway.
-        let mut builder = if matches!(self, Self::Cpu(_)) {
+        // The CPU benchmarks need a runtime that stays off the core reserved for the gateway.
+        let mut builder = if matches!(self, Self::Cpu(_) | Self::Streams(_)) {
             cpu::runtime()
         } else if matches!(self, Self::HyperProxy(_)) {
             Builder::new_current_thread()

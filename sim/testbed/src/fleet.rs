@@ -25,7 +25,7 @@ use crate::launch::{
 use crate::load::Targets;
 use crate::method::Method;
 use crate::setup::{Envoys, Setup};
-use crate::{MODEL, command, vllm_admission};
+use crate::{MODEL, command, pinned_command, vllm_admission};
 
 /// The key for the mesh's block hashes. The key is fixed so that this program can compute the same hashes.
 pub const HASH_KEY: [u8; 32] = [0x5a; 32];
@@ -403,11 +403,9 @@ pub fn engine_flags(setup: &Setup<'_>, name: &str) -> Result<String> {
 /// Returns the command that runs the gateway binary, pinned to the first core if the setup asks for that.
 fn program(setup: &Setup<'_>) -> Result<Command> {
     let program = setup.method.program(setup.options)?;
-    if !setup.is_pinned {
-        return Ok(command(program));
+    if setup.is_pinned {
+        Ok(pinned_command(program))
+    } else {
+        Ok(command(program))
     }
-
-    let mut pinned = command("taskset");
-    pinned.args(["-c", "0"]).arg(program);
-    Ok(pinned)
 }

@@ -100,6 +100,13 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
     command
 }
 
+/// Like [`command`], but pins the program to the first core. Needs Linux.
+pub fn pinned_command(program: impl AsRef<OsStr>) -> Command {
+    let mut pinned = command("taskset");
+    pinned.args(["-c", "0"]).arg(program);
+    pinned
+}
+
 /// Polls until `condition` returns true, and returns how long that took. `description` appears in the timeout error.
 pub async fn until(description: &str, condition: impl AsyncFnMut() -> bool) -> Result<Duration> {
     let started = Instant::now();

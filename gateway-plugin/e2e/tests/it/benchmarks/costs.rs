@@ -14,7 +14,7 @@ fn measure(args: &str) -> Value {
 /// This guards the present 45 KiB. The goal is 40, but the buffers of hyper cannot be made smaller.
 #[test]
 fn the_memory_of_a_slow_stream_does_not_grow() {
-    let run = measure("streams --tokens-per-s 1 --seconds 1");
+    let run = measure("streams --covey-only --runs 1 --tokens-per-s 1 --seconds 1");
     assert!(run["stream_kib"].as_f64().unwrap() <= 52.0, "{run}");
 }
 
