@@ -1,13 +1,15 @@
 //! [`EventScanner`] makes the single pass over each event that supplies both its token count and its output.
 
 use super::delta::{Delta, Part};
-use super::json_scanner::{JsonScanner, Selector};
+use super::envelope::Envelope;
+use super::json_scanner::{JsonScanner, Selector, Value};
 use super::meter::{Field, TokenMeter};
 
 /// Scans the events of one stream in turn, or one non-streaming body.
 #[derive(Debug)]
 pub(super) struct EventScanner {
     json: JsonScanner<Position>,
+    envelope: Envelope<Position>,
     delta: Delta,
     pub(super) meter: TokenMeter,
 }
@@ -25,16 +27,28 @@ impl EventScanner {
         self.json = JsonScanner::new(Position::BODY);
     }
 
+    /// Scans more data of a non-streaming body.
+    pub(super) fn feed_body(&mut self, data: &[u8]) {
+        self.json.feed(data, &mut |position, value| {
+            if let Some(field) = position.field {
+                self.meter.record(field, value);
+            }
+        });
+    }
+
     /// Scans more data of the current event.
     pub(super) fn feed(&mut self, data: &[u8]) {
-        self.json.feed(data, &mut |position, value| {
+        let mut record = |position: Position, value: Value<'_>| {
             if let Some(field) = position.field {
                 self.meter.record(field, value);
             }
             if let Some(part) = position.part {
                 self.delta.record(part, value);
             }
-        });
+        };
+
+        self.envelope
+            .feed(&mut self.json, data, Position::is_text, &mut record);
     }
 
     /// Returns the delta of the current event, unless its JSON is cut off.
@@ -54,6 +68,7 @@ impl Default for EventScanner {
     fn default() -> Self {
         Self {
             json: JsonScanner::new(Position::EVENT),
+            envelope: Envelope::default(),
             delta: Delta::default(),
             meter: TokenMeter::default(),
         }
@@ -69,6 +84,10 @@ impl Position {
         field: Some(Field::Body),
         part: None,
     };
+
+    const fn is_text(self) -> bool {
+        matches!(self.part, Some(Part::Text(_)))
+    }
 }
 
 impl Selector for Position {

@@ -124,6 +124,16 @@ impl<S: Selector> JsonScanner<S> {
             && self.skipped.is_none()
     }
 
+    /// Returns whether the document has yet to begin.
+    pub(super) fn is_at_start(&self) -> bool {
+        self.is_complete() && matches!(self.target, Target::Selected(_))
+    }
+
+    /// Continues as if a whole document had been scanned. The document must not have begun.
+    pub(super) const fn skip_document(&mut self) {
+        self.target = Target::Skipped;
+    }
+
     /// Handles whitespace, punctuation, a key, or the first byte of a value. Returns the number of bytes consumed.
     fn start_token(&mut self, bytes: &[u8], emit: &mut impl FnMut(S, Value<'_>)) -> usize {
         match bytes[0] {

@@ -10,6 +10,7 @@
 
 mod chunks;
 mod delta;
+mod envelope;
 mod error;
 mod event_scanner;
 mod framing;
@@ -183,7 +184,7 @@ impl Output {
                 self.read_events(splitter, scanner, data)
             }
             Framing::Json => {
-                scanner.feed(data);
+                scanner.feed_body(data);
                 self.read_json(data, is_last);
             }
         }
