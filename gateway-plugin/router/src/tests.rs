@@ -36,6 +36,7 @@ mod leases;
 mod pace;
 mod pending;
 mod placements;
+mod policy;
 mod pools;
 mod probed;
 mod restarts;
