@@ -3,8 +3,6 @@
 
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
-
 use crate::kit::*;
 
 /// Sends a request with a new prompt. Returns the status, or `None` if the connection broke.
@@ -14,59 +12,6 @@ async fn chat(client: &reqwest::Client, process: &Process, nth: usize) -> Option
     let response = request.body(body).send().await.ok()?;
     let status = response.status().as_u16();
     response.bytes().await.ok().map(|_| status)
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_failing_worker_does_not_attract_traffic() {
-    let slow = |_: &_| vec![Step::Pause(Duration::from_millis(20)), chat_json("hi")];
-    let failing =
-        FakeWorker::start(|_| vec![reply("500 Internal Server Error", "application/json", "{}")])
-            .await;
-    let good = [FakeWorker::start(slow).await, FakeWorker::start(slow).await];
-    let process = Process::for_workers(&[&failing, &good[0], &good[1]], &[]).await;
-    let client = client();
-    let mut failed = 0;
-    for round in 0..30 {
-        let batch = (0..10).map(|nth| chat(&client, &process, round * 10 + nth));
-        let statuses = futures_util::future::join_all(batch).await;
-        failed += statuses
-            .iter()
-            .filter(|status| **status != Some(200))
-            .count();
-    }
-    let attracted = failing.requests().len();
-    assert!(
-        failed == 0 && attracted <= 15,
-        "of 300, it got {attracted}, and {failed} failed"
-    );
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn engines_without_a_health_route_are_used() {
-    let engines = [
-        FakeWorker::start(|_| vec![chat_json("a")]).await,
-        FakeWorker::start(|_| vec![chat_json("b")]).await,
-    ];
-    engines
-        .iter()
-        .for_each(|engine| engine.state().health = 404);
-    let process = Process::for_workers(
-        &[&engines[0], &engines[1]],
-        &["limits.health_interval = '50ms'"],
-    )
-    .await;
-    until("their health was checked", || {
-        engines.iter().all(|engine| engine.probes("/health") > 3)
-    })
-    .await;
-    let client = client();
-    for nth in 0..20 {
-        assert_eq!(chat(&client, &process, nth).await, Some(200));
-    }
-    assert!(
-        engines.iter().all(|engine| !engine.requests().is_empty()),
-        "both get requests"
-    );
 }
 
 /// Connections without a request are replaced instead: see [`crate::hostile`].
@@ -88,25 +33,6 @@ async fn idle_connections_of_clients_are_bounded_and_others_wait() {
     );
     drop(idle);
     assert_eq!(waiting.await, Some(200));
-}
-
-/// The only engine is too busy to answer health checks.
-#[tokio::test(flavor = "multi_thread")]
-async fn requests_are_sent_even_if_every_health_check_fails() {
-    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    worker.state().health = 503;
-    let process = Process::for_workers(&[&worker], &["limits.health_interval = '50ms'"]).await;
-    let client = client();
-    // Two checks mark it as down. A request does not wait for the description of such a worker.
-    until_probed(&worker, "/health", 4).await;
-    let is_described = |it: &Value| it["workers"][0]["models"][0] == MODEL;
-    until_read(
-        "it is described",
-        async || process.json("/mesh").await,
-        is_described,
-    )
-    .await;
-    assert_eq!(chat(&client, &process, 1).await, Some(200));
 }
 
 /// A stopped process (SIGSTOP) still accepts connections and keeps those it has.

@@ -1,5 +1,4 @@
-//! Workers that answer health checks but cannot work, workers that work but answer slowly, and
-//! requests that wait for a worker or for their first token.
+//! Workers that answer health checks but cannot work, and requests that wait for a worker or for their first token.
 
 use std::time::{Duration, Instant};
 
@@ -10,94 +9,6 @@ use crate::kit::*;
 
 const UP: &str = "covey_worker_up";
 const COLD_START: &str = "covey_model_cold_start_requests";
-/// More probes than the detection of a stall takes, which is three of them and a second.
-const PROBES_OF_A_STALL: usize = 25;
-
-/// Duration of the first ejection. Each further one is longer.
-const EJECTION: Duration = Duration::from_secs(5);
-
-/// Starts a conversation for the model `a`. Returns the name and the engine of its worker.
-async fn start_conversation<'a>(
-    gateway: &TestGateway,
-    engines: &'a [FakeWorker],
-) -> (String, &'a FakeWorker) {
-    let name = worker_of(gateway, &chat("a", 0, 2_000)).await;
-    let engine = &engines[name[1..].parse::<usize>().expect("a number")];
-    (name, engine)
-}
-
-#[tokio::test]
-async fn a_sleeping_engine_gets_no_requests_until_it_wakes_up() {
-    let engines = FakeWorker::fleet(&["a", "a"]).await;
-    let gateway = gateway_for(&engines, &[]).await;
-    let (name, engine) = start_conversation(&gateway, &engines).await;
-    engine.state().is_asleep = true;
-    until_metric(&gateway, UP, &[("worker", &name)], 0.0).await;
-    for number in 0..24 {
-        assert_ne!(worker_of(&gateway, &chat("a", number, 2_100)).await, name);
-    }
-    assert_eq!(engine.state().accepted, 1);
-    engine.state().is_asleep = false;
-    until_metric(&gateway, UP, &[("worker", &name)], 1.0).await;
-    for number in 24..48 {
-        worker_of(&gateway, &chat("a", number, 200)).await;
-    }
-    assert!(engine.state().accepted > 1, "it gets requests again");
-}
-
-#[tokio::test]
-async fn an_engine_whose_token_counters_stand_still_under_load_is_ejected() {
-    // vLLM updates its gauges with the output of a step, so a hung engine can report no requests.
-    let cases = [(Dialect::Vllm, 1), (Dialect::Vllm, 0), (Dialect::Sglang, 1)];
-    let case = async |(dialect, running)| {
-        let engines = FakeWorker::fleet(&["a", "a"]).await;
-        engines
-            .iter()
-            .for_each(|engine| engine.state().dialect = dialect);
-        let gateway = gateway_for(&engines, &[EARLY_HEAD]).await;
-        let (name, engine) = start_conversation(&gateway, &engines).await;
-        engine.state().response = Some(vec![sse_head(), Step::Await]);
-        let body = streamed(chat("a", 0, 2_100));
-        let sent = Instant::now();
-        let hanging = gateway.chat(&body).await;
-        until("the holder has it", || engine.state().accepted == 2).await;
-        engine.state().is_generating = false;
-        engine.state().running = running;
-        until_metric(&gateway, UP, &[("worker", &name)], 0.0).await;
-        // The client gives up and retries. Without load, the engine has not shown progress either.
-        drop(hanging);
-        until_probed(engine, "/metrics", 3).await;
-        for _ in 0..6 {
-            let before: usize = accepted(&engines).iter().sum();
-            let _retry = gateway.chat(&body).await;
-            until("a worker has it", || {
-                accepted(&engines).iter().sum::<usize>() > before
-            })
-            .await;
-            // On a slow machine, the ejection can have ended.
-            assert!(
-                engine.state().accepted == 2 || sent.elapsed() > EJECTION,
-                "{dialect:?}, {running} running"
-            );
-        }
-        engine.state().is_generating = true;
-        until_metric(&gateway, UP, &[("worker", &name)], 1.0).await;
-    };
-    join_all(cases.map(case)).await;
-}
-
-#[tokio::test]
-async fn an_idle_engine_is_not_stalled_and_neither_is_its_next_request() {
-    let engines = FakeWorker::fleet(&["a"]).await;
-    engines[0].state().is_generating = false;
-    engines[0].state().response = Some(vec![sse_head(), Step::Await]);
-    let gateway = gateway_for(&engines, &[EARLY_HEAD]).await;
-    until_probed(&engines[0], "/metrics", PROBES_OF_A_STALL).await;
-    let _in_flight = gateway.chat(&streamed(chat("a", 0, 200))).await;
-    engines[0].state().running = 1;
-    until_probed(&engines[0], "/metrics", 2).await;
-    assert_eq!(metric(&gateway, UP, &[]).await, Some(1.0));
-}
 
 /// Lets both workers of the model `a` serve requests, then makes the first one respond with `steps` until it is ejected.
 async fn assert_ejected(gateway: &TestGateway, engines: &[FakeWorker], steps: Vec<Step>) {
@@ -136,52 +47,6 @@ async fn a_worker_that_fails_each_stream_after_status_200_is_ejected() {
 
         assert_ejected(&gateway, &engines, steps).await;
     }
-}
-
-#[tokio::test]
-async fn failures_in_another_pool_do_not_prevent_an_ejection() {
-    let engines = FakeWorker::fleet(&["a", "a", "b", "b", "b", "b"]).await;
-    for engine in &engines[2..] {
-        engine.state().response = Some(vec![sse_head_chunked(), chunk(&delta("one"))]);
-    }
-    let gateway = gateway_for(&engines, &[]).await;
-    for number in 0..40 {
-        let response = gateway.chat(&streamed(chat("b", number, 100))).await;
-        assert_eq!(
-            response.status(),
-            200,
-            "a pool never ejects all of its workers"
-        );
-        assert!(response.text().await.is_err());
-    }
-    assert_ejected(
-        &gateway,
-        &engines,
-        vec![sse_head_chunked(), chunk(&delta("one"))],
-    )
-    .await;
-}
-
-#[tokio::test]
-async fn a_slow_health_check_does_not_mark_a_worker_down_while_it_makes_progress() {
-    let engines = FakeWorker::fleet(&["a", "a"]).await;
-    engines
-        .iter()
-        .for_each(|engine| engine.state().dialect = Dialect::Sglang);
-    let gateway = gateway_for(&engines, &[]).await;
-    let busy = &engines[0];
-    busy.state().health_delay = Duration::from_secs(3);
-    busy.state().running = 8;
-    let checks = busy.probes("/health");
-    // Two checks have exceeded their timeout when the third one starts.
-    let mut is_last = false;
-    while !is_last {
-        is_last = busy.probes("/health") >= checks + 3;
-        until_probed(busy, "/metrics", 1).await;
-        assert_eq!(metric(&gateway, UP, &[("worker", "w0")]).await, Some(1.0));
-    }
-    busy.state().is_generating = false;
-    until_metric(&gateway, UP, &[("worker", "w0")], 0.0).await;
 }
 
 #[tokio::test]

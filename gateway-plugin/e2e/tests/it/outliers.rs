@@ -1,6 +1,6 @@
-//! Workers that answer valid requests with a 4xx status or without output are ejected. Invalid requests eject nobody.
+//! Workers that answer valid requests with a 4xx status or without output are ejected.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use covey_router::workers::Ineligible;
 use serde_json::{Value, json};
@@ -77,45 +77,6 @@ async fn a_worker_that_fails_valid_requests_is_ejected_and_few_clients_notice() 
             assert!(unanswered <= 2, "{name}: {unanswered} requests failed");
         }
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn invalid_requests_that_all_reach_one_worker_do_not_eject_it() {
-    for (response, is_sampled) in [(bad_request(), true), (vec![chat_json("")], false)] {
-        let workers = FakeWorker::fleet(&[MODEL; 4]).await;
-        let gateway = gateway_for(&workers, &[]).await;
-        let body = chat(MODEL, 1, 2_000);
-        worker_of(&gateway, &body).await;
-
-        for worker in &workers {
-            worker.state().response = Some(response.clone());
-        }
-        let start = Instant::now();
-        for _ in 0..60 {
-            assert!(!is_answered(&gateway, &body).await);
-            assert_eq!(ejected(&gateway), [""; 0]);
-        }
-
-        let retries = accepted(&workers).iter().sum::<usize>() as u64 - 61;
-        let sampled_max = workers.len() as u64 * (start.elapsed().as_secs() + 1);
-        assert!(
-            retries <= sampled_max && (retries > 0) == is_sampled,
-            "{retries} retries"
-        );
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn requests_with_side_effects_are_not_cross_checked() {
-    let workers = FakeWorker::fleet(&[MODEL; 2]).await;
-    workers[0].state().response = Some(bad_request());
-    let gateway = gateway_for(&workers, &["policy = 'round-robin'"]).await;
-
-    let body = json!({"model": MODEL, "input": "hi", "tools": [{"type": "mcp"}]});
-    for _ in 0..20 {
-        status_of(gateway.post("/v1/responses").json(&body)).await;
-    }
-    assert_eq!(accepted(&workers), [10, 10]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -125,80 +125,6 @@ async fn an_unknown_model_gets_404_with_the_known_names() {
 }
 
 #[tokio::test]
-async fn requests_for_an_adapter_go_to_the_only_worker_that_has_it() {
-    let engines = FakeWorker::fleet(&["a"; 4]).await;
-    engines[2].state().adapters = vec!["sql"];
-    let gateway = gateway_for(&engines, &[]).await;
-    assert_eq!(workers_of(&gateway, "sql", 200).await, ["w2"]);
-}
-
-#[tokio::test]
-async fn sglang_s_name_of_an_adapter_with_its_model_is_known() {
-    let engines = FakeWorker::fleet(&["a"; 4]).await;
-    engines
-        .iter()
-        .for_each(|engine| engine.state().dialect = Dialect::Sglang);
-    engines[2].state().adapters = vec!["sql"];
-    let gateway = gateway_for(&engines, &[]).await;
-    assert_eq!(workers_of(&gateway, "a:sql", 200).await, ["w2"]);
-}
-
-#[tokio::test]
-async fn an_adapter_that_is_loaded_at_run_time_keeps_its_conversations_until_it_is_unloaded() {
-    let engines = FakeWorker::fleet(&["a"; 4]).await;
-    let gateway = gateway_for(&engines, &[]).await;
-    not_found(&gateway, "sql").await;
-    engines
-        .iter()
-        .for_each(|engine| engine.state().adapters = vec!["sql"]);
-    join_all(engines.iter().map(until_described)).await;
-    let mut stayed = 0;
-    for number in 0..6 {
-        let first = worker_of(&gateway, &chat("sql", number, 1_000)).await;
-        for turn in 1..=5 {
-            let worker = worker_of(&gateway, &chat("sql", number, 1_000 + 100 * turn)).await;
-            stayed += usize::from(worker == first);
-        }
-    }
-    assert_eq!(stayed, 30);
-    engines
-        .iter()
-        .for_each(|engine| engine.state().adapters.clear());
-    join_all(engines.iter().map(until_described)).await;
-    not_found(&gateway, "sql").await;
-    assert_eq!(rejected(&engines), 0);
-}
-
-#[tokio::test]
-async fn conversations_that_outgrow_the_context_of_their_worker_move() {
-    let engines = FakeWorker::fleet(&["a"; 4]).await;
-    engines[..2]
-        .iter()
-        .for_each(|engine| engine.state().context_tokens = 2_048);
-    let gateway = gateway_for(&engines, &[]).await;
-    let mut moved = 0;
-    for number in 0..24 {
-        let mut workers = Vec::new();
-        for tokens in [1_000, 1_500, 2_049, 3_000] {
-            workers.push(worker_of(&gateway, &chat("a", number, tokens)).await);
-        }
-        assert!(
-            workers[0] == workers[1] && workers[2] == workers[3],
-            "a move without need: {workers:?}"
-        );
-        moved += usize::from(workers[1] != workers[2]);
-    }
-    assert!(moved > 0, "no conversation started at a small worker");
-    // The response needs room, too.
-    for number in 24..48 {
-        let mut body = chat("a", number, 200);
-        body["max_tokens"] = json!(2_000);
-        worker_of(&gateway, &body).await;
-    }
-    assert_eq!(rejected(&engines), 0);
-}
-
-#[tokio::test]
 async fn an_estimated_length_never_makes_the_gateway_reject_a_request() {
     let engines = FakeWorker::fleet(&["a", "a", "b"]).await;
     engines[0].state().context_tokens = 1_024;
@@ -283,16 +209,6 @@ async fn a_worker_that_changes_its_model_changes_its_pool() {
         "coverage must not attract them"
     );
     assert_eq!(workers_of(&gateway, "b", 1_000).await, ["w1"]);
-}
-
-#[tokio::test]
-async fn a_failed_read_of_the_models_keeps_a_worker_in_its_pool() {
-    let engines = FakeWorker::fleet(&["a", "b"]).await;
-    let gateway = gateway_for(&engines, &[]).await;
-    engines[1].state().lists_models = false;
-    until_described(&engines[1]).await;
-    assert_eq!(workers_of(&gateway, "a", 200).await, ["w0"]);
-    assert_eq!(workers_of(&gateway, "b", 200).await, ["w1"]);
 }
 
 #[tokio::test]

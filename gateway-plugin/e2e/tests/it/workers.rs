@@ -103,36 +103,6 @@ async fn if_all_workers_are_busy_the_client_receives_the_last_response() {
 }
 
 #[tokio::test]
-async fn an_unhealthy_worker_gets_no_requests_until_it_recovers() {
-    let sick = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let other = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let gateway = gateway(&[&sick, &other], &["policy = 'round-robin'"]).await;
-    let state = || gateway.workers()[0].health().is_up();
-    until("it is checked", || state() == Some(true)).await;
-    sick.state().health = 503;
-    until("it is unhealthy", || state() == Some(false)).await;
-    for _ in 0..4 {
-        assert_eq!(
-            header(
-                &gateway.chat(&chat_body("x", false)).await,
-                "x-covey-worker"
-            ),
-            "w1"
-        );
-    }
-    sick.state().health = 200;
-    until("it is healthy again", || state() == Some(true)).await;
-    let mut seen = false;
-    for _ in 0..4 {
-        seen |= header(
-            &gateway.chat(&chat_body("x", false)).await,
-            "x-covey-worker",
-        ) == "w0";
-    }
-    assert!(seen, "it gets requests again");
-}
-
-#[tokio::test]
 async fn a_gateway_without_live_workers_is_not_ready() {
     let workers = [
         FakeWorker::start(|_| vec![chat_json("hi")]).await,

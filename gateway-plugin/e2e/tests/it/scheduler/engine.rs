@@ -1,7 +1,7 @@
 //! [`Engine`]: a mock of vLLM that has a fixed number of slots, reports its true load, and lets a test decide when
 //! requests end.
 //!
-//! Like vLLM, it ignores `best_of` and `documents`. Tests identify a request by its `user` field, called its *label*.
+//! Tests identify a request by its `user` field, called its *label*.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -64,8 +64,6 @@ pub(super) struct Activity {
     /// Makes the metrics show an idle engine, up to and including the first scrape with this many requests in flight.
     /// A real engine does not count the requests that it is still tokenizing.
     pub(super) hidden_burst: Option<usize>,
-    /// The status with which every non-streaming request fails.
-    pub(super) error: Option<StatusCode>,
     scrapes: usize,
     last_scrape: Option<Instant>,
     kv_tokens: usize,
@@ -235,11 +233,6 @@ async fn infer(State(engine): State<Arc<Engine>>, Json(body): Json<Value>) -> Re
     }
 
     let usage = job.decode().await;
-    if let Some(status) = engine.activity().error {
-        let error = json!({"error": {"message": "injected fault", "type": "EngineError"}});
-        return (status, Json(error)).into_response();
-    }
-
     let choice = json!({"message": {"content": "hi"}, "finish_reason": "stop"});
     Json(json!({"choices": [choice], "usage": usage})).into_response()
 }

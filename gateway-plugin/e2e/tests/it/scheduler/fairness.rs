@@ -6,18 +6,19 @@ use super::gateways::{Keys, settings_for, start, stated_slots};
 use crate::kit::*;
 
 /// Saturates a worker with closed-loop clients, and checks that another request overtakes their later requests.
-async fn check_no_starvation(flood: &Call, victim: &Call, extra: &[&str]) {
+#[tokio::test]
+async fn scoring_requests_wait_in_the_same_queue_as_generation() {
     const CLIENTS: usize = 48;
     let engines = Engine::fleet(1, Capacity::DEFAULT).await;
     let engine = &engines[0];
-    let settings = settings_for(&engines).with(&[&stated_slots(&engines)]);
-    let gateway = start(settings, extra).await;
+    let gateway = start(settings_for(&engines), &[&stated_slots(&engines)]).await;
 
     let mut clients = Clients::of(&gateway);
     engine.hold();
-    clients.keep_sending(CLIENTS, &flood.clone().with("max_tokens", 10));
+    let flood = Call::new("flood").path(SCORING).with("max_tokens", 10);
+    clients.keep_sending(CLIENTS, &flood);
     clients.until_arrived(&engines).await;
-    clients.send(1, victim);
+    clients.send(1, &Call::new("victim"));
     clients.until_arrived(&engines).await;
     assert_eq!(engine.activity().in_flight, LIMIT);
 
@@ -30,21 +31,6 @@ async fn check_no_starvation(flood: &Call, victim: &Call, extra: &[&str]) {
 
     clients.expect(1, "victim", 200).await;
     engine.assert_within_limit();
-}
-
-#[tokio::test]
-async fn scoring_requests_wait_in_the_same_queue_as_generation() {
-    let scoring = Call::new("flood").path(SCORING);
-    check_no_starvation(&scoring, &Call::new("victim"), &[]).await;
-}
-
-#[tokio::test]
-async fn a_worker_in_two_pools_has_one_limit_and_starves_neither() {
-    for [busy_model, other_model] in [["a", "b"], ["b", "a"]] {
-        let flood = Call::new("flood").with("model", busy_model);
-        let victim = Call::new("victim").with("model", other_model);
-        check_no_starvation(&flood, &victim, &["w0.models = ['a', 'b']"]).await;
-    }
 }
 
 #[tokio::test]

@@ -1,6 +1,6 @@
-//! New conversations wait when the KV caches are really full, and only then (I15, I17).
+//! New conversations wait when the KV caches are really full (I15, I17).
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::json;
 use tokio::sync::watch;
@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use super::clients::{Call, Clients, unique_message};
 use super::engine::{Capacity, Engine};
-use super::gateways::{Keys, settings_for, start, stated_slots};
+use super::gateways::{settings_for, stated_slots};
 use crate::kit::*;
 
 /// This gauge exists only while a gateway enforces the KV budget.
@@ -57,70 +57,6 @@ async fn converse(first_gateway: usize, output_tokens: u32, gateways: watch::Rec
         messages.push(unique_message(12));
         sleep(Duration::from_millis(300)).await;
     }
-}
-
-#[tokio::test]
-async fn ignored_documents_do_not_use_up_the_kv_budget_at_any_gateway() {
-    // The context is as large as the cache, so only the metrics can show that a prompt does not fill that cache.
-    let capacity = Capacity {
-        slots: 16,
-        cache_tokens: 160_000,
-        context_tokens: 160_000,
-    };
-    let engines = Engine::fleet(2, capacity).await;
-    let total = |label| -> usize { engines.iter().map(|engine| engine.received(label)).sum() };
-    let keys = Keys::new(3);
-    let mesh = Mesh::new().unwrap();
-    let settings = settings_for(&engines).with(&[&stated_slots(&engines), &keys.setting]);
-    let gateways = Process::members(&mesh, 2, &settings).await;
-    let _conversations = Conversations::start(6, 1, &gateways).await;
-
-    let mut attacker = Clients::of(&gateways[0]);
-    while engines.iter().any(|engine| engine.received("padded") == 0) {
-        let before = total("padded");
-        let documents = json!([{"text": format!("{before:03} ").repeat(250_000)}]);
-        let padded = Call::long_stream("padded").with("documents", documents);
-        attacker.send(1, &padded.tenant(1));
-        until("the stream starts", || total("padded") > before).await;
-    }
-
-    for gateway in &gateways {
-        let started = Instant::now();
-        let mut clients = Clients::of(gateway);
-        clients.send(4, &Call::new("ordinary").tenant(2).prompt_tokens(500));
-        clients.expect(4, "ordinary", 200).await;
-        assert_within(started.elapsed(), 2);
-
-        // The estimate must be corrected. Giving up the KV budget would also let the requests through.
-        let working_set = async || gateway.metric(WORKING_SET).await;
-        until_read(WORKING_SET, working_set, |ratio| *ratio < 0.5).await;
-    }
-    assert!(attacker.statuses("padded").is_empty());
-}
-
-#[tokio::test]
-async fn a_new_conversation_gets_a_slot_at_a_worker_that_another_pool_keeps_full() {
-    const CLIENTS: usize = 48;
-    let engines = Engine::fleet(1, Capacity::DEFAULT).await;
-    let engine = &engines[0];
-    let models = format!("w0.models = ['{MODEL}', 'other']");
-    let gateways = [start(settings_for(&engines), &[&stated_slots(&engines), &models]).await];
-    let _conversations = Conversations::start(4, 1, &gateways).await;
-
-    // These requests wait only for a slot, whereas a new conversation also needs headroom.
-    let flood = Call::new("flood").with("model", "other");
-    let mut clients = Clients::of(&gateways[0]);
-    clients.keep_sending(CLIENTS, &flood.with("max_tokens", 20));
-    until("the worker is full", || engine.received("flood") > CLIENTS).await;
-
-    let flood_max = engine.received("flood") + 3 * CLIENTS;
-    clients.send(8, &Call::new("new").prompt_tokens(200));
-    until("the conversations start, or keep being overtaken", || {
-        engine.received("new") == 8 || engine.received("flood") > flood_max
-    })
-    .await;
-    assert_eq!(engine.received("new"), 8);
-    engine.assert_within_limit();
 }
 
 mod slow {

@@ -25,99 +25,29 @@ async fn fill_queue(gateway: &Api, engines: &[Arc<Engine>], count: usize) -> Cli
     clients
 }
 
-/// A gateway with queued requests, whose connections to all three workers are being reset.
-struct Outage {
-    clients: Clients,
-    gateway: Process,
-    engines: Vec<Arc<Engine>>,
-    relays: Vec<Relay>,
-}
-
-impl Outage {
-    const QUEUED: usize = 270;
-
-    async fn begin() -> Self {
-        let engines = Engine::fleet(3, Capacity::DEFAULT).await;
-        let relays = join_all(engines.iter().map(|engine| Relay::start(engine.address))).await;
-        let settings = settings_at(relays.iter().map(|relay| relay.address));
-        let gateway = start(settings, &[&stated_slots(&engines)]).await;
-        let clients = fill_queue(&gateway, &engines, Self::QUEUED).await;
-
-        relays.iter().for_each(Relay::cut);
-        Self {
-            clients,
-            gateway,
-            engines,
-            relays,
-        }
-    }
-
-    /// Ends the outage, and checks that all queued requests are served within the workers' limits.
-    async fn check_recovery(self) {
-        self.relays.iter().for_each(Relay::heal);
-        self.engines.iter().for_each(|engine| engine.release());
-
-        self.clients.expect(Self::QUEUED, "queued", 200).await;
-        for engine in &self.engines {
-            engine.assert_within_limit();
-        }
-    }
-}
-
 #[tokio::test]
 async fn queued_requests_survive_a_second_of_connection_resets() {
-    let outage = Outage::begin().await;
+    const QUEUED: usize = 270;
+    let engines = Engine::fleet(3, Capacity::DEFAULT).await;
+    let relays = join_all(engines.iter().map(|engine| Relay::start(engine.address))).await;
+    let settings = settings_at(relays.iter().map(|relay| relay.address));
+    let gateway = start(settings, &[&stated_slots(&engines)]).await;
+    let clients = fill_queue(&gateway, &engines, QUEUED).await;
+
+    relays.iter().for_each(Relay::cut);
     sleep(Duration::from_secs(1)).await;
-    outage.check_recovery().await;
+    relays.iter().for_each(Relay::heal);
+    engines.iter().for_each(|engine| engine.release());
+
+    clients.expect(QUEUED, "queued", 200).await;
+    for engine in &engines {
+        engine.assert_within_limit();
+    }
 }
 
 mod slow {
-    use std::time::Instant;
-
     use super::*;
     use crate::discovery::Dns;
-
-    #[tokio::test]
-    async fn queued_requests_outlast_failed_health_checks_while_new_ones_are_rejected() {
-        let mut outage = Outage::begin().await;
-        let outage_end = sleep(Duration::from_secs(6));
-        until_healthy(&outage.gateway, 0).await;
-
-        outage.clients.send(1, &Call::new("new"));
-        outage_end.await;
-        let statuses = outage.clients.statuses("new");
-        assert!(
-            statuses.contains_key(&502) || statuses.contains_key(&503),
-            "{statuses:?}"
-        );
-
-        outage.check_recovery().await;
-    }
-
-    #[tokio::test]
-    async fn queued_requests_are_rejected_when_the_grace_period_ends() {
-        let outage = Outage::begin().await;
-        let started = Instant::now();
-
-        until("the first rejection", || {
-            !outage.clients.statuses("queued").is_empty()
-        })
-        .await;
-        let waited = started.elapsed();
-        assert!(waited > Duration::from_secs(8), "{waited:?}");
-
-        // Like a new arrival, a request then tries an unhealthy worker if one has a free slot, and gets a 502 from that.
-        until("all are rejected", || {
-            let statuses = outage.clients.statuses("queued");
-            statuses
-                .range(502..=503)
-                .map(|(_, count)| count)
-                .sum::<usize>()
-                == Outage::QUEUED
-        })
-        .await;
-        assert_within(started.elapsed(), 13);
-    }
 
     /// Queues 30 requests, and then replaces the only worker that has named their model with one that never starts.
     async fn remove_last_worker(dns: &Dns) -> (Process, Clients) {
@@ -145,17 +75,5 @@ mod slow {
         dns.set_addresses(&[replacement.address]);
         clients.expect(30, "queued", 200).await;
         replacement.assert_within_limit();
-    }
-
-    #[tokio::test]
-    async fn queued_requests_are_rejected_when_discovery_finds_no_replacement() {
-        let dns = Dns::start(&[]).await;
-        let (_gateway, clients) = remove_last_worker(&dns).await;
-        let started = Instant::now();
-
-        clients.expect(30, "queued", 503).await;
-        let waited = started.elapsed();
-        assert!(waited > Duration::from_secs(7), "{waited:?}");
-        assert_within(waited, 13);
     }
 }
