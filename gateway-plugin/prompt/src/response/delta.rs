@@ -1,8 +1,9 @@
 //! [`Delta`] takes the generated output from the scan that counts an event's tokens, so that the event is read only once.
 //!
 //! Nearly all events of a stream only add a few tokens to the output. The remaining ones start or end something, or
-//! report usage or an error. A delta declines those, and anything unexpected, and leaves them to the decoders in
-//! [`chunks`](super::chunks) and [`items`](super::items). The decoders are also its reference model in tests.
+//! report usage or an error. A delta declines those, and any unexpected structure, and leaves them to the decoders in
+//! [`chunks`](super::chunks) and [`items`](super::items). The decoders are also its reference model in tests. Unlike
+//! them, a delta does not validate the syntax of the fields that it ignores.
 
 #[cfg(test)]
 mod tests;

@@ -2,6 +2,8 @@
 //!
 //! A token has about four bytes of text, but its event has about 200. Comparing the rest with an earlier event costs a
 //! fraction of scanning it. The caller gets exactly the values that [`JsonScanner`] would report.
+//!
+//! Events that also differ outside their text, for example in a sequence number, are scanned every time.
 
 use std::ops::Range;
 

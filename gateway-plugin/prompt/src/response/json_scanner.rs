@@ -46,6 +46,8 @@ pub(super) struct JsonScanner<S> {
     target: Target<S>,
     key: SmallVec<[u8; KEY_BYTES_MAX]>,
     skipped: Option<SkippedContainer>,
+    /// Whether more than whitespace follows the document.
+    has_trailing_data: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -95,6 +97,7 @@ impl<S: Selector> JsonScanner<S> {
             target: Target::Selected(root),
             key: SmallVec::new(),
             skipped: None,
+            has_trailing_data: false,
         }
     }
 
@@ -117,11 +120,12 @@ impl<S: Selector> JsonScanner<S> {
         }
     }
 
-    /// Returns whether no string or container is open.
+    /// Returns whether no string or container is open, and nothing follows the document.
     pub(super) fn is_complete(&self) -> bool {
         matches!(self.state, State::BetweenTokens)
             && self.containers.is_empty()
             && self.skipped.is_none()
+            && !self.has_trailing_data
     }
 
     /// Returns whether the document has yet to begin.
@@ -136,6 +140,9 @@ impl<S: Selector> JsonScanner<S> {
 
     /// Handles whitespace, punctuation, a key, or the first byte of a value. Returns the number of bytes consumed.
     fn start_token(&mut self, bytes: &[u8], emit: &mut impl FnMut(S, Value<'_>)) -> usize {
+        let has_ended = self.containers.is_empty() && matches!(self.target, Target::Skipped);
+        self.has_trailing_data |= has_ended && !bytes[0].is_ascii_whitespace();
+
         match bytes[0] {
             b'"' => return 1 + self.start_string(&bytes[1..], emit),
             b'{' => {

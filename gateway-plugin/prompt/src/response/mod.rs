@@ -233,6 +233,7 @@ impl Output {
         }
 
         self.extend_buffer(data, BODY_BYTES_MAX);
+        // Part of a body shows that the prompt is computed, unless the body has proved too large to read.
         self.has_begun |= !self.is_ignored();
     }
 

@@ -151,6 +151,16 @@ fn a_truncated_event_adds_no_output() {
     }
 }
 
+/// Hazard: a proxy drops the blank line between events, and the output seems whole although it has a gap.
+#[test]
+fn joined_events_are_not_taken_for_the_first_one() {
+    for (api, event) in TOKEN_EVENTS {
+        for next in [event, "{}", "[DONE]"] {
+            assert_matches_decoder(api, &format!("{event} {next}"), usize::MAX);
+        }
+    }
+}
+
 #[test]
 fn an_escaped_surrogate_pair_stays_one_character() {
     let event = r#"{"choices":[{"delta":{"content":"\ud83d\ude00"}}]}"#;
