@@ -221,7 +221,11 @@ fn every_flag_has_a_variable_and_a_default() {
         .filter(|arg| !["help", "check"].contains(&arg.get_id().as_str()) && !arg.is_hide_set());
     for arg in shown {
         let flag = arg.get_long().expect("every argument is a flag");
-        let expected = format!("COVEY_{}", flag.to_uppercase().replace('-', "_"));
+        let expected = match flag {
+            // Rust programs share this variable.
+            "log-filter" => "RUST_LOG".to_owned(),
+            _ => format!("COVEY_{}", flag.to_uppercase().replace('-', "_")),
+        };
         assert_eq!(
             arg.get_env().and_then(|env| env.to_str()),
             Some(expected.as_str()),

@@ -15,6 +15,8 @@ use crate::tenants::Accounts;
 use crate::workers::{Fleet, ModelCard};
 
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The concurrency limit of a worker with one slot, which includes the requests that may wait inside the engine.
+const LIMIT: usize = 3;
 
 struct Rig {
     schedulers: Schedulers,
@@ -26,8 +28,8 @@ impl Rig {
     fn new() -> Self {
         let mut worker = WorkerSpec::new(WorkerId::new("a", 0).expect("a name"));
         worker.slots = Some(1);
+        worker.models.extend(ModelCard::name_of("m"));
         let mut config = Config::new(vec![worker]);
-        config.models.extend(ModelCard::name_of("m"));
         config.queue_timeout = QUEUE_TIMEOUT;
 
         let now = Arc::new(AtomicInstant::new(Instant::from_micros(1)));
@@ -90,12 +92,14 @@ impl Rig {
             .handle(|scheduler, context| scheduler.on_arrival(context, submission))
     }
 
-    /// Submits a request that takes the slot.
-    fn start(&self) -> Reservation {
-        let Arrival::Decided(Verdict::Granted(grant)) = self.submit() else {
-            panic!("the request should start");
-        };
-        grant.reservation.expect("the request runs the model")
+    /// Starts as many requests as the worker may have.
+    fn fill(&self) -> [Reservation; LIMIT] {
+        [(); LIMIT].map(|()| {
+            let Arrival::Decided(Verdict::Granted(grant)) = self.submit() else {
+                panic!("the request should start");
+            };
+            grant.reservation.expect("the request runs the model")
+        })
     }
 
     /// Submits a request that has to wait.
@@ -122,7 +126,7 @@ fn verdict(handle: &mut QueueHandle) -> Option<Verdict> {
 #[test]
 fn a_freed_slot_goes_to_the_oldest_request_without_a_tick() {
     let rig = Rig::new();
-    let running = rig.start();
+    let [running, _second, _third] = rig.fill();
     let mut older = rig.enqueue();
     rig.advance(Duration::from_millis(20));
     let mut newer = rig.enqueue();
@@ -137,7 +141,7 @@ fn a_freed_slot_goes_to_the_oldest_request_without_a_tick() {
 #[test]
 fn only_the_queue_timeout_ends_the_wait_for_a_live_worker() {
     let rig = Rig::new();
-    let _running = rig.start();
+    let _running = rig.fill();
     let mut queued = rig.enqueue();
 
     rig.advance(QUEUE_TIMEOUT - Duration::from_millis(1));
@@ -153,7 +157,7 @@ fn only_the_queue_timeout_ends_the_wait_for_a_live_worker() {
 #[test]
 fn no_request_waits_for_a_closed_scheduler() {
     let rig = Rig::new();
-    let _running = rig.start();
+    let _running = rig.fill();
     let mut queued = rig.enqueue();
 
     rig.schedulers.close();

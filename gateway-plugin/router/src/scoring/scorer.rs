@@ -56,7 +56,9 @@ mod tests {
     fn a_prompt_in_flight_attracts_an_equal_prompt() {
         let ids = ["a", "b", "c"].map(|name| WorkerId::new(name, 0).expect("a name"));
         let mut config = Config::new(ids.iter().cloned().map(WorkerSpec::new).collect());
-        config.models.extend(ModelCard::name_of("m"));
+        for worker in &mut config.workers {
+            worker.models.extend(ModelCard::name_of("m"));
+        }
 
         let fleet = Arc::new(Fleet::default());
         fleet.configure(&config);
