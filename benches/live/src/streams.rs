@@ -201,7 +201,8 @@ async fn measure(args: &StreamsArgs, name: &'static str, gateway: &Gateway) -> R
     }
 
     // The cost per token is measured while all streams are open.
-    let (opened_at, opened_cpu_s) = (Instant::now(), cpu_s());
+    let opened_at = Instant::now();
+    let opened_cpu_s = cpu_s();
     let opened_events = events();
     if readers.try_join_next().is_some() {
         return Err(child.error("ended a stream before all were open"));

@@ -68,7 +68,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_latest_deadline_applies_whether_it_is_earlier_or_later() {
         for seconds in [1, 5, 9] {
-            let (mut timer, start) = (Timer::default(), Instant::now());
+            let mut timer = Timer::default();
+            let start = Instant::now();
             arm(&mut timer, start + SECOND * 5).await;
             assert_expires(&mut timer, start + SECOND * seconds).await;
         }
@@ -76,7 +77,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn postponing_the_deadline_does_not_reset_the_sleep() {
-        let (mut timer, start) = (Timer::default(), Instant::now());
+        let mut timer = Timer::default();
+        let start = Instant::now();
         arm(&mut timer, start + SECOND).await;
         arm(&mut timer, start + SECOND * 2).await;
 
@@ -85,7 +87,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_timer_that_moves_to_another_task_wakes_that_task() {
-        let (mut timer, deadline) = (Timer::default(), Instant::now() + SECOND);
+        let mut timer = Timer::default();
+        let deadline = Instant::now() + SECOND;
         let _ = timer.poll_until(deadline, &mut Context::from_waker(Waker::noop()));
 
         assert_expires(&mut timer, deadline).await;
@@ -93,7 +96,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_timer_that_is_first_polled_without_budget_still_expires() {
-        let (mut timer, deadline) = (Timer::default(), Instant::now() + SECOND);
+        let mut timer = Timer::default();
+        let deadline = Instant::now() + SECOND;
         while coop::has_budget_remaining() {
             coop::consume_budget().await;
         }
